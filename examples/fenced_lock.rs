@@ -28,10 +28,10 @@ const TABLE: &str = "
     CREATE TABLE IF NOT EXISTS account (id int PRIMARY KEY, balance int NOT NULL, token bigint NOT NULL);
     INSERT INTO account VALUES (1, 0, 0) ON CONFLICT (id) DO UPDATE SET balance = 0, token = 0;";
 
-type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
+type AnyResult<T> = Result<T, Box<dyn std::error::Error>>;
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Outcome<()> {
+async fn main() -> AnyResult<()> {
     let endpoints = std::env::var("TENURE_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:2379".into());
     let client = Client::connect(&endpoints)?;
     psql(TABLE)?;
@@ -41,7 +41,7 @@ async fn main() -> Outcome<()> {
 
     // The first worker pauses, and to others it looks dead. An operator breaks its lock instead of
     // waiting for the lease to expire.
-    take_away(&client, &first).await?;
+    break_lock(&client, &first).await?;
     let second = client.lock("account/1").acquire().await?;
     println!("the second worker holds the lock, token {}", second.token());
     assert!(deposit(10, &second)?, "the current holder's write must succeed");
@@ -70,7 +70,7 @@ async fn main() -> Outcome<()> {
 
 /// Writes only if no greater token has written the row. An update with a smaller token matches no
 /// row.
-fn deposit(amount: i32, lock: &Locked) -> Outcome<bool> {
+fn deposit(amount: i32, lock: &Locked) -> AnyResult<bool> {
     let token = lock.token();
     let changed = psql(&format!(
         "UPDATE account SET balance = balance + {amount}, token = {token}
@@ -80,7 +80,7 @@ fn deposit(amount: i32, lock: &Locked) -> Outcome<bool> {
 }
 
 /// Runs SQL statements and returns their output.
-fn psql(statements: &str) -> Outcome<String> {
+fn psql(statements: &str) -> AnyResult<String> {
     let output = Command::new("psql").args(["-XqtA", "-v", "ON_ERROR_STOP=1", "-c", statements]).output()?;
     if !output.status.success() {
         return Err(String::from_utf8_lossy(&output.stderr).into());
@@ -88,7 +88,7 @@ fn psql(statements: &str) -> Outcome<String> {
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
 
-async fn take_away(client: &Client, lock: &Locked) -> Result<(), Error> {
+async fn break_lock(client: &Client, lock: &Locked) -> Result<(), Error> {
     use tenure_client::proto::tenure::v1::BreakLockRequest;
 
     let request = BreakLockRequest {
@@ -97,5 +97,5 @@ async fn take_away(client: &Client, lock: &Locked) -> Result<(), Error> {
         reason: "the holder is unresponsive".into(),
         ..BreakLockRequest::default()
     };
-    client.operate().break_lock(request).await.map(|_| ())
+    client.admin().break_lock(request).await.map(|_| ())
 }

@@ -20,10 +20,10 @@ use tokio::net::{TcpListener, TcpStream};
 
 const SERVICE: &str = "greeter";
 
-type Outcome = Result<(), Box<dyn std::error::Error>>;
+type AnyResult = Result<(), Box<dyn std::error::Error>>;
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Outcome {
+async fn main() -> AnyResult {
     let endpoints = std::env::var("TENURE_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:2379".into());
     let client = Client::connect(&endpoints)?;
 
@@ -36,7 +36,7 @@ async fn main() -> Outcome {
 }
 
 /// Serves a greeting on each connection until Ctrl-C.
-async fn serve(client: &Client, id: &str) -> Outcome {
+async fn serve(client: &Client, id: &str) -> AnyResult {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let port = listener.local_addr()?.port();
 
@@ -61,14 +61,14 @@ async fn serve(client: &Client, id: &str) -> Outcome {
 }
 
 /// Requests a greeting ten times a second, each from a lightly loaded instance.
-async fn consume(client: &Client) -> Outcome {
+async fn consume(client: &Client) -> AnyResult {
     let greeters = client.registry().resolve(SERVICE).await?;
     loop {
         match greeters.pick() {
             None => println!("no instance is available"),
             Some(picked) => {
                 let endpoint = &picked.registration().endpoints[0];
-                match greeting(&endpoint.host, endpoint.port).await {
+                match fetch_greeting(&endpoint.host, endpoint.port).await {
                     Ok(text) => println!("{text}"),
                     // The instance has crashed, and the registry will soon notice. The next round
                     // picks again.
@@ -80,7 +80,7 @@ async fn consume(client: &Client) -> Outcome {
     }
 }
 
-async fn greeting(host: &str, port: u32) -> std::io::Result<String> {
+async fn fetch_greeting(host: &str, port: u32) -> std::io::Result<String> {
     let mut text = String::new();
     TcpStream::connect(format!("{host}:{port}")).await?.read_to_string(&mut text).await?;
     Ok(text)

@@ -12,12 +12,12 @@ const FOLDERS: [&str; 3] = ["etcd", "internal", "tenure/v1"];
 pub fn compile(root: &Path) -> Result<protox::Compiler, Box<dyn Error>> {
     let mut compiler = protox::Compiler::new([root])?;
     for folder in FOLDERS.map(|name| root.join(name)) {
-        watch(&folder);
+        rerun_if_changed(&folder);
         compiler.open_files(proto_files(&folder)?)?;
     }
 
-    watch(&root.join("google"));
-    watch(&root.join("sources.rs"));
+    rerun_if_changed(&root.join("google"));
+    rerun_if_changed(&root.join("sources.rs"));
     Ok(compiler)
 }
 
@@ -30,6 +30,6 @@ fn proto_files(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn watch(path: &Path) {
+fn rerun_if_changed(path: &Path) {
     println!("cargo:rerun-if-changed={}", path.display());
 }

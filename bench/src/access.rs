@@ -60,7 +60,7 @@ impl TlsFlags {
         let Some(cacert) = &self.cacert else { return Ok(None) };
         let mut roots = RootCertStore::empty();
         for ca in certificates(cacert)? {
-            roots.add(ca).map_err(|error| unusable(cacert, &error))?;
+            roots.add(ca).map_err(|error| file_error(cacert, &error))?;
         }
 
         let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
@@ -69,9 +69,10 @@ impl TlsFlags {
             .with_root_certificates(roots);
         let mut config = match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => {
-                let private_key = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable(key, &error))?;
+                let private_key =
+                    PrivateKeyDer::from_pem_file(key).map_err(|error| file_error(key, &error))?;
                 let result = config.with_client_auth_cert(certificates(cert)?, private_key);
-                result.map_err(|error| unusable(cert, &error))?
+                result.map_err(|error| file_error(cert, &error))?
             }
             _ => config.with_no_client_auth(),
         };
@@ -111,12 +112,12 @@ impl Access {
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
     match parsed {
-        Ok(parsed) if parsed.is_empty() => Err(unusable(path, &"no certificate found")),
-        parsed => parsed.map_err(|error| unusable(path, &error)),
+        Ok(parsed) if parsed.is_empty() => Err(file_error(path, &"no certificate found")),
+        parsed => parsed.map_err(|error| file_error(path, &error)),
     }
 }
 
-fn unusable(path: &Path, reason: &dyn std::fmt::Display) -> String {
+fn file_error(path: &Path, reason: &dyn std::fmt::Display) -> String {
     format!("{}: {reason}", path.display())
 }
 

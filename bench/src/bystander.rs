@@ -18,15 +18,15 @@ use clap::{Args, ValueEnum};
 use self::driver::Settings;
 use self::job::Job;
 use self::measurement::{Measurement, measure};
-use crate::cluster::{Cluster, Starting, warn_of_memory};
+use crate::cluster::{Cluster, ClusterOptions, warn_if_tmpfs};
 use crate::command::Template;
 use crate::comparison::Comparison;
 use crate::failure::Failure;
-use crate::report::{remark, summary};
+use crate::report::{print_stderr, summary};
 use crate::sides::{FormatFlags, SideFlags};
 use crate::stop::Stop;
 
-const READY_LIMIT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 const EXAMPLES: &str = "\
 A command without placeholders gets etcd's flags for its name, data directory and URLs.
@@ -89,9 +89,9 @@ impl Bystander {
         }
 
         let dir = self.dir.clone().unwrap_or_else(std::env::temp_dir);
-        warn_of_memory(&dir);
+        warn_if_tmpfs(&dir);
         let members = usize::from(self.members);
-        let options = Starting { members, dir, ready_limit: READY_LIMIT, tls: None, stop };
+        let options = ClusterOptions { members, dir, ready_timeout: READY_TIMEOUT, tls: None, stop };
 
         let mut comparison = self.sides.comparison();
         let problem = tokio::select! {
@@ -106,7 +106,11 @@ impl Bystander {
     }
 
     /// Returns the number of problems that it has reported. Fails if a server does not start.
-    async fn run_rounds(&self, options: &Starting, comparison: &mut Comparison) -> Result<usize, Failure> {
+    async fn run_rounds(
+        &self,
+        options: &ClusterOptions,
+        comparison: &mut Comparison,
+    ) -> Result<usize, Failure> {
         let jobs = if self.jobs.is_empty() { Job::value_variants() } else { &self.jobs };
         let templates = self.sides.templates().map(Template::with_default_flags);
         let mut sides: Vec<_> = templates.map(|template| Side { template, shared: None }).collect();
@@ -127,10 +131,10 @@ impl Bystander {
                     let label = format!("{} on {}", job.name(), comparison.name(index));
                     if !self.quiet {
                         let summary = summary(&measurement.metrics);
-                        remark(&format!("round {}/{}  {label}: {summary}", round + 1, self.rounds));
+                        print_stderr(&format!("round {}/{}  {label}: {summary}", round + 1, self.rounds));
                     }
                     for problem in &measurement.problems {
-                        remark(&format!("tenure-bench: {label}: {problem}"));
+                        print_stderr(&format!("tenure-bench: {label}: {problem}"));
                     }
                     problem_count += measurement.problems.len();
                     metrics[index] = measurement.metrics;
@@ -141,7 +145,12 @@ impl Bystander {
         Ok(problem_count)
     }
 
-    async fn run_job(&self, job: Job, side: &mut Side, options: &Starting) -> Result<Measurement, Failure> {
+    async fn run_job(
+        &self,
+        job: Job,
+        side: &mut Side,
+        options: &ClusterOptions,
+    ) -> Result<Measurement, Failure> {
         let is_loaded = side.shared.is_some();
         let cluster = match side.shared.take() {
             Some(cluster) => cluster,

@@ -19,18 +19,18 @@ use crate::session::{Session, connections_for};
 use crate::status;
 use crate::workload::put::Putter;
 
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Tolerated delay of the follower. While writes continue, it is always a few entries behind, so it
 /// counts as caught up once it has applied everything that the others had applied this long ago.
-const LAG: Duration = Duration::from_millis(250);
+const MAX_LAG: Duration = Duration::from_millis(250);
 /// Minimum time over which a rate is measured.
-const RATE_SPAN_MIN: Duration = Duration::from_secs(1);
+const MIN_RATE_WINDOW: Duration = Duration::from_secs(1);
 /// Time limit for the writes while the follower is away.
-const AWAY_LIMIT: Duration = Duration::from_secs(1800);
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Ways to take the follower away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Absence {
+pub(crate) enum OutageMode {
     /// Kill the follower, then restart it
     Kill,
     /// Suspend the follower with SIGSTOP, then resume it
@@ -40,9 +40,9 @@ pub(crate) enum Absence {
 pub(crate) struct CatchUp {
     /// Number of puts while the follower is away.
     pub(crate) writes: u64,
-    pub(crate) by: Absence,
+    pub(crate) mode: OutageMode,
     /// Time limit for catching up.
-    pub(crate) limit: Duration,
+    pub(crate) timeout: Duration,
 }
 
 impl CatchUp {
@@ -51,24 +51,25 @@ impl CatchUp {
             return Err(Failure::setup("catch-up requires at least 3 members; use --members 3"));
         }
 
-        let leader = cluster.until(POLL, async || status::leader_among(&session.endpoints).await).await?;
+        let leader =
+            cluster.retry(POLL_INTERVAL, async || status::find_leader(&session.endpoints).await).await?;
         let follower = (leader + 1) % session.endpoints.len();
-        let remaining = staying(session, follower);
+        let remaining = session_without(session, follower);
         let connections = remaining.connect().await?;
 
         let limit = session.load.limit.clone();
         let before = write(&remaining, &connections, "before", limit).await?;
 
-        self.take_away(cluster, follower).await;
-        let outage_limit = Limit { total: Some(self.writes), ..whole(AWAY_LIMIT) };
+        self.stop_follower(cluster, follower).await;
+        let outage_limit = Limit { total: Some(self.writes), ..unthrottled(OUTAGE_TIMEOUT) };
         let degraded = write(&remaining, &connections, "degraded", outage_limit).await?;
         let missed = degraded.counts.all().len();
 
-        self.bring_back(cluster, follower)?;
-        let run = remaining.begin("catching up", whole(self.limit));
+        self.resume_follower(cluster, follower)?;
+        let run = remaining.begin("catching up", unthrottled(self.timeout));
         let tasks = run.spawn(putters(&remaining, &connections));
         let catching_up = async {
-            let caught_up = follow(cluster, session, follower).await;
+            let caught_up = wait_until_caught_up(cluster, session, follower).await;
             run.end();
             caught_up
         };
@@ -82,14 +83,14 @@ impl CatchUp {
         let rate_degraded = per_second(&degraded);
         let rate_during = per_second(&during);
 
-        let mut outcome = Outcome::of_requests(&remaining, "catch-up", during);
+        let mut outcome = Outcome::from_requests(&remaining, "catch-up", during);
         outcome.errors.merge(errors);
-        outcome.facts = vec![
+        outcome.extra_metrics = vec![
             Metric::lower("caught up", "ms", caught_up.as_secs_f64() * 1000.0),
             Metric::higher("rate kept", "%", 100.0 * rate_during / rate_before.max(1e-9)),
             Metric::higher("writes before", "/s", rate_before),
             Metric::higher("writes without it", "/s", rate_degraded),
-            Metric::neither("missed writes", "", missed as f64),
+            Metric::neutral("missed writes", "", missed as f64),
             Metric::lower("peak RSS of the others", "MiB", self.peak_rss(cluster, follower)?),
         ];
 
@@ -101,17 +102,17 @@ impl CatchUp {
         Ok(outcome)
     }
 
-    async fn take_away(&self, cluster: &mut Cluster, follower: usize) {
-        match self.by {
-            Absence::Kill => cluster.end(follower, Signal::KILL).await,
-            Absence::Pause => cluster.signal(follower, Signal::STOP),
+    async fn stop_follower(&self, cluster: &mut Cluster, follower: usize) {
+        match self.mode {
+            OutageMode::Kill => cluster.stop_member(follower, Signal::KILL).await,
+            OutageMode::Pause => cluster.signal(follower, Signal::STOP),
         }
     }
 
-    fn bring_back(&self, cluster: &mut Cluster, follower: usize) -> Result<(), Failure> {
-        match self.by {
-            Absence::Kill => cluster.start_again(follower).map(drop),
-            Absence::Pause => {
+    fn resume_follower(&self, cluster: &mut Cluster, follower: usize) -> Result<(), Failure> {
+        match self.mode {
+            OutageMode::Kill => cluster.restart_member(follower).map(drop),
+            OutageMode::Pause => {
                 cluster.signal(follower, Signal::CONT);
                 Ok(())
             }
@@ -126,7 +127,11 @@ impl CatchUp {
 }
 
 /// Waits until the follower has caught up with the others. Returns the time that it took.
-async fn follow(cluster: &mut Cluster, session: &Session, follower: usize) -> Result<Duration, Failure> {
+async fn wait_until_caught_up(
+    cluster: &mut Cluster,
+    session: &Session,
+    follower: usize,
+) -> Result<Duration, Failure> {
     let started = Instant::now();
     let mut others = session.endpoints.clone();
     let follower = others.remove(follower);
@@ -134,27 +139,27 @@ async fn follow(cluster: &mut Cluster, session: &Session, follower: usize) -> Re
     let mut applied = VecDeque::new();
     let check_caught_up = async || {
         applied.push_back((Instant::now(), status::log_end(&others).await?.applied_index));
-        while applied.front().is_some_and(|(sampled_at, _)| sampled_at.elapsed() > LAG) {
+        while applied.front().is_some_and(|(sampled_at, _)| sampled_at.elapsed() > MAX_LAG) {
             applied.pop_front();
         }
         let target = applied.front().map_or(u64::MAX, |(_, index)| *index);
-        match status::of(&follower).await?.raft_applied_index {
+        match status::fetch(&follower).await?.raft_applied_index {
             index if index >= target => Ok(started.elapsed()),
-            index => Err(Failure::wrong(format!("{index} of {target} entries applied"))),
+            index => Err(Failure::wrong_response(format!("{index} of {target} entries applied"))),
         }
     };
-    let caught_up = cluster.until(POLL, check_caught_up).await?;
+    let caught_up = cluster.retry(POLL_INTERVAL, check_caught_up).await?;
 
     // Keep the load running long enough to measure its rate.
     tokio::select! {
-        () = sleep_until((started + RATE_SPAN_MIN).into()) => {}
+        () = sleep_until((started + MIN_RATE_WINDOW).into()) => {}
         () = session.stop.wait() => {}
     }
     Ok(caught_up)
 }
 
 /// Returns a session that uses only the other members.
-fn staying(session: &Session, follower: usize) -> Session {
+fn session_without(session: &Session, follower: usize) -> Session {
     let mut remaining = session.clone();
     remaining.endpoints.remove(follower);
     remaining.load.connections = connections_for(remaining.load.clients, remaining.endpoints.len());
@@ -180,10 +185,10 @@ fn putters(session: &Session, connections: &[Connection]) -> Vec<Putter> {
     })
 }
 
-fn whole(duration: Duration) -> Limit {
+fn unthrottled(duration: Duration) -> Limit {
     Limit { total: None, duration, warmup: Duration::ZERO, rate: None }
 }
 
 fn per_second(measured: &Measured) -> f64 {
-    measured.counts.all().len() as f64 / measured.span.elapsed.as_secs_f64().max(1e-9)
+    measured.counts.all().len() as f64 / measured.usage.elapsed.as_secs_f64().max(1e-9)
 }

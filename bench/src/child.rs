@@ -21,8 +21,8 @@ use crate::failure::Failure;
 static RUNNING: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 
 /// Time that a server has to end after a signal before it is killed.
-const PATIENCE: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A running server.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl Process {
         let mut running = running();
         let child = std::process::Command::new(&command.program)
             .args(&command.arguments)
-            .envs(command.settings.iter().cloned())
+            .envs(command.env.iter().cloned())
             .stdin(Stdio::null())
             .stdout(stdout)
             .stderr(stderr)
@@ -61,7 +61,7 @@ impl Process {
     }
 
     /// Returns the exit status if the process has ended.
-    pub(crate) fn ended(&mut self) -> Option<ExitStatus> {
+    pub(crate) fn exit_status(&mut self) -> Option<ExitStatus> {
         let mut running = running();
         let status = self.child.try_wait().ok().flatten()?;
         running.retain(|id| *id != self.child.id());
@@ -71,23 +71,23 @@ impl Process {
     /// Sends a signal, unless the process has ended.
     pub(crate) fn signal(&self, signal: Signal) {
         if running().contains(&self.child.id()) {
-            send(self.child.id(), signal);
+            send_signal(self.child.id(), signal);
         }
     }
 
     /// Sends a signal and waits for the process to end. Kills it after the time limit.
-    pub(crate) async fn end(&mut self, signal: Signal) {
-        if self.ended().is_some() {
+    pub(crate) async fn stop(&mut self, signal: Signal) {
+        if self.exit_status().is_some() {
             return;
         }
 
-        send(self.child.id(), signal);
+        send_signal(self.child.id(), signal);
         let start = Instant::now();
-        while self.ended().is_none() {
-            if start.elapsed() > PATIENCE {
+        while self.exit_status().is_none() {
+            if start.elapsed() > STOP_TIMEOUT {
                 return self.kill();
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -112,7 +112,7 @@ pub(crate) fn kill_all() {
     // If the lock is held during a panic, waiting for it could block forever.
     let Ok(running) = RUNNING.try_lock() else { return };
     for id in running.iter() {
-        send(*id, Signal::KILL);
+        send_signal(*id, Signal::KILL);
     }
 }
 
@@ -129,7 +129,7 @@ fn running() -> MutexGuard<'static, Vec<u32>> {
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn send(id: u32, signal: Signal) {
+fn send_signal(id: u32, signal: Signal) {
     if let Some(pid) = i32::try_from(id).ok().and_then(Pid::from_raw) {
         kill_process(pid, signal).ok();
     }
@@ -141,8 +141,7 @@ mod tests {
     use super::*;
 
     fn sleeper(log: &Path) -> Process {
-        let command =
-            Command { settings: Vec::new(), program: "sleep".into(), arguments: vec!["600".into()] };
+        let command = Command { env: Vec::new(), program: "sleep".into(), arguments: vec!["600".into()] };
         Process::start(&command, log).unwrap()
     }
 
@@ -156,9 +155,9 @@ mod tests {
     async fn children_exit_on_signal_drop_and_panic() {
         let log = std::env::temp_dir().join(format!("tenure-bench-child-{}", std::process::id()));
         let mut signalled = sleeper(&log);
-        assert!(signalled.ended().is_none());
-        signalled.end(Signal::TERM).await;
-        assert!(signalled.ended().is_some() && is_gone(signalled.id()));
+        assert!(signalled.exit_status().is_none());
+        signalled.stop(Signal::TERM).await;
+        assert!(signalled.exit_status().is_some() && is_gone(signalled.id()));
 
         let dropped = sleeper(&log);
         let id = dropped.id();
@@ -170,7 +169,7 @@ mod tests {
         let mut orphan = sleeper(&log);
         kill_all_on_panic();
         std::panic::catch_unwind(|| panic!("on purpose")).unwrap_err();
-        while orphan.ended().is_none() {
+        while orphan.exit_status().is_none() {
             tokio::task::yield_now().await;
         }
         std::fs::remove_file(&log).unwrap();
@@ -178,8 +177,7 @@ mod tests {
 
     #[test]
     fn start_error_names_the_missing_program() {
-        let command =
-            Command { settings: Vec::new(), program: "/no/such/server".into(), arguments: Vec::new() };
+        let command = Command { env: Vec::new(), program: "/no/such/server".into(), arguments: Vec::new() };
         let failure = Process::start(&command, Path::new("/dev/null")).unwrap_err();
         assert!(failure.message.contains("/no/such/server"), "{failure}");
     }

@@ -13,27 +13,27 @@ use tokio::time::{sleep, timeout};
 
 use crate::access::Access;
 use crate::child::Process;
-use crate::command::{Command, Place, Template};
+use crate::command::{Command, MemberConfig, Template};
 use crate::failure::Failure;
 use crate::grpc::Endpoint;
-use crate::report::remark;
+use crate::report::print_stderr;
 use crate::status;
 use crate::stop::Stop;
 use crate::users;
 
-const POLL: Duration = Duration::from_millis(20);
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of attempts to start. Another process may take a port between its selection and its use.
 const START_ATTEMPTS: usize = 3;
 const LOG_TAIL_BYTES: usize = 1500;
 
 /// Settings for starting servers.
 #[derive(Clone)]
-pub(crate) struct Starting {
+pub(crate) struct ClusterOptions {
     pub(crate) members: usize,
     /// Parent of the data directories.
     pub(crate) dir: PathBuf,
-    pub(crate) ready_limit: Duration,
+    pub(crate) ready_timeout: Duration,
     /// Settings for servers with TLS.
     pub(crate) tls: Option<Arc<ClientConfig>>,
     pub(crate) stop: Stop,
@@ -44,8 +44,8 @@ pub(crate) struct Cluster {
     // Declared before `_scratch`, because processes must have ended before their directory is
     // removed.
     members: Vec<Member>,
-    starting: Starting,
-    _scratch: Scratch,
+    options: ClusterOptions,
+    _scratch: ScratchDir,
 }
 
 struct Member {
@@ -57,7 +57,7 @@ struct Member {
 
 impl Cluster {
     /// Starts the members and waits until each of them knows a leader and answers reads.
-    pub(crate) async fn start(template: &Template, options: &Starting) -> Result<Self, Failure> {
+    pub(crate) async fn start(template: &Template, options: &ClusterOptions) -> Result<Self, Failure> {
         let mut attempt = 1;
         loop {
             match Self::start_once(template, options).await {
@@ -69,20 +69,20 @@ impl Cluster {
         }
     }
 
-    async fn start_once(template: &Template, options: &Starting) -> Result<Self, Failure> {
-        let scratch = Scratch::new(&options.dir)?;
+    async fn start_once(template: &Template, options: &ClusterOptions) -> Result<Self, Failure> {
+        let scratch = ScratchDir::new(&options.dir)?;
         let mut members = Vec::with_capacity(options.members);
         let access = Arc::new(Access::new(options.tls.clone(), None));
 
-        for config in places(options.members, &scratch.path, template.is_tls())? {
-            let endpoint = config.client.parse::<Endpoint>().map_err(Failure::setup)?.with(&access);
+        for config in member_configs(options.members, &scratch.path, template.is_tls())? {
+            let endpoint = config.client.parse::<Endpoint>().map_err(Failure::setup)?.with_access(&access);
             let command = template.fill(&config);
             let log = scratch.path.join(format!("{}.log", config.name));
             members.push(Member { process: Process::start(&command, &log)?, command, endpoint, log });
         }
 
-        let mut cluster = Self { members, starting: options.clone(), _scratch: scratch };
-        cluster.ready().await?;
+        let mut cluster = Self { members, options: options.clone(), _scratch: scratch };
+        cluster.wait_until_ready().await?;
         Ok(cluster)
     }
 
@@ -92,15 +92,15 @@ impl Cluster {
 
     /// Turns authentication on. From then on, all calls are those of a user who may read and write
     /// every key.
-    pub(crate) async fn add_logins(&mut self) -> Result<(), Failure> {
+    pub(crate) async fn enable_auth(&mut self) -> Result<(), Failure> {
         let first = self.members[0].endpoint.clone();
-        let user = self.until(POLL, async || users::set_up(&first).await).await?;
+        let user = self.retry(POLL_INTERVAL, async || users::set_up(&first).await).await?;
 
-        let access = Arc::new(Access::new(self.starting.tls.clone(), Some(user)));
+        let access = Arc::new(Access::new(self.options.tls.clone(), Some(user)));
         for member in &mut self.members {
-            member.endpoint = member.endpoint.with(&access);
+            member.endpoint = member.endpoint.with_access(&access);
         }
-        self.ready().await
+        self.wait_until_ready().await
     }
 
     pub(crate) fn process_ids(&self) -> Vec<u32> {
@@ -111,25 +111,25 @@ impl Cluster {
     /// the time of the start.
     pub(crate) async fn restart(&mut self, signal: Signal) -> Result<Instant, Failure> {
         for member in &mut self.members {
-            member.process.end(signal).await;
+            member.process.stop(signal).await;
             member.endpoint.access.forget_token().await;
         }
 
         let started = Instant::now();
         for number in 0..self.members.len() {
-            self.start_again(number)?;
+            self.restart_member(number)?;
         }
         Ok(started)
     }
 
     /// Stops one member with `signal`.
-    pub(crate) async fn end(&mut self, number: usize, signal: Signal) {
-        self.members[number].process.end(signal).await;
+    pub(crate) async fn stop_member(&mut self, number: usize, signal: Signal) {
+        self.members[number].process.stop(signal).await;
         self.members[number].endpoint.access.forget_token().await;
     }
 
     /// Starts a stopped member again on the same data and ports. Returns the time of the start.
-    pub(crate) fn start_again(&mut self, number: usize) -> Result<Instant, Failure> {
+    pub(crate) fn restart_member(&mut self, number: usize) -> Result<Instant, Failure> {
         let started = Instant::now();
         let member = &mut self.members[number];
         member.process = Process::start(&member.command, &member.log)?;
@@ -143,21 +143,21 @@ impl Cluster {
 
     /// Repeats `operation` every `interval` until it succeeds. Returns an error if a member ends, the time
     /// limit passes, or the run is stopped.
-    pub(crate) async fn until<T>(
+    pub(crate) async fn retry<T>(
         &mut self,
         interval: Duration,
         mut operation: impl AsyncFnMut() -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let start = Instant::now();
         loop {
-            let failure = match timeout(ANSWER_LIMIT, operation()).await {
+            let failure = match timeout(RESPONSE_TIMEOUT, operation()).await {
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(failure)) => failure,
-                Err(_) => Failure::unanswered(format!("no response within {ANSWER_LIMIT:?}")),
+                Err(_) => Failure::timed_out(format!("no response within {RESPONSE_TIMEOUT:?}")),
             };
 
             for member in &mut self.members {
-                if let Some(status) = member.process.ended() {
+                if let Some(status) = member.process.exit_status() {
                     return Err(Failure::setup(format!(
                         "{} exited ({status}){}",
                         member.command.program,
@@ -166,7 +166,7 @@ impl Cluster {
                 }
             }
 
-            if start.elapsed() > self.starting.ready_limit || self.starting.stop.is_set() {
+            if start.elapsed() > self.options.ready_timeout || self.options.stop.is_set() {
                 let program = &self.members[0].command.program;
                 let log = tail(&self.members[0].log);
                 return Err(Failure::setup(format!("timed out waiting for {program}: {failure}{log}")));
@@ -175,9 +175,9 @@ impl Cluster {
         }
     }
 
-    async fn ready(&mut self) -> Result<(), Failure> {
+    async fn wait_until_ready(&mut self) -> Result<(), Failure> {
         for endpoint in self.endpoints() {
-            self.until(POLL, async || status::serves(&endpoint).await).await?;
+            self.retry(POLL_INTERVAL, async || status::check_ready(&endpoint).await).await?;
         }
         Ok(())
     }
@@ -185,10 +185,10 @@ impl Cluster {
 
 /// Warns if the data directory is on an in-memory file system. Syncing is free there, so the
 /// results would not be realistic.
-pub(crate) fn warn_of_memory(dir: &Path) {
+pub(crate) fn warn_if_tmpfs(dir: &Path) {
     const TMPFS: rustix::fs::FsWord = 0x0102_1994;
     if rustix::fs::statfs(dir).is_ok_and(|stats| stats.f_type == TMPFS) {
-        remark(&format!(
+        print_stderr(&format!(
             "tenure-bench: {} is in memory, where syncing is free; use --dir on a disk",
             dir.display()
         ));
@@ -196,7 +196,7 @@ pub(crate) fn warn_of_memory(dir: &Path) {
 }
 
 /// Chooses ports, names and directories for `count` members.
-fn places(count: usize, scratch: &Path, is_tls: bool) -> Result<Vec<Place>, Failure> {
+fn member_configs(count: usize, scratch: &Path, is_tls: bool) -> Result<Vec<MemberConfig>, Failure> {
     let ports = free_ports(count * 2)
         .map_err(|error| Failure::setup(format!("cannot find free ports on 127.0.0.1: {error}")))?;
 
@@ -207,7 +207,7 @@ fn places(count: usize, scratch: &Path, is_tls: bool) -> Result<Vec<Place>, Fail
     let cluster = peers.iter().enumerate().map(|(number, port)| format!("{}={}", name(number), url(port)));
     let cluster = cluster.collect::<Vec<_>>().join(",");
 
-    let config = |number: usize| Place {
+    let config = |number: usize| MemberConfig {
         dir: scratch.join(name(number)).to_string_lossy().into_owned(),
         client: format!("{scheme}://127.0.0.1:{}", clients[number]),
         peer: url(&peers[number]),
@@ -233,11 +233,11 @@ fn tail(log: &Path) -> String {
 }
 
 /// A temporary directory that is removed with its contents on drop.
-struct Scratch {
+struct ScratchDir {
     path: PathBuf,
 }
 
-impl Scratch {
+impl ScratchDir {
     fn new(parent: &Path) -> Result<Self, Failure> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -251,7 +251,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         std::fs::remove_dir_all(&self.path).ok();
     }
@@ -265,12 +265,12 @@ mod tests {
 
     #[test]
     fn member_configs_have_unique_ports_and_one_peer_list() {
-        let single = places(1, Path::new("/s"), true).unwrap();
+        let single = member_configs(1, Path::new("/s"), true).unwrap();
         assert_eq!((single[0].name.as_str(), single[0].dir.as_str()), ("default", "/s/default"));
         assert_eq!(single[0].cluster, format!("default={}", single[0].peer));
         assert!(single[0].client.starts_with("https:") && single[0].peer.starts_with("http:"));
 
-        let three = places(3, Path::new("/s"), false).unwrap();
+        let three = member_configs(3, Path::new("/s"), false).unwrap();
         let ports: BTreeSet<_> = three.iter().flat_map(|config| [&config.client, &config.peer]).collect();
         assert_eq!(ports.len(), 6);
         let cluster: Vec<_> = three.iter().map(|config| format!("{}={}", config.name, config.peer)).collect();
@@ -280,12 +280,12 @@ mod tests {
 
     #[test]
     fn scratch_directories_are_removed_with_their_content() {
-        let scratch = Scratch::new(&std::env::temp_dir()).unwrap();
+        let scratch = ScratchDir::new(&std::env::temp_dir()).unwrap();
         let path = scratch.path.clone();
         std::fs::write(path.join("file"), "x").unwrap();
 
         drop(scratch);
         assert!(!path.exists());
-        assert!(Scratch::new(Path::new("/no/such/parent")).is_err());
+        assert!(ScratchDir::new(Path::new("/no/such/parent")).is_err());
     }
 }

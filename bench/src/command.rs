@@ -19,13 +19,13 @@ use std::str::FromStr;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Template {
     text: String,
-    settings: Vec<(String, String)>,
+    env: Vec<(String, String)>,
     words: Vec<String>,
 }
 
 /// The values of one member's placeholders.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct MemberConfig {
     pub(crate) dir: String,
     pub(crate) client: String,
     pub(crate) peer: String,
@@ -37,7 +37,7 @@ pub(crate) struct Place {
 /// A command ready to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Command {
-    pub(crate) settings: Vec<(String, String)>,
+    pub(crate) env: Vec<(String, String)>,
     pub(crate) program: String,
     pub(crate) arguments: Vec<String>,
 }
@@ -59,8 +59,8 @@ impl FromStr for Template {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut words = split(text)?;
-        let env_count = words.iter().take_while(|word| setting(word).is_some()).count();
-        let env = words.drain(..env_count).filter_map(|word| setting(&word)).collect();
+        let env_count = words.iter().take_while(|word| parse_env_var(word).is_some()).count();
+        let env = words.drain(..env_count).filter_map(|word| parse_env_var(&word)).collect();
 
         if words.is_empty() {
             return Err("the command line has no program".to_owned());
@@ -73,7 +73,7 @@ impl FromStr for Template {
                 ));
             }
         }
-        Ok(Self { text: text.to_owned(), settings: env, words })
+        Ok(Self { text: text.to_owned(), env, words })
     }
 }
 
@@ -104,17 +104,17 @@ impl Template {
         template
     }
 
-    pub(crate) fn fill(&self, member: &Place) -> Command {
+    pub(crate) fn fill(&self, member: &MemberConfig) -> Command {
         let mut words = self.words.iter().map(|word| member.fill(word));
         Command {
-            settings: self.settings.iter().map(|(name, value)| (name.clone(), member.fill(value))).collect(),
+            env: self.env.iter().map(|(name, value)| (name.clone(), member.fill(value))).collect(),
             program: words.next().unwrap_or_default(),
             arguments: words.collect(),
         }
     }
 }
 
-impl Place {
+impl MemberConfig {
     fn fill(&self, word: &str) -> String {
         word.replace("{dir}", &self.dir)
             .replace("{client}", &self.client)
@@ -154,7 +154,7 @@ fn split(text: &str) -> Result<Vec<String>, String> {
     if quote.is_some() { Err("missing closing quote".to_owned()) } else { Ok(words) }
 }
 
-fn setting(word: &str) -> Option<(String, String)> {
+fn parse_env_var(word: &str) -> Option<(String, String)> {
     let (name, value) = word.split_once('=')?;
     let is_valid_name = !name.is_empty()
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
@@ -179,8 +179,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn place() -> Place {
-        Place {
+    fn member_config() -> MemberConfig {
+        MemberConfig {
             dir: "/d/0".into(),
             client: "http://127.0.0.1:1".into(),
             peer: "http://127.0.0.1:2".into(),
@@ -213,8 +213,8 @@ mod tests {
         let template: Template = text.parse().unwrap();
         assert_eq!((template.program_name().as_str(), template.to_string().as_str()), ("etcd", text));
 
-        let command = template.fill(&place());
-        assert_eq!(command.settings, [("GOMAXPROCS".to_owned(), "1".to_owned())]);
+        let command = template.fill(&member_config());
+        assert_eq!(command.env, [("GOMAXPROCS".to_owned(), "1".to_owned())]);
         assert_eq!(command.program, "/usr/bin/etcd");
         let expected = "--data-dir /d/0/x --listen-client-urls=http://127.0.0.1:1 --initial-cluster m0=http://127.0.0.1:2 m0";
         assert_eq!(command.arguments, expected.split(' ').collect::<Vec<_>>());

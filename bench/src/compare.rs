@@ -11,11 +11,11 @@
 use clap::{Args, ValueEnum};
 
 use crate::access::TlsFlags;
-use crate::cluster::{Cluster, warn_of_memory};
+use crate::cluster::{Cluster, warn_if_tmpfs};
 use crate::comparison::Comparison;
 use crate::failure::Failure;
-use crate::plan::{Cell, Plan};
-use crate::report::{remark, summary};
+use crate::plan::{Case, Plan};
+use crate::report::{print_stderr, summary};
 use crate::sides::{FormatFlags, SideFlags};
 use crate::stop::Stop;
 
@@ -68,7 +68,7 @@ enum Sides {
 }
 
 impl Sides {
-    fn has(self, number: usize) -> bool {
+    fn includes(self, number: usize) -> bool {
         matches!((self, number), (Self::Both, _) | (Self::A, 0) | (Self::B, 1))
     }
 }
@@ -79,10 +79,10 @@ impl Compare {
     pub(crate) async fn run(&self, stop: Stop) -> Result<(Comparison, Option<String>), Failure> {
         let mut comparison = self.sides.comparison();
         let mut problem = None;
-        warn_of_memory(&self.plan.dir());
+        warn_if_tmpfs(&self.plan.dir());
 
         for round in 0..self.plan.rounds {
-            for case in self.plan.cells() {
+            for case in self.plan.cases() {
                 let started = self.start(&stop).await;
                 let measured = match started {
                     Ok(mut sides) => self.measure(case, round, &mut sides, &stop, &mut comparison).await,
@@ -97,7 +97,7 @@ impl Compare {
 
                 let describe = |failure: Failure| Some(format!("{}: {failure}", case.label()));
                 if let Some(text) = measured.unwrap_or_else(describe) {
-                    remark(&format!("tenure-bench: {text}"));
+                    print_stderr(&format!("tenure-bench: {text}"));
                     problem = Some(text);
                 }
             }
@@ -106,13 +106,13 @@ impl Compare {
     }
 
     async fn start(&self, stop: &Stop) -> Result<Vec<Cluster>, Failure> {
-        let options = self.plan.starting(self.tls.read().map_err(Failure::setup)?, stop);
+        let options = self.plan.cluster_options(self.tls.read().map_err(Failure::setup)?, stop);
 
         let mut clusters = Vec::new();
         for (number, template) in self.sides.templates().enumerate() {
             let mut cluster = Cluster::start(template, &options).await?;
-            if self.auth.is_some_and(|sides| sides.has(number)) {
-                cluster.add_logins().await?;
+            if self.auth.is_some_and(|sides| sides.includes(number)) {
+                cluster.enable_auth().await?;
             }
             clusters.push(cluster);
         }
@@ -121,7 +121,7 @@ impl Compare {
 
     async fn measure(
         &self,
-        case: Cell,
+        case: Case,
         round: u32,
         sides: &mut [Cluster],
         stop: &Stop,
@@ -133,7 +133,7 @@ impl Compare {
             let outcome = self.plan.measure(case, &mut sides[side], stop).await?;
             let name = comparison.name(side);
             if !self.plan.quiet {
-                remark(&format!(
+                print_stderr(&format!(
                     "round {}/{}  {}  {name}: {}",
                     round + 1,
                     self.plan.rounds,
@@ -145,7 +145,7 @@ impl Compare {
             if stop.is_set() {
                 return Ok(None);
             }
-            if let Some(text) = outcome.complaint(self.max_error_share) {
+            if let Some(text) = outcome.failure_reason(self.max_error_share) {
                 problem = Some(format!("{} on {name}: {text}", case.label()));
             }
             outcomes.push((side, outcome));
@@ -162,13 +162,13 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::comparison::Format;
-    use crate::flags::{Command, Comparing, Flags};
+    use crate::flags::{Command, ComparisonCommand, Flags};
     use clap::Parser;
 
     fn compare(extra_args: &[&str]) -> Box<Compare> {
         let base = ["tenure-bench", "compare", "--a", "etcd --data-dir {dir}", "--b", "/x/tenured {client}"];
         match Flags::try_parse_from(base.iter().chain(extra_args)).unwrap().command {
-            Command::Comparing(Comparing::Compare(compare)) => compare,
+            Command::Comparison(ComparisonCommand::Compare(compare)) => compare,
             _ => panic!("compare was parsed as something else"),
         }
     }
@@ -185,7 +185,7 @@ mod tests {
         assert_eq!(compare(&[]).auth, None);
         let sides = |name: &str| compare(&["--auth", name]).auth.unwrap();
         assert_eq!(
-            ["a", "b", "both"].map(|name| [0, 1].map(|side| sides(name).has(side))),
+            ["a", "b", "both"].map(|name| [0, 1].map(|side| sides(name).includes(side))),
             [[true, false], [false, true], [true, true]]
         );
     }

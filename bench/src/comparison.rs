@@ -99,7 +99,7 @@ impl Comparison {
         }
     }
 
-    pub(crate) fn show(&self, format: Format) -> String {
+    pub(crate) fn render(&self, format: Format) -> String {
         match format {
             Format::Text => format!("{}\n{}", self.heading("", "\n"), self.table().text()),
             Format::Markdown => format!("{}\n{}", self.heading("- ", "\n"), self.table().markdown()),
@@ -118,11 +118,11 @@ impl Comparison {
     }
 
     fn table(&self) -> Table {
-        let [a, b] = &self.names[..] else { return self.table_of_one() };
+        let [a, b] = &self.names[..] else { return self.single_side_table() };
         let headers = ["workload", "clients", "metric", a, b, "B/A", "spread", "better", "rounds"];
         let mut table = Table::new(3, &headers);
 
-        for row in self.rows.iter().filter(|row| row.tells_something()) {
+        for row in self.rows.iter().filter(|row| row.is_informative()) {
             let ratios = row.ratios();
             let spread = match (ratios.first(), ratios.last()) {
                 (Some(min), Some(max)) => format!("{min:.2}-{max:.2}"),
@@ -143,7 +143,7 @@ impl Comparison {
         table
     }
 
-    fn table_of_one(&self) -> Table {
+    fn single_side_table(&self) -> Table {
         let name = self.names.first().map(String::as_str).unwrap_or_default();
         let mut table = Table::new(3, &["workload", "clients", "metric", name, "spread", "rounds"]);
 
@@ -188,7 +188,7 @@ impl Row {
 
     /// Returns whether the row belongs in the table. Settings that are equal on both sides appear
     /// only in the JSON output.
-    fn tells_something(&self) -> bool {
+    fn is_informative(&self) -> bool {
         self.better != Better::Neither || self.a != self.b
     }
 
@@ -285,7 +285,7 @@ mod tests {
         single.add(64, &[outcome(100)]);
         single.add(64, &[outcome(300)]);
 
-        let text = single.show(Format::Text);
+        let text = single.render(Format::Text);
         let line = text.lines().find(|line| line.contains("throughput")).unwrap();
         let cells: Vec<_> = line.split_whitespace().collect();
         assert_eq!(cells, ["put", "64", "throughput", "/s", "100", "50-150", "2"]);
@@ -295,7 +295,7 @@ mod tests {
     fn every_format_contains_the_results() {
         let comparison = compared(&[(100, 200)]);
 
-        let text = comparison.show(Format::Text);
+        let text = comparison.render(Format::Text);
         assert!(text.starts_with("A = etcd: `etcd {dir}`\nB = tenured: `tenured {dir}`\n"), "{text}");
         let line = text.lines().find(|line| line.contains("throughput")).unwrap();
         assert_eq!(
@@ -303,9 +303,9 @@ mod tests {
             ["put", "64", "throughput", "/s", "50", "100", "2.00", "2.00-2.00", "1"]
         );
 
-        assert!(comparison.show(Format::Markdown).contains("| put      | 64      | throughput /s"));
+        assert!(comparison.render(Format::Markdown).contains("| put      | 64      | throughput /s"));
 
-        let json: serde_json::Value = serde_json::from_str(&comparison.show(Format::Json)).unwrap();
+        let json: serde_json::Value = serde_json::from_str(&comparison.render(Format::Json)).unwrap();
         assert_eq!(json["rows"][0]["ratio"], 2.0);
         assert_eq!(json["rows"][0]["a"], serde_json::json!([50.0]));
     }

@@ -12,7 +12,7 @@ const POOL_BYTES: usize = 1 << 20;
 
 /// Keys and values of a run.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Data {
+pub(crate) struct DataFlags {
     /// Number of different keys
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub(crate) keys: u64,
@@ -34,7 +34,7 @@ pub(crate) struct Data {
     pub(crate) seed: u64,
 }
 
-impl Data {
+impl DataFlags {
     pub(crate) fn key_space(&self, count: u64) -> Result<Keys, String> {
         Keys::new(&self.key_prefix, self.key_size as usize, count)
     }

@@ -16,17 +16,17 @@ use crate::cluster::Cluster;
 use crate::comparison::median;
 use crate::failure::Failure;
 use crate::outcome::{Metric, Outcome};
-use crate::probe::{self, Ledger};
+use crate::probe::{self, ProbeStats};
 use crate::run::Measured;
 use crate::session::Session;
-use crate::span::Meter;
 use crate::status;
 use crate::tally::{Errors, empty_histogram};
+use crate::usage::Meter;
 
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time for which a cluster is still observed after it answers again, because another election may
 /// follow.
-const AFTERWARDS: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 pub(crate) struct Failover {
     /// Number of leaders to kill, one after another.
@@ -34,18 +34,18 @@ pub(crate) struct Failover {
     /// Puts per second sent to each member, and the same number of gets.
     pub(crate) rate: u32,
     /// Time limit for the cluster's unavailability, and for a member to catch up.
-    pub(crate) limit: Duration,
+    pub(crate) timeout: Duration,
 }
 
 /// The effect of one killed leader in milliseconds. Arrays hold the value for puts, then for gets.
 struct Round {
     /// Longest time without a successful call to any member.
-    away: [f64; 2],
+    outage: [f64; 2],
     /// Longest time without a successful call at the surviving member that was unavailable longest.
     slowest: [f64; 2],
     /// Time from the restart of the killed member until it had applied everything that the others
     /// had when it started.
-    back: f64,
+    recovery: f64,
 }
 
 impl Failover {
@@ -55,7 +55,7 @@ impl Failover {
         }
 
         let meter = Meter::begin(Instant::now(), &[])?;
-        let stats = Arc::new(Mutex::new(Ledger::new(session.endpoints.len())));
+        let stats = Arc::new(Mutex::new(ProbeStats::new(session.endpoints.len())));
         let probes = probe::start(session, self.rate, &stats);
         let bar = session.progress.start("failover", Some(self.rounds.into()), Duration::ZERO);
 
@@ -66,16 +66,17 @@ impl Failover {
         }
         drop((bar, probes));
 
-        let counts = locked(&stats).take_counts();
+        let counts = lock_stats(&stats).take_counts();
         let failed = counts.errors.total();
-        let mut outcome = Outcome::of_requests(session, "failover", Measured { counts, span: meter.end()? });
+        let mut outcome =
+            Outcome::from_requests(session, "failover", Measured { counts, usage: meter.end()? });
         // Calls to a killed member are expected to fail.
         outcome.errors = Errors::default();
         // Latencies are only for the JSON output. The comparison uses the unavailability.
         outcome.latency = empty_histogram();
         outcome.has_throughput = false;
-        outcome.facts = facts(&rounds);
-        outcome.facts.push(Metric::neither("failed calls", "", failed as f64));
+        outcome.extra_metrics = round_metrics(&rounds);
+        outcome.extra_metrics.push(Metric::neutral("failed calls", "", failed as f64));
         Ok(outcome)
     }
 
@@ -83,69 +84,75 @@ impl Failover {
         &self,
         cluster: &mut Cluster,
         session: &Session,
-        stats: &Mutex<Ledger>,
+        stats: &Mutex<ProbeStats>,
     ) -> Result<Round, Failure> {
         let all: Vec<_> = (0..session.endpoints.len()).collect();
-        self.served(stats, &all, Instant::now()).await?;
-        let leader = cluster.until(POLL, async || status::leader_among(&session.endpoints).await).await?;
+        self.wait_until_serving(stats, &all, Instant::now()).await?;
+        let leader =
+            cluster.retry(POLL_INTERVAL, async || status::find_leader(&session.endpoints).await).await?;
         let survivors: Vec<_> = all.into_iter().filter(|member| *member != leader).collect();
 
-        locked(stats).forget_gaps();
-        cluster.end(leader, Signal::KILL).await;
-        self.served(stats, &survivors, Instant::now()).await?;
+        lock_stats(stats).reset_gaps();
+        cluster.stop_member(leader, Signal::KILL).await;
+        self.wait_until_serving(stats, &survivors, Instant::now()).await?;
         tokio::select! {
-            () = sleep(AFTERWARDS) => {}
+            () = sleep(SETTLE_TIME) => {}
             () = session.stop.wait() => {}
         }
 
         let (outage, slowest) = {
-            let stats = locked(stats);
+            let stats = lock_stats(stats);
             let now = Instant::now();
-            (stats.longest_anywhere(now), stats.longest_of(&survivors, now))
+            (stats.longest_cluster_gap(now), stats.longest_member_gap(&survivors, now))
         };
 
         let target = status::log_end(&session.endpoints).await?.applied_index;
-        let started = cluster.start_again(leader)?;
+        let started = cluster.restart_member(leader)?;
         let restarted = session.endpoints[leader].clone();
-        let check_caught_up = async || match status::of(&restarted).await?.raft_applied_index {
+        let check_caught_up = async || match status::fetch(&restarted).await?.raft_applied_index {
             applied if applied >= target => Ok(()),
-            applied => Err(Failure::wrong(format!("{applied} of {target} entries applied"))),
+            applied => Err(Failure::wrong_response(format!("{applied} of {target} entries applied"))),
         };
-        cluster.until(POLL, check_caught_up).await?;
+        cluster.retry(POLL_INTERVAL, check_caught_up).await?;
 
-        Ok(Round { away: outage.map(ms), slowest: slowest.map(ms), back: ms(started.elapsed()) })
+        Ok(Round { outage: outage.map(ms), slowest: slowest.map(ms), recovery: ms(started.elapsed()) })
     }
 
     /// Waits until each of the members has answered a put and a get that were sent after `since`.
-    async fn served(&self, stats: &Mutex<Ledger>, members: &[usize], since: Instant) -> Result<(), Failure> {
+    async fn wait_until_serving(
+        &self,
+        stats: &Mutex<ProbeStats>,
+        members: &[usize],
+        since: Instant,
+    ) -> Result<(), Failure> {
         loop {
-            let missing = locked(stats).unserved(members, since);
+            let missing = lock_stats(stats).find_unavailable(members, since);
             let Some(missing) = missing else { return Ok(()) };
-            if since.elapsed() > self.limit {
-                return Err(Failure::unanswered(format!("{missing} for {:?}", self.limit)));
+            if since.elapsed() > self.timeout {
+                return Err(Failure::timed_out(format!("{missing} for {:?}", self.timeout)));
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-fn facts(rounds: &[Round]) -> Vec<Metric> {
+fn round_metrics(rounds: &[Round]) -> Vec<Metric> {
     let names = [
         ["put away, median", "put away, worst", "put away at the slowest member, median"],
         ["get away, median", "get away, worst", "get away at the slowest member, median"],
     ];
     let median_of = |values: Vec<f64>| median(&values).unwrap_or_default();
 
-    let mut metrics = vec![Metric::neither("leaders killed", "", rounds.len() as f64)];
+    let mut metrics = vec![Metric::neutral("leaders killed", "", rounds.len() as f64)];
     for (kind, [median_name, worst_name, slowest_name]) in names.into_iter().enumerate() {
-        let outage: Vec<_> = rounds.iter().map(|round| round.away[kind]).collect();
+        let outage: Vec<_> = rounds.iter().map(|round| round.outage[kind]).collect();
         metrics.push(Metric::lower(median_name, "ms", median_of(outage.clone())));
         metrics.push(Metric::lower(worst_name, "ms", outage.into_iter().fold(0.0, f64::max)));
         let slowest_outages = rounds.iter().map(|round| round.slowest[kind]).collect();
         metrics.push(Metric::lower(slowest_name, "ms", median_of(slowest_outages)));
     }
 
-    let recoveries = rounds.iter().map(|round| round.back).collect();
+    let recoveries = rounds.iter().map(|round| round.recovery).collect();
     metrics.push(Metric::lower("back and caught up, median", "ms", median_of(recoveries)));
     metrics
 }
@@ -154,7 +161,7 @@ fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1000.0
 }
 
-fn locked(stats: &Mutex<Ledger>) -> MutexGuard<'_, Ledger> {
+fn lock_stats(stats: &Mutex<ProbeStats>) -> MutexGuard<'_, ProbeStats> {
     stats.lock().expect("the mutex is not poisoned")
 }
 
@@ -164,8 +171,8 @@ mod tests {
 
     #[test]
     fn metrics_report_the_median_and_the_worst_round() {
-        let round = |put, get| Round { away: [put, get], slowest: [put + 1.0, get + 1.0], back: 50.0 };
-        let metrics = facts(&[round(900.0, 1.0), round(1200.0, 2.0), round(5000.0, 3.0)]);
+        let round = |put, get| Round { outage: [put, get], slowest: [put + 1.0, get + 1.0], recovery: 50.0 };
+        let metrics = round_metrics(&[round(900.0, 1.0), round(1200.0, 2.0), round(5000.0, 3.0)]);
         let value = |name| metrics.iter().find(|metric| metric.name == name).map(|metric| metric.value);
 
         assert_eq!(value("put away, median"), Some(1200.0));

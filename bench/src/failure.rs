@@ -40,12 +40,12 @@ impl Failure {
     }
 
     /// Creates a failure for a well-formed response with wrong contents.
-    pub(crate) fn wrong(message: impl Into<String>) -> Self {
+    pub(crate) fn wrong_response(message: impl Into<String>) -> Self {
         Self { code: "WrongAnswer", message: message.into() }
     }
 
     /// Creates a failure for a missing response after the time limit.
-    pub(crate) fn unanswered(message: impl Into<String>) -> Self {
+    pub(crate) fn timed_out(message: impl Into<String>) -> Self {
         Self { code: UNANSWERED, message: message.into() }
     }
 

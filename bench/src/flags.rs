@@ -8,7 +8,7 @@ use clap::{Args, Parser, Subcommand};
 use crate::access::AccessFlags;
 use crate::bystander::Bystander;
 use crate::compare::Compare;
-use crate::data::Data;
+use crate::data::DataFlags;
 use crate::duration::duration;
 use crate::grpc::Endpoint;
 use crate::progress::Progress;
@@ -51,38 +51,38 @@ pub(crate) struct Flags {
 #[derive(Subcommand)]
 pub(crate) enum Command {
     /// Put random keys, or keys in order
-    Put(Single<put::Put>),
+    Put(WorkloadFlags<put::Put>),
     /// Read one or several keys
-    Range(Single<range::Range>),
+    Range(WorkloadFlags<range::Range>),
     /// Compare-and-swap per-client or shared keys
-    Txn(Single<txn::Txn>),
+    Txn(WorkloadFlags<txn::Txn>),
     /// Grant leases and revoke them
-    Lease(Single<lease::Lease>),
+    Lease(WorkloadFlags<lease::Lease>),
     /// Renew many leases over few streams
-    Keepalive(Single<keepalive::Keepalive>),
+    Keepalive(WorkloadFlags<keepalive::Keepalive>),
     /// Deliver each put to many watchers and verify that no event is lost
-    Watch(Single<watch::Watch>),
+    Watch(WorkloadFlags<watch::Watch>),
     /// Let leases expire, verify that none expires early, and measure the delay
-    Expiry(Single<expiry::Expiry>),
+    Expiry(WorkloadFlags<expiry::Expiry>),
     /// Expire many leases at once and measure the effect on other clients
-    MassExpiry(Single<mass_expiry::MassExpiry>),
+    MassExpiry(WorkloadFlags<mass_expiry::MassExpiry>),
     /// Register instances, and send their heartbeats
-    Registry(Single<registry::Registry>),
+    Registry(WorkloadFlags<registry::Registry>),
     /// Acquire and release per-client or shared locks
-    Lock(Single<lock::Lock>),
+    Lock(WorkloadFlags<lock::Lock>),
     /// Hold idle leases or watchers and measure the memory per object
-    Idle(Single<idle::Idle>),
+    Idle(WorkloadFlags<idle::Idle>),
     /// Write each key of the key space once
-    Load(Single<load::Load>),
+    Load(WorkloadFlags<load::Load>),
     /// Authenticate as many different users, to measure password verification
-    Login(Single<login::Login>),
+    Login(WorkloadFlags<login::Login>),
     #[command(flatten)]
-    Comparing(Comparing),
+    Comparison(ComparisonCommand),
 }
 
 /// Commands that start their own servers.
 #[derive(Subcommand)]
-pub(crate) enum Comparing {
+pub(crate) enum ComparisonCommand {
     /// Start two servers and run workloads on both in turn
     Compare(Box<Compare>),
     /// Start one or two servers and measure how heavy jobs affect other clients
@@ -91,15 +91,15 @@ pub(crate) enum Comparing {
 
 /// One workload on a server that already runs.
 #[derive(Args)]
-pub(crate) struct Single<W: Args> {
+pub(crate) struct WorkloadFlags<W: Args> {
     #[command(flatten)]
-    pub(crate) common: Common,
+    pub(crate) common: CommonFlags,
     #[command(flatten)]
     pub(crate) workload: W,
 }
 
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Common {
+pub(crate) struct CommonFlags {
     /// Addresses of the server; connections are spread over them
     #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<Endpoint>,
@@ -132,7 +132,7 @@ pub(crate) struct Common {
     rate: Option<f64>,
 
     #[command(flatten)]
-    pub(crate) data: Data,
+    pub(crate) data: DataFlags,
 
     /// PID of the server, to measure its CPU time and memory; if repeated, the values are summed
     #[arg(long, value_delimiter = ',')]
@@ -155,14 +155,14 @@ pub(crate) struct Common {
     quiet: bool,
 }
 
-impl Common {
+impl CommonFlags {
     pub(crate) fn session(&self, stop: Stop) -> Result<Session, String> {
         let clients = self.clients as usize;
         let default_duration = if self.total.is_some() { DURATION_WITH_TOTAL } else { DURATION_DEFAULT };
         let access = Arc::new(self.access.read()?);
 
         Ok(Session {
-            endpoints: self.endpoints.iter().map(|endpoint| endpoint.with(&access)).collect(),
+            endpoints: self.endpoints.iter().map(|endpoint| endpoint.with_access(&access)).collect(),
             load: Load {
                 clients,
                 connections: self
@@ -188,7 +188,7 @@ impl Common {
 impl Command {
     /// Splits a single workload's flags into the common ones and its own. Returns other commands as
     /// the error.
-    pub(crate) fn into_single(self) -> Result<(Common, Workload), Comparing> {
+    pub(crate) fn into_single(self) -> Result<(CommonFlags, Workload), ComparisonCommand> {
         Ok(match self {
             Self::Put(single) => (single.common, Workload::Put(single.workload)),
             Self::Range(single) => (single.common, Workload::Range(single.workload)),
@@ -203,7 +203,7 @@ impl Command {
             Self::Idle(single) => (single.common, Workload::Idle(single.workload)),
             Self::Load(single) => (single.common, Workload::Load(single.workload)),
             Self::Login(single) => (single.common, Workload::Login(single.workload)),
-            Self::Comparing(command) => return Err(command),
+            Self::Comparison(command) => return Err(command),
         })
     }
 }

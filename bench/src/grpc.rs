@@ -50,7 +50,7 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    pub(crate) fn with(&self, access: &Arc<Access>) -> Self {
+    pub(crate) fn with_access(&self, access: &Arc<Access>) -> Self {
         Self { access: access.clone(), ..self.clone() }
     }
 }

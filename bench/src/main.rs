@@ -47,11 +47,11 @@ mod run;
 mod runtime;
 mod session;
 mod sides;
-mod span;
 mod status;
 mod stop;
 mod table;
 mod tally;
+mod usage;
 mod users;
 mod workload;
 
@@ -61,7 +61,7 @@ use clap::Parser;
 
 use crate::comparison::{Comparison, Format};
 use crate::failure::Failure;
-use crate::flags::{Common, Comparing, Flags};
+use crate::flags::{CommonFlags, ComparisonCommand, Flags};
 use crate::runtime::runtime;
 use crate::stop::Stop;
 use crate::workload::Workload;
@@ -69,48 +69,50 @@ use crate::workload::Workload;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const BAD: u8 = 1;
-const NOT_RUN: u8 = 2;
+const EXIT_FAILED: u8 = 1;
+const EXIT_NOT_RUN: u8 = 2;
 
 fn main() -> ExitCode {
     child::kill_all_on_panic();
 
     let result = match Flags::parse().command.into_single() {
         Ok((common, workload)) => {
-            runtime(common.threads).and_then(|rt| rt.block_on(single(&common, &workload)))
+            runtime(common.threads).and_then(|rt| rt.block_on(run_workload(&common, &workload)))
         }
-        Err(Comparing::Compare(command)) => runtime(command.threads)
-            .and_then(|rt| rt.block_on(both(async |stop| command.run(stop).await, command.output.format()))),
-        Err(Comparing::Bystander(command)) => runtime(1)
-            .and_then(|rt| rt.block_on(both(async |stop| command.run(stop).await, command.output.format()))),
+        Err(ComparisonCommand::Compare(command)) => runtime(command.threads).and_then(|rt| {
+            rt.block_on(run_comparison(async |stop| command.run(stop).await, command.output.format()))
+        }),
+        Err(ComparisonCommand::Bystander(command)) => runtime(1).and_then(|rt| {
+            rt.block_on(run_comparison(async |stop| command.run(stop).await, command.output.format()))
+        }),
     };
 
     let (code, message) = match result {
         Ok(None) => return ExitCode::SUCCESS,
-        Ok(Some(problem)) => (BAD, problem),
-        Err(failure) => (NOT_RUN, failure.to_string()),
+        Ok(Some(problem)) => (EXIT_FAILED, problem),
+        Err(failure) => (EXIT_NOT_RUN, failure.to_string()),
     };
-    report::remark(&format!("tenure-bench: {message}"));
+    report::print_stderr(&format!("tenure-bench: {message}"));
     ExitCode::from(code)
 }
 
-async fn single(common: &Common, workload: &Workload) -> Result<Option<String>, Failure> {
+async fn run_workload(common: &CommonFlags, workload: &Workload) -> Result<Option<String>, Failure> {
     let stop =
         Stop::on_signals().map_err(|error| Failure::setup(format!("cannot listen for signals: {error}")))?;
     let session = common.session(stop).map_err(Failure::setup)?;
 
     let outcome = workload.run(&session).await?;
     report::print(&if common.json { report::json(&outcome) } else { report::text(&outcome) });
-    Ok(outcome.complaint(common.max_error_share))
+    Ok(outcome.failure_reason(common.max_error_share))
 }
 
-async fn both(
+async fn run_comparison(
     run: impl AsyncFnOnce(Stop) -> Result<(Comparison, Option<String>), Failure>,
     format: Format,
 ) -> Result<Option<String>, Failure> {
     let stop =
         Stop::on_signals().map_err(|error| Failure::setup(format!("cannot listen for signals: {error}")))?;
     let (comparison, problem) = run(stop).await?;
-    report::print(&comparison.show(format));
+    report::print(&comparison.render(format));
     Ok(problem)
 }

@@ -6,8 +6,8 @@ use serde::Serialize;
 use crate::failure::{DISCONNECTED, UNANSWERED};
 use crate::run::Measured;
 use crate::session::Session;
-use crate::span::Span;
 use crate::tally::Errors;
+use crate::usage::Usage;
 
 /// The result of one workload on one server.
 pub(crate) struct Outcome {
@@ -18,13 +18,13 @@ pub(crate) struct Outcome {
     /// plural name.
     pub(crate) operations: u64,
     pub(crate) unit: &'static str,
-    pub(crate) span: Span,
+    pub(crate) usage: Usage,
     /// The workload's main latency.
     pub(crate) latency: Histogram<u64>,
     /// Latencies by kind of response.
     pub(crate) kinds: Vec<(&'static str, Histogram<u64>)>,
     pub(crate) errors: Errors,
-    pub(crate) facts: Vec<Metric>,
+    pub(crate) extra_metrics: Vec<Metric>,
     /// Guarantees that the server broke. Any of them fails the run.
     pub(crate) violations: Vec<String>,
     /// Operations per second are meaningful. They are not if the workload waits for timers.
@@ -60,14 +60,14 @@ impl Metric {
         Self { name, unit, value, better: Better::Lower }
     }
 
-    pub(crate) fn neither(name: &'static str, unit: &'static str, value: f64) -> Self {
+    pub(crate) fn neutral(name: &'static str, unit: &'static str, value: f64) -> Self {
         Self { name, unit, value, better: Better::Neither }
     }
 }
 
 impl Outcome {
     /// Creates the outcome of a typical workload, in which each response is one operation.
-    pub(crate) fn of_requests(session: &Session, workload: impl Into<String>, measured: Measured) -> Self {
+    pub(crate) fn from_requests(session: &Session, workload: impl Into<String>, measured: Measured) -> Self {
         let latency = measured.counts.all();
         Self {
             workload: workload.into(),
@@ -75,34 +75,34 @@ impl Outcome {
             connections: session.load.connections,
             operations: latency.len(),
             unit: "requests",
-            span: measured.span,
+            usage: measured.usage,
             latency,
             kinds: measured.counts.kinds,
             errors: measured.counts.errors,
-            facts: Vec::new(),
+            extra_metrics: Vec::new(),
             violations: Vec::new(),
             has_throughput: true,
         }
     }
 
     pub(crate) fn per_second(&self) -> f64 {
-        self.operations as f64 / self.span.elapsed.as_secs_f64().max(1e-9)
+        self.operations as f64 / self.usage.elapsed.as_secs_f64().max(1e-9)
     }
 
     /// Returns the servers' CPU time per operation in microseconds.
     pub(crate) fn server_cpu_us(&self) -> Option<f64> {
-        let server = self.span.server?;
+        let server = self.usage.server?;
         (self.operations > 0).then(|| server.cpu.as_secs_f64() * 1e6 / self.operations as f64)
     }
 
     /// Returns the CPU time per operation of the servers' busiest thread in microseconds.
     pub(crate) fn busiest_thread_us(&self) -> Option<f64> {
-        let busiest = self.span.busiest_thread?;
+        let busiest = self.usage.busiest_thread?;
         (self.operations > 0).then(|| busiest.as_secs_f64() * 1e6 / self.operations as f64)
     }
 
     pub(crate) fn client_cpu_us(&self) -> f64 {
-        self.span.client_cpu.as_secs_f64() * 1e6 / self.operations.max(1) as f64
+        self.usage.client_cpu.as_secs_f64() * 1e6 / self.operations.max(1) as f64
     }
 
     /// Returns the numbers by which servers are compared.
@@ -122,22 +122,22 @@ impl Outcome {
         if let Some(cpu_us) = self.busiest_thread_us().filter(|_| self.has_throughput) {
             metrics.push(Metric::lower("busiest thread", "µs/op", cpu_us));
         }
-        if let Some(server) = self.span.server {
+        if let Some(server) = self.usage.server {
             metrics.push(Metric::lower("peak RSS", "MiB", server.peak_rss_bytes as f64 / MIB));
         }
 
-        metrics.extend(self.facts.iter().cloned());
+        metrics.extend(self.extra_metrics.iter().cloned());
         metrics
     }
 
     /// Returns the reason why the run failed, or `None` if it is valid.
-    pub(crate) fn complaint(&self, error_share_max: f64) -> Option<String> {
+    pub(crate) fn failure_reason(&self, error_share_max: f64) -> Option<String> {
         if let Some(violation) = self.violations.first() {
             return Some(violation.clone());
         }
 
         let errors = self.errors.total();
-        let example = self.errors.main().map(|failure| failure.to_string()).unwrap_or_default();
+        let example = self.errors.most_frequent().map(|failure| failure.to_string()).unwrap_or_default();
         if self.operations == 0 {
             return Some(format!("no operation succeeded; {errors} errors {example}"));
         }
@@ -175,7 +175,7 @@ pub(crate) mod tests {
             connections: 4,
             operations,
             unit: "requests",
-            span: Span {
+            usage: Usage {
                 elapsed,
                 client_cpu: Duration::from_millis(20),
                 server: Some(server),
@@ -184,7 +184,7 @@ pub(crate) mod tests {
             latency: counts.all(),
             kinds: counts.kinds,
             errors: Errors::default(),
-            facts: vec![Metric::neither("swapped", "%", 100.0)],
+            extra_metrics: vec![Metric::neutral("swapped", "%", 100.0)],
             violations: Vec::new(),
             has_throughput: true,
         }
@@ -205,21 +205,21 @@ pub(crate) mod tests {
 
     #[test]
     fn run_fails_on_errors_violations_or_no_operations() {
-        assert_eq!(outcome(1000).complaint(0.001), None);
-        assert!(outcome(0).complaint(1.0).is_some());
+        assert_eq!(outcome(1000).failure_reason(0.001), None);
+        assert!(outcome(0).failure_reason(1.0).is_some());
 
         let mut few_errors = outcome(10_000);
         few_errors.errors.add(&Failure::status("14", "busy"), 5);
-        assert_eq!(few_errors.complaint(0.001), None);
+        assert_eq!(few_errors.failure_reason(0.001), None);
         few_errors.errors.add(&Failure::status("14", "busy"), 50);
-        assert!(few_errors.complaint(0.001).is_some_and(|text| text.contains("Unavailable: busy")));
+        assert!(few_errors.failure_reason(0.001).is_some_and(|text| text.contains("Unavailable: busy")));
 
         let mut disconnected = outcome(1_000_000);
         disconnected.errors.add(&Failure::disconnected("gone"), 1);
-        assert!(disconnected.complaint(0.001).is_some());
+        assert!(disconnected.failure_reason(0.001).is_some());
 
         let mut lossy = outcome(1000);
         lossy.violations.push("3 events lost".into());
-        assert_eq!(lossy.complaint(1.0).as_deref(), Some("3 events lost"));
+        assert_eq!(lossy.failure_reason(1.0).as_deref(), Some("3 events lost"));
     }
 }

@@ -8,15 +8,15 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use rustls::ClientConfig;
 
-use crate::catch_up::{Absence, CatchUp};
-use crate::cluster::{Cluster, Starting};
-use crate::data::Data;
+use crate::catch_up::{CatchUp, OutageMode};
+use crate::cluster::{Cluster, ClusterOptions};
+use crate::data::DataFlags;
 use crate::duration::duration;
 use crate::failover::Failover;
 use crate::failure::Failure;
 use crate::outcome::Outcome;
 use crate::progress::Progress;
-use crate::restart::{self, Ending};
+use crate::restart::{self, StopSignal};
 use crate::run::Limit;
 use crate::session::{Load, Session, connections_for};
 use crate::stop::Stop;
@@ -25,10 +25,10 @@ use crate::workload::{
 };
 
 /// Number of callers for workloads that do not depend on `--clients`.
-const CLIENTS_OF_ONCE: usize = 64;
+const FIXED_CLIENTS: usize = 64;
 /// Number of callers that write during the `watch` workload.
 const PUTTERS: usize = 4;
-const ONCE_LIMIT: Duration = Duration::from_secs(900);
+const RESTART_LOAD_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The workloads of a comparison, their duration and the number of members.
 #[derive(Args)]
@@ -66,7 +66,7 @@ pub(crate) struct Plan {
     ready_limit: Duration,
 
     #[command(flatten)]
-    data: Data,
+    data: DataFlags,
 
     /// Number of keys to load for `restart`
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
@@ -77,8 +77,8 @@ pub(crate) struct Plan {
     restart_batch: u64,
 
     /// Signal that stops the servers for `restart`
-    #[arg(long, value_enum, default_value_t = Ending::Kill)]
-    restart_by: Ending,
+    #[arg(long, value_enum, default_value_t = StopSignal::Kill)]
+    restart_by: StopSignal,
 
     /// Number of leases for `expiry`
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
@@ -101,8 +101,8 @@ pub(crate) struct Plan {
     catch_up_writes: u64,
 
     /// Method of stopping the follower for `catch-up`
-    #[arg(long, value_enum, default_value_t = Absence::Kill)]
-    catch_up_by: Absence,
+    #[arg(long, value_enum, default_value_t = OutageMode::Kill)]
+    catch_up_by: OutageMode,
 
     /// Number of leases for `mass-expiry`
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
@@ -158,13 +158,13 @@ enum Kind {
 
 /// One workload with one number of clients.
 #[derive(Clone, Copy)]
-pub(crate) struct Cell {
+pub(crate) struct Case {
     kind: Kind,
     pub(crate) clients: usize,
 }
 
 /// The action for a case: a workload that only sends requests, or a test that also stops servers.
-enum Deed {
+enum Action {
     Workload(Workload),
     Restart,
     Failover,
@@ -173,11 +173,11 @@ enum Deed {
 
 impl Plan {
     /// Returns the settings for starting the servers of one side.
-    pub(crate) fn starting(&self, tls: Option<Arc<ClientConfig>>, stop: &Stop) -> Starting {
-        Starting {
+    pub(crate) fn cluster_options(&self, tls: Option<Arc<ClientConfig>>, stop: &Stop) -> ClusterOptions {
+        ClusterOptions {
             members: usize::from(self.members),
             dir: self.dir(),
-            ready_limit: self.ready_limit,
+            ready_timeout: self.ready_limit,
             tls,
             stop: stop.clone(),
         }
@@ -187,49 +187,49 @@ impl Plan {
         self.dir.clone().unwrap_or_else(std::env::temp_dir)
     }
 
-    pub(crate) fn cells(&self) -> Vec<Cell> {
+    pub(crate) fn cases(&self) -> Vec<Case> {
         let cases = |kind: &Kind| {
-            let sizes = if kind.counts_clients() {
+            let sizes = if kind.scales_with_clients() {
                 self.clients.iter().map(|clients| *clients as usize).collect()
             } else {
-                vec![CLIENTS_OF_ONCE]
+                vec![FIXED_CLIENTS]
             };
-            sizes.into_iter().map(|clients| Cell { kind: *kind, clients }).collect::<Vec<_>>()
+            sizes.into_iter().map(|clients| Case { kind: *kind, clients }).collect::<Vec<_>>()
         };
         self.workloads.iter().flat_map(cases).collect()
     }
 
     pub(crate) async fn measure(
         &self,
-        case: Cell,
+        case: Case,
         cluster: &mut Cluster,
         stop: &Stop,
     ) -> Result<Outcome, Failure> {
         let session = self.session(case, cluster, stop).map_err(Failure::setup)?;
 
-        match self.deed(case, session.endpoints.len()) {
-            Deed::Workload(workload) => workload.run(&session).await,
-            Deed::Restart => {
+        match self.action(case, session.endpoints.len()) {
+            Action::Workload(workload) => workload.run(&session).await,
+            Action::Restart => {
                 let load = load::Load { batch: self.restart_batch };
                 restart::measure(cluster, &session, &load, self.restart_by).await
             }
-            Deed::Failover => {
+            Action::Failover => {
                 let rounds = self.failover_rounds;
                 let rate = self.failover_rate;
-                Failover { rounds, rate, limit: self.ready_limit }.measure(cluster, &session).await
+                Failover { rounds, rate, timeout: self.ready_limit }.measure(cluster, &session).await
             }
-            Deed::CatchUp => {
+            Action::CatchUp => {
                 let writes = self.catch_up_writes;
                 let mode = self.catch_up_by;
-                CatchUp { writes, by: mode, limit: self.ready_limit }.measure(cluster, &session).await
+                CatchUp { writes, mode, timeout: self.ready_limit }.measure(cluster, &session).await
             }
         }
     }
 
-    fn session(&self, case: Cell, cluster: &Cluster, stop: &Stop) -> Result<Session, String> {
+    fn session(&self, case: Case, cluster: &Cluster, stop: &Stop) -> Result<Session, String> {
         let (clients, warmup, duration, keys) = match case.kind {
             Kind::Watch => (PUTTERS, self.warmup, self.duration, self.data.keys),
-            Kind::Restart => (case.clients, Duration::ZERO, ONCE_LIMIT, self.restart_keys),
+            Kind::Restart => (case.clients, Duration::ZERO, RESTART_LOAD_TIMEOUT, self.restart_keys),
             _ => (case.clients, self.warmup, self.duration, self.data.keys),
         };
         let rate = (case.kind == Kind::MassExpiry).then_some(f64::from(self.mass_expiry_rate));
@@ -251,14 +251,13 @@ impl Plan {
         })
     }
 
-    fn deed(&self, case: Cell, endpoints: usize) -> Deed {
+    fn action(&self, case: Case, endpoints: usize) -> Action {
         let range = range::Range::default;
-        let idle =
-            |kind| idle::Idle { what: kind, count: self.idle_count, streams: None, hold: self.duration };
+        let idle = |kind| idle::Idle { kind, count: self.idle_count, streams: None, hold: self.duration };
         // The clients are split into streams, each with a window of unanswered renewals.
         let window = case.clients.div_ceil(connections_for(case.clients, endpoints)) as u32;
 
-        Deed::Workload(match case.kind {
+        Action::Workload(match case.kind {
             Kind::Put => Workload::Put(put::Put { sequential: false }),
             Kind::PutSequential => Workload::Put(put::Put { sequential: true }),
             Kind::Range => Workload::Range(range()),
@@ -282,11 +281,11 @@ impl Plan {
                 ttl: self.mass_expiry_ttl,
                 ..Default::default()
             }),
-            Kind::IdleLeases => Workload::Idle(idle(idle::What::Leases)),
-            Kind::IdleWatchers => Workload::Idle(idle(idle::What::Watchers)),
-            Kind::Restart => return Deed::Restart,
-            Kind::Failover => return Deed::Failover,
-            Kind::CatchUp => return Deed::CatchUp,
+            Kind::IdleLeases => Workload::Idle(idle(idle::ObjectKind::Leases)),
+            Kind::IdleWatchers => Workload::Idle(idle(idle::ObjectKind::Watchers)),
+            Kind::Restart => return Action::Restart,
+            Kind::Failover => return Action::Failover,
+            Kind::CatchUp => return Action::CatchUp,
         })
     }
 }
@@ -294,7 +293,7 @@ impl Plan {
 impl Kind {
     /// Returns whether the workload's size is a number of clients. Other workloads run only once
     /// per round.
-    fn counts_clients(self) -> bool {
+    fn scales_with_clients(self) -> bool {
         match self {
             Self::Expiry
             | Self::MassExpiry
@@ -320,7 +319,7 @@ impl Kind {
     }
 }
 
-impl Cell {
+impl Case {
     pub(crate) fn label(self) -> String {
         let name = self.kind.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
         format!("{name} {}", self.clients)
@@ -343,8 +342,8 @@ mod tests {
     fn only_scalable_workloads_repeat_per_client_count() {
         let flags = ["plan", "--workloads", "put,range-100,restart,failover", "--clients", "8,16"];
         let plan = Flags::try_parse_from(flags).unwrap().plan;
-        let labels: Vec<_> = plan.cells().into_iter().map(Cell::label).collect();
+        let labels: Vec<_> = plan.cases().into_iter().map(Case::label).collect();
         assert_eq!(labels, ["put 8", "put 16", "range-100 8", "range-100 16", "restart 64", "failover 64"]);
-        assert!(matches!(plan.deed(plan.cells()[4], 1), Deed::Restart));
+        assert!(matches!(plan.action(plan.cases()[4], 1), Action::Restart));
     }
 }

@@ -18,7 +18,7 @@ use crate::tally::Counts;
 
 /// Time limit of a call. It is longer than the server's own request timeout, so that the server's
 /// error is received.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of unanswered calls per probe. At this limit no further calls are sent.
 const CALLS_MAX: usize = 10_000;
 
@@ -33,7 +33,7 @@ const KINDS: [(Kind, &str); 2] = [(Kind::Put, "put"), (Kind::Get, "get")];
 
 /// The responses of one member, or of all members together, to one kind of call.
 #[derive(Clone, Copy, Debug)]
-struct Answers {
+struct GapTracker {
     last: Instant,
     longest: Duration,
     /// Send time of the latest successful call.
@@ -41,18 +41,18 @@ struct Answers {
 }
 
 /// The records of all probes.
-pub(crate) struct Ledger {
-    anywhere: [Answers; 2],
-    members: Vec<[Answers; 2]>,
+pub(crate) struct ProbeStats {
+    cluster: [GapTracker; 2],
+    members: Vec<[GapTracker; 2]>,
     counts: Counts,
 }
 
-impl Answers {
-    fn none_yet(now: Instant) -> Self {
+impl GapTracker {
+    fn new(now: Instant) -> Self {
         Self { last: now, longest: Duration::ZERO, sent: None }
     }
 
-    fn note(&mut self, sent: Instant, now: Instant) {
+    fn record(&mut self, sent: Instant, now: Instant) {
         self.longest = self.longest(now);
         self.last = now;
         self.sent = self.sent.max(Some(sent));
@@ -63,32 +63,32 @@ impl Answers {
     }
 }
 
-impl Ledger {
+impl ProbeStats {
     pub(crate) fn new(members: usize) -> Self {
-        let empty = [Answers::none_yet(Instant::now()); 2];
-        Self { anywhere: empty, members: vec![empty; members], counts: Counts::default() }
+        let empty = [GapTracker::new(Instant::now()); 2];
+        Self { cluster: empty, members: vec![empty; members], counts: Counts::default() }
     }
 
-    fn succeeded(&mut self, member: usize, kind: Kind, sent: Instant, now: Instant) {
-        self.anywhere[kind as usize].note(sent, now);
-        self.members[member][kind as usize].note(sent, now);
+    fn record_success(&mut self, member: usize, kind: Kind, sent: Instant, now: Instant) {
+        self.cluster[kind as usize].record(sent, now);
+        self.members[member][kind as usize].record(sent, now);
         self.counts.record(KINDS[kind as usize].1, now.saturating_duration_since(sent));
     }
 
     /// Resets the longest gaps. New gaps count from the last success of each member.
-    pub(crate) fn forget_gaps(&mut self) {
-        for tracker in self.anywhere.iter_mut().chain(self.members.iter_mut().flatten()) {
+    pub(crate) fn reset_gaps(&mut self) {
+        for tracker in self.cluster.iter_mut().chain(self.members.iter_mut().flatten()) {
             tracker.longest = Duration::ZERO;
         }
     }
 
     /// Returns the longest times without a successful put and get at any member.
-    pub(crate) fn longest_anywhere(&self, now: Instant) -> [Duration; 2] {
-        self.anywhere.map(|tracker| tracker.longest(now))
+    pub(crate) fn longest_cluster_gap(&self, now: Instant) -> [Duration; 2] {
+        self.cluster.map(|tracker| tracker.longest(now))
     }
 
     /// Returns the longest times without a successful put and get at a single one of `members`.
-    pub(crate) fn longest_of(&self, members: &[usize], now: Instant) -> [Duration; 2] {
+    pub(crate) fn longest_member_gap(&self, members: &[usize], now: Instant) -> [Duration; 2] {
         let longest =
             |kind: Kind| members.iter().map(|member| self.members[*member][kind as usize].longest(now)).max();
         [longest(Kind::Put), longest(Kind::Get)].map(Option::unwrap_or_default)
@@ -96,7 +96,7 @@ impl Ledger {
 
     /// Returns a description of a member that has not answered a call sent after `since`, or `None`
     /// if all have.
-    pub(crate) fn unserved(&self, members: &[usize], since: Instant) -> Option<String> {
+    pub(crate) fn find_unavailable(&self, members: &[usize], since: Instant) -> Option<String> {
         let kinds = members.iter().flat_map(|member| KINDS.map(|(kind, name)| (*member, kind, name)));
         let mut unavailable =
             kinds.filter(|(member, kind, _)| self.members[*member][*kind as usize].sent < Some(since));
@@ -111,7 +111,7 @@ impl Ledger {
 
 /// Starts probes that send `rate` puts and `rate` gets per second to every member. Dropping the
 /// tasks stops them.
-pub(crate) fn start(session: &Session, rate: u32, stats: &Arc<Mutex<Ledger>>) -> JoinSet<()> {
+pub(crate) fn start(session: &Session, rate: u32, stats: &Arc<Mutex<ProbeStats>>) -> JoinSet<()> {
     let mut probes = JoinSet::new();
     for (member, endpoint) in session.endpoints.iter().enumerate() {
         for (kind, _) in KINDS {
@@ -119,12 +119,12 @@ pub(crate) fn start(session: &Session, rate: u32, stats: &Arc<Mutex<Ledger>>) ->
                 member,
                 kind,
                 endpoint: endpoint.clone(),
-                ledger: stats.clone(),
+                stats: stats.clone(),
                 keys: session.keys.clone(),
                 values: session.values(),
-                random: session.random(2 * member + kind as usize),
+                rng: session.rng(2 * member + kind as usize),
             };
-            probes.spawn(probe.repeat(Duration::from_secs(1) / rate));
+            probes.spawn(probe.run(Duration::from_secs(1) / rate));
         }
     }
     probes
@@ -134,14 +134,14 @@ struct Probe {
     member: usize,
     kind: Kind,
     endpoint: Endpoint,
-    ledger: Arc<Mutex<Ledger>>,
+    stats: Arc<Mutex<ProbeStats>>,
     keys: Keys,
     values: Values,
-    random: SmallRng,
+    rng: SmallRng,
 }
 
 impl Probe {
-    async fn repeat(mut self, period: Duration) {
+    async fn run(mut self, period: Duration) {
         let mut ticks = interval(period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
@@ -160,8 +160,10 @@ impl Probe {
             }
 
             if connection.is_none() {
-                connection =
-                    Connection::open(&self.endpoint).await.map_err(|failure| self.failed(&failure)).ok();
+                connection = Connection::open(&self.endpoint)
+                    .await
+                    .map_err(|failure| self.record_failure(&failure))
+                    .ok();
                 generation += 1;
             }
 
@@ -177,11 +179,11 @@ impl Probe {
         connection: &Connection,
         generation: u64,
     ) -> impl Future<Output = Option<u64>> + Send + use<> {
-        let key = self.keys.random(&mut self.random);
-        let value = self.values.random(&mut self.random);
+        let key = self.keys.random(&mut self.rng);
+        let value = self.values.random(&mut self.rng);
         let member = self.member;
         let kind = self.kind;
-        let stats = self.ledger.clone();
+        let stats = self.stats.clone();
         let mut put = connection.method(PUT);
         let mut range = connection.method(RANGE);
 
@@ -193,12 +195,12 @@ impl Probe {
                     Kind::Get => range.call(&RangeRequest { key, ..Default::default() }).await,
                 }
             };
-            let timed_out = || Failure::unanswered(format!("no response within {ANSWER_LIMIT:?}"));
-            let response = timeout(ANSWER_LIMIT, call).await.unwrap_or_else(|_| Err(timed_out()));
+            let timed_out = || Failure::timed_out(format!("no response within {RESPONSE_TIMEOUT:?}"));
+            let response = timeout(RESPONSE_TIMEOUT, call).await.unwrap_or_else(|_| Err(timed_out()));
 
             let mut stats = stats.lock().expect("the mutex is not poisoned");
             match response {
-                Ok(_) => stats.succeeded(member, kind, sent, Instant::now()),
+                Ok(_) => stats.record_success(member, kind, sent, Instant::now()),
                 Err(failure) => {
                     stats.counts.errors.add(&failure, 1);
                     return failure.is_disconnected().then_some(generation);
@@ -208,8 +210,8 @@ impl Probe {
         }
     }
 
-    fn failed(&self, failure: &Failure) {
-        self.ledger.lock().expect("the mutex is not poisoned").counts.errors.add(failure, 1);
+    fn record_failure(&self, failure: &Failure) {
+        self.stats.lock().expect("the mutex is not poisoned").counts.errors.add(failure, 1);
     }
 }
 
@@ -219,39 +221,39 @@ mod tests {
 
     #[test]
     fn longest_gap_is_tracked_per_member_and_cluster() {
-        let mut stats = Ledger::new(2);
+        let mut stats = ProbeStats::new(2);
         let start = Instant::now() + Duration::from_secs(1);
         let at = |ms| start + Duration::from_millis(ms);
-        let mut put = |member, ms| stats.succeeded(member, Kind::Put, at(ms), at(ms));
+        let mut put = |member, ms| stats.record_success(member, Kind::Put, at(ms), at(ms));
         put(0, 0);
         put(1, 0);
-        stats.forget_gaps();
+        stats.reset_gaps();
 
-        let mut put = |member, ms| stats.succeeded(member, Kind::Put, at(ms), at(ms));
+        let mut put = |member, ms| stats.record_success(member, Kind::Put, at(ms), at(ms));
         put(0, 300);
         put(1, 700);
         put(0, 800);
 
-        assert_eq!(stats.longest_anywhere(at(800))[0], Duration::from_millis(400));
-        assert_eq!(stats.longest_of(&[0], at(800))[0], Duration::from_millis(500));
-        assert_eq!(stats.longest_of(&[0, 1], at(800))[0], Duration::from_millis(700));
+        assert_eq!(stats.longest_cluster_gap(at(800))[0], Duration::from_millis(400));
+        assert_eq!(stats.longest_member_gap(&[0], at(800))[0], Duration::from_millis(500));
+        assert_eq!(stats.longest_member_gap(&[0, 1], at(800))[0], Duration::from_millis(700));
         // A gap that has not ended yet counts too.
-        assert_eq!(stats.longest_of(&[1], at(2000))[0], Duration::from_millis(1300));
+        assert_eq!(stats.longest_member_gap(&[1], at(2000))[0], Duration::from_millis(1300));
     }
 
     #[test]
     fn member_is_available_after_a_new_put_and_get() {
-        let mut stats = Ledger::new(2);
+        let mut stats = ProbeStats::new(2);
         let since = Instant::now();
         let before = since.checked_sub(Duration::from_millis(1));
         let after = since + Duration::from_millis(1);
 
-        stats.succeeded(0, Kind::Put, before.unwrap_or(since), after);
-        stats.succeeded(0, Kind::Get, after, after);
-        assert_eq!(stats.unserved(&[0], since).as_deref(), Some("no put succeeded at member 0"));
+        stats.record_success(0, Kind::Put, before.unwrap_or(since), after);
+        stats.record_success(0, Kind::Get, after, after);
+        assert_eq!(stats.find_unavailable(&[0], since).as_deref(), Some("no put succeeded at member 0"));
 
-        stats.succeeded(0, Kind::Put, after, after);
-        assert_eq!(stats.unserved(&[0], since), None);
-        assert!(stats.unserved(&[0, 1], since).is_some());
+        stats.record_success(0, Kind::Put, after, after);
+        assert_eq!(stats.find_unavailable(&[0], since), None);
+        assert!(stats.find_unavailable(&[0, 1], since).is_some());
     }
 }

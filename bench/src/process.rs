@@ -20,7 +20,7 @@ impl Sample {
     /// Returns the sum over the processes `pids`.
     pub(crate) fn of(pids: &[u32]) -> Result<Self, Failure> {
         pids.iter().try_fold(Self::default(), |sum, pid| {
-            let sample = Self::of_one(&pid.to_string())?;
+            let sample = Self::of_process(&pid.to_string())?;
             Ok(Self {
                 cpu: sum.cpu + sample.cpu,
                 rss_bytes: sum.rss_bytes + sample.rss_bytes,
@@ -31,10 +31,10 @@ impl Sample {
 
     /// Returns the sample of the load generator itself.
     pub(crate) fn of_self() -> Result<Self, Failure> {
-        Self::of_one("self")
+        Self::of_process("self")
     }
 
-    fn of_one(pid: &str) -> Result<Self, Failure> {
+    fn of_process(pid: &str) -> Result<Self, Failure> {
         let read = |name: &str| {
             let path = format!("/proc/{pid}/{name}");
             fs::read_to_string(&path).map_err(|error| {
@@ -47,7 +47,7 @@ impl Sample {
         let parse_error = |file: &str| Failure::setup(format!("cannot parse /proc/{pid}/{file}"));
         let ticks = cpu_ticks(&stat).ok_or_else(|| parse_error("stat"))?;
         Ok(Self {
-            cpu: ticks_time(ticks),
+            cpu: ticks_to_duration(ticks),
             rss_bytes: status_bytes(&status, "VmRSS:").ok_or_else(|| parse_error("status"))?,
             peak_rss_bytes: status_bytes(&status, "VmHWM:").ok_or_else(|| parse_error("status"))?,
         })
@@ -71,7 +71,7 @@ impl ThreadTimes {
         let threads = |pid: &u32| fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
         let time = |thread: fs::DirEntry| {
             let ticks = cpu_ticks(&fs::read_to_string(thread.path().join("stat")).ok()?)?;
-            Some((thread.file_name().to_string_lossy().into_owned(), ticks_time(ticks)))
+            Some((thread.file_name().to_string_lossy().into_owned(), ticks_to_duration(ticks)))
         };
         Self(pids.iter().flat_map(threads).filter_map(time).collect())
     }
@@ -85,7 +85,7 @@ impl ThreadTimes {
     }
 }
 
-fn ticks_time(ticks: u64) -> Duration {
+fn ticks_to_duration(ticks: u64) -> Duration {
     Duration::from_micros(ticks * (1_000_000 / rustix::param::clock_ticks_per_second()))
 }
 

@@ -8,7 +8,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use tokio::task::AbortHandle;
 
 /// Interval between two redraws. It is long because drawing takes CPU time from the server.
-const REDRAW_EVERY: Duration = Duration::from_millis(250);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Setting that shows or hides all progress bars.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ fn draw(
     let task = tokio::spawn(async move {
         let start = Instant::now();
         loop {
-            tokio::time::sleep(REDRAW_EVERY).await;
+            tokio::time::sleep(REDRAW_INTERVAL).await;
             let count = done.load(Ordering::Relaxed);
             let elapsed = start.elapsed();
             let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);

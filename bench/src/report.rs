@@ -18,7 +18,7 @@ pub(crate) fn print(text: &str) {
 }
 
 /// Writes a message to standard error, so that standard output contains only results.
-pub(crate) fn remark(text: &str) {
+pub(crate) fn print_stderr(text: &str) {
     writeln!(std::io::stderr().lock(), "{text}").ok();
 }
 
@@ -39,13 +39,13 @@ pub(crate) fn text(outcome: &Outcome) -> String {
     ]);
 
     let operations = number(outcome.operations as f64);
-    let seconds = outcome.span.elapsed.as_secs_f64();
+    let seconds = outcome.usage.elapsed.as_secs_f64();
     let rate =
         if outcome.has_throughput { format!(": {}/s", number(outcome.per_second())) } else { String::new() };
     lines.row(vec![outcome.unit.to_owned(), format!("{operations} in {seconds:.2} s{rate}")]);
     lines.row(vec!["errors".to_owned(), errors_text(&outcome.errors)]);
 
-    if let Some(server) = outcome.span.server {
+    if let Some(server) = outcome.usage.server {
         let cpu = cpu_text(
             outcome.server_cpu_us().filter(|_| outcome.has_throughput),
             server.cpu.as_secs_f64() / seconds,
@@ -59,13 +59,13 @@ pub(crate) fn text(outcome: &Outcome) -> String {
         }
     }
 
-    let client_cores = outcome.span.client_cpu.as_secs_f64() / seconds;
+    let client_cores = outcome.usage.client_cpu.as_secs_f64() / seconds;
     lines.row(vec![
         "client".to_owned(),
         cpu_text(outcome.has_throughput.then(|| outcome.client_cpu_us()), client_cores),
     ]);
 
-    for metric in &outcome.facts {
+    for metric in &outcome.extra_metrics {
         lines.row(vec![metric.name.to_owned(), format!("{} {}", number(metric.value), metric.unit)]);
     }
     for violation in &outcome.violations {
@@ -81,7 +81,8 @@ pub(crate) fn text(outcome: &Outcome) -> String {
 
 /// Returns one outcome as a JSON object on one line.
 pub(crate) fn json(outcome: &Outcome) -> String {
-    let mut text = serde_json::to_string(&Object::of(outcome)).expect("plain numbers and strings are JSON");
+    let mut text =
+        serde_json::to_string(&JsonReport::of(outcome)).expect("plain numbers and strings are JSON");
     text.push('\n');
     text
 }
@@ -114,7 +115,7 @@ fn latencies(outcome: &Outcome) -> Table {
 }
 
 #[derive(Serialize)]
-struct Object<'a> {
+struct JsonReport<'a> {
     workload: &'a str,
     clients: usize,
     connections: usize,
@@ -135,14 +136,14 @@ struct Object<'a> {
     client_cpu_us_per_op: f64,
 }
 
-impl<'a> Object<'a> {
+impl<'a> JsonReport<'a> {
     fn of(outcome: &'a Outcome) -> Self {
         let errors = || outcome.errors.0.iter();
         Self {
             workload: &outcome.workload,
             clients: outcome.clients,
             connections: outcome.connections,
-            elapsed_s: outcome.span.elapsed.as_secs_f64(),
+            elapsed_s: outcome.usage.elapsed.as_secs_f64(),
             unit: outcome.unit,
             operations: outcome.operations,
             throughput_per_s: outcome.per_second(),
@@ -150,12 +151,12 @@ impl<'a> Object<'a> {
             first_errors: errors().map(|(code, (_, example))| (*code, example.as_str())).collect(),
             latency_us: Latency::of(&outcome.latency),
             kinds: outcome.kinds.iter().map(|(kind, histogram)| (*kind, Latency::of(histogram))).collect(),
-            facts: outcome.facts.iter().map(|metric| (metric.name, metric.value)).collect(),
+            facts: outcome.extra_metrics.iter().map(|metric| (metric.name, metric.value)).collect(),
             violations: &outcome.violations,
             server_cpu_us_per_op: outcome.server_cpu_us(),
             server_busiest_thread_us_per_op: outcome.busiest_thread_us(),
-            server_rss_bytes: outcome.span.server.map(|sample| sample.rss_bytes),
-            server_peak_rss_bytes: outcome.span.server.map(|sample| sample.peak_rss_bytes),
+            server_rss_bytes: outcome.usage.server.map(|sample| sample.rss_bytes),
+            server_peak_rss_bytes: outcome.usage.server.map(|sample| sample.peak_rss_bytes),
             client_cpu_us_per_op: outcome.client_cpu_us(),
         }
     }

@@ -21,11 +21,11 @@ use crate::workload::load::Load;
 
 /// Interval between two attempts to read. It is short because it limits the precision of the
 /// result.
-const POLL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Ways to end the servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Ending {
+pub(crate) enum StopSignal {
     /// SIGKILL, to simulate a crash
     Kill,
     /// SIGTERM, for a graceful shutdown
@@ -38,18 +38,18 @@ pub(crate) async fn measure(
     cluster: &mut Cluster,
     session: &Session,
     load: &Load,
-    stop_signal: Ending,
+    stop_signal: StopSignal,
 ) -> Result<Outcome, Failure> {
     let mut outcome = load.run(session).await?;
     let loaded = Sample::of(&cluster.process_ids())?;
-    let signal = if stop_signal == Ending::Kill { Signal::KILL } else { Signal::TERM };
+    let signal = if stop_signal == StopSignal::Kill { Signal::KILL } else { Signal::TERM };
 
     let started = cluster.restart(signal).await?;
     let endpoint = session.endpoints[0].clone();
     let last_key = session.keys.key(outcome.operations.saturating_sub(1));
     let read = RangeRequest { key: last_key, ..Default::default() };
     let connection = cluster
-        .until(POLL, async || {
+        .retry(POLL_INTERVAL, async || {
             let connection = Connection::open(&endpoint).await?;
             connection.method(RANGE).call(&read).await.map(|_| connection)
         })
@@ -70,7 +70,7 @@ pub(crate) async fn measure(
     }
 
     outcome.workload = "restart".to_owned();
-    outcome.facts = vec![
+    outcome.extra_metrics = vec![
         Metric::lower("restart", "ms", downtime.as_secs_f64() * 1000.0),
         Metric::lower("RSS loaded", "MiB", loaded.rss_bytes as f64 / MIB),
         Metric::lower("RSS restarted", "MiB", restarted.rss_bytes as f64 / MIB),

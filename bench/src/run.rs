@@ -15,9 +15,9 @@ use tokio::time::{sleep, sleep_until};
 
 use crate::failure::Failure;
 use crate::progress::{Bar, Progress};
-use crate::span::{Meter, Span};
 use crate::stop::Stop;
 use crate::tally::{Counts, Tally};
+use crate::usage::{Meter, Usage};
 
 /// Time to wait for responses after the end of a run. Later ones count as unanswered.
 const GRACE: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ pub(crate) struct Run {
     start: Instant,
     measured_from: Instant,
     deadline: Instant,
-    turns: AtomicU64,
+    next_number: AtomicU64,
     ended: AtomicBool,
     tally: Tally,
     bar: Bar,
@@ -52,7 +52,7 @@ pub(crate) struct Run {
 
 /// Permission to send one request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Turn {
+pub(crate) struct Ticket {
     /// Number of the ticket, from 0, across all callers.
     pub(crate) number: u64,
     pub(crate) due: Instant,
@@ -61,13 +61,13 @@ pub(crate) struct Turn {
 /// A concurrent caller that sends one request per step.
 pub(crate) trait Caller: Send + 'static {
     /// Sends one request. Returns the kind of response, under which the latency is counted.
-    fn step(&mut self, ticket: Turn) -> impl Future<Output = Result<&'static str, Failure>> + Send;
+    fn step(&mut self, ticket: Ticket) -> impl Future<Output = Result<&'static str, Failure>> + Send;
 }
 
 /// The counts of a run, and its time span.
 pub(crate) struct Measured {
     pub(crate) counts: Counts,
-    pub(crate) span: Span,
+    pub(crate) usage: Usage,
 }
 
 impl Run {
@@ -88,7 +88,7 @@ impl Run {
             start,
             measured_from,
             deadline: measured_from + limit.duration,
-            turns: AtomicU64::new(0),
+            next_number: AtomicU64::new(0),
             ended: AtomicBool::new(false),
             tally: Tally::new(callers),
             bar: progress.start(label, limit.total, limit.warmup + limit.duration),
@@ -102,18 +102,18 @@ impl Run {
     pub(crate) fn spawn<C: Caller>(self: &Arc<Self>, callers: Vec<C>) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         for (caller_id, caller) in callers.into_iter().enumerate() {
-            tasks.spawn(self.clone().repeat(caller_id, caller));
+            tasks.spawn(self.clone().run_caller(caller_id, caller));
         }
         tasks
     }
 
-    async fn repeat<C: Caller>(self: Arc<Self>, caller_id: usize, mut caller: C) {
-        while let Some(ticket) = self.turn() {
+    async fn run_caller<C: Caller>(self: Arc<Self>, caller_id: usize, mut caller: C) {
+        while let Some(ticket) = self.next_ticket() {
             self.wait_until_due(ticket).await;
             match caller.step(ticket).await {
                 Ok(kind) => self.record(caller_id, kind, ticket.due),
                 Err(failure) => {
-                    self.fail(caller_id, &failure);
+                    self.record_failure(caller_id, &failure);
                     if failure.is_disconnected() {
                         return;
                     }
@@ -124,20 +124,20 @@ impl Run {
     }
 
     /// Returns the next ticket, or `None` if the run is over.
-    pub(crate) fn turn(&self) -> Option<Turn> {
+    pub(crate) fn next_ticket(&self) -> Option<Ticket> {
         let now = Instant::now();
         if now >= self.deadline || self.stop.is_set() || self.ended.load(Ordering::Relaxed) {
             return None;
         }
 
-        let number = self.turns.fetch_add(1, Ordering::Relaxed);
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         if self.limit.total.is_some_and(|total| number >= total) {
             return None;
         }
 
         let due =
             self.limit.rate.map_or(now, |rate| self.start + Duration::from_secs_f64(number as f64 / rate));
-        (due < self.deadline).then_some(Turn { number, due })
+        (due < self.deadline).then_some(Ticket { number, due })
     }
 
     /// Ends the run: no more tickets are given. Requests that were already sent still count.
@@ -147,7 +147,7 @@ impl Run {
 
     /// Waits until the ticket is due or the run is stopped. Returns immediately if the ticket is
     /// overdue.
-    pub(crate) async fn wait_until_due(&self, ticket: Turn) {
+    pub(crate) async fn wait_until_due(&self, ticket: Ticket) {
         if self.limit.rate.is_some() && ticket.due > Instant::now() {
             tokio::select! {
                 () = sleep_until(ticket.due.into()) => {}
@@ -166,8 +166,8 @@ impl Run {
     }
 
     /// Counts a failure, even during the warm-up.
-    pub(crate) fn fail(&self, caller_id: usize, failure: &Failure) {
-        self.tally.fail(caller_id, failure);
+    pub(crate) fn record_failure(&self, caller_id: usize, failure: &Failure) {
+        self.tally.record_failure(caller_id, failure);
     }
 
     /// Waits for the tasks and then for `tail`, and returns the measurements. Tasks that are still
@@ -188,7 +188,7 @@ impl Run {
         let meter = Meter::begin(self.measured_from, &self.server_pids)?;
         self.join(tasks).await;
         tail.await;
-        Ok(Measured { span: meter.end()?, counts: self.tally.take() })
+        Ok(Measured { usage: meter.end()?, counts: self.tally.take() })
     }
 
     async fn join(&self, mut tasks: JoinSet<()>) {
@@ -210,8 +210,8 @@ impl Run {
                     Some(Err(error)) => std::panic::resume_unwind(error.into_panic()),
                 },
                 () = &mut overdue => {
-                    let failure = Failure::unanswered(format!("no response within {GRACE:?} after the end of the run"));
-                    for caller_id in 0..tasks.len() { self.fail(caller_id, &failure); }
+                    let failure = Failure::timed_out(format!("no response within {GRACE:?} after the end of the run"));
+                    for caller_id in 0..tasks.len() { self.record_failure(caller_id, &failure); }
                     return tasks.shutdown().await;
                 }
             }

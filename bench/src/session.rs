@@ -14,7 +14,7 @@ use crate::run::{Caller, Limit, Measured, Run};
 use crate::stop::Stop;
 
 /// Time limit for preparations, such as filling keys and granting leases.
-const SETUP_LIMIT: Duration = Duration::from_secs(900);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Number of callers for preparations, enough to keep any server busy.
 const SETUP_CALLERS: usize = 64;
@@ -96,7 +96,7 @@ impl Session {
         connections: &[Connection],
         new_caller: impl Fn(&Connection, usize) -> C,
     ) -> Result<Measured, Failure> {
-        let limit = Limit { total: Some(total), duration: SETUP_LIMIT, warmup: Duration::ZERO, rate: None };
+        let limit = Limit { total: Some(total), duration: SETUP_TIMEOUT, warmup: Duration::ZERO, rate: None };
         let callers = (0..SETUP_CALLERS)
             .map(|index| new_caller(&connections[index % connections.len()], index))
             .collect();
@@ -105,7 +105,7 @@ impl Session {
         let tasks = run.spawn(callers);
         let measured = run.finish(tasks, async {}).await?;
 
-        match measured.counts.errors.main() {
+        match measured.counts.errors.most_frequent() {
             Some(failure) => Err(Failure::setup(format!("{label}: {failure}"))),
             None if measured.counts.all().len() < total => {
                 Err(Failure::setup(format!("{label}: stopped early")))
@@ -115,13 +115,13 @@ impl Session {
     }
 
     /// Returns the random generator for caller number `stream`. It depends only on the seed.
-    pub(crate) fn random(&self, stream: usize) -> SmallRng {
+    pub(crate) fn rng(&self, stream: usize) -> SmallRng {
         SmallRng::seed_from_u64(
             self.load.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(stream as u64),
         )
     }
 
     pub(crate) fn values(&self) -> Values {
-        Values::new(self.value_size, &mut self.random(usize::MAX))
+        Values::new(self.value_size, &mut self.rng(usize::MAX))
     }
 }

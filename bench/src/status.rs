@@ -10,23 +10,23 @@ use crate::grpc::{Connection, Endpoint, decode};
 use crate::paths::RANGE;
 
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns one member's status. Each call uses a new connection, because members may restart
 /// between calls.
-pub(crate) async fn of(endpoint: &Endpoint) -> Result<StatusResponse, Failure> {
+pub(crate) async fn fetch(endpoint: &Endpoint) -> Result<StatusResponse, Failure> {
     let request = async {
         let mut status = Connection::open(endpoint).await?.method(STATUS);
         decode(status.call(&StatusRequest::default()).await?)
     };
-    let timed_out = || Failure::unanswered(format!("{endpoint}: no status within {ANSWER_LIMIT:?}"));
-    timeout(ANSWER_LIMIT, request).await.unwrap_or_else(|_| Err(timed_out()))
+    let timed_out = || Failure::timed_out(format!("{endpoint}: no status within {RESPONSE_TIMEOUT:?}"));
+    timeout(RESPONSE_TIMEOUT, request).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
 /// Checks that the member knows a leader and answers a linearizable read.
-pub(crate) async fn serves(endpoint: &Endpoint) -> Result<(), Failure> {
-    if of(endpoint).await?.leader == 0 {
-        return Err(Failure::wrong("the member has no leader yet"));
+pub(crate) async fn check_ready(endpoint: &Endpoint) -> Result<(), Failure> {
+    if fetch(endpoint).await?.leader == 0 {
+        return Err(Failure::wrong_response("the member has no leader yet"));
     }
     let read = RangeRequest { key: "\0".into(), ..Default::default() };
     Connection::open(endpoint).await?.method(RANGE).call(&read).await.map(drop)
@@ -34,10 +34,10 @@ pub(crate) async fn serves(endpoint: &Endpoint) -> Result<(), Failure> {
 
 /// Returns the number of the leading member. A member that was cut off may still consider itself
 /// the leader, so the one with the newest term counts.
-pub(crate) async fn leader_among(endpoints: &[Endpoint]) -> Result<usize, Failure> {
+pub(crate) async fn find_leader(endpoints: &[Endpoint]) -> Result<usize, Failure> {
     let mut leaders = Vec::new();
     for (number, endpoint) in endpoints.iter().enumerate() {
-        let Ok(status) = of(endpoint).await else { continue };
+        let Ok(status) = fetch(endpoint).await else { continue };
         if status.leader != 0 && status.header.is_some_and(|header| header.member_id == status.leader) {
             leaders.push((status.raft_term, number));
         }
@@ -47,7 +47,7 @@ pub(crate) async fn leader_among(endpoints: &[Endpoint]) -> Result<usize, Failur
         .into_iter()
         .max()
         .map(|(_, number)| number)
-        .ok_or_else(|| Failure::wrong("the cluster has no leader"))
+        .ok_or_else(|| Failure::wrong_response("the cluster has no leader"))
 }
 
 /// The highest Raft indexes that any member reports.
@@ -60,11 +60,11 @@ pub(crate) struct LogEnd {
 pub(crate) async fn log_end(endpoints: &[Endpoint]) -> Result<LogEnd, Failure> {
     let mut highest = None;
     for endpoint in endpoints {
-        let Ok(status) = of(endpoint).await else { continue };
+        let Ok(status) = fetch(endpoint).await else { continue };
         let end = highest.get_or_insert(LogEnd { index: 0, applied_index: 0 });
         end.index = end.index.max(status.raft_index);
         end.applied_index = end.applied_index.max(status.raft_applied_index);
     }
 
-    highest.ok_or_else(|| Failure::unanswered("no member reported its Raft index"))
+    highest.ok_or_else(|| Failure::timed_out("no member reported its Raft index"))
 }

@@ -40,11 +40,11 @@ impl Tally {
 
     /// Counts a response of `kind` for caller number `caller_id`.
     pub(crate) fn record(&self, caller_id: usize, kind: &'static str, latency: Duration) {
-        self.with(caller_id, |counts| counts.record(kind, latency));
+        self.with_shard(caller_id, |counts| counts.record(kind, latency));
     }
 
-    pub(crate) fn fail(&self, caller_id: usize, failure: &Failure) {
-        self.with(caller_id, |counts| counts.errors.add(failure, 1));
+    pub(crate) fn record_failure(&self, caller_id: usize, failure: &Failure) {
+        self.with_shard(caller_id, |counts| counts.errors.add(failure, 1));
     }
 
     /// Removes and returns everything counted so far.
@@ -56,7 +56,7 @@ impl Tally {
         sum
     }
 
-    fn with(&self, caller_id: usize, count: impl FnOnce(&mut Counts)) {
+    fn with_shard(&self, caller_id: usize, count: impl FnOnce(&mut Counts)) {
         let shard = &self.shards[caller_id % self.shards.len()];
         count(&mut shard.lock().expect("the mutex is not poisoned"));
     }
@@ -114,7 +114,7 @@ impl Errors {
     }
 
     /// Returns the most frequent failure, with the message of its first occurrence.
-    pub(crate) fn main(&self) -> Option<Failure> {
+    pub(crate) fn most_frequent(&self) -> Option<Failure> {
         let (code, (_, message)) = self.0.iter().max_by_key(|(_, (count, _))| *count)?;
         Some(Failure { code, message: message.clone() })
     }
@@ -137,14 +137,14 @@ mod tests {
                 if caller_id % 2 == 0 { "grant" } else { "revoke" },
                 Duration::from_micros(caller_id as u64),
             );
-            tally.fail(caller_id, &Failure::status("14", "gone"));
+            tally.record_failure(caller_id, &Failure::status("14", "gone"));
         }
 
         let counts = tally.take();
         assert_eq!((counts.count("grant"), counts.count("revoke"), counts.count("put")), (50, 50, 0));
         assert_eq!((counts.all().len(), counts.all().max(), counts.all().min()), (100, 99, 1));
         assert_eq!(counts.errors.total(), 100);
-        assert_eq!(counts.errors.main(), Some(Failure::status("14", "gone")));
+        assert_eq!(counts.errors.most_frequent(), Some(Failure::status("14", "gone")));
         assert_eq!(tally.take().all().len(), 0);
     }
 

@@ -23,24 +23,29 @@ pub(crate) async fn set_up(endpoint: &Endpoint) -> Result<(String, String), Fail
 
     for name in [ROOT, USER] {
         let user = AuthUserAddRequest { name: name.into(), password: PASSWORD.into(), ..Default::default() };
-        ask(&connection, "/etcdserverpb.Auth/UserAdd", &user).await?;
-        ask(&connection, "/etcdserverpb.Auth/RoleAdd", &AuthRoleAddRequest { name: name.into() }).await?;
+        call_idempotent(&connection, "/etcdserverpb.Auth/UserAdd", &user).await?;
+        call_idempotent(&connection, "/etcdserverpb.Auth/RoleAdd", &AuthRoleAddRequest { name: name.into() })
+            .await?;
         let grant = AuthUserGrantRoleRequest { user: name.into(), role: name.into() };
-        ask(&connection, "/etcdserverpb.Auth/UserGrantRole", &grant).await?;
+        call_idempotent(&connection, "/etcdserverpb.Auth/UserGrantRole", &grant).await?;
     }
 
     // In etcd's interface, an interval from and to a zero byte holds every key.
     let every_key =
         Permission { perm_type: Type::Readwrite.into(), key: "\0".into(), range_end: "\0".into() };
     let grant = AuthRoleGrantPermissionRequest { name: USER.into(), perm: Some(every_key) };
-    ask(&connection, "/etcdserverpb.Auth/RoleGrantPermission", &grant).await?;
+    call_idempotent(&connection, "/etcdserverpb.Auth/RoleGrantPermission", &grant).await?;
 
-    ask(&connection, "/etcdserverpb.Auth/AuthEnable", &AuthEnableRequest {}).await?;
+    call_idempotent(&connection, "/etcdserverpb.Auth/AuthEnable", &AuthEnableRequest {}).await?;
     Ok((USER.to_owned(), PASSWORD.to_owned()))
 }
 
 /// Sends a request. A response that the user or role exists counts as success.
-async fn ask(connection: &Connection, path: &'static str, message: &impl Message) -> Result<(), Failure> {
+async fn call_idempotent(
+    connection: &Connection,
+    path: &'static str,
+    message: &impl Message,
+) -> Result<(), Failure> {
     match connection.method(path).call(message).await {
         Err(failure) if failure.message.contains("already exists") => Ok(()),
         result => result.map(drop),

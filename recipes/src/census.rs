@@ -72,7 +72,7 @@ impl State {
         State::Passing,
     ];
 
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             State::Lost => "lost",
             State::Stale => "stale",
@@ -85,7 +85,7 @@ impl State {
         }
     }
 
-    fn of(record: &InstanceRecord, alive: bool) -> State {
+    fn from_record(record: &InstanceRecord, alive: bool) -> State {
         match record.health() {
             _ if record.lost => State::Lost,
             _ if !alive => State::Stale,
@@ -102,7 +102,7 @@ impl State {
 /// A count in progress. Receives all keys below the root in order.
 pub struct CensusBuilder {
     root: Root,
-    so_far: Census,
+    census: Census,
     /// The lock whose queue is being counted, and its length so far.
     lock: String,
     queue_length: u64,
@@ -115,7 +115,7 @@ impl CensusBuilder {
     pub fn new(root: Root) -> CensusBuilder {
         CensusBuilder {
             root,
-            so_far: Census::default(),
+            census: Census::default(),
             lock: String::new(),
             queue_length: 0,
             service: String::new(),
@@ -125,41 +125,41 @@ impl CensusBuilder {
 
     /// Counts the next key. `value` is called only where the value matters; a missing value counts
     /// as empty.
-    pub fn take(&mut self, key: &[u8], value: impl FnOnce() -> Option<Bytes>) {
+    pub fn add_key(&mut self, key: &[u8], value: impl FnOnce() -> Option<Bytes>) {
         let Some(segments) = self.root.segments(key) else { return };
         let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
 
-        let census = &mut self.so_far;
+        let census = &mut self.census;
         match segments[..] {
             ["session", _] => census.sessions += 1,
             ["lock", _, "state"] => census.locks.known += 1,
             ["lock", _, "holder" | "upgraded", ..] => census.locks.holders += 1,
-            ["lock", name, "queue", ..] => self.waiter(name),
+            ["lock", name, "queue", ..] => self.count_waiter(name),
             ["election", _, "term", "now"] => census.elections.known += 1,
             ["election", _, "term", "leader", _] => census.elections.led += 1,
             ["election", _, "candidate", ..] => census.elections.candidates += 1,
             ["services", _] => census.registry.services += 1,
             ["registry", _, "protection"] => census.registry.protected += 1,
             ["registry", service, "alive", id] => {
-                self.enter(service);
+                self.enter_service(service);
                 self.alive.insert(id.to_owned());
             }
             ["registry", service, "instance", id] => {
-                self.enter(service);
+                self.enter_service(service);
                 let record = value().and_then(|value| InstanceRecord::decode(value).ok()).unwrap_or_default();
-                let state = State::of(&record, self.alive.contains(id));
-                self.so_far.registry.instances[state as usize] += 1;
+                let state = State::from_record(&record, self.alive.contains(id));
+                self.census.registry.instances[state as usize] += 1;
             }
             _ => {}
         }
     }
 
     pub fn finish(self) -> Census {
-        self.so_far
+        self.census
     }
 
-    fn waiter(&mut self, name: &str) {
-        let locks = &mut self.so_far.locks;
+    fn count_waiter(&mut self, name: &str) {
+        let locks = &mut self.census.locks;
         if self.lock != name {
             self.lock = name.to_owned();
             self.queue_length = 0;
@@ -171,7 +171,7 @@ impl CensusBuilder {
         locks.longest_queue = locks.longest_queue.max(self.queue_length);
     }
 
-    fn enter(&mut self, service: &str) {
+    fn enter_service(&mut self, service: &str) {
         if self.service != service {
             self.service = service.to_owned();
             self.alive.clear();
@@ -242,13 +242,13 @@ mod tests {
     use super::*;
     use crate::lock::keys::{Keys, Owner, hexadecimal};
 
-    fn taken(keys: &[(Vec<u8>, Bytes)]) -> Census {
+    fn census_of(keys: &[(Vec<u8>, Bytes)]) -> Census {
         let mut keys = keys.to_vec();
         keys.sort();
 
         let mut builder = CensusBuilder::new(Root::server());
         for (key, value) in keys {
-            builder.take(&key, || Some(value));
+            builder.add_key(&key, || Some(value));
         }
         builder.finish()
     }
@@ -268,7 +268,7 @@ mod tests {
         }
 
         let locks = Locks { known: 3, holders: 3, waiters: 7, contended: 2, longest_queue: 5 };
-        assert_eq!(taken(&keys).locks, locks);
+        assert_eq!(census_of(&keys).locks, locks);
     }
 
     #[test]
@@ -294,7 +294,7 @@ mod tests {
         // An `alive` key of another service must not count.
         keys.push((root.key(&["registry", "a", "alive", "2"]), Bytes::new()));
 
-        let registry = taken(&keys).registry;
+        let registry = census_of(&keys).registry;
         let count = |state: State| registry.instances[state as usize];
         assert_eq!((registry.services, count(State::Passing), count(State::Stale)), (1, 2, 1));
         assert_eq!((count(State::Lost), count(State::Maintenance)), (1, 1));

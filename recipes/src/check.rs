@@ -18,22 +18,22 @@ pub const TTL_S_MAX: i64 = 86_400;
 
 /// Checks a name. `kind` is used in the error: "lock", "election" or "service".
 pub fn name(kind: &str, name: &str) -> Result<(), Refusal> {
-    bounded(Reason::NameInvalid, &format!("the {kind} name"), name, 1, NAME_BYTES_MAX)
+    check_length(Reason::NameInvalid, &format!("the {kind} name"), name, 1, NAME_BYTES_MAX)
 }
 
 /// Checks an id. `kind` is used in the error, for example "owner", "candidate" or "instance".
 pub fn id(kind: &str, id: &str) -> Result<(), Refusal> {
-    bounded(Reason::IdInvalid, &format!("the {kind} id"), id, 1, ID_BYTES_MAX)
+    check_length(Reason::IdInvalid, &format!("the {kind} id"), id, 1, ID_BYTES_MAX)
 }
 
 /// Checks an id that may be empty.
 pub fn optional_id(kind: &str, id: &str) -> Result<(), Refusal> {
-    bounded(Reason::IdInvalid, &format!("the {kind} id"), id, 0, ID_BYTES_MAX)
+    check_length(Reason::IdInvalid, &format!("the {kind} id"), id, 0, ID_BYTES_MAX)
 }
 
 /// Checks free text given by a person.
 pub fn note(note: &str) -> Result<(), Refusal> {
-    bounded(Reason::Invalid, "the reason", note, 0, NOTE_BYTES_MAX)
+    check_length(Reason::Invalid, "the reason", note, 0, NOTE_BYTES_MAX)
 }
 
 pub fn labels(labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
@@ -43,8 +43,8 @@ pub fn labels(labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
     }
 
     for (name, value) in labels {
-        bounded(Reason::LabelsInvalid, "a label name", name, 1, LABEL_BYTES_MAX)?;
-        bounded(Reason::LabelsInvalid, "a label value", value, 0, LABEL_BYTES_MAX)?;
+        check_length(Reason::LabelsInvalid, "a label name", name, 1, LABEL_BYTES_MAX)?;
+        check_length(Reason::LabelsInvalid, "a label value", value, 0, LABEL_BYTES_MAX)?;
     }
     Ok(())
 }
@@ -66,7 +66,7 @@ pub fn session(session: i64) -> Result<(), Refusal> {
     Err(Refusal::new(Reason::Invalid, "a session id is required; open a session first"))
 }
 
-fn bounded(reason: Reason, field: &str, text: &str, min: usize, max: usize) -> Result<(), Refusal> {
+fn check_length(reason: Reason, field: &str, text: &str, min: usize, max: usize) -> Result<(), Refusal> {
     if (min..=max).contains(&text.len()) {
         return Ok(());
     }

@@ -13,19 +13,19 @@
 //! Requests and responses are the messages of `tenure.v1`. Only the revision of a response's header
 //! is set.
 
-mod asked;
 mod campaign;
 mod candidacy;
 mod keys;
 mod lookup;
 mod observe;
+mod ops;
 mod rules;
 mod state;
 mod term;
 mod timer;
 mod transfer;
 mod transition;
-mod wellformed;
+mod validate;
 
 use tenure_proto::etcdserverpb::{ResponseHeader, TxnRequest};
 use tenure_proto::tenure::v1::{ElectionResignRequest, ElectionTerm};
@@ -44,14 +44,14 @@ use transition::Transition;
 pub use campaign::Campaign;
 pub use observe::Observation;
 pub use transfer::TransferProgress;
-pub use wellformed::{CANDIDATES_MAX, VALUE_BYTES_MAX};
+pub use validate::{CANDIDATES_MAX, VALUE_BYTES_MAX};
 
 /// Maximum number of attempts of one call. Each failed attempt means that another client's
 /// succeeded.
-const TRIES_MAX: usize = 64;
+const ATTEMPTS_MAX: usize = 64;
 /// After this many attempts, the elected candidate need not be the best one at the very last
 /// revision, because candidates change too fast.
-const TRIES_IN_ORDER: usize = 8;
+const STRICT_ORDER_ATTEMPTS: usize = 8;
 /// Maximum number of lost responses per call.
 const UNKNOWN_MAX: usize = 3;
 
@@ -66,7 +66,7 @@ pub struct Elections<P> {
 /// any process.
 pub async fn reconcile<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<(), Failure> {
     let elections = Elections::new(primitives.clone(), root.clone());
-    elections.help(&elections.keys(name)).await.map(|_| ())
+    elections.run_due_transitions(&elections.keys(name)).await.map(|_| ())
 }
 
 /// Resigns the term of this holder key. Sessions call this for each of their keys before they
@@ -95,12 +95,12 @@ pub(crate) fn handover_key(root: &Root, name: &str) -> Vec<u8> {
 }
 
 /// Result of a decision.
-struct Decided<T> {
-    answer: T,
+struct Decision<T> {
+    outcome: T,
     /// Revision of the transition, or of the state that the outcome is based on.
     revision: i64,
     /// A transition was made.
-    done: bool,
+    committed: bool,
     /// The successor's term, if one started.
     next: Option<ElectionTerm>,
 }
@@ -115,9 +115,9 @@ impl<P: Primitives> Elections<P> {
     }
 
     async fn read(&self, keys: &Keys) -> Result<State, Failure> {
-        let mut state = State::of(keys, self.primitives.txn(State::read(keys)).await?)?;
+        let mut state = State::from_response(keys, self.primitives.txn(State::read_txn(keys)).await?)?;
 
-        if let Some(leader) = state.lost().and_then(|term| term.leader.as_ref()) {
+        if let Some(leader) = state.lost_term().and_then(|term| term.leader.as_ref()) {
             let ended = session::ended(&self.primitives, &self.root, leader.session_id).await?;
             state.session_end = ended.map_or_else(SessionEnd::default, |ended| SessionEnd {
                 waives_delay: session::waives_delay(&ended),
@@ -128,44 +128,43 @@ impl<P: Primitives> Elections<P> {
     }
 
     /// Completes due transitions until there are none, and returns the resulting state.
-    async fn help(&self, keys: &Keys) -> Result<State, Failure> {
-        let mut attempts = Tries::default();
+    async fn run_due_transitions(&self, keys: &Keys) -> Result<State, Failure> {
+        let mut attempts = Attempts::default();
         loop {
             let state = self.read(keys).await?;
-            let Some(transition) = rules::due(&state) else { return Ok(state) };
+            let Some(transition) = rules::due_transition(&state) else { return Ok(state) };
 
             let result = self.attempt(keys, &state, &transition, &attempts).await;
-            attempts.count(keys, result)?;
+            attempts.record(keys, result)?;
         }
     }
 
     /// Reads the state and applies the rule until it needs no transition or its transition
     /// succeeds.
-    async fn decide<T>(&self, keys: &Keys, rule: impl Fn(&State) -> Verdict<T>) -> Result<Decided<T>, Error> {
-        let mut attempts = Tries::default();
+    async fn decide<T>(
+        &self,
+        keys: &Keys,
+        rule: impl Fn(&State) -> Verdict<T>,
+    ) -> Result<Decision<T>, Error> {
+        let mut attempts = Attempts::default();
         loop {
             let state = self.read(keys).await?;
             let (transition, outcome) = match rule(&state) {
-                Verdict::Say(outcome) => {
-                    return Ok(Decided {
-                        answer: outcome,
-                        revision: state.revision,
-                        done: false,
-                        next: None,
-                    });
+                Verdict::Respond(outcome) => {
+                    return Ok(Decision { outcome, revision: state.revision, committed: false, next: None });
                 }
-                Verdict::Do(transition, outcome) => (transition, outcome),
+                Verdict::Apply(transition, outcome) => (transition, outcome),
             };
 
             let result = self.attempt(keys, &state, &transition, &attempts).await;
-            if let Attempt::Done(revision) = attempts.count(keys, result)? {
+            if let Attempt::Done(revision) = attempts.record(keys, result)? {
                 if transition.start.is_none() || state.policy.preempts {
                     // The request itself has been carried out. If this fails, any other process can
                     // complete the rest.
-                    let _ = self.help(keys).await;
+                    let _ = self.run_due_transitions(keys).await;
                 }
                 let next = transition.next_term(&state).map(|next| ElectionTerm { token: revision, ..next });
-                return Ok(Decided { answer: outcome, revision, done: true, next });
+                return Ok(Decision { outcome, revision, committed: true, next });
             }
         }
     }
@@ -176,15 +175,15 @@ impl<P: Primitives> Elections<P> {
         keys: &Keys,
         state: &State,
         transition: &Transition,
-        attempts: &Tries,
+        attempts: &Attempts,
     ) -> Result<Attempt<i64>, Failure> {
         let mut leases = Vec::with_capacity(transition.timers.len());
         for (timer, ttl_s) in &transition.timers {
-            let purpose = transition.about(state);
+            let purpose = transition.timer_purpose(state);
             leases.push(timer::lease(&self.primitives, keys, *timer, &purpose, *ttl_s).await?);
         }
 
-        let strict_order = attempts.lost < TRIES_IN_ORDER;
+        let strict_order = attempts.conflicts < STRICT_ORDER_ATTEMPTS;
         let txn = transition.txn(keys, state, &leases, strict_order);
         let attempt = self.commit(txn).await?;
 
@@ -201,30 +200,34 @@ impl<P: Primitives> Elections<P> {
     /// Runs a transaction, and returns its revision if its conditions held.
     async fn commit(&self, txn: TxnRequest) -> Result<Attempt<i64>, Failure> {
         let response = self.primitives.txn(txn).await?;
-        Ok(if response.succeeded { Attempt::Done(asked::revision(&response)) } else { Attempt::Retry })
+        Ok(if response.succeeded { Attempt::Done(ops::revision(&response)) } else { Attempt::Retry })
     }
 }
 
 /// Counts the failed attempts of a call.
 #[derive(Default)]
-struct Tries {
-    lost: usize,
+struct Attempts {
+    conflicts: usize,
     unknown: usize,
 }
 
-impl Tries {
+impl Attempts {
     /// Counts an attempt that failed. Returns an error if it cannot be retried.
-    fn count(&mut self, keys: &Keys, result: Result<Attempt<i64>, Failure>) -> Result<Attempt<i64>, Failure> {
+    fn record(
+        &mut self,
+        keys: &Keys,
+        result: Result<Attempt<i64>, Failure>,
+    ) -> Result<Attempt<i64>, Failure> {
         match result {
             Ok(Attempt::Done(revision)) => return Ok(Attempt::Done(revision)),
             // A lease expired between its grant and the transaction.
-            Ok(Attempt::Retry) | Err(Failure::LeaseUnknown) => self.lost += 1,
+            Ok(Attempt::Retry) | Err(Failure::LeaseUnknown) => self.conflicts += 1,
             // The next read shows whether the transaction was committed.
             Err(Failure::Unknown(_)) if self.unknown < UNKNOWN_MAX => self.unknown += 1,
             Err(failure) => return Err(failure),
         }
 
-        if self.lost < TRIES_MAX {
+        if self.conflicts < ATTEMPTS_MAX {
             return Ok(Attempt::Retry);
         }
         let text = format!("too many concurrent changes to election {:?}; retry", keys.name());

@@ -47,7 +47,7 @@ pub fn text(key: &[u8], token: i64) -> String {
 
     let mut text = String::with_capacity(key.len() + 20);
     for byte in key {
-        if stands_for_itself(*byte) {
+        if is_unreserved(*byte) {
             text.push(char::from(*byte));
         } else {
             text.push('%');
@@ -114,7 +114,7 @@ fn unescape(name: &str) -> Option<Vec<u8>> {
             let high = digit()?;
             let low = digit()?;
             key.push((high << 4 | low) as u8);
-        } else if stands_for_itself(byte) {
+        } else if is_unreserved(byte) {
             key.push(byte);
         } else {
             return None;
@@ -123,7 +123,7 @@ fn unescape(name: &str) -> Option<Vec<u8>> {
     Some(key)
 }
 
-fn stands_for_itself(byte: u8) -> bool {
+fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte)
 }
 

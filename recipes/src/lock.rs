@@ -49,9 +49,9 @@ pub use watching::{LockUpdate, LocksWatch, watch};
 
 /// Maximum number of attempts of one call. Each failed attempt means that another client's
 /// transaction succeeded.
-const TRIES_MAX: usize = 1_000;
+const ATTEMPTS_MAX: usize = 1_000;
 
 /// Returns the error for a call that ran out of attempts.
-fn crowded(name: &str) -> crate::Failure {
+fn contention_error(name: &str) -> crate::Failure {
     crate::Failure::contended(format!("too many concurrent changes to lock {name:?}; retry"))
 }

@@ -24,7 +24,7 @@ pub enum Fresh {
 pub struct Reads(Vec<RangeRequest>);
 
 /// The keys found, one list per range, in order.
-pub struct Found {
+pub struct ReadResults {
     pub ranges: Vec<Vec<KeyValue>>,
     pub revision: i64,
 }
@@ -43,7 +43,7 @@ impl Reads {
         self
     }
 
-    pub async fn run<P: Primitives>(self, primitives: &P, fresh: Fresh) -> Result<Found, Failure> {
+    pub async fn run<P: Primitives>(self, primitives: &P, fresh: Fresh) -> Result<ReadResults, Failure> {
         let min_local_revision = match fresh {
             Fresh::Now => None,
             Fresh::Any => Some(0),
@@ -52,21 +52,21 @@ impl Reads {
 
         // Try this member's state first, and fall back to a linearizable read.
         if let Some(min_revision) = min_local_revision {
-            let found = self.ask(primitives, true).await?;
+            let found = self.send(primitives, true).await?;
             if found.revision >= min_revision {
                 return Ok(found);
             }
         }
 
-        self.ask(primitives, false).await
+        self.send(primitives, false).await
     }
 
-    async fn ask<P: Primitives>(&self, primitives: &P, serializable: bool) -> Result<Found, Failure> {
+    async fn send<P: Primitives>(&self, primitives: &P, serializable: bool) -> Result<ReadResults, Failure> {
         let range = |range: &RangeRequest| RangeRequest { serializable, ..range.clone() };
         if let [only] = &self.0[..] {
             let response = primitives.range(range(only)).await?;
             let revision = response.header.map_or(0, |header| header.revision);
-            return Ok(Found { ranges: vec![response.kvs], revision });
+            return Ok(ReadResults { ranges: vec![response.kvs], revision });
         }
 
         let operation = |request| RequestOp { request: Some(Request::RequestRange(range(request))) };
@@ -77,11 +77,14 @@ impl Reads {
             Some(Response::ResponseRange(range)) => range.kvs,
             _ => Vec::new(),
         });
-        Ok(Found { ranges: ranges.collect(), revision: response.header.map_or(0, |header| header.revision) })
+        Ok(ReadResults {
+            ranges: ranges.collect(),
+            revision: response.header.map_or(0, |header| header.revision),
+        })
     }
 }
 
-impl Found {
+impl ReadResults {
     /// Returns the next range's keys, in the order of the request.
     pub fn take(&mut self) -> Vec<KeyValue> {
         if self.ranges.is_empty() { Vec::new() } else { self.ranges.remove(0) }

@@ -12,12 +12,12 @@
 //! removal of lost instances are leases. Nothing here reads a clock; callers pass timestamps, which
 //! are for display only.
 
-mod beat;
 mod checks;
 mod control;
 mod damping;
 mod drain;
 mod follow;
+mod heartbeat;
 mod instance;
 mod keys;
 mod lookup;
@@ -29,10 +29,10 @@ mod projection;
 mod reconcile;
 mod register;
 mod remote;
-mod request;
 mod selector;
 mod survey;
 mod transition;
+mod validate;
 
 use std::sync::{Arc, Mutex};
 
@@ -54,7 +54,7 @@ pub use selector::selects;
 pub const HEARTBEATS_MAX: usize = 10_000;
 
 /// Maximum number of attempts of one call after conflicts or lost responses.
-const ATTEMPTS: usize = 32;
+const ATTEMPTS_MAX: usize = 32;
 
 /// Functions that the registry's caller must supply.
 #[derive(Clone)]
@@ -70,13 +70,13 @@ pub struct Dependencies {
 pub struct Registry<P> {
     primitives: P,
     keys: Keys,
-    supply: Dependencies,
+    dependencies: Dependencies,
     damping: Arc<Mutex<Damping>>,
 }
 
 impl<P: Primitives> Registry<P> {
     pub fn new(primitives: P, root: Root, dependencies: Dependencies) -> Registry<P> {
-        Registry { primitives, keys: Keys::new(root), supply: dependencies, damping: Arc::default() }
+        Registry { primitives, keys: Keys::new(root), dependencies, damping: Arc::default() }
     }
 
     /// Returns the same registry on another view of the store. Both share what is counted for
@@ -86,26 +86,28 @@ impl<P: Primitives> Registry<P> {
     }
 
     fn now_unix_ms(&self) -> i64 {
-        (self.supply.unix_ms)()
+        (self.dependencies.unix_ms)()
     }
 
     /// Grants a lease and returns its id and TTL in seconds.
-    async fn grant(&self, ttl_s: i64) -> Result<(i64, i64), Failure> {
+    async fn grant_lease(&self, ttl_s: i64) -> Result<(i64, i64), Failure> {
         let mut attempts = Attempts::default();
         loop {
-            let lease = (self.supply.lease)();
+            let lease = (self.dependencies.lease)();
             match self.primitives.grant(lease, ttl_s).await {
                 Ok(ttl_s) => return Ok((lease, ttl_s)),
                 // The id is in use: try another. After a lost response, the lease may exist; it
                 // expires.
-                Err(failure @ (Failure::LeaseExists | Failure::Unknown(_))) => attempts.after(failure)?,
+                Err(failure @ (Failure::LeaseExists | Failure::Unknown(_))) => {
+                    attempts.record_failure(failure)?
+                }
                 Err(failure) => return Err(failure),
             }
         }
     }
 
     /// Revokes a lease that is not needed. If this fails, it expires.
-    async fn give_up(&self, lease: Option<i64>) {
+    async fn discard_lease(&self, lease: Option<i64>) {
         if let Some(lease) = lease {
             let _ = self.primitives.revoke(lease).await;
         }
@@ -118,17 +120,17 @@ struct Attempts(usize);
 
 impl Attempts {
     /// Allows another attempt after a conflict, up to the maximum.
-    fn after_race(&mut self) -> Result<(), Failure> {
-        self.after(Failure::contended("too many concurrent changes to the instance; retry"))
+    fn record_conflict(&mut self) -> Result<(), Failure> {
+        self.record_failure(Failure::contended("too many concurrent changes to the instance; retry"))
     }
 
-    fn after(&mut self, failure: Failure) -> Result<(), Failure> {
+    fn record_failure(&mut self, failure: Failure) -> Result<(), Failure> {
         self.0 += 1;
-        if self.0 >= ATTEMPTS { Err(failure) } else { Ok(()) }
+        if self.0 >= ATTEMPTS_MAX { Err(failure) } else { Ok(()) }
     }
 }
 
 /// Builds a header with the revision. The server adds the rest.
-fn at(revision: i64) -> Option<ResponseHeader> {
+fn response_header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }

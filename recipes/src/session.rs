@@ -23,10 +23,10 @@ pub const ENDED_TTL_S: i64 = 600;
 /// Maximum number of sessions per page.
 pub const PAGE_MAX: i64 = 1_000;
 /// First segments of the keys that describe sessions themselves.
-const OWN_KINDS: [&str; 5] = ["session", "opened", "ended", "slot", "notice"];
+const SESSION_KINDS: [&str; 5] = ["session", "opened", "ended", "slot", "notice"];
 /// Maximum number of attempts of one call. Each failed attempt means that another client's
 /// succeeded.
-const TRIES_MAX: usize = 16;
+const ATTEMPTS_MAX: usize = 16;
 
 /// A request to open a session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -68,8 +68,8 @@ pub async fn open<P: Primitives>(
         opened_unix_ms: request.unix_ms,
     };
 
-    for _ in 0..TRIES_MAX {
-        let (existing, revision) = match record(primitives, root, &session).await {
+    for _ in 0..ATTEMPTS_MAX {
+        let (existing, revision) = match write_record(primitives, root, &session).await {
             Ok(recorded) => recorded,
             // The session was so short that it has already expired.
             Err(Failure::LeaseUnknown) => return Err(Refusal::session_gone(unused_lease).into()),
@@ -108,7 +108,7 @@ async fn grant<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result<
 }
 
 /// Writes the session's record. Returns another session if the client key belongs to one.
-async fn record<P: Primitives>(
+async fn write_record<P: Primitives>(
     primitives: &P,
     root: &Root,
     session: &Session,
@@ -217,7 +217,7 @@ pub async fn ended<P: Primitives>(
     root: &Root,
     session: i64,
 ) -> Result<Option<Ended>, Failure> {
-    find(primitives, ended_key(root, session)).await
+    read_record(primitives, ended_key(root, session)).await
 }
 
 /// Returns whether successors may start without a lock delay after this end of a session.
@@ -231,7 +231,7 @@ pub async fn get<P: Primitives>(
     root: &Root,
     session: i64,
 ) -> Result<Option<Session>, Failure> {
-    find(primitives, session_key(root, session)).await
+    read_record(primitives, session_key(root, session)).await
 }
 
 /// Describes a key attached to a session's lease; `None` for the session's own records.
@@ -244,7 +244,7 @@ pub fn belonging(root: &Root, key: Bytes) -> Option<Belonging> {
     let mut segments = segments.into_iter();
     let kind = segments.next().unwrap_or_default();
     let name = segments.next().unwrap_or_default();
-    let is_session_record = OWN_KINDS.contains(&&*kind);
+    let is_session_record = SESSION_KINDS.contains(&&*kind);
     (!is_session_record).then_some(Belonging { key, kind, name, role })
 }
 
@@ -296,7 +296,7 @@ pub(crate) fn ended_key(root: &Root, session: i64) -> Vec<u8> {
     root.key(&["ended", &hex(session)])
 }
 
-async fn find<P: Primitives, M: Message + Default>(
+async fn read_record<P: Primitives, M: Message + Default>(
     primitives: &P,
     key: Vec<u8>,
 ) -> Result<Option<M>, Failure> {

@@ -18,37 +18,37 @@ pub struct Step {
 
 /// Result of running a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ran {
+pub enum TxnOutcome {
     /// Committed in this revision.
-    Done(i64),
+    Committed(i64),
     /// A condition failed. Nothing was changed.
-    Overtaken,
+    Conflict,
     /// The response was lost. The transaction may have been committed.
     Unknown,
 }
 
 impl Step {
-    pub fn absent(&mut self, key: Vec<u8>) {
-        self.created(key, 0);
+    pub fn require_absent(&mut self, key: Vec<u8>) {
+        self.require_created(key, 0);
     }
 
     /// Requires that the key was created in this revision.
-    pub fn created(&mut self, key: Vec<u8>, revision: i64) {
+    pub fn require_created(&mut self, key: Vec<u8>, revision: i64) {
         self.compare(key, CompareTarget::Create, TargetUnion::CreateRevision(revision));
     }
 
     /// Requires that the key was last written in this revision; 0: that it does not exist.
-    pub fn unchanged(&mut self, key: Vec<u8>, revision: i64) {
+    pub fn require_unchanged(&mut self, key: Vec<u8>, revision: i64) {
         self.compare(key, CompareTarget::Mod, TargetUnion::ModRevision(revision));
     }
 
     /// Requires that the key exists with this value.
-    pub fn value_is(&mut self, key: Vec<u8>, value: &impl Message) {
+    pub fn require_value(&mut self, key: Vec<u8>, value: &impl Message) {
         self.compare(key, CompareTarget::Value, TargetUnion::Value(value.encode_to_vec().into()));
     }
 
     /// Requires that the key exists and its value sorts before this one.
-    pub fn value_before(&mut self, key: Vec<u8>, value: Vec<u8>) {
+    pub fn require_value_before(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.compare(key, CompareTarget::Value, TargetUnion::Value(value.into()));
         if let Some(compare) = self.compare.last_mut() {
             compare.result = CompareResult::Less.into();
@@ -56,8 +56,8 @@ impl Step {
     }
 
     /// Requires that no key exists from `from` up to, excluding, `to`.
-    pub fn empty(&mut self, from: Vec<u8>, to: Vec<u8>) {
-        self.created(from, 0);
+    pub fn require_empty(&mut self, from: Vec<u8>, to: Vec<u8>) {
+        self.require_created(from, 0);
         if let Some(compare) = self.compare.last_mut() {
             compare.range_end = to.into();
         }
@@ -91,7 +91,7 @@ impl Step {
 
     /// Adds a transaction whose conditions apply only to its own changes.
     pub fn nest(&mut self, step: Step) {
-        self.success.push(RequestOp { request: Some(Request::RequestTxn(step.txn())) });
+        self.success.push(RequestOp { request: Some(Request::RequestTxn(step.into_txn())) });
     }
 
     pub fn delete(&mut self, key: Vec<u8>) {
@@ -108,7 +108,7 @@ impl Step {
         self.success.is_empty()
     }
 
-    pub async fn run<P: Primitives>(self, primitives: &P) -> Result<Ran, Failure> {
+    pub async fn run<P: Primitives>(self, primitives: &P) -> Result<TxnOutcome, Failure> {
         // Reads of different revisions can show one owner as holder and as waiter. The conditions
         // would fail, but the store refuses such a transaction before it checks them.
         let contradicts = |op: &RequestOp| match &op.request {
@@ -116,16 +116,16 @@ impl Step {
             _ => false,
         };
         if self.success.iter().any(contradicts) {
-            return Ok(Ran::Overtaken);
+            return Ok(TxnOutcome::Conflict);
         }
 
-        ran(primitives.txn(self.txn()).await)
+        txn_outcome(primitives.txn(self.into_txn()).await)
     }
 
     /// Runs the transaction for a caller that has to wait afterwards anyway, so that it may be
     /// delayed.
-    pub async fn run_deferrable<P: Primitives>(self, primitives: &P) -> Result<Ran, Failure> {
-        ran(primitives.txn_deferrable(self.txn()).await)
+    pub async fn run_deferrable<P: Primitives>(self, primitives: &P) -> Result<TxnOutcome, Failure> {
+        txn_outcome(primitives.txn_deferrable(self.into_txn()).await)
     }
 
     /// Adds the conditions and changes to another transaction.
@@ -134,7 +134,7 @@ impl Step {
         txn.success.extend(self.success);
     }
 
-    pub fn txn(self) -> TxnRequest {
+    pub fn into_txn(self) -> TxnRequest {
         TxnRequest { compare: self.compare, success: self.success, failure: Vec::new() }
     }
 
@@ -153,13 +153,13 @@ impl Step {
     }
 }
 
-fn ran(result: Result<TxnResponse, Failure>) -> Result<Ran, Failure> {
+fn txn_outcome(result: Result<TxnResponse, Failure>) -> Result<TxnOutcome, Failure> {
     match result {
         Ok(response) if response.succeeded => {
-            Ok(Ran::Done(response.header.map_or(0, |header| header.revision)))
+            Ok(TxnOutcome::Committed(response.header.map_or(0, |header| header.revision)))
         }
-        Ok(_) => Ok(Ran::Overtaken),
-        Err(Failure::Unknown(_)) => Ok(Ran::Unknown),
+        Ok(_) => Ok(TxnOutcome::Conflict),
+        Err(Failure::Unknown(_)) => Ok(TxnOutcome::Unknown),
         Err(failure) => Err(failure),
     }
 }

@@ -64,10 +64,10 @@ use tokio::sync::watch::Receiver;
 use crate::budget::Budget;
 use crate::checks::CheckResults;
 use crate::node::Node;
-use crate::transport::{Named, Services};
+use crate::transport::{ServiceEntry, Services};
 pub use admission::Admission;
 pub use audit::AuditLayer;
-pub use authentication::{Credentials, IdentityLayer};
+pub use authentication::{AuthenticationLayer, Credentials};
 use header::Headers;
 pub use measured::MeasuredLayer;
 pub use message_size::MessageSizeLayer;
@@ -79,7 +79,7 @@ const MESSAGE_OVERHEAD: usize = 512 << 10;
 
 /// Maximum number of concurrent snapshots and hashes. Each occupies a thread until its client has
 /// finished.
-const WHOLE_READS_MAX: usize = 4;
+const FULL_SCANS_MAX: usize = 4;
 
 /// Limits of requests and responses.
 pub struct Limits {
@@ -111,24 +111,27 @@ pub fn services(
     checks: CheckResults,
     stopping: &Receiver<bool>,
 ) -> Admission {
-    let headers = Headers::new(cluster.0, member.0, node.consensus.leadership(), node.members.learning());
+    let headers = Headers::new(cluster.0, member.0, node.consensus.leadership(), node.members.learner_flag());
 
-    let kv = kv(headers.clone(), node, limits);
-    let lease = lease(headers.clone(), node, limits.budget.clone(), stopping);
+    let kv = kv_service(headers.clone(), node, limits);
+    let lease = lease_service(headers.clone(), node, limits.budget.clone(), stopping);
     let cluster = cluster_service(headers.clone(), node);
-    let maintenance = maintenance(headers.clone(), node);
+    let maintenance = maintenance_service(headers.clone(), node);
     let watch = watch::WatchService::new(headers.clone(), node);
 
-    let sessions =
-        sessions::SessionService { headers: headers.clone(), here: node.here(), stopping: stopping.clone() };
-    let elections = elections::ElectionsService::new(headers.clone(), node.here());
-    let locks = locks::LocksService::new(headers.clone(), node.here(), limits.budget.clone());
-    let v3lock = v3lock::LockService { headers: headers.clone(), here: node.here() };
-    let v3election = v3election::ElectionService { headers: headers.clone(), here: node.here() };
+    let sessions = sessions::SessionService {
+        headers: headers.clone(),
+        store: node.local_store(),
+        stopping: stopping.clone(),
+    };
+    let elections = elections::ElectionsService::new(headers.clone(), node.local_store());
+    let locks = locks::LocksService::new(headers.clone(), node.local_store(), limits.budget.clone());
+    let v3lock = v3lock::LockService { headers: headers.clone(), store: node.local_store() };
+    let v3election = v3election::ElectionService { headers: headers.clone(), store: node.local_store() };
     let keys = keys::KeysService { headers: headers.clone(), reader: node.reader.clone() };
     let registry = registry::RegistryService::new(
         headers.clone(),
-        node.here(),
+        node.local_store(),
         checks,
         limits.budget.clone(),
         stopping.clone(),
@@ -138,7 +141,7 @@ pub fn services(
         headers: headers.clone(),
         view: node.view.clone(),
         writer: node.writer.clone(),
-        permits: node.permits(),
+        authorizer: node.authorizer(),
         credentials,
     };
 
@@ -167,20 +170,20 @@ pub fn services(
         with_limits!(KeysServer, keys),
         with_limits!(RevisionsServer, revisions),
         // For generic gRPC tools.
-        Named::new(HealthServer::new(health::HealthService::new(node, stopping.clone()))),
-        Named::rare(reflection::V1_NAME, || Named::new(reflection::current())),
-        Named::rare(reflection::V1ALPHA_NAME, || Named::new(reflection::former())),
+        ServiceEntry::new(HealthServer::new(health::HealthService::new(node, stopping.clone()))),
+        ServiceEntry::lazy(reflection::V1_NAME, || ServiceEntry::new(reflection::v1_service())),
+        ServiceEntry::lazy(reflection::V1ALPHA_NAME, || ServiceEntry::new(reflection::v1alpha_service())),
     ]);
 
     Admission::new(services, headers, limits.message_bytes_max())
 }
 
-fn kv(headers: Headers, node: &Node, limits: &Limits) -> kv::KvService {
+fn kv_service(headers: Headers, node: &Node, limits: &Limits) -> kv::KvService {
     kv::KvService {
         headers,
         reader: node.reader.clone(),
         writer: node.writer.clone(),
-        permits: node.permits(),
+        authorizer: node.authorizer(),
         quota: node.quota.clone(),
         sweeper: node.sweeper.clone(),
         budget: limits.budget.clone(),
@@ -188,12 +191,17 @@ fn kv(headers: Headers, node: &Node, limits: &Limits) -> kv::KvService {
     }
 }
 
-fn lease(headers: Headers, node: &Node, budget: Budget, stopping: &Receiver<bool>) -> lease::LeaseService {
+fn lease_service(
+    headers: Headers,
+    node: &Node,
+    budget: Budget,
+    stopping: &Receiver<bool>,
+) -> lease::LeaseService {
     lease::LeaseService {
         headers,
         budget,
         leases: node.leases.clone(),
-        permits: node.permits(),
+        authorizer: node.authorizer(),
         quota: node.quota.clone(),
         view: node.view.clone(),
         stopping: stopping.clone(),
@@ -204,17 +212,17 @@ fn cluster_service(headers: Headers, node: &Node) -> cluster::ClusterService {
     cluster::ClusterService { headers, members: node.members.clone(), read_index: node.read_index.clone() }
 }
 
-fn maintenance(headers: Headers, node: &Node) -> maintenance::MaintenanceService {
+fn maintenance_service(headers: Headers, node: &Node) -> maintenance::MaintenanceService {
     maintenance::MaintenanceService {
         headers,
         view: node.view.clone(),
         consensus: node.consensus.clone(),
         writer: node.writer.clone(),
-        permits: node.permits(),
+        authorizer: node.authorizer(),
         quota: node.quota.clone(),
         clock: node.clock.clone(),
         members: node.members.clone(),
         sweeper: node.sweeper.clone(),
-        whole_reads: Arc::new(tokio::sync::Semaphore::new(WHOLE_READS_MAX)),
+        full_scans: Arc::new(tokio::sync::Semaphore::new(FULL_SCANS_MAX)),
     }
 }

@@ -6,7 +6,7 @@ use std::io;
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::simulation::{self, EndedEarly};
+use crate::simulation::{self, TaskAborted};
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -20,7 +20,7 @@ impl Background {
     /// # Errors
     /// The system cannot create another thread.
     pub fn start(name: &str) -> io::Result<Background> {
-        if simulation::here() {
+        if simulation::is_active() {
             return Ok(Background(None));
         }
 
@@ -38,22 +38,22 @@ impl Background {
     }
 
     /// Runs a job, after all jobs that were submitted before.
-    pub async fn work<T: Send + 'static>(
+    pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, EndedEarly> {
+    ) -> Result<T, TaskAborted> {
         let Some(jobs) = &self.0 else { return Ok(work()) };
 
         let (sender, receiver) = oneshot::channel();
         let job = Box::new(move || drop(sender.send(work())));
-        jobs.send(job).await.map_err(|_| EndedEarly)?;
-        receiver.await.map_err(|_| EndedEarly)
+        jobs.send(job).await.map_err(|_| TaskAborted)?;
+        receiver.await.map_err(|_| TaskAborted)
     }
 }
 
 /// Warns if these threads cannot lower their priority. Every snapshot then slows down clients'
 /// requests.
-pub fn warn_of_fixed_priorities() {
+pub fn warn_if_priority_is_fixed() {
     if let Err(error) = tenure_disk::background::check() {
         tracing::warn!(
             "cannot lower the priority of snapshot and table threads, so they may slow down requests: {error}; \
@@ -73,9 +73,9 @@ mod tests {
         let caller_priority = priority();
         let thread_info = move || (std::thread::current().id(), priority());
 
-        let (worker, worker_priority) = background.work(thread_info).await.unwrap();
+        let (worker, worker_priority) = background.run(thread_info).await.unwrap();
 
-        assert_eq!(background.work(thread_info).await.unwrap(), (worker, worker_priority));
+        assert_eq!(background.run(thread_info).await.unwrap(), (worker, worker_priority));
         assert_ne!(worker, std::thread::current().id());
         assert!(
             worker_priority > caller_priority,

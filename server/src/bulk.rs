@@ -8,7 +8,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use crate::simulation::{self, EndedEarly};
+use crate::simulation::{self, TaskAborted};
 
 /// Maximum number of jobs that wait for a turn on one thread. Further ones only yield.
 const WAITING_MAX: usize = 1 << 20;
@@ -28,7 +28,7 @@ pub async fn turn() {
     let (grant, granted) = oneshot::channel();
 
     // The members of a simulation share a thread, and must not share a queue.
-    if simulation::here() || !enqueue(grant) || granted.await.is_err() {
+    if simulation::is_active() || !enqueue(grant) || granted.await.is_err() {
         tokio::task::yield_now().await;
     }
 }
@@ -56,8 +56,8 @@ async fn grant_turns(mut waiting: mpsc::Receiver<oneshot::Sender<()>>) {
 
 /// Runs `work` on a blocking thread, in order of arrival and at most one per core at a time. Split
 /// long work into calls of some milliseconds, so that jobs alternate and can be cancelled.
-pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, EndedEarly> {
-    if simulation::here() {
+pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, TaskAborted> {
+    if simulation::is_active() {
         return Ok(work());
     }
 
@@ -73,13 +73,13 @@ pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
         .await
     });
 
-    task.join_next().await.and_then(Result::ok).unwrap_or(Err(EndedEarly))
+    task.join_next().await.and_then(Result::ok).unwrap_or(Err(TaskAborted))
 }
 
 /// Drops a large value on a blocking thread.
 pub fn discard<T: Send + 'static>(value: T) {
     match Handle::try_current() {
-        Ok(runtime) if !simulation::here() => drop(runtime.spawn_blocking(move || drop(value))),
+        Ok(runtime) if !simulation::is_active() => drop(runtime.spawn_blocking(move || drop(value))),
         _ => drop(value),
     }
 }

@@ -22,7 +22,7 @@ use crate::config::CheckNetworks;
 use crate::metrics::Registry;
 use crate::node::{Node, registry};
 use crate::offload::{self, Lane};
-use crate::transport::Named;
+use crate::transport::ServiceEntry;
 use leader::Leader;
 use service::{Checker, Service};
 
@@ -40,7 +40,7 @@ impl Checks {
         let checker = Arc::new(Checker::new(networks.clone(), metrics));
         let leadership = node.consensus.leadership();
         let leader = Leader {
-            registry: registry::at(node.here()),
+            registry: registry::open(node.local_store()),
             view: node.view.clone(),
             peers: node.peers.clone(),
             clock: node.clock.clone(),
@@ -54,8 +54,8 @@ impl Checks {
 
     /// Returns the service through which the leader has this member check instances, and the others
     /// ask for results.
-    pub fn service(&self) -> Named {
-        Named::new(Service::server(self.leader.peers.clone(), self.checker.clone(), self.results()))
+    pub fn service(&self) -> ServiceEntry {
+        ServiceEntry::new(Service::server(self.leader.peers.clone(), self.checker.clone(), self.results()))
     }
 
     pub fn results(&self) -> CheckResults {

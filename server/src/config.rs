@@ -28,12 +28,12 @@ mod flags;
 mod foreign;
 mod go_syntax;
 mod http;
+mod normalize;
 mod report;
 mod sources;
 mod tls;
 mod urls;
 mod version;
-mod wrapping;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -53,7 +53,7 @@ pub use version::ETCD_COMPATIBILITY_VERSION;
 use crate::logging;
 use bootstrap::InitialFlags;
 use flags::Flags;
-use sources::{Asked, Given, Sources};
+use sources::{Action, RawSetting, Sources};
 
 /// Action that a command line requests.
 #[derive(Debug)]
@@ -86,37 +86,37 @@ pub fn read_with_files(
 ) -> Result<Invocation, Error> {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     let environment: Vec<(OsString, OsString)> = environment.into_iter().collect();
-    let json_requested = sources::json_asked(&arguments, &environment);
-    let with_format = |error| Error { json_asked: json_requested, ..error };
+    let json_requested = sources::requests_json(&arguments, &environment);
+    let with_format = |error| Error { json_requested, ..error };
 
     match sources::gather(arguments, environment, files).map_err(with_format)? {
-        Asked::Help => Ok(Invocation::Print(Flags::help())),
-        Asked::Version => Ok(Invocation::Print(version::text())),
-        Asked::Manual => Ok(Invocation::Print(Flags::manual())),
-        Asked::Run(sources) => match examined(sources) {
-            Examined { config: Ok(config), warnings, .. } => Ok(Invocation::Run { config, warnings }),
-            Examined { config: Err(errors), settings, .. } => {
+        Action::Help => Ok(Invocation::Print(Flags::help())),
+        Action::Version => Ok(Invocation::Print(version::text())),
+        Action::Manual => Ok(Invocation::Print(Flags::manual())),
+        Action::Run(sources) => match validate(sources) {
+            Validation { config: Ok(config), warnings, .. } => Ok(Invocation::Run { config, warnings }),
+            Validation { config: Err(errors), settings, .. } => {
                 let json_requested =
                     settings.get("log-format").is_some_and(|setting| setting.value == "json");
-                Err(Error { json_asked: json_requested, ..Error::first_of(errors) })
+                Err(Error { json_requested, ..Error::first_of(errors) })
             }
         },
-        Asked::Check(sources) => {
-            let Examined { config, settings, warnings } = examined(sources);
+        Action::Check(sources) => {
+            let Validation { config, settings, warnings } = validate(sources);
             let config = config.as_deref().map_err(Vec::as_slice);
             Ok(Invocation::Check(Report::new(&settings, config, &warnings)))
         }
     }
 }
 
-struct Examined {
+struct Validation {
     /// The configuration, or all errors; the list of errors is never empty.
     config: Result<Box<Config>, Vec<Error>>,
-    settings: BTreeMap<String, Given>,
+    settings: BTreeMap<String, RawSetting>,
     warnings: Vec<String>,
 }
 
-fn examined(sources: Sources) -> Examined {
+fn validate(sources: Sources) -> Validation {
     let Sources { settings, mut warnings, mut errors } = sources;
 
     // Parse each value separately, so that all invalid values are reported.
@@ -126,15 +126,15 @@ fn examined(sources: Sources) -> Examined {
     valid.retain(|(name, value)| match Flags::read(std::iter::once((*name, *value))) {
         Ok(_) => true,
         Err(invalid) => {
-            errors.push(settings[*name].invalid(&invalid.why));
+            errors.push(settings[*name].invalid(&invalid.reason));
             invalid_flags.push(format!("--{name}"));
             false
         }
     });
 
     let checked = match Flags::read(valid.into_iter()) {
-        Ok(flags) => check::checked(flags, &mut warnings),
-        Err(invalid) => Err(vec![Error::usage(format!("--{}: {}", invalid.name, invalid.why))]),
+        Ok(flags) => check::build_config(flags, &mut warnings),
+        Err(invalid) => Err(vec![Error::usage(format!("--{}: {}", invalid.name, invalid.reason))]),
     };
 
     let config = match checked {
@@ -149,7 +149,7 @@ fn examined(sources: Sources) -> Examined {
             Err(errors)
         }
     };
-    Examined { config, settings, warnings }
+    Validation { config, settings, warnings }
 }
 
 /// The validated configuration of a member.
@@ -205,7 +205,7 @@ pub struct Listen {
     /// Addresses that serve only metrics and health; may be empty.
     pub metrics: Vec<ListenUrl>,
     /// Let other processes listen on the same ports (`SO_REUSEPORT`).
-    pub ports_shared: bool,
+    pub reuse_port: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -235,7 +235,7 @@ pub struct Limits {
     pub quota_bytes: Option<u64>,
     /// At least 1.
     pub txn_ops_max: usize,
-    /// 1 to [`Limits::REQUEST_BYTES_MOST`].
+    /// 1 to [`Limits::REQUEST_BYTES_LIMIT`].
     pub request_bytes_max: usize,
     /// Memory for one response, and for all in flight. `None`: follows the available memory.
     pub response_bytes_max: Option<u64>,
@@ -248,9 +248,9 @@ impl Limits {
     pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
     /// Upper bound of `request_bytes_max`. A request passes through the Raft log in one piece, and
     /// every member holds it in memory more than once.
-    pub const REQUEST_BYTES_MOST: u64 = 1 << 30;
+    pub const REQUEST_BYTES_LIMIT: u64 = 1 << 30;
     /// Upper bound of `response_bytes_max`. gRPC clients accept no larger message.
-    pub const RESPONSE_BYTES_MOST: u64 = 2 << 30;
+    pub const RESPONSE_BYTES_LIMIT: u64 = 2 << 30;
 }
 
 /// HTTP/2 pings between server and client.
@@ -315,7 +315,7 @@ pub enum AuditedCalls {
 pub enum TokenKind {
     /// A token that the members sign with a key of their own. Its lifetime counts from its last
     /// use.
-    Own {
+    Simple {
         lifetime: Duration,
     },
     Jwt(JwtSettings),
@@ -349,7 +349,7 @@ pub enum ClusterState {
 pub struct Error {
     message: String,
     exit_code: u8,
-    json_asked: bool,
+    json_requested: bool,
 }
 
 impl Error {
@@ -361,8 +361,8 @@ impl Error {
 
     /// Returns whether JSON log lines were requested explicitly, so that this error should be JSON
     /// too.
-    pub fn is_json_asked(&self) -> bool {
-        self.json_asked
+    pub fn is_json_requested(&self) -> bool {
+        self.json_requested
     }
 
     /// Returns the first error, extended by the number of further ones.
@@ -378,10 +378,10 @@ impl Error {
     }
 
     fn usage(message: String) -> Error {
-        Error { message, exit_code: 2, json_asked: false }
+        Error { message, exit_code: 2, json_requested: false }
     }
 
     fn check(message: String) -> Error {
-        Error { message, exit_code: 1, json_asked: false }
+        Error { message, exit_code: 1, json_requested: false }
     }
 }

@@ -33,15 +33,15 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::clock::Clock;
 use crate::config;
-use crate::ids::Dice;
+use crate::ids::Rng;
 use crate::metrics::{Counter, Gauge, Registry};
 use crate::node::Node;
 use crate::offload::{self, Lane};
 use crate::raft::{Leadership, View};
 use crate::transport::net;
-use directory::{Directory, Place};
-use message::{Answer, Code, NS, Owner, Question, SOA, Section, TXT, name, texts};
-use names::Wanted;
+use directory::{Directory, Target};
+use message::{Code, NS, Owner, Query, Response, SOA, Section, TXT, encode_txt, name};
+use names::Subject;
 
 /// Time that clients may cache an answer about a service, in seconds.
 const SERVICE_TTL_S: u32 = 5;
@@ -52,23 +52,23 @@ const CONNECTIONS_MAX: usize = 100;
 /// Maximum number of UDP queries in progress, so that one for a large service delays no other.
 const UDP_QUERIES_MAX: usize = 256;
 /// Maximum time between two queries of a connection.
-const IDLE_MAX: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a query in bytes.
-const QUESTION_BYTES_MAX: usize = 4_096;
+const QUERY_BYTES_MAX: usize = 4_096;
 /// Pause after a failed `accept` or `recv`, for example while there are no file descriptors.
-const FAILURE_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The sockets of one address.
-pub struct Door {
+pub struct DnsListener {
     udp: UdpSocket,
     tcp: TcpListener,
 }
 
-impl Door {
-    pub async fn open(address: SocketAddr) -> io::Result<Door> {
+impl DnsListener {
+    pub async fn bind(address: SocketAddr) -> io::Result<DnsListener> {
         let tcp = net::listener(address, false)?;
         // The same port, also if the system has chosen it.
-        Ok(Door { udp: net::udp_socket(tcp.local_addr()?)?, tcp })
+        Ok(DnsListener { udp: net::udp_socket(tcp.local_addr()?)?, tcp })
     }
 }
 
@@ -82,14 +82,14 @@ pub struct Dns {
     ready: watch::Receiver<bool>,
     /// When this member lost the leader, by its clock.
     lost_since: Mutex<Option<u64>>,
-    dice: Mutex<Dice>,
+    rng: Mutex<Rng>,
     connections: Arc<Semaphore>,
     metrics: Metrics,
 }
 
 struct Metrics {
-    answers: Counter,
-    cut: Counter,
+    queries: Counter,
+    truncated: Counter,
     age: Gauge,
 }
 
@@ -109,11 +109,11 @@ impl Dns {
             leadership: node.consensus.leadership(),
             ready,
             lost_since: Mutex::default(),
-            dice: Mutex::new(Dice::from_system()),
+            rng: Mutex::new(Rng::from_system()),
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             metrics: Metrics {
-                answers: counter("tenure_dns_answers_total", "DNS queries received."),
-                cut: counter(
+                queries: counter("tenure_dns_answers_total", "DNS queries received."),
+                truncated: counter(
                     "tenure_dns_answers_cut_total",
                     "DNS responses that were truncated even over TCP.",
                 ),
@@ -129,12 +129,12 @@ impl Dns {
     }
 
     /// Answers queries at these addresses until this future is dropped.
-    pub async fn serve(self: Arc<Dns>, listeners: Vec<Door>) {
-        let serve = |listener: Door| {
+    pub async fn serve(self: Arc<Dns>, listeners: Vec<DnsListener>) {
+        let serve = |listener: DnsListener| {
             futures::future::join(self.serve_udp(listener.udp), self.serve_tcp(listener.tcp))
         };
         futures::future::join(
-            self.follow_leader(),
+            self.track_leader_loss(),
             futures::future::join_all(listeners.into_iter().map(serve)),
         )
         .await;
@@ -142,19 +142,19 @@ impl Dns {
 
     async fn serve_udp(self: &Arc<Dns>, socket: UdpSocket) {
         let socket = &socket;
-        let queries = stream::unfold(vec![0; QUESTION_BYTES_MAX], |mut buffer| async move {
+        let queries = stream::unfold(vec![0; QUERY_BYTES_MAX], |mut buffer| async move {
             loop {
                 // A small query may take a millisecond, and the socket may hold hundreds.
                 tokio::task::yield_now().await;
                 match socket.recv_from(&mut buffer).await {
                     Ok((length, client)) => return Some(((buffer[..length].to_vec(), client), buffer)),
-                    Err(_) => tokio::time::sleep(FAILURE_PAUSE).await,
+                    Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                 }
             }
         });
 
         let respond = |(packet, client)| async move {
-            if let Some(response) = self.answer_as_job(packet, Answer::over_udp).await {
+            if let Some(response) = self.respond_offloaded(packet, Response::over_udp).await {
                 // A client retries if the response is lost.
                 let _ = socket.send_to(&response, client).await;
             }
@@ -172,108 +172,114 @@ impl Dns {
                         let dns = self.clone();
                         clients.spawn(async move {
                             // An error means that the client has left.
-                            let _ = dns.converse(socket).await;
+                            let _ = dns.serve_connection(socket).await;
                             drop(permit);
                         });
                     }
                 }
-                Err(_) => tokio::time::sleep(FAILURE_PAUSE).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
     }
 
     /// Serves the length-prefixed queries of a TCP connection.
-    async fn converse(self: &Arc<Dns>, mut socket: TcpStream) -> io::Result<()> {
+    async fn serve_connection(self: &Arc<Dns>, mut socket: TcpStream) -> io::Result<()> {
         loop {
             let read_query = async {
                 let length = usize::from(socket.read_u16().await?);
-                if length > QUESTION_BYTES_MAX {
+                if length > QUERY_BYTES_MAX {
                     return Err(io::ErrorKind::InvalidData.into());
                 }
                 let mut packet = vec![0; length];
                 socket.read_exact(&mut packet).await?;
                 Ok::<_, io::Error>(packet)
             };
-            let packet = tokio::time::timeout(IDLE_MAX, read_query).await??;
+            let packet = tokio::time::timeout(IDLE_TIMEOUT, read_query).await??;
 
-            let Some(response) = self.answer_as_job(packet, Answer::over_tcp).await else { return Ok(()) };
+            let Some(response) = self.respond_offloaded(packet, Response::over_tcp).await else {
+                return Ok(());
+            };
             let length = u16::try_from(response.len()).map_err(io::Error::other)?;
             let message = [&length.to_be_bytes()[..], &response].concat();
-            tokio::time::timeout(IDLE_MAX, socket.write_all(&message)).await??;
+            tokio::time::timeout(IDLE_TIMEOUT, socket.write_all(&message)).await??;
             tokio::task::yield_now().await;
         }
     }
 
-    async fn answer_as_job(
+    async fn respond_offloaded(
         self: &Arc<Dns>,
         packet: Vec<u8>,
-        new_response: fn(&Question) -> Answer,
+        new_response: fn(&Query) -> Response,
     ) -> Option<Vec<u8>> {
         let dns = self.clone();
-        offload::run(Lane::Bulk, async move { dns.answer(&packet, new_response).await }).await
+        offload::run(Lane::Bulk, async move { dns.respond(&packet, new_response).await }).await
     }
 
     /// Returns the response to a packet, or `None` if the packet is ignored.
-    async fn answer(&self, packet: &[u8], new_response: fn(&Question) -> Answer) -> Option<Vec<u8>> {
-        self.metrics.answers.increment(1);
-        let query = match message::read(packet) {
+    async fn respond(&self, packet: &[u8], new_response: fn(&Query) -> Response) -> Option<Vec<u8>> {
+        self.metrics.queries.increment(1);
+        let query = match message::parse_query(packet) {
             Ok(query) => query,
             Err(error_response) => return error_response,
         };
 
         let mut response = new_response(&query);
         let domain = &self.settings.domain;
-        let Some(subject) = names::wanted(&query.labels, domain) else {
+        let Some(subject) = names::parse(&query.labels, domain) else {
             return Some(response.finish(Code::Refused, false));
         };
         if !*self.ready.borrow() {
-            return Some(response.finish(Code::Failed, false));
+            return Some(response.finish(Code::ServerFailure, false));
         }
 
         let (code, is_truncated) = match subject {
-            Wanted::Domain => (Code::Done, self.write_domain(&mut response, &query)),
-            Wanted::Members => (Code::Done, write_hosts(&mut response, &query, &self.members(), domain)),
-            Wanted::Address(address) => (Code::Done, write_hosts(&mut response, &query, &[address], domain)),
-            Wanted::Nothing => (Code::Unknown, false),
-            Wanted::Service(_) | Wanted::Leader(_) => match self.find(&subject).await {
+            Subject::Domain => (Code::NoError, self.write_apex(&mut response, &query)),
+            Subject::Members => {
+                (Code::NoError, write_hosts(&mut response, &query, &self.member_addresses(), domain))
+            }
+            Subject::Address(address) => {
+                (Code::NoError, write_hosts(&mut response, &query, &[address], domain))
+            }
+            Subject::Unknown => (Code::NameError, false),
+            Subject::Service(_) | Subject::Leader(_) => match self.resolve(&subject).await {
                 Ok(Some((targets, ttl_s))) => {
-                    (Code::Done, answers::write(&mut response, &query, &targets, domain, ttl_s))
+                    (Code::NoError, answers::write(&mut response, &query, &targets, domain, ttl_s))
                 }
-                Ok(None) => (Code::Unknown, false),
+                Ok(None) => (Code::NameError, false),
                 Err(error) => {
                     tracing::debug!("cannot resolve a DNS query: {error}");
-                    return Some(response.finish(Code::Failed, false));
+                    return Some(response.finish(Code::ServerFailure, false));
                 }
             },
         };
 
         if is_truncated && response.is_over_tcp() {
-            self.metrics.cut.increment(1);
+            self.metrics.truncated.increment(1);
         }
         if response.is_empty() && !is_truncated {
             // The SOA record sets the TTL for negative caching.
             let owner = query.parent(query.labels.len() - domain.len());
-            let _ = response.push(Section::Authorities, owner, SOA, LEADER_TTL_S, &self.authority());
+            let _ = response.push(Section::Authorities, owner, SOA, LEADER_TTL_S, &self.soa_data());
         }
         Some(response.finish(code, is_truncated))
     }
 
     /// Resolves a name to its targets and their TTL. Returns `None` if the service or election does
     /// not exist or is hidden.
-    async fn find(&self, subject: &Wanted) -> Result<Option<(Vec<Place>, u32)>, tenure_recipes::Error> {
+    async fn resolve(&self, subject: &Subject) -> Result<Option<(Vec<Target>, u32)>, tenure_recipes::Error> {
         let auth_enabled = self.view.auth_enabled();
-        let is_visible = |name: &str| self.settings.names.show(name, auth_enabled);
+        let is_visible = |name: &str| self.settings.names.exposes(name, auth_enabled);
 
         match subject {
-            Wanted::Leader(election) if is_visible(election) => {
+            Subject::Leader(election) if is_visible(election) => {
                 let found = self.directory.leader(election).await?;
                 Ok(found.map(|target| (target.into_iter().collect(), LEADER_TTL_S)))
             }
-            Wanted::Service(selections) => {
+            Subject::Service(selections) => {
                 for selection in selections.iter().filter(|selection| is_visible(&selection.service)) {
                     if let Some(mut targets) = self.directory.service(selection).await? {
                         // The shared generator is not locked during a long shuffle.
-                        let mut rng = Dice::seeded(self.dice.lock().number());
+                        let mut rng = Rng::seeded(self.rng.lock().next_u64());
                         answers::shuffle(&mut targets, &mut rng);
                         return Ok(Some((targets, SERVICE_TTL_S)));
                     }
@@ -285,14 +291,14 @@ impl Dns {
     }
 
     /// Writes the SOA, NS or TXT record of the zone apex. Returns whether it was truncated.
-    fn write_domain(&self, response: &mut Answer, query: &Question) -> bool {
+    fn write_apex(&self, response: &mut Response, query: &Query) -> bool {
         let data = match query.kind {
-            SOA => self.authority(),
+            SOA => self.soa_data(),
             NS => self.name_of("ns"),
-            TXT => texts([format!("age_s={}", self.age_s()).as_str()]),
+            TXT => encode_txt([format!("age_s={}", self.age_s()).as_str()]),
             _ => return false,
         };
-        response.push(Section::Answers, Owner::Question, query.kind, LEADER_TTL_S, &data).is_none()
+        response.push(Section::Answers, Owner::Query, query.kind, LEADER_TTL_S, &data).is_none()
     }
 
     fn name_of(&self, label: &str) -> Vec<u8> {
@@ -301,7 +307,7 @@ impl Dns {
     }
 
     /// Returns the data of the SOA record.
-    fn authority(&self) -> Vec<u8> {
+    fn soa_data(&self) -> Vec<u8> {
         let serial = self.clock.unix_seconds() as u32;
         let refresh = 60;
         let retry = 10;
@@ -314,7 +320,7 @@ impl Dns {
     }
 
     /// Returns the IP addresses in the members' client URLs.
-    fn members(&self) -> Vec<IpAddr> {
+    fn member_addresses(&self) -> Vec<IpAddr> {
         let machine = self.view.machine();
         let urls = machine.members().iter().flat_map(|member| &member.client_urls);
         urls.filter_map(|url| Url::advertised(url).ok()?.host().parse().ok()).collect()
@@ -325,7 +331,7 @@ impl Dns {
     }
 
     /// Notes since when this member has had no leader.
-    async fn follow_leader(&self) {
+    async fn track_leader_loss(&self) {
         const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
         let mut leadership = self.leadership.clone();
         loop {
@@ -343,13 +349,13 @@ impl Dns {
 }
 
 /// Writes the addresses of a host.
-fn write_hosts(response: &mut Answer, query: &Question, addresses: &[IpAddr], domain: &[String]) -> bool {
-    let host = |address: &IpAddr| Place {
-        host: directory::Host::Address(*address),
+fn write_hosts(response: &mut Response, query: &Query, addresses: &[IpAddr], domain: &[String]) -> bool {
+    let host = |address: &IpAddr| Target {
+        parse_host: directory::Host::Address(*address),
         port: 0,
         weight: 1,
         texts: Vec::new(),
     };
-    let targets: Vec<Place> = addresses.iter().map(host).collect();
+    let targets: Vec<Target> = addresses.iter().map(host).collect();
     answers::write(response, query, &targets, domain, SERVICE_TTL_S)
 }

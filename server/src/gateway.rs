@@ -23,15 +23,15 @@
 //! | `pages`      | serves `/version`, `/health`, `/livez`, `/readyz` and `/metrics`           |
 //! | `monitoring` | serves those pages at an address of their own                               |
 
-mod alone;
 mod call;
 mod console;
+mod errors;
 mod frames;
 mod json;
 mod keys;
+mod monitoring;
 mod pages;
 mod prometheus;
-mod refusal;
 mod routes;
 mod split;
 mod stored;
@@ -58,7 +58,7 @@ use tower_layer::Layer;
 use crate::budget::Budget;
 use crate::config::{Console, Http, Origins};
 use crate::on_demand::OnDemand;
-pub use alone::PagesAloneLayer;
+pub use monitoring::MonitoringLayer;
 pub use pages::Pages;
 use routes::Routes;
 
@@ -140,7 +140,7 @@ impl<S: GrpcRoutes> Service<Request<Body>> for Gateway<S> {
 
         let shared = self.shared.clone();
         let service = self.service.clone();
-        Box::pin(async move { Ok(answer(&shared, service, request).await) })
+        Box::pin(async move { Ok(handle(&shared, service, request).await) })
     }
 }
 
@@ -149,7 +149,7 @@ fn is_grpc(request: &Request<Body>) -> bool {
     content_type.is_some_and(|content_type| content_type.starts_with(b"application/grpc"))
 }
 
-async fn answer<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Request<Body>) -> Response<Body> {
+async fn handle<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Request<Body>) -> Response<Body> {
     if !shared.http.hosts.allow(host(&request)) {
         return unknown_host(host(&request));
     }
@@ -159,9 +159,9 @@ async fn answer<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Reques
         let origin_text = String::from_utf8_lossy(origin.as_bytes());
         let host = host(&request);
         if !shared.http.allows_origin(&origin_text, host)
-            && !console::is_of_member(shared, &origin_text, host)
+            && !console::is_member_origin(shared, &origin_text, host)
         {
-            return foreign_page(origin);
+            return forbidden_origin(origin);
         }
     }
 
@@ -176,33 +176,33 @@ async fn answer<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Reques
     // Cloned, because the search for the route waits, and must not borrow the request then.
     let uri = request.uri().clone();
     let mut response = if request.method() == Method::OPTIONS {
-        plain(StatusCode::OK, "")
+        text_response(StatusCode::OK, "")
     } else if is_key {
-        keys::answer(service, request, &shared.budget, shared.message_bytes_max).await
+        keys::handle(service, request, &shared.budget, shared.message_bytes_max).await
     } else if is_console {
-        console::answer(shared, request).await
-    } else if shared.has_console() && console::is_visit(&request) {
+        console::handle(shared, request).await
+    } else if shared.has_console() && console::is_browser_at_root(&request) {
         console::redirect()
     } else if let Some(route) = shared.route(uri.path()).await {
-        if request.method() == Method::GET && websocket::is_asked_for(request.headers()) {
+        if request.method() == Method::GET && websocket::is_upgrade(request.headers()) {
             websocket::accept(shared, service, request)
         } else if request.method() == Method::POST {
             call::call(route, service, request, shared.body_bytes_max).await
         } else {
-            plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n")
+            text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n")
         }
     } else if uri.path() != prometheus::PATH && routes::may_exist(uri.path()) {
-        plain(StatusCode::NOT_FOUND, "Not Found\n")
+        text_response(StatusCode::NOT_FOUND, "Not Found\n")
     } else {
         // The body is not `Sync`. If this future borrowed the whole request, it would not be
         // `Send`.
         let (head, _) = request.into_parts();
         if head.uri.path() == prometheus::PATH
-            && let Err(status) = prometheus::check(service, &head).await
+            && let Err(status) = prometheus::authorize(service, &head).await
         {
-            return prometheus::refused(&status);
+            return prometheus::unauthorized(&status);
         }
-        shared.pages.answer(&head.method, &head.uri).await
+        shared.pages.handle(&head.method, &head.uri).await
     };
 
     if let Some(origin) = origin {
@@ -234,16 +234,16 @@ fn host(request: &Request<Body>) -> &str {
 fn unknown_host(host: &str) -> Response<Body> {
     let text =
         format!("host name {host:?} is not allowed; use a name in --host-whitelist, or add this one to it\n");
-    plain(StatusCode::MISDIRECTED_REQUEST, text)
+    text_response(StatusCode::MISDIRECTED_REQUEST, text)
 }
 
 /// Returns the response to a request from a web page of an origin that is not allowed.
-fn foreign_page(origin: &HeaderValue) -> Response<Body> {
+fn forbidden_origin(origin: &HeaderValue) -> Response<Body> {
     let text = format!(
         "cross-origin requests from {origin:?} are not allowed; if you trust that site, add it to --cors \
          (--cors=* lets any site that a user on this network visits change data)\n"
     );
-    plain(StatusCode::FORBIDDEN, text)
+    text_response(StatusCode::FORBIDDEN, text)
 }
 
 /// Allows pages of this origin to read the response.
@@ -268,11 +268,11 @@ fn allow_origin(response: &mut Response<Body>, origin: HeaderValue) {
 }
 
 /// Returns a response in plain text.
-fn plain(status: StatusCode, text: impl Into<String>) -> Response<Body> {
-    typed(status, "text/plain; charset=utf-8", text.into())
+fn text_response(status: StatusCode, text: impl Into<String>) -> Response<Body> {
+    typed_response(status, "text/plain; charset=utf-8", text.into())
 }
 
-fn typed(status: StatusCode, content_type: &'static str, text: String) -> Response<Body> {
+fn typed_response(status: StatusCode, content_type: &'static str, text: String) -> Response<Body> {
     let mut response = Response::new(Body::new(http_body_util::Full::from(text)));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));

@@ -1,5 +1,5 @@
 //! Ids of leases, and random numbers. This is the only module that draws random numbers; everything
-//! else receives a [`Dice`].
+//! else receives a [`Rng`].
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -42,20 +42,20 @@ impl LeaseIds {
 /// Random numbers, suitable for secrets. A simulation provides the seed and gets the same numbers
 /// again.
 #[derive(Debug)]
-pub struct Dice(StdRng);
+pub struct Rng(StdRng);
 
-impl Dice {
+impl Rng {
     /// Seeds the generator from the operating system. Panics if that fails, because no secret could
     /// be generated.
-    pub fn from_system() -> Dice {
-        Dice(rand::make_rng())
+    pub fn from_system() -> Rng {
+        Rng(rand::make_rng())
     }
 
-    pub fn seeded(seed: u64) -> Dice {
-        Dice(StdRng::seed_from_u64(seed))
+    pub fn seeded(seed: u64) -> Rng {
+        Rng(StdRng::seed_from_u64(seed))
     }
 
-    pub fn number(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
 
@@ -82,7 +82,7 @@ thread_local! {
     static SEEDED: RefCell<Option<StdRng>> = const { RefCell::new(None) };
 }
 
-/// Makes [`ThreadDice`] on this thread deterministic, for simulations.
+/// Makes [`ThreadRng`] on this thread deterministic, for simulations.
 pub fn seed_thread(seed: u64) {
     SEEDED.set(Some(StdRng::seed_from_u64(seed)));
 }
@@ -90,27 +90,27 @@ pub fn seed_thread(seed: u64) {
 /// The thread's own generator, seeded by the operating system, for libraries that cannot receive
 /// one.
 #[derive(Clone, Copy, Debug)]
-pub struct ThreadDice;
+pub struct ThreadRng;
 
-impl TryRng for ThreadDice {
+impl TryRng for ThreadRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        Ok(self.throw(|rng| rng.next_u32()))
+        Ok(self.with_rng(|rng| rng.next_u32()))
     }
 
     fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        Ok(self.throw(|rng| rng.next_u64()))
+        Ok(self.with_rng(|rng| rng.next_u64()))
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
-        self.throw(|rng| rng.fill_bytes(bytes));
+        self.with_rng(|rng| rng.fill_bytes(bytes));
         Ok(())
     }
 }
 
-impl ThreadDice {
-    fn throw<T>(self, generate: impl FnOnce(&mut dyn rand::Rng) -> T) -> T {
+impl ThreadRng {
+    fn with_rng<T>(self, generate: impl FnOnce(&mut dyn rand::Rng) -> T) -> T {
         SEEDED.with_borrow_mut(|seeded| match seeded {
             Some(seeded) => generate(seeded),
             None => generate(&mut rand::rng()),
@@ -143,19 +143,19 @@ mod tests {
 
     #[test]
     fn only_seeded_rng_is_reproducible() {
-        assert_eq!(Dice::seeded(7).bytes::<16>(), Dice::seeded(7).bytes::<16>());
-        assert_ne!(Dice::from_system().bytes::<16>(), Dice::from_system().bytes::<16>());
+        assert_eq!(Rng::seeded(7).bytes::<16>(), Rng::seeded(7).bytes::<16>());
+        assert_ne!(Rng::from_system().bytes::<16>(), Rng::from_system().bytes::<16>());
 
-        let mut rng = Dice::seeded(1);
+        let mut rng = Rng::seeded(1);
         assert!(rng.letters(64).bytes().all(|letter| letter.is_ascii_alphabetic()));
         assert_eq!(rng.below(0), 0);
         assert!((0..100).all(|_| rng.below(3) < 3));
-        assert_ne!(rng.number(), rng.number());
+        assert_ne!(rng.next_u64(), rng.next_u64());
     }
 
     #[test]
     fn seed_thread_affects_only_the_calling_thread() {
-        let sample = || [ThreadDice.next_u64(), ThreadDice.next_u64()];
+        let sample = || [ThreadRng.next_u64(), ThreadRng.next_u64()];
         let seeded = || {
             seed_thread(7);
             sample()

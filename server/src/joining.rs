@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tenure_data::bootstrap::Bootstrap;
-use tenure_data::data_dir::{Identity, Origin, token_fits};
+use tenure_data::data_dir::{Identity, Origin, token_matches};
 use tenure_data::ids::{ClusterId, MemberId};
 use tenure_data::urls::Url;
 use tenure_grpc::internal::joining_client::JoiningClient;
@@ -30,8 +30,8 @@ pub use storage::open_incarnations;
 
 /// Number of attempts of a joining member before it gives up. The member that answered `member add`
 /// may have done so before all others knew of the addition.
-const ROUNDS: usize = 10;
-const PAUSE: Duration = Duration::from_millis(500);
+const ATTEMPTS_MAX: usize = 10;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Reason why the member may not start. The words before the colon are etcd's.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,12 +40,12 @@ pub enum Error {
         "cannot fetch cluster info from peer urls: no cluster runs at {urls}; start its members, or bootstrap a new one with \
          --initial-cluster-state=new"
     )]
-    NoAnswer { urls: String },
+    NoResponse { urls: String },
     #[error(
         "cannot fetch cluster info from peer urls: --initial-cluster lists no other member; set it as `etcdctl member add` printed \
          it, or bootstrap a new cluster with --initial-cluster-state=new"
     )]
-    NobodyToAsk,
+    NoPeers,
     #[error(
         "member {0} has already been bootstrapped: its data directory lacks the data that it had; restore the directory, or remove \
          the member and add it again under a new id (etcdctl member remove {0}; etcdctl member add), then start it with an empty \
@@ -69,19 +69,19 @@ pub enum Error {
     )]
     Removed(MemberId),
     #[error(
-        "cluster {found} runs at {urls}, and the flags describe another one, {asked}: to join it, add this member \
+        "cluster {found} runs at {urls}, and the flags describe another one, {expected}: to join it, add this member \
          (etcdctl member add) and set --initial-cluster-state=existing; to bootstrap a new one, remove these URLs from --initial-cluster"
     )]
-    AnotherCluster { found: ClusterId, asked: ClusterId, urls: String },
+    AnotherCluster { found: ClusterId, expected: ClusterId, urls: String },
     #[error(
-        "the cluster at {urls} was bootstrapped with --initial-cluster-token {found:?}, not {asked:?}: use the cluster's token or omit the flag"
+        "the cluster at {urls} was bootstrapped with --initial-cluster-token {found:?}, not {expected:?}: use the cluster's token or omit the flag"
     )]
-    AnotherToken { found: String, asked: String, urls: String },
+    AnotherToken { found: String, expected: String, urls: String },
     #[error(
-        "error validating peerURLs {cluster}: member count is unequal: --initial-cluster names {asked}, the cluster has {found}; \
+        "error validating peerURLs {cluster}: member count is unequal: --initial-cluster names {expected}, the cluster has {found}; \
          set --initial-cluster as `etcdctl member add` printed it"
     )]
-    CountUnequal { found: usize, asked: usize, cluster: String },
+    CountUnequal { found: usize, expected: usize, cluster: String },
     #[error(
         "error validating peerURLs {cluster}: PeerURLs: no match found for existing member ({member}, {urls}); set \
          --initial-cluster as `etcdctl member add` printed it"
@@ -90,42 +90,46 @@ pub enum Error {
 }
 
 /// Decides the identity of a member without data. `timeout` bounds each call to a peer.
-pub async fn begin(
+pub async fn resolve_identity(
     bootstrap: &Bootstrap,
     state: ClusterState,
     net: &Arc<dyn Net>,
     timeout: Duration,
 ) -> Result<Identity, Error> {
     let others = bootstrap.members.iter().filter(|(other, _)| **other != bootstrap.name);
-    let others: Vec<Vec<String>> = others.map(|(_, urls)| texts(urls)).collect();
+    let others: Vec<Vec<String>> = others.map(|(_, urls)| url_strings(urls)).collect();
 
     if state == ClusterState::New {
         let identity = bootstrap.founder();
-        check_new(&identity, &ask(&others, net, timeout).await)?;
+        check_new(&identity, &describe_all(&others, net, timeout).await)?;
         return Ok(identity);
     }
 
     if others.is_empty() {
-        return Err(Error::NobodyToAsk);
+        return Err(Error::NoPeers);
     }
 
     let mut attempts = 1;
     loop {
-        let responses = ask(&others, net, timeout).await;
-        match joined(bootstrap, &responses) {
-            Err(Error::NoAnswer { .. } | Error::CountUnequal { .. } | Error::NoMatch { .. })
-                if attempts < ROUNDS => {}
+        let responses = describe_all(&others, net, timeout).await;
+        match assigned_identity(bootstrap, &responses) {
+            Err(Error::NoResponse { .. } | Error::CountUnequal { .. } | Error::NoMatch { .. })
+                if attempts < ATTEMPTS_MAX => {}
             result => return result,
         }
 
         attempts += 1;
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Returns the descriptions of the clusters at these members' addresses. Members that do not answer
 /// are left out.
-async fn ask(others: &[Vec<String>], net: &Arc<dyn Net>, timeout: Duration) -> Vec<ClusterDescription> {
+async fn describe_all(
+    others: &[Vec<String>],
+    net: &Arc<dyn Net>,
+    timeout: Duration,
+) -> Vec<ClusterDescription> {
     let calls = others.iter().map(|urls| describe(urls, DescribeRequest::default(), net, timeout));
     join_all(calls).await.into_iter().flatten().collect()
 }
@@ -136,7 +140,7 @@ async fn describe(
     net: &Arc<dyn Net>,
     timeout: Duration,
 ) -> Option<ClusterDescription> {
-    let mut client = JoiningClient::new(peers::connect_to_stranger(net.clone(), urls, timeout));
+    let mut client = JoiningClient::new(peers::connect_to_urls(net.clone(), urls, timeout));
     let response = tokio::time::timeout(timeout, client.describe(request)).await;
     Some(response.ok()?.ok()?.into_inner())
 }
@@ -153,7 +157,7 @@ fn check_cluster(expected: ClusterId, response: &ClusterDescription) -> Result<(
     }
     Err(Error::AnotherCluster {
         found: ClusterId(response.cluster),
-        asked: expected,
+        expected,
         urls: addresses(&response.members),
     })
 }
@@ -180,30 +184,32 @@ fn check_unknown(
 
 /// Returns the identity that a running cluster has assigned to this member. Its id is the one that
 /// belongs to its peer URLs.
-fn joined(bootstrap: &Bootstrap, responses: &[ClusterDescription]) -> Result<Identity, Error> {
+fn assigned_identity(bootstrap: &Bootstrap, responses: &[ClusterDescription]) -> Result<Identity, Error> {
     // The member that has applied the most entries has the newest list of members.
     let Some(cluster) = running(responses).max_by_key(|response| response.applied) else {
         let others = bootstrap.members.iter().filter(|(other, _)| **other != bootstrap.name);
-        return Err(Error::NoAnswer { urls: listed(others.flat_map(|(_, urls)| texts(urls))) });
+        return Err(Error::NoResponse {
+            urls: comma_separated(others.flat_map(|(_, urls)| url_strings(urls))),
+        });
     };
 
     let urls = addresses(&cluster.members);
     if let Some(other) = running(responses).find(|response| response.cluster != cluster.cluster) {
         let found = ClusterId(cluster.cluster);
         let expected = ClusterId(other.cluster);
-        return Err(Error::AnotherCluster { found, asked: expected, urls });
+        return Err(Error::AnotherCluster { found, expected, urls });
     }
-    if !token_fits(&bootstrap.token, &cluster.token) {
+    if !token_matches(&bootstrap.token, &cluster.token) {
         let found = cluster.token.clone();
         let expected = bootstrap.token.clone();
-        return Err(Error::AnotherToken { found, asked: expected, urls });
+        return Err(Error::AnotherToken { found, expected, urls });
     }
 
     let configured = listed_members(bootstrap, cluster);
     let found = cluster.members.len();
     let expected = configured.len();
     if found != expected {
-        return Err(Error::CountUnequal { found, asked: expected, cluster: urls });
+        return Err(Error::CountUnequal { found, expected, cluster: urls });
     }
 
     let mut local_id = None;
@@ -272,15 +278,15 @@ fn same_addresses(ours: &[Url], peer_urls: &[String]) -> bool {
     within(ours, &peer_urls) && within(&peer_urls, ours)
 }
 
-fn texts(urls: &[Url]) -> Vec<String> {
+fn url_strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(ToString::to_string).collect()
 }
 
 fn addresses(members: &[StoredMember]) -> String {
-    listed(members.iter().flat_map(|member| member.peer_urls.iter().cloned()))
+    comma_separated(members.iter().flat_map(|member| member.peer_urls.iter().cloned()))
 }
 
-fn listed(urls: impl Iterator<Item = String>) -> String {
+fn comma_separated(urls: impl Iterator<Item = String>) -> String {
     urls.collect::<Vec<_>>().join(",")
 }
 
@@ -333,7 +339,8 @@ mod tests {
         );
 
         for token in ["t", "etcd-cluster"] {
-            let identity = joined(&flags("b", token), std::slice::from_ref(&cluster)).expect("it is listed");
+            let identity =
+                assigned_identity(&flags("b", token), std::slice::from_ref(&cluster)).expect("it is listed");
             assert_eq!(
                 (identity.cluster, identity.member, identity.origin),
                 (ClusterId(5), MemberId(2), Origin::Joined)
@@ -342,9 +349,9 @@ mod tests {
             assert_eq!(identity.first_members.len(), 3);
         }
 
-        let refused = joined(&flags("b", "another"), std::slice::from_ref(&cluster));
+        let refused = assigned_identity(&flags("b", "another"), std::slice::from_ref(&cluster));
         assert!(matches!(refused, Err(Error::AnotherToken { .. })), "{refused:?}");
-        let returned = joined(&flags("c", "t"), std::slice::from_ref(&cluster));
+        let returned = assigned_identity(&flags("c", "t"), std::slice::from_ref(&cluster));
         assert_eq!(returned, Err(Error::AlreadyBootstrapped(MemberId(3))));
     }
 
@@ -357,32 +364,35 @@ mod tests {
         let unnamed = "http://127.0.0.1:2+http://b:2+http://c:3";
         let flags = |unnamed| bootstrap("d", &[("a", A), ("", unnamed), ("d", "http://d:4")], "t");
 
-        let identity = joined(&flags(unnamed), std::slice::from_ref(&cluster)).expect("it is listed");
+        let identity =
+            assigned_identity(&flags(unnamed), std::slice::from_ref(&cluster)).expect("it is listed");
         assert_eq!(identity.member, MemberId(4));
 
-        let refused = joined(&flags("http://c:3+http://e:5"), &[cluster]).expect_err("b is missing");
+        let refused =
+            assigned_identity(&flags("http://c:3+http://e:5"), &[cluster]).expect_err("b is missing");
         assert!(refused.to_string().contains("no match found for existing member (2, "), "{refused}");
     }
 
     #[test]
     fn mismatched_member_list_is_refused() {
         let two = description(5, vec![member(1, "a", A), member(2, "", B)]);
-        let refused = joined(&flags("b", "t"), &[two]).expect_err("it names a third");
+        let refused = assigned_identity(&flags("b", "t"), &[two]).expect_err("it names a third");
         assert!(refused.to_string().contains("member count is unequal"), "{refused}");
 
         let elsewhere =
             description(5, vec![member(1, "a", A), member(2, "", B), member(3, "c", "http://c:4")]);
-        let refused = joined(&flags("b", "t"), &[elsewhere]).expect_err("c is elsewhere");
+        let refused = assigned_identity(&flags("b", "t"), &[elsewhere]).expect_err("c is elsewhere");
         assert!(
             refused.to_string().contains("no match found for existing member (3, http://c:4)"),
             "{refused}"
         );
 
-        let refused = joined(&flags("b", "t"), &[description(5, Vec::new())]);
-        assert!(matches!(refused, Err(Error::NoAnswer { .. })), "{refused:?}");
+        let refused = assigned_identity(&flags("b", "t"), &[description(5, Vec::new())]);
+        assert!(matches!(refused, Err(Error::NoResponse { .. })), "{refused:?}");
 
         let members = || vec![member(1, "a", A), member(2, "", B), member(3, "c", C)];
-        let refused = joined(&flags("b", "t"), &[description(5, members()), description(6, members())]);
+        let refused =
+            assigned_identity(&flags("b", "t"), &[description(5, members()), description(6, members())]);
         assert!(matches!(refused, Err(Error::AnotherCluster { .. })), "{refused:?}");
     }
 
@@ -391,7 +401,7 @@ mod tests {
         let old = description(5, vec![member(1, "a", A), member(3, "c", C)]);
         let mut new = description(5, vec![member(1, "a", A), member(2, "", B), member(3, "c", C)]);
         new.applied = 8;
-        assert!(joined(&flags("b", "t"), &[old, new]).is_ok());
+        assert!(assigned_identity(&flags("b", "t"), &[old, new]).is_ok());
     }
 
     #[test]

@@ -80,36 +80,36 @@ pub fn start(settings: &Settings) -> Result<(), Error> {
     // The filter is global and static, so a disabled call site costs one atomic load.
     tracing_subscriber::registry()
         .with(layer)
-        .with(levels(settings.level))
+        .with(target_filter(settings.level))
         .try_init()
         .map_err(|_| Error::AlreadyStarted)
 }
 
 /// Writes the line that says why this process ends. It bypasses the subscriber, which may not exist
 /// yet or may have failed, and always writes to standard error too.
-pub struct LastWords {
+pub struct FatalLogger {
     format: Format,
     outputs: Vec<Output>,
 }
 
-impl LastWords {
+impl FatalLogger {
     /// Uses the log's format and outputs.
-    pub fn of(settings: &Settings) -> LastWords {
+    pub fn new(settings: &Settings) -> FatalLogger {
         let mut outputs = settings.outputs.clone();
         if !outputs.contains(&Output::Stderr) {
             outputs.push(Output::Stderr);
         }
-        LastWords { format: settings.format, outputs }
+        FatalLogger { format: settings.format, outputs }
     }
 
     /// Uses standard error, for failures before the log is set up.
-    pub fn without_log(json: bool) -> LastWords {
+    pub fn stderr_only(json: bool) -> FatalLogger {
         let format = if json { Format::Json } else { Format::Console };
-        LastWords { format, outputs: vec![Output::Stderr] }
+        FatalLogger { format, outputs: vec![Output::Stderr] }
     }
 
     /// Writes why the process ends.
-    pub fn say(&self, reason: &str) {
+    pub fn log(&self, reason: &str) {
         match self.format {
             Format::Json => self.write(&json_line("fatal", reason, &[])),
             Format::Console => self.write(&format!("tenured: {reason}\n")),
@@ -137,7 +137,7 @@ impl LastWords {
                 Format::Console => {
                     let fields: String =
                         fields.iter().map(|(key, value)| format!(" {key}={value}")).collect();
-                    self.say(&format!("panicked: {message}{fields}"));
+                    self.log(&format!("panicked: {message}{fields}"));
                 }
             }
         }));
@@ -211,7 +211,7 @@ fn json_line(level: &str, message: &str, fields: &[(&str, String)]) -> String {
 
 /// Modules that warn about each failed message to a peer that is down. `raft/network.rs` reports
 /// that once.
-const TIRELESS: [&str; 4] = [
+const NOISY_TARGETS: [&str; 4] = [
     "openraft::core::heartbeat",
     "openraft::core::raft_core",
     "openraft::engine::handler::replication_handler",
@@ -220,13 +220,13 @@ const TIRELESS: [&str; 4] = [
 
 /// Returns a filter that applies `level` to Tenure's crates. Libraries log at most warnings, even
 /// at debug level: their other events occur per message and may contain keys, values or tokens.
-fn levels(level: LevelFilter) -> Targets {
+fn target_filter(level: LevelFilter) -> Targets {
     Targets::new()
         .with_default(level.min(LevelFilter::WARN))
         // This module logs an error for each call that arrives while a member stops. `serve.rs`
         // reports all other reasons for stopping.
         .with_target("openraft::raft::raft_inner", LevelFilter::OFF)
-        .with_targets(TIRELESS.map(|target| (target, level.min(LevelFilter::ERROR))))
+        .with_targets(NOISY_TARGETS.map(|target| (target, level.min(LevelFilter::ERROR))))
         .with_target("tenure", level)
 }
 
@@ -341,9 +341,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Page(Arc<Mutex<Vec<u8>>>);
+    struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Page {
+    impl Write for SharedBuffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().write(bytes)
         }
@@ -353,15 +353,15 @@ mod tests {
         }
     }
 
-    fn lines(level: LevelFilter, emit: impl FnOnce()) -> Vec<serde_json::Value> {
-        let buffer = Page::default();
+    fn capture_lines(level: LevelFilter, emit: impl FnOnce()) -> Vec<serde_json::Value> {
+        let buffer = SharedBuffer::default();
         let layer = tracing_subscriber::fmt::layer()
             .log_internal_errors(false)
             .with_writer(Mutex::new(buffer.clone()))
             .event_format(JsonLine);
 
         tracing::subscriber::with_default(
-            tracing_subscriber::registry().with(layer).with(levels(level)),
+            tracing_subscriber::registry().with(layer).with(target_filter(level)),
             emit,
         );
         let bytes = buffer.0.lock().unwrap().clone();
@@ -370,7 +370,7 @@ mod tests {
 
     #[test]
     fn event_is_one_json_line_with_etcd_keys() {
-        let logged = lines(LevelFilter::INFO, || {
+        let logged = capture_lines(LevelFilter::INFO, || {
             tracing::warn!(lease = 7_i64, ok = true, error = "a \"quoted\"\nword", member = %"8e9e", "line {}", 1);
         });
 
@@ -397,7 +397,8 @@ mod tests {
             tracing::warn!(target: "openraft::replication", "peer is down");
             tracing::warn!(target: "openraft", "library warning");
         };
-        let messages = |level| lines(level, emit).iter().map(|line| line["msg"].clone()).collect::<Vec<_>>();
+        let messages =
+            |level| capture_lines(level, emit).iter().map(|line| line["msg"].clone()).collect::<Vec<_>>();
 
         assert_eq!(messages(LevelFilter::DEBUG), ["server debug", "server info", "library warning"]);
         assert_eq!(messages(LevelFilter::INFO), ["server info", "library warning"]);
@@ -408,7 +409,7 @@ mod tests {
     fn filter_provides_a_max_level_hint() {
         for level in [LevelFilter::ERROR, LevelFilter::INFO, LevelFilter::DEBUG] {
             let layer = tracing_subscriber::fmt::layer().boxed();
-            let subscriber = tracing_subscriber::registry().with(layer).with(levels(level));
+            let subscriber = tracing_subscriber::registry().with(layer).with(target_filter(level));
 
             assert_eq!(Subscriber::max_level_hint(&subscriber), Some(level));
         }
@@ -422,7 +423,7 @@ mod tests {
         let settings = Settings { level: LevelFilter::INFO, format: Format::Json, outputs };
 
         let previous_hook = std::panic::take_hook();
-        LastWords::of(&settings).report_panics();
+        FatalLogger::new(&settings).report_panics();
         let worker = std::thread::Builder::new().name("worker".to_owned()).spawn(|| panic!("a \"defect\""));
         assert!(worker.unwrap().join().is_err());
         std::panic::set_hook(previous_hook);

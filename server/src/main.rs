@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use tenured::config::{self, Config, Invocation, Report};
-use tenured::logging::{self, LastWords};
+use tenured::logging::{self, FatalLogger};
 use tenured::serve;
 use tenured::supervisor::Supervisor;
 use tenured::{background, open_files};
@@ -20,7 +20,7 @@ fn main() -> ExitCode {
             print(&text);
             ExitCode::SUCCESS
         }
-        Ok(Invocation::Check(Report { settings, remarks, exit_code })) => {
+        Ok(Invocation::Check(Report { settings, diagnostics: remarks, exit_code })) => {
             for remark in remarks {
                 let _ = writeln!(std::io::stderr(), "{remark}");
             }
@@ -29,31 +29,31 @@ fn main() -> ExitCode {
         }
         Ok(Invocation::Run { config, warnings }) => run(*config, &warnings),
         Err(error) => {
-            LastWords::without_log(error.is_json_asked()).say(&error.to_string());
+            FatalLogger::stderr_only(error.is_json_requested()).log(&error.to_string());
             ExitCode::from(error.exit_code())
         }
     }
 }
 
 fn run(config: Config, warnings: &[String]) -> ExitCode {
-    let fatal_logger = LastWords::of(&config.log);
+    let fatal_logger = FatalLogger::new(&config.log);
     let fail = |error: &dyn std::fmt::Display| {
-        fatal_logger.say(&error.to_string());
+        fatal_logger.log(&error.to_string());
         ExitCode::FAILURE
     };
 
     if let Err(error) = logging::start(&config.log) {
         return fail(&error);
     }
-    LastWords::of(&config.log).report_panics();
+    FatalLogger::new(&config.log).report_panics();
     for warning in warnings {
         tracing::warn!("{warning}");
     }
 
     open_files::raise_limit();
-    background::warn_of_fixed_priorities();
+    background::warn_if_priority_is_fixed();
 
-    let supervisor = Supervisor::at(std::env::var_os("NOTIFY_SOCKET"));
+    let supervisor = Supervisor::new(std::env::var_os("NOTIFY_SOCKET"));
     match serve::run(config, &supervisor) {
         Ok(()) => {
             logging::flush();

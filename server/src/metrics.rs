@@ -41,9 +41,9 @@ pub use disk::Disk;
 pub use grpc::{Call, Grpc, Kind, Method};
 pub use leases::Leases;
 pub use process::Process;
-pub use registry::{CONTENT_TYPE, Labels, Named, Registry};
+pub use registry::{CONTENT_TYPE, Descriptor, Labels, Registry};
 pub use responses::Responses;
-use slow::Slow;
+use slow::SlowLog;
 
 /// The metrics that the node counts.
 pub struct Meters {
@@ -71,7 +71,7 @@ impl Meters {
     }
 
     /// Creates metrics that are not exported, for tests and simulations.
-    pub fn unread() -> Arc<Meters> {
+    pub fn unregistered() -> Arc<Meters> {
         Arc::new(Meters::new(&Arc::default(), Duration::MAX))
     }
 }
@@ -85,7 +85,7 @@ impl Stopwatch {
         Stopwatch(Instant::now())
     }
 
-    pub fn read(self) -> Duration {
+    pub fn elapsed(self) -> Duration {
         self.0.elapsed()
     }
 }
@@ -98,7 +98,7 @@ mod tests {
     fn metrics_start_at_zero() {
         let registry = Arc::new(Registry::default());
         let _meters = Meters::new(&registry, Duration::MAX);
-        let page = registry.page();
+        let page = registry.render();
 
         for line in [
             "# TYPE etcd_server_leader_changes_seen_total counter",

@@ -24,6 +24,7 @@
 //! | clocks          |                          | the clock, members' clocks     | a log line for each wrong clock | one call a member |              |
 
 mod admission;
+mod authorizer;
 mod compactor;
 mod corruption_check;
 mod error;
@@ -33,7 +34,6 @@ mod history;
 mod leases;
 mod level;
 mod members;
-mod permits;
 mod primitives;
 mod quota;
 mod read_index;
@@ -62,11 +62,11 @@ use tenure_state::{Effect, Machine, Position};
 use tokio::task::JoinSet;
 
 pub use crate::raft::View;
+pub use authorizer::Authorizer;
 pub use compactor::Retention;
 pub use error::Error;
 pub use leases::{Leases, Renewed, TimeToLive};
 pub use members::{Members, Refused, Rules};
-pub use permits::Permits;
 use primitives::Handles;
 pub use primitives::{LocalStore, LocalWatch as Watched};
 pub use quota::{DatabaseSize, Quota};
@@ -82,10 +82,10 @@ use crate::metrics::Meters;
 use crate::peers::Peers;
 use crate::peers::incarnations::Stage;
 use crate::raft::{self, ApplyListener, Consensus, LeaderTerm, Reply, SkipReason};
-use crate::transport::{Named, Services};
+use crate::transport::{ServiceEntry, Services};
 use compactor::{Compactor, internal_bytes_max};
-use corruption_check::Audit;
-use forwarding::{PendingProposals, ReadIndexes};
+use corruption_check::CorruptionCheck;
+use forwarding::{PendingProposals, RemoteReadIndex};
 use leases::SharedLessor;
 use reconciler::{Recipe, Recipes, Reconciler};
 
@@ -116,9 +116,9 @@ pub struct Settings {
     pub retention: Retention,
     pub watch_progress_interval: Duration,
     /// Interval between two comparisons of the members' data. Zero disables them.
-    pub audit_interval: Duration,
+    pub corruption_check_interval: Duration,
     /// First ID for forwarded proposals; random at every start.
-    pub first_ticket: u64,
+    pub first_proposal_number: u64,
     /// If set, the caller must await [`Node::complete_recovery`] before it serves clients.
     pub recovery: Option<Recovery>,
     pub meters: Arc<Meters>,
@@ -127,19 +127,19 @@ pub struct Settings {
 /// etcd's request timeout. Two election timeouts are added to it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number and total bytes of proposals in flight.
-const UNDER_WAY_MAX: usize = 16_384;
-const UNDER_WAY_BYTES_MAX: usize = 256 << 20;
+const IN_FLIGHT_MAX: usize = 16_384;
+const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
 /// Maximum bytes in a message of forwarded proposals, not counting its last proposal. That one may
 /// be as large as a request.
 const FORWARDED_BYTES_MAX: usize = 1 << 20;
 /// Delay between two attempts to publish this member's addresses.
-const PUBLISH_RETRY: Duration = Duration::from_millis(200);
+const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Recipes that the reconciler reconciles when keys below `/_tenure/` are deleted.
 const RECIPES: Recipes = &[
     Recipe {
         kind: "election",
-        affected: reconciler::names_with_losses,
+        affected: reconciler::names_with_deletions,
         item_of: reconciler::name,
         reconcile: |store, name| {
             Box::pin(async move { election::reconcile(&store, &Root::server(), &name).await })
@@ -149,7 +149,7 @@ const RECIPES: Recipes = &[
     tracking::RECIPE,
     Recipe {
         kind: "lock",
-        affected: reconciler::names_with_losses,
+        affected: reconciler::names_with_deletions,
         item_of: reconciler::name,
         reconcile: |store, name| {
             Box::pin(async move { lock::reconcile(&store, &Root::server(), &name, store.unix_ms()).await })
@@ -179,49 +179,49 @@ pub struct Node {
 /// Receivers of the effects of applied commands.
 struct ApplyListeners {
     watches: Watches,
-    counting: Arc<SharedLessor>,
+    shared_lessor: Arc<SharedLessor>,
     sweeper: Sweeper,
     pending: Arc<PendingProposals>,
-    following: members::MembershipFollower,
+    membership: members::MembershipTracker,
 }
 
 impl ApplyListener for ApplyListeners {
-    fn follow(&self, _at: Position, effects: Vec<Effect>) {
+    fn on_applied(&self, _at: Position, effects: Vec<Effect>) {
         for effect in effects {
-            self.counting.follow(&effect);
-            self.sweeper.follow(&effect);
+            self.shared_lessor.on_effect(&effect);
+            self.sweeper.on_effect(&effect);
             if let Effect::Changed(change) = &effect {
-                self.counting.meters.changes.follow(change);
+                self.shared_lessor.meters.changes.record(change);
             }
             if matches!(effect, Effect::MembersChanged { .. }) {
-                self.following.follow();
+                self.membership.refresh();
             }
-            self.watches.follow(effect);
+            self.watches.on_effect(effect);
         }
     }
 
-    fn room(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.watches.room())
+    fn wait_for_capacity(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.watches.wait_for_capacity())
     }
 
-    fn restored(&self) {
-        self.counting.restored();
-        self.following.follow();
-        self.sweeper.restored();
-        self.watches.restored();
-        self.pending.restored();
+    fn on_restored(&self) {
+        self.shared_lessor.on_restored();
+        self.membership.refresh();
+        self.sweeper.on_restored();
+        self.watches.on_restored();
+        self.pending.on_restored();
     }
 
-    fn leader_term_began(&self, leader_term: LeaderTerm) {
-        self.pending.leader_term_began(leader_term);
+    fn on_new_term(&self, leader_term: LeaderTerm) {
+        self.pending.on_new_term(leader_term);
     }
 
-    fn answer(&self, number: u64, reply: Reply) {
-        self.pending.answer(number, reply);
+    fn on_reply(&self, number: u64, reply: Reply) {
+        self.pending.complete(number, reply);
     }
 
-    fn skipped(&self, number: u64, reason: SkipReason) {
-        self.pending.skipped(number, reason);
+    fn on_skipped(&self, number: u64, reason: SkipReason) {
+        self.pending.on_skipped(number, reason);
     }
 }
 
@@ -246,16 +246,16 @@ impl Node {
         let (sweeper, sweeper_task) = Sweeper::new(view.clone(), settings.sweep);
         let listeners = Arc::new(ApplyListeners {
             watches: Watches::new(view.clone(), settings.recent_change_bytes_max),
-            counting: Arc::new(SharedLessor::new(view.clone(), clock.clone(), settings.meters.clone())),
+            shared_lessor: Arc::new(SharedLessor::new(view.clone(), clock.clone(), settings.meters.clone())),
             sweeper: sweeper.clone(),
-            following: members::MembershipFollower::new(member_id, view.clone(), peers.clone()),
+            membership: members::MembershipTracker::new(member_id, view.clone(), peers.clone()),
             pending: pending.clone(),
         });
 
         let consensus = start_consensus(&settings, wal, view.clone(), listeners.clone(), &peers).await?;
 
         // Build the handles that the API uses.
-        let remote = ReadIndexes::new(peers.clone());
+        let remote = RemoteReadIndex::new(peers.clone());
         let read_index = ReadIndex::new(consensus.clone(), remote, clock.clone(), timeout, settings.election);
         let gate = level::Gate { view: view.clone(), read_index: read_index.clone() };
         let writer = Writer::new(consensus.clone(), pending.clone(), limits, gate);
@@ -263,17 +263,22 @@ impl Node {
             view: view.clone(),
             writer: writer.clone(),
             read_index: read_index.clone(),
-            counting: listeners.counting.clone(),
+            shared_lessor: listeners.shared_lessor.clone(),
             consensus: consensus.clone(),
             peers: peers.clone(),
             ids: Arc::new(LeaseIds::new(member_id, clock.unix_ms())),
             timeout,
-            ttl_min_s: shortest_ttl_s(settings.election),
+            ttl_min_s: min_ttl_s(settings.election),
         });
-        let membership = listeners.following.clone();
+        let membership = listeners.membership.clone();
 
         let mut node = Node {
-            members: Members::new(membership, consensus.clone(), clock.clone(), terms(&settings)),
+            members: Members::new(
+                membership,
+                consensus.clone(),
+                clock.clone(),
+                membership_settings(&settings),
+            ),
             quota: Quota::new(view.clone(), writer.clone(), member_id.0, settings.quota_bytes_max),
             reader: Reader::new(view.clone(), read_index.clone()),
             meters: settings.meters.clone(),
@@ -291,12 +296,12 @@ impl Node {
         };
 
         node.tasks.spawn(sweeper_task);
-        node.work(settings, pending);
+        node.spawn_tasks(settings, pending);
         Ok(node)
     }
 
     /// Starts the tasks that need only the node's own parts.
-    fn work(&mut self, settings: Settings, pending: Arc<PendingProposals>) {
+    fn spawn_tasks(&mut self, settings: Settings, pending: Arc<PendingProposals>) {
         let sender = forwarding::Sender {
             pending,
             consensus: self.consensus.clone(),
@@ -305,33 +310,36 @@ impl Node {
         };
         self.tasks.spawn(sender.run());
 
-        let reconciler =
-            Reconciler { here: self.here(), leadership: self.consensus.leadership(), recipes: RECIPES };
+        let reconciler = Reconciler {
+            store: self.local_store(),
+            leadership: self.consensus.leadership(),
+            recipes: RECIPES,
+        };
         self.tasks.spawn(self.after_recovery(reconciler.run()));
 
         let Node { consensus, view, writer, leases, watches, quota, members, peers, tasks, .. } = self;
         tasks.spawn(leases.clone().broadcast());
-        tasks.spawn(leases::count(leases.clone(), consensus.clone(), peers.clone()));
+        tasks.spawn(leases::run_expiry(leases.clone(), consensus.clone(), peers.clone()));
 
-        tasks.spawn(members.clone().promote_wanted());
+        tasks.spawn(members.clone().promote_pending_voters());
         tasks.spawn(members.clone().watch_for_removal());
         tasks.spawn(members.clone().compare_clocks());
         tasks.spawn(members.clone().spread_incarnations());
 
         let compactor =
             Compactor { view: view.clone(), writer: writer.clone(), consensus: consensus.clone() };
-        tasks.spawn(compactor.clone().bound_internal(internal_bytes_max(quota.bytes_max())));
+        tasks.spawn(compactor.clone().limit_internal_history(internal_bytes_max(quota.bytes_max())));
         tasks.spawn(compactor.run(settings.retention));
-        tasks.spawn(quota.clone().watch_over());
+        tasks.spawn(quota.clone().auto_clear_alarm());
         tasks.spawn(watches.clone().run(settings.watch_progress_interval));
 
-        let corruption_check = Audit {
+        let corruption_check = CorruptionCheck {
             view: view.clone(),
             writer: writer.clone(),
             consensus: consensus.clone(),
             peers: peers.clone(),
         };
-        tasks.spawn(corruption_check.run(settings.audit_interval));
+        tasks.spawn(corruption_check.run(settings.corruption_check_interval));
 
         let raiser = level::Raiser {
             view: view.clone(),
@@ -346,7 +354,7 @@ impl Node {
 
     /// Returns the services that this member offers to the other members, with those of higher
     /// modules.
-    pub fn peer_services(&self, extra_services: impl IntoIterator<Item = Named>) -> Services {
+    pub fn peer_services(&self, extra_services: impl IntoIterator<Item = ServiceEntry>) -> Services {
         let forwarding = forwarding::Service::new(forwarding::ServiceParts {
             peers: self.peers.clone(),
             consensus: self.consensus.clone(),
@@ -356,19 +364,19 @@ impl Node {
         });
 
         let services = [
-            Named::new(self.consensus.replication()),
-            Named::new(forwarding.server(self.writer.request_bytes_max() + FORWARDED_BYTES_MAX)),
-            Named::new(self.leases.replica_service()),
-            Named::new(corruption_check::Service::new(self.view.clone(), self.peers.clone())),
-            Named::new(level::Service::new(self.peers.clone())),
-            Named::new(members::reconfiguration(self.members.clone())),
-            Named::new(members::joining(self.members.clone())),
+            ServiceEntry::new(self.consensus.replication()),
+            ServiceEntry::new(forwarding.server(self.writer.request_bytes_max() + FORWARDED_BYTES_MAX)),
+            ServiceEntry::new(self.leases.replica_service()),
+            ServiceEntry::new(corruption_check::Service::new(self.view.clone(), self.peers.clone())),
+            ServiceEntry::new(level::Service::new(self.peers.clone())),
+            ServiceEntry::new(members::reconfiguration(self.members.clone())),
+            ServiceEntry::new(members::joining(self.members.clone())),
         ];
         Services::new(services.into_iter().chain(extra_services))
     }
 
     /// Returns this member's interface for recipes.
-    pub fn here(&self) -> LocalStore {
+    pub fn local_store(&self) -> LocalStore {
         LocalStore::new(Arc::new(Handles {
             view: self.view.clone(),
             reader: self.reader.clone(),
@@ -378,12 +386,12 @@ impl Node {
             quota: self.quota.clone(),
             leadership: self.consensus.leadership(),
             clock: self.clock.clone(),
-            permits: self.permits(),
+            authorizer: self.authorizer(),
         }))
     }
 
-    pub fn permits(&self) -> Permits {
-        Permits::new(self.view.clone(), self.read_index.clone())
+    pub fn authorizer(&self) -> Authorizer {
+        Authorizer::new(self.view.clone(), self.read_index.clone())
     }
 
     /// Stops all tasks, the consensus last. Acknowledged writes are on disk already.
@@ -405,19 +413,19 @@ async fn start_consensus(
     listeners: Arc<ApplyListeners>,
     peers: &Peers,
 ) -> Result<Consensus, StartError> {
-    let consensus = Consensus::start(options(settings), wal, view, listeners, peers.clone())
+    let consensus = Consensus::start(raft_options(settings), wal, view, listeners, peers.clone())
         .await
         .map_err(StartError::new)?;
 
     if peers.incarnations().stage() == Stage::Admitted {
-        consensus.found(settings.founders.clone()).await.map_err(StartError::new)?;
+        consensus.bootstrap(settings.founders.clone()).await.map_err(StartError::new)?;
     }
 
     consensus.recover().await.map_err(StartError::new)?;
     Ok(consensus)
 }
 
-fn options(settings: &Settings) -> raft::Options {
+fn raft_options(settings: &Settings) -> raft::Options {
     raft::Options {
         member: settings.member.0,
         heartbeat_ms: settings.heartbeat.as_millis() as u64,
@@ -433,8 +441,8 @@ fn options(settings: &Settings) -> raft::Options {
 fn write_limits(settings: &Settings) -> Limits {
     Limits {
         request_bytes_max: settings.request_bytes_max,
-        under_way_max: UNDER_WAY_MAX,
-        under_way_bytes_max: UNDER_WAY_BYTES_MAX,
+        in_flight_max: IN_FLIGHT_MAX,
+        in_flight_bytes_max: IN_FLIGHT_BYTES_MAX,
         timeout: REQUEST_TIMEOUT + 2 * settings.election,
     }
 }
@@ -442,20 +450,20 @@ fn write_limits(settings: &Settings) -> Limits {
 fn pending_proposals(settings: &Settings, machine: &Machine) -> PendingProposals {
     let deduplicated = machine.level() >= tenure_state::level::PROPOSALS_ONCE;
     let timeout_ms = write_limits(settings).timeout.as_millis() as u64;
-    PendingProposals::new(settings.member.0, settings.first_ticket, deduplicated, timeout_ms)
+    PendingProposals::new(settings.member.0, settings.first_proposal_number, deduplicated, timeout_ms)
 }
 
-fn terms(settings: &Settings) -> members::ChangeSettings {
+fn membership_settings(settings: &Settings) -> members::ChangeSettings {
     members::ChangeSettings {
         rules: settings.membership,
         token: settings.token.clone(),
-        patience: settings.election,
+        election_timeout: settings.election,
         timeout: write_limits(settings).timeout,
     }
 }
 
 /// Returns the shortest TTL that can be granted, in seconds: 1.5 election timeouts, as in etcd.
-fn shortest_ttl_s(election: Duration) -> i64 {
+fn min_ttl_s(election: Duration) -> i64 {
     (election * 3 / 2).as_millis().div_ceil(1_000) as i64
 }
 
@@ -467,10 +475,11 @@ async fn publish(writer: Writer, settings: Settings) {
         client_urls: settings.client_urls.clone(),
     };
 
-    while let Err(error) = writer.write_own(leases::command(Operation::MemberPublish(publish.clone()))).await
+    while let Err(error) =
+        writer.write_internal(leases::command(Operation::MemberPublish(publish.clone()))).await
     {
         tracing::debug!(?error, "cannot publish this member's client URLs; retrying");
-        tokio::time::sleep(PUBLISH_RETRY).await;
+        tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
     }
 }
 

@@ -223,7 +223,7 @@ async fn produce<S: Stream<Item: Send> + Send + Unpin + 'static>(
 
 async fn acquire(permits: &Semaphore) -> Option<SemaphorePermit<'_>> {
     // Simulations in one process must not wait for each other.
-    if simulation::here() { None } else { permits.acquire().await.ok() }
+    if simulation::is_active() { None } else { permits.acquire().await.ok() }
 }
 
 #[derive(Default)]

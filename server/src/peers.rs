@@ -28,7 +28,7 @@ use tonic::{Code, Request, Status};
 use tower_layer::Layer;
 
 use crate::transport::net::{Net, PeerListener, PeerStream, first_connected};
-use crate::transport::traffic::{Counted, Share, Traffic};
+use crate::transport::traffic::{ConnectionTraffic, Counted, Traffic};
 use crate::transport::{self, AcceptFailures, DeadlineLayer, HttpLimits, Services};
 use incarnations::Incarnations;
 
@@ -66,23 +66,23 @@ pub enum Lane {
 /// The known members and the connections to them. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Peers {
-    book: Arc<PeerTable>,
+    table: Arc<PeerTable>,
 }
 
 #[derive(Debug)]
 struct PeerTable {
     cluster: ClusterId,
-    own: MemberId,
+    local_id: MemberId,
     net: Arc<dyn Net>,
     /// Time after which a silent peer's connection is closed. Also the limit for answering a call.
-    patience: Duration,
+    timeout: Duration,
     entries: Mutex<BTreeMap<u64, Entry>>,
     /// Traffic exchanged with each member, former ones included.
     traffic: Mutex<BTreeMap<u64, Arc<Traffic>>>,
     /// Former members. Their calls are refused, and the refusal says why.
     removed: Mutex<BTreeSet<u64>>,
     /// This member itself was removed.
-    left: watch::Sender<bool>,
+    self_removed: watch::Sender<bool>,
     incarnations: Incarnations,
 }
 
@@ -96,40 +96,40 @@ impl Peers {
     /// Creates a table without members. `timeout` is one election timeout.
     pub fn new(cluster: ClusterId, local_id: MemberId, net: Arc<dyn Net>, timeout: Duration) -> Peers {
         Peers {
-            book: Arc::new(PeerTable {
+            table: Arc::new(PeerTable {
                 cluster,
-                own: local_id,
+                local_id,
                 net,
-                patience: timeout,
+                timeout,
                 entries: Mutex::default(),
                 traffic: Mutex::default(),
                 removed: Mutex::default(),
-                left: watch::Sender::new(false),
+                self_removed: watch::Sender::new(false),
                 incarnations: Incarnations::new(local_id),
             }),
         }
     }
 
     pub fn cluster(&self) -> ClusterId {
-        self.book.cluster
+        self.table.cluster
     }
 
     pub fn incarnations(&self) -> &Incarnations {
-        &self.book.incarnations
+        &self.table.incarnations
     }
 
-    pub fn own(&self) -> MemberId {
-        self.book.own
+    pub fn local_id(&self) -> MemberId {
+        self.table.local_id
     }
 
     /// Returns the time that a peer may stay silent or take to answer a call: one election timeout.
-    pub fn answer_timeout(&self) -> Duration {
-        self.book.patience
+    pub fn response_timeout(&self) -> Duration {
+        self.table.timeout
     }
 
     /// Records a member's addresses according to the log. New addresses replace its connections.
     pub fn set_addresses(&self, member: u64, peer_urls: &[String]) {
-        let mut entries = self.book.entries.lock();
+        let mut entries = self.table.entries.lock();
         let entry = entries.entry(member).or_default();
         if entry.peer_urls != peer_urls {
             *entry = Entry { peer_urls: peer_urls.to_vec(), channels: BTreeMap::new() };
@@ -138,27 +138,27 @@ impl Peers {
 
     /// Returns a member's peer URLs for a log message.
     pub fn urls(&self, member: u64) -> String {
-        self.book.entries.lock().get(&member).map(|entry| entry.peer_urls.join(",")).unwrap_or_default()
+        self.table.entries.lock().get(&member).map(|entry| entry.peer_urls.join(",")).unwrap_or_default()
     }
 
     /// Returns the traffic exchanged with each member, over connections made by either side.
     pub fn traffic(&self) -> Vec<(u64, Arc<Traffic>)> {
-        self.book.traffic.lock().iter().map(|(member, traffic)| (*member, traffic.clone())).collect()
+        self.table.traffic.lock().iter().map(|(member, traffic)| (*member, traffic.clone())).collect()
     }
 
     fn traffic_with(&self, member: u64) -> Arc<Traffic> {
-        self.book.traffic.lock().entry(member).or_default().clone()
+        self.table.traffic.lock().entry(member).or_default().clone()
     }
 
     /// Assigns a call's connection to the member that calls, for the traffic counters. The
     /// connection stays unassigned if the call was not meant for this member, or if the caller is
     /// not a known member: an id from a header must not create counters.
     fn assign_connection(&self, call: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(share) = call.extensions().get::<Arc<Share>>()
+        if let Some(share) = call.extensions().get::<Arc<ConnectionTraffic>>()
             && let Ok(caller) = self.caller_or_removed(call.metadata())
-            && self.book.entries.lock().contains_key(&caller.0)
+            && self.table.entries.lock().contains_key(&caller.0)
         {
-            share.belongs_to(&self.traffic_with(caller.0));
+            share.assign_to(&self.traffic_with(caller.0));
         }
         Ok(call)
     }
@@ -166,50 +166,50 @@ impl Peers {
     /// Forgets all members that `keep` does not accept. Calls to them that are in progress
     /// continue.
     pub fn retain(&self, keep: impl Fn(u64) -> bool) {
-        self.book.entries.lock().retain(|member, _| keep(*member));
+        self.table.entries.lock().retain(|member, _| keep(*member));
     }
 
     /// Sets the former members, whose calls are refused. If this member is among them, it has left
     /// the cluster.
     pub fn set_removed(&self, removed: impl Iterator<Item = u64>) {
         let removed: BTreeSet<u64> = removed.collect();
-        if removed.contains(&self.book.own.0) {
-            self.leave();
+        if removed.contains(&self.table.local_id.0) {
+            self.mark_removed();
         }
-        *self.book.removed.lock() = removed;
+        *self.table.removed.lock() = removed;
     }
 
     /// Reads from a refusal whether this member was removed.
-    pub fn note_refusal(&self, refusal: &Status) {
-        if id(refusal.metadata(), REMOVED) == Some(self.book.own.0) {
-            self.leave();
+    pub fn detect_removal(&self, refusal: &Status) {
+        if parse_id(refusal.metadata(), REMOVED) == Some(self.table.local_id.0) {
+            self.mark_removed();
         }
     }
 
     /// Records that this member was removed from the cluster.
-    pub fn leave(&self) {
-        self.book.left.send_if_modified(|removed| !std::mem::replace(removed, true));
+    pub fn mark_removed(&self) {
+        self.table.self_removed.send_if_modified(|removed| !std::mem::replace(removed, true));
     }
 
     /// Returns a receiver that tells whether this member was removed.
     pub fn removal(&self) -> watch::Receiver<bool> {
-        self.book.left.subscribe()
+        self.table.self_removed.subscribe()
     }
 
     /// Returns the connection to a member. It is established at first use, and again after a
     /// failure. Returns `None` if the member's address is not known.
     pub fn channel(&self, member: u64, lane: Lane) -> Option<Channel> {
-        let mut entries = self.book.entries.lock();
+        let mut entries = self.table.entries.lock();
         let entry = entries.get_mut(&member)?;
         if let Some(channel) = entry.channels.get(&lane) {
             return Some(channel.clone());
         }
 
-        let PeerTable { net, patience: timeout, .. } = &*self.book;
+        let PeerTable { net, patience: timeout, .. } = &*self.table;
         let urls = Arc::new(entry.peer_urls.clone());
         let window = if lane == Lane::Entries { ENTRIES_WINDOW } else { WINDOW };
         let traffic = Some(self.traffic_with(member));
-        let channel = connect(Dialer { net: net.clone(), urls, patience: *timeout, traffic }, window);
+        let channel = connect(Dialer { net: net.clone(), urls, timeout: *timeout, traffic }, window);
         entry.channels.insert(lane, channel.clone());
         Some(channel)
     }
@@ -217,11 +217,11 @@ impl Peers {
     /// Returns whether a member refuses connections at all of its addresses. Its process does not
     /// run then, or a firewall rejects them.
     pub async fn refuses_connections(&self, member: u64) -> bool {
-        let urls = self.book.entries.lock().get(&member).map(|entry| entry.peer_urls.clone());
+        let urls = self.table.entries.lock().get(&member).map(|entry| entry.peer_urls.clone());
         let urls: Vec<Url> = urls.iter().flatten().filter_map(|url| Url::peer(url).ok()).collect();
 
         for url in &urls {
-            let connected = self.book.net.dial(url.clone()).await;
+            let connected = self.table.net.dial(url.clone()).await;
             if connected.err().map(|error| error.kind()) != Some(io::ErrorKind::ConnectionRefused) {
                 return false;
             }
@@ -230,15 +230,15 @@ impl Peers {
     }
 
     /// Adds the metadata that identifies the caller and the target.
-    pub fn address<T>(&self, target: u64, message: T) -> Request<T> {
+    pub fn request_to<T>(&self, target: u64, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
-        metadata.insert(CLUSTER, hexadecimal(self.book.cluster.0));
-        metadata.insert(FROM, hexadecimal(self.book.own.0));
+        metadata.insert(CLUSTER, hexadecimal(self.table.cluster.0));
+        metadata.insert(FROM, hexadecimal(self.table.local_id.0));
         metadata.insert(TO, hexadecimal(target));
 
         let header =
-            MetadataValue::try_from(self.book.incarnations.header()).expect("the header is visible ASCII");
+            MetadataValue::try_from(self.table.incarnations.header()).expect("the header is visible ASCII");
         metadata.insert(incarnations::HEADER, header);
         request
     }
@@ -247,7 +247,7 @@ impl Peers {
     /// caller was removed.
     pub fn caller(&self, metadata: &MetadataMap) -> Result<MemberId, Status> {
         let caller = self.caller_or_removed(metadata)?;
-        if self.book.removed.lock().contains(&caller.0) {
+        if self.table.removed.lock().contains(&caller.0) {
             let text = format!("tenure: member {caller} was removed from the cluster");
             let mut refusal = Status::new(Code::PermissionDenied, text);
             refusal.metadata_mut().insert(REMOVED, hexadecimal(caller.0));
@@ -255,7 +255,7 @@ impl Peers {
         }
 
         let header = metadata.get(incarnations::HEADER).map(MetadataValue::as_bytes);
-        self.book
+        self.table
             .incarnations
             .check_call(caller, header)
             .map_err(|refusal| Status::unavailable(format!("tenure: {refusal}")))?;
@@ -266,7 +266,7 @@ impl Peers {
     /// makes one last call, to transfer its leadership.
     pub fn caller_or_removed(&self, metadata: &MetadataMap) -> Result<MemberId, Status> {
         let field = |name| {
-            id(metadata, name).ok_or_else(|| {
+            parse_id(metadata, name).ok_or_else(|| {
                 Status::new(
                     Code::InvalidArgument,
                     format!("tenure: missing `{name}` metadata: this is the peer port; clients must use --listen-client-urls"),
@@ -274,14 +274,14 @@ impl Peers {
             })
         };
 
-        if field(CLUSTER)? != self.book.cluster.0 {
+        if field(CLUSTER)? != self.table.cluster.0 {
             return Err(Status::new(Code::FailedPrecondition, "etcdserver: cluster ID mismatch"));
         }
         let target = MemberId(field(TO)?);
-        if target != self.book.own {
+        if target != self.table.local_id {
             let text = format!(
                 "tenure: the request for member {target} reached member {}; check the peer URLs",
-                self.book.own
+                self.table.local_id
             );
             return Err(Status::new(Code::FailedPrecondition, text));
         }
@@ -290,7 +290,7 @@ impl Peers {
     }
 }
 
-fn id(metadata: &MetadataMap, name: &str) -> Option<u64> {
+fn parse_id(metadata: &MetadataMap, name: &str) -> Option<u64> {
     u64::from_str_radix(metadata.get(name)?.to_str().ok()?, 16).ok()
 }
 
@@ -299,16 +299,16 @@ fn hexadecimal(id: u64) -> MetadataValue<Ascii> {
 }
 
 /// Connects to the member at these addresses, for a caller that does not know its cluster yet.
-pub fn connect_to_stranger(net: Arc<dyn Net>, peer_urls: &[String], timeout: Duration) -> Channel {
-    connect(Dialer { net, urls: Arc::new(peer_urls.to_vec()), patience: timeout, traffic: None }, WINDOW)
+pub fn connect_to_urls(net: Arc<dyn Net>, peer_urls: &[String], timeout: Duration) -> Channel {
+    connect(Dialer { net, urls: Arc::new(peer_urls.to_vec()), timeout, traffic: None }, WINDOW)
 }
 
 fn connect(dialer: Dialer, window: u32) -> Channel {
     // The URI only sets the requests' authority. The dialer knows the addresses.
     Endpoint::from_static("http://peer.tenure")
-        .connect_timeout(dialer.patience)
-        .http2_keep_alive_interval(dialer.patience)
-        .keep_alive_timeout(dialer.patience)
+        .connect_timeout(dialer.timeout)
+        .http2_keep_alive_interval(dialer.timeout)
+        .keep_alive_timeout(dialer.timeout)
         .keep_alive_while_idle(true)
         .initial_connection_window_size(window)
         .initial_stream_window_size(window)
@@ -320,7 +320,7 @@ fn connect(dialer: Dialer, window: u32) -> Channel {
 struct Dialer {
     net: Arc<dyn Net>,
     urls: Arc<Vec<String>>,
-    patience: Duration,
+    timeout: Duration,
     /// `None` for an unknown member, whose traffic is not counted.
     traffic: Option<Arc<Traffic>>,
 }
@@ -348,7 +348,7 @@ impl Dialer {
         };
         let stream = first_connected(self.urls.iter().map(attempt)).await?;
 
-        let share = self.traffic.map_or_else(Share::default, Share::of);
+        let share = self.traffic.map_or_else(ConnectionTraffic::default, ConnectionTraffic::for_peer);
         Ok(TokioIo::new(CoalescedWrites::new(Counted::new(stream, share))))
     }
 }
@@ -366,10 +366,10 @@ pub async fn serve(
             let stream = loop {
                 match listener.accept().await {
                     Ok(stream) => break stream,
-                    Err(error) => failures.pause(&error).await,
+                    Err(error) => failures.back_off(&error).await,
                 }
             };
-            let open = move || Ok(CoalescedWrites::new(Counted::new(stream, Share::default())));
+            let open = move || Ok(CoalescedWrites::new(Counted::new(stream, ConnectionTraffic::default())));
             Some((open, (listener, failures)))
         });
 
@@ -379,8 +379,8 @@ pub async fn serve(
         stream_window: ENTRIES_WINDOW,
         frame_bytes_max: FRAME_BYTES_MAX,
         streams_max: u32::MAX,
-        ping_interval: Some(peers.answer_timeout()),
-        ping_timeout: Some(peers.answer_timeout()),
+        ping_interval: Some(peers.response_timeout()),
+        ping_timeout: Some(peers.response_timeout()),
     };
 
     let service = DeadlineLayer.layer(services);
@@ -399,7 +399,7 @@ mod tests {
 
     #[test]
     fn call_is_accepted_only_by_its_target_member() {
-        let call = peers(0xc, 1).address(2, ());
+        let call = peers(0xc, 1).request_to(2, ());
         assert_eq!(peers(0xc, 2).caller(call.metadata()).ok(), Some(MemberId(1)));
 
         let error = peers(0xd, 2).caller(call.metadata()).expect_err("the cluster ID differs");
@@ -415,16 +415,16 @@ mod tests {
         let other = peers(0xc, 3);
 
         local.set_removed([2].into_iter());
-        let refusal = local.caller(removed.address(1, ()).metadata()).expect_err("the caller was removed");
+        let refusal = local.caller(removed.request_to(1, ()).metadata()).expect_err("the caller was removed");
 
-        other.note_refusal(&refusal);
-        other.note_refusal(&Status::permission_denied("unrelated error"));
+        other.detect_removal(&refusal);
+        other.detect_removal(&Status::permission_denied("unrelated error"));
         assert!(!*other.removal().borrow());
-        assert!(local.caller_or_removed(removed.address(1, ()).metadata()).is_ok());
+        assert!(local.caller_or_removed(removed.request_to(1, ()).metadata()).is_ok());
 
-        removed.note_refusal(&refusal);
+        removed.detect_removal(&refusal);
         assert!(*removed.removal().borrow());
-        assert!(local.caller(other.address(1, ()).metadata()).is_ok());
+        assert!(local.caller(other.request_to(1, ()).metadata()).is_ok());
 
         local.set_removed([1, 2].into_iter());
         assert!(*local.removal().borrow());

@@ -20,7 +20,7 @@
 //! | monitor         | the health      | disks, contacts, the clock   |                          |                      |
 //! | receiving a snapshot | a store being filled | chunks       | one at a time            | the sender waits     |
 
-mod answers;
+mod acks;
 mod apply;
 mod codec;
 mod config;
@@ -70,12 +70,12 @@ pub use disks::Disk;
 pub use health::{Health, Problem};
 pub use leadership::Leadership;
 pub use membership::{Change, ChangeError, Follower, Participant, Roster};
-pub use types::{Deferred, Held, LeaderTerm, Reply};
+pub use types::{Deferred, LeaderTerm, Reply, Reservation};
 pub use view::{HistoryGuard, Pin, View};
 
 use crate::metrics::Meters;
 use crate::peers::Peers;
-use answers::FollowerAnswers;
+use acks::FollowerAcks;
 use apply::StateMachine;
 use contacts::Contacts;
 use durable::Durable;
@@ -85,7 +85,7 @@ use log_guard::LogGuard;
 use revocations::Revocations;
 use snapshot::OutgoingSnapshots;
 use sole_voter::SoleVoter;
-use types::{CommittedLeaderId, Peer, TypeConfig, Waiting};
+use types::{CommittedLeaderId, Peer, ProposalResponder, TypeConfig};
 
 /// Settings for this member's part in the consensus.
 pub struct Options {
@@ -147,11 +147,11 @@ pub struct Consensus {
     durable: Durable,
     sole_voter: SoleVoter,
     revocations: Revocations,
-    answers: FollowerAnswers,
+    acks: FollowerAcks,
     contacts: Contacts,
     guard: LogGuard,
     /// Notified before each proposal.
-    company: Arc<Notify>,
+    proposed: Arc<Notify>,
 }
 
 impl Consensus {
@@ -164,7 +164,7 @@ impl Consensus {
         peers: Peers,
     ) -> Result<Consensus, StartError> {
         let config = config::config(&options)?;
-        load::check_agreement(&wal, view.store()).map_err(StartError::new)?;
+        load::check_consistency(&wal, view.store()).map_err(StartError::new)?;
 
         let outgoing = OutgoingSnapshots::default();
         let snapshot_receiver =
@@ -191,13 +191,13 @@ impl Consensus {
         guard.set_applied_at_start(*applied.borrow());
 
         let contacts = Contacts::default();
-        let acks = FollowerAnswers::new(options.member);
+        let acks = FollowerAcks::new(options.member);
         let interval = Duration::from_millis(options.heartbeat_ms);
-        let heartbeats = network::Heartbeats { interval, contacts: contacts.clone(), answers: acks.clone() };
+        let heartbeats = network::Heartbeats { interval, contacts: contacts.clone(), acks: acks.clone() };
         let network = network::Network::new(peers.clone(), heartbeats, outgoing, options.meters.clone());
         let raft = openraft::Raft::new(options.member, config, network, log, machine).await;
         let raft = Raft::new(raft.map_err(StartError::new)?);
-        tokio::spawn(keep_log_short(raft.clone(), snapshot_due));
+        tokio::spawn(snapshot_when_due(raft.clone(), snapshot_due));
 
         let meters = options.meters.leaders.clone();
         let parts = monitor::Parts { raft, peers, contacts, guard, applied, meters };
@@ -212,18 +212,18 @@ impl Consensus {
         durable: Durable,
         sole_voter: SoleVoter,
         revocations: Revocations,
-        acks: FollowerAnswers,
+        acks: FollowerAcks,
     ) -> Consensus {
         let monitor::Parts { raft, peers, contacts, guard, applied, meters } = parts.clone();
-        if let Some(vote) = wal.vote().filter(|vote| vote.committed && vote.node == peers.own().0) {
+        if let Some(vote) = wal.vote().filter(|vote| vote.committed && vote.node == peers.local_id().0) {
             tokio::spawn(failure_detector::announce_restart(raft.clone(), peers.clone(), codec::vote(vote)));
         }
 
         let view = Arc::downgrade(&snapshot_receiver.view);
         let health = monitor::start(parts, wal, view.clone());
-        let leadership = leadership::follow(raft.clone(), peers.clone(), view, health.clone(), meters);
+        let leadership = leadership::track(raft.clone(), peers.clone(), view, health.clone(), meters);
         let inbound =
-            network::Inbound::start(raft.clone(), guard.clone(), contacts.clone(), peers.answer_timeout());
+            network::Inbound::start(raft.clone(), guard.clone(), contacts.clone(), peers.response_timeout());
         let detector = FailureDetector::start(raft.clone(), peers.clone(), inbound.clone());
         let replication =
             network::Service::new(raft.clone(), peers.clone(), snapshot_receiver, inbound, detector);
@@ -239,10 +239,10 @@ impl Consensus {
             durable,
             sole_voter,
             revocations,
-            answers: acks,
+            acks,
             contacts,
             guard,
-            company: proposed,
+            proposed,
         }
     }
 
@@ -253,7 +253,7 @@ impl Consensus {
 
     /// Founds a cluster of these members. Each founder calls this with the same members. Does
     /// nothing if `members` is empty, or if this member has a log and so knows its cluster already.
-    pub async fn found(&self, members: BTreeMap<u64, Vec<String>>) -> Result<(), StartError> {
+    pub async fn bootstrap(&self, members: BTreeMap<u64, Vec<String>>) -> Result<(), StartError> {
         if members.is_empty() || self.raft.is_initialized().boxed().await.map_err(StartError::new)? {
             return Ok(());
         }
@@ -285,7 +285,7 @@ impl Consensus {
     /// if this member does not lead. [`Consensus::leadership`] shows whether the transfer
     /// succeeded.
     pub async fn transfer(&self, to: u64) -> Result<(), Unavailable> {
-        self.contacts.lock().transferred = self.leadership.borrow().term;
+        self.contacts.lock().transferred_term = self.leadership.borrow().term;
         self.raft.trigger().transfer_leader(to).boxed().await.map_err(|_| Unavailable::Stopped)
     }
 
@@ -295,10 +295,10 @@ impl Consensus {
     pub fn propose(
         &self,
         proposal: Proposal,
-        reservation: Held,
+        reservation: Reservation,
     ) -> impl Future<Output = Result<Reply, Unavailable>> + Send + use<> {
-        let (responder, outcome) = Waiting::new(reservation);
-        self.company.notify_waiters();
+        let (responder, outcome) = ProposalResponder::new(reservation);
+        self.proposed.notify_waiters();
         let submitted = submit(self.raft.client_write_ff(proposal, Some(responder)));
 
         async move {
@@ -320,7 +320,7 @@ impl Consensus {
     /// apply.
     pub async fn commit(&self, proposal: Proposal) -> Result<Position, Unavailable> {
         let (proposer, committed) = oneshot::channel();
-        submit(self.raft.client_write_ff(proposal, Some(Waiting::Commit(Some(proposer)))))?;
+        submit(self.raft.client_write_ff(proposal, Some(ProposalResponder::Commit(Some(proposer)))))?;
         committed.await.map_err(|_| Unavailable::LeaderChanged)
     }
 
@@ -331,7 +331,7 @@ impl Consensus {
     /// Waits for the next proposal on this member. A command that is proposed right after it shares
     /// its fsync.
     pub async fn next_proposal(&self) {
-        self.company.notified().await;
+        self.proposed.notified().await;
     }
 
     /// Proposes a command that carries a trailer, for another member or for a trailer's holder on
@@ -344,14 +344,15 @@ impl Consensus {
         proposal: Proposal,
         number: u64,
         refused: &mpsc::Sender<u64>,
-        reservation: Held,
+        reservation: Reservation,
     ) -> Result<(), Unavailable> {
         let is_refusal = |outcome: &ClientWriteResult<TypeConfig>| {
             matches!(outcome, Err(ClientWriteError::ForwardToLeader(_)))
         };
 
-        self.company.notify_waiters();
-        let responder = Waiting::Elsewhere { number, is_refusal, refused: refused.clone(), reservation };
+        self.proposed.notify_waiters();
+        let responder =
+            ProposalResponder::Remote { number, is_refusal, refused: refused.clone(), reservation };
         let leader = CommittedLeaderId { term: leader_term.term, node_id: leader_term.member };
         submit(self.raft.write(proposal).with_leader(leader).responder(responder).into_future())
     }
@@ -373,16 +374,16 @@ impl Consensus {
     /// to which a member must have applied entries, so that a read there sees all writes
     /// acknowledged before. Waits as long as no quorum responds.
     pub async fn read_index(&self) -> Result<u64, Unavailable> {
-        let read = self.answers.begin_read();
+        let read = self.acks.begin_read();
         let options =
-            LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.peers.answer_timeout());
+            LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.peers.response_timeout());
         let proof = self.raft.get_read_linearizer(options).boxed().await.map_err(|error| match error {
             RaftError::Fatal(_) => Unavailable::Stopped,
             RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => Unavailable::NoLeader,
             RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => Unavailable::LeaderChanged,
         })?;
 
-        // openraft's proof is not sufficient; see `FollowerAnswers`.
+        // openraft's proof is not sufficient; see `FollowerAcks`.
         let index = proof.read_log_id();
         let term = index.committed_leader_id().term;
         let metrics = self.raft.server_metrics().borrow_watched().clone();
@@ -390,8 +391,8 @@ impl Consensus {
         let mut leadership = self.leadership.clone();
         tokio::select! {
             biased;
-            () = self.answers.quorum(voters, term, read) => Ok(index.index()),
-            _ = leadership.wait_for(|state| !state.here || state.term != term) => Err(Unavailable::LeaderChanged),
+            () = self.acks.quorum(voters, term, read) => Ok(index.index()),
+            _ = leadership.wait_for(|state| !state.is_leader || state.term != term) => Err(Unavailable::LeaderChanged),
         }
     }
 
@@ -474,7 +475,7 @@ fn submit<E>(proposal: impl Future<Output = Result<(), E>>) -> Result<(), Unavai
 
 /// Triggers a snapshot whenever the log has become large, until consensus ends. Holds no reference
 /// to the state, because this task may outlive it.
-async fn keep_log_short(raft: Raft, snapshot_due: Arc<Notify>) {
+async fn snapshot_when_due(raft: Raft, snapshot_due: Arc<Notify>) {
     loop {
         snapshot_due.notified().await;
         if raft.trigger().snapshot().await.is_err() {

@@ -9,10 +9,10 @@
 //! | `network`  | traffic with other members and clients                            |
 //! | `recipes`  | sessions, locks, elections and instances, counted by their keys   |
 
-mod holdings;
 mod member;
 mod network;
 mod recipes;
+mod store;
 
 use std::sync::Arc;
 
@@ -23,23 +23,23 @@ use crate::metrics::{Counter, Process, Registry};
 use crate::node::Node;
 use crate::simulation;
 use crate::transport::traffic::Traffic;
-use holdings::Holdings;
 use member::MemberMetrics;
-use network::Network;
-use recipes::Recipes;
+use network::NetworkMetrics;
+use recipes::RecipeMetrics;
+use store::StoreMetrics;
 
 /// Builds pages on request, one at a time.
 pub struct Scrape {
-    parts: Arc<Mutex<Parts>>,
+    collectors: Arc<Mutex<Collectors>>,
     registry: Arc<Registry>,
     served: Counter,
 }
 
-struct Parts {
-    standing: MemberMetrics,
-    holdings: Holdings,
-    network: Network,
-    recipes: Recipes,
+struct Collectors {
+    member: MemberMetrics,
+    store: StoreMetrics,
+    network: NetworkMetrics,
+    recipes: RecipeMetrics,
     process: Process,
 }
 
@@ -52,11 +52,11 @@ impl Scrape {
         clients: Arc<Traffic>,
     ) -> Scrape {
         let started_unix_ms = node.clock.unix_ms().saturating_sub(node.clock.now_ms());
-        let collectors = Parts {
-            standing: MemberMetrics::new(node, cluster, member, &registry),
-            holdings: Holdings::new(node, &registry),
-            network: Network::new(node, member, registry.clone(), clients),
-            recipes: Recipes::new(node, &registry),
+        let collectors = Collectors {
+            member: MemberMetrics::new(node, cluster, member, &registry),
+            store: StoreMetrics::new(node, &registry),
+            network: NetworkMetrics::new(node, member, registry.clone(), clients),
+            recipes: RecipeMetrics::new(node, &registry),
             process: Process::new(&registry, started_unix_ms),
         };
 
@@ -64,23 +64,23 @@ impl Scrape {
             ("promhttp_metric_handler_requests_total", "Requests for the metrics page."),
             &[("code", "200")],
         );
-        Scrape { parts: Arc::new(Mutex::new(collectors)), registry, served }
+        Scrape { collectors: Arc::new(Mutex::new(collectors)), registry, served }
     }
 
     /// Returns the page, or `None` if this member is stopping.
     pub async fn page(&self) -> Option<String> {
         // The thread owns the guard, because it continues if the request is cancelled.
-        let mut collectors = self.parts.clone().lock_owned().await;
+        let mut collectors = self.collectors.clone().lock_owned().await;
         self.served.increment(1);
 
         let registry = self.registry.clone();
         let collect = move || {
-            collectors.standing.read();
-            collectors.holdings.read();
-            collectors.network.read();
-            collectors.recipes.read();
-            collectors.process.read();
-            registry.page()
+            collectors.member.update();
+            collectors.store.update();
+            collectors.network.update();
+            collectors.recipes.update();
+            collectors.process.update();
+            registry.render()
         };
         simulation::blocking(collect).await.ok()
     }

@@ -7,8 +7,8 @@ mod dns;
 mod listeners;
 mod memory;
 mod new_cluster;
-mod secure;
 mod startup;
+mod tls;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -40,12 +40,12 @@ use crate::transport::net::{Net, PeerListener, Tcp};
 use crate::transport::traffic::Traffic;
 
 use addresses::addresses;
-use listeners::{Front, Servers, listen, serve_clients, serve_pages};
-use secure::Secure;
+use listeners::{Frontend, Servers, listen, serve_clients, serve_pages};
 use startup::start;
+use tls::TlsContexts;
 
 /// Maximum time for requests in progress to end once the member is stopping.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 type PeerServers = tokio::task::JoinSet<()>;
 
@@ -102,7 +102,7 @@ pub enum Error {
 /// Not async: the compiler would generate the code of an async function once more in the program
 /// that awaits it.
 pub fn run(config: Config, supervisor: &Supervisor) -> Result<(), Error> {
-    let threads = match config.runtime_threads.unwrap_or_else(threads_for_this_machine) {
+    let threads = match config.runtime_threads.unwrap_or_else(default_thread_count) {
         1 => ServingThreads::default(),
         threads => ServingThreads::start(threads).map_err(Error::Runtime)?,
     };
@@ -113,7 +113,7 @@ pub fn run(config: Config, supervisor: &Supervisor) -> Result<(), Error> {
 
 /// Returns the number of threads that serve clients. With several, another one orders and applies
 /// the changes, and a write waits for both. That pays off from four cores on.
-fn threads_for_this_machine() -> usize {
+fn default_thread_count() -> usize {
     const THREADS_MAX: usize = 8;
     match std::thread::available_parallelism().map_or(1, usize::from) {
         cores @ 4.. => cores.min(THREADS_MAX),
@@ -125,8 +125,8 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     lock_memory(&config)?;
     let disk = Arc::new(Files);
     let data_dir = DataDir::open(&*disk, &config.data_dir)?;
-    let tls = Secure::of(&config)?;
-    let net: Arc<dyn Net> = Arc::new(Tcp { ports_shared: config.listen.ports_shared, tls: tls.peers });
+    let tls = TlsContexts::load(&config)?;
+    let net: Arc<dyn Net> = Arc::new(Tcp { ports_shared: config.listen.reuse_port, tls: tls.peers });
 
     // One future for the whole run, so that no signal is lost between two phases.
     let mut signal = pin!(signal());
@@ -165,7 +165,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
 
     let early_exit = tokio::select! {
         biased;
-        error = must_stop(&node) => Some(Err(error)),
+        error = wait_for_fatal_error(&node) => Some(Err(error)),
         ready = startup::ready(&config, &node, &data_dir, &identity, &net) => ready.err().map(Err),
         signal = &mut signal => Some(stopped_early(signal)),
     };
@@ -178,7 +178,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     pages.set_serving(true);
     let audit = api::AuditLayer::new(&config)?;
     let grpc = Arc::new(Grpc::new(&registry, config.warning_unary_request_duration));
-    let frontend = Front { pages, grpc, clients, tokens, audit, checks: checks.results(), threads };
+    let frontend = Frontend { pages, grpc, clients, tokens, audit, checks: checks.results(), threads };
     serve_clients(&config, &node, &identity, frontend, listeners, &stopping, &mut servers);
     dns_ready.send_replace(true);
     servers.spawn(checks.run_until(stopped(stopping.clone())));
@@ -187,18 +187,18 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
 
     let outcome = tokio::select! {
         result = stop_requested(&node, signal) => result,
-        error = must_stop(&node) => Err(error),
+        error = wait_for_fatal_error(&node) => Err(error),
     };
 
     supervisor.stopping();
     stop.send_replace(true);
-    end(node, servers, peer_servers).await;
+    shut_down(node, servers, peer_servers).await;
     tracing::info!("stopped");
     outcome
 }
 
 /// Starts a server for each listener for the other members. They are served until the clients' last
-/// requests have ended, because those need them; see [`end`].
+/// requests have ended, because those need them; see [`shut_down`].
 fn serve_peers(node: &Node, checks: &Checks, listeners: Vec<Box<dyn PeerListener>>) -> PeerServers {
     let mut servers = PeerServers::new();
     for listener in listeners {
@@ -219,11 +219,14 @@ fn lock_memory(config: &Config) -> Result<(), Error> {
 /// Stops a member whose client listeners are closing. Peers are served and consensus
 /// goes on until the clients' requests have ended. Otherwise a former leader would not learn that
 /// its last entries were committed, and a forwarded proposal would not come back through the log.
-async fn end(node: Node, mut servers: Servers, mut peer_servers: PeerServers) {
-    let was_leader = node.consensus.leadership().borrow().here;
+async fn shut_down(node: Node, mut servers: Servers, mut peer_servers: PeerServers) {
+    let was_leader = node.consensus.leadership().borrow().is_leader;
     node.watches.stop();
-    if tokio::time::timeout(DRAIN, async { while servers.join_next().await.is_some() {} }).await.is_err() {
-        tracing::warn!("aborting requests that did not finish within {} s", DRAIN.as_secs());
+    if tokio::time::timeout(DRAIN_TIMEOUT, async { while servers.join_next().await.is_some() {} })
+        .await
+        .is_err()
+    {
+        tracing::warn!("aborting requests that did not finish within {} s", DRAIN_TIMEOUT.as_secs());
     }
 
     crate::offload::stop().await;
@@ -272,7 +275,7 @@ async fn identity(config: &Config, data_dir: &DataDir, net: &Arc<dyn Net>) -> Re
     }
 
     let timeout = config.raft.election_timeout;
-    Ok(joining::begin(&config.bootstrap()?, config.initial_cluster_state(), net, timeout).await?)
+    Ok(joining::resolve_identity(&config.bootstrap()?, config.initial_cluster_state(), net, timeout).await?)
 }
 
 /// Logs that the member serves clients, its addresses, and a command to try.
@@ -287,7 +290,7 @@ fn announce(config: &Config, identity: &Identity, node: &Node) {
         return;
     }
     tracing::info!("try: etcdctl --endpoints={} put hello world", urls.first().map_or("", String::as_str));
-    if let Some(url) = open_url(config) {
+    if let Some(url) = unprotected_url(config) {
         tracing::warn!(
             "authentication is disabled: any client that can reach {url} can read and write all data; see `tenure auth enable --help`"
         );
@@ -295,7 +298,7 @@ fn announce(config: &Config, identity: &Identity, node: &Node) {
 }
 
 /// Returns a URL that other machines can reach without a client certificate.
-fn open_url(config: &Config) -> Option<&ListenUrl> {
+fn unprotected_url(config: &Config) -> Option<&ListenUrl> {
     let requires_client_cert =
         config.listen.client_tls.as_ref().is_some_and(|tls| tls.trust != Trust::Anyone);
     let is_open = |url: &&ListenUrl| {
@@ -322,11 +325,11 @@ fn stopped_early(signal: std::io::Result<&str>) -> Result<(), Error> {
 }
 
 /// Waits until this member can no longer take part in its cluster, and returns the reason.
-async fn must_stop(node: &Node) -> Error {
+async fn wait_for_fatal_error(node: &Node) -> Error {
     tokio::select! {
         biased;
-        () = node.members.expelled() => joining::Error::AlreadyBootstrapped(node.peers.own()).into(),
-        () = node.members.removed() => Error::Removed(node.peers.own()),
+        () = node.members.expelled() => joining::Error::AlreadyBootstrapped(node.peers.local_id()).into(),
+        () = node.members.removed() => Error::Removed(node.peers.local_id()),
         failure = failure(node) => Error::Failed(failure),
     }
 }

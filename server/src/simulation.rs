@@ -17,19 +17,21 @@ pub fn begin(seed: u64) {
 }
 
 /// Returns whether this thread is a simulation.
-pub fn here() -> bool {
+pub fn is_active() -> bool {
     SIMULATED.get()
 }
 
 /// The work ended without a result: it panicked, or the member is stopping.
 #[derive(Debug, thiserror::Error)]
 #[error("a blocking task panicked or was cancelled")]
-pub struct EndedEarly;
+pub struct TaskAborted;
 
 /// Runs work that waits for the disk or takes long, without blocking the runtime's thread.
-pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, EndedEarly> {
-    if here() {
+pub async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, TaskAborted> {
+    if is_active() {
         return Ok(work());
     }
-    tokio::task::spawn_blocking(work).await.map_err(|_| EndedEarly)
+    tokio::task::spawn_blocking(work).await.map_err(|_| TaskAborted)
 }

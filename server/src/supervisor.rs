@@ -16,21 +16,21 @@ pub struct Supervisor {
 impl Supervisor {
     /// Creates a connection from the value of `NOTIFY_SOCKET`: a path, or an abstract name after
     /// `@`.
-    pub fn at(socket: Option<OsString>) -> Supervisor {
+    pub fn new(socket: Option<OsString>) -> Supervisor {
         Supervisor { socket: socket.filter(|socket| !socket.is_empty()) }
     }
 
     /// Reports that this member serves.
     pub fn ready(&self) {
-        self.say("READY=1");
+        self.notify("READY=1");
     }
 
     /// Reports that this member is stopping.
     pub fn stopping(&self) {
-        self.say("STOPPING=1");
+        self.notify("STOPPING=1");
     }
 
-    fn say(&self, message: &str) {
+    fn notify(&self, message: &str) {
         let Some(socket) = &self.socket else { return };
         let sent = address(socket)
             .and_then(|address| UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address));
@@ -62,7 +62,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("notify");
         let systemd = UnixDatagram::bind(&path).unwrap();
-        let supervisor = Supervisor::at(Some(path.into()));
+        let supervisor = Supervisor::new(Some(path.into()));
 
         supervisor.ready();
         supervisor.stopping();
@@ -78,7 +78,7 @@ mod tests {
     fn at_sign_selects_an_abstract_socket() {
         let address = address(&"@tenure".into()).unwrap();
         assert_eq!(address.as_abstract_name(), Some(&b"tenure"[..]));
-        Supervisor::at(None).ready();
-        Supervisor::at(Some("/nowhere/at/all".into())).ready();
+        Supervisor::new(None).ready();
+        Supervisor::new(Some("/nowhere/at/all".into())).ready();
     }
 }

@@ -59,8 +59,8 @@ pub use admission::Admission;
 pub use connection::{CachedToken, Caller, ConnectionInfo, RequestOrigin};
 pub use deadline::DeadlineLayer;
 pub use limits::HttpLimits;
-use requests::Requests;
-pub use services::{Named, Services};
+use requests::RequestExecutor;
+pub use services::{ServiceEntry, Services};
 pub use socket::{ClientListener, ClientSocket, ReleasedSocket};
 pub use threads::ServingThreads;
 pub use turns::Paced;
@@ -70,7 +70,7 @@ use turns::{Remote, in_turns};
 const ACCEPTS_PER_TURN: u64 = 32;
 
 /// A service that responds to every request, if only with an error status.
-pub trait Answers<B>:
+pub trait HttpService<B>:
     Service<Request<Body>, Response = Response<B>, Error = Infallible, Future: Send + 'static>
     + Clone
     + Send
@@ -79,7 +79,7 @@ pub trait Answers<B>:
 {
 }
 
-impl<S, B> Answers<B> for S where
+impl<S, B> HttpService<B> for S where
     S: Service<Request<Body>, Response = Response<B>, Error = Infallible, Future: Send + 'static>
         + Clone
         + Send
@@ -102,7 +102,7 @@ pub async fn serve<O, C, S, B>(
 ) where
     O: FnOnce() -> io::Result<C> + Send + 'static,
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
-    S: Answers<B>,
+    S: HttpService<B>,
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Unpin + Send + 'static,
 {
     let (close, closing) = watch::channel(());
@@ -157,7 +157,7 @@ async fn serve_connection<C, S, B>(
     closing: watch::Receiver<()>,
 ) where
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
-    S: Answers<B>,
+    S: HttpService<B>,
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Unpin + Send + 'static,
 {
     let peer = connection.connect_info();
@@ -177,20 +177,28 @@ async fn serve_connection<C, S, B>(
     });
 
     let connection = TokioIo::new(Paced::new(connection));
-    let requests = Requests::default();
+    let requests = RequestExecutor::default();
     let builder = limits.builder(requests.clone());
     if limits.http1 {
         let connection = builder.serve_connection_with_upgrades(connection, handler);
-        requests.drive(finish(connection, |connection| connection.graceful_shutdown(), closing)).await;
+        requests
+            .drive(serve_until_closed(connection, |connection| connection.graceful_shutdown(), closing))
+            .await;
     } else {
         let connection = builder.serve_connection(connection, handler);
-        requests.drive(finish(connection, |connection| connection.graceful_shutdown(), closing)).await;
+        requests
+            .drive(serve_until_closed(connection, |connection| connection.graceful_shutdown(), closing))
+            .await;
     }
 }
 
 /// Serves a connection until it ends. Once `closing` changes, or its sender is gone, the connection
 /// accepts no new requests.
-async fn finish<C: Future>(connection: C, close: fn(Pin<&mut C>), mut closing: watch::Receiver<()>) {
+async fn serve_until_closed<C: Future>(
+    connection: C,
+    close: fn(Pin<&mut C>),
+    mut closing: watch::Receiver<()>,
+) {
     let mut connection = pin!(connection);
     tokio::select! {
         biased;

@@ -18,7 +18,7 @@ use crate::runtime::runtime;
 
 /// Pause between a response and the next request.
 const PAUSE: Duration = Duration::from_millis(10);
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Worst results of all bystanders.
 #[derive(Default)]
@@ -62,8 +62,8 @@ impl Clients {
         });
 
         let timed_out =
-            |_| Failure::unanswered(format!("the bystanders got no lease within {START_LIMIT:?}"));
-        let started = tokio::time::timeout(START_LIMIT, started).await.map_err(timed_out)?;
+            |_| Failure::timed_out(format!("the bystanders got no lease within {START_TIMEOUT:?}"));
+        let started = tokio::time::timeout(START_TIMEOUT, started).await.map_err(timed_out)?;
         started.expect("the thread reports its start")?;
         Ok(Self { finishing, cancel, thread })
     }
@@ -103,7 +103,8 @@ impl<'a> Client<'a> {
         let renewals = self.repeat(&observations.longest_renewal, async |connection| {
             let request = LeaseKeepAliveRequest { id: self.lease };
             let mut responses = connection.method(LEASE_KEEP_ALIVE).send(&request).await?;
-            let response = responses.next().await?.ok_or_else(|| Failure::wrong("the stream has ended"))?;
+            let response =
+                responses.next().await?.ok_or_else(|| Failure::wrong_response("the stream has ended"))?;
             if decode::<LeaseKeepAliveResponse>(response)?.ttl <= 0 {
                 observations.is_lease_lost.set(true);
             }

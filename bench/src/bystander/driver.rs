@@ -75,7 +75,7 @@ pub(super) struct Driver<'a> {
 
 impl<'a> Driver<'a> {
     pub(super) async fn new(mut endpoints: Vec<Endpoint>, settings: &'a Settings) -> Result<Self, Failure> {
-        let leader = status::leader_among(&endpoints).await?;
+        let leader = status::find_leader(&endpoints).await?;
         endpoints.rotate_left(leader);
 
         let key_count = settings.keys.max(settings.leases);
@@ -130,7 +130,7 @@ impl<'a> Driver<'a> {
     pub(super) fn record_response(&self, bytes: u64, bytes_min: u64) -> Result<(), Failure> {
         self.received_bytes.update(|sum| sum + bytes);
         if bytes < bytes_min {
-            return Err(Failure::wrong(format!("expected at least {bytes_min} bytes, got {bytes}")));
+            return Err(Failure::wrong_response(format!("expected at least {bytes_min} bytes, got {bytes}")));
         }
         Ok(())
     }
@@ -164,7 +164,7 @@ pub(super) async fn grant(connection: &Connection, id: i64, ttl: i64) -> Result<
 /// Fails unless the server has returned the expected number of items.
 pub(super) fn check_count(items: &str, expected: u64, actual: u64) -> Result<(), Failure> {
     if actual != expected {
-        return Err(Failure::wrong(format!("expected {expected} {items}, got {actual}")));
+        return Err(Failure::wrong_response(format!("expected {expected} {items}, got {actual}")));
     }
     Ok(())
 }

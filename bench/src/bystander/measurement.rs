@@ -91,7 +91,7 @@ impl Measurement {
 
         self.metrics.push(Metric::lower("job time", "ms", time.as_secs_f64() * 1e3));
         if received_bytes > 0 {
-            self.metrics.push(Metric::neither("received", "MiB", received_bytes as f64 / MIB));
+            self.metrics.push(Metric::neutral("received", "MiB", received_bytes as f64 / MIB));
         }
     }
 
@@ -109,7 +109,7 @@ impl Measurement {
 }
 
 async fn highest_term(cluster: &Cluster) -> Result<u64, Failure> {
-    let statuses = try_join_all(cluster.endpoints().iter().map(status::of)).await?;
+    let statuses = try_join_all(cluster.endpoints().iter().map(status::fetch)).await?;
     Ok(statuses.iter().map(|status| status.raft_term).max().unwrap_or_default())
 }
 
@@ -142,7 +142,7 @@ impl<'a> Watchdog<'a> {
                 return Ok(output);
             }
         }
-        Err(Failure::unanswered(format!("not finished within {limit:?} (--time-limit)")))
+        Err(Failure::timed_out(format!("not finished within {limit:?} (--time-limit)")))
     }
 
     fn sample(&mut self) -> Result<(), Failure> {

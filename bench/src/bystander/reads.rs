@@ -48,7 +48,7 @@ pub(super) async fn range_compare(driver: &Driver<'_>) -> Result<(), Failure> {
 
     let request = TxnRequest { compare: vec![compare], ..Default::default() };
     if !driver.call::<TxnResponse>(TXN, &request).await?.succeeded {
-        return Err(Failure::wrong("a comparison that holds for all keys has failed"));
+        return Err(Failure::wrong_response("a comparison that holds for all keys has failed"));
     }
     Ok(())
 }
@@ -93,7 +93,7 @@ pub(super) async fn list_json(driver: &Driver<'_>) -> Result<(), Failure> {
     let rest = exchange.await.map_err(|error| Failure::disconnected(error.to_string()))?;
 
     if !start.starts_with(b"HTTP/1.1 200") {
-        return Err(Failure::wrong(String::from_utf8_lossy(&start).replace("\r\n", " ")));
+        return Err(Failure::wrong_response(String::from_utf8_lossy(&start).replace("\r\n", " ")));
     }
     let base64_bytes = driver.settings.keys * VALUE_BYTES * 4 / 3;
     driver.record_response(start.len() as u64 + rest, base64_bytes)
@@ -159,13 +159,19 @@ impl Watch {
     }
 
     async fn next(&mut self, driver: &Driver<'_>) -> Result<WatchResponse, Failure> {
-        let message =
-            self.responses.next().await?.ok_or_else(|| Failure::wrong("the watch stream has ended"))?;
+        let message = self
+            .responses
+            .next()
+            .await?
+            .ok_or_else(|| Failure::wrong_response("the watch stream has ended"))?;
         driver.record_response(message.len() as u64, 0)?;
 
         let response: WatchResponse = decode(message)?;
         if response.canceled {
-            return Err(Failure::wrong(format!("the watch was cancelled: {}", response.cancel_reason)));
+            return Err(Failure::wrong_response(format!(
+                "the watch was cancelled: {}",
+                response.cancel_reason
+            )));
         }
         Ok(response)
     }

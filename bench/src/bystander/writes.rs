@@ -13,7 +13,7 @@ use super::driver::{Driver, VALUE_BYTES, check_count, grant};
 use crate::failure::Failure;
 use crate::grpc::Connection;
 use crate::paths::{DELETE_RANGE, LEASE_REVOKE, PUT, RANGE, TXN};
-use crate::report::remark;
+use crate::report::print_stderr;
 
 const COMPACT: &str = "/etcdserverpb.KV/Compact";
 
@@ -65,7 +65,9 @@ pub(super) async fn load_expiring_leases(driver: &Driver<'_>) -> Result<(), Fail
     grant_with_keys(driver, || ttl().max(SHORT_TTL)).await?;
 
     if ttl() < SHORT_TTL || remaining() < driver.settings.settle {
-        remark("tenure-bench: the leases were granted too late to expire together; raise --expire-after");
+        print_stderr(
+            "tenure-bench: the leases were granted too late to expire together; raise --expire-after",
+        );
     }
     sleep(remaining().saturating_sub(driver.settings.settle)).await;
     Ok(())

@@ -18,10 +18,10 @@ use crate::failure::Failure;
 use crate::grpc::{Connection, Method};
 use crate::outcome::{Metric, Outcome};
 use crate::paths::{LEASE_GRANT, PUT};
-use crate::run::{Caller, Measured, Turn};
+use crate::run::{Caller, Measured, Ticket};
 use crate::session::Session;
-use crate::span::{Meter, Span};
 use crate::tally::Counts;
+use crate::usage::{Meter, Usage};
 use crate::workload::lease;
 use crate::workload::watch::Stream;
 
@@ -37,12 +37,12 @@ pub(crate) struct Expiry {
 
     /// Seconds to wait after the last lease is due before reporting leases as never expired
     #[arg(long = "patience", value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
-    pub(crate) patience: u64,
+    pub(crate) timeout_s: u64,
 }
 
 impl Default for Expiry {
     fn default() -> Self {
-        Self { leases: 1000, ttl: 5, patience: 60 }
+        Self { leases: 1000, ttl: 5, timeout_s: 60 }
     }
 }
 
@@ -51,7 +51,7 @@ impl Default for Expiry {
 pub(super) struct Granted {
     pub(super) id: i64,
     pub(super) sent: Instant,
-    pub(super) answered: Instant,
+    pub(super) received: Instant,
     pub(super) ttl: Duration,
 }
 
@@ -64,14 +64,14 @@ impl Expiry {
         let keys = session.keys.resized(self.leases).map_err(Failure::setup)?;
         let stream = Stream::open(&connections[0], std::iter::once(keys.all())).await?;
         let deletions = Arc::new(Mutex::new(vec![None; self.leases as usize]));
-        let recorder = tokio::spawn(note_deletions(stream, keys.clone(), deletions.clone()));
+        let recorder = tokio::spawn(record_deletions(stream, keys.clone(), deletions.clone()));
 
         let meter = Meter::begin(Instant::now(), &session.server_pids)?;
         let grants = grant_with_keys(session, &connections, &keys, self.ttl).await?;
 
         let last_expiry =
-            grants.iter().map(|granted| granted.answered + granted.ttl).max().unwrap_or_else(Instant::now);
-        let deadline = last_expiry + Duration::from_secs(self.patience);
+            grants.iter().map(|granted| granted.received + granted.ttl).max().unwrap_or_else(Instant::now);
+        let deadline = last_expiry + Duration::from_secs(self.timeout_s);
         let bar =
             session.progress.start("expiring", None, deadline.saturating_duration_since(Instant::now()));
 
@@ -85,23 +85,23 @@ impl Expiry {
         drop(bar);
 
         let deletions = deletions.lock().expect("the mutex is not poisoned").clone();
-        Ok(self.outcome(session, Verdict::of(&grants, &deletions), meter.end()?))
+        Ok(self.outcome(session, ExpiryStats::of(&grants, &deletions), meter.end()?))
     }
 
-    fn outcome(&self, session: &Session, stats: Verdict, usage: Span) -> Outcome {
+    fn outcome(&self, session: &Session, stats: ExpiryStats, usage: Usage) -> Outcome {
         let early = stats.early;
-        let unexpired = stats.never;
+        let unexpired = stats.unexpired;
         let counts = stats.lateness.clone();
 
-        let mut outcome = Outcome::of_requests(session, "expiry", Measured { counts, span: usage });
+        let mut outcome = Outcome::from_requests(session, "expiry", Measured { counts, usage });
         outcome.unit = "leases";
         outcome.has_throughput = false;
-        outcome.facts = vec![
+        outcome.extra_metrics = vec![
             Metric::lower("last late", "ms", outcome.latency.max() as f64 / 1000.0),
             Metric::lower("early", "leases", early as f64),
             Metric::lower("never", "leases", unexpired as f64),
         ];
-        stats.complain(session, self.patience, &mut outcome);
+        stats.add_violations(session, self.timeout_s, &mut outcome);
         outcome
     }
 }
@@ -120,7 +120,7 @@ pub(super) async fn grant_with_keys(
         put: connection.method(PUT),
         keys: keys.clone(),
         values: values.clone(),
-        random: session.random(index),
+        rng: session.rng(index),
         ttl,
         grants: grants.clone(),
     };
@@ -131,7 +131,7 @@ pub(super) async fn grant_with_keys(
 }
 
 /// Records deletions until all keys are gone.
-pub(super) async fn note_deletions(
+pub(super) async fn record_deletions(
     mut stream: Stream,
     keys: Keys,
     deletions: Arc<Mutex<Deletions>>,
@@ -151,31 +151,31 @@ pub(super) async fn note_deletions(
 }
 
 /// The result of comparing deletions with grants.
-pub(super) struct Verdict {
+pub(super) struct ExpiryStats {
     pub(super) lateness: Counts,
     pub(super) early: u64,
-    pub(super) never: u64,
+    pub(super) unexpired: u64,
 }
 
-impl Verdict {
+impl ExpiryStats {
     pub(super) fn of(grants: &[Granted], deletions: &[Option<Instant>]) -> Self {
-        let mut stats = Self { lateness: Counts::default(), early: 0, never: 0 };
+        let mut stats = Self { lateness: Counts::default(), early: 0, unexpired: 0 };
         for (granted, deleted) in grants.iter().zip(deletions) {
             let Some(deleted) = deleted else {
-                stats.never += 1;
+                stats.unexpired += 1;
                 continue;
             };
             stats.early += u64::from(*deleted < granted.sent + granted.ttl);
-            let late = deleted.saturating_duration_since(granted.answered + granted.ttl);
+            let late = deleted.saturating_duration_since(granted.received + granted.ttl);
             stats.lateness.record("late", late);
         }
         stats
     }
 
     /// Adds the broken guarantees to the outcome.
-    pub(super) fn complain(&self, session: &Session, timeout_s: u64, outcome: &mut Outcome) {
+    pub(super) fn add_violations(&self, session: &Session, timeout_s: u64, outcome: &mut Outcome) {
         let early = self.early;
-        let unexpired = self.never;
+        let unexpired = self.unexpired;
         if early > 0 {
             outcome.violations.push(format!("{early} leases expired before their time"));
         }
@@ -190,13 +190,13 @@ struct Lessee {
     put: Method,
     keys: Keys,
     values: Values,
-    random: SmallRng,
+    rng: SmallRng,
     ttl: i64,
     grants: Arc<Mutex<Vec<Option<Granted>>>>,
 }
 
 impl Caller for Lessee {
-    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
+    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
         let sent = Instant::now();
         let granted = lease::grant(&mut self.grant, self.ttl).await?;
         let received = Instant::now();
@@ -204,14 +204,14 @@ impl Caller for Lessee {
 
         let put = PutRequest {
             key: self.keys.key(ticket.number),
-            value: self.values.random(&mut self.random),
+            value: self.values.random(&mut self.rng),
             lease: granted.id,
             ..Default::default()
         };
         self.put.call(&put).await?;
 
         let mut grants = self.grants.lock().expect("the mutex is not poisoned");
-        grants[ticket.number as usize] = Some(Granted { id: granted.id, sent, answered: received, ttl });
+        grants[ticket.number as usize] = Some(Granted { id: granted.id, sent, received, ttl });
         Ok("grant")
     }
 }
@@ -224,11 +224,11 @@ mod tests {
     fn early_counts_from_request_and_late_from_response() {
         let sent = Instant::now();
         let at = |ms| sent + Duration::from_millis(ms);
-        let granted = Granted { id: 1, sent, answered: at(100), ttl: Duration::from_secs(1) };
+        let granted = Granted { id: 1, sent, received: at(100), ttl: Duration::from_secs(1) };
         let deletions = [Some(at(999)), Some(at(1000)), Some(at(1050)), Some(at(1600)), None];
 
-        let stats = Verdict::of(&[granted; 5], &deletions);
-        assert_eq!((stats.early, stats.never, stats.lateness.all().len()), (1, 1, 4));
+        let stats = ExpiryStats::of(&[granted; 5], &deletions);
+        assert_eq!((stats.early, stats.unexpired, stats.lateness.all().len()), (1, 1, 4));
         assert!((499_000..=501_000).contains(&stats.lateness.all().max()));
         assert_eq!(stats.lateness.all().value_at_quantile(0.5), 1);
     }

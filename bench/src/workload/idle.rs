@@ -17,8 +17,8 @@ use crate::paths::LEASE_TIME_TO_LIVE;
 use crate::process::Sample;
 use crate::run::Measured;
 use crate::session::Session;
-use crate::span::{Meter, Span};
 use crate::tally::Counts;
+use crate::usage::{Meter, Usage};
 use crate::workload::lease;
 use crate::workload::watch::Stream;
 
@@ -28,8 +28,8 @@ const TTL_S: i64 = 7 * 24 * 3600;
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Idle {
     /// Objects to hold open
-    #[arg(long = "what", value_name = "KIND", value_enum, default_value_t = What::Leases)]
-    pub(crate) what: What,
+    #[arg(long = "what", value_name = "KIND", value_enum, default_value_t = ObjectKind::Leases)]
+    pub(crate) kind: ObjectKind,
 
     /// Number of objects
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
@@ -46,7 +46,7 @@ pub(crate) struct Idle {
 
 /// Objects that an idle client may hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum What {
+pub(crate) enum ObjectKind {
     Leases,
     Watchers,
 }
@@ -55,14 +55,14 @@ impl Idle {
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         let before = Sample::of(&session.server_pids)?;
-        let usage = match self.what {
-            What::Leases => self.hold_leases(session, &connections).await?,
-            What::Watchers => self.hold_watchers(session, &connections).await?,
+        let usage = match self.kind {
+            ObjectKind::Leases => self.hold_leases(session, &connections).await?,
+            ObjectKind::Watchers => self.hold_watchers(session, &connections).await?,
         };
 
-        let name = if self.what == What::Leases { "idle-leases" } else { "idle-watchers" };
+        let name = if self.kind == ObjectKind::Leases { "idle-leases" } else { "idle-watchers" };
         let mut outcome =
-            Outcome::of_requests(session, name, Measured { counts: Counts::default(), span: usage });
+            Outcome::from_requests(session, name, Measured { counts: Counts::default(), usage });
         outcome.operations = u64::from(self.count);
         outcome.unit = "held";
         outcome.has_throughput = false;
@@ -70,7 +70,7 @@ impl Idle {
         if let Some(server) = usage.server {
             let growth = server.rss_bytes as f64 - before.rss_bytes as f64;
             let cores = server.cpu.as_secs_f64() / usage.elapsed.as_secs_f64();
-            outcome.facts = vec![
+            outcome.extra_metrics = vec![
                 Metric::lower("RSS before", "MiB", before.rss_bytes as f64 / MIB),
                 Metric::lower("RSS held", "MiB", server.rss_bytes as f64 / MIB),
                 Metric::lower("RSS for each", "bytes", growth / f64::from(self.count)),
@@ -80,7 +80,7 @@ impl Idle {
         Ok(outcome)
     }
 
-    async fn hold_leases(&self, session: &Session, connections: &[Connection]) -> Result<Span, Failure> {
+    async fn hold_leases(&self, session: &Session, connections: &[Connection]) -> Result<Usage, Failure> {
         let ids = lease::grant_many(session, connections, self.count as usize, TTL_S).await?;
         let usage = self.hold(session, JoinSet::new()).await?;
 
@@ -89,7 +89,7 @@ impl Idle {
             let request = LeaseTimeToLiveRequest { id: *id, keys: false };
             let response: LeaseTimeToLiveResponse = decode(time_to_live.call(&request).await?)?;
             if response.ttl <= 0 {
-                return Err(Failure::wrong(format!("lease {id:x} expired early")));
+                return Err(Failure::wrong_response(format!("lease {id:x} expired early")));
             }
         }
 
@@ -97,7 +97,7 @@ impl Idle {
         Ok(usage)
     }
 
-    async fn hold_watchers(&self, session: &Session, connections: &[Connection]) -> Result<Span, Failure> {
+    async fn hold_watchers(&self, session: &Session, connections: &[Connection]) -> Result<Usage, Failure> {
         let count = self.count as usize;
         let streams = self.streams.map_or(connections.len(), |streams| streams as usize).min(count);
 
@@ -119,7 +119,7 @@ impl Idle {
     }
 
     /// Waits for the hold time and measures it. Returns an error if a stream ends meanwhile.
-    async fn hold(&self, session: &Session, mut streams: JoinSet<Failure>) -> Result<Span, Failure> {
+    async fn hold(&self, session: &Session, mut streams: JoinSet<Failure>) -> Result<Usage, Failure> {
         let bar = session.progress.start("holding", None, self.hold);
         let meter = Meter::begin(Instant::now(), &session.server_pids)?;
 

@@ -13,7 +13,7 @@ use crate::failure::Failure;
 use crate::grpc::{Incoming, Outgoing, decode};
 use crate::outcome::Outcome;
 use crate::paths::LEASE_KEEP_ALIVE;
-use crate::run::{Run, Turn};
+use crate::run::{Run, Ticket};
 use crate::session::Session;
 use crate::workload::lease;
 
@@ -63,7 +63,7 @@ impl Keepalive {
             let run = run.clone();
             tasks.spawn(async move {
                 if let Err(failure) = renewer.renew(&run, caller_id).await {
-                    run.fail(caller_id, &failure);
+                    run.record_failure(caller_id, &failure);
                 }
             });
         }
@@ -71,7 +71,7 @@ impl Keepalive {
         let measured = run.finish(tasks, async {}).await?;
         lease::revoke_many(session, &connections, leases).await?;
 
-        let mut outcome = Outcome::of_requests(session, "keepalive", measured);
+        let mut outcome = Outcome::from_requests(session, "keepalive", measured);
         outcome.unit = "renewals";
         Ok(outcome)
     }
@@ -79,13 +79,13 @@ impl Keepalive {
 
 /// A stream and its leases.
 struct Renewer {
-    out: Outgoing,
+    outgoing: Outgoing,
     incoming: Incoming,
     leases: Vec<i64>,
-    places: HashMap<i64, usize>,
+    index_by_id: HashMap<i64, usize>,
     /// Time at which the unanswered renewal of each lease was due.
     due: Vec<Option<Instant>>,
-    unanswered: usize,
+    in_flight: usize,
     window: usize,
     next: usize,
 }
@@ -93,11 +93,11 @@ struct Renewer {
 impl Renewer {
     fn new(outgoing: Outgoing, incoming: Incoming, leases: Vec<i64>, window: usize) -> Self {
         Self {
-            out: outgoing,
+            outgoing,
             incoming,
-            places: leases.iter().enumerate().map(|(index, id)| (*id, index)).collect(),
+            index_by_id: leases.iter().enumerate().map(|(index, id)| (*id, index)).collect(),
             due: vec![None; leases.len()],
-            unanswered: 0,
+            in_flight: 0,
             window: window.min(leases.len()),
             next: 0,
             leases,
@@ -109,19 +109,19 @@ impl Renewer {
         let mut is_finished = false;
 
         loop {
-            if ticket.is_none() && !is_finished && self.unanswered < self.window {
-                ticket = run.turn();
+            if ticket.is_none() && !is_finished && self.in_flight < self.window {
+                ticket = run.next_ticket();
                 is_finished = ticket.is_none();
             }
-            if is_finished && self.unanswered == 0 {
+            if is_finished && self.in_flight == 0 {
                 return Ok(());
             }
 
             tokio::select! {
                             biased;
-                            response = self.incoming.next(), if self.unanswered > 0 => {
+                            response = self.incoming.next(), if self.in_flight > 0 => {
                                 let response = response?.ok_or_else(|| Failure::disconnected("the server ended the keepalive stream"))?;
-                                self.answered(decode(response)?, run, caller_id);
+                                self.handle_response(decode(response)?, run, caller_id);
                             }
                             () = wait(run, ticket), if ticket.is_some() => {
             if let Some(ticket) = ticket.take() {
@@ -133,34 +133,40 @@ impl Renewer {
     }
 
     /// Renews the next lease without an unanswered renewal. The window ensures that there is one.
-    fn send(&mut self, ticket: Turn) -> Result<(), Failure> {
+    fn send(&mut self, ticket: Ticket) -> Result<(), Failure> {
         while self.due[self.next].is_some() {
             self.next = (self.next + 1) % self.leases.len();
         }
         self.due[self.next] = Some(ticket.due);
-        self.unanswered += 1;
-        self.out.send(&LeaseKeepAliveRequest { id: self.leases[self.next] })
+        self.in_flight += 1;
+        self.outgoing.send(&LeaseKeepAliveRequest { id: self.leases[self.next] })
     }
 
-    fn answered(&mut self, response: LeaseKeepAliveResponse, run: &Run, caller_id: usize) {
-        let due = self.places.get(&response.id).and_then(|index| self.due[*index].take());
+    fn handle_response(&mut self, response: LeaseKeepAliveResponse, run: &Run, caller_id: usize) {
+        let due = self.index_by_id.get(&response.id).and_then(|index| self.due[*index].take());
         let Some(due) = due else {
-            return run.fail(
+            return run.record_failure(
                 caller_id,
-                &Failure::wrong(format!("unexpected keepalive response for lease {:x}", response.id)),
+                &Failure::wrong_response(format!(
+                    "unexpected keepalive response for lease {:x}",
+                    response.id
+                )),
             );
         };
 
-        self.unanswered -= 1;
+        self.in_flight -= 1;
         if response.ttl > 0 {
             run.record(caller_id, "renewal", due);
         } else {
-            run.fail(caller_id, &Failure::wrong(format!("lease {:x} expired early", response.id)));
+            run.record_failure(
+                caller_id,
+                &Failure::wrong_response(format!("lease {:x} expired early", response.id)),
+            );
         }
     }
 }
 
-async fn wait(run: &Run, ticket: Option<Turn>) {
+async fn wait(run: &Run, ticket: Option<Ticket>) {
     if let Some(ticket) = ticket {
         run.wait_until_due(ticket).await;
     }

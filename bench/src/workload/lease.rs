@@ -9,7 +9,7 @@ use crate::failure::Failure;
 use crate::grpc::{Connection, Method, decode};
 use crate::outcome::Outcome;
 use crate::paths::{LEASE_GRANT, LEASE_REVOKE};
-use crate::run::{Caller, Turn};
+use crate::run::{Caller, Ticket};
 use crate::session::Session;
 
 #[derive(Args, Clone, Debug)]
@@ -36,7 +36,7 @@ impl Lease {
         });
 
         let measured = session.drive("lease", callers).await?;
-        Ok(Outcome::of_requests(session, "lease", measured))
+        Ok(Outcome::from_requests(session, "lease", measured))
     }
 }
 
@@ -48,7 +48,7 @@ struct Lessee {
 }
 
 impl Caller for Lessee {
-    async fn step(&mut self, _: Turn) -> Result<&'static str, Failure> {
+    async fn step(&mut self, _: Ticket) -> Result<&'static str, Failure> {
         match self.held.take() {
             Some(id) => {
                 self.revoke.call(&LeaseRevokeRequest { id }).await?;
@@ -66,7 +66,7 @@ impl Caller for Lessee {
 pub(crate) async fn grant(method: &mut Method, ttl: i64) -> Result<LeaseGrantResponse, Failure> {
     let granted: LeaseGrantResponse = decode(method.call(&LeaseGrantRequest { ttl, id: 0 }).await?)?;
     if granted.id == 0 || granted.ttl < ttl {
-        return Err(Failure::wrong(format!("invalid grant for a TTL of {ttl} s: {granted:?}")));
+        return Err(Failure::wrong_response(format!("invalid grant for a TTL of {ttl} s: {granted:?}")));
     }
     Ok(granted)
 }
@@ -105,7 +105,7 @@ struct Granter {
 }
 
 impl Caller for Granter {
-    async fn step(&mut self, _: Turn) -> Result<&'static str, Failure> {
+    async fn step(&mut self, _: Ticket) -> Result<&'static str, Failure> {
         let id = grant(&mut self.grant, self.ttl).await?.id;
         self.ids.lock().expect("the mutex is not poisoned").push(id);
         Ok("grant")
@@ -118,7 +118,7 @@ struct Revoker {
 }
 
 impl Caller for Revoker {
-    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
+    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
         self.revoke.call(&LeaseRevokeRequest { id: self.ids[ticket.number as usize] }).await?;
         Ok("revoke")
     }

@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::grpc::{Connection, Method};
 use crate::outcome::Outcome;
 use crate::paths::{PUT, TXN};
-use crate::run::{Caller, Turn};
+use crate::run::{Caller, Ticket};
 use crate::session::Session;
 
 /// Maximum number of puts per transaction that etcd accepts by default.
@@ -39,7 +39,7 @@ impl Load {
     /// Writes each key once. `--total` and `--duration` may end it earlier.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
-        let batch = bounded(self.batch, session);
+        let batch = clamp_batch(self.batch, session);
         let requests = session.keys.count.div_ceil(batch);
         let mut limit = session.load.limit.clone();
         limit.total = Some(limit.total.unwrap_or(u64::MAX).min(requests));
@@ -53,7 +53,7 @@ impl Load {
 
         let run = session.begin("load", limit);
         let tasks = run.spawn(callers);
-        let mut outcome = Outcome::of_requests(session, "load", run.finish(tasks, async {}).await?);
+        let mut outcome = Outcome::from_requests(session, "load", run.finish(tasks, async {}).await?);
         outcome.operations = written.load(Ordering::Relaxed);
         outcome.unit = "keys";
         Ok(outcome)
@@ -62,7 +62,7 @@ impl Load {
 
 /// Writes each key of the session once.
 pub(crate) async fn fill(session: &Session, connections: &[Connection]) -> Result<(), Failure> {
-    let batch = bounded(Load::default().batch, session);
+    let batch = clamp_batch(Load::default().batch, session);
     let values = session.values();
     let written = Arc::new(AtomicU64::new(0));
     let new_caller = |connection: &Connection, index| {
@@ -71,7 +71,7 @@ pub(crate) async fn fill(session: &Session, connections: &[Connection]) -> Resul
     session.prepare("filling", session.keys.count.div_ceil(batch), connections, new_caller).await.map(drop)
 }
 
-fn bounded(batch: u64, session: &Session) -> u64 {
+fn clamp_batch(batch: u64, session: &Session) -> u64 {
     let pair_bytes = (session.keys.key(0).len() + session.value_size) as u64;
     batch.min(BATCH_BYTES_MAX / pair_bytes).max(1)
 }
@@ -81,7 +81,7 @@ struct Filler {
     txn: Method,
     keys: Keys,
     values: Values,
-    random: SmallRng,
+    rng: SmallRng,
     batch: u64,
     written: Arc<AtomicU64>,
 }
@@ -100,33 +100,33 @@ impl Filler {
             txn: connection.method(TXN),
             keys: session.keys.clone(),
             values,
-            random: session.random(index),
+            rng: session.rng(index),
             batch,
             written,
         }
     }
 
-    fn pair(&mut self, number: u64) -> PutRequest {
+    fn put_request(&mut self, number: u64) -> PutRequest {
         PutRequest {
             key: self.keys.key(number),
-            value: self.values.random(&mut self.random),
+            value: self.values.random(&mut self.rng),
             ..Default::default()
         }
     }
 }
 
 impl Caller for Filler {
-    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
+    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
         let first = ticket.number * self.batch;
         let end = (first + self.batch).min(self.keys.count);
 
         let kind = if self.batch == 1 {
-            let put = self.pair(first);
+            let put = self.put_request(first);
             self.put.call(&put).await?;
             "put"
         } else {
             let op = |put| RequestOp { request: Some(request_op::Request::RequestPut(put)) };
-            let success = (first..end).map(|number| op(self.pair(number))).collect();
+            let success = (first..end).map(|number| op(self.put_request(number))).collect();
             self.txn.call(&TxnRequest { success, ..Default::default() }).await?;
             "txn"
         };

@@ -16,7 +16,7 @@ use tenure_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use crate::failure::Failure;
 use crate::grpc::{Connection, Method, decode};
 use crate::outcome::Outcome;
-use crate::run::{Caller, Turn};
+use crate::run::{Caller, Ticket};
 use crate::session::Session;
 use crate::workload::lease;
 
@@ -57,32 +57,32 @@ impl Lock {
         let uses_tenure_api = match self.service {
             Service::Tenure => true,
             Service::Etcd => false,
-            Service::Any => has_own_service(&connections[0]).await?,
+            Service::Any => has_tenure_service(&connections[0]).await?,
         };
         let leases = lease::grant_many(session, &connections, session.load.clients, TTL_S).await?;
 
         let lock_count = if self.names == 0 { session.load.clients } else { self.names as usize };
         let held_flags: Vec<Arc<AtomicBool>> = (0..lock_count).map(|_| Arc::default()).collect();
         let callers = session.callers(&connections, |connection, index| Locker {
-            take: connection.method(if uses_tenure_api { ACQUIRE } else { LOCK }),
-            give: connection.method(if uses_tenure_api { RELEASE } else { UNLOCK }),
-            tenure: uses_tenure_api,
+            acquire: connection.method(if uses_tenure_api { ACQUIRE } else { LOCK }),
+            release: connection.method(if uses_tenure_api { RELEASE } else { UNLOCK }),
+            uses_tenure_api,
             name: format!("bench-lock-{}", index % lock_count),
             lease: leases[index],
-            taken: held_flags[index % lock_count].clone(),
+            is_held: held_flags[index % lock_count].clone(),
         });
 
         let measured = session.drive("lock", callers).await?;
         lease::revoke_many(session, &connections, leases).await?;
 
         let name = if self.names == 0 { "lock".to_owned() } else { format!("lock-on-{lock_count}") };
-        let mut outcome = Outcome::of_requests(session, name, measured);
+        let mut outcome = Outcome::from_requests(session, name, measured);
         outcome.unit = "holds";
         Ok(outcome)
     }
 }
 
-async fn has_own_service(connection: &Connection) -> Result<bool, Failure> {
+async fn has_tenure_service(connection: &Connection) -> Result<bool, Failure> {
     let request = InspectLockRequest { name: "bench-lock-0".to_owned(), limit: 1 };
     match connection.method(INSPECT).call(&request).await {
         Ok(_) => Ok(true),
@@ -92,23 +92,23 @@ async fn has_own_service(connection: &Connection) -> Result<bool, Failure> {
 }
 
 struct Locker {
-    take: Method,
-    give: Method,
-    tenure: bool,
+    acquire: Method,
+    release: Method,
+    uses_tenure_api: bool,
     name: String,
     lease: i64,
     /// A caller in this program holds the lock, so the server must not grant it to another one.
-    taken: Arc<AtomicBool>,
+    is_held: Arc<AtomicBool>,
 }
 
 impl Caller for Locker {
-    async fn step(&mut self, _: Turn) -> Result<&'static str, Failure> {
-        if self.tenure { self.hold().await } else { self.hold_by_key().await }
+    async fn step(&mut self, _: Ticket) -> Result<&'static str, Failure> {
+        if self.uses_tenure_api { self.cycle_tenure_lock().await } else { self.cycle_etcd_lock().await }
     }
 }
 
 impl Locker {
-    async fn hold(&mut self) -> Result<&'static str, Failure> {
+    async fn cycle_tenure_lock(&mut self) -> Result<&'static str, Failure> {
         let spec = LockSpec { name: self.name.clone(), ..LockSpec::default() };
         let request = AcquireLockRequest {
             locks: vec![spec],
@@ -116,35 +116,35 @@ impl Locker {
             owner_id: "bench".to_owned(),
             ..AcquireLockRequest::default()
         };
-        let response: AcquireLockResponse = decode(self.take.call(&request).await?)?;
+        let response: AcquireLockResponse = decode(self.acquire.call(&request).await?)?;
         let (Acquired::Granted, [grant]) = (response.outcome(), &response.grants[..]) else {
-            return Err(Failure::wrong(format!("the lock was not granted: {response:?}")));
+            return Err(Failure::wrong_response(format!("the lock was not granted: {response:?}")));
         };
 
-        self.enter()?;
-        self.taken.store(false, Ordering::SeqCst);
+        self.mark_held()?;
+        self.is_held.store(false, Ordering::SeqCst);
 
         let request =
             ReleaseLockRequest { name: self.name.clone(), token: grant.token, ..Default::default() };
-        let response: ReleaseLockResponse = decode(self.give.call(&request).await?)?;
+        let response: ReleaseLockResponse = decode(self.release.call(&request).await?)?;
         match response.outcome() {
             release_lock_response::Outcome::Released => Ok("hold"),
-            other => Err(Failure::wrong(format!("a grant ended before its release: {other:?}"))),
+            other => Err(Failure::wrong_response(format!("a grant ended before its release: {other:?}"))),
         }
     }
 
-    async fn hold_by_key(&mut self) -> Result<&'static str, Failure> {
+    async fn cycle_etcd_lock(&mut self) -> Result<&'static str, Failure> {
         let request = LockRequest { name: self.name.clone().into(), lease: self.lease };
-        let LockResponse { key, .. } = decode(self.take.call(&request).await?)?;
-        self.enter()?;
-        self.taken.store(false, Ordering::SeqCst);
-        self.give.call(&UnlockRequest { key }).await?;
+        let LockResponse { key, .. } = decode(self.acquire.call(&request).await?)?;
+        self.mark_held()?;
+        self.is_held.store(false, Ordering::SeqCst);
+        self.release.call(&UnlockRequest { key }).await?;
         Ok("hold")
     }
 
-    fn enter(&self) -> Result<(), Failure> {
-        if self.taken.swap(true, Ordering::SeqCst) {
-            return Err(Failure::wrong(format!("lock {} has two holders at once", self.name)));
+    fn mark_held(&self) -> Result<(), Failure> {
+        if self.is_held.swap(true, Ordering::SeqCst) {
+            return Err(Failure::wrong_response(format!("lock {} has two holders at once", self.name)));
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use tenure_proto::etcdserverpb::{AuthUserAddRequest, AuthUserChangePasswordReque
 use crate::failure::Failure;
 use crate::grpc::Method;
 use crate::outcome::Outcome;
-use crate::run::{Caller, Turn};
+use crate::run::{Caller, Ticket};
 use crate::session::Session;
 
 const PASSWORD: &str = "tenure-bench";
@@ -25,33 +25,33 @@ impl Login {
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         session
-            .prepare("users", self.users, &connections, |connection, _| Adder {
+            .prepare("users", self.users, &connections, |connection, _| UserCreator {
                 add: connection.method("/etcdserverpb.Auth/UserAdd"),
                 change: connection.method("/etcdserverpb.Auth/UserChangePassword"),
             })
             .await?;
 
-        let callers = session.callers(&connections, |connection, _| Visitor {
+        let callers = session.callers(&connections, |connection, _| LoginCaller {
             authenticate: connection.method("/etcdserverpb.Auth/Authenticate"),
             users: self.users,
         });
-        Ok(Outcome::of_requests(session, "login", session.drive("login", callers).await?))
+        Ok(Outcome::from_requests(session, "login", session.drive("login", callers).await?))
     }
 }
 
-fn name(number: u64) -> String {
+fn user_name(number: u64) -> String {
     format!("tenure-bench-{number}")
 }
 
 /// Creates users. The server hashes the first password itself, so `--bcrypt-cost 4` shortens this.
-struct Adder {
+struct UserCreator {
     add: Method,
     change: Method,
 }
 
-impl Caller for Adder {
-    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
-        let name = name(ticket.number);
+impl Caller for UserCreator {
+    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
+        let name = user_name(ticket.number);
         let user = AuthUserAddRequest { name: name.clone(), password: PASSWORD.into(), ..Default::default() };
         self.add.call(&user).await?;
 
@@ -62,14 +62,14 @@ impl Caller for Adder {
     }
 }
 
-struct Visitor {
+struct LoginCaller {
     authenticate: Method,
     users: u64,
 }
 
-impl Caller for Visitor {
-    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
-        let name = name(ticket.number % self.users);
+impl Caller for LoginCaller {
+    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
+        let name = user_name(ticket.number % self.users);
         self.authenticate.call(&AuthenticateRequest { name, password: PASSWORD.into() }).await?;
         Ok("login")
     }

@@ -21,10 +21,10 @@ use crate::failure::Failure;
 use crate::grpc::{Connection, Method, decode};
 use crate::outcome::{Metric, Outcome};
 use crate::paths::{LEASE_KEEP_ALIVE, PUT, RANGE};
-use crate::run::{Caller, Limit, Measured, Turn};
+use crate::run::{Caller, Limit, Measured, Ticket};
 use crate::session::Session;
 use crate::status;
-use crate::workload::expiry::{Granted, Verdict, grant_with_keys, note_deletions};
+use crate::workload::expiry::{ExpiryStats, Granted, grant_with_keys, record_deletions};
 use crate::workload::watch::Stream;
 
 /// Default rate of the other clients' requests per second, without `--rate`.
@@ -32,11 +32,11 @@ const RATE_DEFAULT: f64 = 2000.0;
 /// Maximum number of unanswered renewals per stream in the burst.
 const WINDOW: usize = 256;
 /// Minimum time for measuring the constant load before the first lease is due.
-const BEFORE_MIN: Duration = Duration::from_secs(2);
+const MIN_BASELINE: Duration = Duration::from_secs(2);
 /// Time before the first lease is due at which the *before* phase ends and the log's end is read.
-const AHEAD: Duration = Duration::from_millis(200);
+const BASELINE_MARGIN: Duration = Duration::from_millis(200);
 /// Prefix of the other clients' keys, which separates them from the leases' keys.
-const OTHERS_PREFIX: &str = "~others/";
+const BACKGROUND_PREFIX: &str = "~others/";
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct MassExpiry {
@@ -50,12 +50,12 @@ pub(crate) struct MassExpiry {
 
     /// Seconds to wait after the last lease is due before reporting leases as never expired
     #[arg(long = "patience", value_name = "SECONDS", default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=3600))]
-    pub(crate) patience: u64,
+    pub(crate) timeout_s: u64,
 }
 
 impl Default for MassExpiry {
     fn default() -> Self {
-        Self { leases: 100_000, ttl: 60, patience: 120 }
+        Self { leases: 100_000, ttl: 60, timeout_s: 120 }
     }
 }
 
@@ -64,39 +64,40 @@ impl MassExpiry {
         let connections = session.connect().await?;
         let keys = session.keys.resized(self.leases).map_err(Failure::setup)?;
         let size = session.keys.key(0).len();
-        let background_keys = Keys::new(OTHERS_PREFIX, size, session.keys.count).map_err(Failure::setup)?;
+        let background_keys =
+            Keys::new(BACKGROUND_PREFIX, size, session.keys.count).map_err(Failure::setup)?;
 
         let stream = Stream::open(&connections[0], std::iter::once(keys.all())).await?;
         let deletions = Arc::new(Mutex::new(vec![None; self.leases as usize]));
         let mut recorder = JoinSet::new();
-        recorder.spawn(note_deletions(stream, keys.clone(), deletions.clone()));
+        recorder.spawn(record_deletions(stream, keys.clone(), deletions.clone()));
 
         let granted = grant_with_keys(session, &connections, &keys, self.ttl).await?;
         let renewed = renew_all(&connections, &granted).await?;
         let expiry = |granted: &Granted| granted.sent + granted.ttl;
-        let baseline_end = renewed.iter().map(expiry).min().unwrap_or_else(Instant::now) - AHEAD;
+        let baseline_end = renewed.iter().map(expiry).min().unwrap_or_else(Instant::now) - BASELINE_MARGIN;
         let last_expiry = renewed.iter().map(expiry).max().unwrap_or_else(Instant::now);
 
         let start_index = status::log_end(&session.endpoints).await?.index;
         let baseline_time = baseline_end.saturating_duration_since(Instant::now());
-        if baseline_time < BEFORE_MIN {
+        if baseline_time < MIN_BASELINE {
             return Err(Failure::setup(
                 "the leases expire too soon to measure a baseline; use a longer --ttl",
             ));
         }
-        let load = Load { session, connections: &connections, keys: &background_keys };
+        let load = BackgroundLoad { session, connections: &connections, keys: &background_keys };
         let baseline = load
             .drive("before", ["put before", "get before"], baseline_time, std::future::pending::<()>())
             .await?;
         let middle_index = status::log_end(&session.endpoints).await?.index;
 
         let timeout =
-            last_expiry.saturating_duration_since(Instant::now()) + Duration::from_secs(self.patience);
+            last_expiry.saturating_duration_since(Instant::now()) + Duration::from_secs(self.timeout_s);
         let all_deleted = async { recorder.join_next().await };
         let expiring = load.drive("during", ["put", "get"], timeout, all_deleted).await?;
         let end_index = status::log_end(&session.endpoints).await?.index;
         let deletions = deletions.lock().expect("the mutex is not poisoned").clone();
-        let stats = Verdict::of(&renewed, &deletions);
+        let stats = ExpiryStats::of(&renewed, &deletions);
 
         let entries = |from: u64, to: u64, puts: &str, measured: &Measured| {
             to as f64 - from as f64 - measured.counts.count(puts) as f64
@@ -107,17 +108,17 @@ impl MassExpiry {
             .iter()
             .flatten()
             .max()
-            .map(|last_expiry| last_expiry.saturating_duration_since(baseline_end + AHEAD));
+            .map(|last_expiry| last_expiry.saturating_duration_since(baseline_end + BASELINE_MARGIN));
         let p99_before = baseline.counts.all().value_at_quantile(0.99) as f64 / 1000.0;
 
-        let mut outcome = Outcome::of_requests(session, "mass-expiry", expiring);
+        let mut outcome = Outcome::from_requests(session, "mass-expiry", expiring);
         // The load has a fixed rate, so only its latency is meaningful.
         outcome.has_throughput = false;
         let p99_during = outcome.latency.value_at_quantile(0.99) as f64 / 1000.0;
         outcome.errors.merge(baseline.counts.errors.clone());
         outcome.kinds.extend(baseline.counts.kinds);
-        outcome.facts = vec![
-            Metric::neither("leases", "", self.leases as f64),
+        outcome.extra_metrics = vec![
+            Metric::neutral("leases", "", self.leases as f64),
             Metric::lower("p99 before", "ms", p99_before),
             Metric::lower("p99 during", "ms", p99_during),
             Metric::lower(
@@ -129,7 +130,7 @@ impl MassExpiry {
             Metric::lower("log entries to remove them", "", expiry_entries),
             Metric::lower("log entries to count them", "", baseline_entries),
         ];
-        stats.complain(session, self.patience, &mut outcome);
+        stats.add_violations(session, self.timeout_s, &mut outcome);
         Ok(outcome)
     }
 }
@@ -177,7 +178,10 @@ async fn renew(
         let ended = || Failure::disconnected("the server ended the keepalive stream");
         let response: LeaseKeepAliveResponse = decode(incoming.next().await?.ok_or_else(ended)?)?;
         let Some((position, sent)) = in_flight.remove(&response.id) else {
-            return Err(Failure::wrong(format!("unexpected keepalive response for lease {:x}", response.id)));
+            return Err(Failure::wrong_response(format!(
+                "unexpected keepalive response for lease {:x}",
+                response.id
+            )));
         };
         if response.ttl <= 0 {
             return Err(Failure::setup("a lease expired before all were granted; use a longer --ttl"));
@@ -185,19 +189,19 @@ async fn renew(
 
         let received = Instant::now();
         let ttl = Duration::from_secs(response.ttl.unsigned_abs());
-        renewed.push((position, Granted { id: response.id, sent, answered: received, ttl }));
+        renewed.push((position, Granted { id: response.id, sent, received, ttl }));
     }
     Ok(renewed)
 }
 
 /// The puts and gets of other clients.
-struct Load<'a> {
+struct BackgroundLoad<'a> {
     session: &'a Session,
     connections: &'a [Connection],
     keys: &'a Keys,
 }
 
-impl Load<'_> {
+impl BackgroundLoad<'_> {
     /// Generates the load for `duration`, or until `done` completes.
     async fn drive<T>(
         &self,
@@ -211,12 +215,12 @@ impl Load<'_> {
         let values = self.session.values();
 
         let run = self.session.begin(label, limit);
-        let tasks = run.spawn(self.session.callers(self.connections, |connection, index| Other {
+        let tasks = run.spawn(self.session.callers(self.connections, |connection, index| BackgroundCaller {
             put: connection.method(PUT),
             range: connection.method(RANGE),
             keys: self.keys.clone(),
             values: values.clone(),
-            random: self.session.random(index),
+            rng: self.session.rng(index),
             kinds,
         }));
 
@@ -233,20 +237,20 @@ impl Load<'_> {
 }
 
 /// A caller that alternates between puts and gets.
-struct Other {
+struct BackgroundCaller {
     put: Method,
     range: Method,
     keys: Keys,
     values: Values,
-    random: SmallRng,
+    rng: SmallRng,
     kinds: [&'static str; 2],
 }
 
-impl Caller for Other {
-    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
-        let key = self.keys.random(&mut self.random);
+impl Caller for BackgroundCaller {
+    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
+        let key = self.keys.random(&mut self.rng);
         if ticket.number.is_multiple_of(2) {
-            let value = self.values.random(&mut self.random);
+            let value = self.values.random(&mut self.rng);
             self.put.call(&PutRequest { key, value, ..Default::default() }).await?;
             Ok(self.kinds[0])
         } else {

@@ -9,7 +9,7 @@ use crate::failure::Failure;
 use crate::grpc::{Connection, Method};
 use crate::outcome::Outcome;
 use crate::paths::PUT;
-use crate::run::{Caller, Turn};
+use crate::run::{Caller, Ticket};
 use crate::session::Session;
 
 #[derive(Args, Clone, Debug, Default)]
@@ -28,7 +28,7 @@ impl Put {
         });
 
         let measured = session.drive("put", callers).await?;
-        Ok(Outcome::of_requests(session, if self.sequential { "put-sequential" } else { "put" }, measured))
+        Ok(Outcome::from_requests(session, if self.sequential { "put-sequential" } else { "put" }, measured))
     }
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct Putter {
     method: Method,
     keys: Keys,
     values: Values,
-    random: SmallRng,
+    rng: SmallRng,
     sequential: bool,
 }
 
@@ -50,16 +50,16 @@ impl Putter {
         sequential: bool,
     ) -> Self {
         let keys = session.keys.clone();
-        let rng = session.random(index);
-        Self { method: connection.method(PUT), keys, values, random: rng, sequential }
+        let rng = session.rng(index);
+        Self { method: connection.method(PUT), keys, values, rng, sequential }
     }
 }
 
 impl Caller for Putter {
-    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
+    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
         let key =
-            if self.sequential { self.keys.key(ticket.number) } else { self.keys.random(&mut self.random) };
-        let value = self.values.random(&mut self.random);
+            if self.sequential { self.keys.key(ticket.number) } else { self.keys.random(&mut self.rng) };
+        let value = self.values.random(&mut self.rng);
         self.method.call(&PutRequest { key, value, ..Default::default() }).await?;
         Ok("put")
     }

@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::grpc::{Method, decode};
 use crate::outcome::Outcome;
 use crate::paths::RANGE;
-use crate::run::{Caller, Turn};
+use crate::run::{Caller, Ticket};
 use crate::session::Session;
 use crate::workload::load;
 use crate::workload::put::Putter;
@@ -55,12 +55,12 @@ impl Range {
             method: connection.method(RANGE),
             keys: session.keys.clone(),
             value_size: session.value_size,
-            random: session.random(index),
+            rng: session.rng(index),
             range: self.clone(),
         });
 
         let measured = session.drive("range", callers).await?;
-        Ok(Outcome::of_requests(session, self.name(), measured))
+        Ok(Outcome::from_requests(session, self.name(), measured))
     }
 
     fn name(&self) -> String {
@@ -78,36 +78,36 @@ struct Reader {
     method: Method,
     keys: Keys,
     value_size: usize,
-    random: SmallRng,
+    rng: SmallRng,
     range: Range,
 }
 
 /// The part of a response that is decoded: the number of keys, without the keys.
 #[derive(Clone, PartialEq, Message)]
-struct Found {
+struct RangeCount {
     #[prost(int64, tag = "4")]
     count: i64,
 }
 
 impl Caller for Reader {
-    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
-        if self.random.random_range(0..100) < self.range.puts {
+    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
+        if self.rng.random_range(0..100) < self.range.puts {
             return self.putter.step(ticket).await;
         }
 
         let span = self.range.span.min(self.keys.count);
         let mut request = RangeRequest { serializable: self.range.serializable, ..Default::default() };
         if span == 1 {
-            request.key = self.keys.random(&mut self.random);
+            request.key = self.keys.random(&mut self.rng);
         } else {
-            (request.key, request.range_end) = self.keys.random_span(span, &mut self.random);
+            (request.key, request.range_end) = self.keys.random_span(span, &mut self.rng);
         }
 
         let response = self.method.call(&request).await?;
         let size = response.len() as u64;
-        let count = decode::<Found>(response)?.count;
+        let count = decode::<RangeCount>(response)?.count;
         if count != span as i64 || size < span * self.value_size as u64 {
-            return Err(Failure::wrong(format!(
+            return Err(Failure::wrong_response(format!(
                 "expected {span} keys with their values, got {count} keys in {size} bytes"
             )));
         }

@@ -14,7 +14,7 @@ use tenure_proto::tenure::v1::{
 use crate::failure::Failure;
 use crate::grpc::{Connection, Incoming, Method, Outgoing, decode};
 use crate::outcome::{Metric, Outcome};
-use crate::run::{Caller, Limit, Turn};
+use crate::run::{Caller, Limit, Ticket};
 use crate::session::Session;
 use crate::status;
 
@@ -57,7 +57,7 @@ impl Registry {
         let instances: Arc<[Heartbeat]> = (0..self.instances).map(|number| self.heartbeat(number)).collect();
         let new_registrar = |connection: &Connection, _| Registrar {
             register: connection.method(REGISTER),
-            all: instances.clone(),
+            instances: instances.clone(),
             ttl: self.ttl,
         };
         session.prepare("registering", instances.len() as u64, &connections, new_registrar).await?;
@@ -83,22 +83,22 @@ impl Registry {
         let mut outcome = self.send(session, &connections, &messages, "registry", limit).await?;
         let after = status::log_end(&session.endpoints).await?.index;
 
-        let seconds = outcome.span.elapsed.as_secs_f64().max(1e-9);
+        let seconds = outcome.usage.elapsed.as_secs_f64().max(1e-9);
         let heartbeats = outcome.operations * u64::from(self.instances) / messages.len() as u64;
         outcome.operations = heartbeats;
         outcome.unit = "heartbeats";
-        outcome.facts = vec![
-            Metric::neither("instances", "", f64::from(self.instances)),
+        outcome.extra_metrics = vec![
+            Metric::neutral("instances", "", f64::from(self.instances)),
             Metric::lower("log entries", "/s", (after - before) as f64 / seconds),
         ];
-        if let Some(server) = outcome.span.server {
+        if let Some(server) = outcome.usage.server {
             let share = server.cpu.as_secs_f64() / seconds * 100.0;
-            outcome.facts.push(Metric::lower("CPU", "% of a core", share));
+            outcome.extra_metrics.push(Metric::lower("CPU", "% of a core", share));
         }
 
-        let new_deregistrar = |connection: &Connection, _| Leaver {
+        let new_deregistrar = |connection: &Connection, _| Deregistrar {
             deregister: connection.method(DEREGISTER),
-            all: instances.clone(),
+            instances: instances.clone(),
         };
         session.prepare("deregistering", instances.len() as u64, &connections, new_deregistrar).await?;
         Ok(outcome)
@@ -125,24 +125,24 @@ impl Registry {
         for index in 0..session.load.clients.min(messages.len()) {
             let (outgoing, incoming) =
                 connections[index % connections.len()].method(HEARTBEAT).open().await?;
-            callers.push(Beater { out: outgoing, incoming, messages: messages.clone() });
+            callers.push(HeartbeatSender { outgoing, incoming, messages: messages.clone() });
         }
 
         let run = session.begin(label, limit);
         let measured = run.finish(run.spawn(callers), async {}).await?;
-        Ok(Outcome::of_requests(session, label, measured))
+        Ok(Outcome::from_requests(session, label, measured))
     }
 }
 
 struct Registrar {
     register: Method,
-    all: Arc<[Heartbeat]>,
+    instances: Arc<[Heartbeat]>,
     ttl: i64,
 }
 
 impl Caller for Registrar {
-    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
-        let instance = &self.all[ticket.number as usize];
+    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
+        let instance = &self.instances[ticket.number as usize];
         let registration = Registration {
             service: instance.service.clone(),
             id: instance.id.clone(),
@@ -159,21 +159,21 @@ impl Caller for Registrar {
         let response: RegisterResponse = decode(self.register.call(&request).await?)?;
         match response.outcome() {
             register_response::Outcome::Registered => Ok("register"),
-            other => Err(Failure::wrong(format!("{} was not registered: {other:?}", instance.id))),
+            other => Err(Failure::wrong_response(format!("{} was not registered: {other:?}", instance.id))),
         }
     }
 }
 
-struct Beater {
-    out: Outgoing,
+struct HeartbeatSender {
+    outgoing: Outgoing,
     incoming: Incoming,
     messages: Arc<[HeartbeatRequest]>,
 }
 
-impl Caller for Beater {
-    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
+impl Caller for HeartbeatSender {
+    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
         let message = &self.messages[ticket.number as usize % self.messages.len()];
-        self.out.send(message)?;
+        self.outgoing.send(message)?;
 
         let ended = || Failure::disconnected("the server ended the stream of heartbeats");
         let response: HeartbeatResponse = decode(self.incoming.next().await?.ok_or_else(ended)?)?;
@@ -181,20 +181,22 @@ impl Caller for Beater {
             result.outcome() == heartbeat_result::Outcome::Alive
         };
         if response.results.len() != message.heartbeats.len() || !response.results.iter().all(is_alive) {
-            return Err(Failure::wrong("a heartbeat result is missing or reports an unknown instance"));
+            return Err(Failure::wrong_response(
+                "a heartbeat result is missing or reports an unknown instance",
+            ));
         }
         Ok("message")
     }
 }
 
-struct Leaver {
+struct Deregistrar {
     deregister: Method,
-    all: Arc<[Heartbeat]>,
+    instances: Arc<[Heartbeat]>,
 }
 
-impl Caller for Leaver {
-    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
-        let instance = &self.all[ticket.number as usize];
+impl Caller for Deregistrar {
+    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
+        let instance = &self.instances[ticket.number as usize];
         let request =
             DeregisterRequest { service: instance.service.clone(), id: instance.id.clone(), incarnation: 0 };
         self.deregister.call(&request).await?;

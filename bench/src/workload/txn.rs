@@ -16,7 +16,7 @@ use crate::failure::Failure;
 use crate::grpc::{Method, decode};
 use crate::outcome::{Metric, Outcome};
 use crate::paths::TXN;
-use crate::run::{Caller, Turn};
+use crate::run::{Caller, Ticket};
 use crate::session::Session;
 
 #[derive(Args, Clone, Debug, Default)]
@@ -26,13 +26,13 @@ pub(crate) struct Txn {
     pub(crate) shared: u64,
 
     /// Field to compare
-    #[arg(long, value_enum, default_value_t = By::Mod)]
-    pub(crate) compare: By,
+    #[arg(long, value_enum, default_value_t = CompareField::Mod)]
+    pub(crate) compare: CompareField,
 }
 
 /// Fields that a transaction can compare.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum By {
+pub(crate) enum CompareField {
     /// The modification revision
     #[default]
     Mod,
@@ -58,10 +58,10 @@ impl Txn {
                 method: connection.method(TXN),
                 keys: session.keys.clone(),
                 values: values.clone(),
-                random: session.random(index),
+                rng: session.rng(index),
                 compare: self.compare,
                 first,
-                known: vec![0; count as usize],
+                expected: vec![0; count as usize],
             }
         });
         let measured = session.drive("txn", callers).await?;
@@ -69,8 +69,8 @@ impl Txn {
         let name = if self.shared == 0 { "txn".to_owned() } else { format!("txn-shared-{}", self.shared) };
         let swapped = measured.counts.count(SWAPPED);
         let total = measured.counts.all().len();
-        let mut outcome = Outcome::of_requests(session, name, measured);
-        outcome.facts.push(Metric::neither(
+        let mut outcome = Outcome::from_requests(session, name, measured);
+        outcome.extra_metrics.push(Metric::neutral(
             "swapped",
             "% of txns",
             swapped as f64 * 100.0 / total.max(1) as f64,
@@ -86,38 +86,39 @@ struct Swapper {
     method: Method,
     keys: Keys,
     values: Values,
-    random: SmallRng,
-    compare: By,
+    rng: SmallRng,
+    compare: CompareField,
     first: u64,
     /// The last known modification revision or version of each of this caller's keys. 0 means that
     /// the key does not exist.
-    known: Vec<i64>,
+    expected: Vec<i64>,
 }
 
 impl Caller for Swapper {
-    async fn step(&mut self, _: Turn) -> Result<&'static str, Failure> {
-        let index = if self.known.len() == 1 { 0 } else { self.random.random_range(0..self.known.len()) };
+    async fn step(&mut self, _: Ticket) -> Result<&'static str, Failure> {
+        let index = if self.expected.len() == 1 { 0 } else { self.rng.random_range(0..self.expected.len()) };
         let key = self.keys.key(self.first + index as u64);
-        let value = self.values.random(&mut self.random);
-        let response = self.method.call(&swap(self.compare, key, self.known[index], value)).await?;
+        let value = self.values.random(&mut self.rng);
+        let response =
+            self.method.call(&swap_request(self.compare, key, self.expected[index], value)).await?;
         let response: TxnResponse = decode(response)?;
 
         if response.succeeded {
-            self.known[index] = match self.compare {
-                By::Mod => response.header.map_or(0, |header| header.revision),
-                By::Version => self.known[index] + 1,
+            self.expected[index] = match self.compare {
+                CompareField::Mod => response.header.map_or(0, |header| header.revision),
+                CompareField::Version => self.expected[index] + 1,
             };
             return Ok(SWAPPED);
         }
-        self.known[index] = current(self.compare, response)?;
+        self.expected[index] = current(self.compare, response)?;
         Ok(REFUSED)
     }
 }
 
-fn swap(compare: By, key: Bytes, expected: i64, value: Bytes) -> TxnRequest {
+fn swap_request(compare: CompareField, key: Bytes, expected: i64, value: Bytes) -> TxnRequest {
     let (target, union) = match compare {
-        By::Mod => (CompareTarget::Mod, TargetUnion::ModRevision(expected)),
-        By::Version => (CompareTarget::Version, TargetUnion::Version(expected)),
+        CompareField::Mod => (CompareTarget::Mod, TargetUnion::ModRevision(expected)),
+        CompareField::Version => (CompareTarget::Version, TargetUnion::Version(expected)),
     };
     let compare = Compare {
         result: CompareResult::Equal.into(),
@@ -137,14 +138,14 @@ fn swap(compare: By, key: Bytes, expected: i64, value: Bytes) -> TxnRequest {
 }
 
 /// Returns the revision or version that a failed transaction read.
-fn current(compare: By, response: TxnResponse) -> Result<i64, Failure> {
+fn current(compare: CompareField, response: TxnResponse) -> Result<i64, Failure> {
     match response.responses.into_iter().next().and_then(|op| op.response) {
         Some(response_op::Response::ResponseRange(range)) => {
             Ok(range.kvs.first().map_or(0, |kv| match compare {
-                By::Mod => kv.mod_revision,
-                By::Version => kv.version,
+                CompareField::Mod => kv.mod_revision,
+                CompareField::Version => kv.version,
             }))
         }
-        _ => Err(Failure::wrong("the response to a failed transaction has no range result")),
+        _ => Err(Failure::wrong_response("the response to a failed transaction has no range result")),
     }
 }

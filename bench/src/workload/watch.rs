@@ -21,13 +21,13 @@ use crate::failure::Failure;
 use crate::grpc::{Connection, Incoming, Method, Outgoing, decode};
 use crate::outcome::{Metric, Outcome};
 use crate::paths::{PUT, WATCH};
-use crate::run::{Caller, Run, Turn};
+use crate::run::{Caller, Run, Ticket};
 use crate::session::Session;
 
 /// Size of the timestamp at the start of each value: the time at which the put was due.
 const STAMP_BYTES: usize = 8;
 /// Time limit for creating the watchers.
-const CREATE_LIMIT: Duration = Duration::from_secs(60);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 const DRAIN_POLL: Duration = Duration::from_millis(5);
 
 #[derive(Args, Clone, Debug)]
@@ -77,9 +77,9 @@ impl Watch {
             let mut ended = ended.clone();
             receivers.spawn(async move {
                 if let Err(failure) = stream.receive(&run, caller_id, epoch, &delivered, &mut ended).await {
-                    run.fail(caller_id, &failure);
+                    run.record_failure(caller_id, &failure);
                 }
-                stream.seen
+                stream.stats
             });
         }
 
@@ -89,18 +89,18 @@ impl Watch {
             keys: self.whole.then(|| session.keys.clone()),
             key: session.keys.key(0),
             values: values.clone(),
-            random: session.random(index),
+            rng: session.rng(index),
             epoch,
             acknowledged: acknowledged.clone(),
         }));
 
-        let drain = drained(&delivered, &acknowledged, u64::from(self.watchers), self.silence);
+        let drain = wait_until_drained(&delivered, &acknowledged, u64::from(self.watchers), self.silence);
         let measured = run.finish(writers, drain).await?;
         end.send_replace(true);
         let stats = receivers.join_all().await.into_iter().flatten().collect::<Vec<_>>();
 
-        let mut outcome = Outcome::of_requests(session, "watch", measured);
-        self.judge(&mut outcome, &stats, acknowledged.load(Ordering::Relaxed));
+        let mut outcome = Outcome::from_requests(session, "watch", measured);
+        self.add_results(&mut outcome, &stats, acknowledged.load(Ordering::Relaxed));
         Ok(outcome)
     }
 
@@ -120,9 +120,9 @@ impl Watch {
         Ok(streams)
     }
 
-    fn judge(&self, outcome: &mut Outcome, stats: &[Seen], acknowledged: u64) {
+    fn add_results(&self, outcome: &mut Outcome, stats: &[WatcherStats], acknowledged: u64) {
         let lost = stats.iter().map(|watcher| acknowledged.saturating_sub(watcher.events)).sum::<u64>();
-        let out_of_order = stats.iter().map(|watcher| watcher.disordered).sum::<u64>();
+        let out_of_order = stats.iter().map(|watcher| watcher.out_of_order).sum::<u64>();
         if lost > 0 {
             outcome.violations.push(format!("{lost} events of {acknowledged} puts were lost"));
         }
@@ -135,10 +135,10 @@ impl Watch {
         };
         let events = histogram_of(EVENT);
         let puts = histogram_of(PUT_KIND);
-        outcome.facts.push(Metric::neither("watchers", "", f64::from(self.watchers)));
-        let puts_per_s = puts.map_or(0.0, |puts| puts.len() as f64 / outcome.span.elapsed.as_secs_f64());
-        outcome.facts.push(Metric::higher("puts", "/s", puts_per_s));
-        outcome.facts.push(Metric::lower("lost", "events", lost as f64));
+        outcome.extra_metrics.push(Metric::neutral("watchers", "", f64::from(self.watchers)));
+        let puts_per_s = puts.map_or(0.0, |puts| puts.len() as f64 / outcome.usage.elapsed.as_secs_f64());
+        outcome.extra_metrics.push(Metric::higher("puts", "/s", puts_per_s));
+        outcome.extra_metrics.push(Metric::lower("lost", "events", lost as f64));
 
         outcome.latency = events.unwrap_or_else(crate::tally::empty_histogram);
         outcome.operations = outcome.latency.len();
@@ -151,18 +151,18 @@ const PUT_KIND: &str = "put";
 
 /// The events that one watcher received.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Seen {
+pub(crate) struct WatcherStats {
     pub(crate) events: u64,
-    pub(crate) disordered: u64,
+    pub(crate) out_of_order: u64,
     last_revision: i64,
 }
 
-/// A stream with its watchers. A watch ID is the watcher's index in `seen` plus 1.
+/// A stream with its watchers. A watch ID is the watcher's index in `stats` plus 1.
 pub(crate) struct Stream {
     // Kept because dropping it would reset the stream.
-    _out: Outgoing,
+    _outgoing: Outgoing,
     incoming: Incoming,
-    pub(crate) seen: Vec<Seen>,
+    pub(crate) stats: Vec<WatcherStats>,
 }
 
 impl Stream {
@@ -180,15 +180,16 @@ impl Stream {
             outgoing.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })?;
         }
 
-        let mut stream = Self { _out: outgoing, incoming, seen: vec![Seen::default(); watch_id as usize] };
-        timeout(CREATE_LIMIT, stream.all_created())
+        let mut stream =
+            Self { _outgoing: outgoing, incoming, stats: vec![WatcherStats::default(); watch_id as usize] };
+        timeout(CREATE_TIMEOUT, stream.wait_until_created())
             .await
-            .map_err(|_| Failure::setup(format!("watchers were not created within {CREATE_LIMIT:?}")))??;
+            .map_err(|_| Failure::setup(format!("watchers were not created within {CREATE_TIMEOUT:?}")))??;
         Ok(stream)
     }
 
-    async fn all_created(&mut self) -> Result<(), Failure> {
-        let mut missing = self.seen.len();
+    async fn wait_until_created(&mut self) -> Result<(), Failure> {
+        let mut missing = self.stats.len();
         while missing > 0 {
             let response = self.next().await?;
             missing -= usize::from(response.created);
@@ -201,7 +202,7 @@ impl Stream {
         let ended = || Failure::disconnected("the server ended the watch stream");
         let response: WatchResponse = decode(self.incoming.next().await?.ok_or_else(ended)?)?;
         if response.canceled {
-            return Err(Failure::wrong(format!(
+            return Err(Failure::wrong_response(format!(
                 "watcher {} was cancelled: {}",
                 response.watch_id, response.cancel_reason
             )));
@@ -223,18 +224,18 @@ impl Stream {
                 response = self.next() => response?,
                 _ = ended.wait_for(|ended| *ended) => return Ok(()),
             };
-            let index = usize::try_from(response.watch_id - 1).ok().filter(|index| *index < self.seen.len());
+            let index = usize::try_from(response.watch_id - 1).ok().filter(|index| *index < self.stats.len());
             let Some(index) = index else {
-                return Err(Failure::wrong(format!(
+                return Err(Failure::wrong_response(format!(
                     "received an event for unknown watcher {}",
                     response.watch_id
                 )));
             };
 
-            let stats = &mut self.seen[index];
+            let stats = &mut self.stats[index];
             for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
                 stats.events += 1;
-                stats.disordered += u64::from(kv.mod_revision <= stats.last_revision);
+                stats.out_of_order += u64::from(kv.mod_revision <= stats.last_revision);
                 stats.last_revision = kv.mod_revision;
                 if let Some(stamp) = kv.value.first_chunk::<STAMP_BYTES>() {
                     run.record(caller_id, EVENT, epoch + Duration::from_nanos(u64::from_be_bytes(*stamp)));
@@ -247,7 +248,12 @@ impl Stream {
 
 /// Waits until every watcher has received every acknowledged put, or until no event has arrived for
 /// `idle_timeout`.
-async fn drained(delivered: &AtomicU64, acknowledged: &AtomicU64, watchers: u64, idle_timeout: Duration) {
+async fn wait_until_drained(
+    delivered: &AtomicU64,
+    acknowledged: &AtomicU64,
+    watchers: u64,
+    idle_timeout: Duration,
+) {
     let mut last_count = 0;
     let mut last_progress = Instant::now();
 
@@ -270,15 +276,15 @@ struct Putter {
     keys: Option<Keys>,
     key: Bytes,
     values: Values,
-    random: SmallRng,
+    rng: SmallRng,
     epoch: Instant,
     acknowledged: Arc<AtomicU64>,
 }
 
 impl Caller for Putter {
-    async fn step(&mut self, ticket: Turn) -> Result<&'static str, Failure> {
-        let key = self.keys.as_ref().map_or_else(|| self.key.clone(), |keys| keys.random(&mut self.random));
-        let mut value = BytesMut::from(self.values.random(&mut self.random));
+    async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
+        let key = self.keys.as_ref().map_or_else(|| self.key.clone(), |keys| keys.random(&mut self.rng));
+        let mut value = BytesMut::from(self.values.random(&mut self.rng));
         let timestamp =
             u64::try_from(ticket.due.saturating_duration_since(self.epoch).as_nanos()).unwrap_or(u64::MAX);
         value[..STAMP_BYTES].copy_from_slice(&timestamp.to_be_bytes());

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use tenure_harness::Launch;
 
-use crate::{SERVE_UNSTABLE, bench, read, server_command, values};
+use crate::{SERVE_UNSTABLE, bench, parse_output, server_command, values};
 
 /// Small jobs, and a TTL that outlasts any pause of a busy machine.
 const FLAGS: &str = "--keys 650 --leases 20 --expire-after 1s --hold 10ms --settle 0s --ttl 600 --json";
@@ -13,7 +13,7 @@ async fn run(flags: &str, servers: &[&str]) -> (i32, Value, String) {
     for (flag, server) in ["--a", "--b"].into_iter().zip(servers) {
         command.args([flag, server]);
     }
-    read(command.output().await.unwrap())
+    parse_output(command.output().await.unwrap())
 }
 
 fn tenured() -> String {

@@ -29,14 +29,14 @@ fn bench(arguments: &str, address: &str) -> Command {
 }
 
 /// Returns the exit code, the printed JSON object, and the text on standard error.
-fn read(output: Output) -> (i32, Value, String) {
+fn parse_output(output: Output) -> (i32, Value, String) {
     let stderr = String::from_utf8(output.stderr).unwrap();
     (output.status.code().unwrap(), serde_json::from_slice(&output.stdout).unwrap_or_default(), stderr)
 }
 
 async fn run(arguments: &str, faults: Faults) -> (Server, i32, Value, String) {
     let (server, address) = Server::start(faults).await;
-    let (code, report, stderr) = read(bench(arguments, &address).output().await.unwrap());
+    let (code, report, stderr) = parse_output(bench(arguments, &address).output().await.unwrap());
     (server, code, report, stderr)
 }
 
@@ -160,7 +160,7 @@ async fn interrupt_prints_partial_results() {
 
     let pid = i32::try_from(child.id().unwrap()).unwrap();
     kill_process(Pid::from_raw(pid).unwrap(), Signal::INT).unwrap();
-    let (code, report, stderr) = read(child.wait_with_output().await.unwrap());
+    let (code, report, stderr) = parse_output(child.wait_with_output().await.unwrap());
 
     assert_eq!((code, report["operations"].as_u64()), (0, Some(server.state().puts)), "{stderr}");
 }
@@ -172,7 +172,7 @@ async fn connection_error_names_the_endpoint() {
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap().to_string();
 
-    let (code, report, stderr) = read(bench("put", &address).output().await.unwrap());
+    let (code, report, stderr) = parse_output(bench("put", &address).output().await.unwrap());
     assert_eq!((code, report), (2, Value::Null));
     assert!(stderr.contains(&format!("connect to {address}")), "{stderr}");
 }
@@ -206,7 +206,7 @@ async fn compare_measures_both_sides_in_every_round() {
     let command = server_command();
     compare
         .args(["--a", &command, "--b", &command, "--name-a", "one", "--name-b", "two", "--json", "--quiet"]);
-    let (code, report, stderr) = read(compare.output().await.unwrap());
+    let (code, report, stderr) = parse_output(compare.output().await.unwrap());
 
     assert_eq!(code, 0, "{stderr}");
     assert_eq!(report["names"], serde_json::json!(["one", "two"]));
@@ -225,7 +225,7 @@ async fn restart_detects_lost_keys() {
     let mut compare = bench("compare --workloads restart --restart-keys 500 --rounds 1 --quiet", "");
     let command = server_command();
     compare.args(["--a", &command, "--b", &command]);
-    let (code, _, stderr) = read(compare.output().await.unwrap());
+    let (code, _, stderr) = parse_output(compare.output().await.unwrap());
 
     assert_eq!(code, 1);
     assert!(stderr.contains("500 of 500 keys were lost in the restart"), "{stderr}");
@@ -240,19 +240,20 @@ fn values(report: &Value, metric: &str) -> Vec<f64> {
 
 /// Runs the benchmark against three independent servers. If the first one is killed, the others are
 /// hardly interrupted, and no server is ever behind.
-async fn among_three(arguments: &str) -> (i32, Value, String) {
+async fn run_on_three_members(arguments: &str) -> (i32, Value, String) {
     // Members are killed and restarted on the same ports, which another cluster could take in
     // between. So only one of these tests runs at a time.
-    static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-    let _guard = TURN.lock().await;
+    static SERIAL: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let _guard = SERIAL.lock().await;
     let mut compare = bench(arguments, "");
     compare.args(["--a", &server_command(), "--rounds", "1", "--members", "3", "--json", "--quiet"]);
-    read(compare.output().await.unwrap())
+    parse_output(compare.output().await.unwrap())
 }
 
 #[tokio::test]
 async fn failover_kills_and_restarts_each_leader() {
-    let (code, report, stderr) = among_three("compare --workloads failover --failover-rounds 2").await;
+    let (code, report, stderr) =
+        run_on_three_members("compare --workloads failover --failover-rounds 2").await;
 
     assert_eq!(code, 0, "{stderr}");
     assert_eq!(values(&report, "leaders killed"), [2.0]);
@@ -268,7 +269,7 @@ async fn catch_up_reports_missed_writes_and_rate() {
         let catch_up = format!(
             "compare --workloads catch-up --catch-up-by {mode} --catch-up-writes 500 --clients 4 --duration 1s --warmup 10ms"
         );
-        let (code, report, stderr) = among_three(&catch_up).await;
+        let (code, report, stderr) = run_on_three_members(&catch_up).await;
 
         assert_eq!(code, 0, "{stderr}");
         assert_eq!(values(&report, "missed writes"), [500.0]);
@@ -280,7 +281,7 @@ async fn catch_up_reports_missed_writes_and_rate() {
 async fn failover_rejects_a_two_member_cluster() {
     let mut compare = bench("compare --workloads failover --rounds 1 --members 2 --quiet", "");
     compare.args(["--a", &server_command()]);
-    let (_, _, stderr) = read(compare.output().await.unwrap());
+    let (_, _, stderr) = parse_output(compare.output().await.unwrap());
     assert!(stderr.contains("use --members 3"), "{stderr}");
 }
 
@@ -295,7 +296,7 @@ async fn mass_expiry_counts_log_entries_and_detects_early_expiry() {
         assert!(report["kinds"][kind]["count"].as_u64() > Some(0), "{kind}");
     }
 
-    let (_, code, _, stderr) = run(arguments, Faults { hasty: true, ..Default::default() }).await;
+    let (_, code, _, stderr) = run(arguments, Faults { expire_early: true, ..Default::default() }).await;
     assert_eq!(code, 1);
     assert!(stderr.contains("50 leases expired before their time"), "{stderr}");
 }
@@ -304,7 +305,7 @@ async fn mass_expiry_counts_log_entries_and_detects_early_expiry() {
 async fn startup_failure_includes_the_server_log() {
     let mut compare = bench("compare --workloads put --clients 1 --rounds 1", "");
     compare.args(["--a", "ls /no/such/directory", "--b", "true"]);
-    let (code, _, stderr) = read(compare.output().await.unwrap());
+    let (code, _, stderr) = parse_output(compare.output().await.unwrap());
 
     assert_eq!(code, 1);
     assert!(stderr.contains("ls exited") && stderr.contains("its log ends with"), "{stderr}");

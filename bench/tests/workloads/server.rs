@@ -25,7 +25,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Deliberate misbehaviour of the server.
 #[derive(Clone, Copy, Default)]
@@ -37,7 +37,7 @@ pub struct Faults {
     /// Answers renewals as if the lease did not exist.
     pub forget_leases: bool,
     /// Ends renewed leases after half their TTL.
-    pub hasty: bool,
+    pub expire_early: bool,
     /// Reports a new Raft term after every change.
     pub raise_term: bool,
 }
@@ -60,7 +60,7 @@ pub struct State {
     revokes: i64,
     pub renewals: u64,
     /// TTL and end of each lease.
-    ends: BTreeMap<i64, (Duration, Instant)>,
+    deadlines: BTreeMap<i64, (Duration, Instant)>,
     /// Number of changes, reported as the Raft index.
     entries: u64,
     /// This server's number in a simulated cluster. The servers are independent of each other, and
@@ -72,7 +72,7 @@ struct Watcher {
     key: Bytes,
     range_end: Bytes,
     watch_id: i64,
-    out: UnboundedSender<Result<WatchResponse, Status>>,
+    sender: UnboundedSender<Result<WatchResponse, Status>>,
 }
 
 impl Server {
@@ -98,13 +98,13 @@ impl Server {
             .unwrap();
     }
 
-    async fn outlive(self, id: i64, mut deadline: Instant) {
+    async fn expire_when_due(self, id: i64, mut deadline: Instant) {
         loop {
             sleep_until(deadline).await;
             let mut state = self.state();
-            match state.ends.get(&id).map(|(_, deadline)| *deadline) {
+            match state.deadlines.get(&id).map(|(_, deadline)| *deadline) {
                 Some(later) if later > Instant::now() => deadline = later,
-                Some(_) => return state.end(id),
+                Some(_) => return state.expire_lease(id),
                 None => return,
             }
         }
@@ -133,26 +133,26 @@ impl State {
         };
 
         self.keys.insert(put.key, kv.clone());
-        self.tell(Event { kv: Some(kv), ..Default::default() });
+        self.notify_watchers(Event { kv: Some(kv), ..Default::default() });
     }
 
     /// Ends a lease and deletes its keys.
-    fn end(&mut self, id: i64) {
+    fn expire_lease(&mut self, id: i64) {
         self.entries += 1;
-        self.ends.remove(&id);
+        self.deadlines.remove(&id);
 
         let attached: Vec<_> = self.keys.values().filter(|kv| kv.lease == id).cloned().collect();
         for kv in attached {
             self.keys.remove(&kv.key);
             let kv = Some(KeyValue { key: kv.key, ..Default::default() });
-            self.tell(Event { r#type: EventType::Delete.into(), kv, ..Default::default() });
+            self.notify_watchers(Event { r#type: EventType::Delete.into(), kv, ..Default::default() });
         }
     }
 
-    fn tell(&mut self, event: Event) {
+    fn notify_watchers(&mut self, event: Event) {
         let Some(kv) = &event.kv else { return };
         for index in 0..self.watchers.len() {
-            if !inside(&kv.key, &self.watchers[index].key, &self.watchers[index].range_end) {
+            if !is_in_range(&kv.key, &self.watchers[index].key, &self.watchers[index].range_end) {
                 continue;
             }
 
@@ -165,13 +165,13 @@ impl State {
                     events: vec![event.clone()],
                     ..Default::default()
                 };
-                self.watchers[index].out.send(Ok(response)).ok();
+                self.watchers[index].sender.send(Ok(response)).ok();
             }
         }
     }
 
     fn range(&self, range: &RangeRequest) -> RangeResponse {
-        let matching = self.keys.values().filter(|kv| inside(&kv.key, &range.key, &range.range_end));
+        let matching = self.keys.values().filter(|kv| is_in_range(&kv.key, &range.key, &range.range_end));
         let kvs: Vec<_> = matching.cloned().collect();
         let count = kvs.len() as i64;
 
@@ -184,8 +184,8 @@ impl State {
     }
 
     fn renew(&mut self, id: i64) -> i64 {
-        let Some((duration, deadline)) = self.ends.get_mut(&id) else { return 0 };
-        *deadline = Instant::now() + if self.faults.hasty { *duration / 2 } else { *duration };
+        let Some((duration, deadline)) = self.deadlines.get_mut(&id) else { return 0 };
+        *deadline = Instant::now() + if self.faults.expire_early { *duration / 2 } else { *duration };
         duration.as_secs() as i64
     }
 
@@ -213,17 +213,17 @@ impl State {
     }
 }
 
-fn inside(key: &Bytes, from: &Bytes, end: &Bytes) -> bool {
+fn is_in_range(key: &Bytes, from: &Bytes, end: &Bytes) -> bool {
     if end.is_empty() { key == from } else { key >= from && key < end }
 }
 
-fn not_here<T>() -> Result<Response<T>, Status> {
+fn unimplemented_method<T>() -> Result<Response<T>, Status> {
     Err(Status::unimplemented("not implemented by the mock server"))
 }
 
 #[async_trait]
 impl Kv for Server {
-    type RangeStreamStream = Answers<RangeStreamResponse>;
+    type RangeStreamStream = ResponseStream<RangeStreamResponse>;
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let mut state = self.state();
@@ -269,24 +269,24 @@ impl Kv for Server {
         &self,
         _: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        not_here()
+        unimplemented_method()
     }
 
     async fn compact(&self, _: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
-        not_here()
+        unimplemented_method()
     }
 
     async fn range_stream(
         &self,
         _: Request<RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        not_here()
+        unimplemented_method()
     }
 }
 
 #[async_trait]
 impl Lease for Server {
-    type LeaseKeepAliveStream = Answers<LeaseKeepAliveResponse>;
+    type LeaseKeepAliveStream = ResponseStream<LeaseKeepAliveResponse>;
 
     async fn lease_grant(
         &self,
@@ -300,8 +300,8 @@ impl Lease for Server {
         let ttl = request.get_ref().ttl;
         let duration = Duration::from_secs(ttl.unsigned_abs());
         let deadline = Instant::now() + duration;
-        state.ends.insert(id, (duration, deadline));
-        tokio::spawn(self.clone().outlive(id, deadline));
+        state.deadlines.insert(id, (duration, deadline));
+        tokio::spawn(self.clone().expire_when_due(id, deadline));
         Ok(Response::new(LeaseGrantResponse { id, ttl, ..Default::default() }))
     }
 
@@ -312,7 +312,7 @@ impl Lease for Server {
         let mut state = self.state();
         state.revokes += 1;
         state.entries += 1;
-        state.ends.remove(&request.get_ref().id);
+        state.deadlines.remove(&request.get_ref().id);
         Ok(Response::new(LeaseRevokeResponse::default()))
     }
 
@@ -342,13 +342,13 @@ impl Lease for Server {
         &self,
         _: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        not_here()
+        unimplemented_method()
     }
 }
 
 #[async_trait]
 impl Watch for Server {
-    type WatchStream = Answers<WatchResponse>;
+    type WatchStream = ResponseStream<WatchResponse>;
 
     async fn watch(
         &self,
@@ -363,7 +363,7 @@ impl Watch for Server {
                 let Some(RequestUnion::CreateRequest(create)) = request.request_union else { continue };
                 let WatchCreateRequest { key, range_end, watch_id, .. } = create;
                 sender.send(Ok(WatchResponse { watch_id, created: true, ..Default::default() })).ok();
-                server.state().watchers.push(Watcher { key, range_end, watch_id, out: sender.clone() });
+                server.state().watchers.push(Watcher { key, range_end, watch_id, sender: sender.clone() });
             }
         });
         Ok(Response::new(Box::pin(UnboundedReceiverStream::new(responses))))
@@ -372,7 +372,7 @@ impl Watch for Server {
 
 #[async_trait]
 impl Maintenance for Server {
-    type SnapshotStream = Answers<SnapshotResponse>;
+    type SnapshotStream = ResponseStream<SnapshotResponse>;
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let state = self.state();
@@ -383,36 +383,36 @@ impl Maintenance for Server {
     }
 
     async fn alarm(&self, _: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
-        not_here()
+        unimplemented_method()
     }
 
     async fn defragment(
         &self,
         _: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
-        not_here()
+        unimplemented_method()
     }
 
     async fn hash(&self, _: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        not_here()
+        unimplemented_method()
     }
 
     async fn hash_kv(&self, _: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
-        not_here()
+        unimplemented_method()
     }
 
     async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        not_here()
+        unimplemented_method()
     }
 
     async fn move_leader(
         &self,
         _: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
-        not_here()
+        unimplemented_method()
     }
 
     async fn downgrade(&self, _: Request<DowngradeRequest>) -> Result<Response<DowngradeResponse>, Status> {
-        not_here()
+        unimplemented_method()
     }
 }

@@ -5,7 +5,7 @@ use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// Subcommands that do not exist, with advice on what to use instead.
-const VERBS: &[(&[&str], &str)] = &[
+const SUBCOMMAND_TIPS: &[(&[&str], &str)] = &[
     (
         &["unlock", "release", "resign"],
         "`lock` and `elect` release when their command exits; `tenure break` revokes another client's lock",
@@ -31,7 +31,7 @@ pub fn with_tip(mut error: Error) -> Error {
     let tip = match error.kind() {
         ErrorKind::InvalidSubcommand => {
             let subcommand = text(ContextKind::InvalidSubcommand);
-            let known = VERBS.iter().find(|(names, _)| names.contains(&subcommand.as_str()));
+            let known = SUBCOMMAND_TIPS.iter().find(|(names, _)| names.contains(&subcommand.as_str()));
             known.map(|(_, tip)| (*tip).to_owned())
         }
         ErrorKind::UnknownArgument if ["-w", "--write-out"].contains(&argument.as_str()) => {

@@ -13,10 +13,10 @@ use crate::endpoints::Endpoints;
 /// Exit code for invalid arguments, as in clap.
 const USAGE_EXIT_CODE: i32 = 2;
 
-/// Global flags, for display in `tenure --help`. The subcommand parses them; see [`verb_first`].
+/// Global flags, for display in `tenure --help`. The subcommand parses them; see [`move_subcommand_first`].
 #[derive(Args)]
 #[command(next_help_heading = "Global options (before or after the subcommand)")]
-pub struct General {
+pub struct GlobalArgs {
     #[command(flatten)]
     _endpoints: Endpoints,
     /// Output format, for subcommands that support several
@@ -32,18 +32,18 @@ pub fn parse(mut command: Command, args: Vec<OsString>) -> ArgMatches {
         std::process::exit(USAGE_EXIT_CODE);
     }
 
-    let args = verb_first(&command, args);
+    let args = move_subcommand_first(&command, args);
     command.try_get_matches_from(args).unwrap_or_else(|error| with_tip(error).exit())
 }
 
 /// Moves flags that precede the subcommand to the position after it: `--endpoints X get KEY`
 /// becomes `get --endpoints X KEY`.
-fn verb_first(command: &Command, args: Vec<OsString>) -> Vec<OsString> {
+fn move_subcommand_first(command: &Command, args: Vec<OsString>) -> Vec<OsString> {
     let mut rest: VecDeque<OsString> = args.iter().cloned().collect();
     let mut reordered: Vec<OsString> = rest.pop_front().into_iter().collect();
 
     let mut flags = Vec::new();
-    while let Some(values) = rest.front().and_then(|arg| flag(command, &arg.to_string_lossy())) {
+    while let Some(values) = rest.front().and_then(|arg| global_flag_arity(command, &arg.to_string_lossy())) {
         flags.extend(rest.drain(..rest.len().min(1 + values)));
     }
 
@@ -62,7 +62,7 @@ fn verb_first(command: &Command, args: Vec<OsString>) -> Vec<OsString> {
 
 /// Returns the number of further words that belong to `arg`, or `None` if `word` is not a general
 /// flag.
-fn flag(command: &Command, arg: &str) -> Option<usize> {
+fn global_flag_arity(command: &Command, arg: &str) -> Option<usize> {
     let (name, has_value) = arg.split_once('=').map_or((arg, false), |(name, _)| (name, true));
 
     command.get_arguments().find_map(|argument| {
@@ -78,18 +78,18 @@ fn flag(command: &Command, arg: &str) -> Option<usize> {
 }
 
 /// Joins the lines of each paragraph in the `after_help` texts, so that clap alone wraps them.
-pub fn wrapped_once(command: Command) -> Command {
-    let text = command.get_after_help().map(|text| paragraphs(&text.to_string()));
+pub fn reflow_help(command: Command) -> Command {
+    let text = command.get_after_help().map(|text| join_paragraphs(&text.to_string()));
     let command = match text {
         Some(text) => command.after_help(text),
         None => command,
     };
-    command.mut_subcommands(wrapped_once)
+    command.mut_subcommands(reflow_help)
 }
 
 /// Fixes the usage line of every subcommand to the one of its definition. Otherwise the error for a
 /// missing argument would show flags as required whose values come from the environment.
-pub fn usage_as_defined(mut command: Command, name: &str) -> Command {
+pub fn pin_usage(mut command: Command, name: &str) -> Command {
     if !command.has_subcommands() {
         let usage = command.clone().bin_name(name).render_usage().to_string();
         return command.override_usage(usage.trim_start_matches("Usage: ").to_owned());
@@ -99,14 +99,14 @@ pub fn usage_as_defined(mut command: Command, name: &str) -> Command {
         command.get_subcommands().map(|subcommand| subcommand.get_name().to_owned()).collect();
     for subcommand in subcommands {
         let name = format!("{name} {subcommand}");
-        command = command.mut_subcommand(subcommand, |subcommand| usage_as_defined(subcommand, &name));
+        command = command.mut_subcommand(subcommand, |subcommand| pin_usage(subcommand, &name));
     }
     command
 }
 
 /// Joins consecutive lines into paragraphs. Indented lines stay separate, because they are commands
 /// or lists.
-fn paragraphs(text: &str) -> String {
+fn join_paragraphs(text: &str) -> String {
     let mut joined = String::with_capacity(text.len());
     let mut previous = "";
 
@@ -127,9 +127,12 @@ mod tests {
 
     use super::*;
 
-    fn moved(args: &str) -> String {
+    fn reorder(args: &str) -> String {
         let args = args.split(' ').map(OsString::from).collect();
-        verb_first(&crate::Tenure::command(), args).join(" ".as_ref()).into_string().unwrap_or_default()
+        move_subcommand_first(&crate::Tenure::command(), args)
+            .join(" ".as_ref())
+            .into_string()
+            .unwrap_or_default()
     }
 
     #[test]
@@ -145,13 +148,13 @@ mod tests {
             ("tenure --endpoints", "tenure --endpoints"),
             ("tenure --help", "tenure --help"),
         ] {
-            assert_eq!(moved(args), expected);
+            assert_eq!(reorder(args), expected);
         }
     }
 
     #[test]
     fn paragraph_lines_are_joined() {
         let text = "One\nsentence.\n\nExamples:\n  a\n  b";
-        assert_eq!(paragraphs(text), "One sentence.\n\nExamples:\n  a\n  b");
+        assert_eq!(join_paragraphs(text), "One sentence.\n\nExamples:\n  a\n  b");
     }
 }

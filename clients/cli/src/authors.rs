@@ -35,7 +35,10 @@ pub async fn print(
     }
 
     if changes.is_empty() && end.is_empty() {
-        return Err(Failure::failed(format!("key {} not found, and it has no history", output::text(&from))));
+        return Err(Failure::failed(format!(
+            "key {} not found, and it has no history",
+            output::escape_bytes(&from)
+        )));
     }
 
     let rows = changes.iter().map(row).collect();
@@ -45,7 +48,12 @@ pub async fn print(
 fn row(change: &LastChange) -> Vec<String> {
     let kind = if change.deleted { "deleted" } else { "written" };
     let user = if change.user.is_empty() { "-" } else { &change.user };
-    vec![output::text(&change.key), kind.to_owned(), change.revision.to_string(), output::line(user)]
+    vec![
+        output::escape_bytes(&change.key),
+        kind.to_owned(),
+        change.revision.to_string(),
+        output::escape(user),
+    ]
 }
 
 fn to_json(change: &LastChange) -> Value {

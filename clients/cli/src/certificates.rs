@@ -28,7 +28,7 @@ impl Certificates {
     }
 
     /// Returns whether any flag asks for TLS.
-    pub fn are_given(&self) -> bool {
+    pub fn is_configured(&self) -> bool {
         self.cacert.is_some() || self.cert.is_some()
     }
 

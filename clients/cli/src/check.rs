@@ -19,7 +19,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::lookup_host;
 use tokio::net::unix::pipe;
 
-use crate::span;
+use crate::duration;
 
 /// Maximum size of a script's output, in bytes. The rest is read and dropped.
 const OUTPUT_MAX: usize = 64 << 10;
@@ -35,10 +35,10 @@ pub struct Checks {
     #[arg(long, value_name = "CHECK")]
     check: Option<Check>,
     /// Interval between health checks
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = span::parse, requires = "check")]
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse, requires = "check")]
     every: Duration,
     /// Timeout of a health check
-    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = span::parse, requires = "check")]
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration::parse, requires = "check")]
     check_timeout: Duration,
     /// Consecutive failed checks after which the instance stops receiving traffic
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..), requires = "check")]
@@ -48,7 +48,7 @@ pub struct Checks {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Check {
     /// Probes the command's address.
-    Ask(Question),
+    Probe(Question),
     /// Exit code 0 passes, and 1 is a warning, as in Consul.
     Exec { script: String },
 }
@@ -60,7 +60,7 @@ impl FromStr for Check {
         match text.strip_prefix("exec:") {
             Some(script) if !script.trim().is_empty() => Ok(Check::Exec { script: script.to_owned() }),
             _ => tenure_health::parse(text)
-                .map(Check::Ask)
+                .map(Check::Probe)
                 .ok_or_else(|| "expected http:/healthz, tcp, grpc, grpc:SERVICE or exec:SCRIPT".into()),
         }
     }
@@ -78,7 +78,7 @@ impl Checks {
             let check = check.clone();
             let host = host.clone();
             async move {
-                let Verdict { health, reason } = check.ask(&host, port).await;
+                let Verdict { health, reason } = check.run(&host, port).await;
                 CheckResult { health, note: reason }
             }
         })
@@ -86,12 +86,12 @@ impl Checks {
 }
 
 impl Check {
-    async fn ask(&self, host: &str, port: u16) -> Verdict {
+    async fn run(&self, host: &str, port: u16) -> Verdict {
         let result = match self {
-            Check::Ask(probe) => match lookup_host((host, port)).await {
+            Check::Probe(probe) => match lookup_host((host, port)).await {
                 Ok(resolved) => {
                     let addresses: Vec<SocketAddr> = resolved.collect();
-                    Ok(tenure_health::ask(probe, host, &addresses).await)
+                    Ok(tenure_health::probe(probe, host, &addresses).await)
                 }
                 Err(error) => Err(error),
             },
@@ -106,7 +106,7 @@ async fn run_script(script: &str) -> io::Result<Verdict> {
     let (reader, writer) = io::pipe()?;
     let mut command = Command::new("/bin/sh");
     command.args(["-c", SCRIPT, script]).stdin(Stdio::null()).stdout(writer).process_group(0);
-    let _group = Group(Pid::from_child(&command.spawn()?));
+    let _group = ProcessGroupGuard(Pid::from_child(&command.spawn()?));
     // The parent's end of the pipe is in the command.
     drop(command);
 
@@ -124,9 +124,9 @@ async fn run_script(script: &str) -> io::Result<Verdict> {
 }
 
 /// A script's process group, which is killed when the check is over.
-struct Group(Pid);
+struct ProcessGroupGuard(Pid);
 
-impl Drop for Group {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         // Fails if it has ended, as it should.
         let _ = kill_process_group(self.0, Signal::KILL);
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn documented_check_syntax_parses() {
-        assert_eq!("tcp".parse(), Ok(Check::Ask(Question::Tcp(true))));
+        assert_eq!("tcp".parse(), Ok(Check::Probe(Question::Tcp(true))));
         assert_eq!("exec:a: b".parse(), Ok(Check::Exec { script: "a: b".into() }));
         for invalid in ["", "http", "http:healthz", "tcp:80", "exec:", "exec: ", "ping"] {
             assert!(invalid.parse::<Check>().is_err(), "{invalid}");

@@ -15,10 +15,10 @@ use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::StatusRequest;
 use tokio::sync::mpsc;
 
-use self::member::{End, Member, News};
+use self::member::{ExitDescription, Member, MemberEvent};
 use crate::endpoints::plain_endpoint;
 use crate::failure::Failure;
-use crate::output::say;
+use crate::output::print_line;
 use crate::signals::{self, Signals};
 
 const EXAMPLES: &str = "\
@@ -28,14 +28,14 @@ Examples:
   tenure cluster -- --log-level warn --quota-backend-bytes 8589934592";
 
 /// Difference between the ports of one member and those of the next.
-const PORTS_APART: u16 = 10;
+const PORT_STRIDE: u16 = 10;
 const MEMBERS_MAX: u16 = 9;
 /// Maximum number of log lines that wait to be printed.
-const NEWS_MAX: usize = 1_024;
+const EVENT_QUEUE_CAPACITY: usize = 1_024;
 /// Interval between two checks whether a member serves.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time limit for members to stop before they are killed.
-const STOP_MAX: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -61,10 +61,10 @@ pub struct Cluster {
 impl Cluster {
     pub async fn run(self) -> Result<(), Failure> {
         let mut signals = Signals::listen()?;
-        self.data_must_fit()?;
-        self.ports_must_be_free()?;
+        self.check_data_dir()?;
+        self.check_ports_free()?;
 
-        let (sender, mut events) = mpsc::channel(NEWS_MAX);
+        let (sender, mut events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let mut members = BTreeMap::new();
         for number in 0..self.members {
             let member =
@@ -72,8 +72,8 @@ impl Cluster {
             members.insert(name(number), member);
         }
 
-        let mut running = Running { members, colours: std::io::stdout().is_terminal() };
-        let ready = all_serve(self.endpoints());
+        let mut running = RunningMembers { members, colours: std::io::stdout().is_terminal() };
+        let ready = wait_until_ready(self.endpoints());
         tokio::pin!(ready);
         let mut announced = false;
         loop {
@@ -81,10 +81,10 @@ impl Cluster {
                 biased;
                 signal = signals.next() => {
                     let name = signals::name(signal);
-                    say(&format!("received {name}: stopping the members; repeat the signal to kill them"))?;
+                    print_line(&format!("received {name}: stopping the members; repeat the signal to kill them"))?;
                     return running.stop(&mut signals, &mut events).await;
                 }
-                Some(event) = events.recv() => running.hear(event)?,
+                Some(event) = events.recv() => running.handle_event(event)?,
                 () = &mut ready, if !announced => {
                     announced = true;
                     self.announce()?;
@@ -98,7 +98,7 @@ impl Cluster {
 
     /// Checks that the directory has no data of a cluster with another number of members or other
     /// ports. Such members would never find each other.
-    fn data_must_fit(&self) -> Result<(), Failure> {
+    fn check_data_dir(&self) -> Result<(), Failure> {
         let dir = self.dir.display();
         if data_dir::identity_at(&self.dir).map_err(Failure::failed)?.is_some() {
             return Err(Failure::failed(format!(
@@ -115,7 +115,7 @@ impl Cluster {
             if found != expected {
                 return Err(Failure::failed(format!(
                     "{dir} contains the data of another cluster: {}; choose another --dir for a new one",
-                    again(&found, &self.dir)
+                    restart_hint(&found, &self.dir)
                 )));
             }
         }
@@ -124,7 +124,7 @@ impl Cluster {
 
     /// Checks that all ports are free. This gives a one-line error, and another process's server is
     /// not mistaken for a ready member.
-    fn ports_must_be_free(&self) -> Result<(), Failure> {
+    fn check_ports_free(&self) -> Result<(), Failure> {
         for port in
             (0..self.members).flat_map(|number| [self.client_port(number), self.client_port(number) + 1])
         {
@@ -137,7 +137,7 @@ impl Cluster {
     }
 
     fn client_port(&self, number: u16) -> u16 {
-        self.client_port + number * PORTS_APART
+        self.client_port + number * PORT_STRIDE
     }
 
     /// Returns the path of the server's program. If it is not next to this one, it is looked up in
@@ -193,7 +193,7 @@ impl Cluster {
             members => format!("{members} members serve; their"),
         };
 
-        say(&format!(
+        print_line(&format!(
             "\n{members} data is in {}. Try, in another terminal:\n\n  \
              export TENURE_ENDPOINTS={endpoints}\n  \
              tenure endpoint status\n  \
@@ -207,25 +207,25 @@ impl Cluster {
 }
 
 /// The members that are still running.
-struct Running {
+struct RunningMembers {
     members: BTreeMap<String, Member>,
     colours: bool,
 }
 
-impl Running {
-    fn hear(&mut self, event: News) -> Result<(), Failure> {
+impl RunningMembers {
+    fn handle_event(&mut self, event: MemberEvent) -> Result<(), Failure> {
         match event {
-            News::Line { member, line } => {
+            MemberEvent::Line { member, line } => {
                 let number = member.trim_start_matches('m').parse::<u8>().unwrap_or(0);
                 if self.colours {
-                    say(&format!("\x1b[{}m{member} |\x1b[0m {line}", 31 + number % 6))
+                    print_line(&format!("\x1b[{}m{member} |\x1b[0m {line}", 31 + number % 6))
                 } else {
-                    say(&format!("{member} | {line}"))
+                    print_line(&format!("{member} | {line}"))
                 }
             }
-            News::Ended { member, end: End(status) } => {
+            MemberEvent::Exited { member, end: ExitDescription(status) } => {
                 self.members.remove(&member);
-                say(&format!("{member} ended: {status}"))
+                print_line(&format!("{member} ended: {status}"))
             }
         }
     }
@@ -235,19 +235,19 @@ impl Running {
     async fn stop(
         &mut self,
         signals: &mut Signals,
-        events: &mut mpsc::Receiver<News>,
+        events: &mut mpsc::Receiver<MemberEvent>,
     ) -> Result<(), Failure> {
         for member in self.members.values() {
-            member.ask_to_stop();
+            member.terminate();
         }
-        let timeout = tokio::time::sleep(STOP_MAX);
+        let timeout = tokio::time::sleep(STOP_TIMEOUT);
         tokio::pin!(timeout);
         let mut killed = false;
 
         while !self.members.is_empty() {
             tokio::select! {
                 biased;
-                Some(event) = events.recv() => self.hear(event)?,
+                Some(event) = events.recv() => self.handle_event(event)?,
                 _ = signals.next(), if !killed => killed = self.kill(),
                 () = &mut timeout, if !killed => killed = self.kill(),
             }
@@ -265,7 +265,7 @@ impl Running {
 }
 
 /// Returns the command that restarts the cluster with these peer URLs.
-fn again(peer_urls: &BTreeSet<String>, dir: &Path) -> String {
+fn restart_hint(peer_urls: &BTreeSet<String>, dir: &Path) -> String {
     let ports = peer_urls.iter().filter_map(|url| url.rsplit_once(':')?.1.parse::<u16>().ok());
     match ports.min() {
         Some(first) => format!(
@@ -283,17 +283,18 @@ fn name(number: u16) -> String {
 }
 
 /// Returns once every member answers and knows a leader.
-async fn all_serve(endpoints: Vec<String>) {
+async fn wait_until_ready(endpoints: Vec<String>) {
     for url in endpoints {
-        while !serves(&url).await {
-            tokio::time::sleep(LOOK).await;
+        while !is_ready(&url).await {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-async fn serves(url: &str) -> bool {
+async fn is_ready(url: &str) -> bool {
     let Ok(endpoint) = plain_endpoint(url) else { return false };
-    let Ok(channel) = endpoint.connect_timeout(LOOK).timeout(Duration::from_secs(1)).connect().await else {
+    let Ok(channel) = endpoint.connect_timeout(POLL_INTERVAL).timeout(Duration::from_secs(1)).connect().await
+    else {
         return false;
     };
     let status = MaintenanceClient::new(channel).status(StatusRequest {}).await;

@@ -9,10 +9,10 @@ use tenure_client::{Held, Term};
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::lock::{close, not_granted, open};
-use crate::running::{Running, Work, environment, lost, outer_sessions, warn};
+use crate::lock::{acquire_failure, close_session, open_session};
+use crate::running::{Job, Running, environment, lost, outer_sessions, warn};
 use crate::signals::{self, Signals};
-use crate::{span, whoami};
+use crate::{duration, whoami};
 
 const EXAMPLES: &str = "\
 Campaigns in the election and runs the command once elected. The command receives TENURE_EPOCH and
@@ -43,10 +43,10 @@ pub struct Elect {
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     priority: i32,
     /// Maximum time to wait for the election [default: unlimited]
-    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait: Option<Duration>,
     /// Session TTL: the failover delay if this machine dies
-    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = span::ttl)]
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::ttl)]
     ttl: Duration,
     /// Do not stop the background processes of CMD, such as daemons, when it exits
     #[arg(long)]
@@ -63,16 +63,16 @@ pub struct Elect {
 struct Progress {
     elected: Cell<bool>,
     /// The command's exit code, or the reason why there is none.
-    ended: Cell<Option<Result<u8, Failure>>>,
+    exit_code: Cell<Option<Result<u8, Failure>>>,
 }
 
 impl Elect {
     pub async fn run(self) -> Result<u8, Failure> {
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let labels = whoami::labels(&self.command);
-        let session = open(&client, self.ttl, labels.clone(), &self.name).await?;
+        let session = open_session(&client, self.ttl, labels.clone(), &self.name).await?;
 
-        let id = self.id.clone().unwrap_or_else(whoami::host);
+        let id = self.id.clone().unwrap_or_else(whoami::hostname);
         let candidate =
             client.election(&self.name).candidate(id).session(&session).nested_in(outer_sessions());
         let candidate = candidate.priority(self.priority).value(&self.value).labels(labels);
@@ -83,7 +83,7 @@ impl Elect {
         let result = {
             let campaign = candidate.run_within(self.wait.unwrap_or(Duration::MAX), |term| async {
                 progress.elected.set(true);
-                progress.ended.set(Some(self.lead(term).await));
+                progress.exit_code.set(Some(self.lead(term).await));
             });
             let mut campaign = std::pin::pin!(campaign);
             loop {
@@ -94,10 +94,10 @@ impl Elect {
                         // While the command runs, `Running` passes the signal on to it, and this
                         // loop waits for its end.
                         if !progress.elected.get() {
-                            close(&session).await;
+                            close_session(&session).await;
                             return Err(Failure::not_acquired(format!("received {name} before being elected")));
                         }
-                        if let Some(result) = progress.ended.take() {
+                        if let Some(result) = progress.exit_code.take() {
                             warn(&format!("received {name}: the leadership ends when the session expires"));
                             return result;
                         }
@@ -106,11 +106,11 @@ impl Elect {
             }
         };
 
-        close(&session).await;
-        match (progress.ended.take(), result) {
+        close_session(&session).await;
+        match (progress.exit_code.take(), result) {
             (Some(code), _) => code,
             (None, Err(error)) if progress.elected.get() => Err(Failure::lost(error)),
-            (None, Err(error)) => Err(not_granted(error, self.wait.is_some())),
+            (None, Err(error)) => Err(acquire_failure(error, self.wait.is_some())),
             (None, Ok(_)) => {
                 Err(Failure::not_acquired(format!("not elected in {} within --wait", self.name)))
             }
@@ -122,13 +122,13 @@ impl Elect {
         environment.push(("TENURE_EPOCH", term.epoch().to_string()));
         warn(&format!("leading {}, epoch {}, token {}", term.name(), term.epoch(), term.token()));
 
-        let running = Running::start(Work {
+        let running = Running::start(Job {
             command: self.command.clone(),
             environment,
             held: Some(Held::clone(&term)),
             keep_background: self.keep_background,
         })?;
         let request = async { format!("handover to {} requested", term.handover().await.to_candidate_id) };
-        running.end(lost(&term), request).await
+        running.wait(lost(&term), request).await
     }
 }

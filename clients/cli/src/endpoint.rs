@@ -21,20 +21,20 @@ Examples:
   tenure endpoint health --cluster -o json";
 
 /// Time limit for a member's health check.
-const HEALTH_MAX: Duration = Duration::from_secs(5);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Subcommand)]
 pub enum Endpoint {
     /// Show the status of each member; exits with 3 if one is unreachable
-    Status(Which),
+    Status(EndpointArgs),
     /// Check whether each member can serve requests
     #[command(after_help = HEALTH)]
-    Health(Which),
+    Health(EndpointArgs),
 }
 
 /// The members to query.
 #[derive(Args)]
-pub struct Which {
+pub struct EndpointArgs {
     /// Query all cluster members, not only those in --endpoints
     #[arg(long)]
     cluster: bool,
@@ -54,10 +54,10 @@ impl Endpoint {
     }
 }
 
-impl Which {
+impl EndpointArgs {
     async fn client(&self) -> Result<Client, Failure> {
         let client = self.endpoints.client()?;
-        if self.cluster { everybody(&client, &self.endpoints).await } else { Ok(client) }
+        if self.cluster { cluster_client(&client, &self.endpoints).await } else { Ok(client) }
     }
 
     async fn status(&self) -> Result<(), Failure> {
@@ -68,15 +68,17 @@ impl Which {
         let header = &["ENDPOINT", "ID", "ROLE", "VERSION", "REVISION", "SIZE", "TERM", "APPLIED", "ERRORS"];
         let (rows, json) = statuses.iter().map(status).unzip();
         output::print_all(self.output, header, rows, Value::Array(json))?;
-        answered(&unreachable)
+        require_reachable(&unreachable)
     }
 
     async fn health(&self) -> Result<(), Failure> {
         let statuses = self.client().await?.status().await;
         let client = |member: &MemberStatus| {
             let options = self.endpoints.options(&member.address)?;
-            let client =
-                Client::with_options(&member.address, Options { request_timeout: HEALTH_MAX, ..options })?;
+            let client = Client::with_options(
+                &member.address,
+                Options { request_timeout: HEALTH_TIMEOUT, ..options },
+            )?;
             self.endpoints.with_login(client)
         };
         let clients: Vec<Client> = statuses.iter().map(client).collect::<Result<_, _>>()?;
@@ -87,21 +89,21 @@ impl Which {
 
         let rows = checks.iter().map(|check| {
             let healthy = if check.error.is_none() { "yes" } else { "no" };
-            let elapsed = format!("{:.1} ms", check.took.as_secs_f64() * 1e3);
+            let elapsed = format!("{:.1} ms", check.elapsed.as_secs_f64() * 1e3);
             vec![check.address.to_owned(), healthy.into(), elapsed, check.error.clone().unwrap_or_default()]
         });
         let json = checks.iter().map(|check| {
-            let elapsed_ms = check.took.as_secs_f64() * 1e3;
+            let elapsed_ms = check.elapsed.as_secs_f64() * 1e3;
             json!({ "endpoint": check.address, "health": check.error.is_none(), "tookMs": elapsed_ms, "error": check.error })
         });
         let header = &["ENDPOINT", "HEALTHY", "TOOK", "ERROR"];
         output::print_all(self.output, header, rows.collect(), json.collect())?;
 
         let failed_addresses = |reachable: bool| {
-            let failed = checks.iter().filter(|check| check.error.is_some() && check.answers == reachable);
+            let failed = checks.iter().filter(|check| check.error.is_some() && check.reachable == reachable);
             failed.map(|check| check.address).collect::<Vec<_>>()
         };
-        answered(&failed_addresses(false))?;
+        require_reachable(&failed_addresses(false))?;
 
         let unhealthy = failed_addresses(true);
         if !unhealthy.is_empty() {
@@ -112,7 +114,7 @@ impl Which {
 }
 
 /// Returns an error if any member did not answer.
-fn answered(unreachable: &[&str]) -> Result<(), Failure> {
+fn require_reachable(unreachable: &[&str]) -> Result<(), Failure> {
     if unreachable.is_empty() {
         Ok(())
     } else {
@@ -121,10 +123,10 @@ fn answered(unreachable: &[&str]) -> Result<(), Failure> {
 }
 
 /// Returns a client for all members of the cluster, at the client URLs that they advertise.
-pub async fn everybody(client: &Client, endpoints: &Endpoints) -> Result<Client, Failure> {
+pub async fn cluster_client(client: &Client, endpoints: &Endpoints) -> Result<Client, Failure> {
     let members = client.members().list().await?;
     let urls: Vec<String> = members.into_iter().flat_map(|member| member.client_urls).collect();
-    endpoints.client_of(&urls.join(","))
+    endpoints.client_for(&urls.join(","))
 }
 
 /// Returns a member's table row and its JSON.
@@ -150,7 +152,7 @@ fn status(member: &MemberStatus) -> (Vec<String>, Value) {
         role.into(),
         status.version.clone(),
         revision.to_string(),
-        output::bytes(size),
+        output::format_bytes(size),
         status.raft_term.to_string(),
         status.raft_applied_index.to_string(),
         status.errors.join("; "),
@@ -174,8 +176,8 @@ fn status(member: &MemberStatus) -> (Vec<String>, Value) {
 /// The result of one member's health check.
 struct Health<'a> {
     address: &'a str,
-    answers: bool,
-    took: Duration,
+    reachable: bool,
+    elapsed: Duration,
     /// The reason why the member is not healthy.
     error: Option<String>,
 }
@@ -196,6 +198,11 @@ impl Health<'_> {
             },
         };
 
-        Health { address: &member.address, answers: member.status.is_ok(), took: started.elapsed(), error }
+        Health {
+            address: &member.address,
+            reachable: member.status.is_ok(),
+            elapsed: started.elapsed(),
+            error,
+        }
     }
 }

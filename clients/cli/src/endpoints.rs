@@ -13,9 +13,9 @@ use crate::failure::Failure;
 use crate::login::{Login, Token};
 
 /// Time limit for finding a first member that accepts a connection.
-const FIRST_CONTACT_MAX: Duration = Duration::from_millis(500);
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The first client of this run, for [`explained`].
+/// The first client of this run, for [`add_hint`].
 static CLIENT: OnceLock<Client> = OnceLock::new();
 
 /// The end of a server's message, and what to do about it.
@@ -47,20 +47,20 @@ pub struct Endpoints {
 }
 
 /// A connection to one member, whose calls carry the user's token.
-pub type Member = InterceptedService<Channel, Token>;
+pub type MemberChannel = InterceptedService<Channel, Token>;
 
 impl Endpoints {
     /// Returns a client whose calls go to any member that answers.
     pub fn client(&self) -> Result<Client, Failure> {
-        let client = self.client_of(&self.list())?;
+        let client = self.client_for(&self.list())?;
         // If a run has several clients, the first one explains failures.
         let _ = CLIENT.set(client.clone());
         Ok(client)
     }
 
     /// Returns a client for other members of the same cluster.
-    pub fn client_of(&self, addresses: &str) -> Result<Client, Failure> {
-        self.login.of(if self.needs_tls(addresses)? {
+    pub fn client_for(&self, addresses: &str) -> Result<Client, Failure> {
+        self.login.apply_to(if self.needs_tls(addresses)? {
             Client::with_tls_files(addresses, self.timeouts(), self.certificates.files())?
         } else {
             Client::with_options(addresses, self.timeouts())?
@@ -69,7 +69,7 @@ impl Endpoints {
 
     /// Returns the client with the user that --user names.
     pub fn with_login(&self, client: Client) -> Result<Client, Failure> {
-        self.login.of(client)
+        self.login.apply_to(client)
     }
 
     /// Returns the client options for members with these addresses.
@@ -79,20 +79,20 @@ impl Endpoints {
     }
 
     fn needs_tls(&self, addresses: &str) -> Result<bool, Failure> {
-        if self.certificates.are_given() && addresses.to_ascii_lowercase().contains("http://") {
+        if self.certificates.is_configured() && addresses.to_ascii_lowercase().contains("http://") {
             let advice = "use https://, or remove --cacert and --cert";
             return Err(Failure::failed(format!(
                 "{addresses}: http:// is clear text, but TLS is configured; {advice}"
             )));
         }
 
-        Ok(self.certificates.are_given() || addresses.contains("https://"))
+        Ok(self.certificates.is_configured() || addresses.contains("https://"))
     }
 
     fn timeouts(&self) -> Options {
         Options {
             connect_timeout: Duration::from_secs(self.dial_timeout.max(1)),
-            first_contact_timeout: FIRST_CONTACT_MAX,
+            first_contact_timeout: FIRST_CONTACT_TIMEOUT,
             ..Options::default()
         }
     }
@@ -106,7 +106,7 @@ impl Endpoints {
     /// Returns the addresses in the form for other processes: `host:port`, with `https://` if it is
     /// TLS, separated by commas.
     fn list(&self) -> String {
-        let is_tls = self.certificates.are_given();
+        let is_tls = self.certificates.is_configured();
         let normalize = |address: &str| match endpoint_url(address, is_tls) {
             Ok(url) if is_tls => url,
             Ok(url) => url.trim_start_matches("http://").to_owned(),
@@ -133,31 +133,31 @@ impl Endpoints {
     }
 
     /// Connects to the member with this address.
-    pub async fn connect_to(&self, address: &str) -> Result<Member, Failure> {
+    pub async fn connect_to(&self, address: &str) -> Result<MemberChannel, Failure> {
         let channel = self.endpoint(address)?.connect().await;
         let channel = channel.map_err(|_| Failure::unreachable(format!("no response from {address}")))?;
-        self.logged_in(channel).await
+        self.authenticate(channel).await
     }
 
-    async fn logged_in(&self, channel: Channel) -> Result<Member, Failure> {
+    async fn authenticate(&self, channel: Channel) -> Result<MemberChannel, Failure> {
         let token = self.login.token(channel.clone()).await?;
         Ok(InterceptedService::new(channel, token))
     }
 
     /// Connects to the first member that accepts a connection. Returns its address and the
     /// connection.
-    pub async fn connect(&self) -> Result<(String, Member), Failure> {
-        let (address, channel) = self.first().await?;
-        Ok((address, self.logged_in(channel).await?))
+    pub async fn connect(&self) -> Result<(String, MemberChannel), Failure> {
+        let (address, channel) = self.connect_first().await?;
+        Ok((address, self.authenticate(channel).await?))
     }
 
     /// Returns the URL of the first member that accepts a connection.
     pub async fn url(&self) -> Result<String, Failure> {
-        let (address, _) = self.first().await?;
-        Ok(endpoint_url(&address, self.certificates.are_given())?)
+        let (address, _) = self.connect_first().await?;
+        Ok(endpoint_url(&address, self.certificates.is_configured())?)
     }
 
-    async fn first(&self) -> Result<(String, Channel), Failure> {
+    async fn connect_first(&self) -> Result<(String, Channel), Failure> {
         let mut errors = Vec::new();
         for address in self.addresses() {
             match self.endpoint(address)?.connect().await {
@@ -169,29 +169,29 @@ impl Endpoints {
         if errors.is_empty() {
             Err(Failure::failed("--endpoints is empty; expected host:port"))
         } else {
-            Err(Failure::unreachable(nobody(&errors.join(", "))))
+            Err(Failure::unreachable(unreachable_message(&errors.join(", "))))
         }
     }
 }
 
 /// Adds a hint to a failure: how to authenticate, or how many members are reachable.
-pub async fn explained(result: Result<u8, Failure>) -> Result<u8, Failure> {
+pub async fn add_hint(result: Result<u8, Failure>) -> Result<u8, Failure> {
     let result = result.map_err(|failure| {
         let text = failure.to_string();
         match ADVICE.iter().find(|(suffix, _)| text.ends_with(suffix)) {
-            Some((_, advice)) => failure.explained(format!("{text}; {advice}")),
+            Some((_, advice)) => failure.with_message(format!("{text}; {advice}")),
             None => failure,
         }
     });
 
     let (Err(failure), Some(client)) = (&result, CLIENT.get()) else { return result };
-    if !failure.is_unanswered() {
+    if !failure.had_no_response() {
         return result;
     }
 
     let availability = client.availability().await;
     let text = match (availability.answering, availability.leader) {
-        (0, _) => nobody(&failure.to_string()),
+        (0, _) => unreachable_message(&failure.to_string()),
         (_, true) => return result,
         (reachable, false) => {
             let members = availability.members;
@@ -204,10 +204,10 @@ pub async fn explained(result: Result<u8, Failure>) -> Result<u8, Failure> {
             format!("no leader: {reachable} of {members} members reachable, {hint} ({failure})")
         }
     };
-    result.map_err(|failure| failure.explained(text))
+    result.map_err(|failure| failure.with_message(text))
 }
 
-fn nobody(errors: &str) -> String {
+fn unreachable_message(errors: &str) -> String {
     if errors.contains("UnknownIssuer") {
         return format!("{errors}; pass the cluster's CA certificate with --cacert");
     }

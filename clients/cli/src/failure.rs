@@ -12,7 +12,7 @@ pub struct Failure {
     kind: Kind,
     text: String,
     /// A call got no response that explains the failure.
-    unanswered: bool,
+    no_response: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -33,9 +33,9 @@ impl From<tenure_client::Error> for Failure {
     fn from(error: tenure_client::Error) -> Failure {
         match error {
             tenure_client::Error::Unavailable(_) => {
-                Failure { unanswered: true, ..Failure::unreachable(error) }
+                Failure { no_response: true, ..Failure::unreachable(error) }
             }
-            tenure_client::Error::Unknown(_) => Failure { unanswered: true, ..Failure::failed(error) },
+            tenure_client::Error::Unknown(_) => Failure { no_response: true, ..Failure::failed(error) },
             tenure_client::Error::Refused { text, .. } if text == "etcdserver: user name is empty" => {
                 Failure::failed(
                     "authentication is required: pass --user NAME, with the password at the prompt or in TENURE_PASSWORD, \
@@ -49,17 +49,17 @@ impl From<tenure_client::Error> for Failure {
 
 impl Failure {
     fn new(kind: Kind, text: impl fmt::Display) -> Failure {
-        Failure { kind, text: text.to_string(), unanswered: false }
+        Failure { kind, text: text.to_string(), no_response: false }
     }
 
     /// Returns whether the members' state may explain this failure better than its own text.
-    pub fn is_unanswered(&self) -> bool {
-        self.unanswered
+    pub fn had_no_response(&self) -> bool {
+        self.no_response
     }
 
     /// Replaces the text and keeps the exit code.
-    pub fn explained(self, text: String) -> Failure {
-        Failure { text, unanswered: false, ..self }
+    pub fn with_message(self, text: String) -> Failure {
+        Failure { text, no_response: false, ..self }
     }
 
     pub fn failed(text: impl fmt::Display) -> Failure {
@@ -105,7 +105,7 @@ impl Failure {
     }
 
     /// Returns the failure for an unusable backup, and names its path.
-    pub fn of_backup(path: &std::path::Path, error: &backup::Error) -> Failure {
+    pub fn from_backup_error(path: &std::path::Path, error: &backup::Error) -> Failure {
         use tenure_disk::backup::ReadError;
         let kind = match error {
             backup::Error::Read(ReadError::Foreign | ReadError::Damaged { .. }) => Kind::Damaged,

@@ -13,7 +13,7 @@ use crate::authors;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::keys::{key_bytes, pair_json};
-use crate::output::{self, Columns, say};
+use crate::output::{self, Columns, print_line};
 
 const EXAMPLES: &str = "\
 For a single key, prints its value, or exits with 1 if the key does not exist. For a range, prints a
@@ -37,8 +37,8 @@ const PAGE_KEYS_MAX: i64 = 1_000;
 const PAGE_BYTES: i64 = 1 << 20;
 /// Number of retries, and the pause between them, when a member has not yet reached the revision of
 /// the earlier pages.
-const BEHIND_TRIES: u32 = 100;
-const BEHIND_PAUSE: Duration = Duration::from_millis(100);
+const LAG_RETRIES: u32 = 100;
+const LAG_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
@@ -90,7 +90,7 @@ impl Get {
             Some(end) => key_bytes(end, self.hex)?,
             None if self.prefix => end_of_prefix(&key).to_vec(),
             None if self.author => Vec::new(),
-            None => return self.one(&client, &key).await,
+            None => return self.print_key(&client, &key).await,
         };
 
         if self.author {
@@ -110,12 +110,12 @@ impl Get {
             return Err(Failure::failed("-o raw prints the value of one key; omit --prefix and --to"));
         }
         tokio::select! {
-            result = self.all(&client, key, &end) => result,
-            () = output::reader_gone() => Ok(()),
+            result = self.print_range(&client, key, &end) => result,
+            () = output::stdout_closed() => Ok(()),
         }
     }
 
-    async fn one(&self, client: &Client, key: &[u8]) -> Result<(), Failure> {
+    async fn print_key(&self, client: &Client, key: &[u8]) -> Result<(), Failure> {
         let mut get = client.kv().get(key).limit(self.limit).revision(self.rev);
         if self.serializable {
             get = get.serializable();
@@ -123,22 +123,22 @@ impl Get {
 
         let response = get.await?;
         let Some(pair) = response.first() else {
-            return Err(Failure::failed(format!("key {} not found", output::text(key))));
+            return Err(Failure::failed(format!("key {} not found", output::escape_bytes(key))));
         };
 
         match self.output {
             Some(Format::Raw) => output::write(&pair.value),
             format => {
                 let mut printer = Printer::new(format.unwrap_or(Format::Value));
-                printer.page(&response.pairs)?;
-                printer.end()
+                printer.print_page(&response.pairs)?;
+                printer.finish()
             }
         }
     }
 
     /// Reads and prints all keys from `key` up to `end`, one page at a time. All pages have the
     /// revision of the first one. Any member may answer each request.
-    async fn all(&self, client: &Client, key: Vec<u8>, end: &[u8]) -> Result<(), Failure> {
+    async fn print_range(&self, client: &Client, key: Vec<u8>, end: &[u8]) -> Result<(), Failure> {
         // An empty prefix starts at the smallest possible key.
         let mut from = if key.is_empty() { vec![0] } else { key };
         let mut revision = self.rev;
@@ -148,24 +148,24 @@ impl Get {
 
         loop {
             let limit = if self.limit > 0 { page_size.min(remaining) } else { page_size };
-            let response = self.page(client, &from, end, limit, revision).await?;
-            printer.page(&response.pairs)?;
+            let response = self.fetch_page(client, &from, end, limit, revision).await?;
+            printer.print_page(&response.pairs)?;
             remaining -= limit;
 
             let Some(last) =
                 response.pairs.last().filter(|_| response.more && (self.limit == 0 || remaining > 0))
             else {
-                return printer.end();
+                return printer.finish();
             };
             from = [&last.key[..], &[0]].concat();
             if revision == 0 {
                 revision = response.revision;
             }
-            page_size = next_page(&response.pairs);
+            page_size = next_page_size(&response.pairs);
         }
     }
 
-    async fn page(
+    async fn fetch_page(
         &self,
         client: &Client,
         from: &[u8],
@@ -180,12 +180,12 @@ impl Get {
 
         // A serializable read fails if its member has not yet reached the revision that another
         // member gave the first page.
-        let mut retries = if self.serializable && self.rev == 0 { BEHIND_TRIES } else { 0 };
+        let mut retries = if self.serializable && self.rev == 0 { LAG_RETRIES } else { 0 };
         loop {
             match get.clone().await {
                 Err(Error::Refused { code: Code::OutOfRange, .. }) if retries > 0 => {
                     retries -= 1;
-                    tokio::time::sleep(BEHIND_PAUSE).await;
+                    tokio::time::sleep(LAG_RETRY_INTERVAL).await;
                 }
                 response => return Ok(response?),
             }
@@ -194,7 +194,7 @@ impl Get {
 }
 
 /// Returns the number of keys for the next page, estimated from the sizes in the last one.
-fn next_page(pairs: &[KeyValue]) -> i64 {
+fn next_page_size(pairs: &[KeyValue]) -> i64 {
     let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
     let keys = pairs.len().max(1) as i64;
     let bytes = bytes.max(1) as i64;
@@ -206,16 +206,16 @@ struct Printer {
     format: Format,
     columns: Columns,
     /// A page has been printed.
-    begun: bool,
+    started: bool,
 }
 
 impl Printer {
     fn new(format: Format) -> Printer {
-        Printer { format, columns: Columns::default(), begun: false }
+        Printer { format, columns: Columns::default(), started: false }
     }
 
-    fn page(&mut self, pairs: &[KeyValue]) -> Result<(), Failure> {
-        let first = !std::mem::replace(&mut self.begun, true);
+    fn print_page(&mut self, pairs: &[KeyValue]) -> Result<(), Failure> {
+        let first = !std::mem::replace(&mut self.started, true);
         match self.format {
             Format::Value | Format::Raw => {
                 let lines = pairs.iter().flat_map(|pair| [&pair.value[..], b"\n"]);
@@ -223,7 +223,7 @@ impl Printer {
             }
             Format::Table => {
                 let header: &[&str] = &["KEY", "VALUE", "REVISION", "LEASE"];
-                say(&self.columns.lines(first.then_some(header), pairs.iter().map(row).collect()))
+                print_line(&self.columns.lines(first.then_some(header), pairs.iter().map(row).collect()))
             }
             Format::Json => {
                 let pairs: Vec<String> =
@@ -234,14 +234,19 @@ impl Printer {
         }
     }
 
-    fn end(self) -> Result<(), Failure> {
+    fn finish(self) -> Result<(), Failure> {
         if self.format == Format::Json { output::write(b"]\n") } else { Ok(()) }
     }
 }
 
 fn row(pair: &KeyValue) -> Vec<String> {
     let lease = if pair.lease == 0 { "-".into() } else { format!("{:x}", pair.lease) };
-    vec![output::text(&pair.key), output::text(&pair.value), pair.mod_revision.to_string(), lease]
+    vec![
+        output::escape_bytes(&pair.key),
+        output::escape_bytes(&pair.value),
+        pair.mod_revision.to_string(),
+        lease,
+    ]
 }
 
 #[cfg(test)]
@@ -253,9 +258,9 @@ mod tests {
         let pairs = |count: usize, size: usize| {
             vec![KeyValue { value: vec![0; size].into(), ..KeyValue::default() }; count]
         };
-        assert_eq!(next_page(&pairs(256, 10)), PAGE_KEYS_MAX);
-        assert_eq!(next_page(&pairs(256, 16 << 10)), 64);
-        assert_eq!(next_page(&pairs(1, 2 << 20)), 1);
-        assert_eq!(next_page(&[]), PAGE_KEYS_MAX);
+        assert_eq!(next_page_size(&pairs(256, 10)), PAGE_KEYS_MAX);
+        assert_eq!(next_page_size(&pairs(256, 16 << 10)), 64);
+        assert_eq!(next_page_size(&pairs(1, 2 << 20)), 1);
+        assert_eq!(next_page_size(&[]), PAGE_KEYS_MAX);
     }
 }

@@ -8,22 +8,22 @@ use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, Error};
 use tonic::Code;
 
+use crate::duration;
 use crate::failure::Failure;
-use crate::output::{self, line};
-use crate::span;
+use crate::output::{self, escape};
 
 /// Maximum number of instances whose checks are requested at a time.
 const CHECKS_MAX: usize = 10_000;
 
-pub const HEAD: &[&str] = &["INSTANCE", "ENDPOINTS", "HEALTH", "WEIGHT", "ROUTABLE", "STATE"];
+pub const HEADER: &[&str] = &["INSTANCE", "ENDPOINTS", "HEALTH", "WEIGHT", "ROUTABLE", "STATE"];
 
 /// Returns the service as text and JSON, or `None` if it has no instances.
-pub async fn of(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
+pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
     let services = Some(ServiceRange { which: Some(Which::Service(name.to_owned())) });
     let mut request = LookupRequest { services, ..LookupRequest::default() };
     let mut instances = Vec::new();
     loop {
-        let page = client.operate().lookup(request.clone()).await?;
+        let page = client.admin().lookup(request.clone()).await?;
         instances.extend(page.instances);
         match page.next {
             Some(next) => request.after = Some(next),
@@ -36,8 +36,8 @@ pub async fn of(client: &Client, name: &str) -> Result<Option<(String, Value)>, 
 
     let checks = latest_checks(client, name, &instances).await?;
     let mut rows: Vec<Vec<String>> = instances.iter().map(row).collect();
-    let mut objects: Vec<Value> = instances.iter().map(json_of).collect();
-    let mut header = HEAD.to_vec();
+    let mut objects: Vec<Value> = instances.iter().map(to_json).collect();
+    let mut header = HEADER.to_vec();
     if !checks.is_empty() {
         header.push("LATEST-CHECK");
         for (row, object) in rows.iter_mut().zip(&mut objects) {
@@ -47,7 +47,7 @@ pub async fn of(client: &Client, name: &str) -> Result<Option<(String, Value)>, 
         }
     }
 
-    let text = format!("service {}\n{}", line(name), output::table(&header, rows));
+    let text = format!("service {}\n{}", escape(name), output::table(&header, rows));
     Ok(Some((text, json!({ "instances": objects }))))
 }
 
@@ -65,7 +65,7 @@ async fn latest_checks(
     let mut checks = BTreeMap::new();
     for ids in ids.chunks(CHECKS_MAX) {
         let request = InspectChecksRequest { service: service.to_owned(), ids: ids.to_vec() };
-        match client.operate().inspect_checks(request).await {
+        match client.admin().inspect_checks(request).await {
             Ok(response) => checks.extend(response.checks.into_iter().map(|check| (check.id.clone(), check))),
             // A server of an earlier version.
             Err(Error::Refused { code: Code::Unimplemented, .. }) => break,
@@ -76,17 +76,17 @@ async fn latest_checks(
 }
 
 fn check_text(check: &LatestCheck) -> String {
-    let ago = span::ago(check.unix_ms);
+    let ago = duration::format_age(check.unix_ms);
     let latency_ms = f64::from(check.latency_us) / 1_000.0;
     match check.reason.as_str() {
-        "" => format!("{} in {latency_ms:.1} ms, {ago} ago", word(check.health())),
-        reason => format!("{}: {reason}, {ago} ago", word(check.health())),
+        "" => format!("{} in {latency_ms:.1} ms, {ago} ago", health_name(check.health())),
+        reason => format!("{}: {reason}, {ago} ago", health_name(check.health())),
     }
 }
 
 fn check_json(check: &LatestCheck) -> Value {
     json!({
-        "health": word(check.health()),
+        "health": health_name(check.health()),
         "reason": check.reason,
         "latencyUs": check.latency_us,
         "member": format!("{:x}", check.member_id),
@@ -111,18 +111,18 @@ pub fn row(instance: &Instance) -> Vec<String> {
     vec![
         registration.id.clone(),
         endpoints.collect::<Vec<_>>().join(","),
-        word(instance.health()),
+        health_name(instance.health()),
         instance.weight.to_string(),
         if instance.routable { "yes".into() } else { "no".into() },
         state.into(),
     ]
 }
 
-fn word(health: Health) -> String {
+fn health_name(health: Health) -> String {
     health.as_str_name().trim_start_matches("HEALTH_").to_lowercase()
 }
 
-pub fn json_of(instance: &Instance) -> Value {
+pub fn to_json(instance: &Instance) -> Value {
     let registration = instance.registration.clone().unwrap_or_default();
     let endpoint_json =
         |endpoint: &Endpoint| json!({ "name": endpoint.name, "host": endpoint.host, "port": endpoint.port });
@@ -133,7 +133,7 @@ pub fn json_of(instance: &Instance) -> Value {
         "labels": registration.labels,
         "version": registration.version,
         "zone": registration.zone,
-        "health": word(instance.health()),
+        "health": health_name(instance.health()),
         "note": instance.note,
         "weight": instance.weight,
         "routable": instance.routable,

@@ -12,7 +12,7 @@ use tenure_client::{Client, Kv};
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, say};
+use crate::output::{self, print_line};
 
 const PUT: &str = "\
 Examples:
@@ -39,7 +39,7 @@ pub fn key_bytes(argument: &OsStr, hex: bool) -> Result<Vec<u8>, Failure> {
         digits.and_then(|digits| (0..digits.len()).step_by(2).map(|offset| byte(digits, offset)).collect());
 
     key.ok_or_else(|| {
-        let text = output::text(bytes);
+        let text = output::escape_bytes(bytes);
         Failure::failed(format!(
             "invalid hexadecimal key {text}: --hex expects two digits per byte, such as 6a6f62"
         ))
@@ -60,14 +60,14 @@ pub fn pair_json(pair: &KeyValue) -> Value {
 
 /// The grant under which writes are made.
 #[derive(Args)]
-pub struct Guarded {
+pub struct GuardArgs {
     /// Write only while this grant is held; `tenure lock` and `tenure elect` provide it in
     /// TENURE_GUARD
     #[arg(long, value_name = "GUARD")]
     guard: Option<String>,
 }
 
-impl Guarded {
+impl GuardArgs {
     pub fn kv(&self, client: &Client) -> Result<Kv, Failure> {
         let mut kv = client.kv();
         let Some(guard) = &self.guard else { return Ok(kv) };
@@ -94,7 +94,7 @@ pub struct Put {
     #[arg(long, value_name = "LEASE", value_parser = crate::lease::id)]
     lease: Option<i64>,
     #[command(flatten)]
-    guarded: Guarded,
+    guarded: GuardArgs,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -111,7 +111,7 @@ impl Put {
 
         let kv = self.guarded.kv(&self.endpoints.client()?)?;
         let revision = kv.put(key, value).lease(self.lease.unwrap_or_default()).await?;
-        say(&format!("written at revision {revision}"))
+        print_line(&format!("written at revision {revision}"))
     }
 }
 
@@ -127,7 +127,7 @@ pub struct Del {
     #[arg(long)]
     hex: bool,
     #[command(flatten)]
-    guarded: Guarded,
+    guarded: GuardArgs,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -137,6 +137,6 @@ impl Del {
         let key = key_bytes(&self.key, self.hex)?;
         let delete = self.guarded.kv(&self.endpoints.client()?)?.delete(key);
         let count = if self.prefix { delete.prefix().await? } else { delete.await? };
-        say(&format!("{count} removed"))
+        print_line(&format!("{count} removed"))
     }
 }

@@ -3,21 +3,21 @@
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
+use crate::duration;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, Fact, Format, say};
-use crate::span;
+use crate::output::{self, Field, Format, print_line};
 
 #[derive(Subcommand)]
 pub enum Lease {
     /// Grant a lease and print its ID in hexadecimal
     Grant(Grant),
     /// Revoke a lease and delete its keys
-    Revoke(One),
+    Revoke(LeaseArgs),
     /// Renew a lease once
-    Renew(One),
+    Renew(LeaseArgs),
     /// Show a lease's remaining time and its keys
-    Show(One),
+    Show(LeaseArgs),
     /// List all leases
     #[command(visible_alias = "list")]
     Ls(Ls),
@@ -26,14 +26,14 @@ pub enum Lease {
 #[derive(Args)]
 pub struct Grant {
     /// Time to live, such as 60s or 10m
-    #[arg(value_parser = span::ttl)]
+    #[arg(value_parser = duration::ttl)]
     ttl: std::time::Duration,
     #[command(flatten)]
     endpoints: Endpoints,
 }
 
 #[derive(Args)]
-pub struct One {
+pub struct LeaseArgs {
     /// Lease ID in hexadecimal
     #[arg(value_parser = id)]
     id: i64,
@@ -69,19 +69,22 @@ impl Lease {
             Lease::Grant(grant) => {
                 let ttl_s = i64::try_from(grant.ttl.as_secs()).unwrap_or(i64::MAX);
                 let (id, _) = grant.endpoints.client()?.leases().grant(ttl_s).await?;
-                say(&format!("{id:x}"))
+                print_line(&format!("{id:x}"))
             }
             Lease::Revoke(args) => {
                 let leases = args.endpoints.client()?.leases();
                 if leases.time_to_live(args.id).await?.is_none() {
-                    return say(&format!("there is no lease {:x} any more; nothing was revoked", args.id));
+                    return print_line(&format!(
+                        "there is no lease {:x} any more; nothing was revoked",
+                        args.id
+                    ));
                 }
                 leases.revoke(args.id).await?;
-                say("revoked")
+                print_line("revoked")
             }
             Lease::Renew(args) => match args.endpoints.client()?.leases().keep_alive(args.id).await? {
-                Some(ttl_s) => say(&format!("renewed for {ttl_s}s")),
-                None => Err(unknown(args.id)),
+                Some(ttl_s) => print_line(&format!("renewed for {ttl_s}s")),
+                None => Err(not_found(args.id)),
             },
             Lease::Show(args) => args.show().await,
             Lease::Ls(ls) => {
@@ -94,29 +97,29 @@ impl Lease {
     }
 }
 
-impl One {
+impl LeaseArgs {
     async fn show(self) -> Result<(), Failure> {
         let lease = self.endpoints.client()?.leases().time_to_live(self.id).await?;
-        let lease = lease.ok_or_else(|| unknown(self.id))?;
+        let lease = lease.ok_or_else(|| not_found(self.id))?;
 
         let keys = match self.output {
             Format::Json => lease.keys.iter().map(|key| output::json(key)).collect::<Value>(),
             Format::Table => {
-                let keys: Vec<String> = lease.keys.iter().map(|key| output::text(key)).collect();
+                let keys: Vec<String> = lease.keys.iter().map(|key| output::escape_bytes(key)).collect();
                 keys.join(", ").into()
             }
         };
 
         let fields = vec![
-            Fact::new("id", "lease", format!("{:x}", self.id)),
-            Fact::new("remaining", "left", lease.remaining_s).note("s"),
-            Fact::new("granted", "of", lease.granted_s).note("s"),
-            Fact::new("keys", "keys", keys),
+            Field::new("id", "lease", format!("{:x}", self.id)),
+            Field::new("remaining", "left", lease.remaining_s).note("s"),
+            Field::new("granted", "of", lease.granted_s).note("s"),
+            Field::new("keys", "keys", keys),
         ];
         output::print(self.output, fields)
     }
 }
 
-fn unknown(id: i64) -> Failure {
+fn not_found(id: i64) -> Failure {
     Failure::failed(format!("lease {id:x} not found"))
 }

@@ -10,9 +10,9 @@ use tenure_client::{Client, DEADLOCK, Lock, Locked, Loss, Session, State};
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::onlooker;
-use crate::running::{Running, Work, environment, lost, outer_sessions, warn};
-use crate::{signals, span, whoami};
+use crate::running::{Job, Running, environment, lost, outer_sessions, warn};
+use crate::wait_progress;
+use crate::{duration, signals, whoami};
 
 const EXAMPLES: &str = "\
 The command receives these environment variables: TENURE_TOKEN (the fencing token, which increases
@@ -49,18 +49,18 @@ Examples:
 
 /// Options for acquiring a lock.
 #[derive(Args)]
-struct Waiting {
+struct AcquireArgs {
     /// Fail immediately if the lock is not available
     #[arg(long, conflicts_with = "wait")]
     r#try: bool,
     /// Maximum time to wait [default: unlimited]
-    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait: Option<Duration>,
     /// Session TTL: the failover delay if this machine dies; shorter network outages are tolerated
-    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = span::ttl)]
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::ttl)]
     ttl: Duration,
     /// Keep the lock unavailable for this long if it is lost, so that in-flight requests can finish
-    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     delay: Option<Duration>,
     /// Do not stop the background processes of CMD, such as daemons, when it exits
     #[arg(long)]
@@ -81,7 +81,7 @@ pub struct LockCommand {
     #[arg(long)]
     shared: bool,
     #[command(flatten)]
-    waiting: Waiting,
+    args: AcquireArgs,
 }
 
 #[derive(Args)]
@@ -96,13 +96,13 @@ pub struct Sem {
     #[arg(long, value_name = "N", default_value_t = 1)]
     permits: u32,
     #[command(flatten)]
-    waiting: Waiting,
+    args: AcquireArgs,
 }
 
 impl LockCommand {
     pub async fn run(self) -> Result<u8, Failure> {
         let shared = self.shared;
-        self.waiting.run(&self.name, |lock| if shared { lock.shared() } else { lock }).await
+        self.args.run(&self.name, |lock| if shared { lock.shared() } else { lock }).await
     }
 }
 
@@ -110,15 +110,15 @@ impl Sem {
     pub async fn run(self) -> Result<u8, Failure> {
         let permits = self.permits;
         let capacity = self.capacity;
-        self.waiting.run(&self.name, |lock| lock.permits(permits, capacity)).await
+        self.args.run(&self.name, |lock| lock.permits(permits, capacity)).await
     }
 }
 
-impl Waiting {
+impl AcquireArgs {
     async fn run(self, name: &str, configure: impl Fn(Lock) -> Lock) -> Result<u8, Failure> {
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let labels = whoami::labels(&self.command);
-        let session = open(&client, self.ttl, labels.clone(), name).await?;
+        let session = open_session(&client, self.ttl, labels.clone(), name).await?;
 
         let mut lock = configure(client.lock(name)).session(&session).nested_in(outer_sessions());
         for (key, value) in labels {
@@ -130,10 +130,10 @@ impl Waiting {
 
         let acquired = self.acquire(&client, name, &lock, session.id()).await;
         let result = match acquired {
-            Ok(grant) => self.work(grant).await,
+            Ok(grant) => self.run_command(grant).await,
             Err(failure) => Err(failure.before_command()),
         };
-        close(&session).await;
+        close_session(&session).await;
         result
     }
 
@@ -155,19 +155,19 @@ impl Waiting {
         let grant = signals::unless_signalled(async {
             tokio::select! {
                 grant = acquisition => grant,
-                never = onlooker::look_on(client, name, session) => match never {},
+                never = wait_progress::show_progress(client, name, session) => match never {},
             }
         });
 
         let grant = grant.await?.map_err(|signal| interrupted(signal, name))?;
-        let grant = grant.map_err(|error| not_granted(error, self.r#try || self.wait.is_some()))?;
+        let grant = grant.map_err(|error| acquire_failure(error, self.r#try || self.wait.is_some()))?;
         grant.ok_or_else(|| {
             Failure::not_acquired(format!("{name} is held by another client; see `tenure why {name}`"))
         })
     }
 
-    async fn work(&self, grant: Locked) -> Result<u8, Failure> {
-        let running = Running::start(Work {
+    async fn run_command(&self, grant: Locked) -> Result<u8, Failure> {
+        let running = Running::start(Job {
             command: self.command.clone(),
             environment: environment(&grant, &self.endpoints),
             held: Some(grant.held()),
@@ -178,17 +178,17 @@ impl Waiting {
             let request = grant.release_requested().await;
             format!("{} requested the release of the lock: {}", request.by, request.reason)
         };
-        let result = running.end(lost(&grant), request).await;
+        let result = running.wait(lost(&grant), request).await;
 
         // The command and all its descendants have ended. After a revocation, the release tells
         // successors that they need not wait any longer.
-        give_back(grant.release(), "the lock will be released when its session expires").await;
+        release_or_warn(grant.release(), "the lock will be released when its session expires").await;
         result
     }
 }
 
 /// Opens the session that holds the grant while a command runs.
-pub async fn open(
+pub async fn open_session(
     client: &Client,
     ttl: Duration,
     labels: BTreeMap<String, String>,
@@ -201,7 +201,7 @@ pub async fn open(
 
 /// Returns the failure for an acquisition that ended with an error. A limited wait that would
 /// deadlock keeps the exit code of its timeout.
-pub fn not_granted(error: tenure_client::Error, has_time_limit: bool) -> Failure {
+pub fn acquire_failure(error: tenure_client::Error, has_time_limit: bool) -> Failure {
     match error.reason() {
         DEADLOCK if has_time_limit => Failure::not_acquired(error),
         _ => Failure::from(error).before_command(),
@@ -214,14 +214,17 @@ fn interrupted(signal: Signal, name: &str) -> Failure {
 
 /// Closes the session, which also removes its waiters from the queue. One that was not renewed is
 /// left to expire, so that lock delays apply.
-pub async fn close(session: &Session) {
+pub async fn close_session(session: &Session) {
     if session.state() != State::Lost(Loss::NotRenewed) {
-        give_back(session.close(), "the session will expire after its TTL").await;
+        release_or_warn(session.close(), "the session will expire after its TTL").await;
     }
 }
 
 /// Waits for `release` or a signal. Prints `consequence` if the release does not complete.
-pub async fn give_back(release: impl Future<Output = Result<(), tenure_client::Error>>, consequence: &str) {
+pub async fn release_or_warn(
+    release: impl Future<Output = Result<(), tenure_client::Error>>,
+    consequence: &str,
+) {
     match signals::unless_signalled(release).await {
         Ok(Ok(Ok(()))) => {}
         Ok(Ok(Err(error))) => warn(&format!("release failed: {error}; {consequence}")),

@@ -26,16 +26,16 @@ pub struct Login {
     password: Option<String>,
     /// Caches the entered password, so that the user is prompted only once.
     #[arg(skip)]
-    typed: OnceLock<String>,
+    prompted_password: OnceLock<String>,
 }
 
 impl Login {
     pub fn new(user: Option<String>) -> Login {
-        Login { user, password: None, typed: OnceLock::new() }
+        Login { user, password: None, prompted_password: OnceLock::new() }
     }
 
     /// Returns the client with this user.
-    pub fn of(&self, client: Client) -> Result<Client, Failure> {
+    pub fn apply_to(&self, client: Client) -> Result<Client, Failure> {
         Ok(match self.user()? {
             Some((name, password)) => client.as_user(name, password),
             None => client,
@@ -52,16 +52,16 @@ impl Login {
             return Ok(Some((name.to_owned(), password.to_owned())));
         }
 
-        if self.typed.get().is_none() {
+        if self.prompted_password.get().is_none() {
             // If another thread has set it meanwhile, that one counts.
-            let _ = self.typed.set(ask_password(&format!("Password of {user}: "))?);
+            let _ = self.prompted_password.set(prompt_password(&format!("Password of {user}: "))?);
         }
-        Ok(Some((user.clone(), self.typed.get().cloned().unwrap_or_default())))
+        Ok(Some((user.clone(), self.prompted_password.get().cloned().unwrap_or_default())))
     }
 
     /// Returns the environment variables by which a command acts as the same user.
     pub fn environment(&self) -> impl Iterator<Item = (&'static str, String)> {
-        let password = self.password.as_ref().or(self.typed.get());
+        let password = self.password.as_ref().or(self.prompted_password.get());
         let values = [("TENURE_USER", self.user.as_ref()), ("TENURE_PASSWORD", password)];
         values.into_iter().filter_map(|(name, value)| Some((name, value?.clone())))
     }
@@ -94,7 +94,7 @@ impl Interceptor for Token {
 }
 
 /// Reads a password from the terminal without showing it.
-pub fn ask_password(prompt: &str) -> Result<String, Failure> {
+pub fn prompt_password(prompt: &str) -> Result<String, Failure> {
     let prompt_failed = |error: std::io::Error| {
         let text = format!("cannot prompt for a password: {error}; set TENURE_PASSWORD");
         Failure::failed(text)

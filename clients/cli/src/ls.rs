@@ -8,8 +8,8 @@ use tenure_client::proto::tenure::v1::*;
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, Format, say, say_json};
-use crate::{span, whoami};
+use crate::output::{self, Format, print_json, print_line};
+use crate::{duration, whoami};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -18,7 +18,7 @@ Examples:
   tenure ls sessions -o json";
 
 /// Number of items per request.
-const PAGE: i64 = 1_000;
+const PAGE_SIZE: i64 = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Kind {
@@ -47,7 +47,7 @@ pub struct Ls {
 /// All items of one kind, as table rows and as JSON.
 struct Listing {
     name: &'static str,
-    head: &'static [&'static str],
+    header: &'static [&'static str],
     rows: Vec<Vec<String>>,
     json: Vec<Value>,
 }
@@ -71,25 +71,26 @@ impl Ls {
         if self.output == Format::Json {
             let object: serde_json::Map<String, Value> =
                 listings.into_iter().map(|listing| (listing.name.to_owned(), listing.json.into())).collect();
-            return say_json(&Value::Object(object));
+            return print_json(&Value::Object(object));
         }
 
         let single = listings.len() == 1;
         listings.retain(|listing| single || !listing.rows.is_empty());
-        let tables = listings.into_iter().map(|listing| output::table(listing.head, listing.rows));
-        say(&tables.collect::<Vec<_>>().join("\n\n"))
+        let tables = listings.into_iter().map(|listing| output::table(listing.header, listing.rows));
+        print_line(&tables.collect::<Vec<_>>().join("\n\n"))
     }
 }
 
-pub const LOCK_HEAD: &[&str] = &["LOCK", "MODE", "HOLDER", "TOKEN", "HELD", "LEASE-LEFT", "WAITING", "STATE"];
+pub const LOCK_HEADER: &[&str] =
+    &["LOCK", "MODE", "HOLDER", "TOKEN", "HELD", "LEASE-LEFT", "WAITING", "STATE"];
 
 async fn locks(client: &Client, prefix: &str) -> Result<Listing, Failure> {
-    let mut listing = Listing { name: "locks", head: LOCK_HEAD, rows: Vec::new(), json: Vec::new() };
+    let mut listing = Listing { name: "locks", header: LOCK_HEADER, rows: Vec::new(), json: Vec::new() };
     let mut request =
-        ListLocksRequest { prefix: prefix.to_owned(), limit: PAGE, ..ListLocksRequest::default() };
+        ListLocksRequest { prefix: prefix.to_owned(), limit: PAGE_SIZE, ..ListLocksRequest::default() };
 
     loop {
-        let page = client.operate().list_locks(request.clone()).await?;
+        let page = client.admin().list_locks(request.clone()).await?;
         for lock in &page.locks {
             listing.rows.push(lock_row(lock));
             listing.json.push(lock_json(lock));
@@ -109,7 +110,9 @@ pub fn lock_row(lock: &LockSummary) -> Vec<String> {
         LockMode::Permits => format!("{}/{}", lock.permits_used, lock.capacity),
     };
     let state = match &lock.delay {
-        Some(delay) => format!("delayed {} (lost {})", span::left(delay.remaining_s), delay.lost_owner_id),
+        Some(delay) => {
+            format!("delayed {} (lost {})", duration::format_seconds(delay.remaining_s), delay.lost_owner_id)
+        }
         None if !lock.revoked.is_empty() && lock.holders.is_empty() => "revoked, stopping".into(),
         None if !lock.revoked.is_empty() => format!("held, {} revoked", lock.revoked.len()),
         None if lock.holder_count > 0 => "held".into(),
@@ -128,10 +131,10 @@ pub fn lock_row(lock: &LockSummary) -> Vec<String> {
     vec![
         lock.name.clone(),
         mode,
-        format!("{}{more}", whoami::show(&first.labels, &first.owner_id)),
+        format!("{}{more}", whoami::display_name(&first.labels, &first.owner_id)),
         first.token.to_string(),
-        span::ago(first.since_unix_ms),
-        span::left(first.remaining_s),
+        duration::format_age(first.since_unix_ms),
+        duration::format_seconds(first.remaining_s),
         waiting,
         state,
     ]
@@ -166,11 +169,11 @@ pub fn holder_json(holder: &LockHolder) -> Value {
 
 async fn elections(client: &Client, prefix: &str) -> Result<Listing, Failure> {
     const HEAD: &[&str] = &["ELECTION", "EPOCH", "LEADER", "TOKEN", "VALUE", "CANDIDATES"];
-    let mut listing = Listing { name: "elections", head: HEAD, rows: Vec::new(), json: Vec::new() };
+    let mut listing = Listing { name: "elections", header: HEAD, rows: Vec::new(), json: Vec::new() };
     let mut request = ListElectionsRequest { prefix: prefix.to_owned(), ..ListElectionsRequest::default() };
 
     loop {
-        let page = client.operate().list_elections(request.clone()).await?;
+        let page = client.admin().list_elections(request.clone()).await?;
         for election in &page.elections {
             listing.rows.push(election_row(election));
             listing.json.push(json!({
@@ -231,12 +234,12 @@ pub fn term_json(term: &ElectionTerm) -> Value {
 
 async fn services(client: &Client, prefix: &str) -> Result<Listing, Failure> {
     const HEAD: &[&str] = &["SERVICE", "INSTANCES", "ROUTABLE", "LOST", "STATE"];
-    let mut listing = Listing { name: "services", head: HEAD, rows: Vec::new(), json: Vec::new() };
+    let mut listing = Listing { name: "services", header: HEAD, rows: Vec::new(), json: Vec::new() };
     let mut request =
         ListServicesRequest { prefix: prefix.to_owned(), limit: 1_000, ..ListServicesRequest::default() };
 
     loop {
-        let page = client.operate().list_services(request.clone()).await?;
+        let page = client.admin().list_services(request.clone()).await?;
         for service in &page.services {
             let state = if service.protection.is_some() { "protected: many were lost at once" } else { "-" };
             let counts = [service.instances, service.routable, service.lost].map(|count| count.to_string());
@@ -263,18 +266,18 @@ async fn services(client: &Client, prefix: &str) -> Result<Listing, Failure> {
 
 async fn sessions(client: &Client) -> Result<Listing, Failure> {
     const HEAD: &[&str] = &["SESSION", "WHO", "TTL", "OPENED", "COMMAND"];
-    let mut listing = Listing { name: "sessions", head: HEAD, rows: Vec::new(), json: Vec::new() };
-    let mut request = ListSessionsRequest { limit: PAGE, after: 0 };
+    let mut listing = Listing { name: "sessions", header: HEAD, rows: Vec::new(), json: Vec::new() };
+    let mut request = ListSessionsRequest { limit: PAGE_SIZE, after: 0 };
 
     loop {
-        let page = client.operate().list_sessions(request).await?;
+        let page = client.admin().list_sessions(request).await?;
         for session in &page.sessions {
             let command = session.labels.get("command").cloned().unwrap_or_default();
             listing.rows.push(vec![
                 format!("{:x}", session.id),
-                whoami::show(&session.labels, "-"),
-                span::left(session.ttl),
-                format!("{} ago", span::ago(session.opened_unix_ms)),
+                whoami::display_name(&session.labels, "-"),
+                duration::format_seconds(session.ttl),
+                format!("{} ago", duration::format_age(session.opened_unix_ms)),
                 command,
             ]);
             listing.json.push(json!({
@@ -288,6 +291,6 @@ async fn sessions(client: &Client) -> Result<Listing, Failure> {
         if page.next == 0 {
             return Ok(listing);
         }
-        request = ListSessionsRequest { limit: PAGE, after: page.next };
+        request = ListSessionsRequest { limit: PAGE_SIZE, after: page.next };
     }
 }

@@ -14,30 +14,30 @@
 //! output progress duration failure       output formats, errors and exit codes
 //! ```
 
-mod act;
 mod advice;
 mod arguments;
 mod authors;
 mod certificates;
 mod check;
 mod cluster;
+mod duration;
 mod elect;
 mod endpoint;
 mod endpoints;
+mod exec;
 mod failure;
 mod get;
 mod help;
 mod instances;
+mod intervene;
 mod keys;
 mod lease;
-mod leash;
 mod lock;
 mod login;
 mod ls;
 mod maintain;
 mod member;
 mod migrate;
-mod onlooker;
 mod output;
 mod policy;
 mod progress;
@@ -52,13 +52,13 @@ mod secure;
 mod show;
 mod signals;
 mod snapshot;
-mod span;
 mod supervisor;
 mod template;
 mod txn;
 mod ui;
 mod user;
-mod watching;
+mod wait_progress;
+mod watch;
 mod whoami;
 mod why;
 
@@ -101,13 +101,13 @@ Examples:
 #[command(name = "tenure", version, after_help = AFTER)]
 struct Tenure {
     #[command(flatten)]
-    _general: arguments::General,
+    _general: arguments::GlobalArgs,
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: PublicCommand,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum PublicCommand {
     /// Run a command while holding a lock
     Lock(lock::LockCommand),
     /// Run a command while holding permits of a semaphore
@@ -128,15 +128,15 @@ enum Verb {
     /// List the recent terms of an election
     History(show::History),
     /// Revoke a lock from its holder
-    Break(act::Break),
+    Break(intervene::Break),
     /// Transfer the leadership of an election to another candidate
-    Transfer(act::Transfer),
+    Transfer(intervene::Transfer),
     /// Stop routing new traffic to an instance
-    Drain(act::Drain),
+    Drain(intervene::Drain),
     /// Resume routing traffic to an instance
-    Undrain(act::Undrain),
+    Undrain(intervene::Undrain),
     /// Remove an instance from the registry
-    Deregister(act::Deregister),
+    Deregister(intervene::Deregister),
     /// Show or change the policy of a lock, election or service
     #[command(subcommand)]
     Policy(policy::Policy),
@@ -145,9 +145,9 @@ enum Verb {
     /// Open the web console
     Ui(ui::Ui),
     /// Terminate a session and revoke all its grants
-    Kill(act::Kill),
+    Kill(intervene::Kill),
     /// Watch keys, locks, an election or a service for changes
-    Watch(watching::Watch),
+    Watch(watch::Watch),
     /// Render files from templates and keep them up to date
     Render(render::Render),
     /// Read a key or a range of keys
@@ -218,17 +218,17 @@ enum InternalCommand {
         directory: PathBuf,
     },
     /// Execute a command that is killed when its parent exits
-    #[command(name = leash::VERB)]
-    Exec(leash::Leash),
+    #[command(name = exec::SUBCOMMAND)]
+    Exec(exec::Exec),
     /// Supervise a command and its descendants
-    #[command(name = supervisor::VERB)]
+    #[command(name = supervisor::SUBCOMMAND)]
     Supervise(supervisor::Supervise),
 }
 
 /// Returns the definitions of all public subcommands and flags.
 fn command() -> Command {
-    let command = arguments::wrapped_once(Tenure::command());
-    help::group_subcommands(arguments::usage_as_defined(command, "tenure"))
+    let command = arguments::reflow_help(Tenure::command());
+    help::group_subcommands(arguments::pin_usage(command, "tenure"))
 }
 
 fn main() -> ExitCode {
@@ -240,7 +240,7 @@ fn main() -> ExitCode {
     } else {
         let matches = arguments::parse(command(), args);
         let parsed = Tenure::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-        block_on(async { endpoints::explained(run(parsed.verb).await).await })
+        block_on(async { endpoints::add_hint(run(parsed.subcommand).await).await })
     };
 
     match result {
@@ -266,52 +266,52 @@ fn run_internal(subcommand: InternalCommand) -> Result<u8, Failure> {
     }
 }
 
-async fn run(subcommand: Verb) -> Result<u8, Failure> {
+async fn run(subcommand: PublicCommand) -> Result<u8, Failure> {
     let result = match subcommand {
-        Verb::Lock(lock) => return lock.run().await,
-        Verb::Sem(sem) => return sem.run().await,
-        Verb::Elect(elect) => return elect.run().await,
-        Verb::Register(register) => return register.run().await,
-        Verb::Ls(ls) => ls.run().await,
-        Verb::Show(show) => show.run().await,
-        Verb::Why(reason) => reason.run().await,
-        Verb::Queue(queue) => queue.run().await,
-        Verb::History(history) => history.run().await,
-        Verb::Break(break_lock) => break_lock.run().await,
-        Verb::Transfer(transfer) => transfer.run().await,
-        Verb::Drain(drain) => drain.run().await,
-        Verb::Undrain(undrain) => undrain.run().await,
-        Verb::Deregister(deregister) => deregister.run().await,
-        Verb::Policy(policy) => policy.run().await,
-        Verb::Project(project) => project.run().await,
-        Verb::Ui(ui) => ui.run().await,
-        Verb::Render(render) => render.run().await,
-        Verb::Kill(kill) => kill.run().await,
-        Verb::Watch(watch) => watch.run().await,
-        Verb::Get(get) => get.run().await,
-        Verb::Put(put) => put.run().await,
-        Verb::Del(del) => del.run().await,
-        Verb::Txn(txn) => txn.run().await,
-        Verb::Lease(lease) => lease.run().await,
-        Verb::Member(member) => member.run().await,
-        Verb::Endpoint(endpoint) => endpoint.run().await,
-        Verb::Compact(compact) => compact.run().await,
-        Verb::Alarm(alarm) => alarm.run().await,
-        Verb::Defrag(defrag) => defrag.run().await,
-        Verb::MoveLeader(move_leader) => move_leader.run().await,
-        Verb::Snapshot(snapshot) => snapshot.run().await,
-        Verb::Migrate(migrate) => migrate.run().await,
-        Verb::Auth(auth) => auth.run().await,
-        Verb::User(user) => user.run().await,
-        Verb::Role(role) => role.run().await,
-        Verb::Grant(grant) => grant.run().await,
-        Verb::Whoami(whoami) => whoami.run().await,
-        Verb::Secure(secure) => secure.run(),
-        Verb::Cluster(cluster) => cluster.run().await,
-        Verb::Completion { shell } => {
+        PublicCommand::Lock(lock) => return lock.run().await,
+        PublicCommand::Sem(sem) => return sem.run().await,
+        PublicCommand::Elect(elect) => return elect.run().await,
+        PublicCommand::Register(register) => return register.run().await,
+        PublicCommand::Ls(ls) => ls.run().await,
+        PublicCommand::Show(show) => show.run().await,
+        PublicCommand::Why(reason) => reason.run().await,
+        PublicCommand::Queue(queue) => queue.run().await,
+        PublicCommand::History(history) => history.run().await,
+        PublicCommand::Break(break_lock) => break_lock.run().await,
+        PublicCommand::Transfer(transfer) => transfer.run().await,
+        PublicCommand::Drain(drain) => drain.run().await,
+        PublicCommand::Undrain(undrain) => undrain.run().await,
+        PublicCommand::Deregister(deregister) => deregister.run().await,
+        PublicCommand::Policy(policy) => policy.run().await,
+        PublicCommand::Project(project) => project.run().await,
+        PublicCommand::Ui(ui) => ui.run().await,
+        PublicCommand::Render(render) => render.run().await,
+        PublicCommand::Kill(kill) => kill.run().await,
+        PublicCommand::Watch(watch) => watch.run().await,
+        PublicCommand::Get(get) => get.run().await,
+        PublicCommand::Put(put) => put.run().await,
+        PublicCommand::Del(del) => del.run().await,
+        PublicCommand::Txn(txn) => txn.run().await,
+        PublicCommand::Lease(lease) => lease.run().await,
+        PublicCommand::Member(member) => member.run().await,
+        PublicCommand::Endpoint(endpoint) => endpoint.run().await,
+        PublicCommand::Compact(compact) => compact.run().await,
+        PublicCommand::Alarm(alarm) => alarm.run().await,
+        PublicCommand::Defrag(defrag) => defrag.run().await,
+        PublicCommand::MoveLeader(move_leader) => move_leader.run().await,
+        PublicCommand::Snapshot(snapshot) => snapshot.run().await,
+        PublicCommand::Migrate(migrate) => migrate.run().await,
+        PublicCommand::Auth(auth) => auth.run().await,
+        PublicCommand::User(user) => user.run().await,
+        PublicCommand::Role(role) => role.run().await,
+        PublicCommand::Grant(grant) => grant.run().await,
+        PublicCommand::Whoami(whoami) => whoami.run().await,
+        PublicCommand::Secure(secure) => secure.run(),
+        PublicCommand::Cluster(cluster) => cluster.run().await,
+        PublicCommand::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut command(), "tenure", &mut script);
-            output::say(String::from_utf8_lossy(&script).trim_end())
+            output::print_line(String::from_utf8_lossy(&script).trim_end())
         }
     };
 
@@ -326,7 +326,7 @@ fn block_on(subcommand: impl Future<Output = Result<u8, Failure>>) -> Result<u8,
     let result = runtime.block_on(async {
         tokio::select! {
             result = subcommand => result,
-            code = signals::end_first_process() => Ok(code),
+            code = signals::wait_as_pid_one() => Ok(code),
         }
     });
 

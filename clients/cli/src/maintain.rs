@@ -14,10 +14,10 @@ use tenure_proto::etcdserverpb::{
 };
 use tonic::{Code, Status};
 
-use crate::endpoint::everybody;
+use crate::endpoint::cluster_client;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, Format, say};
+use crate::output::{self, Format, print_line};
 
 const COMPACT: &str = "\
 Reads and watches at earlier revisions fail afterwards. The latest value of every key is kept.
@@ -60,8 +60,8 @@ impl Compact {
     pub async fn run(self) -> Result<(), Failure> {
         let (_, channel) = self.endpoints.connect().await?;
         let request = CompactionRequest { revision: self.revision, physical: self.physical };
-        KvClient::new(channel).compact(request).await.map_err(|status| refused(&status))?;
-        say(&format!("compacted up to revision {}", self.revision))
+        KvClient::new(channel).compact(request).await.map_err(|status| status_failure(&status))?;
+        print_line(&format!("compacted up to revision {}", self.revision))
     }
 }
 
@@ -94,36 +94,37 @@ impl Alarm {
     pub async fn run(self) -> Result<(), Failure> {
         match self {
             Alarm::Ls(ls) => {
-                let alarms = alarms(&ls.endpoints, AlarmAction::Get).await?;
-                let rows = alarms.iter().map(|alarm| vec![format!("{:x}", alarm.member_id), kind(alarm)]);
-                let json = alarms
-                    .iter()
-                    .map(|alarm| json!({ "member": format!("{:x}", alarm.member_id), "alarm": kind(alarm) }));
+                let alarms = request_alarms(&ls.endpoints, AlarmAction::Get).await?;
+                let rows =
+                    alarms.iter().map(|alarm| vec![format!("{:x}", alarm.member_id), alarm_name(alarm)]);
+                let json = alarms.iter().map(
+                    |alarm| json!({ "member": format!("{:x}", alarm.member_id), "alarm": alarm_name(alarm) }),
+                );
                 output::print_all(ls.output, &["MEMBER", "ALARM"], rows.collect(), json.collect::<Value>())
             }
             Alarm::Disarm(disarm) => {
-                let alarms = alarms(&disarm.endpoints, AlarmAction::Deactivate).await?;
+                let alarms = request_alarms(&disarm.endpoints, AlarmAction::Deactivate).await?;
                 if alarms.is_empty() {
-                    return say("no alarm was raised");
+                    return print_line("no alarm was raised");
                 }
                 alarms.iter().try_for_each(|alarm| {
-                    say(&format!("disarmed {} of member {:x}", kind(alarm), alarm.member_id))
+                    print_line(&format!("disarmed {} of member {:x}", alarm_name(alarm), alarm.member_id))
                 })
             }
         }
     }
 }
 
-fn kind(alarm: &AlarmMember) -> String {
+fn alarm_name(alarm: &AlarmMember) -> String {
     alarm.alarm().as_str_name().to_owned()
 }
 
 /// Requests the alarms of all members, of every type.
-async fn alarms(endpoints: &Endpoints, action: AlarmAction) -> Result<Vec<AlarmMember>, Failure> {
+async fn request_alarms(endpoints: &Endpoints, action: AlarmAction) -> Result<Vec<AlarmMember>, Failure> {
     let (_, channel) = endpoints.connect().await?;
     let request = AlarmRequest { action: action.into(), member_id: 0, alarm: AlarmType::None.into() };
     let response = MaintenanceClient::new(channel).alarm(request).await;
-    Ok(response.map_err(|status| refused(&status))?.into_inner().alarms)
+    Ok(response.map_err(|status| status_failure(&status))?.into_inner().alarms)
 }
 
 #[derive(Args)]
@@ -141,18 +142,19 @@ impl Defrag {
     pub async fn run(self) -> Result<(), Failure> {
         let mut client = self.endpoints.client()?;
         if self.cluster {
-            client = everybody(&client, &self.endpoints).await?;
+            client = cluster_client(&client, &self.endpoints).await?;
         }
 
         let mut last_failure = None;
         for address in client.endpoints() {
             let started = Instant::now();
             match defragment(&self.endpoints, address).await {
-                Ok(()) => {
-                    say(&format!("defragmented {address} in {:.1} s", started.elapsed().as_secs_f64()))?
-                }
+                Ok(()) => print_line(&format!(
+                    "defragmented {address} in {:.1} s",
+                    started.elapsed().as_secs_f64()
+                ))?,
                 Err(failure) => {
-                    say(&output::line(&format!("{address} was not defragmented: {failure}")))?;
+                    print_line(&output::escape(&format!("{address} was not defragmented: {failure}")))?;
                     last_failure = Some(failure);
                 }
             }
@@ -164,7 +166,7 @@ impl Defrag {
 async fn defragment(endpoints: &Endpoints, address: &str) -> Result<(), Failure> {
     let channel = endpoints.connect_to(address).await?;
     let result = MaintenanceClient::new(channel).defragment(DefragmentRequest {}).await;
-    result.map(|_| ()).map_err(|status| refused(&status))
+    result.map(|_| ()).map_err(|status| status_failure(&status))
 }
 
 #[derive(Args)]
@@ -180,30 +182,30 @@ impl MoveLeader {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         let members = client.members().list().await?;
-        let target = find(&members, &self.member)?;
+        let target = find_member(&members, &self.member)?;
 
-        let found = match leader(&client).await {
+        let found = match find_leader(&client).await {
             Some(leader) => Some(leader),
-            None => leader(&everybody(&client, &self.endpoints).await?).await,
+            None => find_leader(&cluster_client(&client, &self.endpoints).await?).await,
         };
         let (leader, address) = found.ok_or_else(|| {
             let text = "the leader is not reachable; see `tenure endpoint status --cluster`";
             Failure::unreachable(text)
         })?;
         if leader == target {
-            return say(&format!("{} leads already", output::line(&self.member)));
+            return print_line(&format!("{} leads already", output::escape(&self.member)));
         }
 
         let channel = self.endpoints.connect_to(&address).await?;
         let response =
             MaintenanceClient::new(channel).move_leader(MoveLeaderRequest { target_id: target }).await;
-        response.map_err(|status| refused(&status))?;
-        say(&format!("{} leads", output::line(&self.member)))
+        response.map_err(|status| status_failure(&status))?;
+        print_line(&format!("{} leads", output::escape(&self.member)))
     }
 }
 
 /// Returns the ID of the member whose ID or name is `id_or_name`.
-fn find(members: &[Member], id_or_name: &str) -> Result<u64, Failure> {
+fn find_member(members: &[Member], id_or_name: &str) -> Result<u64, Failure> {
     let id = u64::from_str_radix(id_or_name, 16).ok();
     let is_match = |member: &&Member| member.name == id_or_name || Some(member.id) == id;
     let mut found = members.iter().filter(is_match);
@@ -218,7 +220,7 @@ fn find(members: &[Member], id_or_name: &str) -> Result<u64, Failure> {
 }
 
 /// Returns the leader's ID and address if the leader is among these members.
-async fn leader(members: &Client) -> Option<(u64, String)> {
+async fn find_leader(members: &Client) -> Option<(u64, String)> {
     members.status().await.into_iter().find_map(|member| {
         let status = member.status.ok()?;
         let member_id = status.header.as_ref()?.member_id;
@@ -228,7 +230,7 @@ async fn leader(members: &Client) -> Option<(u64, String)> {
 
 /// Returns the failure for a member's error. Its exit code tells whether the member could be
 /// reached.
-fn refused(status: &Status) -> Failure {
+fn status_failure(status: &Status) -> Failure {
     match status.code() {
         Code::Unavailable | Code::DeadlineExceeded => Failure::unreachable(status.message()),
         _ => Failure::failed(status.message()),

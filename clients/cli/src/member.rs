@@ -6,7 +6,7 @@ use tenure_client::proto::etcdserverpb::Member as MemberInfo;
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, Format, say};
+use crate::output::{self, Format, print_line};
 
 #[derive(Subcommand)]
 pub enum Member {
@@ -16,11 +16,11 @@ pub enum Member {
     /// Add a member and print the command that starts it
     Add(Add),
     /// Remove a member
-    Remove(One),
+    Remove(MemberArgs),
     /// Change a member's peer URLs
     Update(Update),
     /// Promote a learner to a voting member
-    Promote(One),
+    Promote(MemberArgs),
 }
 
 #[derive(Args)]
@@ -59,7 +59,7 @@ pub struct Update {
 }
 
 #[derive(Args)]
-pub struct One {
+pub struct MemberArgs {
     /// Member ID in hexadecimal, as shown by `tenure member ls`
     #[arg(value_parser = id)]
     id: u64,
@@ -86,7 +86,7 @@ impl Member {
                 let (added, members) =
                     add.endpoints.client()?.members().add(add.peer_urls, add.learner).await?;
                 let cluster = initial_cluster(&members, added, &add.name);
-                say(&format!(
+                print_line(&format!(
                     "member {added:x} added; start it with the following, and with --listen-client-urls and \
                      --advertise-client-urls of its own\n  tenured --name {} --listen-peer-urls {peer_urls} \
                      --initial-advertise-peer-urls {peer_urls} --initial-cluster {cluster} \
@@ -96,15 +96,15 @@ impl Member {
             }
             Member::Remove(args) => {
                 args.endpoints.client()?.members().remove(args.id).await?;
-                say("removed")
+                print_line("removed")
             }
             Member::Update(update) => {
                 update.endpoints.client()?.members().update(update.id, update.peer_urls).await?;
-                say("updated")
+                print_line("updated")
             }
             Member::Promote(args) => {
                 args.endpoints.client()?.members().promote(args.id).await?;
-                say("promoted")
+                print_line("promoted")
             }
         }
     }

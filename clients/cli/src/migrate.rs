@@ -33,12 +33,12 @@ use crate::login::Login;
 use crate::output;
 use crate::running::warn;
 use crate::signals::{self, Signals};
-use copy::{Comparison, Sides};
+use copy::{Comparison, Migration};
 pub use etcd_file::EtcdFile;
-use follow::{Followed, stopped};
+use follow::{FollowOutcome, interrupted};
 use leases::Leases;
 use revisions::Revisions;
-use source::{Broken, Source, Span};
+use source::{KeyRange, ScanError, Source};
 
 const EXAMPLES: &str = "\
 Copies users, roles, keys and leases at one revision, then replicates each change. Ctrl-C or SIGTERM
@@ -103,12 +103,12 @@ pub struct Migrate {
     #[command(flatten)]
     login: Login,
     #[command(flatten)]
-    access: Access,
+    access: SourceCredentials,
 }
 
 /// Access to the source. The flags without `from` are for the target.
 #[derive(Args)]
-struct Access {
+struct SourceCredentials {
     /// User to authenticate as at the source
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     from_user: Option<String>,
@@ -130,24 +130,24 @@ impl Migrate {
         let source = match (&self.from_snapshot, &self.from) {
             (Some(file), _) => Source::File(Arc::new(open(file)?)),
             (None, from) => {
-                let Access { from_user, from_cacert, from_cert, from_key } = &self.access;
+                let SourceCredentials { from_user, from_cacert, from_cert, from_key } = &self.access;
                 let certificates =
                     Certificates::new(from_cacert.clone(), from_cert.clone(), from_key.clone());
                 let login = Login::new(from_user.clone());
                 let source = client(from.as_deref().unwrap_or_default(), &certificates, &login)?;
-                Source::Live(other(source, &target)?)
+                Source::Live(require_distinct(source, &target)?)
             }
         };
 
-        answers(&target, "target").await?;
+        check_reachable(&target, "target").await?;
         if let Source::Live(source) = &source {
-            answers(source, "source").await?;
+            check_reachable(source, "source").await?;
         }
 
         let leases = Leases::new(source.clone(), target.clone());
-        let range = Span::of_prefix(&self.prefix);
-        let migration = Sides { source, target, leases, span: range, keep_others: self.keep_others };
-        let mut empty = interruptible(&mut signals, self.admitted(&migration)).await?;
+        let range = KeyRange::from_prefix(&self.prefix);
+        let migration = Migration { source, target, leases, range, keep_others: self.keep_others };
+        let mut empty = interruptible(&mut signals, self.check_target(&migration)).await?;
         if self.prefix.is_empty() {
             interruptible(&mut signals, users::copy(&migration.source, &migration.target)).await?;
         }
@@ -161,11 +161,11 @@ impl Migrate {
                 break copied;
             }
             if !self.until_caught_up {
-                output::say("following; Ctrl-C or SIGTERM cuts over")?;
+                output::print_line("following; Ctrl-C or SIGTERM cuts over")?;
             }
             match migration.follow(copied, self.until_caught_up, &mut signals).await? {
-                Followed::Until(revision) => break revision,
-                Followed::Compacted => {
+                FollowOutcome::Until(revision) => break revision,
+                FollowOutcome::Compacted => {
                     warn("the source compacted changes that were not replicated yet; restarting the copy");
                     empty = false;
                 }
@@ -174,56 +174,56 @@ impl Migrate {
 
         // The source may have overtaken the target meanwhile.
         interruptible(&mut signals, revisions.raise(&migration)).await?;
-        self.end(&migration, revision, &mut signals).await
+        self.finish(&migration, revision, &mut signals).await
     }
 
     /// Checks that the target may be written. Returns whether it is empty.
-    async fn admitted(&self, migration: &Sides) -> Result<bool, Failure> {
-        let empty = migration.target_is_empty().await.map_err(unbroken)?;
+    async fn check_target(&self, migration: &Migration) -> Result<bool, Failure> {
+        let empty = migration.target_is_empty().await.map_err(target_read_failure)?;
         if empty || self.again || self.keep_others {
             return Ok(empty);
         }
 
-        let comparison = compared(migration, migration.source.revision().await?).await?;
-        if comparison.different + comparison.others == 0 {
+        let comparison = compare_with_retries(migration, migration.source.revision().await?).await?;
+        if comparison.different + comparison.extra == 0 {
             return Ok(false);
         }
 
         Err(Failure::failed(format!(
             "the target has {} keys that the source does not have and {} with different values (first: {}); \
              nothing was written. Use --again to mirror the source, or --keep-others to keep the extra keys",
-            comparison.others,
+            comparison.extra,
             comparison.different,
-            comparison.first.unwrap_or_default()
+            comparison.first_difference.unwrap_or_default()
         )))
     }
 
     /// Copies the source in one pass. Returns the source revision that the target then matches.
-    async fn copy(&self, migration: &Sides, mut empty: bool) -> Result<i64, Failure> {
+    async fn copy(&self, migration: &Migration, mut empty: bool) -> Result<i64, Failure> {
         let started = Instant::now();
         for _ in 0..PASSES_MAX {
             let revision = migration.source.revision().await?;
             let copied = match migration.copy(revision, empty).await {
                 Ok(copied) => copied,
-                Err(Broken::Compacted) => {
+                Err(ScanError::Compacted) => {
                     warn(&format!("revision {revision} was compacted at the source; restarting the copy"));
                     empty = false;
                     continue;
                 }
-                Err(Broken::Failed(failure)) => return Err(failure),
+                Err(ScanError::Failed(failure)) => return Err(failure),
             };
 
             if self.prefix.is_empty() {
-                migration.leases.learn_all().await?;
+                migration.leases.copy_all().await?;
             }
             if copied.reserved > 0 {
                 warn(&format!("skipped {} keys with the reserved prefix /_tenure/", copied.reserved));
             }
 
-            output::say(&format!(
+            output::print_line(&format!(
                 "copied revision {revision}: {} keys, {}, {} leases; written {}, removed {}, in {:.1} s",
                 copied.keys,
-                output::bytes(copied.bytes),
+                output::format_bytes(copied.bytes),
                 migration.leases.count(),
                 copied.written.puts,
                 copied.written.deletes,
@@ -239,17 +239,22 @@ impl Migrate {
 
     /// Compares both sides, copies the differences once if there are any, and reports whether both
     /// sides agree.
-    async fn end(&self, migration: &Sides, revision: i64, signals: &mut Signals) -> Result<(), Failure> {
+    async fn finish(
+        &self,
+        migration: &Migration,
+        revision: i64,
+        signals: &mut Signals,
+    ) -> Result<(), Failure> {
         interruptible(signals, async {
-            let mut comparison = compared(migration, revision).await?;
-            if !comparison.agrees() {
+            let mut comparison = compare_with_retries(migration, revision).await?;
+            if !comparison.is_equal() {
                 warn(&format!("{}; copying the differences", comparison.differences()));
                 let revision = self.copy(migration, false).await?;
-                comparison = compared(migration, revision).await?;
+                comparison = compare_with_retries(migration, revision).await?;
             }
 
-            migration.leases.end_the_ended().await?;
-            comparison.say()
+            migration.leases.revoke_expired().await?;
+            comparison.report()
         })
         .await
     }
@@ -261,22 +266,22 @@ impl Comparison {
             "missing at the target: {}, different: {}, only at the target: {} (first: {})",
             self.missing,
             self.different,
-            self.others,
-            self.first.as_deref().unwrap_or("none")
+            self.extra,
+            self.first_difference.as_deref().unwrap_or("none")
         )
     }
 
-    fn say(&self) -> Result<(), Failure> {
+    fn report(&self) -> Result<(), Failure> {
         for (name, side) in [("source", &self.source), ("target", &self.target)] {
-            let bytes = output::bytes(side.bytes);
-            output::say(&format!("{name}  {} keys, {bytes}, sha256 {}", side.keys, side.sha256))?;
+            let bytes = output::format_bytes(side.bytes);
+            output::print_line(&format!("{name}  {} keys, {bytes}, sha256 {}", side.keys, side.sha256))?;
         }
-        if self.ended > 0 {
-            output::say(&format!("not counted: {} keys whose leases ended meanwhile", self.ended))?;
+        if self.expired > 0 {
+            output::print_line(&format!("not counted: {} keys whose leases ended meanwhile", self.expired))?;
         }
 
-        if self.agrees() {
-            output::say("both sides agree")
+        if self.is_equal() {
+            output::print_line("both sides agree")
         } else {
             Err(Failure::failed(format!(
                 "source and target differ: {}; stop all writers and rerun with --again",
@@ -288,21 +293,21 @@ impl Comparison {
 
 /// Compares the target's current state with the source at `revision`, or at a newer revision if
 /// that one is compacted.
-async fn compared(migration: &Sides, mut revision: i64) -> Result<Comparison, Failure> {
+async fn compare_with_retries(migration: &Migration, mut revision: i64) -> Result<Comparison, Failure> {
     for _ in 0..PASSES_MAX {
         match migration.compare(revision).await {
             Ok(comparison) => return Ok(comparison),
-            Err(Broken::Compacted) => revision = migration.source.revision().await?,
-            Err(Broken::Failed(failure)) => return Err(failure),
+            Err(ScanError::Compacted) => revision = migration.source.revision().await?,
+            Err(ScanError::Failed(failure)) => return Err(failure),
         }
     }
     Err(Failure::failed("the source was compacted during every comparison; pause its compaction and retry"))
 }
 
-fn unbroken(error: Broken) -> Failure {
+fn target_read_failure(error: ScanError) -> Failure {
     match error {
-        Broken::Failed(failure) => failure,
-        Broken::Compacted => Failure::failed("the target was compacted during the read; retry"),
+        ScanError::Failed(failure) => failure,
+        ScanError::Compacted => Failure::failed("the target was compacted during the read; retry"),
     }
 }
 
@@ -311,13 +316,13 @@ async fn interruptible<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     tokio::select! {
-        signal = signals.next() => Err(stopped(signals::name(signal))),
+        signal = signals.next() => Err(interrupted(signals::name(signal))),
         result = work => result,
     }
 }
 
 fn client(addresses: &str, certificates: &Certificates, login: &Login) -> Result<Client, Failure> {
-    let needs_tls = certificates.are_given() || addresses.contains("https://");
+    let needs_tls = certificates.is_configured() || addresses.contains("https://");
     // A page of large values takes longer than a typical request.
     let options = Options {
         attempt_timeout: Duration::from_secs(20),
@@ -325,11 +330,11 @@ fn client(addresses: &str, certificates: &Certificates, login: &Login) -> Result
         tls: needs_tls.then(|| certificates.settings()).transpose()?,
         ..Options::default()
     };
-    login.of(Client::with_options(addresses, options)?)
+    login.apply_to(Client::with_options(addresses, options)?)
 }
 
 /// Checks that a member of this side answers. At the start there are no retries.
-async fn answers(client: &Client, side: &str) -> Result<(), Failure> {
+async fn check_reachable(client: &Client, side: &str) -> Result<(), Failure> {
     let mut errors = Vec::new();
     for member in client.status().await {
         match member.status {
@@ -341,7 +346,7 @@ async fn answers(client: &Client, side: &str) -> Result<(), Failure> {
 }
 
 /// Returns the client for the source, which must not be the target.
-fn other(source: Client, target: &Client) -> Result<Client, Failure> {
+fn require_distinct(source: Client, target: &Client) -> Result<Client, Failure> {
     let normalize = |address: &str| {
         let address = address.rsplit_once("//").map_or(address, |(_, address)| address);
         address.replace("localhost", "127.0.0.1")
@@ -356,7 +361,7 @@ fn other(source: Client, target: &Client) -> Result<Client, Failure> {
 
 fn open(path: &std::path::Path) -> Result<EtcdFile, Failure> {
     let file = EtcdFile::open(path)?;
-    if !file.was_summed {
+    if !file.has_checksum {
         warn("the file is a database without a checksum, not a snapshot; make sure that etcd was stopped");
     }
     Ok(file)

@@ -20,7 +20,7 @@ pub enum Format {
 }
 
 /// One property of a result.
-pub struct Fact {
+pub struct Field {
     /// Name in JSON.
     pub key: &'static str,
     /// Name in text output.
@@ -30,38 +30,38 @@ pub struct Fact {
     pub note: String,
 }
 
-impl Fact {
-    pub fn new(key: &'static str, label: &'static str, value: impl Into<Value>) -> Fact {
-        Fact { key, label, value: value.into(), note: String::new() }
+impl Field {
+    pub fn new(key: &'static str, label: &'static str, value: impl Into<Value>) -> Field {
+        Field { key, label, value: value.into(), note: String::new() }
     }
 
-    pub fn note(mut self, note: impl Into<String>) -> Fact {
+    pub fn note(mut self, note: impl Into<String>) -> Field {
         self.note = note.into();
         self
     }
 }
 
 /// Prints the properties of one result, as lines or as one JSON object.
-pub fn print(format: Format, fields: Vec<Fact>) -> Result<(), Failure> {
+pub fn print(format: Format, fields: Vec<Field>) -> Result<(), Failure> {
     let text = match format {
         Format::Json => {
             let object: Map<String, Value> =
                 fields.into_iter().map(|field| (field.key.to_owned(), field.value)).collect();
-            return say_json(&Value::Object(object));
+            return print_json(&Value::Object(object));
         }
         Format::Table => {
             let width = fields.iter().map(|field| field.label.len()).max().unwrap_or(0);
-            let line = |field: Fact| {
+            let line = |field: Field| {
                 let value = match field.value {
-                    Value::String(text) => line(&text),
+                    Value::String(text) => escape(&text),
                     other => other.to_string(),
                 };
-                format!("{:width$}  {value} {}", field.label, line(&field.note)).trim_end().to_owned()
+                format!("{:width$}  {value} {}", field.label, escape(&field.note)).trim_end().to_owned()
             };
             fields.into_iter().map(line).collect::<Vec<_>>().join("\n")
         }
     };
-    say(&text)
+    print_line(&text)
 }
 
 /// Prints results of one kind, as a table with a header or as JSON.
@@ -72,8 +72,8 @@ pub fn print_all(
     json: Value,
 ) -> Result<(), Failure> {
     match format {
-        Format::Json => say_json(&json),
-        Format::Table => say(&table(header, rows)),
+        Format::Json => print_json(&json),
+        Format::Table => print_line(&table(header, rows)),
     }
 }
 
@@ -95,7 +95,7 @@ impl Columns {
     pub fn lines(&mut self, header: Option<&[&str]>, rows: Vec<Vec<String>>) -> String {
         let header = header.map(|header| header.iter().map(|title| (*title).to_owned()).collect());
         let rows = header.into_iter().chain(rows);
-        let rows: Vec<Vec<String>> = rows.map(|row| row.iter().map(|cell| line(cell)).collect()).collect();
+        let rows: Vec<Vec<String>> = rows.map(|row| row.iter().map(|cell| escape(cell)).collect()).collect();
 
         for row in &rows {
             self.0.resize(self.0.len().max(row.len()), 0);
@@ -114,20 +114,20 @@ impl Columns {
 
 /// Returns a row without column alignment, for output to a pipe.
 pub fn row(cells: &[String]) -> String {
-    cells.iter().map(|cell| line(cell)).collect::<Vec<_>>().join("  ")
+    cells.iter().map(|cell| escape(cell)).collect::<Vec<_>>().join("  ")
 }
 
 /// Returns bytes as text for people. Printable text on one line is returned unchanged; other bytes
 /// are escaped as in a shell's `$'...'`.
-pub fn text(bytes: &[u8]) -> String {
+pub fn escape_bytes(bytes: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(bytes) else { return bytes.escape_ascii().to_string() };
-    if !text.chars().any(acts) {
+    if !text.chars().any(is_terminal_control) {
         return text.to_owned();
     }
 
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        if character.is_ascii() || acts(character) {
+        if character.is_ascii() || is_terminal_control(character) {
             let mut bytes = [0; 4];
             escaped.extend(character.encode_utf8(&mut bytes).as_bytes().escape_ascii().map(char::from));
         } else {
@@ -139,13 +139,13 @@ pub fn text(bytes: &[u8]) -> String {
 
 /// Escapes text that another client may have chosen (names, commands, reasons), so that it stays on
 /// one line and cannot control the terminal.
-pub fn line(input: &str) -> String {
-    text(input.as_bytes())
+pub fn escape(input: &str) -> String {
+    escape_bytes(input.as_bytes())
 }
 
 /// Returns whether a terminal interprets this character instead of showing it: control characters,
 /// line separators, and characters that change the text direction.
-fn acts(character: char) -> bool {
+fn is_terminal_control(character: char) -> bool {
     character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
@@ -169,25 +169,25 @@ pub fn lease_json(id: i64) -> Value {
 
 /// Writes a line to standard output. A reader that has closed the pipe, such as `| head`, is not an
 /// error.
-pub fn say(text: &str) -> Result<(), Failure> {
+pub fn print_line(text: &str) -> Result<(), Failure> {
     write(format!("{text}\n").as_bytes())
 }
 
 /// Writes JSON to standard output, on one line.
-pub fn say_json(json: &Value) -> Result<(), Failure> {
-    say(&json_line(json))
+pub fn print_json(json: &Value) -> Result<(), Failure> {
+    print_line(&json_line(json))
 }
 
 /// Returns JSON on one line, with all characters escaped that a terminal would interpret.
 pub fn json_line(json: &Value) -> String {
     let text = json.to_string();
-    if !text.chars().any(acts) {
+    if !text.chars().any(is_terminal_control) {
         return text;
     }
 
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        if acts(character) {
+        if is_terminal_control(character) {
             escaped.push_str(&format!("\\u{:04x}", u32::from(character)));
         } else {
             escaped.push(character);
@@ -201,7 +201,7 @@ pub fn write(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => {
-            READER_GONE.notify_one();
+            STDOUT_CLOSED.notify_one();
             Ok(())
         }
         Err(error) => Err(Failure::failed(format!("cannot write to standard output: {error}"))),
@@ -210,11 +210,11 @@ pub fn write(bytes: &[u8]) -> Result<(), Failure> {
 }
 
 /// Notified when a write finds that the reader of standard output is gone.
-static READER_GONE: Notify = Notify::const_new();
+static STDOUT_CLOSED: Notify = Notify::const_new();
 
 /// Returns once the reader of standard output is gone, as after `| head -n 1`. A pipe reports that
 /// immediately; other types, such as sockets, only at the next write.
-pub async fn reader_gone() {
+pub async fn stdout_closed() {
     let pipe = std::io::stdout().as_fd().try_clone_to_owned().and_then(Sender::from_owned_fd_unchecked);
     let closed = async {
         if let Ok(pipe) = &pipe {
@@ -230,12 +230,12 @@ pub async fn reader_gone() {
 
     tokio::select! {
         () = closed => {}
-        () = READER_GONE.notified() => {}
+        () = STDOUT_CLOSED.notified() => {}
     }
 }
 
 /// Formats a number of bytes, such as 1536 as `1.5 KiB`.
-pub fn bytes(count: u64) -> String {
+pub fn format_bytes(count: u64) -> String {
     indicatif::BinaryBytes(count).to_string()
 }
 
@@ -252,11 +252,11 @@ mod tests {
             ("\u{9b}31m", "\\xc2\\x9b31m"),
             ("a\u{202e}b", "a\\xe2\\x80\\xaeb"),
         ] {
-            assert_eq!(line(input), shown);
-            assert_eq!(line(shown), shown, "escaping must be idempotent");
+            assert_eq!(escape(input), shown);
+            assert_eq!(escape(shown), shown, "escaping must be idempotent");
         }
 
-        assert_eq!(text(b"a\xff"), "a\\xff");
+        assert_eq!(escape_bytes(b"a\xff"), "a\\xff");
         assert_eq!(table(&["A"], vec![vec!["x\ny".into(), "z".into()]]), "A\nx\\ny  z");
     }
 

@@ -11,10 +11,10 @@ use tenure_client::proto::tenure::v1::set_service_policy_response::Outcome;
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, whole_seconds};
 
+use crate::duration;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, Fact, Format};
-use crate::span;
+use crate::output::{self, Field, Format};
 
 const LOCK: &str = "\
 Without flags, prints the current policy.
@@ -59,7 +59,7 @@ pub struct Lock {
     #[arg(long, value_name = "N")]
     capacity: Option<u32>,
     /// Time for which the lock stays unavailable after a holder is lost
-    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     delay: Option<Duration>,
     /// Maximum length of the queue; 0 means 100,000
     #[arg(long, value_name = "N")]
@@ -77,19 +77,19 @@ pub struct Election {
     /// Name of the election
     name: String,
     /// Time to wait for better candidates after the first one joins
-    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     settle: Option<Duration>,
     /// Delay before the next election after a leader is lost
-    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     lock_delay: Option<Duration>,
     /// Minimum term length before a better candidate can preempt the leader
-    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     min_tenure: Option<Duration>,
     /// Preemption of the leader by a candidate with a higher priority
     #[arg(long, value_enum, value_name = "WHEN")]
-    preemption: Option<When>,
+    preemption: Option<PreemptionMode>,
     /// Time limit for a preempted leader to hand over; 0 means 30s
-    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     preemption_grace: Option<Duration>,
     /// Number of terms to keep in the history; 0 means 1,000
     #[arg(long, value_name = "N")]
@@ -108,7 +108,7 @@ pub struct Election {
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum When {
+enum PreemptionMode {
     /// Never preempt the leader
     Never,
     /// Request a handover, and depose the leader after the grace period
@@ -121,7 +121,7 @@ pub struct Service {
     /// Name of the service
     name: String,
     /// Default TTL of instances; 0 means 15s
-    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     ttl: Option<Duration>,
     /// Consecutive identical reports required to upgrade an instance's health
     #[arg(long, value_name = "N")]
@@ -130,7 +130,7 @@ pub struct Service {
     #[arg(long, value_name = "N")]
     down: Option<u32>,
     /// Time after which a lost instance is removed; 0 means ten times the TTL
-    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     deregister_after: Option<Duration>,
     /// Minimum number of routable instances that must remain after a drain
     #[arg(long, value_name = "N")]
@@ -143,22 +143,22 @@ pub struct Service {
     #[arg(long, value_name = "N")]
     protect_min: Option<u32>,
     /// Time window for detecting a mass loss; 0 means the TTL
-    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     window: Option<Duration>,
     /// Maximum duration of mass-loss protection; 0 means 10m
-    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     max_protect: Option<Duration>,
     /// Health check that members run for remote instances: http:/PATH, tcp, grpc or grpc:SERVICE
-    #[arg(long, value_name = "CHECK", value_parser = question)]
+    #[arg(long, value_name = "CHECK", value_parser = parse_check)]
     check: Option<Question>,
     /// Name of the endpoint to check; empty means the first
     #[arg(long, value_name = "NAME")]
     check_endpoint: Option<String>,
     /// Interval between health checks; 0 means 10s
-    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     check_every: Option<Duration>,
     /// Timeout of a health check; 0 means 2s
-    #[arg(long, value_name = "DURATION", value_parser = span::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     check_timeout: Option<Duration>,
     /// Remove the health check; remote instances are then marked as lost
     #[arg(long, conflicts_with_all = ["check", "check_endpoint", "check_every", "check_timeout"])]
@@ -182,22 +182,22 @@ impl Policy {
 
 impl Lock {
     async fn run(self) -> Result<(), Failure> {
-        let admin = self.endpoints.client()?.operate();
+        let admin = self.endpoints.client()?.admin();
         let request = |set| LockPolicyRequest { name: self.name.clone(), set };
         let mut policy = admin.lock_policy(request(None)).await?.policy.unwrap_or_default();
 
         let before = policy;
-        replace(&mut policy.capacity, self.capacity);
-        replace(&mut policy.delay_s, self.delay.map(whole_seconds));
-        replace(&mut policy.queue_max, self.queue_max);
+        set_if_some(&mut policy.capacity, self.capacity);
+        set_if_some(&mut policy.delay_s, self.delay.map(whole_seconds));
+        set_if_some(&mut policy.queue_max, self.queue_max);
         if policy != before {
             policy = admin.lock_policy(request(Some(policy))).await?.policy.unwrap_or_default();
         }
 
         let fields = vec![
-            Fact::new("capacity", "permits", policy.capacity),
-            Fact::new("delaySeconds", "delay in seconds", policy.delay_s),
-            Fact::new("queueMax", "longest queue", policy.queue_max),
+            Field::new("capacity", "permits", policy.capacity),
+            Field::new("delaySeconds", "delay in seconds", policy.delay_s),
+            Field::new("queueMax", "longest queue", policy.queue_max),
         ];
         output::print(self.output, fields)
     }
@@ -205,21 +205,21 @@ impl Lock {
 
 impl Election {
     async fn run(self) -> Result<(), Failure> {
-        let admin = self.endpoints.client()?.operate();
+        let admin = self.endpoints.client()?.admin();
         let request = |set| ElectionPolicyRequest { name: self.name.clone(), set };
         let mut policy = admin.election_policy(request(None)).await?.policy.unwrap_or_default();
 
         let before = policy.clone();
-        replace(&mut policy.settle_s, self.settle.map(whole_seconds));
-        replace(&mut policy.lock_delay_s, self.lock_delay.map(whole_seconds));
-        replace(&mut policy.min_tenure_s, self.min_tenure.map(whole_seconds));
-        replace(&mut policy.preemption_grace_s, self.preemption_grace.map(whole_seconds));
-        replace(&mut policy.history_terms, self.history_terms.map(i64::from));
+        set_if_some(&mut policy.settle_s, self.settle.map(whole_seconds));
+        set_if_some(&mut policy.lock_delay_s, self.lock_delay.map(whole_seconds));
+        set_if_some(&mut policy.min_tenure_s, self.min_tenure.map(whole_seconds));
+        set_if_some(&mut policy.preemption_grace_s, self.preemption_grace.map(whole_seconds));
+        set_if_some(&mut policy.history_terms, self.history_terms.map(i64::from));
         let preemption = self.preemption.map(|mode| match mode {
-            When::Never => Preemption::Never,
-            When::Graceful => Preemption::Graceful,
+            PreemptionMode::Never => Preemption::Never,
+            PreemptionMode::Graceful => Preemption::Graceful,
         });
-        replace(&mut policy.preemption, preemption.map(i32::from));
+        set_if_some(&mut policy.preemption, preemption.map(i32::from));
         if self.no_required_labels || !self.required_label.is_empty() {
             policy.required_labels = BTreeMap::from_iter(self.required_label);
         }
@@ -232,13 +232,13 @@ impl Election {
         let labels: Vec<String> =
             policy.required_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         let fields = vec![
-            Fact::new("settleSeconds", "settle in seconds", policy.settle_s),
-            Fact::new("lockDelaySeconds", "lock delay in seconds", policy.lock_delay_s),
-            Fact::new("minTenureSeconds", "shortest term in seconds", policy.min_tenure_s),
-            Fact::new("preemption", "preemption", preemption),
-            Fact::new("preemptionGraceSeconds", "preemption grace in seconds", policy.preemption_grace_s),
-            Fact::new("historyTerms", "terms on record", policy.history_terms),
-            Fact::new("requiredLabels", "required labels", labels.join(",")),
+            Field::new("settleSeconds", "settle in seconds", policy.settle_s),
+            Field::new("lockDelaySeconds", "lock delay in seconds", policy.lock_delay_s),
+            Field::new("minTenureSeconds", "shortest term in seconds", policy.min_tenure_s),
+            Field::new("preemption", "preemption", preemption),
+            Field::new("preemptionGraceSeconds", "preemption grace in seconds", policy.preemption_grace_s),
+            Field::new("historyTerms", "terms on record", policy.history_terms),
+            Field::new("requiredLabels", "required labels", labels.join(",")),
         ];
         output::print(self.output, fields)
     }
@@ -247,18 +247,18 @@ impl Election {
 impl Service {
     async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
-        let (mut policy, revision) = of_service(&client, &self.name).await?;
+        let (mut policy, revision) = get_service(&client, &self.name).await?;
 
         let before = policy.clone();
-        replace(&mut policy.ttl_s, self.ttl.map(whole_seconds));
-        replace(&mut policy.up, self.up);
-        replace(&mut policy.down, self.down);
-        replace(&mut policy.deregister_after_s, self.deregister_after.map(whole_seconds));
-        replace(&mut policy.min_available, self.min_available);
-        replace(&mut policy.max_loss_percent, self.max_loss_percent);
-        replace(&mut policy.protect_min, self.protect_min);
-        replace(&mut policy.window_s, self.window.map(whole_seconds));
-        replace(&mut policy.max_protect_s, self.max_protect.map(whole_seconds));
+        set_if_some(&mut policy.ttl_s, self.ttl.map(whole_seconds));
+        set_if_some(&mut policy.up, self.up);
+        set_if_some(&mut policy.down, self.down);
+        set_if_some(&mut policy.deregister_after_s, self.deregister_after.map(whole_seconds));
+        set_if_some(&mut policy.min_available, self.min_available);
+        set_if_some(&mut policy.max_loss_percent, self.max_loss_percent);
+        set_if_some(&mut policy.protect_min, self.protect_min);
+        set_if_some(&mut policy.window_s, self.window.map(whole_seconds));
+        set_if_some(&mut policy.max_protect_s, self.max_protect.map(whole_seconds));
         self.change_check(&mut policy)?;
 
         if policy != before {
@@ -267,19 +267,19 @@ impl Service {
 
         let check = policy.check.as_ref().and_then(|check| check.question.as_ref());
         let fields = vec![
-            Fact::new("ttlSeconds", "TTL in seconds", policy.ttl_s),
-            Fact::new("up", "reports for a better health", policy.up),
-            Fact::new("down", "reports for a worse health", policy.down),
-            Fact::new("deregisterAfterSeconds", "removed after seconds", policy.deregister_after_s),
-            Fact::new("minAvailable", "left by a drain", policy.min_available),
-            Fact::new("maxLossPercent", "protected above percent", policy.max_loss_percent),
-            Fact::new("protectMin", "protected from instances", policy.protect_min),
-            Fact::new("windowSeconds", "window in seconds", policy.window_s),
-            Fact::new("maxProtectSeconds", "protected for seconds", policy.max_protect_s),
-            Fact::new(
+            Field::new("ttlSeconds", "TTL in seconds", policy.ttl_s),
+            Field::new("up", "reports for a better health", policy.up),
+            Field::new("down", "reports for a worse health", policy.down),
+            Field::new("deregisterAfterSeconds", "removed after seconds", policy.deregister_after_s),
+            Field::new("minAvailable", "left by a drain", policy.min_available),
+            Field::new("maxLossPercent", "protected above percent", policy.max_loss_percent),
+            Field::new("protectMin", "protected from instances", policy.protect_min),
+            Field::new("windowSeconds", "window in seconds", policy.window_s),
+            Field::new("maxProtectSeconds", "protected for seconds", policy.max_protect_s),
+            Field::new(
                 "check",
                 "check of remote instances",
-                check.map_or_else(String::new, tenure_health::show),
+                check.map_or_else(String::new, tenure_health::format_probe),
             ),
         ];
         output::print(self.output, fields)
@@ -302,14 +302,14 @@ impl Service {
         }
 
         let check = policy.check.get_or_insert_default();
-        replace(&mut check.question, self.check.clone().map(Some));
-        replace(&mut check.endpoint, self.check_endpoint.clone());
+        set_if_some(&mut check.question, self.check.clone().map(Some));
+        set_if_some(&mut check.endpoint, self.check_endpoint.clone());
         let saturate = |number: u128| u32::try_from(number).unwrap_or(u32::MAX);
-        replace(
+        set_if_some(
             &mut check.every_s,
             self.check_every.map(|every| saturate(whole_seconds(every).unsigned_abs().into())),
         );
-        replace(
+        set_if_some(
             &mut check.timeout_ms,
             self.check_timeout.map(|timeout| saturate(timeout.as_nanos().div_ceil(1_000_000))),
         );
@@ -317,16 +317,16 @@ impl Service {
     }
 }
 
-fn question(text: &str) -> Result<Question, String> {
+fn parse_check(text: &str) -> Result<Question, String> {
     tenure_health::parse(text).ok_or_else(|| "expected http:/healthz, tcp, grpc or grpc:SERVICE".to_owned())
 }
 
 /// Returns a service's policy and its revision. A service without a policy has the default one, at
 /// revision 0.
-pub async fn of_service(client: &Client, name: &str) -> Result<(ServicePolicy, i64), Failure> {
+pub async fn get_service(client: &Client, name: &str) -> Result<(ServicePolicy, i64), Failure> {
     // Services are sorted by name, so an exact match comes first.
     let request = ListServicesRequest { prefix: name.to_owned(), limit: 1, ..ListServicesRequest::default() };
-    let found = client.operate().list_services(request).await?.services;
+    let found = client.admin().list_services(request).await?.services;
     let found = found.into_iter().find(|service| service.name == name);
     Ok(found.map_or_else(Default::default, |service| {
         (service.policy.unwrap_or_default(), service.policy_revision)
@@ -341,7 +341,7 @@ pub async fn set_service(
     if_revision: i64,
 ) -> Result<(), Failure> {
     let request = SetServicePolicyRequest { service: name.to_owned(), policy: Some(policy), if_revision };
-    match client.operate().set_service_policy(request).await?.outcome() {
+    match client.admin().set_service_policy(request).await?.outcome() {
         Outcome::Changed => {
             Err(Failure::failed(format!("the policy of {name} was modified concurrently; retry")))
         }
@@ -349,7 +349,7 @@ pub async fn set_service(
     }
 }
 
-fn replace<T>(setting: &mut T, value: Option<T>) {
+fn set_if_some<T>(setting: &mut T, value: Option<T>) {
     if let Some(value) = value {
         *setting = value;
     }

@@ -5,78 +5,78 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// A progress bar that counts bytes. It is cleared on drop.
-pub struct Bytes(ProgressBar);
+pub struct ByteProgress(ProgressBar);
 
-impl Bytes {
-    pub fn start(label: &'static str, total: u64) -> Bytes {
+impl ByteProgress {
+    pub fn start(label: &'static str, total: u64) -> ByteProgress {
         let template =
             "{prefix:>10} {wide_bar} {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {eta}";
         let style = ProgressStyle::with_template(template).expect("a constant template");
         let bar = ProgressBar::new(total).with_style(style).with_prefix(label);
         bar.enable_steady_tick(Duration::from_millis(250));
-        Bytes(bar)
+        ByteProgress(bar)
     }
 
     /// Sets the progress. `total` may change between calls, as a better estimate becomes known.
-    pub fn at(&self, done: u64, total: u64) {
+    pub fn set_progress(&self, done: u64, total: u64) {
         self.0.set_length(total.max(done));
         self.0.set_position(done);
     }
 
     /// Wraps `input` so that reading it advances the bar.
-    pub fn follow<R: std::io::Read>(&self, input: R) -> impl std::io::Read {
+    pub fn wrap_reader<R: std::io::Read>(&self, input: R) -> impl std::io::Read {
         self.0.wrap_read(input)
     }
 }
 
 /// A progress bar that counts keys. It is cleared on drop.
-pub struct Keys(ProgressBar);
+pub struct KeyProgress(ProgressBar);
 
-impl Keys {
-    pub fn start(label: &'static str, total: u64) -> Keys {
+impl KeyProgress {
+    pub fn start(label: &'static str, total: u64) -> KeyProgress {
         let template = "{prefix:>10} {wide_bar} {human_pos}/{human_len} keys {per_sec} {eta}";
         let style = ProgressStyle::with_template(template).expect("a constant template");
         let bar = ProgressBar::new(total).with_style(style).with_prefix(label);
         bar.enable_steady_tick(Duration::from_millis(250));
-        Keys(bar)
+        KeyProgress(bar)
     }
 
-    pub fn at(&self, done: u64, total: u64) {
+    pub fn set_progress(&self, done: u64, total: u64) {
         self.0.set_length(total.max(done));
         self.0.set_position(done);
     }
 }
 
-impl Drop for Keys {
+impl Drop for KeyProgress {
     fn drop(&mut self) {
         self.0.finish_and_clear();
     }
 }
 
 /// A status line for an operation of unknown length. It is cleared on drop.
-pub struct Status(ProgressBar);
+pub struct StatusLine(ProgressBar);
 
-impl Status {
-    pub fn start(label: &'static str) -> Status {
+impl StatusLine {
+    pub fn start(label: &'static str) -> StatusLine {
         let style =
             ProgressStyle::with_template("{prefix:>10} {spinner} {wide_msg}").expect("a constant template");
         let line = ProgressBar::new_spinner().with_style(style).with_prefix(label);
         line.enable_steady_tick(Duration::from_millis(250));
-        Status(line)
+        StatusLine(line)
     }
 
-    pub fn say(&self, text: &str) {
+    pub fn set_message(&self, text: &str) {
         self.0.set_message(text.to_owned());
     }
 }
 
-impl Drop for Status {
+impl Drop for StatusLine {
     fn drop(&mut self) {
         self.0.finish_and_clear();
     }
 }
 
-impl Drop for Bytes {
+impl Drop for ByteProgress {
     fn drop(&mut self) {
         self.0.finish_and_clear();
     }

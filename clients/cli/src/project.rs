@@ -9,8 +9,8 @@ use tenure_client::proto::tenure::v1::projection::{Into, Naming, SkyDns};
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::{line, say};
-use crate::{policy, span};
+use crate::output::{escape, print_line};
+use crate::{duration, policy};
 
 const EXAMPLES: &str = "\
 Each projection has one key per routable instance, which is updated in the same revision as the
@@ -33,7 +33,7 @@ pub struct Project {
     #[arg(long, value_name = "DOMAIN")]
     dns: Vec<String>,
     /// TTL of the DNS records
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = span::ttl, requires = "dns")]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration::ttl, requires = "dns")]
     dns_ttl: Duration,
     /// Key prefix that is set as `path` in the CoreDNS configuration
     #[arg(long, value_name = "PATH", default_value = "/skydns", requires = "dns")]
@@ -51,7 +51,7 @@ pub struct Project {
 impl Project {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
-        let (mut policy, revision) = policy::of_service(&client, &self.service).await?;
+        let (mut policy, revision) = policy::get_service(&client, &self.service).await?;
 
         let requested = self.projections();
         if !requested.is_empty() || self.none {
@@ -59,7 +59,7 @@ impl Project {
             policy::set_service(&client, &self.service, policy.clone(), revision).await?;
         }
 
-        say(&text(&policy.projections))
+        print_line(&describe(&policy.projections))
     }
 
     fn projections(&self) -> Vec<Projection> {
@@ -74,7 +74,7 @@ impl Project {
     }
 }
 
-fn text(projections: &[Projection]) -> String {
+fn describe(projections: &[Projection]) -> String {
     if projections.is_empty() {
         return "no other readers".to_owned();
     }
@@ -92,5 +92,5 @@ fn text(projections: &[Projection]) -> String {
             None => "unknown projection type".to_owned(),
         }
     });
-    lines.map(|description| line(&description)).collect::<Vec<_>>().join("\n")
+    lines.map(|description| escape(&description)).collect::<Vec<_>>().join("\n")
 }

@@ -11,10 +11,10 @@ use tenure_proto::tenure::v1::{Endpoint, RegisterRequest, Registration};
 use crate::check::Checks;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::lock::give_back;
-use crate::output::say;
-use crate::running::{Lost, Running, Work, warn};
-use crate::{signals, span, whoami};
+use crate::lock::release_or_warn;
+use crate::output::print_line;
+use crate::running::{Job, Lost, Running, warn};
+use crate::{duration, signals, whoami};
 
 const EXAMPLES: &str = "\
 The instance is registered when the command starts and deregistered when it exits. If the registry
@@ -62,7 +62,7 @@ pub struct Register {
     #[arg(long, value_name = "N", default_value_t = 100)]
     weight: u16,
     /// Time without a heartbeat after which the instance is marked as lost
-    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = span::ttl)]
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::ttl)]
     ttl: Duration,
     #[command(flatten)]
     checks: Checks,
@@ -90,7 +90,7 @@ fn label(text: &str) -> Result<(String, String), String> {
 impl Register {
     pub async fn run(self) -> Result<u8, Failure> {
         let client = self.endpoints.client().map_err(Failure::before_command)?;
-        let host = self.host.clone().unwrap_or_else(whoami::host);
+        let host = self.host.clone().unwrap_or_else(whoami::hostname);
         let id = self.id.clone().unwrap_or_else(|| format!("{host}:{}", self.port));
         if self.remote {
             return self.register_remote(&client, host, id).await;
@@ -123,13 +123,13 @@ impl Register {
         let variables = [("TENURE_SERVICE", self.service.clone()), ("TENURE_INSTANCE", id)];
         let environment = variables.into_iter().chain(self.endpoints.environment()).collect();
         let work =
-            Work { command: self.command, environment, held: None, keep_background: self.keep_background };
+            Job { command: self.command, environment, held: None, keep_background: self.keep_background };
         let result = match Running::start(work) {
-            Ok(running) => running.end(replaced(&registered), std::future::pending()).await,
+            Ok(running) => running.wait(replaced(&registered), std::future::pending()).await,
             Err(failure) => Err(failure),
         };
 
-        give_back(registered.deregister(), "the instance will be marked as lost after its TTL").await;
+        release_or_warn(registered.deregister(), "the instance will be marked as lost after its TTL").await;
         result
     }
 
@@ -138,7 +138,7 @@ impl Register {
         let registration = Registration {
             service: self.service,
             id,
-            incarnation: span::now_unix_ms(),
+            incarnation: duration::now_unix_ms(),
             endpoints: vec![Endpoint { host, port: self.port.into(), ..Endpoint::default() }],
             labels: self.label.into_iter().collect(),
             zone: self.zone,
@@ -154,9 +154,9 @@ impl Register {
             takeover: true,
             ..RegisterRequest::default()
         };
-        match client.operate().register(request).await?.outcome() {
+        match client.admin().register(request).await?.outcome() {
             Outcome::Registered => {
-                say(&format!("registered {name}; `tenure show` displays its health"))?;
+                print_line(&format!("registered {name}; `tenure show` displays its health"))?;
                 Ok(0)
             }
             _ => Err(Failure::failed(format!("{name} was registered or removed concurrently; retry"))),
@@ -167,5 +167,5 @@ impl Register {
 async fn replaced(registered: &Registered) -> Lost {
     registered.replaced().await;
     let reason = "another process was registered under this ID".to_owned();
-    Lost { why: reason, grace: Duration::from_secs(10) }
+    Lost { reason, grace: Duration::from_secs(10) }
 }

@@ -16,9 +16,9 @@ use tokio::sync::Notify;
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::{line, say};
+use crate::output::{escape, print_line};
 use crate::running::warn;
-use crate::template::{self, Known, Need, Rendered};
+use crate::template::{self, Dependency, Rendered, ResolvedValues};
 
 const EXAMPLES: &str = "\
 Templates use Jinja syntax and can call these functions:
@@ -37,9 +37,9 @@ Examples:
   tenure render --once app.tpl=app.ini";
 
 /// Time to gather changes before files are rendered again.
-const GATHER: Duration = Duration::from_millis(100);
+const DEBOUNCE: Duration = Duration::from_millis(100);
 /// Pause after a failed attempt.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Mode of a file that did not exist.
 const NEW_FILE_MODE: u32 = 0o644;
 
@@ -87,13 +87,13 @@ impl Render {
                         warn(&last_error);
                     }
                     // The error may clear without a watched change.
-                    let _ = tokio::time::timeout(RETRY, changed.notified()).await;
+                    let _ = tokio::time::timeout(RETRY_INTERVAL, changed.notified()).await;
                     continue;
                 }
             }
 
             changed.notified().await;
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(DEBOUNCE).await;
         }
     }
 
@@ -101,21 +101,21 @@ impl Render {
     async fn update(
         &self,
         client: &Client,
-        watched: &mut BTreeSet<Need>,
+        watched: &mut BTreeSet<Dependency>,
         changed: &Arc<Notify>,
     ) -> Result<(), Failure> {
-        let mut values = Known::default();
+        let mut values = ResolvedValues::default();
         let mut written = Vec::new();
         for (template, file) in &self.templates {
-            let source = fs::read_to_string(template).map_err(|error| unreadable(template, &error))?;
+            let source = fs::read_to_string(template).map_err(|error| io_failure(template, &error))?;
             let text = loop {
                 match template::render(&source, &values) {
                     Rendered::Text(text) => break text,
-                    Rendered::Lacking(missing) => {
+                    Rendered::Missing(missing) => {
                         for dependency in missing {
                             // The watch begins before the value is read, so no change is missed.
                             if !self.once && !watched.contains(&dependency) {
-                                follow(client, &dependency, changed.clone()).await?;
+                                spawn_watch(client, &dependency, changed.clone()).await?;
                                 watched.insert(dependency.clone());
                             }
                             let value = dependency.read(client).await?;
@@ -131,18 +131,18 @@ impl Render {
             if fs::read(file).is_ok_and(|existing| existing == text.as_bytes()) {
                 continue;
             }
-            replace(file, &text).map_err(|error| unreadable(file, &error))?;
+            replace(file, &text).map_err(|error| io_failure(file, &error))?;
             written.push(file.display().to_string());
         }
 
         if written.is_empty() {
             return Ok(());
         }
-        say(&line(&format!("wrote {}", written.join(", "))))?;
-        self.notify().await
+        print_line(&escape(&format!("wrote {}", written.join(", "))))?;
+        self.run_command().await
     }
 
-    async fn notify(&self) -> Result<(), Failure> {
+    async fn run_command(&self) -> Result<(), Failure> {
         let [program, arguments @ ..] = &self.cmd[..] else { return Ok(()) };
         let result = Command::new(program).args(arguments).kill_on_drop(true).status().await;
         let name = program.to_string_lossy();
@@ -155,13 +155,13 @@ impl Render {
     }
 }
 
-fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
+fn io_failure(path: &Path, error: &std::io::Error) -> Failure {
     Failure::failed(format!("{}: {error}", path.display()))
 }
 
 /// Notifies `changed` of every change to a dependency, until the process exits.
-async fn follow(client: &Client, dependency: &Need, changed: Arc<Notify>) -> Result<(), Failure> {
-    let (key, is_prefix) = dependency.watched();
+async fn spawn_watch(client: &Client, dependency: &Dependency, changed: Arc<Notify>) -> Result<(), Failure> {
+    let (key, is_prefix) = dependency.watch_key();
     let builder = client.watch(key);
     let mut watch = if is_prefix { builder.prefix().await? } else { builder.await? };
 
@@ -173,7 +173,7 @@ async fn follow(client: &Client, dependency: &Need, changed: Arc<Notify>) -> Res
                 // Render again, which reports the error if it persists.
                 Err(_) => {
                     changed.notify_one();
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
         }

@@ -11,7 +11,7 @@ use tenure_recipes::Root;
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::{self, Format, say};
+use crate::output::{self, Format, print_line};
 
 const GRANT: &str = "\
 A name that ends with / is a prefix. The permission is added to the role with the user's name, which
@@ -30,14 +30,14 @@ pub enum Role {
     /// Show the permissions of a role
     Show(Show),
     /// Add a role
-    Add(One),
+    Add(RoleArgs),
     /// Remove a role and revoke it from all users
     #[command(visible_alias = "rm")]
-    Remove(One),
+    Remove(RoleArgs),
     /// Allow a role to read or write keys
     Grant(Keys),
     /// Revoke a permission; the key range must match the granted one
-    Revoke(Interval),
+    Revoke(RevokeArgs),
 }
 
 #[derive(Args)]
@@ -58,7 +58,7 @@ pub struct Show {
 }
 
 #[derive(Args)]
-pub struct One {
+pub struct RoleArgs {
     /// Name of the role
     role: String,
     #[command(flatten)]
@@ -71,30 +71,30 @@ pub struct Keys {
     role: String,
     /// Access to grant
     #[arg(value_enum)]
-    permission: May,
+    permission: Access,
     /// Key, prefix or start of the range
     key: String,
     #[command(flatten)]
-    extent: Extent,
+    extent: RangeArgs,
     #[command(flatten)]
     endpoints: Endpoints,
 }
 
 #[derive(Args)]
-pub struct Interval {
+pub struct RevokeArgs {
     /// Name of the role
     role: String,
     /// Key, prefix or start of the range
     key: String,
     #[command(flatten)]
-    extent: Extent,
+    extent: RangeArgs,
     #[command(flatten)]
     endpoints: Endpoints,
 }
 
 #[derive(Args)]
 #[group(multiple = false)]
-struct Extent {
+struct RangeArgs {
     /// Apply to all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
@@ -103,7 +103,7 @@ struct Extent {
     to: Option<String>,
 }
 
-impl Extent {
+impl RangeArgs {
     fn range_end(&self, key: &str) -> Vec<u8> {
         match &self.to {
             Some(end) => end.clone().into(),
@@ -115,18 +115,18 @@ impl Extent {
 
 /// A permission, named as in etcdctl.
 #[derive(Clone, Copy, ValueEnum)]
-pub enum May {
+pub enum Access {
     Read,
     Write,
     Readwrite,
 }
 
-impl From<May> for Type {
-    fn from(access: May) -> Type {
+impl From<Access> for Type {
+    fn from(access: Access) -> Type {
         match access {
-            May::Read => Type::Read,
-            May::Write => Type::Write,
-            May::Readwrite => Type::Readwrite,
+            Access::Read => Type::Read,
+            Access::Write => Type::Write,
+            Access::Readwrite => Type::Readwrite,
         }
     }
 }
@@ -144,7 +144,7 @@ enum Kind {
 pub struct Grant {
     /// User to grant access to
     #[arg(value_name = "USER")]
-    who: String,
+    grantee: String,
     /// Type of resource
     #[arg(value_enum)]
     kind: Kind,
@@ -158,33 +158,34 @@ pub struct Grant {
 }
 
 /// A key range with its access level.
-pub type Allowed = Permission;
+pub type KeyPermission = Permission;
 
-pub fn everything() -> Allowed {
-    allowed(Type::Readwrite, Vec::new(), vec![0])
+pub fn full_access() -> KeyPermission {
+    new_permission(Type::Readwrite, Vec::new(), vec![0])
 }
 
-fn allowed(perm_type: Type, key: Vec<u8>, range_end: Vec<u8>) -> Allowed {
+fn new_permission(perm_type: Type, key: Vec<u8>, range_end: Vec<u8>) -> KeyPermission {
     Permission { perm_type: perm_type.into(), key: key.into(), range_end: range_end.into() }
 }
 
 /// Parses `ROLE` or `ROLE:PERMISSION:PREFIX`.
-pub fn with_permission(text: &str) -> Result<(String, Option<Allowed>), Failure> {
+pub fn parse_role_argument(text: &str) -> Result<(String, Option<KeyPermission>), Failure> {
     let Some((role, rest)) = text.split_once(':') else { return Ok((text.to_owned(), None)) };
 
-    let parsed =
-        rest.split_once(':').and_then(|(access, prefix)| Some((May::from_str(access, true).ok()?, prefix)));
+    let parsed = rest
+        .split_once(':')
+        .and_then(|(access, prefix)| Some((Access::from_str(access, true).ok()?, prefix)));
     let Some((access, prefix)) = parsed.filter(|(_, prefix)| !prefix.is_empty()) else {
         let text = format!("--role {text:?} is neither ROLE nor ROLE:read|write|readwrite:PREFIX");
         return Err(Failure::failed(text));
     };
 
     let range_end = tenure_client::end_of_prefix(prefix.as_bytes()).to_vec();
-    Ok((role.to_owned(), Some(allowed(access.into(), prefix.into(), range_end))))
+    Ok((role.to_owned(), Some(new_permission(access.into(), prefix.into(), range_end))))
 }
 
 /// Adds a role, unless it exists.
-pub async fn make(users: &Users, role: &str) -> Result<(), Failure> {
+pub async fn ensure_exists(users: &Users, role: &str) -> Result<(), Failure> {
     match users.add_role(AuthRoleAddRequest { name: role.to_owned() }).await {
         Ok(_) => Ok(()),
         Err(error) if error.to_string().contains("role name already exists") => Ok(()),
@@ -192,7 +193,7 @@ pub async fn make(users: &Users, role: &str) -> Result<(), Failure> {
     }
 }
 
-pub async fn allow(users: &Users, role: &str, permission: Allowed) -> Result<(), Failure> {
+pub async fn grant_permission(users: &Users, role: &str, permission: KeyPermission) -> Result<(), Failure> {
     let grant = AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(permission) };
     users.grant_permission(grant).await?;
     Ok(())
@@ -212,25 +213,26 @@ impl Role {
                 let json = response.perm.iter().map(self::json).collect();
                 output::print_all(ls.output, &["MAY", "KEYS"], rows, Value::Array(json))
             }
-            Role::Add(One { role, endpoints }) => {
+            Role::Add(RoleArgs { role, endpoints }) => {
                 endpoints.client()?.users().add_role(AuthRoleAddRequest { name: role }).await?;
-                say("added")
+                print_line("added")
             }
-            Role::Remove(One { role, endpoints }) => {
+            Role::Remove(RoleArgs { role, endpoints }) => {
                 endpoints.client()?.users().remove_role(AuthRoleDeleteRequest { role }).await?;
-                say("removed")
+                print_line("removed")
             }
             Role::Grant(Keys { role, permission, key, extent, endpoints }) => {
                 let range_end = extent.range_end(&key);
                 let users = endpoints.client()?.users();
-                allow(&users, &role, allowed(permission.into(), key.into(), range_end)).await?;
-                say("granted")
+                grant_permission(&users, &role, new_permission(permission.into(), key.into(), range_end))
+                    .await?;
+                print_line("granted")
             }
-            Role::Revoke(Interval { role, key, extent, endpoints }) => {
+            Role::Revoke(RevokeArgs { role, key, extent, endpoints }) => {
                 let range_end = extent.range_end(&key).into();
                 let revoke = AuthRoleRevokePermissionRequest { role, key: key.into(), range_end };
                 endpoints.client()?.users().revoke_permission(revoke).await?;
-                say("revoked")
+                print_line("revoked")
             }
         }
     }
@@ -240,16 +242,16 @@ impl Grant {
     pub async fn run(self) -> Result<(), Failure> {
         let users = self.endpoints.client()?.users();
         // Fails if there is no such user, before anything is changed.
-        users.get(AuthUserGetRequest { name: self.who.clone() }).await?;
+        users.get(AuthUserGetRequest { name: self.grantee.clone() }).await?;
 
         let (key, range_end) = self.keys();
         let access = if self.read { Type::Read } else { Type::Readwrite };
-        make(&users, &self.who).await?;
-        allow(&users, &self.who, allowed(access, key, range_end)).await?;
+        ensure_exists(&users, &self.grantee).await?;
+        grant_permission(&users, &self.grantee, new_permission(access, key, range_end)).await?;
 
-        let grant = AuthUserGrantRoleRequest { user: self.who.clone(), role: self.who };
+        let grant = AuthUserGrantRoleRequest { user: self.grantee.clone(), role: self.grantee };
         users.grant_role(grant).await?;
-        say("granted")
+        print_line("granted")
     }
 
     /// Returns the keys behind the name. Their layout is described in docs/key-layout.md.
@@ -284,8 +286,8 @@ pub fn row(permission: &Permission) -> Vec<String> {
         Type::Write => "write",
         Type::Readwrite => "read and write",
     };
-    let key = output::text(&permission.key);
-    let end = output::text(&permission.range_end);
+    let key = output::escape_bytes(&permission.key);
+    let end = output::escape_bytes(&permission.range_end);
     let prefix_end = tenure_client::end_of_prefix(&permission.key);
 
     let keys = match &permission.range_end[..] {
@@ -312,15 +314,15 @@ mod tests {
 
     #[test]
     fn role_argument_parses_optional_permission() {
-        assert_eq!(with_permission("app").unwrap(), ("app".to_owned(), None));
-        let (role, allowed) = with_permission("app:readwrite:/app/").unwrap();
+        assert_eq!(parse_role_argument("app").unwrap(), ("app".to_owned(), None));
+        let (role, allowed) = parse_role_argument("app:readwrite:/app/").unwrap();
         assert_eq!(
             (role.as_str(), row(&allowed.unwrap())),
             ("app", vec!["read and write".into(), "/app/*".into()])
         );
 
         for invalid in ["app:", "app:read", "app:read:", "app:all:/x"] {
-            assert!(with_permission(invalid).is_err(), "{invalid}");
+            assert!(parse_role_argument(invalid).is_err(), "{invalid}");
         }
     }
 }

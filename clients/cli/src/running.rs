@@ -22,19 +22,19 @@ use futures::FutureExt;
 use rustix::process::{Pid, Signal, getpgrp, kill_process};
 use tenure_client::{Held, Loss, State};
 
-use self::control::{Control, Order, Report, hand_over, now};
-use self::descendants::{Children, Ended, descendants, signal_all};
+use self::control::{Control, Instruction, Report, now, send_fd};
+use self::descendants::{Children, ExitedProcess, descendants, signal_all};
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::line;
+use crate::output::escape;
 use crate::signals::{self, Signals};
-use crate::{leash, supervisor};
+use crate::{exec, supervisor};
 
 /// Variable with the sessions of all enclosing `tenure` processes, separated by commas.
 const OUTER_SESSIONS: &str = "TENURE_OUTER_SESSIONS";
 /// Time that a command has to stop after its grant was revoked. It is short because successors may
 /// have been told not to wait.
-const TAKEN_GRACE: Duration = Duration::from_secs(1);
+const REVOKED_GRACE: Duration = Duration::from_secs(1);
 /// Delay after the deadline before an unresponsive supervisor is killed.
 const SUPERVISOR_GRACE: Duration = Duration::from_millis(200);
 /// Bounds of the interval at which the supervisor receives the grant's new deadline.
@@ -42,7 +42,7 @@ const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const UPDATE_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// A command to run.
-pub struct Work {
+pub struct Job {
     pub command: Vec<OsString>,
     pub environment: Vec<(&'static str, String)>,
     /// The grant. `None` if the command may continue without one.
@@ -88,7 +88,7 @@ pub struct Running {
 
 /// The loss of a grant or a registration.
 pub struct Lost {
-    pub why: String,
+    pub reason: String,
     /// Processes that still run after this time are killed, or earlier at the grant's deadline.
     pub grace: Duration,
 }
@@ -97,7 +97,7 @@ pub struct Lost {
 pub async fn lost(held: &Held) -> Lost {
     let reason = held.lost().await.to_string();
     let has_expired = held.session().state() == State::Lost(Loss::NotRenewed);
-    Lost { why: reason, grace: if has_expired { Duration::MAX } else { TAKEN_GRACE } }
+    Lost { reason, grace: if has_expired { Duration::MAX } else { REVOKED_GRACE } }
 }
 
 impl Drop for Running {
@@ -110,7 +110,7 @@ impl Drop for Running {
 }
 
 impl Running {
-    pub fn start(job: Work) -> Result<Running, Failure> {
+    pub fn start(job: Job) -> Result<Running, Failure> {
         if let Some(held) = &job.held {
             held.check().map_err(|error| Failure::from(error).before_command())?;
         }
@@ -120,10 +120,10 @@ impl Running {
         let grouped = !std::io::stdin().is_terminal();
         let group = if grouped { 0 } else { getpgrp().as_raw_nonzero().get() };
 
-        let mut command = Command::new(leash::this_program()?);
+        let mut command = Command::new(exec::current_executable()?);
         command
             .arg0(supervisor::NAME.to_string_lossy().as_ref())
-            .arg(supervisor::VERB)
+            .arg(supervisor::SUBCOMMAND)
             .arg(group.to_string());
         if job.keep_background {
             command.arg("--keep-background");
@@ -135,15 +135,15 @@ impl Running {
 
         let connect = || {
             let (parent_socket, child_socket) = UnixStream::pair()?;
-            hand_over(&parent_socket, std::io::stdin())?;
+            send_fd(&parent_socket, std::io::stdin())?;
             Ok((Control::new(parent_socket)?, OwnedFd::from(child_socket)))
         };
-        let (control, child_socket) = connect().map_err(leash::not_spawned)?;
+        let (control, child_socket) = connect().map_err(exec::spawn_failure)?;
 
         // The supervisor has its own process group, because neither Ctrl-C nor a signal to this
         // program's group is meant for it.
         let child =
-            command.process_group(0).stdin(Stdio::from(child_socket)).spawn().map_err(leash::not_spawned)?;
+            command.process_group(0).stdin(Stdio::from(child_socket)).spawn().map_err(exec::spawn_failure)?;
 
         let supervisor = Pid::from_child(&child);
         let held = job.held;
@@ -154,7 +154,7 @@ impl Running {
     /// Waits until the command and its descendants have ended, and returns its exit code. `request`
     /// asks it to stop, without a time limit; `loss` enforces that, also after a request. Signals
     /// to this process are passed on.
-    pub async fn end(
+    pub async fn wait(
         mut self,
         loss: impl Future<Output = Lost>,
         request: impl Future<Output = String>,
@@ -166,9 +166,9 @@ impl Running {
         let mut reporting = true;
         loop {
             if lost.is_some() {
-                self.enforce();
+                self.enforce_deadline();
             } else {
-                self.extend();
+                self.extend_deadline();
             }
 
             let interval = self.interval();
@@ -181,8 +181,8 @@ impl Running {
                 },
                 exited = self.children.next() => match exited {
                     Some(exited) if exited.pid == self.supervisor => {
-                        lost = lost.or(self.last_reports().await.then(expired));
-                        self.end_orphans(&exited).await;
+                        lost = lost.or(self.drain_reports().await.then(expired));
+                        self.kill_orphans(&exited).await;
                         self.finished = true;
                         return match lost {
                             Some(reason) => Err(Failure::lost(format!("{reason}; the command was stopped"))),
@@ -193,24 +193,24 @@ impl Running {
                     Some(_) => {}
                     None => return Err(Failure::lost("the command's supervisor exited unexpectedly")),
                 },
-                Lost { why: reason, grace } = &mut loss => {
+                Lost { reason, grace } = &mut loss => {
                     self.kill_at = self.kill_at.min(now().saturating_add(grace));
-                    self.control.send(&Order::Until { stop: Duration::ZERO, kill: self.kill_at });
+                    self.control.send(&Instruction::Deadline { stop: Duration::ZERO, kill: self.kill_at });
                     warn(&format!("{reason}: stopping the command"));
                     lost = Some(reason);
                 }
                 reason = &mut request, if lost.is_none() => {
-                    self.control.send(&Order::Signal(Signal::TERM));
+                    self.control.send(&Instruction::Signal(Signal::TERM));
                     warn(&format!("{reason}: stopping the command"));
                 }
-                signal = self.signals.next() => self.pass_on(signal, &mut stop_requested),
+                signal = self.signals.next() => self.forward_signal(signal, &mut stop_requested),
                 () = tokio::time::sleep(interval) => {}
             }
         }
     }
 
     /// Kills the command at its deadline, in case the supervisor is paused.
-    fn enforce(&self) {
+    fn enforce_deadline(&self) {
         let Some(overdue) = now().checked_sub(self.kill_at) else { return };
         self.kill_command();
         if overdue >= SUPERVISOR_GRACE {
@@ -228,7 +228,7 @@ impl Running {
 
     /// Reads the supervisor's remaining reports after its end. Returns whether the grant had
     /// expired.
-    async fn last_reports(&mut self) -> bool {
+    async fn drain_reports(&mut self) -> bool {
         let mut expired = false;
         while let Some(report) = self.control.next().await {
             match report {
@@ -241,7 +241,7 @@ impl Running {
 
     /// Kills the remaining processes if the supervisor was killed. They have become children of
     /// this process.
-    async fn end_orphans(&mut self, supervisor: &Ended) {
+    async fn kill_orphans(&mut self, supervisor: &ExitedProcess) {
         while supervisor.status.signaled() {
             signal_all(Signal::KILL);
             tokio::select! {
@@ -258,7 +258,7 @@ impl Running {
 
     /// Sends the grant's deadline to the supervisor. The supervisor stops the command by itself
     /// only if this process does not extend the deadline in time.
-    fn extend(&mut self) {
+    fn extend_deadline(&mut self) {
         let Some(held) = &self.held else { return };
 
         // Read the clock first: a pause after it makes the deadlines earlier, never later.
@@ -272,12 +272,12 @@ impl Running {
         // A quarter of the margin is left for the kill itself.
         let margin = limit.saturating_sub(remaining);
         self.kill_at = now + limit - margin / 4;
-        self.control.send(&Order::Until { stop: self.kill_at - margin / 2, kill: self.kill_at });
+        self.control.send(&Instruction::Deadline { stop: self.kill_at - margin / 2, kill: self.kill_at });
     }
 
     /// Passes a signal on to the command. The second request to end kills it. At a terminal, the
     /// command has already received Ctrl-C and Ctrl-\ itself.
-    fn pass_on(&self, signal: Signal, stop_requested: &mut bool) {
+    fn forward_signal(&self, signal: Signal, stop_requested: &mut bool) {
         let from_keyboard = matches!(signal, Signal::INT | Signal::QUIT);
         if !self.grouped && from_keyboard {
             return;
@@ -286,11 +286,11 @@ impl Running {
         let is_stop_signal = from_keyboard || signal == Signal::TERM;
         if is_stop_signal && *stop_requested {
             warn(&format!("received {} again: killing the command", signals::name(signal)));
-            return self.control.send(&Order::Kill);
+            return self.control.send(&Instruction::Kill);
         }
 
         *stop_requested |= is_stop_signal;
-        self.control.send(&Order::Signal(signal));
+        self.control.send(&Instruction::Signal(signal));
     }
 }
 
@@ -307,7 +307,7 @@ pub fn warn(text: &str) {
 
 /// Prefixes a message with the binary's name, unless the server has already done so.
 fn format_warning(text: &str) -> String {
-    format!("tenure: {}", line(text.trim_start_matches("tenure: ")))
+    format!("tenure: {}", escape(text.trim_start_matches("tenure: ")))
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use rcgen::{
 use time::{Duration, OffsetDateTime};
 
 use crate::failure::Failure;
-use crate::output::say;
+use crate::output::print_line;
 
 const EXAMPLES: &str = "\
 Writes a CA, a directory for each host with its certificate and configuration file, and a client
@@ -35,10 +35,10 @@ Examples:
 const CLIENT_PORT: u16 = 2379;
 /// Common name of the members' certificates. Members accept no other one from each other, because a
 /// client's certificate comes from the same CA.
-const MEMBER: &str = "tenure-member";
+const MEMBER_COMMON_NAME: &str = "tenure-member";
 const ROOT: &str = "root";
 /// Lifetime of the CA, in days. No certificate may outlive it.
-const AUTHORITY_DAYS: u32 = 7300;
+const CA_VALIDITY_DAYS: u32 = 7300;
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -62,7 +62,7 @@ pub struct Secure {
     #[arg(long, value_name = "DIR", default_value = "/var/lib/tenure")]
     data_dir: PathBuf,
     /// Lifetime of the certificates, in days
-    #[arg(long, value_name = "DAYS", default_value_t = 1825, value_parser = clap::value_parser!(u32).range(1..=i64::from(AUTHORITY_DAYS)))]
+    #[arg(long, value_name = "DAYS", default_value_t = 1825, value_parser = clap::value_parser!(u32).range(1..=i64::from(CA_VALIDITY_DAYS)))]
     days: u32,
 }
 
@@ -95,23 +95,29 @@ impl Secure {
             }
         }
 
-        folder(&self.out)?;
-        let ca = self.authority()?;
+        create_private_dir(&self.out)?;
+        let ca = self.load_or_create_ca()?;
         let joins_existing = self.hosts.iter().any(|host| self.out.join(&host.name).exists());
         for host in &self.hosts {
-            self.member(host, &ca, joins_existing)?;
+            self.write_member_files(host, &ca, joins_existing)?;
         }
 
         for name in [ROOT].into_iter().chain(self.users.iter().map(String::as_str)) {
             let parameters = CertificateParams::default();
-            self.pair(&self.out.join(name), name, parameters, &[ExtendedKeyUsagePurpose::ClientAuth], &ca)?;
+            self.write_key_pair(
+                &self.out.join(name),
+                name,
+                parameters,
+                &[ExtendedKeyUsagePurpose::ClientAuth],
+                &ca,
+            )?;
         }
 
-        self.explain()
+        self.print_instructions()
     }
 
     /// Loads the CA from the output directory, or creates it.
-    fn authority(&self) -> Result<Issuer<'static, KeyPair>, Failure> {
+    fn load_or_create_ca(&self) -> Result<Issuer<'static, KeyPair>, Failure> {
         let certificate = self.out.join("ca.crt");
         let key = self.out.join("ca.key");
         if certificate.exists() || key.exists() {
@@ -129,26 +135,31 @@ impl Secure {
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let name = format!("Tenure authority {:08x}", random::<u32>());
         parameters.distinguished_name.push(DnType::CommonName, name);
-        (parameters.not_before, parameters.not_after) = validity(AUTHORITY_DAYS);
+        (parameters.not_before, parameters.not_after) = validity(CA_VALIDITY_DAYS);
 
-        let key_pair = KeyPair::generate().map_err(not_made)?;
-        let signed = parameters.self_signed(&key_pair).map_err(not_made)?;
+        let key_pair = KeyPair::generate().map_err(generation_failure)?;
+        let signed = parameters.self_signed(&key_pair).map_err(generation_failure)?;
         write(&key, &key_pair.serialize_pem(), 0o600)?;
         write(&certificate, &signed.pem(), 0o644)?;
         Ok(Issuer::new(parameters, key_pair))
     }
 
-    fn member(&self, host: &Host, ca: &Issuer<'_, KeyPair>, joins_existing: bool) -> Result<(), Failure> {
+    fn write_member_files(
+        &self,
+        host: &Host,
+        ca: &Issuer<'_, KeyPair>,
+        joins_existing: bool,
+    ) -> Result<(), Failure> {
         let directory = self.out.join(&host.name);
-        let is_new = folder(&directory)?;
+        let is_new = create_private_dir(&directory)?;
 
         let mut names = vec![host.address.clone(), "localhost".to_owned(), "127.0.0.1".to_owned()];
         names.extend(self.names.iter().cloned());
         names.sort();
         names.dedup();
-        let parameters = CertificateParams::new(names).map_err(not_made)?;
+        let parameters = CertificateParams::new(names).map_err(generation_failure)?;
         let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        self.pair(&directory.join("server"), MEMBER, parameters, &usages, ca)?;
+        self.write_key_pair(&directory.join("server"), MEMBER_COMMON_NAME, parameters, &usages, ca)?;
 
         let ca_certificate = fs::read_to_string(self.out.join("ca.crt"));
         write(
@@ -191,12 +202,12 @@ impl Secure {
             lines.push(format!("  trusted-ca-file: {}", file("ca.crt")));
             lines.push("  client-cert-auth: true".to_owned());
         }
-        lines.push(format!("  allowed-cn: {MEMBER}"));
+        lines.push(format!("  allowed-cn: {MEMBER_COMMON_NAME}"));
         lines.join("\n") + "\n"
     }
 
     /// Writes `STEM.crt` and `STEM.key`, unless they exist.
-    fn pair(
+    fn write_key_pair(
         &self,
         stem: &Path,
         name: &str,
@@ -226,16 +237,16 @@ impl Secure {
         parameters.use_authority_key_identifier_extension = true;
         (parameters.not_before, parameters.not_after) = validity(self.days);
 
-        let key_pair = KeyPair::generate().map_err(not_made)?;
-        let signed = parameters.signed_by(&key_pair, ca).map_err(not_made)?;
+        let key_pair = KeyPair::generate().map_err(generation_failure)?;
+        let signed = parameters.signed_by(&key_pair, ca).map_err(generation_failure)?;
         write(&key, &key_pair.serialize_pem(), 0o600)?;
         write(&certificate, &signed.pem(), 0o644)
     }
 
-    fn explain(&self) -> Result<(), Failure> {
+    fn print_instructions(&self) -> Result<(), Failure> {
         let out = self.out.display();
         for name in &self.users {
-            say(&format!(
+            print_line(&format!(
                 "{out}/{name}.crt and .key authenticate clients as {name}; `tenure user add {name} \
                  --no-password` adds the user"
             ))?;
@@ -243,21 +254,21 @@ impl Secure {
 
         let Some(first) = self.hosts.first() else { return Ok(()) };
         let installed = self.installed_in.display();
-        say("Copy each directory to its host and start the members:")?;
+        print_line("Copy each directory to its host and start the members:")?;
         for host in &self.hosts {
-            say(&format!("  {out}/{}/ -> {}:{installed}/", host.name, host.address))?;
+            print_line(&format!("  {out}/{}/ -> {}:{installed}/", host.name, host.address))?;
         }
-        say(&format!("  tenured --config-file {installed}/tenured.yml\n"))?;
+        print_line(&format!("  tenured --config-file {installed}/tenured.yml\n"))?;
 
-        say("Then, as the administrator:")?;
-        say(&format!(
+        print_line("Then, as the administrator:")?;
+        print_line(&format!(
             "  export TENURE_ENDPOINTS={} TENURE_CACERT={out}/ca.crt",
             first.url(&first.address, false)
         ))?;
-        say(&format!(
+        print_line(&format!(
             "  export TENURE_CERT={out}/{ROOT}.crt TENURE_KEY={out}/{ROOT}.key\n  tenure whoami\n"
         ))?;
-        say(&format!("Keep {out}/ca.key secret: it can sign a certificate for any user."))
+        print_line(&format!("Keep {out}/ca.key secret: it can sign a certificate for any user."))
     }
 }
 
@@ -294,7 +305,7 @@ fn host(text: &str) -> Result<Host, String> {
 fn user(name: &str) -> Result<String, String> {
     match name {
         "" => Err("the name is empty".to_owned()),
-        "ca" | MEMBER => Err("this name is reserved for the cluster's certificates".to_owned()),
+        "ca" | MEMBER_COMMON_NAME => Err("this name is reserved for the cluster's certificates".to_owned()),
         name if name.contains('/') || name.starts_with('.') => {
             Err("the name must not contain / or start with a dot".to_owned())
         }
@@ -310,12 +321,12 @@ fn validity(days: u32) -> (OffsetDateTime, OffsetDateTime) {
     (now - Duration::days(1), now + Duration::days(i64::from(days)))
 }
 
-fn not_made(error: rcgen::Error) -> Failure {
+fn generation_failure(error: rcgen::Error) -> Failure {
     Failure::failed(format!("cannot generate a certificate: {error}"))
 }
 
 /// Creates a directory that only its owner may read. Returns false if it exists.
-fn folder(path: &Path) -> Result<bool, Failure> {
+fn create_private_dir(path: &Path) -> Result<bool, Failure> {
     match DirBuilder::new().mode(0o700).create(path) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => Ok(false),

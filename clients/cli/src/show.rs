@@ -9,8 +9,8 @@ use tenure_client::proto::tenure::v1::*;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::ls::{holder_json, leader, lock_json, term_json, value};
-use crate::output::{self, Format, line, say, say_json};
-use crate::{instances, span, whoami, why};
+use crate::output::{self, Format, escape, print_json, print_line};
+use crate::{duration, instances, whoami, why};
 
 const SHOW: &str = "\
 Shows every lock, election and service with this name.
@@ -70,9 +70,9 @@ impl Show {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         let sections = [
-            ("lock", lock(&client, &self.name).await?),
-            ("election", election(&client, &self.name).await?),
-            ("service", instances::of(&client, &self.name).await?),
+            ("lock", describe_lock(&client, &self.name).await?),
+            ("election", describe_election(&client, &self.name).await?),
+            ("service", instances::describe(&client, &self.name).await?),
         ];
         let sections: Vec<_> =
             sections.into_iter().filter_map(|(kind, sections)| Some((kind, sections?))).collect();
@@ -84,19 +84,19 @@ impl Show {
             Format::Json => {
                 let object: serde_json::Map<String, Value> =
                     sections.into_iter().map(|(kind, (_, json))| (kind.to_owned(), json)).collect();
-                say_json(&Value::Object(object))
+                print_json(&Value::Object(object))
             }
             Format::Table => {
                 let texts: Vec<String> = sections.into_iter().map(|(_, (text, _))| text).collect();
-                say(&texts.join("\n\n"))
+                print_line(&texts.join("\n\n"))
             }
         }
     }
 }
 
 /// Returns the lock as text and JSON, or `None` if it has no holder, no waiter and no delay.
-async fn lock(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
-    let state = inspect(client, name).await?;
+async fn describe_lock(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
+    let state = inspect_lock(client, name).await?;
     let summary = state.lock.clone().unwrap_or_default();
     if state.holders.is_empty()
         && state.waiters.is_empty()
@@ -107,19 +107,25 @@ async fn lock(client: &Client, name: &str) -> Result<Option<(String, Value)>, Fa
     }
 
     let holders = state.holders.iter().map(|holder| {
-        let holder_name = whoami::show(&holder.labels, &holder.owner_id);
+        let holder_name = whoami::display_name(&holder.labels, &holder.owner_id);
         let token = holder.token.to_string();
-        let since = span::ago(holder.since_unix_ms);
-        vec![holder_name, format!("{:x}", holder.session_id), token, since, span::left(holder.remaining_s)]
+        let since = duration::format_age(holder.since_unix_ms);
+        vec![
+            holder_name,
+            format!("{:x}", holder.session_id),
+            token,
+            since,
+            duration::format_seconds(holder.remaining_s),
+        ]
     });
 
-    let mut text = format!("lock {}\n", line(name));
+    let mut text = format!("lock {}\n", escape(name));
     if let Some(delay) = &summary.delay {
-        let remaining = span::left(delay.remaining_s);
-        text.push_str(&format!("delayed for {remaining} since {} was lost\n", line(&delay.lost_owner_id)));
+        let remaining = duration::format_seconds(delay.remaining_s);
+        text.push_str(&format!("delayed for {remaining} since {} was lost\n", escape(&delay.lost_owner_id)));
     }
     for holder in &summary.revoked {
-        text.push_str(&format!("{}\n", line(&why::revoked(holder))));
+        text.push_str(&format!("{}\n", escape(&why::describe_revoked(holder))));
     }
     text.push_str(&output::table(&["HOLDER", "SESSION", "TOKEN", "HELD", "LEASE-LEFT"], holders.collect()));
     if !state.waiters.is_empty() {
@@ -133,9 +139,9 @@ async fn lock(client: &Client, name: &str) -> Result<Option<(String, Value)>, Fa
     Ok(Some((text, json)))
 }
 
-pub async fn inspect(client: &Client, name: &str) -> Result<InspectLockResponse, Failure> {
+pub async fn inspect_lock(client: &Client, name: &str) -> Result<InspectLockResponse, Failure> {
     let request = InspectLockRequest { name: name.to_owned(), limit: 1_000 };
-    Ok(client.operate().inspect_lock(request).await?)
+    Ok(client.admin().inspect_lock(request).await?)
 }
 
 fn queue_table(waiters: &[LockWaiter]) -> String {
@@ -147,8 +153,8 @@ fn queue_table(waiters: &[LockWaiter]) -> String {
         });
         vec![
             (position + 1).to_string(),
-            whoami::show(&waiter.labels, &waiter.owner_id),
-            span::ago(waiter.since_unix_ms),
+            whoami::display_name(&waiter.labels, &waiter.owner_id),
+            duration::format_age(waiter.since_unix_ms),
             requested.collect::<Vec<_>>().join(", "),
         ]
     });
@@ -169,18 +175,18 @@ fn queue_json(waiters: &[LockWaiter]) -> Value {
 
 /// Returns the election as text and JSON, or `None` if it has never had a leader and has no
 /// candidates.
-async fn election(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
-    let state = leading(client, name).await?;
+async fn describe_election(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
+    let state = inspect_election(client, name).await?;
     if state.term.is_none() && state.candidates.is_empty() {
         return Ok(None);
     }
 
-    let mut text = format!("election {}\n", line(name));
+    let mut text = format!("election {}\n", escape(name));
     match state.term.as_ref().filter(|_| !state.vacant) {
         Some(term) => text.push_str(&format!(
             "led by {} ({}), epoch {}, token {}",
-            line(&leader(term)),
-            line(&value(term)),
+            escape(&leader(term)),
+            escape(&value(term)),
             term.epoch,
             term.token
         )),
@@ -188,10 +194,10 @@ async fn election(client: &Client, name: &str) -> Result<Option<(String, Value)>
     }
     if let Some(process) = leader_process(&state) {
         let role = if state.vacant { "waiting for the revoked leader, process" } else { "process" };
-        text.push_str(&format!("\n{role} {}", line(&process)));
+        text.push_str(&format!("\n{role} {}", escape(&process)));
     }
     if let Some(handover) = &state.handover {
-        text.push_str(&format!("\nasked to hand over to {}", line(&handover.to_candidate_id)));
+        text.push_str(&format!("\nasked to hand over to {}", escape(&handover.to_candidate_id)));
     }
 
     if !state.candidates.is_empty() {
@@ -219,23 +225,23 @@ async fn election(client: &Client, name: &str) -> Result<Option<(String, Value)>
     Ok(Some((text, json)))
 }
 
-pub async fn leading(client: &Client, name: &str) -> Result<ElectionLeaderResponse, Failure> {
-    Ok(client.operate().election(ElectionLeaderRequest { name: name.to_owned(), detail: true }).await?)
+pub async fn inspect_election(client: &Client, name: &str) -> Result<ElectionLeaderResponse, Failure> {
+    Ok(client.admin().election(ElectionLeaderRequest { name: name.to_owned(), detail: true }).await?)
 }
 
 /// Returns the host and process of the leader, or of a revoked one that may still be working.
 pub fn leader_process(state: &ElectionLeaderResponse) -> Option<String> {
     let may_work = !state.vacant || state.pause() == election_leader_response::Pause::Revocation;
     let leader = state.term.as_ref()?.leader.as_ref()?;
-    (may_work && leader.labels.contains_key("pid")).then(|| whoami::show(&leader.labels, &leader.id))
+    (may_work && leader.labels.contains_key("pid")).then(|| whoami::display_name(&leader.labels, &leader.id))
 }
 
 impl Queue {
     pub async fn run(self) -> Result<(), Failure> {
-        let state = inspect(&self.endpoints.client()?, &self.name).await?;
+        let state = inspect_lock(&self.endpoints.client()?, &self.name).await?;
         match self.output {
-            Format::Json => say_json(&queue_json(&state.waiters)),
-            Format::Table => say(&queue_table(&state.waiters)),
+            Format::Json => print_json(&queue_json(&state.waiters)),
+            Format::Table => print_line(&queue_table(&state.waiters)),
         }
     }
 }

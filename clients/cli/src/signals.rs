@@ -9,12 +9,12 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::failure::Failure;
 
 /// Signals that ask a program to end.
-const END: [Number; 4] = [Number::INT, Number::TERM, Number::HUP, Number::QUIT];
+const TERMINATION: [Number; 4] = [Number::INT, Number::TERM, Number::HUP, Number::QUIT];
 /// Signals whose meaning the receiving program defines.
-const OWN: [Number; 2] = [Number::USR1, Number::USR2];
+const USER_DEFINED: [Number; 2] = [Number::USR1, Number::USR2];
 
 /// The number of existing [`Signals`].
-static LISTENING: AtomicUsize = AtomicUsize::new(0);
+static LISTENER_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// Signals that this process waits for. Once this value is created, they no longer end the program
 /// by themselves, even after it is dropped.
@@ -23,17 +23,17 @@ pub struct Signals(Vec<(Number, Signal)>);
 impl Signals {
     /// Listens to the signals that ask this process to end.
     pub fn listen() -> Result<Signals, Failure> {
-        Signals::of(&END)
+        Signals::listen_to(&TERMINATION)
     }
 
     /// Listens to all signals that are passed on to a command.
     pub fn all() -> Result<Signals, Failure> {
-        Signals::of(&[&END[..], &OWN].concat())
+        Signals::listen_to(&[&TERMINATION[..], &USER_DEFINED].concat())
     }
 
     /// Listens to these signals. SIGHUP stays ignored if it was at the start, as `nohup` arranges
     /// for a program and its children.
-    fn of(numbers: &[Number]) -> Result<Signals, Failure> {
+    fn listen_to(numbers: &[Number]) -> Result<Signals, Failure> {
         let handled = numbers.iter().filter(|number| **number != Number::HUP || !ignores_hangup());
         let listen = |number: &Number| {
             let listening = signal(SignalKind::from_raw(number.as_raw()));
@@ -44,7 +44,7 @@ impl Signals {
         };
 
         let listening = handled.map(listen).collect::<Result<_, Failure>>()?;
-        LISTENING.fetch_add(1, Ordering::Relaxed);
+        LISTENER_COUNT.fetch_add(1, Ordering::Relaxed);
         Ok(Signals(listening))
     }
 
@@ -62,7 +62,7 @@ impl Signals {
 
 impl Drop for Signals {
     fn drop(&mut self) {
-        LISTENING.fetch_sub(1, Ordering::Relaxed);
+        LISTENER_COUNT.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -79,7 +79,7 @@ pub async fn unless_signalled<T>(work: impl Future<Output = T>) -> Result<Result
 /// Returns an exit code when a signal should end this process and no other code waits for signals.
 /// The kernel ends other processes by itself, but not the first process of a container. For all
 /// others this function never returns.
-pub async fn end_first_process() -> u8 {
+pub async fn wait_as_pid_one() -> u8 {
     let is_pid_one = getpid().as_raw_nonzero().get() == 1;
     let Some(mut signals) = is_pid_one.then(|| Signals::listen().ok()).flatten() else {
         return std::future::pending().await;
@@ -88,7 +88,7 @@ pub async fn end_first_process() -> u8 {
     loop {
         let signal = signals.next().await;
         // The only listener is this function's own.
-        if LISTENING.load(Ordering::Relaxed) == 1 {
+        if LISTENER_COUNT.load(Ordering::Relaxed) == 1 {
             return u8::try_from(128 + signal.as_raw()).unwrap_or(1);
         }
     }
@@ -106,8 +106,8 @@ pub fn name(signal: Number) -> &'static str {
 }
 
 /// Returns the signal with this [`name`].
-pub fn named(text: &str) -> Option<Number> {
-    END.iter().chain(&OWN).copied().find(|number| name(*number) == text)
+pub fn from_name(text: &str) -> Option<Number> {
+    TERMINATION.iter().chain(&USER_DEFINED).copied().find(|number| name(*number) == text)
 }
 
 /// Returns whether SIGHUP was ignored when this process started. Always false on systems other than

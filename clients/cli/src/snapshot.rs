@@ -48,8 +48,8 @@ struct BackupFile<'a> {
 }
 
 impl BackupFile<'_> {
-    fn at(path: &Path) -> Result<BackupFile<'_>, Failure> {
-        let metadata = std::fs::metadata(path).map_err(|error| unreadable(path, &error))?;
+    fn new(path: &Path) -> Result<BackupFile<'_>, Failure> {
+        let metadata = std::fs::metadata(path).map_err(|error| read_failure(path, &error))?;
         if !metadata.is_file() {
             return Err(Failure::failed(format!(
                 "{} is not a regular file; a backup is read more than once, so write it to a file first",
@@ -61,13 +61,13 @@ impl BackupFile<'_> {
     }
 
     fn open(&self) -> Result<impl Read, Failure> {
-        let file = File::open(self.path).map_err(|error| unreadable(self.path, &error))?;
+        let file = File::open(self.path).map_err(|error| read_failure(self.path, &error))?;
         Ok(BufReader::with_capacity(BUFFER_BYTES, file))
     }
 
     /// Reads and verifies the whole file.
-    fn survey(&self) -> Result<VerifiedBackup, Failure> {
-        if EtcdFile::is_one(self.path) {
+    fn verify(&self) -> Result<VerifiedBackup, Failure> {
+        if EtcdFile::has_magic(self.path) {
             return Err(Failure::damaged(format!(
                 "{0} is an etcd snapshot, not a Tenure backup; import it into a running cluster with \
                  `tenure migrate --from-snapshot {0}`",
@@ -75,11 +75,12 @@ impl BackupFile<'_> {
             )));
         }
 
-        let bar = progress::Bytes::start("verifying", self.size);
-        VerifiedBackup::of(bar.follow(self.open()?)).map_err(|error| Failure::of_backup(self.path, &error))
+        let bar = progress::ByteProgress::start("verifying", self.size);
+        VerifiedBackup::verify(bar.wrap_reader(self.open()?))
+            .map_err(|error| Failure::from_backup_error(self.path, &error))
     }
 }
 
-fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
+fn read_failure(path: &Path, error: &std::io::Error) -> Failure {
     Failure::failed(format!("cannot read {}: {error}", path.display()))
 }

@@ -20,14 +20,14 @@ use std::time::Duration;
 use clap::Args;
 use rustix::process::{Pid, Signal, getpid, kill_process, kill_process_group};
 
+use crate::exec;
 use crate::failure::Failure;
-use crate::leash;
-use crate::running::control::{Control, Order, Report, now, take_over};
+use crate::running::control::{Control, Instruction, Report, now, receive_fd};
 use crate::running::descendants::{Children, Process, descendants, signal_all};
 use crate::signals::Signals;
 
 /// Hidden subcommand by which `tenure` starts itself as the supervisor.
-pub const VERB: &str = "__supervise";
+pub const SUBCOMMAND: &str = "__supervise";
 
 /// Name of this process in process lists. It does not contain `tenure`, so that `pkill tenure` does
 /// not match it.
@@ -72,17 +72,19 @@ impl Supervise {
 
         let connect = || {
             let socket = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
-            let stdin = take_over(&socket)?;
+            let stdin = receive_fd(&socket)?;
             Ok((Control::new(socket)?, stdin))
         };
         let (mut control, stdin) = connect()
             .map_err(|error: std::io::Error| Failure::failed(format!("cannot reach the parent: {error}")))?;
 
         // `tenure` may be paused at any point, so the command never runs without a deadline.
-        let mut grant = Limit::NONE;
+        let mut grant = Deadlines::NONE;
         if self.await_deadline {
             match control.next().await {
-                Some(Order::Until { stop, kill }) if now() < stop => grant = Limit { stop, kill, ..grant },
+                Some(Instruction::Deadline { stop, kill }) if now() < stop => {
+                    grant = Deadlines { stop, kill, ..grant }
+                }
                 _ => {
                     control.send(&Report::Expired);
                     return Ok(1);
@@ -90,10 +92,14 @@ impl Supervise {
             }
         }
 
-        let mut command = Command::new(leash::this_program()?);
-        command.arg(leash::VERB).arg(getpid().as_raw_nonzero().to_string()).arg("--").args(&self.command);
+        let mut command = Command::new(exec::current_executable()?);
+        command
+            .arg(exec::SUBCOMMAND)
+            .arg(getpid().as_raw_nonzero().to_string())
+            .arg("--")
+            .args(&self.command);
         std::os::unix::process::CommandExt::process_group(&mut command, self.group);
-        let child = command.stdin(Stdio::from(stdin)).spawn().map_err(leash::not_spawned)?;
+        let child = command.stdin(Stdio::from(stdin)).spawn().map_err(exec::spawn_failure)?;
 
         let supervisor = Supervisor {
             control,
@@ -104,8 +110,8 @@ impl Supervise {
             keep_background: self.keep_background,
             code: None,
             grant,
-            background: Limit::NONE,
-            killing: None,
+            background: Deadlines::NONE,
+            killing_since: None,
         };
         Ok(supervisor.run().await)
     }
@@ -113,21 +119,21 @@ impl Supervise {
 
 /// The times at which processes are asked to stop and are killed.
 #[derive(Clone, Copy)]
-struct Limit {
+struct Deadlines {
     stop: Duration,
     kill: Duration,
     stopped: bool,
 }
 
-impl Limit {
-    const NONE: Limit = Limit { stop: Duration::MAX, kill: Duration::MAX, stopped: false };
+impl Deadlines {
+    const NONE: Deadlines = Deadlines { stop: Duration::MAX, kill: Duration::MAX, stopped: false };
 
     fn next(&self) -> Duration {
         if self.stopped { self.kill } else { self.stop.min(self.kill) }
     }
 
     /// Returns whether the processes must be asked to stop now. Returns true only once.
-    fn stops(&mut self, now: Duration) -> bool {
+    fn take_stop_due(&mut self, now: Duration) -> bool {
         let due = !self.stopped && now >= self.stop;
         self.stopped |= due;
         due
@@ -146,26 +152,26 @@ struct Supervisor {
     /// The command's exit code, or `None` while it runs.
     code: Option<u8>,
     /// Limit of the grant: the times until which the command may run.
-    grant: Limit,
+    grant: Deadlines,
     /// Limit for background processes, set once the command has ended.
-    background: Limit,
+    background: Deadlines,
     /// Time at which killing began.
-    killing: Option<Duration>,
+    killing_since: Option<Duration>,
 }
 
 impl Supervisor {
     async fn run(mut self) -> u8 {
         loop {
             // A steady stream of ending orphans would otherwise keep the timer from firing.
-            if self.next_look() <= now() {
-                self.look();
+            if self.next_check() <= now() {
+                self.enforce_deadlines();
             }
 
-            let pause = self.next_look().saturating_sub(now()).min(SLEEP_MAX);
+            let pause = self.next_check().saturating_sub(now()).min(SLEEP_MAX);
             tokio::select! {
                 biased;
                 instruction = self.control.next(), if self.connected => match instruction {
-                    Some(instruction) => self.obey(instruction),
+                    Some(instruction) => self.handle(instruction),
                     None => {
                         self.connected = false;
                         self.kill();
@@ -174,34 +180,34 @@ impl Supervisor {
                 exited = self.children.next() => match exited {
                     Some(exited) if exited.pid == self.command => {
                         self.code = Some(exited.code());
-                        if self.keep_background && self.killing.is_none() && !self.grant.stopped {
+                        if self.keep_background && self.killing_since.is_none() && !self.grant.stopped {
                             return exited.code();
                         }
                         let stop = now() + BACKGROUND_WAIT;
-                        self.background = Limit { stop, kill: stop + BACKGROUND_STOP, stopped: false };
+                        self.background = Deadlines { stop, kill: stop + BACKGROUND_STOP, stopped: false };
                     }
                     Some(_) => {}
                     None => return self.code.unwrap_or(1),
                 },
-                () = tokio::time::sleep(pause) => self.look(),
+                () = tokio::time::sleep(pause) => self.enforce_deadlines(),
             }
         }
     }
 
-    fn obey(&mut self, instruction: Order) {
+    fn handle(&mut self, instruction: Instruction) {
         match instruction {
-            Order::Signal(signal) => self.pass_on(signal),
-            Order::Until { stop, kill } => {
-                self.grant = Limit { stop, kill, stopped: self.grant.stopped };
-                self.look();
+            Instruction::Signal(signal) => self.forward_signal(signal),
+            Instruction::Deadline { stop, kill } => {
+                self.grant = Deadlines { stop, kill, stopped: self.grant.stopped };
+                self.enforce_deadlines();
             }
-            Order::Kill => self.kill(),
+            Instruction::Kill => self.kill(),
         }
     }
 
     /// Signals the command, or its process group if it has its own. Once the command has ended,
     /// signals the remaining descendants.
-    fn pass_on(&self, signal: Signal) {
+    fn forward_signal(&self, signal: Signal) {
         // The process ID belongs to the command until it is reaped. An error because it has just
         // ended does not matter.
         let _ = match self.code {
@@ -214,28 +220,28 @@ impl Supervisor {
         };
     }
 
-    fn next_look(&self) -> Duration {
-        match self.killing {
+    fn next_check(&self) -> Duration {
+        match self.killing_since {
             Some(_) => now() + KILL_INTERVAL,
             None => self.grant.next().min(self.background.next()),
         }
     }
 
     /// Stops or kills the processes if a deadline has passed.
-    fn look(&mut self) {
+    fn enforce_deadlines(&mut self) {
         let now = now();
-        let expires = self.grant.stops(now);
+        let expires = self.grant.take_stop_due(now);
         if expires {
             self.control.send(&Report::Expired);
         }
 
-        if self.killing.is_some() || now >= self.grant.kill || now >= self.background.kill {
+        if self.killing_since.is_some() || now >= self.grant.kill || now >= self.background.kill {
             return self.kill();
         }
         if expires {
             stop_all();
         }
-        if self.background.stops(now) {
+        if self.background.take_stop_due(now) {
             let remaining = list(&descendants());
             let text = format!("the command has exited; stopping its background processes: {remaining}");
             self.control.send(&Report::Warning(text));
@@ -247,11 +253,11 @@ impl Supervisor {
     /// is left.
     fn kill(&mut self) {
         let denied = signal_all(Signal::KILL);
-        if self.killing.is_none() && !denied.is_empty() {
+        if self.killing_since.is_none() && !denied.is_empty() {
             let text = format!("cannot kill processes of another user: {}", list(&denied));
             self.control.send(&Report::Warning(text));
         }
-        self.killing.get_or_insert_with(now);
+        self.killing_since.get_or_insert_with(now);
     }
 }
 

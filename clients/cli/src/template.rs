@@ -19,7 +19,7 @@ use crate::ls;
 
 /// A value that a template uses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Need {
+pub enum Dependency {
     Key(String),
     /// All keys with a prefix.
     Keys(String),
@@ -27,27 +27,31 @@ pub enum Need {
     Leader(String),
 }
 
-pub type Known = BTreeMap<Need, Value>;
+pub type ResolvedValues = BTreeMap<Dependency, Value>;
 
-type Function = (&'static str, fn(String) -> Need);
+type Function = (&'static str, fn(String) -> Dependency);
 
 /// The functions of templates.
-const FUNCTIONS: [Function; 4] =
-    [("key", Need::Key), ("keys", Need::Keys), ("service", Need::Service), ("leader", Need::Leader)];
+const FUNCTIONS: [Function; 4] = [
+    ("key", Dependency::Key),
+    ("keys", Dependency::Keys),
+    ("service", Dependency::Service),
+    ("leader", Dependency::Leader),
+];
 
 /// The result of rendering a template.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Rendered {
     Text(String),
     /// These values must be known first. There may be more.
-    Lacking(BTreeSet<Need>),
+    Missing(BTreeSet<Dependency>),
     Failed(String),
 }
 
 /// Renders a template with the known values.
-pub fn render(source: &str, known: &Known) -> Rendered {
+pub fn render(source: &str, known: &ResolvedValues) -> Rendered {
     let known = Arc::new(known.clone());
-    let missing: Arc<Mutex<BTreeSet<Need>>> = Arc::default();
+    let missing: Arc<Mutex<BTreeSet<Dependency>>> = Arc::default();
     let mut environment = Environment::new();
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
     environment.set_auto_escape_callback(|_| AutoEscape::None);
@@ -69,9 +73,9 @@ pub fn render(source: &str, known: &Known) -> Rendered {
     let missing = std::mem::take(&mut *missing.lock());
     match result {
         // An unknown value may have ended the rendering early.
-        _ if !missing.is_empty() => Rendered::Lacking(missing),
+        _ if !missing.is_empty() => Rendered::Missing(missing),
         Ok(text) => Rendered::Text(text),
-        Err(error) => Rendered::Failed(explained(source, &error)),
+        Err(error) => Rendered::Failed(describe_error(source, &error)),
     }
 }
 
@@ -84,7 +88,7 @@ fn syntax() -> SyntaxConfig {
 }
 
 /// Formats a template error with its line number and source line.
-fn explained(source: &str, error: &Error) -> String {
+fn describe_error(source: &str, error: &Error) -> String {
     let number = error.line().unwrap_or_default();
     let line = source.lines().nth(number.saturating_sub(1)).unwrap_or_default().trim();
     match error.kind() {
@@ -95,35 +99,35 @@ fn explained(source: &str, error: &Error) -> String {
     }
 }
 
-impl Need {
+impl Dependency {
     /// Returns the key to watch, and whether all keys that begin with it count.
-    pub fn watched(&self) -> (Vec<u8>, bool) {
+    pub fn watch_key(&self) -> (Vec<u8>, bool) {
         match self {
-            Need::Key(key) => (key.clone().into_bytes(), false),
-            Need::Keys(prefix) => (prefix.clone().into_bytes(), true),
-            Need::Service(name) => (Root::server().below(&["registry", name]).0, true),
-            Need::Leader(name) => (Root::server().below(&["election", name, "term"]).0, true),
+            Dependency::Key(key) => (key.clone().into_bytes(), false),
+            Dependency::Keys(prefix) => (prefix.clone().into_bytes(), true),
+            Dependency::Service(name) => (Root::server().below(&["registry", name]).0, true),
+            Dependency::Leader(name) => (Root::server().below(&["election", name, "term"]).0, true),
         }
     }
 
     /// Reads the value; undefined, if there is none.
     pub async fn read(&self, client: &Client) -> Result<Value, Failure> {
         match self {
-            Need::Key(key) => {
+            Dependency::Key(key) => {
                 let response = client.kv().get(key).await?;
                 Ok(response.first().map_or(Value::UNDEFINED, |record| text(&record.value)))
             }
-            Need::Keys(prefix) => {
+            Dependency::Keys(prefix) => {
                 let response = client.kv().get(prefix).prefix().await?;
                 let strip_prefix = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
                 let values =
                     response.pairs.iter().map(|record| (strip_prefix(&record.key), text(&record.value)));
                 Ok(values.collect::<BTreeMap<_, _>>().into())
             }
-            Need::Service(name) => instances(client, name).await,
-            Need::Leader(name) => {
+            Dependency::Service(name) => instances(client, name).await,
+            Dependency::Leader(name) => {
                 let request = ElectionLeaderRequest { name: name.clone(), detail: false };
-                let response = client.operate().election(request).await?;
+                let response = client.admin().election(request).await?;
                 let term = response.term.filter(|_| !response.vacant);
                 Ok(term.map_or(Value::UNDEFINED, |term| ls::value(&term).into()))
             }
@@ -143,7 +147,7 @@ async fn instances(client: &Client, service: &str) -> Result<Value, Failure> {
     let mut instances = Vec::new();
 
     loop {
-        let page = client.operate().lookup(request.clone()).await?;
+        let page = client.admin().lookup(request.clone()).await?;
         instances.extend(page.instances.iter().map(instance));
         request.after = page.next;
         if request.after.is_none() {
@@ -181,13 +185,13 @@ mod tests {
     #[test]
     fn render_reports_missing_dependencies() {
         let source = "{% for i in service(\"web\") %}{{ i.host }} {{ key(i.host) }}\n{% endfor %}";
-        let web = Need::Service("web".to_owned());
-        assert_eq!(render(source, &Known::new()), Rendered::Lacking([web.clone()].into()));
+        let web = Dependency::Service("web".to_owned());
+        assert_eq!(render(source, &ResolvedValues::new()), Rendered::Missing([web.clone()].into()));
 
         let instance = Value::from(BTreeMap::from([("host", Value::from("<a>"))]));
-        let mut known = Known::from([(web, Value::from(vec![instance]))]);
-        let key = Need::Key("<a>".to_owned());
-        assert_eq!(render(source, &known), Rendered::Lacking([key.clone()].into()));
+        let mut known = ResolvedValues::from([(web, Value::from(vec![instance]))]);
+        let key = Dependency::Key("<a>".to_owned());
+        assert_eq!(render(source, &known), Rendered::Missing([key.clone()].into()));
 
         known.insert(key, "1".into());
         assert_eq!(render(source, &known), Rendered::Text("<a> 1\n".to_owned()));
@@ -195,7 +199,7 @@ mod tests {
 
     #[test]
     fn undefined_value_requires_a_default() {
-        let known = Known::from([(Need::Key("colour".to_owned()), Value::UNDEFINED)]);
+        let known = ResolvedValues::from([(Dependency::Key("colour".to_owned()), Value::UNDEFINED)]);
         assert_eq!(
             render("a\n{{ key(\"colour\") | default(\"blue\") }}\n", &known),
             Rendered::Text("a\nblue\n".to_owned())

@@ -16,8 +16,8 @@ use tenure_client::{Kv, Outcome};
 use self::grammar::{Keys, Operation};
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::keys::{Guarded, pair_json};
-use crate::output::{self, Format, say, say_json};
+use crate::keys::{GuardArgs, pair_json};
+use crate::output::{self, Format, print_json, print_line};
 
 const EXAMPLES: &str = "\
 Conditions: absent(KEY), present(KEY), or one of value(KEY), version(KEY), created(KEY),
@@ -53,7 +53,7 @@ pub struct Txn {
     #[arg(short, long, value_enum, default_value_t = Format::Table)]
     output: Format,
     #[command(flatten)]
-    guarded: Guarded,
+    guarded: GuardArgs,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -86,18 +86,26 @@ impl Txn {
         if self.output == Format::Json {
             let responses: Vec<Value> = outcome.responses.iter().map(response_json).collect();
             let json = json!({ "succeeded": outcome.succeeded, "revision": outcome.revision, "responses": responses });
-            return say_json(&json);
+            return print_json(&json);
         }
 
         for response in &outcome.responses {
             match &response.response {
                 Some(Response::ResponseRange(range)) => {
                     for pair in &range.kvs {
-                        say(&format!("{} = {}", output::text(&pair.key), output::text(&pair.value)))?;
+                        print_line(&format!(
+                            "{} = {}",
+                            output::escape_bytes(&pair.key),
+                            output::escape_bytes(&pair.value)
+                        ))?;
                     }
                 }
-                Some(Response::ResponseDeleteRange(result)) => say(&format!("{} removed", result.deleted))?,
-                Some(Response::ResponsePut(_)) => say(&format!("written at revision {}", outcome.revision))?,
+                Some(Response::ResponseDeleteRange(result)) => {
+                    print_line(&format!("{} removed", result.deleted))?
+                }
+                Some(Response::ResponsePut(_)) => {
+                    print_line(&format!("written at revision {}", outcome.revision))?
+                }
                 Some(Response::ResponseTxn(_)) | None => {}
             }
         }

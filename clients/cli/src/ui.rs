@@ -8,7 +8,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::say;
+use crate::output::print_line;
 
 const EXAMPLES: &str = "\
 Every member serves the console. Without a desktop session, the URL is only printed. To reach a
@@ -34,7 +34,7 @@ pub struct Ui {
 impl Ui {
     pub async fn run(self) -> Result<(), Failure> {
         let address = address(&self.endpoints.url().await?, self.name.as_deref());
-        say(&address)?;
+        print_line(&address)?;
         if !self.print && std::io::stdout().is_terminal() {
             open(&address);
         }

@@ -8,8 +8,8 @@ use tenure_client::proto::etcdserverpb::*;
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::login::ask_password;
-use crate::output::{self, Fact, Format, say};
+use crate::login::prompt_password;
+use crate::output::{self, Field, Format, print_line};
 use crate::role;
 use crate::running::warn;
 
@@ -31,21 +31,21 @@ Examples:
 #[command(after_help = AUTH)]
 pub enum Auth {
     /// Show whether authentication is enabled
-    Status(One),
+    Status(OutputArgs),
     /// Enable authentication; the user root must exist and have the role root
-    Enable(Here),
+    Enable(ConnectionArgs),
     /// Disable authentication
-    Disable(Here),
+    Disable(ConnectionArgs),
 }
 
 #[derive(Args)]
-pub struct Here {
+pub struct ConnectionArgs {
     #[command(flatten)]
     endpoints: Endpoints,
 }
 
 #[derive(Args)]
-pub struct One {
+pub struct OutputArgs {
     /// Output format
     #[arg(short, long, value_enum, default_value_t = Format::Table)]
     output: Format,
@@ -57,25 +57,25 @@ pub struct One {
 pub enum User {
     /// List all users
     #[command(visible_alias = "list")]
-    Ls(One),
+    Ls(OutputArgs),
     /// Show the roles and permissions of a user
-    Show(Named),
+    Show(ShowArgs),
     /// Add a user
     Add(Add),
     /// Remove a user and invalidate its tokens
     #[command(visible_alias = "rm")]
-    Remove(Name),
+    Remove(RemoveArgs),
     /// Change a user's password and invalidate its tokens
     #[command(alias = "passwd")]
     Password(Password),
     /// Grant a role to a user
-    Grant(WithRole),
+    Grant(UserRoleArgs),
     /// Revoke a role from a user
-    Revoke(WithRole),
+    Revoke(UserRoleArgs),
 }
 
 #[derive(Args)]
-pub struct Name {
+pub struct RemoveArgs {
     /// Name of the user
     name: String,
     #[command(flatten)]
@@ -83,15 +83,15 @@ pub struct Name {
 }
 
 #[derive(Args)]
-pub struct Named {
+pub struct ShowArgs {
     /// Name of the user
     name: String,
     #[command(flatten)]
-    one: One,
+    args: OutputArgs,
 }
 
 #[derive(Args)]
-pub struct WithRole {
+pub struct UserRoleArgs {
     /// Name of the user
     name: String,
     /// Name of the role
@@ -145,18 +145,18 @@ struct NewPassword {
 }
 
 /// Minimum length of a password that raises no warning.
-const SHORT: usize = 12;
+const RECOMMENDED_PASSWORD_LENGTH: usize = 12;
 
 impl NewPassword {
     /// Returns the new password, and whether it was generated and has to be printed.
-    fn take(self) -> Result<(String, bool), Failure> {
+    fn resolve(self) -> Result<(String, bool), Failure> {
         let password = match (self.new_password, self.ask) {
             (Some(password), _) => password,
-            (None, true) => ask_password("New password: ")?,
+            (None, true) => prompt_password("New password: ")?,
             (None, false) => return Ok((random_password(), true)),
         };
 
-        if password.chars().count() < SHORT {
+        if password.chars().count() < RECOMMENDED_PASSWORD_LENGTH {
             warn("the password is short and may be easy to guess");
         }
         Ok((password, false))
@@ -175,18 +175,18 @@ impl Auth {
             Auth::Status(args) => {
                 let status = args.endpoints.client()?.users().status(AuthStatusRequest {}).await?;
                 let fields = vec![
-                    Fact::new("enabled", "logins", status.enabled),
-                    Fact::new("revision", "changes of users", status.auth_revision),
+                    Field::new("enabled", "logins", status.enabled),
+                    Field::new("revision", "changes of users", status.auth_revision),
                 ];
                 output::print(args.output, fields)
             }
             Auth::Enable(args) => {
                 args.endpoints.client()?.users().enable(AuthEnableRequest {}).await?;
-                say("enabled: all requests now require authentication")
+                print_line("enabled: all requests now require authentication")
             }
             Auth::Disable(args) => {
                 args.endpoints.client()?.users().disable(AuthDisableRequest {}).await?;
-                say("disabled: all clients now have full access")
+                print_line("disabled: all clients now have full access")
             }
         }
     }
@@ -200,33 +200,33 @@ impl User {
                 let rows = users.iter().map(|name| vec![name.clone()]).collect();
                 output::print_all(args.output, &["USER"], rows, users.into())
             }
-            User::Show(Named { name, one: args }) => {
+            User::Show(ShowArgs { name, one: args }) => {
                 let users = args.endpoints.client()?.users();
                 show(&users, &name, args.output).await
             }
             User::Add(add) => add.run().await,
-            User::Remove(Name { name, endpoints }) => {
+            User::Remove(RemoveArgs { name, endpoints }) => {
                 endpoints.client()?.users().remove(AuthUserDeleteRequest { name }).await?;
-                say("removed")
+                print_line("removed")
             }
             User::Password(Password { name, password, endpoints }) => {
-                let (password, is_generated) = password.take()?;
+                let (password, is_generated) = password.resolve()?;
                 let change = AuthUserChangePasswordRequest {
                     name,
                     password: password.clone(),
                     ..AuthUserChangePasswordRequest::default()
                 };
                 endpoints.client()?.users().change_password(change).await?;
-                if is_generated { say(&password) } else { say("changed") }
+                if is_generated { print_line(&password) } else { print_line("changed") }
             }
-            User::Grant(WithRole { name, role, endpoints }) => {
+            User::Grant(UserRoleArgs { name, role, endpoints }) => {
                 let grant = AuthUserGrantRoleRequest { user: name, role };
                 endpoints.client()?.users().grant_role(grant).await?;
-                say("granted")
+                print_line("granted")
             }
-            User::Revoke(WithRole { name, role, endpoints }) => {
+            User::Revoke(UserRoleArgs { name, role, endpoints }) => {
                 endpoints.client()?.users().revoke_role(AuthUserRevokeRoleRequest { name, role }).await?;
-                say("revoked")
+                print_line("revoked")
             }
         }
     }
@@ -242,11 +242,11 @@ impl Add {
             self.password.new_password.get_or_insert_with(|| password.to_owned());
         }
 
-        let roles: Vec<(String, Option<role::Allowed>)> =
-            self.role.iter().map(|text| role::with_permission(text)).collect::<Result<_, _>>()?;
+        let roles: Vec<(String, Option<role::KeyPermission>)> =
+            self.role.iter().map(|text| role::parse_role_argument(text)).collect::<Result<_, _>>()?;
         let users = self.endpoints.client()?.users();
         let (password, is_generated) =
-            if self.no_password { (String::new(), false) } else { self.password.take()? };
+            if self.no_password { (String::new(), false) } else { self.password.resolve()? };
 
         let add = AuthUserAddRequest {
             name: self.name.clone(),
@@ -257,17 +257,17 @@ impl Add {
         users.add(add).await?;
         // Printed first, because a failure below must not lose it.
         if is_generated {
-            say(&password)?;
+            print_line(&password)?;
         }
 
         for (role, permission) in roles {
             if let Some(permission) = permission {
-                role::make(&users, &role).await?;
-                role::allow(&users, &role, permission).await?;
+                role::ensure_exists(&users, &role).await?;
+                role::grant_permission(&users, &role, permission).await?;
             }
             users.grant_role(AuthUserGrantRoleRequest { user: self.name.clone(), role }).await?;
         }
-        if is_generated { Ok(()) } else { say("added") }
+        if is_generated { Ok(()) } else { print_line("added") }
     }
 }
 
@@ -279,7 +279,7 @@ async fn show(users: &Users, name: &str, format: Format) -> Result<(), Failure> 
         match users.role(AuthRoleGetRequest { role: role.clone() }).await {
             Ok(response) => permissions.extend(response.perm.into_iter().map(|perm| (role.clone(), perm))),
             // The role `root` needs no record.
-            Err(_) if role == "root" => permissions.push((role.clone(), role::everything())),
+            Err(_) if role == "root" => permissions.push((role.clone(), role::full_access())),
             Err(error) => return Err(error.into()),
         }
     }
@@ -293,7 +293,7 @@ async fn show(users: &Users, name: &str, format: Format) -> Result<(), Failure> 
     });
 
     if format == Format::Table {
-        say(&format!("{}: {}", output::line(name), output::line(&roles.join(", "))))?;
+        print_line(&format!("{}: {}", output::escape(name), output::escape(&roles.join(", "))))?;
     }
     output::print_all(format, &["ROLE", "MAY", "KEYS"], rows, json)
 }
@@ -301,16 +301,18 @@ async fn show(users: &Users, name: &str, format: Format) -> Result<(), Failure> 
 #[derive(Args)]
 pub struct Whoami {
     #[command(flatten)]
-    one: One,
+    args: OutputArgs,
 }
 
 impl Whoami {
     pub async fn run(self) -> Result<(), Failure> {
-        let users = self.one.endpoints.client()?.users();
+        let users = self.args.endpoints.client()?.users();
         match users.whoami().await? {
-            Some(name) => show(&users, &name, self.one.output).await,
-            None if self.one.output == Format::Json => output::say_json(&json!({ "user": null })),
-            None => say("nobody: authentication is off, or neither a user nor a certificate was given"),
+            Some(name) => show(&users, &name, self.args.output).await,
+            None if self.args.output == Format::Json => output::print_json(&json!({ "user": null })),
+            None => {
+                print_line("nobody: authentication is off, or neither a user nor a certificate was given")
+            }
         }
     }
 }

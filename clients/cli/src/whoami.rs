@@ -11,25 +11,25 @@ const LABEL_BYTES_MAX: usize = 256;
 pub fn labels(command: &[OsString]) -> BTreeMap<String, String> {
     let words: Vec<_> = command.iter().map(|word| word.to_string_lossy()).collect();
     let mut labels = BTreeMap::new();
-    labels.insert("host".to_owned(), host());
+    labels.insert("host".to_owned(), hostname());
     labels.insert("pid".to_owned(), std::process::id().to_string());
-    labels.insert("command".to_owned(), cut(&words.join(" ")));
+    labels.insert("command".to_owned(), truncate_label(&words.join(" ")));
     labels
 }
 
-pub fn host() -> String {
-    cut(&rustix::system::uname().nodename().to_string_lossy())
+pub fn hostname() -> String {
+    truncate_label(&rustix::system::uname().nodename().to_string_lossy())
 }
 
 /// Returns the operator's name, which is recorded with forced changes.
 pub fn operator() -> String {
     let user = std::env::var("USER").unwrap_or_else(|_| "somebody".into());
-    cut(&format!("{user}@{}", host()))
+    truncate_label(&format!("{user}@{}", hostname()))
 }
 
 /// Returns a client's name for display: from its labels if it has any, otherwise the ID that it
 /// chose.
-pub fn show(labels: &BTreeMap<String, String>, id: &str) -> String {
+pub fn display_name(labels: &BTreeMap<String, String>, id: &str) -> String {
     match (labels.get("host"), labels.get("pid")) {
         (Some(host), Some(pid)) => format!("{host}:{pid}"),
         (Some(host), None) => format!("{host}/{id}"),
@@ -37,7 +37,7 @@ pub fn show(labels: &BTreeMap<String, String>, id: &str) -> String {
     }
 }
 
-fn cut(text: &str) -> String {
+fn truncate_label(text: &str) -> String {
     let mut end = text.len().min(LABEL_BYTES_MAX);
     while !text.is_char_boundary(end) {
         end -= 1;

@@ -8,16 +8,16 @@ use tenure_client::proto::tenure::v1::{ElectionLeaderResponse, InspectLockRespon
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::ls::{leader, value};
-use crate::output::{line, say};
-use crate::show::{inspect, leader_process, leading};
-use crate::{span, whoami};
+use crate::output::{escape, print_line};
+use crate::show::{inspect_election, inspect_lock, leader_process};
+use crate::{duration, whoami};
 
 const EXAMPLES: &str = "\
 Examples:
   tenure why jobs/nightly";
 
 /// Maximum number of holders that the paragraph names; there may be more.
-const NAMED_MAX: usize = 3;
+const LISTED_HOLDERS_MAX: usize = 3;
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -31,25 +31,25 @@ pub struct Why {
 impl Why {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
-        let lock = inspect(&client, &self.name).await?;
-        let election = leading(&client, &self.name).await?;
+        let lock = inspect_lock(&client, &self.name).await?;
+        let election = inspect_election(&client, &self.name).await?;
 
         let mut paragraphs = Vec::new();
         if election.term.is_some() || !election.candidates.is_empty() {
-            paragraphs.push(about_election(&self.name, &election));
+            paragraphs.push(explain_election(&self.name, &election));
         }
         // If the name is that of an election, a free lock of the same name is not mentioned.
         let delayed = lock.lock.as_ref().is_some_and(|lock| lock.delay.is_some() || !lock.revoked.is_empty());
         if paragraphs.is_empty() || !lock.holders.is_empty() || !lock.waiters.is_empty() || delayed {
-            paragraphs.push(about_lock(&self.name, &lock));
+            paragraphs.push(explain_lock(&self.name, &lock));
         }
 
-        let paragraphs: Vec<String> = paragraphs.iter().map(|text| line(text)).collect();
-        say(&paragraphs.join("\n"))
+        let paragraphs: Vec<String> = paragraphs.iter().map(|text| escape(text)).collect();
+        print_line(&paragraphs.join("\n"))
     }
 }
 
-fn about_lock(name: &str, state: &InspectLockResponse) -> String {
+fn explain_lock(name: &str, state: &InspectLockResponse) -> String {
     let summary = state.lock.clone().unwrap_or_default();
     let mut text = match &state.holders[..] {
         [] if !summary.revoked.is_empty() => format!("The lock {name} is not free yet."),
@@ -57,14 +57,14 @@ fn about_lock(name: &str, state: &InspectLockResponse) -> String {
             Some(delay) => format!(
                 "The lock {name} is in its lock delay, because {} was lost{}: free in {}.",
                 if delay.lost_owner_id.is_empty() { "a holder" } else { &delay.lost_owner_id },
-                because(&delay.reason),
-                span::left(delay.remaining_s)
+                reason_suffix(&delay.reason),
+                duration::format_seconds(delay.remaining_s)
             ),
             None => format!("The lock {name} is free."),
         },
         holders => {
-            let listed: Vec<String> = holders.iter().take(NAMED_MAX).map(holder).collect();
-            let more = holders.len().saturating_sub(NAMED_MAX);
+            let listed: Vec<String> = holders.iter().take(LISTED_HOLDERS_MAX).map(describe_holder).collect();
+            let more = holders.len().saturating_sub(LISTED_HOLDERS_MAX);
             let more = if more > 0 { format!(", and {more} more") } else { String::new() };
             let mode = match summary.mode() {
                 LockMode::Exclusive => "held".to_owned(),
@@ -77,18 +77,25 @@ fn about_lock(name: &str, state: &InspectLockResponse) -> String {
         }
     };
 
-    for holder in summary.revoked.iter().take(NAMED_MAX) {
-        text.push_str(&format!(" {}.", revoked(holder)));
+    for holder in summary.revoked.iter().take(LISTED_HOLDERS_MAX) {
+        text.push_str(&format!(" {}.", describe_revoked(holder)));
     }
     if let Some(request) = state.holders.iter().find_map(|holder| holder.release_requested.as_ref()) {
-        text.push_str(&format!(" {} has requested its release{}.", request.by, because(&request.reason)));
+        text.push_str(&format!(
+            " {} has requested its release{}.",
+            request.by,
+            reason_suffix(&request.reason)
+        ));
     }
 
     match &state.waiters[..] {
         [] => text.push_str(" There are no waiters."),
         [next, rest @ ..] => {
-            let client = whoami::show(&next.labels, &next.owner_id);
-            text.push_str(&format!(" Next is {client}, waiting for {}", span::ago(next.since_unix_ms)));
+            let client = whoami::display_name(&next.labels, &next.owner_id);
+            text.push_str(&format!(
+                " Next is {client}, waiting for {}",
+                duration::format_age(next.since_unix_ms)
+            ));
             match rest.len() {
                 0 => text.push('.'),
                 count => text.push_str(&format!(", and {count} behind it.")),
@@ -98,11 +105,11 @@ fn about_lock(name: &str, state: &InspectLockResponse) -> String {
     text
 }
 
-fn holder(holder: &LockHolder) -> String {
-    let client = whoami::show(&holder.labels, &holder.owner_id);
+fn describe_holder(holder: &LockHolder) -> String {
+    let client = whoami::display_name(&holder.labels, &holder.owner_id);
     let command = holder.labels.get("command").map(|command| format!(" (`{command}`)")).unwrap_or_default();
-    let since = span::ago(holder.since_unix_ms);
-    let remaining = span::left(holder.remaining_s);
+    let since = duration::format_age(holder.since_unix_ms);
+    let remaining = duration::format_seconds(holder.remaining_s);
     format!(
         "{client}{command} for {since}, under token {}; if it is dead, it is free in {remaining}",
         holder.token
@@ -110,20 +117,24 @@ fn holder(holder: &LockHolder) -> String {
 }
 
 /// Explains why successors wait for a revoked holder.
-pub fn revoked(holder: &LockHolder) -> String {
-    let client = whoami::show(&holder.labels, &holder.owner_id);
-    let limit = if holder.remaining_s < 0 { "its TTL".to_owned() } else { span::left(holder.remaining_s) };
+pub fn describe_revoked(holder: &LockHolder) -> String {
+    let client = whoami::display_name(&holder.labels, &holder.owner_id);
+    let limit = if holder.remaining_s < 0 {
+        "its TTL".to_owned()
+    } else {
+        duration::format_seconds(holder.remaining_s)
+    };
     format!(
         "Token {} of {client} was revoked; successors wait until it has stopped, at most {limit}",
         holder.token
     )
 }
 
-fn because(reason: &str) -> String {
+fn reason_suffix(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!(" ({reason})") }
 }
 
-fn about_election(name: &str, state: &ElectionLeaderResponse) -> String {
+fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
     let mut text = match state.term.as_ref().filter(|_| !state.vacant) {
         Some(term) => {
             let value = value(term);

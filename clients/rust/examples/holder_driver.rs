@@ -37,7 +37,7 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
             ("close", _) => drop(spawn_local(owners.remove(&client).ok_or("unknown client")?.close())),
             ("start", _) => {
                 let (sender, operations) = mpsc::channel(16);
-                let job = Job { id: id.clone(), linger: seconds(&command["linger"]), orders: operations };
+                let job = Job { id: id.clone(), linger: seconds(&command["linger"]), operations };
                 let task = spawn_local(run(owners[&client].clone(), command, job));
                 jobs.insert(id.clone(), (sender, task.abort_handle()));
                 spawn_local(async move { emit(&id, "done", json!({ "text": format!("{:?}", task.await) })) });
@@ -83,7 +83,7 @@ impl Owner {
 struct Job {
     id: String,
     linger: Duration,
-    orders: mpsc::Receiver<String>,
+    operations: mpsc::Receiver<String>,
 }
 
 async fn run(owner: Arc<Owner>, command: Value, job: Job) -> Result<(), Error> {
@@ -159,7 +159,7 @@ impl Work {
         while self.lost_at.is_none_or(|lost_at| now() < lost_at + self.job.linger) {
             self.tick(held);
             tokio::select! {
-                operation = self.job.orders.recv() => return operation.filter(|operation| operation != "finish"),
+                operation = self.job.operations.recv() => return operation.filter(|operation| operation != "finish"),
                 _ = &mut release_request, if !was_requested => {
                     was_requested = true;
                     emit(&self.job.id, "asked", json!({}));

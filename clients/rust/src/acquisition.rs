@@ -10,7 +10,7 @@ use tenure_proto::tenure::v1::{
 use tokio::task::JoinHandle;
 
 use crate::backoff::Backoff;
-use crate::client::Repeat;
+use crate::client::Retry;
 use crate::election::elections;
 use crate::error::Error;
 use crate::grant::Grant;
@@ -57,7 +57,7 @@ impl Acquisition {
     /// Starts an acquisition. A candidacy first waits for the end of another one with the same
     /// identity, because the server cannot keep two apart.
     pub async fn begin(identity: Identity, owns_session: bool) -> Result<Acquisition, Error> {
-        let registered = identity.session.life().wait_for(|ledger| {
+        let registered = identity.session.core().wait_for(|ledger| {
             let candidacy = identity.candidacy();
             if candidacy.as_ref().is_some_and(|candidacy| ledger.candidacies.contains(candidacy)) {
                 return None;
@@ -69,7 +69,7 @@ impl Acquisition {
         let (id, tracked) = registered.await?;
 
         if tracked {
-            identity.session.life().needs_reports.notify_one();
+            identity.session.core().needs_reports.notify_one();
         }
         Ok(Acquisition {
             identity,
@@ -97,7 +97,7 @@ impl Acquisition {
     }
 
     /// Returns the state in the session's latest report, or `None` if it is not listed.
-    pub fn listed(&self, ledger: &Ledger) -> Option<ReportedState> {
+    pub fn reported_state(&self, ledger: &Ledger) -> Option<ReportedState> {
         ledger.reported(self.id).map(|entry| entry.state())
     }
 
@@ -106,7 +106,7 @@ impl Acquisition {
     pub fn accept(&mut self, token: i64, guard: Option<Guard>) -> Result<Held, Error> {
         let grant = self.held.as_ref().map_or_else(|| Grant::new(token), |held| held.grant().clone());
         grant.update(|status| status.token = token);
-        self.session().life().ledger.lock().record(self.id, &grant);
+        self.session().core().ledger.lock().record(self.id, &grant);
 
         let held = Held::new(self.identity.clone(), Guard { token, ..guard.unwrap_or_default() }, grant);
         held.check()?;
@@ -158,7 +158,7 @@ impl Acquisition {
         if let Some(token) = token {
             self.is_settled = self.release(token).await?;
         }
-        if !self.is_settled && !self.session().life().is_closed_on_server() {
+        if !self.is_settled && !self.session().core().is_closed_on_server() {
             self.leave().await?;
             self.is_settled = true;
         }
@@ -184,13 +184,13 @@ impl Acquisition {
                     acquisition_id: self.wire_id(),
                 };
                 let send = |channel, request| async move { locks(channel).release(request).await };
-                let response = session.client().call(Repeat::Harmless, request, send).await?;
+                let response = session.client().call(Retry::Idempotent, request, send).await?;
                 Ok(response.outcome() == ReleaseOutcome::Released)
             }
             Kind::Term => {
                 let request = ElectionResignRequest { name, token, ..ElectionResignRequest::default() };
                 let send = |channel, request| async move { elections(channel).resign(request).await };
-                let response = session.client().call(Repeat::Harmless, request, send).await?;
+                let response = session.client().call(Retry::Idempotent, request, send).await?;
                 // RESIGNED also confirms another caller's Resign with `stand_again`, which keeps
                 // a tracked acquisition alive.
                 Ok(response.outcome() == ResignOutcome::Resigned && !self.tracked)
@@ -203,17 +203,17 @@ impl Acquisition {
         let Identity { session, kind, name, owner } = self.identity.clone();
 
         match kind {
-            _ if self.tracked => session.life().end_acquisitions(vec![self.id]).await,
+            _ if self.tracked => session.core().end_acquisitions(vec![self.id]).await,
             Kind::Lock => {
                 let request =
                     LeaveLockRequest { names: vec![name], session_id: session.id(), owner_id: owner };
                 let send = |channel, request| async move { locks(channel).leave(request).await };
-                session.client().call(Repeat::Harmless, request, send).await.map(drop)
+                session.client().call(Retry::Idempotent, request, send).await.map(drop)
             }
             Kind::Term => {
                 let request = WithdrawRequest { name, session_id: session.id(), candidate_id: owner };
                 let send = |channel, request| async move { elections(channel).withdraw(request).await };
-                session.client().call(Repeat::Harmless, request, send).await.map(drop)
+                session.client().call(Retry::Idempotent, request, send).await.map(drop)
             }
         }
     }
@@ -232,7 +232,7 @@ impl Acquisition {
             if !error.is_transient() || self.session().remaining_at_server().is_zero() {
                 return;
             }
-            tokio::time::sleep(backoff.pause()).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 }
@@ -248,11 +248,11 @@ impl Drop for Acquisition {
                 ends_on_drop: false,
                 ..*self
             };
-            self.session().life().runtime.spawn(cleanup.end_in_background(token));
+            self.session().core().runtime.spawn(cleanup.end_in_background(token));
             return;
         }
 
-        let life = self.session().life();
+        let life = self.session().core();
         life.ledger.lock().finish(self.id);
         if let Some(candidacy) = self.identity.candidacy() {
             life.update(|ledger| ledger.candidacies.remove(&candidacy));

@@ -5,7 +5,7 @@ use std::net::Ipv6Addr;
 use crate::error::Error;
 
 /// Default port on which members serve clients.
-const PORT: u16 = 2379;
+const DEFAULT_PORT: u16 = 2379;
 
 /// Splits a list of addresses at commas and white space.
 pub(crate) fn split(addresses: &str) -> impl Iterator<Item = &str> {
@@ -34,7 +34,7 @@ pub fn url(address: &str, tls: bool) -> Result<String, Error> {
         _ => (rest.to_owned(), None),
     };
     let port = match port {
-        None => PORT,
+        None => DEFAULT_PORT,
         Some(port) => match port.parse() {
             Ok(port @ 1..) => port,
             _ => return Err(invalid("the port must be a number from 1 to 65535")),

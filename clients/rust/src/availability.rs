@@ -11,7 +11,7 @@ use crate::client::Client;
 use crate::login::Channel;
 
 /// Time limit for each response.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The number of members that answer, and whether they have a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl Client {
         let responding: BTreeSet<u64> = responses.iter().flatten().map(member_id).collect();
         let members = members(channels[first].clone()).await;
         let others = members.iter().filter(|member| !responding.contains(&member.id));
-        let others = futures::future::join_all(others.map(|member| self.reach(member))).await;
+        let others = futures::future::join_all(others.map(|member| self.member_status(member))).await;
 
         let statuses: Vec<&StatusResponse> = responses.iter().chain(&others).flatten().collect();
         let responding = statuses.iter().map(|status| member_id(status)).collect::<BTreeSet<_>>().len();
@@ -48,14 +48,14 @@ impl Client {
     }
 
     /// Asks a member for its status, at the first client URL that it advertises.
-    async fn reach(&self, member: &Member) -> Option<StatusResponse> {
+    async fn member_status(&self, member: &Member) -> Option<StatusResponse> {
         status(self.channel_to(member.client_urls.first()?)?).await
     }
 }
 
 async fn status(channel: Channel) -> Option<StatusResponse> {
     let mut client = MaintenanceClient::new(channel);
-    let response = tokio::time::timeout(ANSWER_MAX, client.status(StatusRequest {})).await;
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.status(StatusRequest {})).await;
     Some(response.ok()?.ok()?.into_inner())
 }
 
@@ -63,7 +63,7 @@ async fn status(channel: Channel) -> Option<StatusResponse> {
 async fn members(channel: Channel) -> Vec<Member> {
     let mut client = ClusterClient::new(channel);
     let request = client.member_list(MemberListRequest { linearizable: false });
-    match tokio::time::timeout(ANSWER_MAX, request).await {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, request).await {
         Ok(Ok(response)) => response.into_inner().members,
         _ => Vec::new(),
     }

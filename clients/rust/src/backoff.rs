@@ -3,25 +3,25 @@
 
 use std::time::Duration;
 
-const FIRST: Duration = Duration::from_millis(50);
-const MOST: Duration = Duration::from_secs(2);
+const INITIAL_LIMIT: Duration = Duration::from_millis(50);
+const MAX_LIMIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug)]
 pub struct Backoff {
-    bound: Duration,
+    limit: Duration,
 }
 
 impl Default for Backoff {
     fn default() -> Backoff {
-        Backoff { bound: FIRST }
+        Backoff { limit: INITIAL_LIMIT }
     }
 }
 
 impl Backoff {
     /// Returns a random delay. Its limit is 50 ms at first and doubles with each call, up to 2 s.
-    pub fn pause(&mut self) -> Duration {
-        let delay = self.bound.mul_f64(rand::random_range(0.0..1.0));
-        self.bound = (self.bound * 2).min(MOST);
+    pub fn next_delay(&mut self) -> Duration {
+        let delay = self.limit.mul_f64(rand::random_range(0.0..1.0));
+        self.limit = (self.limit * 2).min(MAX_LIMIT);
         delay
     }
 }
@@ -34,8 +34,8 @@ mod tests {
     fn delays_stay_within_the_growing_limit() {
         let mut backoff = Backoff::default();
         for exponent in 0..12 {
-            let limit = (FIRST * (1 << exponent)).min(MOST);
-            assert!(backoff.pause() <= limit);
+            let limit = (INITIAL_LIMIT * (1 << exponent)).min(MAX_LIMIT);
+            assert!(backoff.next_delay() <= limit);
         }
     }
 }

@@ -10,11 +10,11 @@ use tenure_proto::tenure::v1::{Instance, Registration};
 
 /// Number of requests in flight from this client, by service and id.
 #[derive(Clone, Default)]
-pub(crate) struct Balance {
-    under_way: Arc<Mutex<HashMap<(String, String), u32>>>,
+pub(crate) struct Balancer {
+    in_flight: Arc<Mutex<HashMap<(String, String), u32>>>,
 }
 
-impl Balance {
+impl Balancer {
     pub fn pick(&self, instances: &[Instance]) -> Option<Picked> {
         let eligible: Vec<&Instance> = instances
             .iter()
@@ -27,7 +27,7 @@ impl Balance {
             _ => (eligible[draw()], eligible[draw()]),
         };
 
-        let mut in_flight = self.under_way.lock();
+        let mut in_flight = self.in_flight.lock();
         let load = |instance: &Instance| {
             let count = in_flight.get(&key(instance)).copied().unwrap_or_default();
             f64::from(count + 1) / f64::from(instance.weight)
@@ -35,7 +35,7 @@ impl Balance {
         let chosen = if load(second) < load(first) { second } else { first };
 
         *in_flight.entry(key(chosen)).or_default() += 1;
-        Some(Picked { instance: chosen.clone(), balance: self.clone() })
+        Some(Picked { instance: chosen.clone(), balancer: self.clone() })
     }
 }
 
@@ -50,7 +50,7 @@ fn key(instance: &Instance) -> (String, String) {
 /// is dropped.
 pub struct Picked {
     instance: Instance,
-    balance: Balance,
+    balancer: Balancer,
 }
 
 impl Picked {
@@ -66,7 +66,7 @@ impl Picked {
 
 impl Drop for Picked {
     fn drop(&mut self) {
-        let mut in_flight = self.balance.under_way.lock();
+        let mut in_flight = self.balancer.in_flight.lock();
         let key = key(&self.instance);
         if let Some(count) = in_flight.get_mut(&key) {
             *count -= 1;
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn pick_spreads_load_by_weight_and_requests_in_flight() {
-        let balancer = Balance::default();
+        let balancer = Balancer::default();
         assert!(balancer.pick(&[]).is_none());
         assert!(balancer.pick(&[instance("out", 0)]).is_none());
 
@@ -99,6 +99,6 @@ mod tests {
         assert!(picks.iter().all(|picked| picked.registration().id != "out"));
 
         drop(picks);
-        assert!(balancer.under_way.lock().is_empty());
+        assert!(balancer.in_flight.lock().is_empty());
     }
 }

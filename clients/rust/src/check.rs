@@ -51,7 +51,7 @@ impl Default for CheckTimes {
 #[derive(Clone)]
 pub(crate) struct Check {
     times: CheckTimes,
-    ask: Arc<dyn Fn() -> BoxFuture<'static, CheckResult> + Send + Sync>,
+    probe: Arc<dyn Fn() -> BoxFuture<'static, CheckResult> + Send + Sync>,
 }
 
 impl Check {
@@ -60,23 +60,23 @@ impl Check {
         A: Future<Output = R> + Send + 'static,
         R: Into<CheckResult> + 'static,
     {
-        Check { times, ask: Arc::new(move || probe().map(Into::into).boxed()) }
+        Check { times, probe: Arc::new(move || probe().map(Into::into).boxed()) }
     }
 
     /// Checks for as long as it is polled, and reports changes of the health.
     pub async fn run(self, report: impl Fn(CheckResult)) {
-        let mut tracker = Judge::new(self.times.failures);
+        let mut tracker = HealthTracker::new(self.times.failures);
         let mut ticker = interval(self.times.every.max(Duration::from_millis(1)));
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
             ticker.tick().await;
-            let check = AssertUnwindSafe(async { (self.ask)().await }).catch_unwind();
+            let check = AssertUnwindSafe(async { (self.probe)().await }).catch_unwind();
             let check = check.map(|result| result.unwrap_or_else(|_| Err("the check panicked").into()));
             let result = timeout(self.times.timeout, check).await;
 
             let timed_out = || Err(format!("timed out after {:?}", self.times.timeout)).into();
-            if let Some(changed) = tracker.hear(result.unwrap_or_else(|_| timed_out())) {
+            if let Some(changed) = tracker.record(result.unwrap_or_else(|_| timed_out())) {
                 report(changed);
             }
         }
@@ -85,19 +85,19 @@ impl Check {
 
 /// Decides when results change the reported health. One that passes counts at once, others only
 /// after enough of them in a row.
-struct Judge {
+struct HealthTracker {
     failures_max: u32,
     failures: u32,
     health: Health,
 }
 
-impl Judge {
-    fn new(failures_max: u32) -> Judge {
-        Judge { failures_max, failures: 0, health: Health::Starting }
+impl HealthTracker {
+    fn new(failures_max: u32) -> HealthTracker {
+        HealthTracker { failures_max, failures: 0, health: Health::Starting }
     }
 
     /// Returns the new health if it has changed.
-    fn hear(&mut self, mut result: CheckResult) -> Option<CheckResult> {
+    fn record(&mut self, mut result: CheckResult) -> Option<CheckResult> {
         self.failures = if result.health == Health::Passing { 0 } else { self.failures.saturating_add(1) };
         let is_confirmed = self.failures == 0 || self.failures >= self.failures_max;
         if !is_confirmed || result.health == self.health {
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn flapping_target_is_reported_only_after_repeated_failures() {
-        let mut tracker = Judge::new(3);
+        let mut tracker = HealthTracker::new(3);
         let failing = || CheckResult::from(Err("x".repeat(500)));
         let results = [
             failing(),
@@ -137,15 +137,18 @@ mod tests {
         ];
 
         let reported: Vec<_> =
-            results.map(|result| tracker.hear(result).map(|reported| reported.health)).into();
+            results.map(|result| tracker.record(result).map(|reported| reported.health)).into();
 
         let mut expected = vec![None; 9];
         (expected[1], expected[7]) = (Some(Health::Passing), Some(Health::Critical));
         assert_eq!(reported, expected);
-        assert_eq!(tracker.hear(passing()), Some(passing()));
+        assert_eq!(tracker.record(passing()), Some(passing()));
 
-        let note =
-            [failing(), failing(), failing()].map(|result| tracker.hear(result)).into_iter().flatten().next();
+        let note = [failing(), failing(), failing()]
+            .map(|result| tracker.record(result))
+            .into_iter()
+            .flatten()
+            .next();
         assert_eq!(note.unwrap().note.len(), NOTE_MAX);
     }
 

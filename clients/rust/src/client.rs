@@ -15,7 +15,7 @@ use crate::error::{Error, Fault};
 use crate::lifecycle::Lifecycle;
 use crate::login::{Channel, Login};
 use crate::options::Options;
-use crate::pool::{Pool, Turn};
+use crate::pool::{Pool, Route};
 
 /// A connection to a cluster. Clones share it.
 ///
@@ -40,11 +40,11 @@ struct Shared {
 
 /// The condition under which a call may be sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Repeat {
+pub(crate) enum Retry {
     /// Always: the call is a read or an idempotent write.
-    Harmless,
+    Idempotent,
     /// Only if the previous attempt was certainly not executed.
-    IfNotDone,
+    IfNotExecuted,
 }
 
 /// The status that one member reports about itself.
@@ -88,7 +88,7 @@ impl Client {
     /// Replaces the token by a new one.
     pub(crate) async fn log_in(&self) -> Result<(), Error> {
         let send = |channel: Channel| async move { channel.log_in(channel.token()).await.map(Response::new) };
-        self.open(send).await.map(drop)
+        self.open_stream(send).await.map(drop)
     }
 
     /// Returns the members' addresses as they were given.
@@ -142,20 +142,20 @@ impl Client {
     }
 
     /// Sends a request and returns the response.
-    pub(crate) async fn call<M, T, F, A>(&self, retry: Repeat, message: M, send: F) -> Result<T, Error>
+    pub(crate) async fn call<M, T, F, A>(&self, retry: Retry, message: M, send: F) -> Result<T, Error>
     where
         M: Clone,
         F: Fn(Channel, Request<M>) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        self.wait(Duration::ZERO, retry, message, send).await
+        self.call_with_wait(Duration::ZERO, retry, message, send).await
     }
 
     /// Like `call`, for a request that the server may hold for up to `max_wait` before it answers.
-    pub(crate) async fn wait<M, T, F, A>(
+    pub(crate) async fn call_with_wait<M, T, F, A>(
         &self,
         max_wait: Duration,
-        retry: Repeat,
+        retry: Retry,
         message: M,
         send: F,
     ) -> Result<T, Error>
@@ -164,7 +164,7 @@ impl Client {
         F: Fn(Channel, Request<M>) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        self.attempts(retry, max_wait, |channel, timeout| {
+        self.call_with_retries(retry, max_wait, |channel, timeout| {
             let mut request = Request::new(message.clone());
             request.set_timeout(timeout);
             send(channel, request)
@@ -175,23 +175,23 @@ impl Client {
 
     /// Like `call`, for a response that is an endless stream. The time limit applies to its start.
     /// Also returns the route to the member, for [`Client::receive`].
-    pub(crate) async fn open<T, F, A>(&self, send: F) -> Result<(Turn, T), Error>
+    pub(crate) async fn open_stream<T, F, A>(&self, send: F) -> Result<(Route, T), Error>
     where
         F: Fn(Channel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        self.attempts(Repeat::Harmless, Duration::ZERO, |channel, _| send(channel)).await
+        self.call_with_retries(Retry::Idempotent, Duration::ZERO, |channel, _| send(channel)).await
     }
 
     /// Sends a request to the current member once, with the time limit `timeout`. If the member does
     /// not answer, later calls go to the next one.
-    pub(crate) async fn once<T, F, A>(&self, timeout: Duration, send: F) -> Result<(Turn, T), Fault>
+    pub(crate) async fn call_once<T, F, A>(&self, timeout: Duration, send: F) -> Result<(Route, T), Fault>
     where
         F: Fn(Channel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
         let pool = self.pool();
-        let route = pool.turn();
+        let route = pool.route();
         let member = pool.member(route);
         let deadline = Moment::now().after(timeout);
 
@@ -207,7 +207,7 @@ impl Client {
                 pool.reached();
                 return Ok((route, response));
             }
-            Ok(Err(fault)) => fault.at(&member.address),
+            Ok(Err(fault)) => fault.with_address(&member.address),
             Err(_) => Fault::Lost(format!("{} did not respond within {timeout:.1?}", member.address)),
         };
 
@@ -218,7 +218,7 @@ impl Client {
                 pool.reconnect(route);
                 pool.abandon(route);
             }
-            _ => pool.leave(route),
+            _ => pool.fail_over(route),
         }
         if !matches!(fault, Fault::NotConnected(_)) {
             pool.reached();
@@ -232,7 +232,7 @@ impl Client {
         F: Fn(Channel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        let login_failed = |status| match Fault::of(&status) {
+        let login_failed = |status| match Fault::from_status(&status) {
             Fault::Lost(text) => Fault::NotDone(text),
             fault => fault,
         };
@@ -242,19 +242,19 @@ impl Client {
         match send(channel.clone()).await {
             Ok(response) => return Ok(response.into_inner()),
             Err(status) if self.shared.login.is_needed_after(&status) => {}
-            Err(status) => return Err(Fault::of(&status)),
+            Err(status) => return Err(Fault::from_status(&status)),
         }
 
         channel.log_in(token).await.map_err(login_failed)?;
-        send(channel).await.map(Response::into_inner).map_err(|status| self.fault(&status))
+        send(channel).await.map(Response::into_inner).map_err(|status| self.classify(&status))
     }
 
     /// Classifies a status. A refused auth token is not final if the client can log in.
-    fn fault(&self, status: &Status) -> Fault {
+    fn classify(&self, status: &Status) -> Fault {
         if self.shared.login.is_needed_after(status) {
             Fault::NotDone(status.message().to_owned())
         } else {
-            Fault::of(status)
+            Fault::from_status(status)
         }
     }
 
@@ -262,7 +262,7 @@ impl Client {
     /// abandoned, or it stayed silent until `deadline`. Cancel-safe.
     pub(crate) async fn receive<T>(
         &self,
-        (route, stream): &mut (Turn, Streaming<T>),
+        (route, stream): &mut (Route, Streaming<T>),
         deadline: Moment,
     ) -> Result<Option<T>, Error> {
         let fault = tokio::select! {
@@ -271,7 +271,7 @@ impl Client {
             message = stream.message() => match message {
                 Ok(Some(message)) => return Ok(Some(message)),
                 Ok(None) => Fault::Lost("the member ended the stream".into()),
-                Err(status) => self.fault(&status),
+                Err(status) => self.classify(&status),
             },
             () = self.pool().abandoned(*route) => return Ok(None),
             () = tokio::time::sleep(deadline.since(Moment::now())) => Fault::Lost("the stream timed out".into()),
@@ -281,11 +281,16 @@ impl Client {
         }
 
         tracing::debug!(member = self.pool().member(*route).address, ?fault, "reopening a stream");
-        self.pool().leave(*route);
+        self.pool().fail_over(*route);
         Ok(None)
     }
 
-    async fn attempts<T, F, A>(&self, retry: Repeat, max_wait: Duration, send: F) -> Result<(Turn, T), Error>
+    async fn call_with_retries<T, F, A>(
+        &self,
+        retry: Retry,
+        max_wait: Duration,
+        send: F,
+    ) -> Result<(Route, T), Error>
     where
         F: Fn(Channel, Duration) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
@@ -299,15 +304,15 @@ impl Client {
         loop {
             let remaining = deadline.since(Moment::now());
             let timeout = match retry {
-                Repeat::Harmless => remaining.min(max_wait + self.options().attempt_timeout),
+                Retry::Idempotent => remaining.min(max_wait + self.options().attempt_timeout),
                 // An earlier timeout would gain nothing, as the call could not be sent again.
-                Repeat::IfNotDone => remaining,
+                Retry::IfNotExecuted => remaining,
             };
 
-            let route = self.pool().turn();
+            let route = self.pool().route();
             let response = tokio::select! {
                 biased;
-                response = self.once(timeout, |channel| send(channel, timeout)) => response,
+                response = self.call_once(timeout, |channel| send(channel, timeout)) => response,
                 // A waiting call cannot tell a frozen member from a long wait.
                 () = self.pool().abandoned(route), if !max_wait.is_zero() => {
                     Err(Fault::Lost("the member stopped responding".into()))
@@ -316,12 +321,13 @@ impl Client {
             let fault = match response {
                 Ok(response) => return Ok(response),
                 Err(Fault::Answered(error)) => return Err(error),
-                Err(Fault::Lost(text)) if retry == Repeat::IfNotDone => return Err(Error::Unknown(text)),
+                Err(Fault::Lost(text)) if retry == Retry::IfNotExecuted => return Err(Error::Unknown(text)),
                 Err(fault) => fault,
             };
 
             // Pauses only after all members have failed in turn, as the next member may work.
-            let delay = if attempt % self.shared.pool.len() == 0 { backoff.pause() } else { Duration::ZERO };
+            let delay =
+                if attempt % self.shared.pool.len() == 0 { backoff.next_delay() } else { Duration::ZERO };
             outcome_unknown |= matches!(fault, Fault::Lost(_));
 
             // All members were tried, and none has ever accepted a connection.
@@ -342,7 +348,7 @@ impl Client {
 }
 
 impl Fault {
-    fn at(self, address: &str) -> Fault {
+    fn with_address(self, address: &str) -> Fault {
         match self {
             Fault::NotConnected(text) => Fault::NotConnected(format!("{address}: {text}")),
             Fault::NotDone(text) => Fault::NotDone(format!("{address}: {text}")),

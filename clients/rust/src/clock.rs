@@ -8,7 +8,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// Longest sleep before the clock is read again. The runtime's timers stop during suspend, but this
 /// clock does not.
-const LOOK: Duration = Duration::from_millis(500);
+const MAX_SLEEP: Duration = Duration::from_millis(500);
 
 /// On Linux, CLOCK_MONOTONIC stops during suspend. On other systems it does not.
 #[cfg(target_os = "linux")]
@@ -65,6 +65,6 @@ pub async fn sleep_until(moment: Moment) {
         if remaining.is_zero() {
             return;
         }
-        tokio::time::sleep(remaining.min(LOOK)).await;
+        tokio::time::sleep(remaining.min(MAX_SLEEP)).await;
     }
 }

@@ -39,7 +39,7 @@ pub enum Phase {
     /// The holder may continue, but a renewal is overdue. It should not start long operations.
     Doubtful,
     /// The holder must stop.
-    Over,
+    Expired,
 }
 
 impl Deadline {
@@ -63,12 +63,12 @@ impl Deadline {
     /// Returns the time for the next renewal: a third of the TTL after the last one, up to a tenth
     /// earlier or later depending on `jitter` (0 to 1). The variation keeps many sessions from
     /// renewing in step.
-    pub fn beat_at(&self, jitter: f64) -> Moment {
+    pub fn renew_at(&self, jitter: f64) -> Moment {
         self.sent.after((self.ttl / 3).mul_f64(0.9 + 0.2 * jitter.clamp(0.0, 1.0)))
     }
 
     /// Returns the time limit for one renewal attempt, after which another member is asked.
-    pub fn attempt(&self) -> Duration {
+    pub fn attempt_timeout(&self) -> Duration {
         self.ttl / 6
     }
 
@@ -95,7 +95,7 @@ impl Deadline {
 
     pub fn phase(&self, now: Moment) -> Phase {
         match now {
-            now if now >= self.stop_at() => Phase::Over,
+            now if now >= self.stop_at() => Phase::Expired,
             now if now >= self.doubtful_at() => Phase::Doubtful,
             _ => Phase::Held,
         }
@@ -118,10 +118,10 @@ mod tests {
     fn ttl_of_15_s_stops_the_holder_before_14_s() {
         let deadline = Deadline::confirmed(ms(15_000), ORIGIN, ORIGIN.after(ms(3)));
         assert_eq!(deadline.stop_at().since(ORIGIN), ms(13_750));
-        assert_eq!(deadline.beat_at(0.5).since(ORIGIN), ms(5_000));
+        assert_eq!(deadline.renew_at(0.5).since(ORIGIN), ms(5_000));
         assert_eq!(deadline.phase(ORIGIN.after(ms(7_499))), Phase::Held);
         assert_eq!(deadline.phase(ORIGIN.after(ms(7_500))), Phase::Doubtful);
-        assert_eq!(deadline.phase(ORIGIN.after(ms(13_750))), Phase::Over);
+        assert_eq!(deadline.phase(ORIGIN.after(ms(13_750))), Phase::Expired);
     }
 
     /// S9: after a suspend, the first read of the clock shows that the lease has expired, before
@@ -130,7 +130,7 @@ mod tests {
     fn clock_jump_expires_the_lease_immediately() {
         let deadline = Deadline::confirmed(ms(15_000), ORIGIN, ORIGIN.after(ms(3)));
         assert_eq!(deadline.phase(ORIGIN.after(ms(6_000))), Phase::Held);
-        assert_eq!(deadline.phase(ORIGIN.after(ms(3_600_000))), Phase::Over);
+        assert_eq!(deadline.phase(ORIGIN.after(ms(3_600_000))), Phase::Expired);
     }
 
     #[test]
@@ -177,7 +177,7 @@ mod tests {
         #[test]
         fn renewal_doubt_stop_and_expiry_are_ordered(ttl_ms in 1_000_u64..100_000, round_trip_ms in 0_u64..100_000, jitter in 0.0_f64..1.0) {
             let deadline = Deadline::confirmed(ms(ttl_ms), ORIGIN, ORIGIN.after(ms(round_trip_ms)));
-            prop_assert!(deadline.beat_at(jitter) < deadline.doubtful_at());
+            prop_assert!(deadline.renew_at(jitter) < deadline.doubtful_at());
             prop_assert!(deadline.doubtful_at() < deadline.stop_at());
             prop_assert!(deadline.stop_at() < deadline.end_at());
         }

@@ -21,7 +21,7 @@ use tenure_proto::tenure::v1::{
 
 use crate::acquisition::{ACQUISITION_ENDED, Acquisition, Identity, Kind};
 use crate::backoff::Backoff;
-use crate::client::{Client, Repeat};
+use crate::client::{Client, Retry};
 use crate::clock::{Moment, sleep_until};
 use crate::error::Error;
 use crate::held::Held;
@@ -86,7 +86,7 @@ impl Election {
     pub async fn leader(&self) -> Result<ElectionLeaderResponse, Error> {
         let request = ElectionLeaderRequest { name: self.name.clone(), detail: true };
         let send = |channel, request| async move { elections(channel).leader(request).await };
-        self.client.call(Repeat::Harmless, request, send).await
+        self.client.call(Retry::Idempotent, request, send).await
     }
 
     /// Observes the election from its current term or vacancy on. Each term and each vacancy is
@@ -106,7 +106,7 @@ impl Election {
         let limit = limit.clamp(1, HISTORY_MAX);
         let request = ElectionHistoryRequest { name: self.name.clone(), before_epoch: 0, limit };
         let send = |channel, request| async move { elections(channel).history(request).await };
-        Ok(self.client.call(Repeat::Harmless, request, send).await?.terms)
+        Ok(self.client.call(Retry::Idempotent, request, send).await?.terms)
     }
 }
 
@@ -182,7 +182,7 @@ impl Candidate {
         F: FnOnce(Term) -> A,
         A: Future<Output = T>,
     {
-        let elected = self.elected(None).await?;
+        let elected = self.wait_until_elected(None).await?;
         elected.ok_or_else(|| Error::refused("an unlimited wait timed out"))?.run(lead).await
     }
 
@@ -193,7 +193,7 @@ impl Candidate {
         F: FnOnce(Term) -> A,
         A: Future<Output = T>,
     {
-        match self.elected(Some(wait)).await? {
+        match self.wait_until_elected(Some(wait)).await? {
             Some(leadership) => leadership.run(lead).await.map(Some),
             None => Ok(None),
         }
@@ -215,7 +215,7 @@ impl Candidate {
             let leadership = tokio::select! {
                 biased;
                 () = &mut stop => return Ok(()),
-                leadership = self.elected_despite_outages() => leadership?,
+                leadership = self.campaign_with_retries() => leadership?,
             };
 
             let held = leadership.term.held.clone();
@@ -231,10 +231,10 @@ impl Candidate {
         }
     }
 
-    async fn elected_despite_outages(&self) -> Result<Leadership, Error> {
+    async fn campaign_with_retries(&self) -> Result<Leadership, Error> {
         let mut backoff = Backoff::default();
         loop {
-            match self.elected(None).await {
+            match self.wait_until_elected(None).await {
                 Ok(Some(leadership)) => return Ok(leadership),
                 Ok(None) | Err(Error::Lost(_)) => self.session.as_ref().map_or(Ok(()), Session::check)?,
                 Err(error) if error.is_transient() || error.is_exhausted() => {
@@ -242,12 +242,12 @@ impl Candidate {
                 }
                 Err(error) => return Err(error),
             }
-            tokio::time::sleep(backoff.pause()).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
     /// Waits for a valid term. Returns `None` after `wait`.
-    async fn elected(&self, wait: Option<Duration>) -> Result<Option<Leadership>, Error> {
+    async fn wait_until_elected(&self, wait: Option<Duration>) -> Result<Option<Leadership>, Error> {
         let deadline = Moment::now().after(wait.unwrap_or(Duration::MAX));
         let session = match &self.session {
             Some(session) => session.clone(),
@@ -259,7 +259,7 @@ impl Candidate {
 
         let elected = tokio::select! {
             biased;
-            loss = identity.session.lost() => return Err(identity.session.life().error(loss)),
+            loss = identity.session.lost() => return Err(identity.session.core().error(loss)),
             elected = self.campaign(&identity, deadline) => elected?,
             error = callers.deadlock(&identity) => return Err(error),
         };
@@ -311,7 +311,7 @@ impl Candidate {
             if Moment::now() >= deadline {
                 return Ok(None);
             }
-            tokio::time::sleep(backoff.pause()).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
@@ -325,7 +325,7 @@ impl Candidate {
         // Reports before this revision cannot contain a change of this candidacy.
         let mut min_revision = 0;
         loop {
-            let response = match self.client.operate().stand(request.clone()).await {
+            let response = match self.client.admin().stand(request.clone()).await {
                 Ok(response) => response,
                 Err(error) if error.reason() == ACQUISITION_ENDED => return Ok(None),
                 Err(error) if error.is_transient() && Moment::now() < deadline => continue,
@@ -337,10 +337,11 @@ impl Candidate {
             }
 
             min_revision = min_revision.max(response.header.map_or(0, |header| header.revision));
-            let changed = acquisition.session().life().wait_for(move |ledger| {
+            let changed = acquisition.session().core().wait_for(move |ledger| {
                 let revision = ledger.report_revision();
-                (revision >= min_revision && acquisition.listed(ledger) != Some(ReportedState::Waiting))
-                    .then_some(revision)
+                (revision >= min_revision
+                    && acquisition.reported_state(ledger) != Some(ReportedState::Waiting))
+                .then_some(revision)
             });
             tokio::select! {
                 revision = changed => min_revision = revision + 1,
@@ -358,7 +359,7 @@ struct Leadership {
 
 impl Leadership {
     async fn run<A: Future>(self, lead: impl FnOnce(Term) -> A) -> Result<A::Output, Error> {
-        let result = self.term.through(|| lead(self.term.clone())).await;
+        let result = self.term.run_guarded(|| lead(self.term.clone())).await;
         // The work is done even if no member answers. Resigning then continues in the background.
         let _ = self.acquisition.end().await;
         result
@@ -404,7 +405,7 @@ impl Term {
         let request = ElectionProclaimRequest { name, token, seq, value };
 
         let send = |channel, request| async move { elections(channel).proclaim(request).await };
-        let response = self.session().client().call(Repeat::Harmless, request, send).await?;
+        let response = self.session().client().call(Retry::Idempotent, request, send).await?;
         match response.outcome() {
             ProclaimOutcome::NotCurrent => Err(Error::Stale("cannot proclaim: the term has ended".into())),
             ProclaimOutcome::Proclaimed | ProclaimOutcome::Superseded | ProclaimOutcome::Unspecified => {

@@ -96,7 +96,7 @@ const REASONS_NOT_PROPOSED: [&str; 3] = ["NO_LEADER", "OVERLOADED", "NO_QUORUM"]
 const HTTP1_SYMPTOMS: [&str; 2] = ["frame with invalid size", "missing grpc-status trailer"];
 
 impl Fault {
-    pub(crate) fn of(status: &Status) -> Fault {
+    pub(crate) fn from_status(status: &Status) -> Fault {
         let text = status.message();
         let reason = reason(status);
         let proposed = !NOT_PROPOSED.contains(&text) && !REASONS_NOT_PROPOSED.contains(&reason.as_str());
@@ -109,7 +109,7 @@ impl Fault {
             | Code::DeadlineExceeded
             | Code::Cancelled
             | Code::Internal
-            | Code::Aborted => Fault::Lost(lost(status)),
+            | Code::Aborted => Fault::Lost(describe_lost_response(status)),
             Code::OutOfRange if text.contains("has been compacted") => {
                 Fault::Answered(Error::Compacted { at: 0 })
             }
@@ -160,7 +160,7 @@ fn root_cause(status: &Status) -> String {
     cause.to_string()
 }
 
-fn lost(status: &Status) -> String {
+fn describe_lost_response(status: &Status) -> String {
     let text = match status.source() {
         Some(_) => format!("connection lost ({})", root_cause(status)),
         None => status.message().to_owned(),
@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     fn fault(code: Code, text: &str) -> Fault {
-        Fault::of(&Status::new(code, text))
+        Fault::from_status(&Status::new(code, text))
     }
 
     #[test]
@@ -250,7 +250,7 @@ mod tests {
     fn error_pages_of_proxies_are_retried_unless_they_are_final() {
         let fault = |status: u16| {
             let page = Response::builder().status(status).body(Body::empty()).unwrap();
-            Fault::of(&Status::from_header_map(translate_error_page(page).headers()).unwrap())
+            Fault::from_status(&Status::from_header_map(translate_error_page(page).headers()).unwrap())
         };
 
         assert_eq!(fault(502), Fault::Lost("a proxy responded with HTTP 502 Bad Gateway".into()));
@@ -272,7 +272,7 @@ mod tests {
         let details = Details { details: vec![detail] }.encode_to_vec();
         let status = Status::with_details(Code::FailedPrecondition, "not the holder", details.into());
 
-        assert_eq!(Fault::of(&status), Fault::Answered(Error::Stale("not the holder".into())));
+        assert_eq!(Fault::from_status(&status), Fault::Answered(Error::Stale("not the holder".into())));
         assert_eq!(reason(&Status::with_details(Code::Unavailable, "", vec![0xff, 1].into())), "");
     }
 }

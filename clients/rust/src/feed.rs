@@ -11,45 +11,45 @@ use crate::client::Client;
 use crate::clock::Moment;
 use crate::error::Error;
 use crate::login::Channel;
-use crate::pool::Turn;
+use crate::pool::Route;
 
 /// Interval of the heartbeats on streams of locks, elections and the registry.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(10);
 
-pub(crate) type Opened<T> = BoxFuture<'static, Result<Response<Streaming<T>>, Status>>;
+pub(crate) type OpenFuture<T> = BoxFuture<'static, Result<Response<Streaming<T>>, Status>>;
 
 pub(crate) struct Feed<M, T> {
     client: Client,
     /// The request for the next opening of the stream.
-    pub question: M,
-    open: fn(Channel, M) -> Opened<T>,
-    stream: Option<(Turn, Streaming<T>)>,
+    pub request: M,
+    open: fn(Channel, M) -> OpenFuture<T>,
+    stream: Option<(Route, Streaming<T>)>,
     /// Number of times the stream was opened. Callers that keep state between messages must discard
     /// it when this increases.
-    pub openings: u64,
+    pub open_count: u64,
     backoff: Backoff,
     /// Silence after which the stream is reopened.
-    silence_max: Duration,
-    last_heard: Moment,
+    idle_timeout: Duration,
+    last_received: Moment,
 }
 
 impl<M: Clone, T> Feed<M, T> {
-    pub fn new(client: Client, request: M, open: fn(Channel, M) -> Opened<T>) -> Feed<M, T> {
+    pub fn new(client: Client, request: M, open: fn(Channel, M) -> OpenFuture<T>) -> Feed<M, T> {
         Feed {
             client,
-            question: request,
+            request,
             open,
             stream: None,
-            openings: 0,
+            open_count: 0,
             backoff: Backoff::default(),
-            silence_max: Duration::MAX,
-            last_heard: Moment::now(),
+            idle_timeout: Duration::MAX,
+            last_received: Moment::now(),
         }
     }
 
     /// Reopens the stream when two heartbeats are missing. Pings do not detect that behind a proxy.
     pub fn with_heartbeat(self, interval: Duration) -> Feed<M, T> {
-        Feed { silence_max: interval * 5 / 2, ..self }
+        Feed { idle_timeout: interval * 5 / 2, ..self }
     }
 
     /// Drops the stream, so that the current request is sent next.
@@ -71,31 +71,31 @@ impl<M: Clone, T> Feed<M, T> {
     /// Like [`Feed::next`], but returns `None` each time the stream has been opened.
     pub async fn step(&mut self) -> Result<Option<T>, Error> {
         if let Some(stream) = &mut self.stream {
-            let received = self.client.receive(stream, self.last_heard.after(self.silence_max)).await;
+            let received = self.client.receive(stream, self.last_received.after(self.idle_timeout)).await;
             if let Ok(Some(_)) = received {
                 self.backoff = Backoff::default();
-                self.last_heard = Moment::now();
+                self.last_received = Moment::now();
                 return received;
             }
 
             self.stream = None;
             received?;
-            tokio::time::sleep(self.backoff.pause()).await;
+            tokio::time::sleep(self.backoff.next_delay()).await;
         }
 
         let open = self.open;
-        let request = &self.question;
+        let request = &self.request;
         self.stream = loop {
-            match self.client.open(|channel| open(channel, request.clone())).await {
+            match self.client.open_stream(|channel| open(channel, request.clone())).await {
                 Ok(stream) => break Some(stream),
                 Err(error) if error.is_transient() => {}
                 Err(error) => return Err(error),
             }
-            tokio::time::sleep(self.backoff.pause()).await;
+            tokio::time::sleep(self.backoff.next_delay()).await;
         };
 
-        self.openings += 1;
-        self.last_heard = Moment::now();
+        self.open_count += 1;
+        self.last_received = Moment::now();
         Ok(None)
     }
 }

@@ -94,11 +94,11 @@ fn describe(revocation: &Revocation) -> String {
         Cause::Killed => "the session was killed",
         Cause::Unspecified => "the grant was revoked",
     };
-    attribute(event, &revocation.by, &revocation.reason)
+    with_attribution(event, &revocation.by, &revocation.reason)
 }
 
 /// Appends the operator's name and reason, where given, to the description of an event.
-pub(crate) fn attribute(event: &str, by: &str, reason: &str) -> String {
+pub(crate) fn with_attribution(event: &str, by: &str, reason: &str) -> String {
     let by = if by.is_empty() { String::new() } else { format!(" by {by}") };
     let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     format!("{event}{by}{reason}")

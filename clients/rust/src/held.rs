@@ -91,7 +91,7 @@ impl Held {
     }
 
     fn limit(&self) -> Moment {
-        let limit = self.session().life().deadline().limit();
+        let limit = self.session().core().deadline().limit();
         self.grant.read(|status| status.end.as_ref().map_or(limit, |end| end.limit))
     }
 
@@ -100,7 +100,7 @@ impl Held {
         tokio::select! {
             biased;
             end = self.grant.wait_for(|status| status.end.clone()) => Error::Lost(end.reason),
-            loss = self.session().lost() => self.session().life().error(loss),
+            loss = self.session().lost() => self.session().core().error(loss),
         }
     }
 
@@ -111,9 +111,9 @@ impl Held {
 
     /// Runs `work` if the grant is valid, and drops it once [`Held::time_to_stop`] is zero. Fails if
     /// the grant ended before `work` did. `work` no longer runs when this function returns.
-    pub(crate) async fn through<A: Future>(&self, work: impl FnOnce() -> A) -> Result<A::Output, Error> {
+    pub(crate) async fn run_guarded<A: Future>(&self, work: impl FnOnce() -> A) -> Result<A::Output, Error> {
         // Registered before the check, so that a concurrent close either waits or fails the check.
-        let _running = self.session().life().running.subscribe();
+        let _running = self.session().core().running.subscribe();
         self.check()?;
 
         let mut work = pin!(nesting::scope(self.identity.clone(), async { work().await }));

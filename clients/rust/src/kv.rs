@@ -17,7 +17,7 @@ use tenure_proto::etcdserverpb::{
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::Guard;
 
-use crate::client::{Client, Repeat};
+use crate::client::{Client, Retry};
 use crate::error::Error;
 use crate::key::{self, end_of_prefix};
 use crate::login::Channel;
@@ -80,7 +80,7 @@ impl Kv {
     pub async fn compact(&self, revision: i64) -> Result<(), Error> {
         let compact = CompactionRequest { revision, physical: false };
         let send = |channel, request| async move { client(channel).compact(request).await };
-        match self.client.call(Repeat::Harmless, compact, send).await {
+        match self.client.call(Retry::Idempotent, compact, send).await {
             // A repeated request gets this error if an earlier attempt succeeded.
             Ok(_) | Err(Error::Compacted { .. }) => Ok(()),
             Err(error) => Err(error),
@@ -90,23 +90,23 @@ impl Kv {
     pub(crate) async fn send_txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
         if self.guards.is_empty() {
             let send = |channel, request| async move { client(channel).txn(request).await };
-            return self.client.call(Repeat::IfNotDone, txn, send).await;
+            return self.client.call(Retry::IfNotExecuted, txn, send).await;
         }
 
         // The transaction is nested in the one that compares the guards. Otherwise a failed guard
         // would look like a failed compare, and the `otherwise` branch, which may write, would run.
         let inner = RequestOp { request: Some(Op::RequestTxn(txn)) };
-        let result = self.guarded(inner).await?;
+        let result = self.send_guarded(inner).await?;
         match result.response {
             Some(OpResponse::ResponseTxn(response)) => Ok(response),
             _ => Err(Error::Unknown("unexpected response type for a transaction".into())),
         }
     }
 
-    async fn guarded(&self, op: RequestOp) -> Result<ResponseOp, Error> {
+    async fn send_guarded(&self, op: RequestOp) -> Result<ResponseOp, Error> {
         let txn = TxnRequest { compare: self.guards.clone(), success: vec![op], failure: Vec::new() };
         let send = |channel, request| async move { client(channel).txn(request).await };
-        let mut response = self.client.call(Repeat::IfNotDone, txn, send).await?;
+        let mut response = self.client.call(Retry::IfNotExecuted, txn, send).await?;
 
         match (response.succeeded, response.responses.pop()) {
             (true, Some(result)) => Ok(result),
@@ -212,7 +212,7 @@ impl IntoFuture for Get {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let send = |channel, request| async move { client(channel).range(request).await };
-            let response = self.client.call(Repeat::Harmless, self.range, send).await?;
+            let response = self.client.call(Retry::Idempotent, self.range, send).await?;
 
             let revision = response.header.map_or(0, |header| header.revision);
             Ok(Found { pairs: response.kvs, count: response.count, more: response.more, revision })
@@ -254,10 +254,10 @@ impl IntoFuture for Put {
         Box::pin(async move {
             let header = if self.kv.guards.is_empty() {
                 let send = |channel, request| async move { client(channel).put(request).await };
-                self.kv.client.call(Repeat::IfNotDone, self.put, send).await?.header
+                self.kv.client.call(Retry::IfNotExecuted, self.put, send).await?.header
             } else {
                 let kv = self.kv.clone();
-                match kv.guarded(self.into_op()).await?.response {
+                match kv.send_guarded(self.into_op()).await?.response {
                     Some(OpResponse::ResponsePut(put)) => put.header,
                     _ => None,
                 }
@@ -305,11 +305,11 @@ impl IntoFuture for Delete {
         Box::pin(async move {
             if self.kv.guards.is_empty() {
                 let send = |channel, request| async move { client(channel).delete_range(request).await };
-                return Ok(self.kv.client.call(Repeat::IfNotDone, self.delete, send).await?.deleted);
+                return Ok(self.kv.client.call(Retry::IfNotExecuted, self.delete, send).await?.deleted);
             }
 
             let kv = self.kv.clone();
-            match kv.guarded(self.into_op()).await?.response {
+            match kv.send_guarded(self.into_op()).await?.response {
                 Some(OpResponse::ResponseDeleteRange(result)) => Ok(result.deleted),
                 _ => Err(Error::Unknown("unexpected response type for a delete".into())),
             }

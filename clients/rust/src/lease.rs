@@ -7,7 +7,7 @@ use tenure_proto::etcdserverpb::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::client::{Client, Repeat};
+use crate::client::{Client, Retry};
 use crate::error::Error;
 use crate::login::Channel;
 
@@ -19,7 +19,7 @@ pub struct Leases {
 
 /// The time left of a lease, and its keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeaseLeft {
+pub struct LeaseTtl {
     pub remaining_s: i64,
     pub granted_s: i64,
     /// The keys that are attached to the lease.
@@ -35,7 +35,7 @@ impl Leases {
     /// chooses the id, so that a lost response does not leave an unknown lease behind.
     pub async fn grant(&self, ttl_s: i64) -> Result<(i64, i64), Error> {
         let id = new_id();
-        match self.grant_once(Repeat::Harmless, id, ttl_s).await {
+        match self.grant_with_retry(Retry::Idempotent, id, ttl_s).await {
             Ok(ttl_s) => Ok((id, ttl_s)),
             // The id is random, so the lease was created by an earlier attempt of this call.
             Err(Error::Refused { text, .. }) if text.contains("lease already exists") => {
@@ -52,14 +52,14 @@ impl Leases {
     /// lease with this id exists. This call may have created it itself if the response to an
     /// earlier attempt was lost.
     pub async fn grant_as(&self, id: i64, ttl_s: i64) -> Result<Option<i64>, Error> {
-        match self.grant_once(Repeat::Harmless, id, ttl_s).await {
+        match self.grant_with_retry(Retry::Idempotent, id, ttl_s).await {
             Ok(ttl_s) => Ok(Some(ttl_s)),
             Err(Error::Refused { text, .. }) if text.contains("lease already exists") => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    pub(crate) async fn grant_once(&self, retry: Repeat, id: i64, ttl_s: i64) -> Result<i64, Error> {
+    pub(crate) async fn grant_with_retry(&self, retry: Retry, id: i64, ttl_s: i64) -> Result<i64, Error> {
         let grant = LeaseGrantRequest { id, ttl: ttl_s };
         let send = |channel, request| async move { LeaseClient::new(channel).lease_grant(request).await };
         Ok(self.client.call(retry, grant, send).await?.ttl)
@@ -69,15 +69,15 @@ impl Leases {
     /// exist.
     pub async fn keep_alive(&self, id: i64) -> Result<Option<i64>, Error> {
         let send = |channel, request| keep_alive(channel, request);
-        self.client.call(Repeat::Harmless, id, send).await
+        self.client.call(Retry::Idempotent, id, send).await
     }
 
     /// Revokes a lease and deletes all its keys. Succeeds if the lease no longer exists.
     pub async fn revoke(&self, id: i64) -> Result<(), Error> {
-        self.revoke_as(Repeat::Harmless, id).await.map(|_| ())
+        self.revoke_with_retry(Retry::Idempotent, id).await.map(|_| ())
     }
 
-    pub(crate) async fn revoke_as(&self, retry: Repeat, id: i64) -> Result<bool, Error> {
+    pub(crate) async fn revoke_with_retry(&self, retry: Retry, id: i64) -> Result<bool, Error> {
         let revoke = LeaseRevokeRequest { id };
         let send = |channel, request| async move { LeaseClient::new(channel).lease_revoke(request).await };
         match self.client.call(retry, revoke, send).await {
@@ -88,14 +88,14 @@ impl Leases {
     }
 
     /// Returns the time left of a lease, and its keys. Returns `None` if the lease does not exist.
-    pub async fn time_to_live(&self, id: i64) -> Result<Option<LeaseLeft>, Error> {
+    pub async fn time_to_live(&self, id: i64) -> Result<Option<LeaseTtl>, Error> {
         let request = LeaseTimeToLiveRequest { id, keys: true };
         let send =
             |channel, request| async move { LeaseClient::new(channel).lease_time_to_live(request).await };
-        let response = self.client.call(Repeat::Harmless, request, send).await?;
+        let response = self.client.call(Retry::Idempotent, request, send).await?;
 
         let exists = response.ttl >= 0;
-        Ok(exists.then_some(LeaseLeft {
+        Ok(exists.then_some(LeaseTtl {
             remaining_s: response.ttl,
             granted_s: response.granted_ttl,
             keys: response.keys,
@@ -105,7 +105,7 @@ impl Leases {
     /// Returns the ids of all leases.
     pub async fn list(&self) -> Result<Vec<i64>, Error> {
         let send = |channel, request| async move { LeaseClient::new(channel).lease_leases(request).await };
-        let list = self.client.call(Repeat::Harmless, LeaseLeasesRequest {}, send).await?;
+        let list = self.client.call(Retry::Idempotent, LeaseLeasesRequest {}, send).await?;
         Ok(list.leases.into_iter().map(|lease| lease.id).collect())
     }
 }

@@ -65,7 +65,7 @@ impl Ledger {
     pub fn state(&self, now: Moment) -> State {
         match (self.loss, self.deadline.phase(now)) {
             (Some(loss), _) => State::Lost(loss),
-            (None, Phase::Over) => State::Lost(Loss::NotRenewed),
+            (None, Phase::Expired) => State::Lost(Loss::NotRenewed),
             (None, Phase::Doubtful) => State::Doubtful,
             (None, Phase::Held) => State::Held,
         }

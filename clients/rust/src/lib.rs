@@ -58,11 +58,13 @@
 //! lock  election  held  observer      code that runs while a lock or a term is held
 //! registry  check  resolver  balance  service registration, health checks and discovery
 //! feed  admin                         streams that reconnect; calls for operators
+//! deprecated                          former names of public items
 //! error                               errors, and which calls may be repeated
 //! ```
 
 mod acquisition;
 mod address;
+mod admin;
 mod availability;
 mod backoff;
 mod balance;
@@ -70,6 +72,7 @@ mod check;
 mod client;
 mod clock;
 mod deadline;
+mod deprecated;
 mod election;
 mod error;
 mod feed;
@@ -85,7 +88,6 @@ mod login;
 mod members;
 mod nesting;
 mod observer;
-mod operate;
 mod options;
 mod pool;
 mod registry;
@@ -109,30 +111,31 @@ pub use tenure_proto as proto;
 pub use tenure_recipes::Change;
 
 /// An event of an election, as [`Observer`] reports it.
-pub use tenure_proto::tenure::v1::election_event::Event as ElectionNews;
+pub use tenure_proto::tenure::v1::election_event::Event as ObserverEvent;
 
 /// The parts of [`Options::tls`].
 #[cfg(feature = "tls")]
 pub use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
 pub use address::url as endpoint_url;
+pub use admin::{Admin, ResponseStream};
 pub use availability::Availability;
 pub use balance::Picked;
 pub use check::{CheckResult, CheckTimes};
 pub use client::{Client, MemberStatus};
 pub use clock::whole_seconds;
+pub use deprecated::*;
 pub use election::{Candidate, Election, Term};
 pub use error::Error;
 pub use held::Held;
 pub use key::end_of_prefix;
 pub use kv::{Delete, Found, Get, Kv, Put};
-pub use lease::{LeaseLeft, Leases};
+pub use lease::{LeaseTtl, Leases};
 pub use lifecycle::{ConnectionEvent, ConnectionState};
 pub use lock::{Lock, Locked};
 pub use members::Members;
 pub use nesting::DEADLOCK;
 pub use observer::Observer;
-pub use operate::{Operate, Telling};
 pub use options::Options;
 pub use registry::{ALREADY_REGISTERED, Instance, Registered, Registry};
 pub use remote::Remote;
@@ -142,7 +145,7 @@ pub use session::{Loss, Session, State};
 pub use tls::TlsFiles;
 pub use txn::{Outcome, Txn, when};
 pub use users::Users;
-pub use watch::{Watch, Watching};
+pub use watch::{Watch, WatchBuilder};
 
 impl Client {
     /// Returns access to keys and values.
@@ -150,10 +153,10 @@ impl Client {
         Kv::new(self.clone())
     }
 
-    /// Prepares a watch of a key. [`Watching::prefix`] and [`Watching::to`] extend it to several
+    /// Prepares a watch of a key. [`WatchBuilder::prefix`] and [`WatchBuilder::to`] extend it to several
     /// keys.
-    pub fn watch(&self, key: impl AsRef<[u8]>) -> Watching {
-        Watching::new(self.clone(), key)
+    pub fn watch(&self, key: impl AsRef<[u8]>) -> WatchBuilder {
+        WatchBuilder::new(self.clone(), key)
     }
 
     pub fn leases(&self) -> Leases {
@@ -198,7 +201,7 @@ impl Client {
     }
 
     /// Returns access to the calls for operators.
-    pub fn operate(&self) -> Operate {
-        Operate::new(self.clone())
+    pub fn admin(&self) -> Admin {
+        Admin::new(self.clone())
     }
 }

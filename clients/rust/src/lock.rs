@@ -21,7 +21,7 @@ use tonic::Request;
 
 use crate::acquisition::{ACQUISITION_ENDED, Acquisition, Identity, Kind};
 use crate::backoff::Backoff;
-use crate::client::{Client, Repeat};
+use crate::client::{Client, Retry};
 use crate::clock::{Moment, whole_seconds};
 use crate::error::Error;
 use crate::held::Held;
@@ -32,7 +32,7 @@ use crate::{lease, untracked};
 
 /// Maximum time that one request waits for the grant; then another one is sent. This bounds the
 /// delay after a connection has died silently.
-const WAIT_AT_ONCE: Duration = Duration::from_secs(20);
+const WAIT_MAX: Duration = Duration::from_secs(20);
 /// Minimum time that a request waits, because 0 would leave the queue.
 const WAIT_MIN: Duration = Duration::from_millis(1);
 
@@ -144,7 +144,7 @@ impl Lock {
     /// queue. A [`Locked`] can move between tasks, so waiting for one that the caller itself keeps is
     /// not detected as a deadlock.
     pub async fn acquire(&self) -> Result<Locked, Error> {
-        match self.acquire_by(None).await? {
+        match self.acquire_with_timeout(None).await? {
             Some(locked) => Ok(locked),
             None => Err(Error::refused("an unlimited wait timed out")),
         }
@@ -152,28 +152,28 @@ impl Lock {
 
     /// Acquires the lock if it is available now. Returns `None` if it is not.
     pub async fn try_acquire(&self) -> Result<Option<Locked>, Error> {
-        self.acquire_by(Some(Duration::ZERO)).await
+        self.acquire_with_timeout(Some(Duration::ZERO)).await
     }
 
     /// Waits for the lock for at most `wait`. Returns `None` if it was not granted in that time.
     pub async fn acquire_within(&self, wait: Duration) -> Result<Option<Locked>, Error> {
-        self.acquire_by(Some(wait)).await
+        self.acquire_with_timeout(Some(wait)).await
     }
 
     /// Returns the lock's holders, its queue, and what the waiters wait for.
     pub async fn inspect(&self) -> Result<InspectLockResponse, Error> {
         let request = InspectLockRequest { name: self.spec.name.clone(), limit: 0 };
         let send = |channel, request| async move { locks(channel).inspect(request).await };
-        self.client.call(Repeat::Harmless, request, send).await
+        self.client.call(Retry::Idempotent, request, send).await
     }
 
     /// Returns whether `token` belongs to a current holder. The read is linearizable.
     pub async fn check_token(&self, token: i64) -> Result<bool, Error> {
         let request = CheckLockTokenRequest { name: self.spec.name.clone(), token, ..Default::default() };
-        Ok(self.client.operate().check_lock_token(request).await?.current)
+        Ok(self.client.admin().check_lock_token(request).await?.current)
     }
 
-    async fn acquire_by(&self, wait: Option<Duration>) -> Result<Option<Locked>, Error> {
+    async fn acquire_with_timeout(&self, wait: Option<Duration>) -> Result<Option<Locked>, Error> {
         let deadline = Moment::now().after(wait.unwrap_or(Duration::MAX));
         let session = match &self.session {
             Some(session) => session.clone(),
@@ -190,8 +190,8 @@ impl Lock {
 
             let granted = tokio::select! {
                 biased;
-                loss = session.lost() => Err(session.life().error(loss)),
-                granted = self.granted(&mut acquisition, deadline) => granted,
+                loss = session.lost() => Err(session.core().error(loss)),
+                granted = self.wait_for_grant(&mut acquisition, deadline) => granted,
                 error = callers.deadlock(&identity) => Err(error),
             };
             match granted {
@@ -211,13 +211,13 @@ impl Lock {
             // The acquisition ended before the caller could use it.
             session.check()?;
             acquisition.discard().await;
-            tokio::time::sleep(backoff.pause()).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
     /// Repeats the request until the lock is granted or the time is over. Retries while no member
     /// answers; the session's end stops the caller.
-    async fn granted(
+    async fn wait_for_grant(
         &self,
         acquisition: &mut Acquisition,
         deadline: Moment,
@@ -236,9 +236,9 @@ impl Lock {
         let attempts = AtomicU32::new(0);
 
         loop {
-            let life = acquisition.session().life();
-            let reported = acquisition.listed(&life.ledger.lock());
-            let max_wait = deadline.since(Moment::now()).min(WAIT_AT_ONCE);
+            let life = acquisition.session().core();
+            let reported = acquisition.reported_state(&life.ledger.lock());
+            let max_wait = deadline.since(Moment::now()).min(WAIT_MAX);
             let max_wait =
                 if reported == Some(ReportedState::Granted) { max_wait.min(WAIT_MIN) } else { max_wait };
             let wait_until = Moment::now().after(max_wait);
@@ -253,7 +253,7 @@ impl Lock {
             };
             let response = tokio::select! {
                 biased;
-                response = self.client.wait(max_wait, Repeat::Harmless, request.clone(), send) => response,
+                response = self.client.call_with_wait(max_wait, Retry::Idempotent, request.clone(), send) => response,
                 () = left_queue(acquisition, reported), if request.keep_place => continue,
             };
 
@@ -277,8 +277,8 @@ impl Lock {
 /// Waits until a report changes the acquisition's state from `reported` to any but waiting. A call
 /// that has not returned by then may hang.
 async fn left_queue(acquisition: &Acquisition, mut reported: Option<ReportedState>) {
-    let dequeued = acquisition.session().life().wait_for(|ledger| {
-        let previous = std::mem::replace(&mut reported, acquisition.listed(ledger));
+    let dequeued = acquisition.session().core().wait_for(|ledger| {
+        let previous = std::mem::replace(&mut reported, acquisition.reported_state(ledger));
         (reported != previous && reported != Some(ReportedState::Waiting)).then_some(())
     });
     dequeued.await;
@@ -358,7 +358,7 @@ impl Locked {
         };
         let send = |channel, request| async move { locks(channel).convert(request).await };
         let response = tokio::select! {
-            response = self.session().client().call(Repeat::Harmless, request, send) => response?,
+            response = self.session().client().call(Retry::Idempotent, request, send) => response?,
             error = self.lost() => return Err(error),
         };
         self.unconfirmed = None;
@@ -378,7 +378,7 @@ impl Locked {
         F: FnOnce(Held) -> A,
         A: Future<Output = T>,
     {
-        let result = self.held.through(|| work(self.held.clone())).await;
+        let result = self.held.run_guarded(|| work(self.held.clone())).await;
         // The work is done even if no member answers. The lock is then released in the background.
         let _ = self.release().await;
         result

@@ -30,7 +30,7 @@ pub(crate) struct Login {
     user: RwLock<Option<(String, String)>>,
     token: RwLock<Option<HeaderValue>>,
     /// This user has a token, or authentication was disabled when it asked for one.
-    was_settled: AtomicBool,
+    is_initialized: AtomicBool,
 }
 
 impl Login {
@@ -78,7 +78,7 @@ impl Channel {
     /// Logs in before a user's first call. Otherwise a client certificate could decide as whom the
     /// call is made.
     pub(crate) async fn prepare(&self) -> Result<(), Status> {
-        if self.login.was_settled.load(Ordering::Relaxed) || !self.login.has_user() {
+        if self.login.is_initialized.load(Ordering::Relaxed) || !self.login.has_user() {
             return Ok(());
         }
         self.log_in(None).await
@@ -102,14 +102,14 @@ impl Channel {
             // Authentication was disabled, so calls need no token.
             Err(status) if status.code() == Code::FailedPrecondition => {
                 *self.login.token.write() = None;
-                self.login.was_settled.store(true, Ordering::Relaxed);
+                self.login.is_initialized.store(true, Ordering::Relaxed);
                 return Ok(());
             }
             Err(status) => return Err(status),
         };
 
         *self.login.token.write() = Some(token);
-        self.login.was_settled.store(true, Ordering::Relaxed);
+        self.login.is_initialized.store(true, Ordering::Relaxed);
         Ok(())
     }
 

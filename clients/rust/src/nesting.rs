@@ -83,7 +83,7 @@ impl Callers {
         }
 
         let request = InspectLockRequest { name: waiter.name.clone(), limit: INSPECT_MAX };
-        let mut state = client.operate().inspect_lock(request).await?;
+        let mut state = client.admin().inspect_lock(request).await?;
         state.holders.retain(|holder| self.contains(holder.session_id, &holder.owner_id));
         match state.holders.first().map(LockHolder::mode) {
             None => return Ok(Some(false)),

@@ -14,13 +14,13 @@ use crate::feed::{Feed, HEARTBEAT};
 /// the current term or vacancy, whose epoch may be smaller than earlier ones.
 ///
 /// ```no_run
-/// use tenure_client::ElectionNews;
+/// use tenure_client::ObserverEvent;
 /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
 /// let mut observer = client.election("db/main").observe();
 /// loop {
 ///     match observer.next().await? {
-///         ElectionNews::Started(term) => println!("epoch {}: {}", term.epoch, term.value),
-///         ElectionNews::Vacant(_) => println!("no leader"),
+///         ObserverEvent::Started(term) => println!("epoch {}: {}", term.epoch, term.value),
+///         ObserverEvent::Vacant(_) => println!("no leader"),
 ///         other => println!("{other:?}"),
 ///     }
 /// }
@@ -30,7 +30,7 @@ pub struct Observer {
     feed: Feed<ElectionObserveRequest, ElectionEvent>,
     /// The latest event that was reported. After a reconnect the server repeats some events; those
     /// up to this one are skipped.
-    told: Told,
+    position: Position,
     /// Upper bound of the token of that event's term: the token itself, or the event's revision.
     token_max: i64,
     /// The stream was reopened, and the history has not been compared yet.
@@ -40,7 +40,7 @@ pub struct Observer {
 
 /// The position of an event in an election's history. Events are reported in this order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Told {
+struct Position {
     epoch: i64,
     phase: Phase,
 }
@@ -65,7 +65,7 @@ impl Observer {
 
         Observer {
             feed: feed.with_heartbeat(HEARTBEAT),
-            told: Told::default(),
+            position: Position::default(),
             token_max: 0,
             unverified: false,
             client,
@@ -81,11 +81,11 @@ impl Observer {
             }
 
             let Some(message) = self.feed.step().await? else {
-                self.unverified = self.told.epoch > 0;
+                self.unverified = self.position.epoch > 0;
                 continue;
             };
             let revision = message.header.map_or(i64::MAX, |header| header.revision);
-            if let Some(event) = message.event.filter(|event| self.is_news(event, revision)) {
+            if let Some(event) = message.event.filter(|event| self.record_if_new(event, revision)) {
                 return Ok(event);
             }
         }
@@ -97,11 +97,11 @@ impl Observer {
             Ok(true) => {}
             Ok(false) => {
                 tracing::warn!(
-                    election = self.feed.question.name,
+                    election = self.feed.request.name,
                     "election history was rolled back; observing from the current state"
                 );
-                self.told = Told::default();
-                self.feed.question.from_epoch = 0;
+                self.position = Position::default();
+                self.feed.request.from_epoch = 0;
                 self.feed.restart();
             }
             Err(error) if error.is_transient() => self.feed.restart(),
@@ -113,36 +113,36 @@ impl Observer {
     }
 
     async fn history_continues(&mut self) -> Result<bool, Error> {
-        let name = self.feed.question.name.clone();
+        let name = self.feed.request.name.clone();
         let request =
-            ElectionHistoryRequest { name: name.clone(), before_epoch: self.told.epoch + 1, limit: 1 };
-        let Some(term) = self.client.operate().election_history(request).await?.terms.pop() else {
+            ElectionHistoryRequest { name: name.clone(), before_epoch: self.position.epoch + 1, limit: 1 };
+        let Some(term) = self.client.admin().election_history(request).await?.terms.pop() else {
             // If there are later terms, the stream reports a gap.
             return Ok(!self.client.election(name).history(1).await?.is_empty());
         };
 
-        let is_revived = self.told.phase >= Phase::Ended && term.end() == End::Running;
-        Ok(term.epoch == self.told.epoch && term.token <= self.token_max && !is_revived)
+        let is_revived = self.position.phase >= Phase::Ended && term.end() == End::Running;
+        Ok(term.epoch == self.position.epoch && term.token <= self.token_max && !is_revived)
     }
 
     /// Returns whether the event is new, and records it. After a reconnect the server starts with
     /// the epoch that was reported last.
-    fn is_news(&mut self, event: &Event, revision: i64) -> bool {
+    fn record_if_new(&mut self, event: &Event, revision: i64) -> bool {
         let position = match event {
-            Event::Started(term) => Told { epoch: term.epoch, phase: Phase::Started },
-            Event::Ended(term) => Told { epoch: term.epoch, phase: Phase::Ended },
-            Event::Vacant(vacant) => Told { epoch: vacant.epoch, phase: Phase::Vacant },
-            Event::Gap(gap) => Told { epoch: gap.to, phase: Phase::Vacant },
+            Event::Started(term) => Position { epoch: term.epoch, phase: Phase::Started },
+            Event::Ended(term) => Position { epoch: term.epoch, phase: Phase::Ended },
+            Event::Vacant(vacant) => Position { epoch: vacant.epoch, phase: Phase::Vacant },
+            Event::Gap(gap) => Position { epoch: gap.to, phase: Phase::Vacant },
             // A value may be reported twice. The later one counts.
             Event::Proclaimed(_) => return true,
             Event::Progress(_) => return false,
         };
 
         // An election that never had a leader is vacant at epoch 0.
-        let is_new = position > self.told;
+        let is_new = position > self.position;
         if is_new {
-            self.told = position;
-            self.feed.question.from_epoch = position.epoch.max(1);
+            self.position = position;
+            self.feed.request.from_epoch = position.epoch.max(1);
             self.token_max = match event {
                 Event::Started(term) | Event::Ended(term) => term.token,
                 _ => revision,

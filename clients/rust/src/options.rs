@@ -49,7 +49,7 @@ impl Options {
         self.tls.is_some()
     }
 
-    pub(crate) fn secure(&self, endpoint: Endpoint) -> Result<Endpoint, Error> {
+    pub(crate) fn apply_tls(&self, endpoint: Endpoint) -> Result<Endpoint, Error> {
         let Some(tls) = &self.tls else { return Ok(endpoint) };
         let secured = endpoint.tls_config(tls.clone().assume_http2(true));
         secured.map_err(|error| Error::Setup(format!("invalid TLS options: {error}")))
@@ -62,7 +62,7 @@ impl Options {
         false
     }
 
-    pub(crate) fn secure(&self, endpoint: Endpoint) -> Result<Endpoint, Error> {
+    pub(crate) fn apply_tls(&self, endpoint: Endpoint) -> Result<Endpoint, Error> {
         Ok(endpoint)
     }
 }

@@ -49,7 +49,7 @@ struct Link {
 
 /// The member that a call was sent to.
 #[derive(Clone, Copy)]
-pub(crate) struct Turn {
+pub(crate) struct Route {
     number: usize,
     evictions: u64,
 }
@@ -106,12 +106,12 @@ impl Pool {
         &self.members
     }
 
-    pub fn turn(&self) -> Turn {
+    pub fn route(&self) -> Route {
         let number = self.current.load(Ordering::Relaxed);
-        Turn { number, evictions: *self.members[number % self.len()].evictions.borrow() }
+        Route { number, evictions: *self.members[number % self.len()].evictions.borrow() }
     }
 
-    pub fn member(&self, route: Turn) -> &Member {
+    pub fn member(&self, route: Route) -> &Member {
         &self.members[route.number % self.len()]
     }
 
@@ -142,14 +142,14 @@ impl Pool {
 
     /// Makes later calls go to the next member, because this one failed. Several failures on the
     /// same route count as one.
-    pub fn leave(&self, route: Turn) {
+    pub fn fail_over(&self, route: Route) {
         let next = route.number.wrapping_add(1);
         let _ = self.current.compare_exchange(route.number, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Like [`Pool::leave`], and also moves the member's streams and waiting calls.
-    pub fn abandon(&self, route: Turn) {
-        self.leave(route);
+    /// Like [`Pool::fail_over`], and also moves the member's streams and waiting calls.
+    pub fn abandon(&self, route: Route) {
+        self.fail_over(route);
         self.member(route).evictions.send_if_modified(|evictions| {
             let is_first = *evictions == route.evictions;
             *evictions += u64::from(is_first);
@@ -158,7 +158,7 @@ impl Pool {
     }
 
     /// Waits until the member is abandoned.
-    pub async fn abandoned(&self, route: Turn) {
+    pub async fn abandoned(&self, route: Route) {
         let mut evictions = self.member(route).evictions.subscribe();
         // Cannot fail: the member owns the sender.
         let _ = evictions.wait_for(|evictions| *evictions != route.evictions).await;
@@ -166,7 +166,7 @@ impl Pool {
 
     /// Replaces a silent connection for later calls, unless it may still be connecting. Behind a
     /// load balancer, only a new connection reaches another member.
-    pub fn reconnect(&self, route: Turn) {
+    pub fn reconnect(&self, route: Route) {
         let connection = &mut self.member(route).link.lock().connection;
         connection.take_if(|(_, created)| Moment::now().since(*created) >= self.connect_timeout);
     }
@@ -200,5 +200,5 @@ fn endpoint(address: &str, options: &Options) -> Result<Endpoint, Error> {
         .http2_keep_alive_interval(options.ping_interval)
         .keep_alive_timeout(options.ping_timeout)
         .keep_alive_while_idle(false);
-    options.secure(endpoint)
+    options.apply_tls(endpoint)
 }

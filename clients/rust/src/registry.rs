@@ -20,7 +20,7 @@ use tonic::Code;
 
 use crate::backoff::Backoff;
 use crate::check::{Check, CheckResult, CheckTimes};
-use crate::client::{Client, Repeat};
+use crate::client::{Client, Retry};
 use crate::clock::{Moment, sleep_until, unix_ms, whole_seconds};
 use crate::error::Error;
 use crate::lifecycle::Resource;
@@ -76,7 +76,7 @@ impl Registry {
             ..SetInstanceRequest::default()
         };
         let send = |channel, request| async move { registry(channel).set_instance(request).await };
-        let response = self.client.call(Repeat::Harmless, request, send).await?;
+        let response = self.client.call(Retry::Idempotent, request, send).await?;
 
         match response.outcome() {
             SetOutcome::Set | SetOutcome::Unspecified => Ok(()),
@@ -229,7 +229,7 @@ impl Instance {
         self.client.lifecycle().adopt(shared.clone()).await?;
 
         // The check has its own task, so that one that blocks does not delay heartbeats.
-        shared.spawn(beat(self.client.clone(), shared.clone(), ttl, sent));
+        shared.spawn(send_heartbeats(self.client.clone(), shared.clone(), ttl, sent));
         if let Some(check) = self.check {
             let state = shared.clone();
             shared.spawn(check.run(move |result| state.set_health(result.health, result.note)));
@@ -335,7 +335,7 @@ impl Resource for Shared {
         let (service, id) = self.desired.lock().identity();
         let incarnation = self.desired.lock().registration.incarnation;
         let request = DeregisterRequest { service, id, incarnation };
-        Box::pin(async move { self.client.operate().deregister(request).await.map(drop) })
+        Box::pin(async move { self.client.admin().deregister(request).await.map(drop) })
     }
 }
 
@@ -362,7 +362,7 @@ async fn register(client: &Client, desired: &Desired, takeover: bool) -> Result<
     };
 
     let send = |channel, request| async move { registry(channel).register(request).await };
-    client.call(Repeat::Harmless, request, send).await
+    client.call(Retry::Idempotent, request, send).await
 }
 
 /// Returns whether the registry has this registration, or a later one of the same process.
@@ -380,7 +380,7 @@ fn is_registered(response: &RegisterResponse, registration: &Registration) -> bo
 
 /// Sends a heartbeat about every third of the TTL. If the registry has lost the instance, registers
 /// it again with its latest data.
-async fn beat(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: Moment) {
+async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: Moment) {
     let mut backoff = Backoff::default();
     let mut drain_due = false;
     let mut round_trip = Duration::ZERO;
@@ -399,13 +399,14 @@ async fn beat(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: 
         let mut desired = shared.desired.lock().clone();
         let now = Moment::now();
         let timeout = (2 * round_trip).clamp(ttl / 6, ttl / 2);
-        let attempt =
-            client.once(timeout, |channel| async { registry(channel).beat(desired.heartbeat()).await }).await;
+        let attempt = client
+            .call_once(timeout, |channel| async { registry(channel).beat(desired.heartbeat()).await })
+            .await;
         round_trip = Moment::now().since(now);
         let result = match attempt {
             Ok((_, response)) => response.results.into_iter().next().unwrap_or_default(),
             Err(_) => {
-                tokio::time::sleep(backoff.pause().min(ttl / 6)).await;
+                tokio::time::sleep(backoff.next_delay().min(ttl / 6)).await;
                 continue;
             }
         };
@@ -413,7 +414,7 @@ async fn beat(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: 
         backoff = Backoff::default();
         match result.outcome() {
             HeartbeatOutcome::Alive => {
-                ttl = time_of(&result, ttl);
+                ttl = renewed_ttl(&result, ttl);
                 sent = now;
             }
             HeartbeatOutcome::NotRegistered | HeartbeatOutcome::Unspecified => {
@@ -425,11 +426,11 @@ async fn beat(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: 
                 let response = register(&client, &desired, false).await;
                 match response {
                     Ok(response) if is_registered(&response, &desired.registration) => sent = now,
-                    Ok(_) => return shared.replace(),
-                    Err(_) => tokio::time::sleep(backoff.pause()).await,
+                    Ok(_) => return shared.mark_replaced(),
+                    Err(_) => tokio::time::sleep(backoff.next_delay()).await,
                 }
             }
-            HeartbeatOutcome::Superseded => return shared.replace(),
+            HeartbeatOutcome::Superseded => return shared.mark_replaced(),
         }
     }
 }
@@ -455,10 +456,10 @@ impl Shared {
             if_revision: 0,
         };
         let send = |channel, request| async move { registry(channel).set_instance(request).await };
-        self.client.call(Repeat::Harmless, request, send).await.map(drop)
+        self.client.call(Retry::Idempotent, request, send).await.map(drop)
     }
 
-    fn replace(&self) {
+    fn mark_replaced(&self) {
         let (service, id) = self.desired.lock().identity();
         tracing::warn!(service, id, "the instance was deregistered or replaced");
         self.stopped.send_replace(true);
@@ -479,7 +480,7 @@ impl Shared {
 
 /// Returns the new TTL. An instance that depends on a session has none, and keeps the previous
 /// heartbeat interval.
-fn time_of(result: &HeartbeatResult, previous: Duration) -> Duration {
+fn renewed_ttl(result: &HeartbeatResult, previous: Duration) -> Duration {
     if result.ttl_s > 0 { seconds(result.ttl_s) } else { previous }
 }
 

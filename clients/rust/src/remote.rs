@@ -5,11 +5,11 @@ use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use tenure_recipes::{Cause, Change, Changes, Failure, Outage, Primitives, TimeLeft};
 
-use crate::client::{Client, Repeat};
+use crate::client::{Client, Retry};
 use crate::error::Error;
 use crate::lease::Leases;
 use crate::login::Channel;
-use crate::watch::{Watch, Watching};
+use crate::watch::{Watch, WatchBuilder};
 
 /// A cluster with the operations that recipes need.
 #[derive(Clone)]
@@ -24,7 +24,7 @@ impl Remote {
 
     /// Finds the first revision that is still available. The error of a range request does not
     /// contain it, but that of a watch does.
-    async fn compacted(&self, key: Vec<u8>, revision: i64) -> Failure {
+    async fn compaction_failure(&self, key: Vec<u8>, revision: i64) -> Failure {
         let first_change = async { Changes::next(&mut self.watch(key, Vec::new(), revision).await?).await };
         match tokio::time::timeout(self.client.options().attempt_timeout, first_change).await {
             Ok(Err(failure @ Failure::Compacted { .. })) => failure,
@@ -44,7 +44,7 @@ impl Primitives for Remote {
 
     async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Failure> {
         let send = |channel, request| async move { kv(channel).txn(request).await };
-        Ok(self.client.call(Repeat::IfNotDone, txn, send).await?)
+        Ok(self.client.call(Retry::IfNotExecuted, txn, send).await?)
     }
 
     async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Failure> {
@@ -52,9 +52,9 @@ impl Primitives for Remote {
         let key = range.key.clone();
         let revision = range.revision;
 
-        match self.client.call(Repeat::Harmless, range, send).await {
-            Err(Error::Compacted { .. }) => Err(self.compacted(key.to_vec(), revision).await),
-            response => response.map_err(read),
+        match self.client.call(Retry::Idempotent, range, send).await {
+            Err(Error::Compacted { .. }) => Err(self.compaction_failure(key.to_vec(), revision).await),
+            response => response.map_err(read_failure),
         }
     }
 
@@ -62,23 +62,23 @@ impl Primitives for Remote {
         if from == 0 {
             return Err(Failure::Invalid("a watch requires a start revision".into()));
         }
-        Ok(Watching::new(self.client.clone(), key).to(range_end).from(from).await?)
+        Ok(WatchBuilder::new(self.client.clone(), key).to(range_end).from(from).await?)
     }
 
     async fn grant(&self, lease: i64, ttl_s: i64) -> Result<i64, Failure> {
-        Ok(self.leases().grant_once(Repeat::IfNotDone, lease, ttl_s).await?)
+        Ok(self.leases().grant_with_retry(Retry::IfNotExecuted, lease, ttl_s).await?)
     }
 
     async fn keep_alive(&self, lease: i64) -> Result<Option<i64>, Failure> {
-        self.leases().keep_alive(lease).await.map_err(read)
+        self.leases().keep_alive(lease).await.map_err(read_failure)
     }
 
     async fn revoke(&self, lease: i64) -> Result<bool, Failure> {
-        Ok(self.leases().revoke_as(Repeat::IfNotDone, lease).await?)
+        Ok(self.leases().revoke_with_retry(Retry::IfNotExecuted, lease).await?)
     }
 
     async fn time_to_live(&self, lease: i64) -> Result<Option<TimeLeft>, Failure> {
-        let ttl = self.leases().time_to_live(lease).await.map_err(read)?;
+        let ttl = self.leases().time_to_live(lease).await.map_err(read_failure)?;
         Ok(ttl.map(|ttl| TimeLeft { remaining_s: ttl.remaining_s, granted_s: ttl.granted_s }))
     }
 }
@@ -90,7 +90,7 @@ impl Changes for Watch {
 }
 
 /// Converts the error of a read. A read changes nothing, so its outcome is never unknown.
-fn read(error: Error) -> Failure {
+fn read_failure(error: Error) -> Failure {
     match error {
         Error::Unknown(text) => Failure::Unavailable(Outage::new(Cause::NoQuorum, text)),
         error => error.into(),

@@ -14,12 +14,12 @@ use crate::backoff::Backoff;
 use crate::clock::{Moment, seconds, sleep_until};
 use crate::error::Error;
 use crate::feed::Feed;
-use crate::grant::attribute;
+use crate::grant::with_attribution;
 use crate::lease;
 use crate::ledger::Renewal;
 use crate::lifecycle::ConnectionState;
 use crate::login::Channel;
-use crate::session::{Life, Loss, sessions};
+use crate::session::{Loss, SessionCore, sessions};
 
 /// Delay before the report stream is opened, which spares short-lived sessions its cost.
 const FOLLOW_DELAY: Duration = Duration::from_millis(20);
@@ -29,7 +29,7 @@ const FOLLOW_HEARTBEAT: Duration = Duration::from_secs(5);
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maintains the session until it is lost.
-pub(crate) async fn maintain(session: Arc<Life>) {
+pub(crate) async fn maintain(session: Arc<SessionCore>) {
     let loss = tokio::select! {
         biased;
         loss = session.lost() => loss,
@@ -44,9 +44,9 @@ pub(crate) async fn maintain(session: Arc<Life>) {
     }
 }
 
-async fn renew(session: &Life) -> Infallible {
+async fn renew(session: &SessionCore) -> Infallible {
     loop {
-        sleep_until(session.deadline().beat_at(rand::random_range(0.0..1.0))).await;
+        sleep_until(session.deadline().renew_at(rand::random_range(0.0..1.0))).await;
 
         // A lost session must expire, so it is not renewed.
         if session.check().is_err() {
@@ -58,7 +58,7 @@ async fn renew(session: &Life) -> Infallible {
 
 /// Sends renewals until one gets a response. After a sixth of the TTL, the next member is tried
 /// too. Earlier attempts continue, so that a slow link does not cost the session.
-async fn renew_once(session: &Life) {
+async fn renew_once(session: &SessionCore) {
     let deadline = session.deadline();
     let pool = session.client.pool();
     let mut attempts = FuturesUnordered::new();
@@ -66,9 +66,9 @@ async fn renew_once(session: &Life) {
     let mut suspended = false;
 
     loop {
-        let route = pool.turn();
+        let route = pool.route();
         attempts.push(attempt(session));
-        let error = match tokio::time::timeout(deadline.attempt(), attempts.next()).await {
+        let error = match tokio::time::timeout(deadline.attempt_timeout(), attempts.next()).await {
             Ok(Some(Err(error @ Error::Refused { .. }))) => {
                 session.refusal.lock().insert(error.to_string()).clone()
             }
@@ -76,7 +76,7 @@ async fn renew_once(session: &Life) {
             Ok(_) => break,
             Err(_) => {
                 pool.reconnect(route);
-                format!("no response within {:.1?}", deadline.attempt())
+                format!("no response within {:.1?}", deadline.attempt_timeout())
             }
         };
 
@@ -88,7 +88,7 @@ async fn renew_once(session: &Life) {
 
         // Pauses shrink towards the deadline, so that the end of an outage is not missed.
         let remaining = deadline.stop_at().since(Moment::now());
-        tokio::time::sleep(backoff.pause().min(remaining / 8)).await;
+        tokio::time::sleep(backoff.next_delay().min(remaining / 8)).await;
     }
 
     *session.refusal.lock() = None;
@@ -99,11 +99,12 @@ async fn renew_once(session: &Life) {
 }
 
 /// Sends one renewal and applies its response.
-async fn attempt(session: &Life) -> Result<(), Error> {
+async fn attempt(session: &SessionCore) -> Result<(), Error> {
     let known_revision = session.ledger.lock().newest_revision;
     let sent = Moment::now();
     let timeout = session.deadline().stop_at().since(sent);
-    let response = session.client.once(timeout, |channel| beat(session, known_revision, channel)).await;
+    let response =
+        session.client.call_once(timeout, |channel| send_renewal(session, known_revision, channel)).await;
     let (_, mut response) = response.map_err(|fault| fault.into_error("renewal"))?;
 
     let beat = response.beats.pop().ok_or_else(|| Error::refused("the renewal's response is empty"))?;
@@ -124,8 +125,8 @@ async fn attempt(session: &Life) -> Result<(), Error> {
     })
 }
 
-async fn beat(
-    session: &Life,
+async fn send_renewal(
+    session: &SessionCore,
     known_revision: i64,
     channel: Channel,
 ) -> Result<Response<BeatResponse>, Status> {
@@ -139,16 +140,16 @@ async fn beat(
     Ok(Response::new(BeatResponse { beats: vec![Beat { ttl, ..Beat::default() }], ..Default::default() }))
 }
 
-fn end(session: &Life, ended: &Ended) {
+fn end(session: &SessionCore, ended: &Ended) {
     let reason = match ended.how() {
-        How::Killed => attribute("the session was killed", &ended.by, &ended.reason),
+        How::Killed => with_attribution("the session was killed", &ended.by, &ended.reason),
         How::Closed | How::Expired | How::Unspecified => Loss::Ended.to_string(),
     };
-    session.ended(&reason);
+    session.mark_ended(&reason);
 }
 
 /// Applies the reports that the server streams, from the first tracked acquisition on.
-async fn follow(session: &Life) -> Infallible {
+async fn follow(session: &SessionCore) -> Infallible {
     session.needs_reports.notified().await;
     tokio::time::sleep(FOLLOW_DELAY).await;
 
@@ -177,7 +178,7 @@ async fn follow(session: &Life) -> Infallible {
 }
 
 /// Ends acquisitions whose release was refused, or that a restore has brought back.
-async fn sweep(session: &Life) -> Infallible {
+async fn sweep(session: &SessionCore) -> Infallible {
     let mut swept_revision = 0;
     loop {
         let leftovers = session.wait_for(|ledger| {

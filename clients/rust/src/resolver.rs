@@ -14,7 +14,7 @@ use tenure_proto::tenure::v1::{
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::balance::{Balance, Picked};
+use crate::balance::{Balancer, Picked};
 use crate::client::Client;
 use crate::clock::Moment;
 use crate::error::Error;
@@ -35,24 +35,24 @@ use crate::registry::registry;
 /// # }
 /// ```
 pub struct Resolver {
-    known: watch::Receiver<Known>,
+    state: watch::Receiver<ResolverState>,
     /// The set that [`Resolver::changed`] reported last.
     seen: Arc<Vec<Instance>>,
-    balance: Balance,
-    watching: JoinHandle<()>,
+    balancer: Balancer,
+    task: JoinHandle<()>,
 }
 
 #[derive(Clone)]
-struct Known {
+struct ResolverState {
     instances: Arc<Vec<Instance>>,
     /// Time of the last message from the registry.
-    heard: Moment,
-    failed: Option<Error>,
+    last_received: Moment,
+    error: Option<Error>,
 }
 
 impl Drop for Resolver {
     fn drop(&mut self) {
-        self.watching.abort();
+        self.task.abort();
     }
 }
 
@@ -68,11 +68,11 @@ impl Resolver {
         });
 
         let seen: Arc<Vec<Instance>> = Arc::default();
-        let initial = Known { instances: seen.clone(), heard: Moment::now(), failed: None };
+        let initial = ResolverState { instances: seen.clone(), last_received: Moment::now(), error: None };
         let (sender, state) = watch::channel(initial);
         let task = tokio::spawn(follow(feed.with_heartbeat(HEARTBEAT), sender));
 
-        let mut resolver = Resolver { known: state, seen, balance: Balance::default(), watching: task };
+        let mut resolver = Resolver { state, seen, balancer: Balancer::default(), task };
         resolver.changed().await?;
         Ok(resolver)
     }
@@ -80,21 +80,21 @@ impl Resolver {
     /// Returns the routable instances, ordered by id. While no member can be reached, these are the
     /// last known ones.
     pub fn instances(&self) -> Arc<Vec<Instance>> {
-        self.known.borrow().instances.clone()
+        self.state.borrow().instances.clone()
     }
 
     /// Returns the time since the last message from the registry, which sends one at least every
     /// ten seconds.
     pub fn age(&self) -> Duration {
-        Moment::now().since(self.known.borrow().heard)
+        Moment::now().since(self.state.borrow().last_received)
     }
 
     /// Waits until [`Resolver::instances`] differs from what it was when this method returned last.
     pub async fn changed(&mut self) -> Result<(), Error> {
         loop {
             {
-                let state = self.known.borrow_and_update();
-                if let Some(error) = &state.failed {
+                let state = self.state.borrow_and_update();
+                if let Some(error) = &state.error {
                     return Err(error.clone());
                 }
                 if !Arc::ptr_eq(&state.instances, &self.seen) {
@@ -103,7 +103,7 @@ impl Resolver {
                 }
             }
 
-            if self.known.changed().await.is_err() {
+            if self.state.changed().await.is_err() {
                 return Err(Error::refused("the registry watch has stopped"));
             }
         }
@@ -113,11 +113,14 @@ impl Resolver {
     /// progress from this resolver, relative to its weight. The work counts as in progress until
     /// the returned value is dropped. Returns `None` if there is no instance.
     pub fn pick(&self) -> Option<Picked> {
-        self.balance.pick(&self.instances())
+        self.balancer.pick(&self.instances())
     }
 }
 
-async fn follow(mut feed: Feed<WatchInstancesRequest, WatchInstancesResponse>, sender: watch::Sender<Known>) {
+async fn follow(
+    mut feed: Feed<WatchInstancesRequest, WatchInstancesResponse>,
+    sender: watch::Sender<ResolverState>,
+) {
     let mut mirror = Mirror::default();
     let mut open_count = 0;
 
@@ -125,20 +128,20 @@ async fn follow(mut feed: Feed<WatchInstancesRequest, WatchInstancesResponse>, s
         let response = match feed.next().await {
             Ok(response) => response,
             Err(error) => {
-                sender.send_modify(|state| state.failed = Some(error));
+                sender.send_modify(|state| state.error = Some(error));
                 return;
             }
         };
 
-        if feed.openings != open_count {
-            open_count = feed.openings;
-            mirror.begin_anew();
+        if feed.open_count != open_count {
+            open_count = feed.open_count;
+            mirror.discard_partial_snapshot();
         }
-        let changed = response.event.is_some_and(|event| mirror.take(event));
-        feed.question.after_revision = mirror.revision;
+        let changed = response.event.is_some_and(|event| mirror.apply(event));
+        feed.request.after_revision = mirror.revision;
 
         sender.send_modify(|state| {
-            state.heard = Moment::now();
+            state.last_received = Moment::now();
             if changed {
                 state.instances = Arc::new(mirror.instances.values().cloned().collect());
             }
@@ -155,25 +158,25 @@ struct Mirror {
     /// snapshot.
     revision: i64,
     /// Parts of a snapshot that is not yet complete.
-    coming: BTreeMap<(String, String), Instance>,
+    partial_snapshot: BTreeMap<(String, String), Instance>,
 }
 
 impl Mirror {
     /// Discards the parts of an interrupted snapshot.
-    fn begin_anew(&mut self) {
-        self.coming.clear();
+    fn discard_partial_snapshot(&mut self) {
+        self.partial_snapshot.clear();
     }
 
     /// Applies an event. Returns whether the set may have changed.
-    fn take(&mut self, event: Event) -> bool {
+    fn apply(&mut self, event: Event) -> bool {
         match event {
             Event::SnapshotPart(part) => {
-                self.coming
+                self.partial_snapshot
                     .extend(part.instances.into_iter().map(|instance| (identity(&instance), instance)));
                 false
             }
             Event::SnapshotEnd(end) => {
-                self.instances = std::mem::take(&mut self.coming);
+                self.instances = std::mem::take(&mut self.partial_snapshot);
                 self.revision = end.revision;
                 true
             }
@@ -192,7 +195,7 @@ impl Mirror {
                 false
             }
             Event::Reset(_) => {
-                self.coming.clear();
+                self.partial_snapshot.clear();
                 // If the stream breaks before the new snapshot is complete, the next stream must
                 // start with a snapshot.
                 self.revision = 0;
@@ -247,34 +250,34 @@ mod tests {
     #[test]
     fn reset_keeps_instances_until_the_snapshot_is_complete() {
         let mut mirror = Mirror::default();
-        assert!(!mirror.take(part(&["a"])));
-        assert!(!mirror.take(part(&["b"])));
+        assert!(!mirror.apply(part(&["a"])));
+        assert!(!mirror.apply(part(&["b"])));
         assert!(ids(&mirror).is_empty());
-        assert!(mirror.take(end(10)));
+        assert!(mirror.apply(end(10)));
         assert_eq!(ids(&mirror), ["a", "b"]);
 
-        mirror.take(Event::Reset(Reset { compact_revision: 20 }));
-        mirror.take(part(&["c"]));
+        mirror.apply(Event::Reset(Reset { compact_revision: 20 }));
+        mirror.apply(part(&["c"]));
         assert_eq!((ids(&mirror), mirror.revision), (vec!["a", "b"], 0));
 
         // The stream breaks. Parts of the interrupted snapshot must not reappear.
-        mirror.begin_anew();
-        mirror.take(part(&["d"]));
-        assert!(mirror.take(end(30)));
+        mirror.discard_partial_snapshot();
+        mirror.apply(part(&["d"]));
+        assert!(mirror.apply(end(30)));
         assert_eq!((ids(&mirror), mirror.revision), (vec!["d"], 30));
     }
 
     #[test]
     fn deltas_apply_once_and_in_order() {
         let mut mirror = Mirror::default();
-        mirror.take(end(10));
+        mirror.apply(end(10));
 
-        assert!(mirror.take(delta(11, &["a", "b"], &[])));
-        assert!(mirror.take(delta(12, &[], &["a"])));
-        assert!(!mirror.take(delta(11, &["a"], &["b"])), "a repeated delta must be ignored");
+        assert!(mirror.apply(delta(11, &["a", "b"], &[])));
+        assert!(mirror.apply(delta(12, &[], &["a"])));
+        assert!(!mirror.apply(delta(11, &["a"], &["b"])), "a repeated delta must be ignored");
 
-        mirror.take(Event::Bookmark(Bookmark { revision: 20 }));
-        assert!(!mirror.take(delta(20, &["c"], &[])));
+        mirror.apply(Event::Bookmark(Bookmark { revision: 20 }));
+        assert!(!mirror.apply(delta(20, &["c"], &[])));
         assert_eq!((ids(&mirror), mirror.revision), (vec!["b"], 20));
     }
 }

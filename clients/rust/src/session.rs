@@ -19,7 +19,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tonic::Code;
 
-use crate::client::{Client, Repeat};
+use crate::client::{Client, Retry};
 use crate::clock::{Moment, seconds, sleep_until, whole_seconds};
 use crate::deadline::Deadline;
 use crate::error::Error;
@@ -80,21 +80,21 @@ pub struct Session {
 }
 
 struct Handle {
-    life: Arc<Life>,
+    core: Arc<SessionCore>,
     renewal: JoinHandle<()>,
 }
 
 impl Drop for Handle {
     fn drop(&mut self) {
         // The task of a lost session ends by itself, after it has announced the loss.
-        if self.life.check().is_ok() {
+        if self.core.check().is_ok() {
             self.renewal.abort();
         }
     }
 }
 
 /// State shared by the handles and the renewal task.
-pub(crate) struct Life {
+pub(crate) struct SessionCore {
     pub id: i64,
     pub client: Client,
     /// The server has no Sessions service.
@@ -114,7 +114,7 @@ pub(crate) struct Life {
     /// Acquisitions whose end the server has not confirmed.
     ids_to_end: Mutex<BTreeSet<i64>>,
     /// Held by the caller that sends them.
-    end_turn: tokio::sync::Mutex<()>,
+    end_lock: tokio::sync::Mutex<()>,
 }
 
 impl Session {
@@ -134,7 +134,7 @@ impl Session {
             let sent = Moment::now();
             Ok(sessions(channel).open(request).await?.map(|response| (sent, response)))
         };
-        let (sent, opened) = match client.call(Repeat::Harmless, request, send).await {
+        let (sent, opened) = match client.call(Retry::Idempotent, request, send).await {
             Ok((sent, opened)) => (sent, Some(opened)),
             Err(Error::Refused { code: Code::Unimplemented, .. }) => (Moment::now(), None),
             Err(error) => return Err(error),
@@ -148,7 +148,7 @@ impl Session {
         };
 
         let deadline = Deadline::confirmed(seconds(ttl_s), sent, Moment::now());
-        let core = Arc::new(Life {
+        let core = Arc::new(SessionCore {
             id,
             client: client.clone(),
             is_plain_lease: opened.is_none(),
@@ -159,7 +159,7 @@ impl Session {
             refusal: Mutex::default(),
             needs_reports: Notify::new(),
             ids_to_end: Mutex::default(),
-            end_turn: tokio::sync::Mutex::default(),
+            end_lock: tokio::sync::Mutex::default(),
             running: watch::Sender::new(()),
             runtime: tokio::runtime::Handle::current(),
             changed: watch::Sender::new(()),
@@ -170,32 +170,32 @@ impl Session {
         tracing::debug!(session = format_args!("{id:x}"), ttl_s, "session opened");
         client.lifecycle().announce(id, ConnectionState::Connected);
         let renewal = tokio::spawn(renewal::maintain(core.clone()));
-        Ok(Session { handle: Arc::new(Handle { life: core, renewal }) })
+        Ok(Session { handle: Arc::new(Handle { core, renewal }) })
     }
 
-    pub(crate) fn life(&self) -> &Life {
-        &self.handle.life
+    pub(crate) fn core(&self) -> &SessionCore {
+        &self.handle.core
     }
 
     /// Returns the session's id. It is a lease id, so keys can be attached to it.
     pub fn id(&self) -> i64 {
-        self.handle.life.id
+        self.handle.core.id
     }
 
     pub fn client(&self) -> &Client {
-        &self.handle.life.client
+        &self.handle.core.client
     }
 
     /// Returns the state by this machine's clock, without sending a request. The result is correct
     /// even if no other task of this process could run for a long time.
     pub fn state(&self) -> State {
-        self.handle.life.state()
+        self.handle.core.state()
     }
 
     /// Returns how long the session's locks, terms and keys may still be relied on. Zero once the
     /// session is lost.
     pub fn remaining(&self) -> Duration {
-        let core = &self.handle.life;
+        let core = &self.handle.core;
         match core.state() {
             State::Lost(_) => Duration::ZERO,
             State::Held | State::Doubtful => core.deadline().stop_at().since(Moment::now()),
@@ -205,17 +205,17 @@ impl Session {
     /// Returns the time until the server may grant to others what the session holds. This is
     /// slightly longer than [`Session::remaining`].
     pub fn remaining_at_server(&self) -> Duration {
-        self.handle.life.deadline().end_at().since(Moment::now())
+        self.handle.core.deadline().end_at().since(Moment::now())
     }
 
     /// Returns an error if the session is lost.
     pub fn check(&self) -> Result<(), Error> {
-        self.life().check()
+        self.core().check()
     }
 
     /// Waits until the session is lost, and returns the reason.
     pub async fn lost(&self) -> Loss {
-        self.life().lost().await
+        self.core().lost().await
     }
 
     /// Ends the session with everything that it holds. Others need not wait for the TTL, as they
@@ -226,7 +226,7 @@ impl Session {
     /// returns at once and completes in the background. It does not wait for a
     /// [`Locked`](crate::Locked) that the caller manages: stop that work first.
     pub async fn close(&self) -> Result<(), Error> {
-        let closing = tokio::spawn(self.handle.life.clone().close());
+        let closing = tokio::spawn(self.handle.core.clone().close());
         if nesting::enclosing().iter().any(|grant| grant.session.id() == self.id()) {
             return Ok(());
         }
@@ -234,7 +234,7 @@ impl Session {
     }
 }
 
-impl Life {
+impl SessionCore {
     fn state(&self) -> State {
         // The clock is read under the lock, so that no renewal revives a session seen as lost.
         self.ledger.lock().state(Moment::now())
@@ -284,7 +284,7 @@ impl Life {
     }
 
     /// Records that the server has reported the session as gone.
-    pub fn ended(&self, reason: &str) {
+    pub fn mark_ended(&self, reason: &str) {
         self.update(|ledger| ledger.lose(Loss::Ended, reason, Moment::now(), Duration::MAX));
     }
 
@@ -304,14 +304,14 @@ impl Life {
     /// the whole session for each one.
     pub async fn end_acquisitions(&self, ids: Vec<i64>) -> Result<(), Error> {
         self.ids_to_end.lock().extend(&ids);
-        let guard = tokio::time::timeout(self.client.options().request_timeout, self.end_turn.lock()).await;
+        let guard = tokio::time::timeout(self.client.options().request_timeout, self.end_lock.lock()).await;
         let _guard = guard.map_err(|_| Error::Unknown("earlier releases are still in progress".into()))?;
 
         while ids.iter().any(|id| self.ids_to_end.lock().contains(id)) {
             let batch: Vec<i64> = self.ids_to_end.lock().iter().copied().take(END_BATCH_MAX).collect();
             let request = EndAcquisitionsRequest { session: self.id, acquisition_ids: batch.clone() };
             let send = |channel, request| async move { sessions(channel).end_acquisitions(request).await };
-            self.client.call(Repeat::Harmless, request, send).await?;
+            self.client.call(Retry::Idempotent, request, send).await?;
 
             self.ids_to_end.lock().retain(|id| batch.binary_search(id).is_err());
         }
@@ -333,14 +333,14 @@ impl Life {
             self.client.leases().revoke(self.id).await?;
         } else {
             let send = |channel, request| async move { sessions(channel).close(request).await };
-            self.client.call(Repeat::Harmless, CloseSessionRequest { session: self.id }, send).await?;
+            self.client.call(Retry::Idempotent, CloseSessionRequest { session: self.id }, send).await?;
         }
         self.closed_on_server.store(true, Ordering::Relaxed);
         Ok(())
     }
 }
 
-impl Resource for Life {
+impl Resource for SessionCore {
     fn close(self: Arc<Self>) -> BoxFuture<'static, Result<(), Error>> {
         self.update(|ledger| {
             ledger.lose(Loss::Closed, &Loss::Closed.to_string(), Moment::now(), CLOSE_GRACE)

@@ -9,12 +9,12 @@ use crate::clock::{Moment, sleep_until};
 use crate::election::elections;
 use crate::error::Error;
 use crate::feed::{Feed, HEARTBEAT};
-use crate::grant::attribute;
+use crate::grant::with_attribution;
 use crate::held::Held;
 use crate::lock::locks;
 use crate::session::{Loss, Session};
 
-const ENDED_UNSEEN: &str = "the grant ended while this client was disconnected";
+const ENDED_WHILE_DISCONNECTED: &str = "the grant ended while this client was disconnected";
 
 /// Follows a lock's grant until it has ended.
 pub(crate) async fn follow_lock(held: Held) {
@@ -40,9 +40,9 @@ pub(crate) async fn follow_lock(held: Held) {
             Ok(Some(Event::Progress(_)) | None) => {}
             Ok(Some(Event::Ended(ended))) if ended.how() != lock_event::End::Nothing => {
                 let event = format!("the lock was {}", ended.how().as_str_name().to_lowercase());
-                break attribute(&event, &ended.by, &ended.reason);
+                break with_attribution(&event, &ended.by, &ended.reason);
             }
-            Ok(Some(_)) => break ENDED_UNSEEN.to_owned(),
+            Ok(Some(_)) => break ENDED_WHILE_DISCONNECTED.to_owned(),
             Err(error) => break format!("cannot follow the lock: {error}"),
         }
     };
@@ -98,7 +98,7 @@ impl Campaign {
                 Ok(Some(Event::Elected(elected))) if elected.token == held.token() => {}
                 Ok(Some(Event::Progress(_)) | None) => {}
                 Ok(Some(Event::Ended(ended))) => break self.record_end(&ended),
-                Ok(Some(Event::Elected(_) | Event::Waiting(_))) => break ENDED_UNSEEN.to_owned(),
+                Ok(Some(Event::Elected(_) | Event::Waiting(_))) => break ENDED_WHILE_DISCONNECTED.to_owned(),
                 Err(error) => break format!("cannot follow the term: {error}"),
             }
         };
@@ -110,13 +110,13 @@ impl Campaign {
         match ended.reason() {
             Reason::SessionLost => {
                 let reason = Loss::Ended.to_string();
-                self.session.life().ended(&reason);
+                self.session.core().mark_ended(&reason);
                 reason
             }
             Reason::Withdrawn => "the candidate was withdrawn".to_owned(),
             Reason::TermEnded | Reason::Unspecified => {
                 let event = format!("the term ended: {}", ended.end().as_str_name().to_lowercase());
-                attribute(&event, "", &ended.note)
+                with_attribution(&event, "", &ended.note)
             }
         }
     }

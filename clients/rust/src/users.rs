@@ -6,7 +6,7 @@ use tenure_proto::etcdserverpb::*;
 use tenure_proto::tenure::v1::{LastChangesRequest, LastChangesResponse};
 use tonic::Response;
 
-use crate::client::{Client, Repeat};
+use crate::client::{Client, Retry};
 use crate::error::Error;
 
 /// Access to users and roles. A change is never repeated if its outcome is unknown: if its response
@@ -17,13 +17,13 @@ pub struct Users {
 }
 
 macro_rules! calls {
-    ($($(#[$doc:meta])* $repeat:ident $name:ident($method:ident: $request:ty) -> $response:ty;)*) => {
+    ($($(#[$doc:meta])* $retry:ident $name:ident($method:ident: $request:ty) -> $response:ty;)*) => {
         impl Users {
             $(
                 $(#[$doc])*
                 pub async fn $name(&self, request: $request) -> Result<$response, Error> {
                     let send = |channel, request| async move { AuthClient::new(channel).$method(request).await };
-                    self.client.call(Repeat::$repeat, request, send).await
+                    self.client.call(Retry::$retry, request, send).await
                 }
             )*
         }
@@ -32,26 +32,26 @@ macro_rules! calls {
 
 calls! {
     /// Returns whether authentication is on.
-    Harmless status(auth_status: AuthStatusRequest) -> AuthStatusResponse;
+    Idempotent status(auth_status: AuthStatusRequest) -> AuthStatusResponse;
     /// Turns authentication on. The user `root` with the role `root` must exist.
-    Harmless enable(auth_enable: AuthEnableRequest) -> AuthEnableResponse;
-    Harmless disable(auth_disable: AuthDisableRequest) -> AuthDisableResponse;
-    IfNotDone add(user_add: AuthUserAddRequest) -> AuthUserAddResponse;
+    Idempotent enable(auth_enable: AuthEnableRequest) -> AuthEnableResponse;
+    Idempotent disable(auth_disable: AuthDisableRequest) -> AuthDisableResponse;
+    IfNotExecuted add(user_add: AuthUserAddRequest) -> AuthUserAddResponse;
     /// Returns the roles of a user.
-    Harmless get(user_get: AuthUserGetRequest) -> AuthUserGetResponse;
-    Harmless list(user_list: AuthUserListRequest) -> AuthUserListResponse;
-    IfNotDone remove(user_delete: AuthUserDeleteRequest) -> AuthUserDeleteResponse;
-    Harmless change_password(user_change_password: AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse;
-    Harmless grant_role(user_grant_role: AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse;
-    IfNotDone revoke_role(user_revoke_role: AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse;
-    IfNotDone add_role(role_add: AuthRoleAddRequest) -> AuthRoleAddResponse;
+    Idempotent get(user_get: AuthUserGetRequest) -> AuthUserGetResponse;
+    Idempotent list(user_list: AuthUserListRequest) -> AuthUserListResponse;
+    IfNotExecuted remove(user_delete: AuthUserDeleteRequest) -> AuthUserDeleteResponse;
+    Idempotent change_password(user_change_password: AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse;
+    Idempotent grant_role(user_grant_role: AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse;
+    IfNotExecuted revoke_role(user_revoke_role: AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse;
+    IfNotExecuted add_role(role_add: AuthRoleAddRequest) -> AuthRoleAddResponse;
     /// Returns the permissions of a role.
-    Harmless role(role_get: AuthRoleGetRequest) -> AuthRoleGetResponse;
-    Harmless roles(role_list: AuthRoleListRequest) -> AuthRoleListResponse;
-    IfNotDone remove_role(role_delete: AuthRoleDeleteRequest) -> AuthRoleDeleteResponse;
+    Idempotent role(role_get: AuthRoleGetRequest) -> AuthRoleGetResponse;
+    Idempotent roles(role_list: AuthRoleListRequest) -> AuthRoleListResponse;
+    IfNotExecuted remove_role(role_delete: AuthRoleDeleteRequest) -> AuthRoleDeleteResponse;
     /// Grants a permission to a role. One for the same keys is replaced.
-    Harmless grant_permission(role_grant_permission: AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse;
-    IfNotDone revoke_permission(role_revoke_permission: AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse;
+    Idempotent grant_permission(role_grant_permission: AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse;
+    IfNotExecuted revoke_permission(role_revoke_permission: AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse;
 }
 
 impl Users {
@@ -63,7 +63,7 @@ impl Users {
     /// server supports this.
     pub async fn last_changes(&self, request: LastChangesRequest) -> Result<LastChangesResponse, Error> {
         let send = |channel, request| async move { KeysClient::new(channel).last_changes(request).await };
-        self.client.call(Repeat::Harmless, request, send).await
+        self.client.call(Retry::Idempotent, request, send).await
     }
 
     /// Returns the user that this client's calls are made as, or `None` if there is none. Only a
@@ -75,13 +75,13 @@ impl Users {
             Ok(Response::new(name.map(|name| String::from_utf8_lossy(&name).into_owned())))
         };
 
-        let user = self.client.call(Repeat::Harmless, AuthStatusRequest {}, send).await?;
+        let user = self.client.call(Retry::Idempotent, AuthStatusRequest {}, send).await?;
         if user.is_some() || !self.client.has_user() {
             return Ok(user);
         }
 
         // Asking for the status needs no login, so there may have been none yet.
         self.client.log_in().await?;
-        self.client.call(Repeat::Harmless, AuthStatusRequest {}, send).await
+        self.client.call(Retry::Idempotent, AuthStatusRequest {}, send).await
     }
 }

@@ -24,18 +24,18 @@ use crate::client::Client;
 use crate::clock::Moment;
 use crate::error::Error;
 use crate::key::{self, end_of_prefix};
-use crate::pool::Turn;
+use crate::pool::Route;
 
 /// A watch under construction. Await it to start the watch.
 #[derive(Clone)]
 #[must_use = "a watch does not start unless awaited"]
-pub struct Watching {
+pub struct WatchBuilder {
     client: Client,
     create: WatchCreateRequest,
 }
 
-impl Watching {
-    pub(crate) fn new(client: Client, key: impl AsRef<[u8]>) -> Watching {
+impl WatchBuilder {
+    pub(crate) fn new(client: Client, key: impl AsRef<[u8]>) -> WatchBuilder {
         let create = WatchCreateRequest {
             key: key::bytes(key),
             // Fragments allow a revision that is larger than one message. Progress notifications
@@ -44,11 +44,11 @@ impl Watching {
             progress_notify: true,
             ..WatchCreateRequest::default()
         };
-        Watching { client, create }
+        WatchBuilder { client, create }
     }
 
     /// Selects all keys that start with the given key. An empty key selects all keys.
-    pub fn prefix(mut self) -> Watching {
+    pub fn prefix(mut self) -> WatchBuilder {
         self.create.range_end = end_of_prefix(&self.create.key);
         if self.create.key.is_empty() {
             self.create.key = Bytes::from_static(&[0]);
@@ -57,26 +57,26 @@ impl Watching {
     }
 
     /// Selects all keys from the given one up to `end`, which is excluded.
-    pub fn to(mut self, end: impl AsRef<[u8]>) -> Watching {
+    pub fn to(mut self, end: impl AsRef<[u8]>) -> WatchBuilder {
         self.create.range_end = key::bytes(end);
         self
     }
 
     /// Starts the watch at this revision, which may be in the past. By default it starts with the
     /// next change.
-    pub fn from(mut self, revision: i64) -> Watching {
+    pub fn from(mut self, revision: i64) -> WatchBuilder {
         self.create.start_revision = revision;
         self
     }
 
     /// Adds the previous key-value pair to each event.
-    pub fn with_previous(mut self) -> Watching {
+    pub fn with_previous(mut self) -> WatchBuilder {
         self.create.prev_kv = true;
         self
     }
 }
 
-impl IntoFuture for Watching {
+impl IntoFuture for WatchBuilder {
     type Output = Result<Watch, Error>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
@@ -85,10 +85,10 @@ impl IntoFuture for Watching {
             let mut watch = Watch {
                 client: self.client,
                 create: self.create,
-                conversation: None,
-                gathered: Vec::new(),
+                stream: None,
+                partial_events: Vec::new(),
                 ready: VecDeque::new(),
-                ended: None,
+                error: None,
                 backoff: Backoff::default(),
                 logins: 0,
                 progress: Progress::new(),
@@ -96,7 +96,7 @@ impl IntoFuture for Watching {
 
             // A watch with a start revision misses nothing, however late its stream is opened.
             if watch.create.start_revision == 0 {
-                watch.begin().await?;
+                watch.wait_until_created().await?;
             }
             Ok(watch)
         })
@@ -122,11 +122,11 @@ pub struct Watch {
     /// The request for the next opening of the stream. Its start revision is the next one to
     /// report, once that is known.
     create: WatchCreateRequest,
-    conversation: Option<(Turn, Streaming<WatchResponse>)>,
+    stream: Option<(Route, Streaming<WatchResponse>)>,
     /// Events of a revision whose last fragment has not arrived.
-    gathered: Vec<Event>,
+    partial_events: Vec<Event>,
     ready: VecDeque<Change>,
-    ended: Option<Error>,
+    error: Option<Error>,
     backoff: Backoff,
     /// Number of logins since the server last accepted the watch.
     logins: u32,
@@ -145,22 +145,22 @@ struct Progress {
     /// That revision when the current stream was opened.
     revision_at_open: i64,
     /// Number of requests since the last event or progress.
-    unanswered: u32,
+    pending_requests: u32,
 }
 
 impl Progress {
     fn new() -> Progress {
         let due = Moment::now().after(PROGRESS_INTERVAL);
-        Progress { request: Arc::default(), due, revision: 0, revision_at_open: 0, unanswered: 0 }
+        Progress { request: Arc::default(), due, revision: 0, revision_at_open: 0, pending_requests: 0 }
     }
 
     /// Sends a request. Returns false if the stream should be reopened instead, because its member
     /// may be frozen behind a proxy. The intervals grow, since silence can be normal: a server
     /// ignores these requests until it has reached the start revision.
-    fn ask(&mut self) -> bool {
+    fn send_request(&mut self) -> bool {
         self.request.notify_one();
-        self.unanswered = self.unanswered.wrapping_add(1);
-        !matches!(self.unanswered, 5 | 15 | 40) && !self.unanswered.is_multiple_of(100)
+        self.pending_requests = self.pending_requests.wrapping_add(1);
+        !matches!(self.pending_requests, 5 | 15 | 40) && !self.pending_requests.is_multiple_of(100)
     }
 }
 
@@ -180,33 +180,33 @@ impl Watch {
             if let Some(change) = self.ready.pop_front() {
                 return Ok(change);
             }
-            if let Some(error) = &self.ended {
+            if let Some(error) = &self.error {
                 return Err(error.clone());
             }
-            self.hear().await;
+            self.receive().await;
         }
     }
 
     /// Waits until the server has confirmed the revision at which the watch starts.
-    async fn begin(&mut self) -> Result<(), Error> {
+    async fn wait_until_created(&mut self) -> Result<(), Error> {
         while self.create.start_revision == 0 {
-            if let Some(error) = &self.ended {
+            if let Some(error) = &self.error {
                 return Err(error.clone());
             }
-            if self.conversation.is_none() && self.logins == 0 {
-                self.conversation = Some(self.open().await?);
+            if self.stream.is_none() && self.logins == 0 {
+                self.stream = Some(self.open().await?);
             }
-            self.hear().await;
+            self.receive().await;
         }
         Ok(())
     }
 
-    async fn hear(&mut self) {
-        let Some(stream) = &mut self.conversation else {
+    async fn receive(&mut self) {
+        let Some(stream) = &mut self.stream else {
             match self.open().await {
-                Ok(stream) => self.conversation = Some(stream),
-                Err(error) if error.is_transient() => tokio::time::sleep(self.backoff.pause()).await,
-                Err(error) => self.ended = Some(error),
+                Ok(stream) => self.stream = Some(stream),
+                Err(error) if error.is_transient() => tokio::time::sleep(self.backoff.next_delay()).await,
+                Err(error) => self.error = Some(error),
             }
             return;
         };
@@ -216,31 +216,31 @@ impl Watch {
         self.progress.due = Moment::now().after(PROGRESS_INTERVAL);
 
         match received {
-            Err(_) if self.progress.ask() => return,
-            Err(_) => self.client.pool().leave(stream.0),
-            Ok(Ok(Some(response))) => return self.take(response),
+            Err(_) if self.progress.send_request() => return,
+            Err(_) => self.client.pool().fail_over(stream.0),
+            Ok(Ok(Some(response))) => return self.handle_response(response),
             Ok(Ok(None)) => {}
-            Ok(Err(error)) => self.ended = Some(error),
+            Ok(Err(error)) => self.error = Some(error),
         }
 
-        self.conversation = None;
-        if self.ended.is_none() {
-            tokio::time::sleep(self.backoff.pause()).await;
+        self.stream = None;
+        if self.error.is_none() {
+            tokio::time::sleep(self.backoff.next_delay()).await;
         }
     }
 
-    async fn open(&mut self) -> Result<(Turn, Streaming<WatchResponse>), Error> {
+    async fn open(&mut self) -> Result<(Route, Streaming<WatchResponse>), Error> {
         if self.logins > 0 {
             self.client.log_in().await?;
         }
 
         // An incomplete revision is discarded, as the server sends it again.
-        self.gathered.clear();
+        self.partial_events.clear();
         self.progress.revision_at_open = self.progress.revision;
         self.progress.request = Arc::default();
 
         self.client
-            .open(|channel| {
+            .open_stream(|channel| {
                 let create = RequestUnion::CreateRequest(self.create.clone());
                 let create = WatchRequest { request_union: Some(create) };
                 let progress = stream::unfold(self.progress.request.clone(), |requested| async move {
@@ -256,14 +256,14 @@ impl Watch {
             .await
     }
 
-    fn take(&mut self, response: WatchResponse) {
+    fn handle_response(&mut self, response: WatchResponse) {
         let revision = response.header.map_or(0, |header| header.revision);
 
         // A member reports a missing or invalid token here, and not when the stream opens.
         let needs_login = self.client.may_log_in_after(&response.cancel_reason);
         if response.canceled && needs_login && self.logins < LOGINS_MAX {
             self.logins += 1;
-            self.conversation = None;
+            self.stream = None;
             return;
         }
 
@@ -271,12 +271,12 @@ impl Watch {
         let resume_at = self.progress.revision_at_open + 1;
         if (1..=resume_at).contains(&response.compact_revision) && resume_at > self.create.start_revision {
             self.create.start_revision = resume_at;
-            self.conversation = None;
+            self.stream = None;
             return;
         }
 
         if response.canceled {
-            self.ended = Some(match response.compact_revision {
+            self.error = Some(match response.compact_revision {
                 0 => Error::refused(format!("the watch was refused: {}", response.cancel_reason)),
                 at => Error::Compacted { at },
             });
@@ -294,7 +294,7 @@ impl Watch {
         }
 
         let is_progress = response.events.is_empty();
-        self.progress.unanswered = 0;
+        self.progress.pending_requests = 0;
         if !is_progress {
             self.progress.revision = 0;
             self.progress.revision_at_open = 0;
@@ -303,12 +303,12 @@ impl Watch {
             return;
         }
 
-        self.gathered.extend(response.events);
+        self.partial_events.extend(response.events);
         if response.fragment {
             return;
         }
 
-        for event in self.gathered.drain(..) {
+        for event in self.partial_events.drain(..) {
             let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             match self.ready.back_mut() {
                 Some(change) if change.revision == revision => change.events.push(event),

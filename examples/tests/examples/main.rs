@@ -3,13 +3,13 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod stage;
+mod process;
 
 use std::process::Command;
 
-use stage::Example;
+use process::Example;
 use tenure_client::Client;
-use tenure_client::ElectionNews;
+use tenure_client::ObserverEvent;
 use tenure_client::proto::tenure::v1::transfer_event::Phase;
 use tenure_client::proto::tenure::v1::{Drain, TransferRequest};
 use tenure_harness::Server;
@@ -24,7 +24,7 @@ async fn primary_is_replaced_after_crash_and_handover() {
         .into();
 
     let first = next_leader(&mut observer).await;
-    let primary = nodes.iter().position(|node| node.words[0] == first).unwrap();
+    let primary = nodes.iter().position(|node| node.args[0] == first).unwrap();
     nodes[primary].wait_for("primary, epoch 1");
     nodes.remove(primary).kill();
 
@@ -36,7 +36,7 @@ async fn primary_is_replaced_after_crash_and_handover() {
         to_candidate_id: third.into(),
         ..TransferRequest::default()
     };
-    let mut transfer = client.operate().transfer(request);
+    let mut transfer = client.admin().transfer(request);
     loop {
         match transfer.next().await.unwrap().phase() {
             Phase::Committed => break,
@@ -46,23 +46,23 @@ async fn primary_is_replaced_after_crash_and_handover() {
     }
 
     // The old term ends and the new one starts without a vacancy in between.
-    let ElectionNews::Ended(ended) = observer.next().await.unwrap() else {
+    let ObserverEvent::Ended(ended) = observer.next().await.unwrap() else {
         panic!("the old term did not end first")
     };
-    let ElectionNews::Started(started) = observer.next().await.unwrap() else {
+    let ObserverEvent::Started(started) = observer.next().await.unwrap() else {
         panic!("there was a vacancy")
     };
     assert_eq!((ended.epoch, started.epoch), (2, 3));
     assert_eq!(started.leader.unwrap().id, third);
 
-    let node = nodes.iter_mut().find(|node| node.words[0] == second).unwrap();
+    let node = nodes.iter_mut().find(|node| node.args[0] == second).unwrap();
     node.wait_for(&format!("handing over to {third}"));
     node.wait_for("standing by");
 }
 
 async fn next_leader(observer: &mut tenure_client::Observer) -> String {
     loop {
-        if let ElectionNews::Started(term) = observer.next().await.unwrap() {
+        if let ObserverEvent::Started(term) = observer.next().await.unwrap() {
             return term.leader.unwrap().id;
         }
     }
@@ -111,10 +111,10 @@ async fn consumer_skips_drained_and_crashed_instances() {
         .drain("greeter", "a", Drain { deadline_s: 60, ..Drain::default() })
         .await
         .unwrap();
-    consumer.wait_for_silence_of("hello from a");
-    assert!(!consumer.said.iter().any(|line| line.contains("failed")), "a drain must not fail any request");
+    consumer.wait_until_absent("hello from a");
+    assert!(!consumer.output.iter().any(|line| line.contains("failed")), "a drain must not fail any request");
 
     greeters.remove(1).kill();
-    consumer.wait_for_silence_of("b");
+    consumer.wait_until_absent("b");
     consumer.wait_for("hello from c");
 }

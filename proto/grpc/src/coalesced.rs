@@ -13,35 +13,35 @@ use tonic::transport::server::Connected;
 
 /// Maximum number of bytes to hold back until more are written or the connection is flushed. Larger
 /// writes are worth a call of their own.
-const WAITING_MAX: usize = 4 << 10;
+const BUFFER_BYTES_MAX: usize = 4 << 10;
 
 /// A connection with combined writes.
 pub struct CoalescedWrites<S> {
     connection: S,
-    waiting: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl<S> CoalescedWrites<S> {
     pub fn new(connection: S) -> CoalescedWrites<S> {
-        CoalescedWrites { connection, waiting: Vec::new() }
+        CoalescedWrites { connection, buffer: Vec::new() }
     }
 }
 
 impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
     /// Writes the buffered bytes.
     fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.waiting.is_empty() {
-            let written = ready!(Pin::new(&mut self.connection).poll_write(context, &self.waiting))?;
-            self.take(written)?;
+        while !self.buffer.is_empty() {
+            let written = ready!(Pin::new(&mut self.connection).poll_write(context, &self.buffer))?;
+            self.consume(written)?;
         }
         Poll::Ready(Ok(()))
     }
 
-    fn take(&mut self, written: usize) -> io::Result<()> {
+    fn consume(&mut self, written: usize) -> io::Result<()> {
         if written == 0 {
             return Err(io::ErrorKind::WriteZero.into());
         }
-        self.waiting.drain(..written);
+        self.buffer.drain(..written);
         Ok(())
     }
 }
@@ -49,23 +49,23 @@ impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        if this.waiting.is_empty() && bytes.len() >= WAITING_MAX {
+        if this.buffer.is_empty() && bytes.len() >= BUFFER_BYTES_MAX {
             return Pin::new(&mut this.connection).poll_write(context, bytes);
         }
 
         // If the bytes do not fit into the buffer, write both with one call.
-        while this.waiting.len() + bytes.len() > WAITING_MAX && !this.waiting.is_empty() {
-            let slices = [IoSlice::new(&this.waiting), IoSlice::new(bytes)];
+        while this.buffer.len() + bytes.len() > BUFFER_BYTES_MAX && !this.buffer.is_empty() {
+            let slices = [IoSlice::new(&this.buffer), IoSlice::new(bytes)];
             let written = ready!(Pin::new(&mut this.connection).poll_write_vectored(context, &slices))?;
-            if written > this.waiting.len() {
-                let accepted = written - this.waiting.len();
-                this.waiting.clear();
+            if written > this.buffer.len() {
+                let accepted = written - this.buffer.len();
+                this.buffer.clear();
                 return Poll::Ready(Ok(accepted));
             }
-            this.take(written)?;
+            this.consume(written)?;
         }
 
-        this.waiting.extend_from_slice(bytes);
+        this.buffer.extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
     }
 
@@ -112,13 +112,13 @@ mod tests {
     use super::*;
 
     /// A writer that accepts a limited number of bytes per call and records the calls.
-    struct Narrow {
+    struct LimitedWriter {
         bytes_max: usize,
-        seen: Vec<u8>,
+        written: Vec<u8>,
         calls: usize,
     }
 
-    impl AsyncWrite for Narrow {
+    impl AsyncWrite for LimitedWriter {
         fn poll_write(
             self: Pin<&mut Self>,
             context: &mut Context<'_>,
@@ -136,7 +136,7 @@ mod tests {
             let bytes: Vec<u8> = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
 
             let accepted = bytes.len().min(this.bytes_max);
-            this.seen.extend_from_slice(&bytes[..accepted]);
+            this.written.extend_from_slice(&bytes[..accepted]);
             this.calls += 1;
             Poll::Ready(Ok(accepted))
         }
@@ -150,31 +150,31 @@ mod tests {
         }
     }
 
-    fn gathered(bytes_max: usize) -> CoalescedWrites<Narrow> {
-        CoalescedWrites::new(Narrow { bytes_max, seen: Vec::new(), calls: 0 })
+    fn coalesced_writer(bytes_max: usize) -> CoalescedWrites<LimitedWriter> {
+        CoalescedWrites::new(LimitedWriter { bytes_max, written: Vec::new(), calls: 0 })
     }
 
     #[tokio::test]
     async fn writes_before_flush_share_one_call() -> io::Result<()> {
-        let mut writer = gathered(usize::MAX);
+        let mut writer = coalesced_writer(usize::MAX);
 
         writer.write_all(&[1; 1_033]).await?;
         writer.write_all(&[2; 2_000]).await?;
         assert_eq!(writer.connection.calls, 0);
         writer.flush().await?;
-        assert_eq!((writer.connection.calls, writer.connection.seen.len()), (1, 3_033));
+        assert_eq!((writer.connection.calls, writer.connection.written.len()), (1, 3_033));
 
         writer.write_all(&[3; 1_033]).await?;
         writer.write_all(&[4; 15_000]).await?;
         writer.flush().await?;
-        assert_eq!((writer.connection.calls, writer.connection.seen.len()), (2, 3_033 + 16_033));
+        assert_eq!((writer.connection.calls, writer.connection.written.len()), (2, 3_033 + 16_033));
         Ok(())
     }
 
     #[tokio::test]
     async fn partial_writes_preserve_content_and_order() -> io::Result<()> {
         for bytes_max in [1, 7, 1_000, 4_096, 5_000, usize::MAX] {
-            let mut writer = gathered(bytes_max);
+            let mut writer = coalesced_writer(bytes_max);
             let mut expected = Vec::new();
 
             for length in [1, 4_095, 4_096, 0, 5, 9_000, 4_090, 20, 1_033, 3_063, 3_064, 3_065] {
@@ -188,7 +188,7 @@ mod tests {
             }
 
             writer.shutdown().await?;
-            assert!(writer.connection.seen == expected, "with {bytes_max} bytes a call");
+            assert!(writer.connection.written == expected, "with {bytes_max} bytes a call");
         }
         Ok(())
     }

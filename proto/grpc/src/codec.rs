@@ -12,7 +12,7 @@ use tonic::codec::{self, BufferSettings, DecodeBuf, EncodeBuf};
 /// for which the allocator has a short path. Larger messages enlarge it.
 const BUFFER_BYTES: usize = 1 << 10;
 /// Size of encoded messages that a stream sends together, in bytes.
-const SENT_TOGETHER_BYTES: usize = 32 << 10;
+const BATCH_BYTES: usize = 32 << 10;
 /// Size of the largest message that is encoded in [`SCRATCH`] first, in bytes.
 const SCRATCH_BYTES: usize = 4 << 10;
 
@@ -73,7 +73,7 @@ impl<T: Message> codec::Encoder for Encoder<T> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, SENT_TOGETHER_BYTES)
+        BufferSettings::new(BUFFER_BYTES, BATCH_BYTES)
     }
 }
 
@@ -89,6 +89,6 @@ impl<U: Message + Default> codec::Decoder for Decoder<U> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, SENT_TOGETHER_BYTES)
+        BufferSettings::new(BUFFER_BYTES, BATCH_BYTES)
     }
 }

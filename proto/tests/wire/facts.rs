@@ -22,7 +22,7 @@ pub struct HttpRule {
 }
 
 /// Returns the facts in a peer's table.
-pub fn table(text: &str) -> Facts {
+pub fn parse_table(text: &str) -> Facts {
     text.lines().map(str::to_owned).collect()
 }
 
@@ -32,7 +32,7 @@ pub fn missing<'a>(actual: &Facts, expected: &'a Facts) -> Vec<&'a str> {
 }
 
 /// Returns the facts of our own descriptors.
-pub fn ours(pool: &DescriptorPool) -> Facts {
+pub fn from_descriptors(pool: &DescriptorPool) -> Facts {
     let mut facts = Facts::new();
     for file in files(pool) {
         let proto = file.file_descriptor_proto();

@@ -30,7 +30,7 @@ const OLDER: [(&str, &str); 2] = [
 
 /// Facts in which an older client differs from us: the client, the fact, and why the difference is
 /// harmless.
-const DELIBERATE: [(&str, &str, &str); 2] = [
+const ALLOWED_DIFFERENCES: [(&str, &str, &str); 2] = [
     (
         "etcd3 0.12",
         "field etcdserverpb.AuthRoleRevokePermissionRequest.key 2 optional string",
@@ -73,12 +73,12 @@ fn pool() -> DescriptorPool {
 }
 
 fn newest() -> Facts {
-    NEWEST.iter().flat_map(|table| facts::table(table)).collect()
+    NEWEST.iter().flat_map(|table| facts::parse_table(table)).collect()
 }
 
 #[test]
 fn descriptors_match_newest_etcd_api() {
-    let ours = facts::ours(&pool());
+    let ours = facts::from_descriptors(&pool());
     let newest = newest();
 
     assert_eq!(
@@ -91,11 +91,14 @@ fn descriptors_match_newest_etcd_api() {
 
 #[test]
 fn descriptors_cover_older_clients() {
-    let ours = facts::ours(&pool());
+    let ours = facts::from_descriptors(&pool());
     for (client, table) in OLDER {
-        let theirs = facts::table(table);
-        let allowed: Vec<&str> =
-            DELIBERATE.iter().filter(|(name, ..)| *name == client).map(|(_, fact, _)| *fact).collect();
+        let theirs = facts::parse_table(table);
+        let allowed: Vec<&str> = ALLOWED_DIFFERENCES
+            .iter()
+            .filter(|(name, ..)| *name == client)
+            .map(|(_, fact, _)| *fact)
+            .collect();
         assert_eq!(facts::missing(&ours, &theirs), allowed, "{client} has these, and we do not");
     }
 }
@@ -128,7 +131,7 @@ fn comparison_detects_each_kind_of_mismatch() {
         ),
     ];
 
-    let ours = facts::ours(&pool());
+    let ours = facts::from_descriptors(&pool());
     for (right, wrong) in mutations {
         let mut mutated = newest();
         assert!(mutated.remove(right), "the table must contain {right:?} for the mutation to apply");

@@ -141,7 +141,7 @@ impl<P: LeaseKeys> Call<'_, P> {
         for item in items {
             let Role::Waiter { keys } = &item.role else { continue };
             let step = waiters.entry(item.acquisition_id).or_default();
-            step.created(keys[0].clone(), item.created);
+            step.require_created(keys[0].clone(), item.created);
             for key in keys {
                 step.delete(key.clone());
             }

@@ -62,14 +62,14 @@ impl Inventory {
 
         let mut items = Vec::with_capacity(keys.len());
         for kv in &keys {
-            items.extend(item(root, kv)?.filter(|item| item.acquisition_id != 0));
+            items.extend(decode_item(root, kv)?.filter(|item| item.acquisition_id != 0));
         }
         Ok(Some(Inventory { items, revision }))
     }
 }
 
-fn item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
-    let Some((name, part)) = part(root, &kv.key) else { return election_item(root, kv) };
+fn decode_item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
+    let Some((name, part)) = part(root, &kv.key) else { return decode_election_item(root, kv) };
 
     let (acquisition_id, role) = match part {
         Part::Holder { owner, .. } => {
@@ -87,7 +87,7 @@ fn item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
     Ok(Some(Item { acquisition_id, name, created: kv.create_revision, role }))
 }
 
-fn election_item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
+fn decode_election_item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
     let segments = root.segments(&kv.key).unwrap_or_default();
     let (name, role) = match segments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["election", name, "term", "leader", _] => (name, Role::Leader),

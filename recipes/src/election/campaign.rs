@@ -15,7 +15,7 @@ use tenure_proto::tenure::v1::{CampaignRequest, Candidate, ElectionTerm, Handove
 use super::candidacy::{Enqueued, IfDeposed};
 use super::keys::{KeyRole, Keys};
 use super::state::{self, State};
-use super::{Elections, asked};
+use super::{Elections, ops};
 use crate::guard;
 use crate::primitives::{Change, Changes, Failure, Primitives};
 use crate::refusal::Error;
@@ -28,25 +28,25 @@ const TERMS_SEARCHED: i64 = 64;
 pub struct Campaign<P: Primitives> {
     elections: Elections<P>,
     keys: Keys,
-    fold: Fold,
+    tracker: CandidateTracker,
     changes: P::Changes,
     /// Events still to be returned, with their revisions.
     ready: VecDeque<(i64, Event)>,
     /// No event up to this revision was missed.
     revision: i64,
-    helps: bool,
-    help_due: bool,
+    reconciles: bool,
+    reconcile_due: bool,
     /// The watch has ended because the next events were compacted.
     stale: bool,
 }
 
 /// State of the candidate, built from its changes.
 #[derive(Debug)]
-struct Fold {
+struct CandidateTracker {
     id: String,
     session: i64,
     /// Revision of the candidacy; distinguishes it from others with the same identity.
-    since: i64,
+    since_revision: i64,
     phase: Phase,
     /// The last reported switchover.
     handover: Option<String>,
@@ -58,7 +58,7 @@ enum Phase {
     Leading(i64),
     /// The candidate's key disappeared without an election; the reason is still to be found.
     Gone,
-    Over,
+    Finished,
 }
 
 impl<P: Primitives> Elections<P> {
@@ -69,25 +69,25 @@ impl<P: Primitives> Elections<P> {
         let (from, to) = keys.all();
         let changes = self.primitives.watch(from, to, state.revision + 1).await?;
 
-        let mut tracker = Fold::of(&request.candidate_id, request.session_id);
+        let mut tracker = CandidateTracker::new(&request.candidate_id, request.session_id);
         let events = match deposed_term {
             Some(term) => {
-                tracker.phase = Phase::Over;
+                tracker.phase = Phase::Finished;
                 vec![Event::Ended(term_ended(&term))]
             }
-            None => tracker.begin(&keys, &state),
+            None => tracker.reset(&keys, &state),
         };
 
         let ready = events.into_iter().map(|event| (state.revision, event)).collect();
         Ok(Campaign {
             elections: self.clone(),
             keys,
-            fold: tracker,
+            tracker,
             changes,
             ready,
             revision: state.revision,
-            helps: false,
-            help_due: false,
+            reconciles: false,
+            reconcile_due: false,
             stale: false,
         })
     }
@@ -96,7 +96,7 @@ impl<P: Primitives> Elections<P> {
 impl<P: Primitives> Campaign<P> {
     /// Makes the campaign complete due transitions too, which is needed if no server does so.
     pub fn helping(mut self) -> Campaign<P> {
-        self.helps = true;
+        self.reconciles = true;
         self
     }
 
@@ -112,22 +112,23 @@ impl<P: Primitives> Campaign<P> {
                 && ended.end() == End::Deposed
             {
                 // The leader must learn of its end even if this fails; it is then notified twice.
-                let _ = self.elections.forget_deposed(&self.keys, &self.fold.id, self.fold.session).await;
+                let _ =
+                    self.elections.clear_deposed(&self.keys, &self.tracker.id, self.tracker.session).await;
             }
             if let Some(event) = self.ready.pop_front() {
                 return Ok(Some(event));
             }
 
-            match self.fold.phase {
-                Phase::Over => return Ok(None),
-                Phase::Gone => self.find_out().await?,
-                Phase::Waiting | Phase::Leading(_) if self.stale => self.read_anew().await?,
-                Phase::Waiting | Phase::Leading(_) if self.help_due => {
-                    self.elections.help(&self.keys).await?;
-                    self.help_due = false;
+            match self.tracker.phase {
+                Phase::Finished => return Ok(None),
+                Phase::Gone => self.determine_end().await?,
+                Phase::Waiting | Phase::Leading(_) if self.stale => self.resync().await?,
+                Phase::Waiting | Phase::Leading(_) if self.reconcile_due => {
+                    self.elections.run_due_transitions(&self.keys).await?;
+                    self.reconcile_due = false;
                 }
                 Phase::Waiting | Phase::Leading(_) => match self.changes.next().await {
-                    Ok(change) => self.take(&change),
+                    Ok(change) => self.apply(&change),
                     Err(Failure::Compacted { .. }) => self.stale = true,
                     Err(failure) => return Err(failure),
                 },
@@ -135,40 +136,41 @@ impl<P: Primitives> Campaign<P> {
         }
     }
 
-    fn take(&mut self, change: &Change) {
+    fn apply(&mut self, change: &Change) {
         self.revision = change.revision;
-        self.help_due |= self.helps && change.events.iter().any(|event| event.r#type() == EventType::Delete);
+        self.reconcile_due |=
+            self.reconciles && change.events.iter().any(|event| event.r#type() == EventType::Delete);
 
-        let next_event = self.fold.change(&self.keys, change);
+        let next_event = self.tracker.apply(&self.keys, change);
         self.ready.extend(next_event.map(|event| (change.revision, event)));
     }
 
     /// Determines why a candidacy ended without a term.
-    async fn find_out(&mut self) -> Result<(), Failure> {
-        let ended = match self.elections.own_term(&self.keys, &self.fold).await? {
+    async fn determine_end(&mut self) -> Result<(), Failure> {
+        let ended = match self.elections.find_past_term(&self.keys, &self.tracker).await? {
             Some(term) => term_ended(&term),
-            None if self.elections.primitives.time_to_live(self.fold.session).await?.is_none() => {
+            None if self.elections.primitives.time_to_live(self.tracker.session).await?.is_none() => {
                 Ended { reason: Reason::SessionLost.into(), ..Ended::default() }
             }
             None => Ended { reason: Reason::Withdrawn.into(), ..Ended::default() },
         };
 
-        self.fold.phase = Phase::Over;
+        self.tracker.phase = Phase::Finished;
         self.ready.push_back((self.revision, Event::Ended(ended)));
         Ok(())
     }
 
     /// Continues after lost events from the current state.
-    async fn read_anew(&mut self) -> Result<(), Failure> {
+    async fn resync(&mut self) -> Result<(), Failure> {
         let state = self.elections.read(&self.keys).await?;
         let (from, to) = self.keys.all();
         self.changes = self.elections.primitives.watch(from, to, state.revision + 1).await?;
         self.stale = false;
         self.revision = state.revision;
 
-        let previous_phase = self.fold.phase;
-        let mut events = self.fold.begin(&self.keys, &state);
-        if previous_phase == self.fold.phase {
+        let previous_phase = self.tracker.phase;
+        let mut events = self.tracker.reset(&self.keys, &state);
+        if previous_phase == self.tracker.phase {
             // The candidate's state has been reported already, but a switchover may be new.
             events.retain(|event| matches!(event, Event::HandoverRequested(_)));
         }
@@ -179,21 +181,23 @@ impl<P: Primitives> Campaign<P> {
 
 impl<P: Primitives> Elections<P> {
     /// Returns the term that this candidacy led to, if it has ended and is on record.
-    async fn own_term(&self, keys: &Keys, tracker: &Fold) -> Result<Option<ElectionTerm>, Failure> {
-        let (from, to) = keys.pasts();
+    async fn find_past_term(
+        &self,
+        keys: &Keys,
+        tracker: &CandidateTracker,
+    ) -> Result<Option<ElectionTerm>, Failure> {
+        let (from, to) = keys.past_terms();
         let range = RangeRequest {
-            min_mod_revision: tracker.since,
+            min_mod_revision: tracker.since_revision,
             limit: TERMS_SEARCHED,
-            ..asked::range((from, to))
+            ..ops::range((from, to))
         };
 
         for kv in &self.primitives.range(range).await?.kvs {
-            let term = state::past(kv)?;
-            if term
-                .leader
-                .as_ref()
-                .is_some_and(|leader| tracker.is(leader) && leader.since_revision == tracker.since)
-            {
+            let term = state::decode_past_term(kv)?;
+            if term.leader.as_ref().is_some_and(|leader| {
+                tracker.matches(leader) && leader.since_revision == tracker.since_revision
+            }) {
                 return Ok(Some(term));
             }
         }
@@ -201,23 +205,23 @@ impl<P: Primitives> Elections<P> {
     }
 }
 
-impl Fold {
-    fn of(id: &str, session: i64) -> Fold {
-        Fold { id: id.to_owned(), session, since: 0, phase: Phase::Gone, handover: None }
+impl CandidateTracker {
+    fn new(id: &str, session: i64) -> CandidateTracker {
+        CandidateTracker { id: id.to_owned(), session, since_revision: 0, phase: Phase::Gone, handover: None }
     }
 
-    fn is(&self, candidate: &Candidate) -> bool {
+    fn matches(&self, candidate: &Candidate) -> bool {
         candidate.id == self.id && candidate.session_id == self.session
     }
 
     /// Returns the events that describe this state, regardless of earlier ones.
-    fn begin(&mut self, keys: &Keys, state: &State) -> Vec<Event> {
+    fn reset(&mut self, keys: &Keys, state: &State) -> Vec<Event> {
         if let Some(term) = state.led_by(&self.id, self.session) {
             self.phase = Phase::Leading(term.epoch);
-            self.since = term.leader.as_ref().map_or(0, |leader| leader.since_revision);
-            let mut events = vec![elected(keys, term.epoch, term.token)];
+            self.since_revision = term.leader.as_ref().map_or(0, |leader| leader.since_revision);
+            let mut events = vec![elected_event(keys, term.epoch, term.token)];
             let handover = state.handover.as_ref().map(|handover| &handover.value);
-            events.extend(handover.and_then(|handover| self.asked(handover)));
+            events.extend(handover.and_then(|handover| self.on_handover(handover)));
             return events;
         }
 
@@ -226,32 +230,32 @@ impl Fold {
             return Vec::new();
         };
         self.phase = Phase::Waiting;
-        self.since = state.candidates[index].value.since_revision;
+        self.since_revision = state.candidates[index].value.since_revision;
         let ahead = i64::try_from(index).unwrap_or(i64::MAX);
         vec![Event::Waiting(Waiting { ahead, term: state.leading().cloned() })]
     }
 
-    fn change(&mut self, keys: &Keys, change: &Change) -> Option<Event> {
+    fn apply(&mut self, keys: &Keys, change: &Change) -> Option<Event> {
         match self.phase {
-            Phase::Waiting => self.waiting(keys, change),
-            Phase::Leading(epoch) => self.leading(keys, epoch, change),
-            Phase::Gone | Phase::Over => None,
+            Phase::Waiting => self.apply_while_waiting(keys, change),
+            Phase::Leading(epoch) => self.apply_while_leading(keys, epoch, change),
+            Phase::Gone | Phase::Finished => None,
         }
     }
 
-    fn waiting(&mut self, keys: &Keys, change: &Change) -> Option<Event> {
+    fn apply_while_waiting(&mut self, keys: &Keys, change: &Change) -> Option<Event> {
         let candidate_role = KeyRole::Candidate { id: self.id.clone(), session: self.session };
-        if !places(keys, change).any(|(role, put)| role == candidate_role && put.is_none()) {
+        if !changed_keys(keys, change).any(|(role, put)| role == candidate_role && put.is_none()) {
             return None;
         }
 
         // The candidate's key was deleted. If it was elected, the same revision has its leader key.
-        for (role, put) in places(keys, change) {
+        for (role, put) in changed_keys(keys, change) {
             if let (KeyRole::Leader(epoch), Some(kv)) = (role, put)
-                && state::decode::<Candidate>(kv).is_ok_and(|leader| self.is(&leader))
+                && state::decode::<Candidate>(kv).is_ok_and(|leader| self.matches(&leader))
             {
                 self.phase = Phase::Leading(epoch);
-                return Some(elected(keys, epoch, kv.create_revision));
+                return Some(elected_event(keys, epoch, kv.create_revision));
             }
         }
 
@@ -259,14 +263,16 @@ impl Fold {
         None
     }
 
-    fn leading(&mut self, keys: &Keys, epoch: i64, change: &Change) -> Option<Event> {
+    fn apply_while_leading(&mut self, keys: &Keys, epoch: i64, change: &Change) -> Option<Event> {
         let mut handover = None;
         let mut record = None;
         let mut leader_deleted = false;
-        for (role, put) in places(keys, change) {
+        for (role, put) in changed_keys(keys, change) {
             match (role, put) {
                 (KeyRole::Leader(key_epoch), None) => leader_deleted |= key_epoch == epoch,
-                (KeyRole::Past(key_epoch), Some(kv)) if key_epoch == epoch => record = state::past(kv).ok(),
+                (KeyRole::PastTerm(key_epoch), Some(kv)) if key_epoch == epoch => {
+                    record = state::decode_past_term(kv).ok()
+                }
                 (KeyRole::Handover, put) => {
                     handover = Some(put.and_then(|kv| state::decode::<Handover>(kv).ok()))
                 }
@@ -275,13 +281,13 @@ impl Fold {
         }
 
         if leader_deleted {
-            self.phase = Phase::Over;
+            self.phase = Phase::Finished;
             let lost = Ended { reason: Reason::SessionLost.into(), epoch, ..Ended::default() };
             return Some(Event::Ended(record.as_ref().map_or(lost, term_ended)));
         }
 
         match handover? {
-            Some(handover) => self.asked(&handover),
+            Some(handover) => self.on_handover(&handover),
             None => {
                 let transfer_id = self.handover.take()?;
                 Some(Event::HandoverEnded(HandoverEnded { transfer_id }))
@@ -289,14 +295,14 @@ impl Fold {
         }
     }
 
-    fn asked(&mut self, handover: &Handover) -> Option<Event> {
+    fn on_handover(&mut self, handover: &Handover) -> Option<Event> {
         let is_new = self.handover.as_ref() != Some(&handover.transfer_id);
         self.handover = Some(handover.transfer_id.clone());
         is_new.then(|| Event::HandoverRequested(handover.clone()))
     }
 }
 
-fn elected(keys: &Keys, epoch: i64, token: i64) -> Event {
+fn elected_event(keys: &Keys, epoch: i64, token: i64) -> Event {
     Event::Elected(Elected { epoch, token, guard: Some(guard::of(&keys.leader(epoch), token)) })
 }
 
@@ -313,7 +319,7 @@ fn term_ended(term: &ElectionTerm) -> Ended {
 }
 
 /// Returns the election's keys in a change, each with its new value, or `None` if it was deleted.
-pub(super) fn places<'a>(
+pub(super) fn changed_keys<'a>(
     keys: &'a Keys,
     change: &'a Change,
 ) -> impl Iterator<Item = (KeyRole, Option<&'a KeyValue>)> {

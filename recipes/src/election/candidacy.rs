@@ -11,8 +11,8 @@ use tenure_proto::tenure::v1::{
 
 use super::keys::Keys;
 use super::state::State;
-use super::wellformed::{self, CANDIDATES_MAX};
-use super::{Elections, Tries, asked, header};
+use super::validate::{self, CANDIDATES_MAX};
+use super::{Attempts, Elections, header, ops};
 use crate::attempt::Attempt;
 use crate::guard;
 use crate::primitives::{Failure, Primitives};
@@ -42,7 +42,7 @@ impl<P: Primitives> Elections<P> {
     pub async fn stand(&self, request: &CampaignRequest) -> Result<StandResponse, Error> {
         let keys = self.keys(&request.name);
         let state = self.enqueue(&keys, request, IfDeposed::Rejoin).await?.state;
-        stands(&keys, &state, &request.candidate_id, request.session_id)
+        stand_response(&keys, &state, &request.candidate_id, request.session_id)
             .ok_or_else(|| Refusal::session_gone(request.session_id).into())
     }
 
@@ -53,20 +53,20 @@ impl<P: Primitives> Elections<P> {
         request: &CampaignRequest,
         if_deposed: IfDeposed,
     ) -> Result<Enqueued, Error> {
-        wellformed::campaign(request)?;
+        validate::campaign(request)?;
         let id = &request.candidate_id;
         let session = request.session_id;
         let tracked = request.acquisition_id != 0;
         let is_same_acquisition =
             |candidate: &Candidate| !tracked || candidate.acquisition_id == request.acquisition_id;
 
-        let mut attempts = Tries::default();
+        let mut attempts = Attempts::default();
         loop {
             // In this order, a used id whose candidate is missing has certainly ended.
             let slot =
                 Slot::read(&self.primitives, &self.root, session, request.acquisition_id, Fresh::Now).await?;
             let state = self.read(keys).await?;
-            let existing = state.standing(id, session);
+            let existing = state.candidate(id, session);
             if existing.is_some_and(is_same_acquisition) {
                 break;
             }
@@ -96,19 +96,19 @@ impl<P: Primitives> Elections<P> {
                 return Err(Refusal::new(Reason::QueueFull, text).into());
             }
 
-            let mut txn = enter_candidate(keys, &state, request);
+            let mut txn = create_candidate_txn(keys, &state, request);
             step.append_to(&mut txn);
             let result = self.commit(txn).await;
             if matches!(result, Err(Failure::LeaseUnknown)) {
                 return Err(Refusal::session_gone(session).into());
             }
-            if let Attempt::Done(_) = attempts.count(keys, result)? {
+            if let Attempt::Done(_) = attempts.record(keys, result)? {
                 break;
             }
         }
 
-        let state = self.help(keys).await?;
-        if tracked && !state.standing(id, session).is_some_and(is_same_acquisition) {
+        let state = self.run_due_transitions(keys).await?;
+        if tracked && !state.candidate(id, session).is_some_and(is_same_acquisition) {
             return Err(Refusal::acquisition_ended().into());
         }
         Ok(Enqueued { state, deposed_term: None })
@@ -128,7 +128,7 @@ impl<P: Primitives> Elections<P> {
     }
 
     /// Lets the next campaign of a deposed, untracked leader start a new candidacy.
-    pub(super) async fn forget_deposed(&self, keys: &Keys, id: &str, session: i64) -> Result<(), Failure> {
+    pub(super) async fn clear_deposed(&self, keys: &Keys, id: &str, session: i64) -> Result<(), Failure> {
         let mut step = Step::default();
         step.delete(keys.deposed(id, session));
         step.run(&self.primitives).await.map(|_| ())
@@ -139,12 +139,12 @@ impl<P: Primitives> Elections<P> {
         &self,
         request: &UpdateCandidateRequest,
     ) -> Result<UpdateCandidateResponse, Error> {
-        wellformed::update(request)?;
+        validate::update(request)?;
         let keys = self.keys(&request.name);
         let id = &request.candidate_id;
         let session = request.session_id;
 
-        let mut attempts = Tries::default();
+        let mut attempts = Attempts::default();
         loop {
             let state = self.read(&keys).await?;
             let respond = |outcome: UpdateOutcome, revision| {
@@ -162,22 +162,22 @@ impl<P: Primitives> Elections<P> {
             if current.value.seq >= request.seq {
                 // If this is a retry of an update whose response was lost, transitions that follow
                 // from it may still be due.
-                self.help(&keys).await?;
+                self.run_due_transitions(&keys).await?;
                 let outcome =
                     if attempts.unknown > 0 { UpdateOutcome::Updated } else { UpdateOutcome::Superseded };
                 return respond(outcome, state.revision);
             }
 
             let key = keys.candidate(id, session);
-            let candidate = updated(&current.value, request);
+            let candidate = apply_update(&current.value, request);
             let txn = TxnRequest {
-                compare: vec![asked::changed(key.clone(), current.changed)],
-                success: vec![asked::put(key, &candidate, session)],
+                compare: vec![ops::modified_at(key.clone(), current.mod_revision)],
+                success: vec![ops::put(key, &candidate, session)],
                 failure: Vec::new(),
             };
             let result = self.commit(txn).await;
-            if let Attempt::Done(revision) = attempts.count(&keys, result)? {
-                self.help(&keys).await?;
+            if let Attempt::Done(revision) = attempts.record(&keys, result)? {
+                self.run_due_transitions(&keys).await?;
                 return respond(UpdateOutcome::Updated, revision);
             }
         }
@@ -185,12 +185,12 @@ impl<P: Primitives> Elections<P> {
 
     /// Ends a candidacy in any state.
     pub async fn withdraw(&self, request: &WithdrawRequest) -> Result<WithdrawResponse, Error> {
-        wellformed::candidate(&request.name, &request.candidate_id, request.session_id)?;
+        validate::candidate(&request.name, &request.candidate_id, request.session_id)?;
         let keys = self.keys(&request.name);
         let id = &request.candidate_id;
         let session = request.session_id;
 
-        let mut attempts = Tries::default();
+        let mut attempts = Attempts::default();
         loop {
             let state = self.read(&keys).await?;
             let respond = |outcome: WithdrawOutcome, revision| {
@@ -207,13 +207,13 @@ impl<P: Primitives> Elections<P> {
                 if resigned.current(token).is_none() {
                     return respond(WithdrawOutcome::Resigned, resigned.revision);
                 }
-                attempts.count(&keys, Ok(Attempt::Retry))?;
+                attempts.record(&keys, Ok(Attempt::Retry))?;
                 continue;
             }
 
             let Some(index) = state.position(id, session) else {
                 if self.deposed_term(&keys, id, session, &state).await?.is_some() {
-                    self.forget_deposed(&keys, id, session).await?;
+                    self.clear_deposed(&keys, id, session).await?;
                 }
                 let outcome = if attempts.unknown > 0 {
                     WithdrawOutcome::Withdrawn
@@ -226,15 +226,15 @@ impl<P: Primitives> Elections<P> {
             let key = keys.candidate(id, session);
             let candidate = &state.candidates[index].value;
             let mut step = Step::default();
-            step.created(key.clone(), candidate.since_revision);
+            step.require_created(key.clone(), candidate.since_revision);
             step.delete(key);
             if candidate.acquisition_id != 0 {
                 tracking::notify(&mut step, &self.root, session);
             }
 
-            let result = self.commit(step.txn()).await;
-            if let Attempt::Done(revision) = attempts.count(&keys, result)? {
-                self.help(&keys).await?;
+            let result = self.commit(step.into_txn()).await;
+            if let Attempt::Done(revision) = attempts.record(&keys, result)? {
+                self.run_due_transitions(&keys).await?;
                 return respond(WithdrawOutcome::Withdrawn, revision);
             }
         }
@@ -242,7 +242,7 @@ impl<P: Primitives> Elections<P> {
 }
 
 /// Returns a candidate's state, or `None` if it is not one.
-pub(super) fn stands(keys: &Keys, state: &State, id: &str, session: i64) -> Option<StandResponse> {
+pub(super) fn stand_response(keys: &Keys, state: &State, id: &str, session: i64) -> Option<StandResponse> {
     let response = StandResponse { header: header(state.revision), ..StandResponse::default() };
     if let Some(term) = state.led_by(id, session) {
         return Some(StandResponse {
@@ -265,7 +265,7 @@ pub(super) fn stands(keys: &Keys, state: &State, id: &str, session: i64) -> Opti
 
 /// Builds the transaction that creates the candidate's key, provided that it neither waits nor
 /// leads. The first candidate also writes the election's policy, so that the election is listed.
-fn enter_candidate(keys: &Keys, state: &State, request: &CampaignRequest) -> TxnRequest {
+fn create_candidate_txn(keys: &Keys, state: &State, request: &CampaignRequest) -> TxnRequest {
     let candidate = Candidate {
         id: request.candidate_id.clone(),
         session_id: request.session_id,
@@ -279,24 +279,24 @@ fn enter_candidate(keys: &Keys, state: &State, request: &CampaignRequest) -> Txn
     };
 
     let key = keys.candidate(&candidate.id, candidate.session_id);
-    let term_revision = state.last.as_ref().map_or(0, |last| last.changed);
+    let term_revision = state.last.as_ref().map_or(0, |last| last.mod_revision);
     let mut txn = TxnRequest {
-        compare: vec![asked::created(key.clone(), 0), asked::changed(keys.now(), term_revision)],
+        compare: vec![ops::created_at(key.clone(), 0), ops::modified_at(keys.latest_term(), term_revision)],
         success: vec![
-            asked::put(key, &candidate, candidate.session_id),
-            asked::delete(keys.deposed(&candidate.id, candidate.session_id)),
+            ops::put(key, &candidate, candidate.session_id),
+            ops::delete(keys.deposed(&candidate.id, candidate.session_id)),
         ],
         failure: Vec::new(),
     };
 
-    if !state.policy.kept {
-        txn.compare.push(asked::created(keys.policy(), 0));
-        txn.success.push(asked::put(keys.policy(), &state.policy.to_message(), 0));
+    if !state.policy.is_stored {
+        txn.compare.push(ops::created_at(keys.policy(), 0));
+        txn.success.push(ops::put(keys.policy(), &state.policy.to_message(), 0));
     }
     txn
 }
 
-fn updated(candidate: &Candidate, request: &UpdateCandidateRequest) -> Candidate {
+fn apply_update(candidate: &Candidate, request: &UpdateCandidateRequest) -> Candidate {
     let labels = if request.replace_labels { &request.labels } else { &candidate.labels };
     Candidate {
         id: candidate.id.clone(),

@@ -14,11 +14,11 @@ pub(super) struct Keys {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum KeyRole {
     /// The latest term, current or ended.
-    Now,
+    LatestTerm,
     /// Holder key of a term, attached to the leader's session.
     Leader(i64),
     /// An ended term.
-    Past(i64),
+    PastTerm(i64),
     /// A waiting candidate, attached to its session.
     Candidate {
         id: String,
@@ -54,7 +54,7 @@ impl Timer {
     pub(super) const ALL: [Timer; 6] =
         [Timer::Delay, Timer::Settle, Timer::Tenure, Timer::Deadline, Timer::Revocation, Timer::DelayPending];
 
-    pub(super) fn word(self) -> &'static str {
+    pub(super) fn as_str(self) -> &'static str {
         match self {
             Timer::Delay => "delay",
             Timer::Settle => "settle",
@@ -85,41 +85,41 @@ impl Keys {
         self.root.key(&["elections", &self.name])
     }
 
-    pub(super) fn now(&self) -> Vec<u8> {
-        self.at(&["term", "now"])
+    pub(super) fn latest_term(&self) -> Vec<u8> {
+        self.key(&["term", "now"])
     }
 
     pub(super) fn leader(&self, epoch: i64) -> Vec<u8> {
-        self.at(&["term", "leader", &number(epoch)])
+        self.key(&["term", "leader", &format_epoch(epoch)])
     }
 
-    pub(super) fn past(&self, epoch: i64) -> Vec<u8> {
-        self.at(&["term", "past", &number(epoch)])
+    pub(super) fn past_term(&self, epoch: i64) -> Vec<u8> {
+        self.key(&["term", "past", &format_epoch(epoch)])
     }
 
     pub(super) fn candidate(&self, id: &str, session: i64) -> Vec<u8> {
-        self.at(&["candidate", id, &hexadecimal(session)])
+        self.key(&["candidate", id, &hexadecimal(session)])
     }
 
     /// Returns the key that exists until an untracked leader has been notified that it was deposed.
     pub(super) fn deposed(&self, id: &str, session: i64) -> Vec<u8> {
-        self.at(&["deposed", id, &hexadecimal(session)])
+        self.key(&["deposed", id, &hexadecimal(session)])
     }
 
     pub(super) fn handover(&self) -> Vec<u8> {
-        self.at(&["handover"])
+        self.key(&["handover"])
     }
 
     pub(super) fn transfer(&self, id: &str) -> Vec<u8> {
-        self.at(&["transfer", id])
+        self.key(&["transfer", id])
     }
 
     pub(super) fn timer(&self, timer: Timer) -> Vec<u8> {
-        self.at(&["timer", timer.word()])
+        self.key(&["timer", timer.as_str()])
     }
 
     pub(super) fn settling(&self) -> Vec<u8> {
-        self.at(&["settling"])
+        self.key(&["settling"])
     }
 
     pub(super) fn all(&self) -> (Vec<u8>, Vec<u8>) {
@@ -135,7 +135,7 @@ impl Keys {
         self.below(&["term", "leader"])
     }
 
-    pub(super) fn pasts(&self) -> (Vec<u8>, Vec<u8>) {
+    pub(super) fn past_terms(&self) -> (Vec<u8>, Vec<u8>) {
         self.below(&["term", "past"])
     }
 
@@ -160,23 +160,23 @@ impl Keys {
         }
 
         Some(match rest {
-            ["term", "now"] => KeyRole::Now,
+            ["term", "now"] => KeyRole::LatestTerm,
             ["term", "leader", epoch] => KeyRole::Leader(epoch.parse().ok()?),
-            ["term", "past", epoch] => KeyRole::Past(epoch.parse().ok()?),
+            ["term", "past", epoch] => KeyRole::PastTerm(epoch.parse().ok()?),
             ["candidate", id, session] => {
-                KeyRole::Candidate { id: (*id).to_owned(), session: session_of(session)? }
+                KeyRole::Candidate { id: (*id).to_owned(), session: parse_session(session)? }
             }
             ["handover"] => KeyRole::Handover,
             ["transfer", id] => KeyRole::Transfer((*id).to_owned()),
             ["timer", segment] => {
-                KeyRole::Timer(Timer::ALL.into_iter().find(|timer| timer.word() == *segment)?)
+                KeyRole::Timer(Timer::ALL.into_iter().find(|timer| timer.as_str() == *segment)?)
             }
             ["settling"] => KeyRole::Settling,
             _ => return None,
         })
     }
 
-    fn at(&self, rest: &[&str]) -> Vec<u8> {
+    fn key(&self, rest: &[&str]) -> Vec<u8> {
         let mut segments = vec!["election", &self.name];
         segments.extend(rest);
         self.root.key(&segments)
@@ -190,11 +190,11 @@ impl Keys {
 }
 
 /// Formats an epoch with a fixed width, so that key order equals numeric order.
-fn number(epoch: i64) -> String {
+fn format_epoch(epoch: i64) -> String {
     format!("{epoch:019}")
 }
 
-fn session_of(segment: &str) -> Option<i64> {
+fn parse_session(segment: &str) -> Option<i64> {
     Some(u64::from_str_radix(segment, 16).ok()?.cast_signed())
 }
 
@@ -210,9 +210,9 @@ mod tests {
         let candidate = KeyRole::Candidate { id: "n/1".into(), session: -7 };
 
         for (key, role) in [
-            (keys.now(), KeyRole::Now),
+            (keys.latest_term(), KeyRole::LatestTerm),
             (keys.leader(12), KeyRole::Leader(12)),
-            (keys.past(3), KeyRole::Past(3)),
+            (keys.past_term(3), KeyRole::PastTerm(3)),
             (keys.candidate("n/1", -7), candidate),
             (keys.handover(), KeyRole::Handover),
             (keys.transfer("t"), KeyRole::Transfer("t".into())),
@@ -224,7 +224,7 @@ mod tests {
             assert!((from..to).contains(&key));
         }
 
-        assert_eq!(keys.role(&Keys::new(Root::server(), "db").now()), None);
+        assert_eq!(keys.role(&Keys::new(Root::server(), "db").latest_term()), None);
         assert_eq!(keys.role(&keys.policy()), None);
     }
 }

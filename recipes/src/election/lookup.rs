@@ -11,8 +11,8 @@ use tenure_proto::tenure::v1::{
 
 use super::keys::Timer;
 use super::state::{self, State};
-use super::wellformed;
-use super::{Elections, UNKNOWN_MAX, asked, header};
+use super::validate;
+use super::{Elections, UNKNOWN_MAX, header, ops};
 use crate::guard;
 use crate::primitives::{Failure, Primitives};
 use crate::refusal::Error;
@@ -24,7 +24,7 @@ const HISTORY_PAGE_MAX: i64 = 1_000;
 
 impl<P: Primitives> Elections<P> {
     pub async fn leader(&self, request: &ElectionLeaderRequest) -> Result<ElectionLeaderResponse, Error> {
-        wellformed::name(&request.name)?;
+        validate::name(&request.name)?;
         let keys = self.keys(&request.name);
         let state = self.read(&keys).await?;
 
@@ -34,11 +34,11 @@ impl<P: Primitives> Elections<P> {
             vacant: leading.is_none(),
             term: state.last.as_ref().map(|last| last.value.clone()),
             guard: leading.map(|term| guard::of(&keys.leader(term.epoch), term.token)),
-            pause: pause(&state).into(),
+            pause: pause_reason(&state).into(),
             ..ElectionLeaderResponse::default()
         };
 
-        if let (Some(term), Some(_)) = (&mut response.term, state.lost()) {
+        if let (Some(term), Some(_)) = (&mut response.term, state.lost_term()) {
             term.set_end(End::SessionExpired);
         }
         if request.detail {
@@ -51,7 +51,7 @@ impl<P: Primitives> Elections<P> {
 
     /// Returns the recorded terms, newest first, starting with the current one.
     pub async fn history(&self, request: &ElectionHistoryRequest) -> Result<ElectionHistoryResponse, Error> {
-        wellformed::name(&request.name)?;
+        validate::name(&request.name)?;
         let keys = self.keys(&request.name);
         let state = self.read(&keys).await?;
 
@@ -68,39 +68,39 @@ impl<P: Primitives> Elections<P> {
         // Epochs are consecutive; only the oldest may be missing.
         let from = (until - remaining).max(0);
         let range = RangeRequest {
-            key: keys.past(from).into(),
-            range_end: keys.past(until).into(),
+            key: keys.past_term(from).into(),
+            range_end: keys.past_term(until).into(),
             revision: state.revision,
             ..RangeRequest::default()
         };
         let older = RangeRequest {
-            key: keys.past(0).into(),
-            range_end: keys.past(from).into(),
+            key: keys.past_term(0).into(),
+            range_end: keys.past_term(from).into(),
             revision: state.revision,
             count_only: true,
             ..RangeRequest::default()
         };
-        let response = self.primitives.txn(asked::read([range, older])).await?;
+        let response = self.primitives.txn(ops::read([range, older])).await?;
 
-        let mut ranges = asked::ranges(response);
+        let mut ranges = ops::ranges(response);
         let past = ranges.next().unwrap_or_default().kvs;
         for kv in past.iter().rev() {
-            terms.push(state::past(kv)?);
+            terms.push(state::decode_past_term(kv)?);
         }
         let more = ranges.next().is_some_and(|older| older.count > 0);
         Ok(ElectionHistoryResponse { header: header(state.revision), terms, more })
     }
 
     pub async fn policy(&self, request: &ElectionPolicyRequest) -> Result<ElectionPolicyResponse, Error> {
-        wellformed::name(&request.name)?;
+        validate::name(&request.name)?;
         let keys = self.keys(&request.name);
 
         if let Some(policy) = &request.set {
-            wellformed::policy(policy)?;
+            validate::policy(policy)?;
             let txn =
-                TxnRequest { success: vec![asked::put(keys.policy(), policy, 0)], ..TxnRequest::default() };
-            self.put_again(txn).await?;
-            self.help(&keys).await?;
+                TxnRequest { success: vec![ops::put(keys.policy(), policy, 0)], ..TxnRequest::default() };
+            self.run_idempotent(txn).await?;
+            self.run_due_transitions(&keys).await?;
         }
 
         let state = self.read(&keys).await?;
@@ -122,7 +122,7 @@ impl<P: Primitives> Elections<P> {
             from = from.max(after_key);
         }
 
-        let range = RangeRequest { limit: limit + 1, keys_only: true, ..asked::range((from, to)) };
+        let range = RangeRequest { limit: limit + 1, keys_only: true, ..ops::range((from, to)) };
         let response = self.primitives.range(range).await?;
         let revision = response.header.map_or(0, |header| header.revision);
 
@@ -147,26 +147,26 @@ impl<P: Primitives> Elections<P> {
 
         let ranges = names.iter().flat_map(|name| {
             let keys = self.keys(name);
-            let candidate_count = RangeRequest { count_only: true, ..asked::range(keys.candidates()) };
-            [asked::key(keys.now()), asked::range(keys.leaders()), candidate_count]
+            let candidate_count = RangeRequest { count_only: true, ..ops::range(keys.candidates()) };
+            [ops::key(keys.latest_term()), ops::range(keys.leaders()), candidate_count]
                 .map(|range| RangeRequest { revision, ..range })
         });
-        let response = self.primitives.txn(asked::read(ranges)).await?;
+        let response = self.primitives.txn(ops::read(ranges)).await?;
 
-        let mut ranges = asked::ranges(response);
+        let mut ranges = ops::ranges(response);
         let mut elections = Vec::with_capacity(names.len());
         for name in names {
             let latest = ranges.next().unwrap_or_default();
             let leaders = ranges.next().unwrap_or_default();
             let candidates = ranges.next().unwrap_or_default().count;
-            let term = latest.kvs.first().map(state::term).transpose()?.map(|term| term.value);
+            let term = latest.kvs.first().map(state::decode_term).transpose()?.map(|term| term.value);
             elections.push(Election { name, vacant: leaders.kvs.is_empty(), term, candidates });
         }
         Ok(elections)
     }
 
     /// Runs a transaction that has the same effect if it is repeated.
-    async fn put_again(&self, txn: TxnRequest) -> Result<(), Failure> {
+    async fn run_idempotent(&self, txn: TxnRequest) -> Result<(), Failure> {
         for _ in 0..UNKNOWN_MAX {
             match self.primitives.txn(txn.clone()).await {
                 Err(Failure::Unknown(_)) => {}
@@ -178,21 +178,21 @@ impl<P: Primitives> Elections<P> {
 }
 
 /// Returns why no candidate is being elected.
-fn pause(state: &State) -> Pause {
-    if state.led {
+fn pause_reason(state: &State) -> Pause {
+    if state.has_leader {
         return Pause::None;
     }
-    if state.runs(Timer::Revocation) {
+    if state.is_running(Timer::Revocation) {
         return Pause::Revocation;
     }
-    if state.runs(Timer::Delay)
-        || state.runs(Timer::DelayPending)
-        || (state.lost().is_some() && state.policy.lock_delay_s > 0 && !state.session_end.waives_delay)
+    if state.is_running(Timer::Delay)
+        || state.is_running(Timer::DelayPending)
+        || (state.lost_term().is_some() && state.policy.lock_delay_s > 0 && !state.session_end.waives_delay)
     {
         return Pause::LockDelay;
     }
 
-    match (state.best(), state.runs(Timer::Settle)) {
+    match (state.best(), state.is_running(Timer::Settle)) {
         (None, _) => Pause::NoCandidate,
         (Some(_), true) => Pause::Settle,
         (Some(_), false) => Pause::None,

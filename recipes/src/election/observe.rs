@@ -9,23 +9,23 @@ use tenure_proto::tenure::v1::election_event::{Event, Gap, Proclaimed, Vacant};
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{ElectionObserveRequest, ElectionTerm};
 
-use super::campaign::places;
+use super::campaign::changed_keys;
 use super::keys::{KeyRole, Keys};
 use super::state;
-use super::wellformed;
-use super::{Elections, asked};
+use super::validate;
+use super::{Elections, ops};
 use crate::primitives::{Change, Changes, Failure, Primitives};
 use crate::refusal::Error;
 
 /// Number of past terms to read at once.
-const PAGE: i64 = 64;
+const TERMS_PER_READ: i64 = 64;
 
 /// An election being observed.
 #[derive(Debug)]
 pub struct Observation<P: Primitives> {
     elections: Elections<P>,
     keys: Keys,
-    fold: Fold,
+    tracker: TermTracker,
     changes: Option<P::Changes>,
     /// Events still to be returned, with their revisions.
     ready: VecDeque<(i64, Event)>,
@@ -34,24 +34,24 @@ pub struct Observation<P: Primitives> {
 
 /// Progress of an observer: the events that it has reported so far.
 #[derive(Debug, Default)]
-pub(super) struct Fold {
+pub(super) struct TermTracker {
     /// The last epoch whose start was reported, or skipped as not of interest.
     epoch: i64,
     /// The term of that epoch until its end has been reported.
     running: Option<ElectionTerm>,
     /// Start with the current state instead of a given epoch.
     from_now: bool,
-    told_anything: bool,
+    has_replayed: bool,
 }
 
 impl<P: Primitives> Elections<P> {
     /// Observes the election from an epoch on, or from the current state.
     pub async fn observe(&self, request: &ElectionObserveRequest) -> Result<Observation<P>, Error> {
-        wellformed::name(&request.name)?;
+        validate::name(&request.name)?;
         let mut observation = Observation {
             elections: self.clone(),
             keys: self.keys(&request.name),
-            fold: Fold::wanting(request.from_epoch),
+            tracker: TermTracker::starting_at(request.from_epoch),
             changes: None,
             ready: VecDeque::new(),
             revision: 0,
@@ -82,7 +82,7 @@ impl<P: Primitives> Observation<P> {
             match changes.next().await {
                 Ok(change) => {
                     self.revision = change.revision;
-                    let events = self.fold.change(&self.keys, &change)?;
+                    let events = self.tracker.apply(&self.keys, &change)?;
                     self.ready.extend(events.into_iter().map(|event| (change.revision, event)));
                 }
                 Err(Failure::Compacted { .. }) => self.changes = None,
@@ -95,16 +95,16 @@ impl<P: Primitives> Observation<P> {
     async fn catch_up(&mut self) -> Result<(), Failure> {
         let primitives = &self.elections.primitives;
         loop {
-            let txn = asked::read([asked::key(self.keys.now()), asked::range(self.keys.leaders())]);
+            let txn = ops::read([ops::key(self.keys.latest_term()), ops::range(self.keys.leaders())]);
             let response = primitives.txn(txn).await?;
-            let revision = asked::revision(&response);
-            let mut ranges = asked::ranges(response);
+            let revision = ops::revision(&response);
+            let mut ranges = ops::ranges(response);
             let latest = ranges.next().unwrap_or_default();
-            let latest = latest.kvs.first().map(state::term).transpose()?.map(|term| term.value);
+            let latest = latest.kvs.first().map(state::decode_term).transpose()?.map(|term| term.value);
             let has_leader = ranges.next().is_some_and(|leaders| !leaders.kvs.is_empty());
 
-            let from = self.fold.wants(latest.as_ref());
-            let past = match self.past(from, revision).await {
+            let from = self.tracker.next_epoch(latest.as_ref());
+            let past = match self.read_past_terms(from, revision).await {
                 // The records were compacted while being read. Read the current ones.
                 Err(Failure::Compacted { .. }) => continue,
                 past => past?,
@@ -113,23 +113,23 @@ impl<P: Primitives> Observation<P> {
             let (from, to) = self.keys.terms();
             self.changes = Some(primitives.watch(from, to, revision + 1).await?);
             self.revision = revision;
-            let events = self.fold.replay(&past, latest.as_ref(), has_leader);
+            let events = self.tracker.replay(&past, latest.as_ref(), has_leader);
             self.ready.extend(events.into_iter().map(|event| (revision, event)));
             return Ok(());
         }
     }
 
     /// Returns the recorded terms from this epoch on, at this revision.
-    async fn past(&self, from: i64, revision: i64) -> Result<Vec<ElectionTerm>, Failure> {
+    async fn read_past_terms(&self, from: i64, revision: i64) -> Result<Vec<ElectionTerm>, Failure> {
         let mut terms = Vec::new();
-        let (_, to) = self.keys.pasts();
-        let mut from = self.keys.past(from.max(0));
+        let (_, to) = self.keys.past_terms();
+        let mut from = self.keys.past_term(from.max(0));
 
         loop {
-            let range = RangeRequest { revision, limit: PAGE, ..asked::range((from, to.clone())) };
+            let range = RangeRequest { revision, limit: TERMS_PER_READ, ..ops::range((from, to.clone())) };
             let page = self.elections.primitives.range(range).await?;
             for kv in &page.kvs {
-                terms.push(state::past(kv)?);
+                terms.push(state::decode_past_term(kv)?);
             }
 
             let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(terms) };
@@ -139,14 +139,14 @@ impl<P: Primitives> Observation<P> {
     }
 }
 
-impl Fold {
+impl TermTracker {
     /// Starts a tracker at epoch `epoch`; 0: with the current term.
-    pub(super) fn wanting(epoch: i64) -> Fold {
-        Fold { epoch: (epoch - 1).max(0), from_now: epoch <= 0, ..Fold::default() }
+    pub(super) fn starting_at(epoch: i64) -> TermTracker {
+        TermTracker { epoch: (epoch - 1).max(0), from_now: epoch <= 0, ..TermTracker::default() }
     }
 
     /// Returns the first epoch whose record is still to be reported.
-    fn wants(&self, latest: Option<&ElectionTerm>) -> i64 {
+    fn next_epoch(&self, latest: Option<&ElectionTerm>) -> i64 {
         match (&self.running, self.from_now, latest) {
             (Some(_), ..) => self.epoch,
             (None, true, Some(latest)) => latest.epoch,
@@ -163,7 +163,7 @@ impl Fold {
         has_leader: bool,
     ) -> Vec<Event> {
         let mut events = Vec::new();
-        let is_first = !self.told_anything;
+        let is_first = !self.has_replayed;
         let latest_epoch = latest.map_or(0, |latest| latest.epoch);
 
         if std::mem::take(&mut self.from_now) {
@@ -187,7 +187,7 @@ impl Fold {
         if let Some(latest) = latest.filter(|latest| latest.end() == End::Running) {
             self.start(latest, &mut events);
             self.proclaim(latest, &mut events);
-            if !has_leader && self.end(&lost(latest), &mut events) {
+            if !has_leader && self.end(&expired_term(latest), &mut events) {
                 events.push(Event::Vacant(Vacant { epoch: latest.epoch }));
             }
         }
@@ -196,18 +196,18 @@ impl Fold {
         if is_first && events.is_empty() && !has_leader && latest_epoch == self.epoch {
             events.push(Event::Vacant(Vacant { epoch: latest_epoch }));
         }
-        self.told_anything = true;
+        self.has_replayed = true;
         events
     }
 
-    pub(super) fn change(&mut self, keys: &Keys, change: &Change) -> Result<Vec<Event>, Failure> {
+    pub(super) fn apply(&mut self, keys: &Keys, change: &Change) -> Result<Vec<Event>, Failure> {
         let mut record = None;
         let mut latest = None;
         let mut deleted_epoch = None;
-        for (role, put) in places(keys, change) {
+        for (role, put) in changed_keys(keys, change) {
             match (role, put) {
-                (KeyRole::Past(_), Some(kv)) => record = Some(state::past(kv)?),
-                (KeyRole::Now, Some(kv)) => latest = Some(state::term(kv)?.value),
+                (KeyRole::PastTerm(_), Some(kv)) => record = Some(state::decode_past_term(kv)?),
+                (KeyRole::LatestTerm, Some(kv)) => latest = Some(state::decode_term(kv)?.value),
                 (KeyRole::Leader(epoch), None) => deleted_epoch = Some(epoch),
                 _ => {}
             }
@@ -218,7 +218,7 @@ impl Fold {
         // was lost.
         let mut ended = false;
         if deleted_epoch.is_some() && deleted_epoch == self.running.as_ref().map(|term| term.epoch) {
-            let record = record.or_else(|| self.running.as_ref().map(lost));
+            let record = record.or_else(|| self.running.as_ref().map(expired_term));
             ended = record.is_some_and(|record| self.end(&record, &mut events));
         }
 
@@ -283,6 +283,6 @@ impl Fold {
 }
 
 /// Returns the record of a term whose leader's session ended, before it has been written.
-fn lost(term: &ElectionTerm) -> ElectionTerm {
+fn expired_term(term: &ElectionTerm) -> ElectionTerm {
     ElectionTerm { end: End::SessionExpired.into(), ..term.clone() }
 }

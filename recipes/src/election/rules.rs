@@ -11,37 +11,37 @@ use tenure_proto::tenure::v1::{
 
 use super::keys::Timer;
 use super::state::{DEADLINE_S, State, StoredValue};
-use super::transition::{Ending, Start, Switch, Transition};
+use super::transition::{Ending, HandoverChange, Start, Transition};
 
 /// Result of a rule: an outcome, or a transition with the outcome to return once it has succeeded.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Verdict<T> {
-    Say(T),
-    Do(Box<Transition>, T),
+    Respond(T),
+    Apply(Box<Transition>, T),
 }
 
 /// Result of resigning or deposing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Departure {
-    Gone,
+    Ended,
     NotCurrent,
     NoSuchSuccessor,
 }
 
 /// Result of requesting a switchover.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Switching {
-    Under(Handover),
-    Over(EndedTransfer),
+pub(super) enum TransferStatus {
+    InProgress(Handover),
+    Finished(EndedTransfer),
     /// The target already leads.
-    Leads(ElectionTerm),
-    No(Reason),
+    AlreadyLeader(ElectionTerm),
+    Rejected(Reason),
 }
 
 /// Returns the transition that is due without a request, if there is one.
-pub(super) fn due(state: &State) -> Option<Transition> {
+pub(super) fn due_transition(state: &State) -> Option<Transition> {
     match state.leading() {
-        Some(term) => due_under(state, term),
+        Some(term) => due_with_leader(state, term),
         None => due_in_vacancy(state),
     }
 }
@@ -49,13 +49,13 @@ pub(super) fn due(state: &State) -> Option<Transition> {
 /// Ends the term for its leader.
 pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<Departure> {
     if state.current(request.token).is_none() {
-        return Verdict::Say(Departure::NotCurrent);
+        return Verdict::Respond(Departure::NotCurrent);
     }
 
     let handover = state.handover.as_ref().map(|handover| &handover.value);
     let names_successor = !request.successor_id.is_empty();
     let designated = if names_successor {
-        state.named(&request.successor_id, request.successor_session_id)
+        state.find_eligible(&request.successor_id, request.successor_session_id)
     } else {
         state.target()
     };
@@ -63,9 +63,9 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
     // A missing successor keeps the leader in office, unless it is closing its session.
     if designated.is_none() && (names_successor || handover.is_some()) && !request.closing {
         if handover.is_some() && state.target().is_none() {
-            return Verdict::Do(Box::new(giving_up(Reason::TargetGone)), Departure::NoSuchSuccessor);
+            return Verdict::Apply(Box::new(abort_handover(Reason::TargetGone)), Departure::NoSuchSuccessor);
         }
-        return Verdict::Say(Departure::NoSuchSuccessor);
+        return Verdict::Respond(Departure::NoSuchSuccessor);
     }
 
     let end = if request.closing {
@@ -77,75 +77,82 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
     };
 
     // A switchover in progress succeeds only if its target is the successor.
-    let is_target = designated.is_some() && same(designated, state.target());
+    let is_target = designated.is_some() && is_same_candidate(designated, state.target());
     let transfer_id = handover.filter(|_| is_target).map_or("", |handover| &handover.transfer_id);
     let handover_end = match state.target() {
-        Some(_) if is_target => Switch::Ends(Phase::Committed, Reason::None),
-        Some(_) => given_up(Reason::Superseded),
-        None => given_up(Reason::TargetGone),
+        Some(_) if is_target => HandoverChange::End(Phase::Committed, Reason::None),
+        Some(_) => aborted(Reason::Superseded),
+        None => aborted(Reason::TargetGone),
     };
 
     let transition = Transition {
         end: Some(Ending { end, note: request.note.clone(), transfer_id: transfer_id.to_owned() }),
         handover: handover.map(|_| handover_end),
         stand_again: request.stand_again && !request.closing,
-        ..starting(state, designated)
+        ..start_term(state, designated)
     };
-    Verdict::Do(Box::new(transition), Departure::Gone)
+    Verdict::Apply(Box::new(transition), Departure::Ended)
 }
 
 /// Ends the term for an operator. With `skip_delay`, also ends the wait after its earlier revocation.
 pub(super) fn depose(state: &State, token: i64, note: &str, skip_delay: bool) -> Verdict<Departure> {
     let is_latest = state.last.as_ref().is_some_and(|last| last.value.token == token);
-    if skip_delay && is_latest && state.runs(Timer::Revocation) {
+    if skip_delay && is_latest && state.is_running(Timer::Revocation) {
         let mut stopped_timers = vec![Timer::Revocation, Timer::DelayPending];
-        stopped_timers.retain(|timer| state.runs(*timer));
-        return Verdict::Do(Box::new(Transition { stopped_timers, ..succession(state) }), Departure::Gone);
+        stopped_timers.retain(|timer| state.is_running(*timer));
+        return Verdict::Apply(
+            Box::new(Transition { stopped_timers, ..succession(state) }),
+            Departure::Ended,
+        );
     }
 
     if state.current(token).is_none() {
-        return Verdict::Say(Departure::NotCurrent);
+        return Verdict::Respond(Departure::NotCurrent);
     }
     let ending = Ending { end: End::Deposed, note: note.to_owned(), transfer_id: String::new() };
-    Verdict::Do(Box::new(deposing(state, ending, "", skip_delay)), Departure::Gone)
+    Verdict::Apply(Box::new(remove_leader(state, ending, "", skip_delay)), Departure::Ended)
 }
 
 /// Ends the term of a leader whose session is being killed.
 pub(super) fn kill(state: &State, token: i64, ended: &Ended) -> Verdict<()> {
     if state.current(token).is_none() {
-        return Verdict::Say(());
+        return Verdict::Respond(());
     }
     let ending = Ending { end: End::SessionExpired, note: ended.reason.clone(), transfer_id: String::new() };
-    Verdict::Do(Box::new(deposing(state, ending, &ended.by, ended.skip_delay)), ())
+    Verdict::Apply(Box::new(remove_leader(state, ending, &ended.by, ended.skip_delay)), ())
 }
 
 /// Starts a switchover to a candidate, for an operator.
-pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<Switching> {
+pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<TransferStatus> {
     // A repeated request returns the state of its switchover.
     let has_same_id = |handover: &Handover| handover.transfer_id == request.transfer_id;
     let is_requested =
         |stored: &&StoredValue<EndedTransfer>| stored.value.handover.as_ref().is_some_and(has_same_id);
     if let Some(ended) = state.transfers.iter().find(is_requested) {
-        return Verdict::Say(Switching::Over(ended.value.clone()));
+        return Verdict::Respond(TransferStatus::Finished(ended.value.clone()));
     }
     match &state.handover {
         Some(handover) if has_same_id(&handover.value) => {
-            return Verdict::Say(Switching::Under(handover.value.clone()));
+            return Verdict::Respond(TransferStatus::InProgress(handover.value.clone()));
         }
         // An operator's switchover replaces a preemption, but not another operator's.
-        Some(handover) if !handover.value.preemption => return Verdict::Say(Switching::No(Reason::Busy)),
+        Some(handover) if !handover.value.preemption => {
+            return Verdict::Respond(TransferStatus::Rejected(Reason::Busy));
+        }
         Some(_) | None => {}
     }
 
-    let Some(term) = state.leading() else { return Verdict::Say(Switching::No(Reason::NoLeader)) };
+    let Some(term) = state.leading() else {
+        return Verdict::Respond(TransferStatus::Rejected(Reason::NoLeader));
+    };
     let id = &request.to_candidate_id;
     let session = request.to_session_id;
     let is_target = |leader: &Candidate| leader.id == *id && (session == 0 || leader.session_id == session);
     if term.leader.as_ref().is_some_and(is_target) {
-        return Verdict::Say(Switching::Leads(term.clone()));
+        return Verdict::Respond(TransferStatus::AlreadyLeader(term.clone()));
     }
-    let Some(target) = state.named(id, session) else {
-        return Verdict::Say(Switching::No(Reason::TargetGone));
+    let Some(target) = state.find_eligible(id, session) else {
+        return Verdict::Respond(TransferStatus::Rejected(Reason::TargetGone));
     };
 
     let deadline_s = if request.deadline_s == 0 { DEADLINE_S } else { request.deadline_s };
@@ -160,40 +167,40 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<S
         preemption: false,
         skip_delay: request.skip_delay,
     };
-    Verdict::Do(Box::new(asking(handover.clone())), Switching::Under(handover))
+    Verdict::Apply(Box::new(request_handover(handover.clone())), TransferStatus::InProgress(handover))
 }
 
-fn due_under(state: &State, term: &ElectionTerm) -> Option<Transition> {
+fn due_with_leader(state: &State, term: &ElectionTerm) -> Option<Transition> {
     let Some(StoredValue { value: handover, .. }) = &state.handover else { return preemption(state, term) };
     if handover.epoch != term.epoch {
-        return Some(giving_up(Reason::Superseded));
+        return Some(abort_handover(Reason::Superseded));
     }
     if state.target().is_none() {
-        return Some(giving_up(Reason::TargetGone));
+        return Some(abort_handover(Reason::TargetGone));
     }
-    if state.runs(Timer::Deadline) {
+    if state.is_running(Timer::Deadline) {
         return None;
     }
 
     // The deadline has passed.
     if !handover.force {
-        return Some(giving_up(Reason::Deadline));
+        return Some(abort_handover(Reason::Deadline));
     }
     let note = format!("did not hand over to {} within {} s", handover.to_candidate_id, handover.deadline_s);
     let ending = Ending { end: End::Deposed, note, transfer_id: handover.transfer_id.clone() };
-    Some(deposing(state, ending, &handover.requested_by, handover.skip_delay))
+    Some(remove_leader(state, ending, &handover.requested_by, handover.skip_delay))
 }
 
 /// Starts a switchover to a better candidate if the policy preempts leaders and the minimum tenure
 /// has passed.
 fn preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
-    let best = state.best().filter(|_| state.policy.preempts && !state.runs(Timer::Tenure))?;
+    let best = state.best().filter(|_| state.policy.preempts && !state.is_running(Timer::Tenure))?;
     let leader = term.leader.as_ref()?;
     if best.value.priority <= leader.priority {
         return None;
     }
 
-    Some(asking(Handover {
+    Some(request_handover(Handover {
         // A new id for each preferred candidacy.
         transfer_id: format!("preemption-{}-{}", term.epoch, best.value.since_revision),
         epoch: term.epoch,
@@ -209,10 +216,10 @@ fn preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
 
 fn due_in_vacancy(state: &State) -> Option<Transition> {
     let delay_s = state.policy.lock_delay_s;
-    if state.runs(Timer::Revocation) {
+    if state.is_running(Timer::Revocation) {
         return None;
     }
-    if state.runs(Timer::DelayPending) {
+    if state.is_running(Timer::DelayPending) {
         let timers = if delay_s > 0 { vec![(Timer::Delay, delay_s)] } else { Vec::new() };
         return Some(Transition {
             timers,
@@ -221,7 +228,7 @@ fn due_in_vacancy(state: &State) -> Option<Transition> {
         });
     }
 
-    let end = state.lost().map(|_| Ending {
+    let end = state.lost_term().map(|_| Ending {
         end: End::SessionExpired,
         note: state.session_end.note.clone(),
         transfer_id: String::new(),
@@ -230,13 +237,14 @@ fn due_in_vacancy(state: &State) -> Option<Transition> {
         return Some(Transition { end, timers: vec![(Timer::Delay, delay_s)], ..Transition::default() });
     }
 
-    let mut transition = if state.runs(Timer::Delay) { Transition::default() } else { filling(state) };
+    let mut transition =
+        if state.is_running(Timer::Delay) { Transition::default() } else { fill_vacancy(state) };
     transition.end = end;
     (transition != Transition::default()).then_some(transition)
 }
 
 /// Fills a vacancy that is not subject to a lock delay.
-fn filling(state: &State) -> Transition {
+fn fill_vacancy(state: &State) -> Transition {
     let target = state.target();
     let settle_s = state.policy.settle_s;
     if target.is_none() && state.best().is_some() && settle_s > 0 {
@@ -244,7 +252,7 @@ fn filling(state: &State) -> Transition {
             let timers = vec![(Timer::Settle, settle_s)];
             return Transition { settling: true, timers, ..Transition::default() };
         }
-        if state.runs(Timer::Settle) {
+        if state.is_running(Timer::Settle) {
             return Transition::default();
         }
     }
@@ -253,7 +261,7 @@ fn filling(state: &State) -> Transition {
 }
 
 /// Removes a leader that did not resign.
-fn deposing(state: &State, ending: Ending, by: &str, skip_delay: bool) -> Transition {
+fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> Transition {
     let tracked = state.last_leader().is_some_and(|leader| leader.acquisition_id != 0);
     let cause = if ending.end == End::Deposed { Cause::Deposed } else { Cause::Killed };
     let revocation = state.leading().filter(|_| tracked).map(|term| Revocation {
@@ -278,16 +286,16 @@ fn deposing(state: &State, ending: Ending, by: &str, skip_delay: bool) -> Transi
 /// Elects the target of the switchover in progress, or else the best candidate.
 fn succession(state: &State) -> Transition {
     let target = state.target();
-    let mut transition = starting(state, target);
+    let mut transition = start_term(state, target);
     transition.handover = state.handover.as_ref().map(|_| match target {
-        Some(_) => Switch::Ends(Phase::Forced, Reason::None),
-        None => given_up(Reason::TargetGone),
+        Some(_) => HandoverChange::End(Phase::Forced, Reason::None),
+        None => aborted(Reason::TargetGone),
     });
     transition
 }
 
 /// Starts the term of the designated candidate, or else of the best one, if there is any.
-fn starting(state: &State, designated: Option<&StoredValue<Candidate>>) -> Transition {
+fn start_term(state: &State, designated: Option<&StoredValue<Candidate>>) -> Transition {
     let Some(candidate) = designated.or_else(|| state.best()) else { return Transition::default() };
 
     let tenure_s = state.policy.min_tenure_s;
@@ -297,20 +305,20 @@ fn starting(state: &State, designated: Option<&StoredValue<Candidate>>) -> Trans
     Transition { start: Some(start), timers, ..Transition::default() }
 }
 
-fn asking(handover: Handover) -> Transition {
+fn request_handover(handover: Handover) -> Transition {
     let timers = vec![(Timer::Deadline, handover.deadline_s)];
-    Transition { handover: Some(Switch::Begins(handover)), timers, ..Transition::default() }
+    Transition { handover: Some(HandoverChange::Start(handover)), timers, ..Transition::default() }
 }
 
-fn giving_up(reason: Reason) -> Transition {
-    Transition { handover: Some(given_up(reason)), ..Transition::default() }
+fn abort_handover(reason: Reason) -> Transition {
+    Transition { handover: Some(aborted(reason)), ..Transition::default() }
 }
 
-fn given_up(reason: Reason) -> Switch {
-    Switch::Ends(Phase::Aborted, reason)
+fn aborted(reason: Reason) -> HandoverChange {
+    HandoverChange::End(Phase::Aborted, reason)
 }
 
-fn same(left: Option<&StoredValue<Candidate>>, right: Option<&StoredValue<Candidate>>) -> bool {
+fn is_same_candidate(left: Option<&StoredValue<Candidate>>, right: Option<&StoredValue<Candidate>>) -> bool {
     let identity = |stored: &StoredValue<Candidate>| (stored.value.id.clone(), stored.value.session_id);
     left.map(identity) == right.map(identity)
 }

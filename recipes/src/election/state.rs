@@ -11,8 +11,8 @@ use tenure_proto::tenure::v1::election_policy::Preemption;
 use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::{Candidate, ElectionPolicy, ElectionTerm, EndedTransfer, Handover};
 
-use super::asked;
 use super::keys::{KeyRole, Keys, Timer};
+use super::ops;
 use crate::primitives::Failure;
 
 /// Default number of terms on record.
@@ -28,7 +28,7 @@ pub(super) struct State {
     /// The current term, or the last ended one.
     pub last: Option<StoredValue<ElectionTerm>>,
     /// The latest term's holder key exists, so its leader has a session.
-    pub led: bool,
+    pub has_leader: bool,
     /// In order of election, including candidates that are not eligible.
     pub candidates: Vec<StoredValue<Candidate>>,
     pub timers: Vec<Timer>,
@@ -45,7 +45,7 @@ pub(super) struct State {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct StoredValue<T> {
     pub value: T,
-    pub changed: i64,
+    pub mod_revision: i64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub(super) struct SessionEnd {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Policy {
     /// The policy has a key.
-    pub kept: bool,
+    pub is_stored: bool,
     pub settle_s: i64,
     pub lock_delay_s: i64,
     pub min_tenure_s: i64,
@@ -71,48 +71,48 @@ pub(super) struct Policy {
 
 impl State {
     /// Returns the transaction that reads the state.
-    pub(super) fn read(keys: &Keys) -> TxnRequest {
-        asked::read([
-            asked::key(keys.policy()),
-            asked::key(keys.now()),
-            asked::range(keys.leaders()),
-            asked::range(keys.candidates()),
-            asked::range(keys.timers()),
-            asked::key(keys.handover()),
-            asked::key(keys.settling()),
-            asked::range(keys.transfers()),
+    pub(super) fn read_txn(keys: &Keys) -> TxnRequest {
+        ops::read([
+            ops::key(keys.policy()),
+            ops::key(keys.latest_term()),
+            ops::range(keys.leaders()),
+            ops::range(keys.candidates()),
+            ops::range(keys.timers()),
+            ops::key(keys.handover()),
+            ops::key(keys.settling()),
+            ops::range(keys.transfers()),
         ])
     }
 
-    /// Decodes the response to [`State::read`].
-    pub(super) fn of(keys: &Keys, response: TxnResponse) -> Result<State, Failure> {
-        let mut state = State { revision: asked::revision(&response), ..State::default() };
+    /// Decodes the response to [`State::read_txn`].
+    pub(super) fn from_response(keys: &Keys, response: TxnResponse) -> Result<State, Failure> {
+        let mut state = State { revision: ops::revision(&response), ..State::default() };
         let mut policy = None;
         let mut leader_epoch = None;
 
-        for kv in asked::ranges(response).flat_map(|range| range.kvs) {
+        for kv in ops::ranges(response).flat_map(|range| range.kvs) {
             if kv.key == keys.policy() {
                 policy = Some(decode::<ElectionPolicy>(&kv)?);
                 continue;
             }
             match keys.role(&kv.key) {
                 Some(KeyRole::Leader(epoch)) => leader_epoch = Some(epoch),
-                Some(role) => state.take(role, &kv)?,
+                Some(role) => state.insert(role, &kv)?,
                 None => {}
             }
         }
 
-        state.policy = Policy::of(policy);
-        state.led =
+        state.policy = Policy::from_message(policy);
+        state.has_leader =
             leader_epoch.is_some() && leader_epoch == state.last.as_ref().map(|last| last.value.epoch);
-        state.candidates.sort_by_key(|candidate| order(&candidate.value));
-        state.transfers.sort_by_key(|transfer| transfer.changed);
+        state.candidates.sort_by_key(|candidate| sort_key(&candidate.value));
+        state.transfers.sort_by_key(|transfer| transfer.mod_revision);
         Ok(state)
     }
 
-    fn take(&mut self, role: KeyRole, kv: &KeyValue) -> Result<(), Failure> {
+    fn insert(&mut self, role: KeyRole, kv: &KeyValue) -> Result<(), Failure> {
         match role {
-            KeyRole::Now => self.last = Some(term(kv)?),
+            KeyRole::LatestTerm => self.last = Some(decode_term(kv)?),
             KeyRole::Candidate { .. } => {
                 let mut candidate = decode_stored::<Candidate>(kv)?;
                 candidate.value.since_revision = kv.create_revision;
@@ -122,11 +122,11 @@ impl State {
             KeyRole::Handover => self.handover = Some(decode_stored(kv)?),
             KeyRole::Settling => {
                 let epoch = std::str::from_utf8(&kv.value).ok().and_then(|text| text.parse().ok());
-                let value = epoch.ok_or_else(|| not_ours(kv))?;
-                self.settling = Some(StoredValue { value, changed: kv.mod_revision });
+                let value = epoch.ok_or_else(|| invalid_value(kv))?;
+                self.settling = Some(StoredValue { value, mod_revision: kv.mod_revision });
             }
             KeyRole::Transfer(_) => self.transfers.push(decode_stored(kv)?),
-            KeyRole::Leader(_) | KeyRole::Past(_) => {}
+            KeyRole::Leader(_) | KeyRole::PastTerm(_) => {}
         }
         Ok(())
     }
@@ -138,7 +138,7 @@ impl State {
 
     /// Returns the current term if its leader has a session.
     pub(super) fn leading(&self) -> Option<&ElectionTerm> {
-        self.last.as_ref().filter(|_| self.led).map(|last| &last.value)
+        self.last.as_ref().filter(|_| self.has_leader).map(|last| &last.value)
     }
 
     /// Returns the current term if it has this token.
@@ -154,10 +154,10 @@ impl State {
     }
 
     /// Returns the latest term if its leader has been lost and the end is not recorded yet.
-    pub(super) fn lost(&self) -> Option<&ElectionTerm> {
+    pub(super) fn lost_term(&self) -> Option<&ElectionTerm> {
         self.last
             .as_ref()
-            .filter(|_| !self.led)
+            .filter(|_| !self.has_leader)
             .map(|last| &last.value)
             .filter(|term| term.end() == End::Running)
     }
@@ -168,14 +168,14 @@ impl State {
     }
 
     /// Returns the candidate with this identity if it waits or leads.
-    pub(super) fn standing(&self, id: &str, session: i64) -> Option<&Candidate> {
+    pub(super) fn candidate(&self, id: &str, session: i64) -> Option<&Candidate> {
         match self.led_by(id, session) {
             Some(term) => term.leader.as_ref(),
             None => self.position(id, session).map(|index| &self.candidates[index].value),
         }
     }
 
-    pub(super) fn runs(&self, timer: Timer) -> bool {
+    pub(super) fn is_running(&self, timer: Timer) -> bool {
         self.timers.contains(&timer)
     }
 
@@ -192,7 +192,7 @@ impl State {
     }
 
     /// Returns the first eligible candidate with this id and, unless it is 0, this session.
-    pub(super) fn named(&self, id: &str, session: i64) -> Option<&StoredValue<Candidate>> {
+    pub(super) fn find_eligible(&self, id: &str, session: i64) -> Option<&StoredValue<Candidate>> {
         self.candidates.iter().find(|stored| {
             let candidate = &stored.value;
             candidate.id == id
@@ -204,7 +204,7 @@ impl State {
     /// Returns the target of the switchover in progress if it is still eligible.
     pub(super) fn target(&self) -> Option<&StoredValue<Candidate>> {
         let handover = &self.handover.as_ref()?.value;
-        self.named(&handover.to_candidate_id, handover.to_session_id)
+        self.find_eligible(&handover.to_candidate_id, handover.to_session_id)
     }
 
     /// Returns whether the settling period after the latest term has started with an eligible
@@ -214,19 +214,19 @@ impl State {
             return false;
         };
         self.candidates.iter().any(|candidate| {
-            candidate.value.since_revision <= settling.changed && self.policy.admits(&candidate.value)
+            candidate.value.since_revision <= settling.mod_revision && self.policy.admits(&candidate.value)
         })
     }
 }
 
 impl Policy {
-    pub(super) fn of(policy: Option<ElectionPolicy>) -> Policy {
+    pub(super) fn from_message(policy: Option<ElectionPolicy>) -> Policy {
         let is_stored = policy.is_some();
         let policy = policy.unwrap_or_default();
         let or_default = |value: i64, fallback: i64| if value == 0 { fallback } else { value };
 
         Policy {
-            kept: is_stored,
+            is_stored,
             settle_s: policy.settle_s,
             lock_delay_s: policy.lock_delay_s,
             min_tenure_s: policy.min_tenure_s,
@@ -259,13 +259,13 @@ impl Policy {
 }
 
 /// Sorts by greater priority, then greater rank, then age.
-fn order(candidate: &Candidate) -> (Reverse<i32>, Reverse<i64>, i64) {
+fn sort_key(candidate: &Candidate) -> (Reverse<i32>, Reverse<i64>, i64) {
     (Reverse(candidate.priority), Reverse(candidate.rank), candidate.since_revision)
 }
 
 /// Decodes a term. Its first write cannot contain its own revision, so until the key is written
 /// again, the key's revision is the token.
-pub(super) fn term(kv: &KeyValue) -> Result<StoredValue<ElectionTerm>, Failure> {
+pub(super) fn decode_term(kv: &KeyValue) -> Result<StoredValue<ElectionTerm>, Failure> {
     let mut term = decode_stored::<ElectionTerm>(kv)?;
     if term.value.token == 0 {
         term.value.token = kv.mod_revision;
@@ -274,21 +274,21 @@ pub(super) fn term(kv: &KeyValue) -> Result<StoredValue<ElectionTerm>, Failure> 
 }
 
 /// Decodes a recorded term. The key is written once, at the term's end.
-pub(super) fn past(kv: &KeyValue) -> Result<ElectionTerm, Failure> {
+pub(super) fn decode_past_term(kv: &KeyValue) -> Result<ElectionTerm, Failure> {
     let mut term = decode::<ElectionTerm>(kv)?;
     term.end_revision = kv.mod_revision;
     Ok(term)
 }
 
 pub(super) fn decode_stored<T: Message + Default>(kv: &KeyValue) -> Result<StoredValue<T>, Failure> {
-    Ok(StoredValue { value: decode(kv)?, changed: kv.mod_revision })
+    Ok(StoredValue { value: decode(kv)?, mod_revision: kv.mod_revision })
 }
 
 pub(super) fn decode<T: Message + Default>(kv: &KeyValue) -> Result<T, Failure> {
-    T::decode(kv.value.clone()).map_err(|_| not_ours(kv))
+    T::decode(kv.value.clone()).map_err(|_| invalid_value(kv))
 }
 
-fn not_ours(kv: &KeyValue) -> Failure {
+fn invalid_value(kv: &KeyValue) -> Failure {
     let key = String::from_utf8_lossy(&kv.key);
     Failure::Invalid(format!(
         "key {key:?} does not contain valid election data; delete it and campaign again"

@@ -13,8 +13,8 @@ use tenure_proto::tenure::v1::{
 
 use super::keys::{Keys, Timer};
 use super::rules::{self, Departure};
-use super::wellformed;
-use super::{Decided, Elections, Tries, asked, header, state};
+use super::validate;
+use super::{Attempts, Decision, Elections, header, ops, state};
 use crate::attempt::Attempt;
 use crate::check;
 use crate::primitives::{Failure, Primitives};
@@ -27,10 +27,10 @@ impl<P: Primitives> Elections<P> {
         &self,
         request: &ElectionProclaimRequest,
     ) -> Result<ElectionProclaimResponse, Error> {
-        wellformed::proclaim(request)?;
+        validate::proclaim(request)?;
         let keys = self.keys(&request.name);
 
-        let mut attempts = Tries::default();
+        let mut attempts = Attempts::default();
         loop {
             let state = self.read(&keys).await?;
             let respond = |outcome: ProclaimOutcome, revision| {
@@ -52,14 +52,14 @@ impl<P: Primitives> Elections<P> {
             let updated = ElectionTerm { value: request.value.clone(), seq: request.seq, ..term.clone() };
             let txn = TxnRequest {
                 compare: vec![
-                    asked::changed(keys.now(), last.changed),
-                    asked::created(keys.leader(term.epoch), term.token),
+                    ops::modified_at(keys.latest_term(), last.mod_revision),
+                    ops::created_at(keys.leader(term.epoch), term.token),
                 ],
-                success: vec![asked::put(keys.now(), &updated, 0)],
+                success: vec![ops::put(keys.latest_term(), &updated, 0)],
                 failure: Vec::new(),
             };
             let result = self.commit(txn).await;
-            if let Attempt::Done(revision) = attempts.count(&keys, result)? {
+            if let Attempt::Done(revision) = attempts.record(&keys, result)? {
                 return respond(ProclaimOutcome::Proclaimed, revision);
             }
         }
@@ -68,17 +68,18 @@ impl<P: Primitives> Elections<P> {
     /// Ends the term for its leader. If a candidate is eligible, its term starts in the same
     /// revision.
     pub async fn resign(&self, request: &ElectionResignRequest) -> Result<ElectionResignResponse, Error> {
-        wellformed::resign(request)?;
+        validate::resign(request)?;
         let keys = self.keys(&request.name);
         let rule = |state: &state::State| rules::resign(state, request);
-        let Decided { answer: departure, revision, done: committed, next } = self.decide(&keys, rule).await?;
+        let Decision { outcome: departure, revision, done: committed, next } =
+            self.decide(&keys, rule).await?;
 
         let (outcome, revision) = match departure {
             Departure::NoSuchSuccessor => (ResignOutcome::NoSuchSuccessor, revision),
-            Departure::Gone if committed => (ResignOutcome::Resigned, revision),
-            Departure::Gone | Departure::NotCurrent => {
+            Departure::Ended if committed => (ResignOutcome::Resigned, revision),
+            Departure::Ended | Departure::NotCurrent => {
                 // The term had already ended, possibly by an earlier attempt of this request.
-                let (ended, revision) = self.ended(&keys, request.token).await?;
+                let (ended, revision) = self.find_ended_term(&keys, request.token).await?;
                 let voluntary_ends = [End::Resigned, End::Transferred, End::Closed];
                 match ended.filter(|term| voluntary_ends.contains(&term.end())) {
                     Some(_) => (ResignOutcome::Resigned, revision),
@@ -92,16 +93,16 @@ impl<P: Primitives> Elections<P> {
 
     /// Ends the term for an operator.
     pub async fn depose(&self, request: &DeposeRequest) -> Result<DeposeResponse, Error> {
-        wellformed::name(&request.name)?;
-        wellformed::token(request.token)?;
+        validate::name(&request.name)?;
+        validate::token(request.token)?;
         check::note(&request.note)?;
 
         let keys = self.keys(&request.name);
         let rule =
             |state: &state::State| rules::depose(state, request.token, &request.note, request.skip_delay);
-        let Decided { revision, done: committed, next, .. } = self.decide(&keys, rule).await?;
+        let Decision { revision, done: committed, next, .. } = self.decide(&keys, rule).await?;
 
-        let barrier = self.primitives.range(asked::key(keys.timer(Timer::Revocation))).await?.kvs;
+        let barrier = self.primitives.range(ops::key(keys.timer(Timer::Revocation))).await?.kvs;
         let max_wait_s = revocation::max_wait_s(&self.primitives, &barrier).await?;
         if committed {
             let outcome = DeposeOutcome::Deposed.into();
@@ -109,7 +110,7 @@ impl<P: Primitives> Elections<P> {
         }
 
         // The term had already ended, possibly by an earlier attempt of this request.
-        let (ended, revision) = self.ended(&keys, request.token).await?;
+        let (ended, revision) = self.find_ended_term(&keys, request.token).await?;
         let outcome = match ended.filter(|term| term.end() == End::Deposed) {
             Some(_) => DeposeOutcome::Deposed,
             None => DeposeOutcome::NotCurrent,
@@ -123,10 +124,10 @@ impl<P: Primitives> Elections<P> {
     }
 
     /// Returns the recorded term with this token, if it has ended.
-    async fn ended(&self, keys: &Keys, token: i64) -> Result<(Option<ElectionTerm>, i64), Failure> {
+    async fn find_ended_term(&self, keys: &Keys, token: i64) -> Result<(Option<ElectionTerm>, i64), Failure> {
         // All earlier terms had ended when this one started, so it is the first recorded one that
         // ended after the token's revision.
-        let (from, to) = keys.pasts();
+        let (from, to) = keys.past_terms();
         let range = RangeRequest {
             key: from.into(),
             range_end: to.into(),
@@ -137,7 +138,7 @@ impl<P: Primitives> Elections<P> {
         let response = self.primitives.range(range).await?;
 
         let revision = response.header.map_or(0, |header| header.revision);
-        let found = response.kvs.first().map(state::past).transpose()?;
+        let found = response.kvs.first().map(state::decode_past_term).transpose()?;
         Ok((found.filter(|term| term.token == token), revision))
     }
 }

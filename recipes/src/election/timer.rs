@@ -7,9 +7,9 @@ use crate::key::derived_lease;
 use crate::primitives::{Failure, Primitives};
 
 /// Number of ids to try for one purpose if another lease uses one of them.
-const IDS: u8 = 8;
+const LEASE_IDS_MAX: u8 = 8;
 /// Maximum number of requests per id.
-const QUESTIONS: usize = 4;
+const ATTEMPTS_PER_ID: usize = 4;
 
 /// Returns a fresh lease that lasts at least `ttl_s`. `purpose` distinguishes uses of the same
 /// timer.
@@ -20,24 +20,24 @@ pub(super) async fn lease<P: Primitives>(
     purpose: &str,
     ttl_s: i64,
 ) -> Result<i64, Failure> {
-    for number in 0..IDS {
+    for number in 0..LEASE_IDS_MAX {
         let lease = derived_lease(&[&keys.timer(timer), purpose.as_bytes(), &[number]]);
-        if obtain(primitives, lease, ttl_s).await? {
+        if grant_or_renew(primitives, lease, ttl_s).await? {
             return Ok(lease);
         }
     }
 
     Err(Failure::contended(format!(
         "cannot obtain a lease for the {} timer of election {:?}; retry",
-        timer.word(),
+        timer.as_str(),
         keys.name()
     )))
 }
 
 /// Grants the timer's lease, or renews it if another caller already granted it. Returns false if
 /// the id belongs to another lease.
-async fn obtain<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result<bool, Failure> {
-    for _ in 0..QUESTIONS {
+async fn grant_or_renew<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result<bool, Failure> {
+    for _ in 0..ATTEMPTS_PER_ID {
         match primitives.grant(lease, ttl_s).await {
             Ok(_) => return Ok(true),
             Err(Failure::LeaseExists | Failure::Unknown(_)) => {}

@@ -7,12 +7,12 @@ use tenure_proto::etcdserverpb::RangeRequest;
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_proto::tenure::v1::{EndedTransfer, Handover, TransferEvent, TransferRequest};
 
-use super::campaign::places;
+use super::campaign::changed_keys;
 use super::keys::{KeyRole, Keys};
-use super::rules::{self, Switching};
+use super::rules::{self, TransferStatus};
 use super::state;
-use super::wellformed;
-use super::{Elections, asked, header};
+use super::validate;
+use super::{Elections, header, ops};
 use crate::primitives::{Change, Changes, Failure, Primitives};
 use crate::refusal::Error;
 
@@ -26,14 +26,14 @@ pub struct TransferProgress<P: Primitives> {
     changes: Option<P::Changes>,
     ready: VecDeque<TransferEvent>,
     vacant: bool,
-    over: bool,
+    finished: bool,
     revision: i64,
 }
 
 impl<P: Primitives> Elections<P> {
     /// Starts a switchover, or follows the one with the same id.
     pub async fn transfer(&self, request: &TransferRequest) -> Result<TransferProgress<P>, Error> {
-        wellformed::transfer(request)?;
+        validate::transfer(request)?;
         let mut progress = TransferProgress {
             elections: self.clone(),
             keys: self.keys(&request.name),
@@ -41,11 +41,11 @@ impl<P: Primitives> Elections<P> {
             changes: None,
             ready: VecDeque::new(),
             vacant: false,
-            over: false,
+            finished: false,
             revision: 0,
         };
 
-        let (status, revision) = progress.switching().await?;
+        let (status, revision) = progress.request_transfer().await?;
         progress.begin(status, revision).await?;
         Ok(progress)
     }
@@ -63,49 +63,49 @@ impl<P: Primitives> TransferProgress<P> {
             if let Some(event) = self.ready.pop_front() {
                 return Ok(Some(event));
             }
-            if self.over {
+            if self.finished {
                 return Ok(None);
             }
 
             let Some(changes) = &mut self.changes else {
-                self.read_anew().await?;
+                self.resync().await?;
                 continue;
             };
             match changes.next().await {
-                Ok(change) => self.take(&change)?,
+                Ok(change) => self.apply(&change)?,
                 Err(Failure::Compacted { .. }) => self.changes = None,
                 Err(failure) => return Err(failure.into()),
             }
         }
     }
 
-    async fn switching(&self) -> Result<(Switching, i64), Error> {
+    async fn request_transfer(&self) -> Result<(TransferStatus, i64), Error> {
         let rule = |state: &state::State| rules::switch_over(state, &self.request);
         let decided = self.elections.decide(&self.keys, rule).await?;
-        Ok((decided.answer, decided.revision))
+        Ok((decided.outcome, decided.revision))
     }
 
-    async fn begin(&mut self, status: Switching, revision: i64) -> Result<(), Error> {
+    async fn begin(&mut self, status: TransferStatus, revision: i64) -> Result<(), Error> {
         self.revision = revision;
         let base = TransferEvent { header: header(revision), ..TransferEvent::default() };
 
         let event = match status {
-            Switching::Under(handover) => {
+            TransferStatus::InProgress(handover) => {
                 self.watch(revision).await?;
                 TransferEvent { phase: Phase::Requested.into(), handover: Some(handover), ..base }
             }
-            Switching::Over(ended) => {
-                self.over = true;
+            TransferStatus::Finished(ended) => {
+                self.finished = true;
                 self.outcome(ended).await?
             }
-            Switching::Leads(term) => {
-                self.over = true;
+            TransferStatus::AlreadyLeader(term) => {
+                self.finished = true;
                 let epoch = term.epoch;
                 let token = term.token;
                 TransferEvent { phase: Phase::Committed.into(), epoch, token, ..base }
             }
-            Switching::No(reason) => {
-                self.over = true;
+            TransferStatus::Rejected(reason) => {
+                self.finished = true;
                 TransferEvent { phase: Phase::Aborted.into(), reason: reason.into(), ..base }
             }
         };
@@ -121,7 +121,7 @@ impl<P: Primitives> TransferProgress<P> {
     }
 
     /// Continues after lost events from the current state, without starting a switchover.
-    async fn read_anew(&mut self) -> Result<(), Error> {
+    async fn resync(&mut self) -> Result<(), Error> {
         let state = self.elections.read(&self.keys).await?;
         let has_same_id = |handover: &Handover| handover.transfer_id == self.request.transfer_id;
         let is_requested = |stored: &&state::StoredValue<EndedTransfer>| {
@@ -137,9 +137,9 @@ impl<P: Primitives> TransferProgress<P> {
             Some(ended) => self.outcome(ended.value.clone()).await?,
             // More than sixteen switchovers have ended since, so the outcome is no longer on
             // record.
-            None => aborted(Reason::Superseded, state.revision),
+            None => aborted_event(Reason::Superseded, state.revision),
         };
-        self.over = true;
+        self.finished = true;
         self.ready.push_back(event);
         Ok(())
     }
@@ -148,20 +148,20 @@ impl<P: Primitives> TransferProgress<P> {
     async fn outcome(&self, ended: EndedTransfer) -> Result<TransferEvent, Failure> {
         // The outcome was written in the revision that started the target's term.
         let range =
-            RangeRequest { keys_only: true, ..asked::key(self.keys.transfer(&self.request.transfer_id)) };
+            RangeRequest { keys_only: true, ..ops::key(self.keys.transfer(&self.request.transfer_id)) };
         let response = self.elections.primitives.range(range).await?;
         let token = response.kvs.first().map_or(0, |kv| kv.mod_revision);
-        Ok(event(ended, token, self.revision))
+        Ok(outcome_event(ended, token, self.revision))
     }
 
-    fn take(&mut self, change: &Change) -> Result<(), Failure> {
+    fn apply(&mut self, change: &Change) -> Result<(), Failure> {
         self.revision = change.revision;
         let mut vacant = false;
-        for (role, put) in places(&self.keys, change) {
+        for (role, put) in changed_keys(&self.keys, change) {
             match (role, put) {
                 (KeyRole::Transfer(id), Some(kv)) if id == self.request.transfer_id => {
-                    self.over = true;
-                    self.ready.push_back(event(state::decode(kv)?, change.revision, change.revision));
+                    self.finished = true;
+                    self.ready.push_back(outcome_event(state::decode(kv)?, change.revision, change.revision));
                     return Ok(());
                 }
                 (KeyRole::Leader(_), None) => vacant = true,
@@ -178,7 +178,7 @@ impl<P: Primitives> TransferProgress<P> {
     }
 }
 
-fn event(ended: EndedTransfer, token: i64, revision: i64) -> TransferEvent {
+fn outcome_event(ended: EndedTransfer, token: i64, revision: i64) -> TransferEvent {
     let succeeded = matches!(ended.phase(), Phase::Committed | Phase::Forced);
     TransferEvent {
         header: header(revision),
@@ -190,7 +190,7 @@ fn event(ended: EndedTransfer, token: i64, revision: i64) -> TransferEvent {
     }
 }
 
-fn aborted(reason: Reason, revision: i64) -> TransferEvent {
+fn aborted_event(reason: Reason, revision: i64) -> TransferEvent {
     let header = header(revision);
     TransferEvent { header, phase: Phase::Aborted.into(), reason: reason.into(), ..TransferEvent::default() }
 }

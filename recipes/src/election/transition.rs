@@ -9,8 +9,8 @@ use tenure_proto::tenure::v1::{
     Candidate, ElectionTerm, EndedTransfer, Handover, Revocation, RevocationRecord,
 };
 
-use super::asked;
 use super::keys::{Keys, Timer};
+use super::ops;
 use super::state::{State, StoredValue};
 use crate::step::Step;
 use crate::tracking::{self, revocation};
@@ -29,7 +29,7 @@ pub(super) struct Transition {
     pub stand_again: bool,
     /// Start the settling period.
     pub settling: bool,
-    pub handover: Option<Switch>,
+    pub handover: Option<HandoverChange>,
     /// Periods to start, with their length in seconds.
     pub timers: Vec<(Timer, i64)>,
     /// Periods to start whose length is not known yet.
@@ -58,9 +58,9 @@ pub(super) struct Start {
 
 /// Change of the switchover in progress.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Switch {
-    Begins(Handover),
-    Ends(Phase, Reason),
+pub(super) enum HandoverChange {
+    Start(Handover),
+    End(Phase, Reason),
 }
 
 impl Transition {
@@ -78,10 +78,10 @@ impl Transition {
     }
 
     /// Identifies the use of a timer by its switchover or term.
-    pub(super) fn about(&self, state: &State) -> String {
+    pub(super) fn timer_purpose(&self, state: &State) -> String {
         let transfer_id = match &self.handover {
-            Some(Switch::Begins(handover)) => &handover.transfer_id,
-            Some(Switch::Ends(..)) | None => "",
+            Some(HandoverChange::Start(handover)) => &handover.transfer_id,
+            Some(HandoverChange::End(..)) | None => "",
         };
         format!("{}/{transfer_id}", state.epoch() + i64::from(self.start.is_some()))
     }
@@ -95,15 +95,15 @@ impl Transition {
         self.switch_over(keys, state, &mut success);
 
         for ((timer, _), lease) in self.timers.iter().zip(leases) {
-            success.push(asked::put_text(keys.timer(*timer), &state.epoch().to_string(), *lease));
+            success.push(ops::put_text(keys.timer(*timer), &state.epoch().to_string(), *lease));
         }
         if self.settling {
-            success.push(asked::put_text(keys.settling(), &state.epoch().to_string(), 0));
+            success.push(ops::put_text(keys.settling(), &state.epoch().to_string(), 0));
         }
         for timer in &self.open_timers {
-            success.push(asked::put_text(keys.timer(*timer), &state.epoch().to_string(), 0));
+            success.push(ops::put_text(keys.timer(*timer), &state.epoch().to_string(), 0));
         }
-        success.extend(self.stopped_timers.iter().map(|timer| asked::delete(keys.timer(*timer))));
+        success.extend(self.stopped_timers.iter().map(|timer| ops::delete(keys.timer(*timer))));
 
         let mut txn =
             TxnRequest { compare: self.compares(keys, state, strict_order), success, failure: Vec::new() };
@@ -117,7 +117,7 @@ impl Transition {
         let mut step = Step::default();
 
         let elected = self.start.as_ref().map(|start| &start.candidate.value);
-        let leading = state.last_leader().filter(|_| state.led);
+        let leading = state.last_leader().filter(|_| state.has_leader);
         for candidate in elected.into_iter().chain(leading).filter(|candidate| candidate.acquisition_id != 0)
         {
             tracking::notify(&mut step, root, candidate.session_id);
@@ -142,30 +142,30 @@ impl Transition {
     /// Requires that the state which the decision depended on is unchanged. Timers need no
     /// condition: an expired one starts again only with another term or switchover.
     fn compares(&self, keys: &Keys, state: &State, strict_order: bool) -> Vec<Compare> {
-        let term_revision = state.last.as_ref().map_or(0, |last| last.changed);
-        let handover_revision = state.handover.as_ref().map_or(0, |handover| handover.changed);
+        let term_revision = state.last.as_ref().map_or(0, |last| last.mod_revision);
+        let handover_revision = state.handover.as_ref().map_or(0, |handover| handover.mod_revision);
         let mut compares = vec![
-            asked::changed(keys.now(), term_revision),
-            asked::changed(keys.handover(), handover_revision),
+            ops::modified_at(keys.latest_term(), term_revision),
+            ops::modified_at(keys.handover(), handover_revision),
         ];
 
         // A lost leader cannot return without a new latest term.
         if let Some(term) = state.leading() {
-            compares.push(asked::created(keys.leader(term.epoch), term.token));
+            compares.push(ops::created_at(keys.leader(term.epoch), term.token));
         }
         if let Some(Start { candidate, by_order }) = &self.start {
             let Candidate { id, session_id, .. } = &candidate.value;
-            compares.push(asked::changed(keys.candidate(id, *session_id), candidate.changed));
+            compares.push(ops::modified_at(keys.candidate(id, *session_id), candidate.mod_revision));
             if *by_order && strict_order {
-                compares.push(asked::unchanged_since(keys.candidates(), state.revision));
+                compares.push(ops::unchanged_since(keys.candidates(), state.revision));
             }
         }
 
         if self.settling {
-            let settling_revision = state.settling.as_ref().map_or(0, |settling| settling.changed);
-            compares.push(asked::changed(keys.settling(), settling_revision));
+            let settling_revision = state.settling.as_ref().map_or(0, |settling| settling.mod_revision);
+            compares.push(ops::modified_at(keys.settling(), settling_revision));
         }
-        compares.extend(self.stopped_timers.iter().map(|timer| asked::exists(keys.timer(*timer))));
+        compares.extend(self.stopped_timers.iter().map(|timer| ops::exists(keys.timer(*timer))));
         compares
     }
 
@@ -176,30 +176,30 @@ impl Transition {
         record.set_end(*end);
         record.note.clone_from(note);
         record.transfer_id.clone_from(transfer_id);
-        success.push(asked::put(keys.past(record.epoch), &record, 0));
+        success.push(ops::put(keys.past_term(record.epoch), &record, 0));
 
         // Trim the history.
         let oldest = record.epoch + 1 - state.policy.history_terms;
         if oldest > 1 {
-            success.push(asked::delete_below((keys.past(0), keys.past(oldest))));
+            success.push(ops::delete_range((keys.past_term(0), keys.past_term(oldest))));
         }
 
         if self.start.is_none() {
-            success.push(asked::put(keys.now(), &record, 0));
+            success.push(ops::put(keys.latest_term(), &record, 0));
         }
-        if state.led {
-            success.push(asked::delete(keys.leader(record.epoch)));
+        if state.has_leader {
+            success.push(ops::delete(keys.leader(record.epoch)));
         }
 
         // An untracked leader learns of its deposition from this key.
         if let (End::Deposed, Some(leader @ Candidate { acquisition_id: 0, .. })) = (end, &record.leader) {
-            success.push(asked::put(keys.deposed(&leader.id, leader.session_id), &record, leader.session_id));
+            success.push(ops::put(keys.deposed(&leader.id, leader.session_id), &record, leader.session_id));
         }
         if self.stand_again
             && let Some(leader) = record.leader
         {
             let candidate = Candidate { seq: 0, since_revision: 0, ..leader };
-            success.push(asked::put(
+            success.push(ops::put(
                 keys.candidate(&candidate.id, candidate.session_id),
                 &candidate,
                 candidate.session_id,
@@ -210,17 +210,19 @@ impl Transition {
     fn start_term(&self, keys: &Keys, state: &State, success: &mut Vec<RequestOp>) {
         let Some(term) = self.next_term(state) else { return };
         let Some(leader) = &term.leader else { return };
-        success.push(asked::delete(keys.candidate(&leader.id, leader.session_id)));
-        success.push(asked::put(keys.leader(term.epoch), leader, leader.session_id));
-        success.push(asked::put(keys.now(), &term, 0));
+        success.push(ops::delete(keys.candidate(&leader.id, leader.session_id)));
+        success.push(ops::put(keys.leader(term.epoch), leader, leader.session_id));
+        success.push(ops::put(keys.latest_term(), &term, 0));
     }
 
     fn switch_over(&self, keys: &Keys, state: &State, success: &mut Vec<RequestOp>) {
         match (&self.handover, &state.handover) {
-            (Some(Switch::Begins(handover)), _) => success.push(asked::put(keys.handover(), handover, 0)),
-            (Some(Switch::Ends(phase, reason)), Some(handover)) => {
-                success.push(asked::delete(keys.handover()));
-                success.push(asked::delete(keys.timer(Timer::Deadline)));
+            (Some(HandoverChange::Start(handover)), _) => {
+                success.push(ops::put(keys.handover(), handover, 0))
+            }
+            (Some(HandoverChange::End(phase, reason)), Some(handover)) => {
+                success.push(ops::delete(keys.handover()));
+                success.push(ops::delete(keys.timer(Timer::Deadline)));
 
                 let record = EndedTransfer {
                     phase: (*phase).into(),
@@ -228,18 +230,18 @@ impl Transition {
                     epoch: state.epoch() + i64::from(self.start.is_some()),
                     handover: Some(handover.value.clone()),
                 };
-                success.push(asked::put(keys.transfer(&handover.value.transfer_id), &record, 0));
+                success.push(ops::put(keys.transfer(&handover.value.transfer_id), &record, 0));
 
                 // Trim the oldest records, except the one that was just written.
                 let surplus = (state.transfers.len() + 1).saturating_sub(TRANSFERS_KEPT);
                 for old in state.transfers.iter().take(surplus) {
                     let id = old.value.handover.as_ref().map_or("", |old_handover| &old_handover.transfer_id);
                     if id != handover.value.transfer_id {
-                        success.push(asked::delete(keys.transfer(id)));
+                        success.push(ops::delete(keys.transfer(id)));
                     }
                 }
             }
-            (Some(Switch::Ends(..)) | None, _) => {}
+            (Some(HandoverChange::End(..)) | None, _) => {}
         }
     }
 }

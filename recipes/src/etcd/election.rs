@@ -69,9 +69,9 @@ pub async fn resign<P: Primitives>(
 pub struct Observer<P: Primitives> {
     primitives: P,
     name: Bytes,
-    line: Line,
+    queue: Queue,
     /// Leaders still to be reported, with their revisions.
-    due: VecDeque<(KeyValue, i64)>,
+    pending: VecDeque<(KeyValue, i64)>,
     changes: Option<P::Changes>,
 }
 
@@ -79,7 +79,7 @@ impl<P: Primitives> Observer<P> {
     /// Starts observing; no later change is missed.
     pub async fn begin(primitives: P, name: Bytes) -> Result<Observer<P>, Failure> {
         let mut observer =
-            Observer { primitives, name, line: Line::default(), due: VecDeque::new(), changes: None };
+            Observer { primitives, name, queue: Queue::default(), pending: VecDeque::new(), changes: None };
         observer.read().await?;
         Ok(observer)
     }
@@ -88,7 +88,7 @@ impl<P: Primitives> Observer<P> {
     /// leader. Cancel-safe.
     pub async fn next(&mut self) -> Result<(KeyValue, i64), Failure> {
         loop {
-            if let Some(leader) = self.due.pop_front() {
+            if let Some(leader) = self.pending.pop_front() {
                 return Ok(leader);
             }
 
@@ -97,7 +97,7 @@ impl<P: Primitives> Observer<P> {
                 continue;
             };
             match changes.next().await {
-                Ok(change) => self.due.extend(self.line.fold(change)),
+                Ok(change) => self.pending.extend(self.queue.apply(change)),
                 Err(Failure::Compacted { .. }) => self.changes = None,
                 Err(failure) => return Err(failure),
             }
@@ -112,7 +112,7 @@ impl<P: Primitives> Observer<P> {
         let revision = response.header.map_or(0, |header| header.revision);
 
         let changes = self.primitives.watch(key.to_vec(), range_end.to_vec(), revision + 1).await?;
-        self.due.extend(self.line.replace(response.kvs, revision));
+        self.pending.extend(self.queue.replace(response.kvs, revision));
         self.changes = Some(changes);
         Ok(())
     }
@@ -120,25 +120,25 @@ impl<P: Primitives> Observer<P> {
 
 /// The queue, ordered by the creation revision of its keys, and the last reported leader.
 #[derive(Debug, Default)]
-struct Line {
-    places: BTreeMap<(i64, Bytes), KeyValue>,
+struct Queue {
+    by_revision: BTreeMap<(i64, Bytes), KeyValue>,
     by_key: BTreeMap<Bytes, i64>,
     /// Creation and modification revision of the last reported leader.
-    told: Option<(i64, i64)>,
+    last_reported: Option<(i64, i64)>,
 }
 
-impl Line {
+impl Queue {
     fn replace(&mut self, kvs: Vec<KeyValue>, revision: i64) -> Option<(KeyValue, i64)> {
-        self.places.clear();
+        self.by_revision.clear();
         self.by_key.clear();
         for kv in kvs {
             self.put(kv);
         }
-        self.front(revision)
+        self.changed_leader(revision)
     }
 
     /// Applies a change and returns the new first key if it differs.
-    fn fold(&mut self, change: Change) -> Option<(KeyValue, i64)> {
+    fn apply(&mut self, change: Change) -> Option<(KeyValue, i64)> {
         for event in change.events {
             let delete = event.r#type() == EventType::Delete;
             let Event { kv: Some(kv), .. } = event else { continue };
@@ -147,24 +147,24 @@ impl Line {
                 self.put(kv);
             }
         }
-        self.front(change.revision)
+        self.changed_leader(change.revision)
     }
 
-    fn front(&mut self, revision: i64) -> Option<(KeyValue, i64)> {
-        let (_, front) = self.places.first_key_value()?;
+    fn changed_leader(&mut self, revision: i64) -> Option<(KeyValue, i64)> {
+        let (_, front) = self.by_revision.first_key_value()?;
         let revisions = (front.create_revision, front.mod_revision);
-        let previous = self.told.replace(revisions);
+        let previous = self.last_reported.replace(revisions);
         (previous != Some(revisions)).then(|| (front.clone(), revision))
     }
 
     fn put(&mut self, kv: KeyValue) {
         self.by_key.insert(kv.key.clone(), kv.create_revision);
-        self.places.insert((kv.create_revision, kv.key.clone()), kv);
+        self.by_revision.insert((kv.create_revision, kv.key.clone()), kv);
     }
 
     fn remove(&mut self, key: &Bytes) {
         if let Some(created) = self.by_key.remove(key) {
-            self.places.remove(&(created, key.clone()));
+            self.by_revision.remove(&(created, key.clone()));
         }
     }
 }

@@ -33,7 +33,7 @@ pub struct QueuePlace {
     /// Revision at which the position was read.
     pub revision: i64,
     /// The key directly before this one at that revision.
-    before: Option<Bytes>,
+    predecessor: Option<Bytes>,
 }
 
 /// Result of waiting.
@@ -88,13 +88,13 @@ pub async fn enter<P: Primitives>(
     };
 
     let revision = response.header.map_or(0, |header| header.revision);
-    let mut found = response.responses.into_iter().rev().find_map(kvs).unwrap_or_default().into_iter();
-    let entry = found.next().ok_or_else(lost)?;
+    let mut found = response.responses.into_iter().rev().find_map(range_kvs).unwrap_or_default().into_iter();
+    let entry = found.next().ok_or_else(entry_lost_error)?;
     let predecessor = if response.succeeded {
         found.next().map(|kv| kv.key)
     } else {
-        let position = look(primitives, &name, &key, entry.create_revision).await?;
-        position.ok_or_else(lost)?.predecessor
+        let position = read_position(primitives, &name, &key, entry.create_revision).await?;
+        position.ok_or_else(entry_lost_error)?.predecessor
     };
 
     Ok(QueuePlace {
@@ -104,17 +104,17 @@ pub async fn enter<P: Primitives>(
         value: entry.value,
         fresh,
         revision,
-        before: predecessor,
+        predecessor,
     })
 }
 
-fn lost() -> Failure {
+fn entry_lost_error() -> Failure {
     Failure::contended("the queue entry was deleted immediately after its creation; retry")
 }
 
 /// Waits until the waiter is first or no longer exists. Returns within one change of the store.
 pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<Turn, Failure> {
-    let Some(mut predecessor) = waiter.before.clone() else {
+    let Some(mut predecessor) = waiter.predecessor.clone() else {
         return Ok(Turn::Front { revision: waiter.revision });
     };
     let mut read_revision = waiter.revision;
@@ -124,12 +124,12 @@ pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<
         let mut predecessor_watch =
             primitives.watch(predecessor.to_vec(), Vec::new(), read_revision + 1).await?;
         let result = loop {
-            match first(entry_watch.next(), predecessor_watch.next()).await {
-                First::Own(Ok(change)) if deletes(&change) => return Ok(Turn::Gone),
-                First::Ahead(Ok(change)) if deletes(&change) => break Ok(()),
+            match select_biased(entry_watch.next(), predecessor_watch.next()).await {
+                Selected::Entry(Ok(change)) if has_delete(&change) => return Ok(Turn::Gone),
+                Selected::Predecessor(Ok(change)) if has_delete(&change) => break Ok(()),
                 // A new value does not change the order.
-                First::Own(Ok(_)) | First::Ahead(Ok(_)) => {}
-                First::Own(Err(failure)) | First::Ahead(Err(failure)) => break Err(failure),
+                Selected::Entry(Ok(_)) | Selected::Predecessor(Ok(_)) => {}
+                Selected::Entry(Err(failure)) | Selected::Predecessor(Err(failure)) => break Err(failure),
             }
         };
         let compacted = match result {
@@ -138,7 +138,7 @@ pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<
             Err(failure) => return Err(failure),
         };
 
-        let position = look(primitives, &waiter.name, &waiter.key, waiter.create_revision).await?;
+        let position = read_position(primitives, &waiter.name, &waiter.key, waiter.create_revision).await?;
         let Some(Position { predecessor: next, revision }) = position else { return Ok(Turn::Gone) };
         let Some(next) = next else { return Ok(Turn::Front { revision }) };
 
@@ -174,7 +174,7 @@ struct Position {
 }
 
 /// Returns the key's position, or `None` if the key no longer exists.
-async fn look<P: Primitives>(
+async fn read_position<P: Primitives>(
     primitives: &P,
     name: &[u8],
     key: &Bytes,
@@ -200,7 +200,8 @@ async fn look<P: Primitives>(
     }
 
     let revision = revision(&response);
-    let predecessor = response.responses.into_iter().find_map(kvs).and_then(|kvs| kvs.into_iter().next());
+    let predecessor =
+        response.responses.into_iter().find_map(range_kvs).and_then(|kvs| kvs.into_iter().next());
     Ok(Some(Position { predecessor: predecessor.map(|kv| kv.key), revision }))
 }
 
@@ -214,7 +215,7 @@ fn newest_first(key: Bytes, range_end: Bytes) -> RangeRequest {
     }
 }
 
-fn deletes(change: &Change) -> bool {
+fn has_delete(change: &Change) -> bool {
     change.events.iter().any(|event| event.r#type() == EventType::Delete)
 }
 
@@ -226,27 +227,30 @@ pub(super) fn revision(response: &TxnResponse) -> i64 {
     response.header.as_ref().map_or(0, |header| header.revision)
 }
 
-fn kvs(response: tenure_proto::etcdserverpb::ResponseOp) -> Option<Vec<KeyValue>> {
+fn range_kvs(response: tenure_proto::etcdserverpb::ResponseOp) -> Option<Vec<KeyValue>> {
     match response.response {
         Some(Response::ResponseRange(range)) => Some(range.kvs),
         _ => None,
     }
 }
 
-enum First<A, B> {
-    Own(A),
-    Ahead(B),
+enum Selected<A, B> {
+    Entry(A),
+    Predecessor(B),
 }
 
 /// Returns the result that is ready first, preferring our own key's.
-async fn first<A, B>(entry: impl Future<Output = A>, predecessor: impl Future<Output = B>) -> First<A, B> {
+async fn select_biased<A, B>(
+    entry: impl Future<Output = A>,
+    predecessor: impl Future<Output = B>,
+) -> Selected<A, B> {
     let mut entry = pin!(entry);
     let mut predecessor = pin!(predecessor);
     poll_fn(|context| {
         if let Poll::Ready(output) = entry.as_mut().poll(context) {
-            return Poll::Ready(First::Own(output));
+            return Poll::Ready(Selected::Entry(output));
         }
-        predecessor.as_mut().poll(context).map(First::Ahead)
+        predecessor.as_mut().poll(context).map(Selected::Predecessor)
     })
     .await
 }

@@ -5,19 +5,19 @@ use tenure_proto::tenure::v1::{
     LockGrant, LockHolding, LockMode, LockPlace, LockPolicy, LockQueued, LockSpec,
 };
 
-use super::claim::{Claim, QueuePlace, claim, grant_of, grants_of, queue_entry};
+use super::claim::{Claim, QueuePlace, grant_message, grant_messages, queue_entry, read_claim};
 use super::keys::{Keys, Owner, hexadecimal};
 use super::plan::{Grant, Plan};
-use super::reading::{Seen, line_before, policy_of, waiting};
-use super::reconcile::{overdue, reconcile_once};
+use super::reading::{StoredRecord, decode_policy, read_waiters, record_prefix};
+use super::reconcile::{is_overdue, reconcile_once};
 use super::request::{LockRequest, QUEUE_MAX, admits, settle_capacity};
-use super::{TRIES_MAX, crowded};
+use super::{ATTEMPTS_MAX, contention_error};
 use crate::attempt::Attempt;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Fresh, Reads};
 use crate::refusal::{Error, Reason, Refusal};
-use crate::step::{Ran, Step};
+use crate::step::{Step, TxnOutcome};
 use crate::tracking::slot::Slot;
 
 /// Number of attempts whose transaction may be deferred. The first may find a stale state; a caller
@@ -60,14 +60,14 @@ pub async fn acquire<P: Primitives>(
     let request = request.checked()?;
     let call = Call { primitives, root, queue };
 
-    for attempt in 0..TRIES_MAX {
+    for attempt in 0..ATTEMPTS_MAX {
         let fresh = if attempt == 0 { Fresh::Any } else { Fresh::Now };
         let urgency = if attempt < DEFERRABLE_ATTEMPTS { Urgency::Deferrable } else { Urgency::Immediate };
         if let Attempt::Done(acquired) = call.attempt(request.clone(), fresh, urgency).await? {
             return Ok(acquired);
         }
     }
-    Err(crowded(&request.locks[0].name).into())
+    Err(contention_error(&request.locks[0].name).into())
 }
 
 struct Call<'a, P> {
@@ -95,7 +95,7 @@ struct Snapshot {
 
 /// The record and policy of one requested lock.
 struct LockState {
-    stored: Seen,
+    stored: StoredRecord,
     policy: LockPolicy,
     /// Revision of the policy's last write, or 0. `None` if the policy was not needed.
     policy_revision: Option<i64>,
@@ -119,7 +119,7 @@ impl<P: Primitives> Call<'_, P> {
         let used_id_error = slot.as_ref().and_then(|slot| slot.check_unused().err());
         let step = self.conditions(&request, &snapshot, slot.as_ref());
         // Without a state key there are no holders and no waiters.
-        let in_use = snapshot.locks.iter().any(|lock| lock.stored.written != 0);
+        let in_use = snapshot.locks.iter().any(|lock| lock.stored.mod_revision != 0);
 
         // A possibly stale read suffices only for a transaction that verifies it.
         if fresh == Fresh::Any {
@@ -168,11 +168,11 @@ impl<P: Primitives> Call<'_, P> {
         let mut locks = Vec::with_capacity(request.locks.len());
         let mut owner_has_keys = false;
         for spec in &request.locks {
-            let stored = Seen::of(found.take_one().as_ref())?;
+            let stored = StoredRecord::decode(found.take_one().as_ref())?;
             let mut lock = LockState { stored, policy: LockPolicy::default(), policy_revision: None };
             if needs_policy(spec) {
                 let policy_kv = found.take_one();
-                lock.policy = policy_of(policy_kv.as_ref())?;
+                lock.policy = decode_policy(policy_kv.as_ref())?;
                 lock.policy_revision = Some(policy_kv.map_or(0, |kv| kv.mod_revision));
             }
             for _ in owner_keys {
@@ -190,10 +190,10 @@ impl<P: Primitives> Call<'_, P> {
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
             let keys = Keys::new(self.root, &spec.name);
             if let Some(revision) = lock.policy_revision {
-                step.unchanged(keys.policy(), revision);
+                step.require_unchanged(keys.policy(), revision);
             }
             if spec.mode() != LockMode::Exclusive {
-                step.absent(keys.mark(&request.owner));
+                step.require_absent(keys.mark(&request.owner));
             }
         }
 
@@ -208,22 +208,22 @@ impl<P: Primitives> Call<'_, P> {
         let Call { primitives, root, .. } = *self;
         let untracked = request.acquisition_id == 0;
 
-        match claim(primitives, root, &request.owner, &request.locks, Fresh::Since(revision)).await? {
+        match read_claim(primitives, root, &request.owner, &request.locks, Fresh::Since(revision)).await? {
             (Claim::Held(held), revision) if untracked => {
-                return Ok(Attempt::Done(same_grants(root, request, &held, revision)?));
+                return Ok(Attempt::Done(existing_grants(root, request, &held, revision)?));
             }
             (Claim::Waiting(waiter), _) if untracked => {
-                return Ok(Attempt::Done(same_request(request, waiter)?));
+                return Ok(Attempt::Done(existing_waiter(request, waiter)?));
             }
             (Claim::Nothing, _) => {}
-            _ => return Err(another(request).into()),
+            _ => return Err(identity_conflict(request).into()),
         }
 
         // The mark of a lost or revoked grant may remain. It must be removed before a new grant.
         for spec in &request.locks {
             let barrier = Reads::default().key(Keys::new(root, &spec.name).revoked(&request.owner));
             if barrier.run(primitives, Fresh::Since(revision)).await?.take_one().is_some() {
-                return Err(another(request).into());
+                return Err(identity_conflict(request).into());
             }
             reconcile_once(primitives, root, &spec.name, request.unix_ms).await?;
         }
@@ -241,16 +241,16 @@ impl<P: Primitives> Call<'_, P> {
         let Call { primitives, root, .. } = *self;
         let id = request.acquisition_id;
 
-        match claim(primitives, root, &request.owner, &request.locks, Fresh::Now).await? {
+        match read_claim(primitives, root, &request.owner, &request.locks, Fresh::Now).await? {
             (Claim::Held(held), revision) if held.iter().all(|grant| grant.holding.acquisition_id == id) => {
-                return Ok(Attempt::Done(same_grants(root, &request, &held, revision)?));
+                return Ok(Attempt::Done(existing_grants(root, &request, &held, revision)?));
             }
             (Claim::Waiting(waiter), _) => {
                 let Some(entry) = queue_entry(primitives, root, &waiter).await? else {
                     return Ok(Attempt::Retry);
                 };
                 if entry.queued.acquisition_id == id {
-                    return Ok(Attempt::Done(same_request(&request, waiter)?));
+                    return Ok(Attempt::Done(existing_waiter(&request, waiter)?));
                 }
             }
             _ => {}
@@ -280,7 +280,7 @@ impl<P: Primitives> Call<'_, P> {
     async fn has_waiters(&self, spec: &LockSpec, lock: &LockState, revision: i64) -> Result<bool, Failure> {
         let keys = Keys::new(self.root, &spec.name);
         let queue_start = &lock.stored.record.line;
-        let head = waiting(self.primitives, &keys, queue_start, 1, Fresh::Since(revision)).await?;
+        let head = read_waiters(self.primitives, &keys, queue_start, 1, Fresh::Since(revision)).await?;
         Ok(!head.is_empty())
     }
 
@@ -291,24 +291,24 @@ impl<P: Primitives> Call<'_, P> {
         request: &LockRequest,
         snapshot: &Snapshot,
     ) -> Result<Attempt<Acquired>, Error> {
-        let holding = terms(request, snapshot);
+        let holding = holding_template(request, snapshot);
         let mut plan = Plan::new(self.primitives, self.root, request.unix_ms);
         *plan.step() = step;
 
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
-            plan.take_in(&spec.name, lock.stored.clone(), Fresh::Since(snapshot.revision)).await?;
-            if !plan.nobody_waits(&spec.name) {
+            plan.add_lock(&spec.name, lock.stored.clone(), Fresh::Since(snapshot.revision)).await?;
+            if !plan.is_queue_empty(&spec.name) {
                 return Ok(Attempt::Retry);
             }
-            if lock.stored.written != 0 {
-                plan.step().absent(Keys::new(self.root, &spec.name).place(&request.owner));
+            if lock.stored.mod_revision != 0 {
+                plan.step().require_absent(Keys::new(self.root, &spec.name).place(&request.owner));
             }
-            plan.hold(&spec.name, &request.owner, spec, &holding, false);
+            plan.write_grant(&spec.name, &request.owner, spec, &holding, false);
         }
 
         let result = plan.finish().run(self.primitives).await;
-        Ok(done(result, request)?.map(|revision| {
-            let grant = |spec| grant_of(self.root, &request.owner, spec, false, revision);
+        Ok(committed_revision(result, request)?.map(|revision| {
+            let grant = |spec| grant_message(self.root, &request.owner, spec, false, revision);
             Acquired::Granted { grants: request.locks.iter().map(grant).collect(), revision }
         }))
     }
@@ -331,7 +331,7 @@ impl<P: Primitives> Call<'_, P> {
         // reconciler complete it.
         let behind_waiters = record.holders > 0 && self.has_waiters(spec, lock, revision).await?;
         if !behind_waiters
-            && overdue(self.primitives, self.root, &spec.name, record, Fresh::Since(revision)).await?
+            && is_overdue(self.primitives, self.root, &spec.name, record, Fresh::Since(revision)).await?
             && reconcile_once(self.primitives, self.root, &spec.name, request.unix_ms).await?
         {
             return Ok(Attempt::Retry);
@@ -365,7 +365,7 @@ impl<P: Primitives> Call<'_, P> {
 
         let keys = Keys::new(self.root, &spec.name);
         let (from, to) = keys.queue_from(&hexadecimal(snapshot.revision + 1));
-        step.empty(from, to);
+        step.require_empty(from, to);
         self.enqueue(step, request, snapshot, Urgency::Deferrable).await
     }
 
@@ -399,18 +399,18 @@ impl<P: Primitives> Call<'_, P> {
                 if record.capacity == 0 {
                     record.capacity = spec.capacity;
                 }
-                step.unchanged(keys.state(), lock.stored.written);
+                step.require_unchanged(keys.state(), lock.stored.mod_revision);
                 step.put(keys.state(), &record, 0);
             } else {
                 // The queue must not have been served past the new position.
                 self.check_queue_limit(spec, lock, snapshot.revision).await?;
-                step.value_before(keys.state(), line_before(&number));
+                step.require_value_before(keys.state(), record_prefix(&number));
             }
 
             for upgraded in [false, true] {
-                step.absent(keys.holder(owner, upgraded));
+                step.require_absent(keys.holder(owner, upgraded));
             }
-            step.absent(keys.place(owner));
+            step.require_absent(keys.place(owner));
             step.put(keys.place(owner), &position, owner.session);
             step.put(keys.queued(&number, owner), &queued, owner.session);
         }
@@ -419,7 +419,7 @@ impl<P: Primitives> Call<'_, P> {
             Urgency::Deferrable => step.run_deferrable(self.primitives).await,
             Urgency::Immediate => step.run(self.primitives).await,
         };
-        Ok(done(result, request)?.map(|revision| {
+        Ok(committed_revision(result, request)?.map(|revision| {
             Acquired::Queued(QueuePlace { owner: owner.clone(), locks: queued.locks, number, revision })
         }))
     }
@@ -462,7 +462,7 @@ fn effective_delay_s(request: &LockRequest, snapshot: &Snapshot) -> i64 {
 }
 
 /// Returns the fields that all holder keys of the acquisition have in common.
-fn terms(request: &LockRequest, snapshot: &Snapshot) -> LockHolding {
+fn holding_template(request: &LockRequest, snapshot: &Snapshot) -> LockHolding {
     LockHolding {
         delay_s: effective_delay_s(request, snapshot),
         labels: request.labels.clone(),
@@ -474,18 +474,21 @@ fn terms(request: &LockRequest, snapshot: &Snapshot) -> LockHolding {
 }
 
 /// Returns the revision of a committed transaction.
-fn done(result: Result<Ran, Failure>, request: &LockRequest) -> Result<Attempt<i64>, Error> {
+fn committed_revision(
+    result: Result<TxnOutcome, Failure>,
+    request: &LockRequest,
+) -> Result<Attempt<i64>, Error> {
     match result {
-        Ok(Ran::Done(revision)) => Ok(Attempt::Done(revision)),
+        Ok(TxnOutcome::Committed(revision)) => Ok(Attempt::Done(revision)),
         // The next read shows whether an unknown transaction took effect.
-        Ok(Ran::Overtaken | Ran::Unknown) => Ok(Attempt::Retry),
+        Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => Ok(Attempt::Retry),
         Err(Failure::LeaseUnknown) => Err(Refusal::session_gone(request.owner.session).into()),
         Err(failure) => Err(failure.into()),
     }
 }
 
 /// Returns the owner's existing grants, provided that they match the request.
-fn same_grants(
+fn existing_grants(
     root: &Root,
     request: &LockRequest,
     held: &[Grant],
@@ -495,22 +498,22 @@ fn same_grants(
         spec.mode == held.holding.mode && spec.permits == held.holding.permits
     };
     if !request.locks.iter().zip(held).all(matches_spec) {
-        return Err(another(request));
+        return Err(identity_conflict(request));
     }
 
-    Ok(Acquired::Granted { grants: grants_of(root, &request.locks, held), revision })
+    Ok(Acquired::Granted { grants: grant_messages(root, &request.locks, held), revision })
 }
 
 /// Returns the owner's existing queue position, provided that it matches the request.
-fn same_request(request: &LockRequest, waiter: QueuePlace) -> Result<Acquired, Refusal> {
+fn existing_waiter(request: &LockRequest, waiter: QueuePlace) -> Result<Acquired, Refusal> {
     let identity = |spec: &LockSpec| (spec.name.clone(), spec.mode, spec.permits);
     if !request.locks.iter().map(identity).eq(waiter.locks.iter().map(identity)) {
-        return Err(another(request));
+        return Err(identity_conflict(request));
     }
     Ok(Acquired::Queued(waiter))
 }
 
-fn another(request: &LockRequest) -> Refusal {
+fn identity_conflict(request: &LockRequest) -> Refusal {
     let text = format!(
         "owner {:?} of this session already holds or waits for lock {:?} with a different request; use another owner id, or end that acquisition first",
         request.owner.id, request.locks[0].name

@@ -4,12 +4,12 @@ use tenure_proto::tenure::v1::{LockGrant, LockPlace, LockSpec};
 
 use super::keys::{Keys, Owner};
 use super::plan::Grant;
-use super::reading::Entry;
-use super::{TRIES_MAX, crowded};
+use super::reading::QueueEntry;
+use super::{ATTEMPTS_MAX, contention_error};
 use crate::guard;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
-use crate::reads::{Found, Fresh, Reads, decode};
+use crate::reads::{Fresh, ReadResults, Reads, decode};
 
 /// A waiter's position in the queue of every requested lock.
 #[derive(Clone, Debug, PartialEq)]
@@ -33,14 +33,14 @@ pub(super) enum Claim {
 }
 
 /// Returns what the owner holds or waits for among these locks, and the revision of the read.
-pub(super) async fn claim<P: Primitives>(
+pub(super) async fn read_claim<P: Primitives>(
     primitives: &P,
     root: &Root,
     owner: &Owner,
     locks: &[LockSpec],
     mut fresh: Fresh,
 ) -> Result<(Claim, i64), Failure> {
-    for _ in 0..TRIES_MAX {
+    for _ in 0..ATTEMPTS_MAX {
         let mut reads = Reads::default();
         for spec in locks {
             let keys = Keys::new(root, &spec.name);
@@ -54,7 +54,7 @@ pub(super) async fn claim<P: Primitives>(
             if let Some(kv) = found.take_one() {
                 positions.push((&spec.name, decode(&kv)?));
             }
-            held.extend(held_of(owner, &mut found)?);
+            held.extend(take_grant(owner, &mut found)?);
         }
 
         let revision = found.revision;
@@ -65,7 +65,7 @@ pub(super) async fn claim<P: Primitives>(
                 let key = Keys::new(root, name).queued(&position.number, owner);
                 let mut found = Reads::default().key(key).run(primitives, Fresh::Since(revision)).await?;
                 if let Some(kv) = found.take_one() {
-                    let Entry { number, queued, .. } = Entry::of(root, &kv)?;
+                    let QueueEntry { number, queued, .. } = QueueEntry::decode(root, &kv)?;
                     let owner = owner.clone();
                     let locks = queued.locks;
                     let waiter = QueuePlace { owner, locks, number, revision: found.revision };
@@ -78,10 +78,10 @@ pub(super) async fn claim<P: Primitives>(
             _ => return Ok((Claim::Mixed, revision)),
         }
     }
-    Err(crowded(&locks[0].name))
+    Err(contention_error(&locks[0].name))
 }
 
-fn held_of(owner: &Owner, found: &mut Found) -> Result<Option<Grant>, Failure> {
+fn take_grant(owner: &Owner, found: &mut ReadResults) -> Result<Option<Grant>, Failure> {
     let mut held = None;
     for upgraded in [false, true] {
         if let Some(kv) = found.take_one() {
@@ -93,7 +93,13 @@ fn held_of(owner: &Owner, found: &mut Found) -> Result<Option<Grant>, Failure> {
     Ok(held)
 }
 
-pub(super) fn grant_of(root: &Root, owner: &Owner, spec: &LockSpec, upgraded: bool, token: i64) -> LockGrant {
+pub(super) fn grant_message(
+    root: &Root,
+    owner: &Owner,
+    spec: &LockSpec,
+    upgraded: bool,
+    token: i64,
+) -> LockGrant {
     let key = Keys::new(root, &spec.name).holder(owner, upgraded);
     LockGrant {
         name: spec.name.clone(),
@@ -105,10 +111,10 @@ pub(super) fn grant_of(root: &Root, owner: &Owner, spec: &LockSpec, upgraded: bo
 }
 
 /// Builds the grants from what is held, which may differ from the request after a conversion.
-pub(super) fn grants_of(root: &Root, locks: &[LockSpec], held: &[Grant]) -> Vec<LockGrant> {
+pub(super) fn grant_messages(root: &Root, locks: &[LockSpec], held: &[Grant]) -> Vec<LockGrant> {
     let grant = |(spec, held): (&LockSpec, &Grant)| {
         let spec = LockSpec { mode: held.holding.mode, permits: held.holding.permits, ..spec.clone() };
-        grant_of(root, &held.owner, &spec, held.upgraded, held.token)
+        grant_message(root, &held.owner, &spec, held.upgraded, held.token)
     };
     locks.iter().zip(held).map(grant).collect()
 }
@@ -118,8 +124,8 @@ pub(super) async fn queue_entry<P: Primitives>(
     primitives: &P,
     root: &Root,
     waiter: &QueuePlace,
-) -> Result<Option<Entry>, Failure> {
+) -> Result<Option<QueueEntry>, Failure> {
     let key = Keys::new(root, &waiter.locks[0].name).queued(&waiter.number, &waiter.owner);
     let mut found = Reads::default().key(key).run(primitives, Fresh::Since(waiter.revision)).await?;
-    found.take_one().map(|kv| Entry::of(root, &kv)).transpose()
+    found.take_one().map(|kv| QueueEntry::decode(root, &kv)).transpose()
 }

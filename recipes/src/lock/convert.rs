@@ -3,18 +3,18 @@
 
 use tenure_proto::tenure::v1::{LockGrant, LockHolding, LockMode, LockSpec};
 
-use super::claim::grant_of;
+use super::claim::grant_message;
 use super::keys::{Keys, Owner};
 use super::leave::{find, find_by_token};
 use super::plan::{Grant, Plan};
-use super::reading::Seen;
-use super::{TRIES_MAX, crowded, reconcile};
+use super::reading::StoredRecord;
+use super::{ATTEMPTS_MAX, contention_error, reconcile};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::Fresh;
 use crate::refusal::{Error, Reason, Refusal};
-use crate::step::{Ran, Step};
+use crate::step::{Step, TxnOutcome};
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Converted {
@@ -47,9 +47,10 @@ pub async fn convert<P: Primitives>(
     }
 
     let mut fresh = Fresh::Any;
-    for _ in 0..TRIES_MAX {
-        let (stored, revision) = Seen::read(primitives, &Keys::new(root, name), fresh).await?;
-        let held = held(primitives, root, name, token, owner, &stored, Fresh::Since(revision)).await?;
+    for _ in 0..ATTEMPTS_MAX {
+        let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), fresh).await?;
+        let held =
+            find_convertible(primitives, root, name, token, owner, &stored, Fresh::Since(revision)).await?;
 
         // Only a repeated upgrade may name a grant by its former token.
         let repeats_upgrade = |held: &Grant| mode == LockMode::Exclusive && held.holding.mode() == mode;
@@ -64,7 +65,7 @@ pub async fn convert<P: Primitives>(
 
         let grant = |token, upgraded, mode: LockMode| {
             let spec = LockSpec { name: name.to_owned(), mode: mode.into(), ..LockSpec::default() };
-            grant_of(root, &held.owner, &spec, upgraded, token)
+            grant_message(root, &held.owner, &spec, upgraded, token)
         };
         if held.holding.mode() == LockMode::Permits {
             let text = format!("token {token} of lock {name:?} has mode PERMITS, which cannot be converted");
@@ -88,10 +89,11 @@ pub async fn convert<P: Primitives>(
         }
 
         let (step, needs_reconcile) =
-            plan(primitives, root, name, stored, &held, mode, unix_ms, Fresh::Since(revision)).await?;
+            plan_conversion(primitives, root, name, stored, &held, mode, unix_ms, Fresh::Since(revision))
+                .await?;
         fresh = Fresh::Now;
         match step.run(primitives).await {
-            Ok(Ran::Done(revision)) => {
+            Ok(TxnOutcome::Committed(revision)) => {
                 if needs_reconcile {
                     reconcile(primitives, root, name, unix_ms).await?;
                 }
@@ -100,21 +102,21 @@ pub async fn convert<P: Primitives>(
                 let upgraded = held.upgraded != is_upgrade;
                 return Ok(Converted::Granted { grant: grant(token, upgraded, mode), revision });
             }
-            Ok(Ran::Overtaken | Ran::Unknown) | Err(Failure::LeaseUnknown) => {}
+            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) | Err(Failure::LeaseUnknown) => {}
             Err(failure) => return Err(failure.into()),
         }
     }
-    Err(crowded(name).into())
+    Err(contention_error(name).into())
 }
 
 /// Finds the holder with this token, or with the token that it was upgraded to.
-async fn held<P: Primitives>(
+async fn find_convertible<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
     token: i64,
     owner: Option<&Owner>,
-    stored: &Seen,
+    stored: &StoredRecord,
     fresh: Fresh,
 ) -> Result<Option<Grant>, Failure> {
     let exclusive =
@@ -131,11 +133,11 @@ async fn held<P: Primitives>(
 
 /// Builds the transaction, and returns whether more waiters can be granted the lock after it.
 #[expect(clippy::too_many_arguments, reason = "the inputs of one transition, with a single caller")]
-async fn plan<P: Primitives>(
+async fn plan_conversion<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    stored: Seen,
+    stored: StoredRecord,
     held: &Grant,
     mode: LockMode,
     unix_ms: i64,
@@ -143,25 +145,25 @@ async fn plan<P: Primitives>(
 ) -> Result<(Step, bool), Failure> {
     let mut plan = Plan::new(primitives, root, unix_ms);
     // The holder key is written from what was read, so a new request to release would be lost.
-    plan.step().value_is(Keys::new(root, name).holder(&held.owner, held.upgraded), &held.holding);
-    plan.take_in(name, stored, fresh).await?;
+    plan.step().require_value(Keys::new(root, name).holder(&held.owner, held.upgraded), &held.holding);
+    plan.add_lock(name, stored, fresh).await?;
 
     // An upgrade replaces the holder key.
     if mode == LockMode::Exclusive {
         let spec = LockSpec { name: name.to_owned(), mode: mode.into(), ..LockSpec::default() };
         let template = LockHolding { converted_from: held.token, ..held.holding.clone() };
         plan.release(name, held);
-        plan.hold(name, &held.owner, &spec, &template, !held.upgraded);
+        plan.write_grant(name, &held.owner, &spec, &template, !held.upgraded);
         return Ok((plan.finish(), false));
     }
 
     // A downgrade keeps the key, and may admit shared waiters.
     let holding = LockHolding { mode: mode.into(), ..held.holding.clone() };
     let key = Keys::new(root, name).holder(&held.owner, held.upgraded);
-    plan.step().created(key.clone(), held.token);
+    plan.step().require_created(key.clone(), held.token);
     plan.step().rewrite(key, &holding);
-    plan.forget(name, &held.owner, LockMode::Exclusive, 0);
-    plan.count_in(name, &held.owner, &holding, 0, held.upgraded);
+    plan.remove_holder(name, &held.owner, LockMode::Exclusive, 0);
+    plan.add_holder(name, &held.owner, &holding, 0, held.upgraded);
 
     plan.promote(name).await?;
     let needs_reconcile = plan.record(name).more;

@@ -6,7 +6,7 @@ use tenure_proto::mvccpb::event::EventType;
 use tenure_proto::tenure::v1::lock_event::{End, Ended, ReleaseRequested};
 use tenure_proto::tenure::v1::{LockBroken, LockGrant, LockHolding, LockSpec, ended};
 
-use super::claim::{Claim, QueuePlace, claim, grants_of};
+use super::claim::{Claim, QueuePlace, grant_messages, read_claim};
 use super::keys::{Keys, Owner};
 use super::plan::Grant;
 use crate::check;
@@ -38,7 +38,7 @@ pub struct AcquireProgress<P: Primitives> {
 
 enum State<P: Primitives> {
     /// The state must be read before the next report.
-    Look(Fresh),
+    Unread(Fresh),
     Waiting {
         number: String,
         changes: P::Changes,
@@ -47,7 +47,7 @@ enum State<P: Primitives> {
         held: Grant,
         changes: P::Changes,
     },
-    Over,
+    Finished,
 }
 
 pub fn follow<P: Primitives>(
@@ -63,7 +63,7 @@ pub fn follow<P: Primitives>(
     let primitives = primitives.clone();
     let root = root.clone();
     let owner = owner.clone();
-    Ok(AcquireProgress { primitives, root, spec, owner, state: State::Look(Fresh::Now), pending: None })
+    Ok(AcquireProgress { primitives, root, spec, owner, state: State::Unread(Fresh::Now), pending: None })
 }
 
 impl<P: Primitives> AcquireProgress<P> {
@@ -75,10 +75,10 @@ impl<P: Primitives> AcquireProgress<P> {
 
         loop {
             let change = match &mut self.state {
-                State::Over => return Ok(None),
-                State::Look(fresh) => {
+                State::Finished => return Ok(None),
+                State::Unread(fresh) => {
                     let fresh = *fresh;
-                    if let Some(update) = self.look(fresh, None).await? {
+                    if let Some(update) = self.refresh(fresh, None).await? {
                         return Ok(Some(update));
                     }
                     continue;
@@ -88,21 +88,21 @@ impl<P: Primitives> AcquireProgress<P> {
             let change = match change {
                 Ok(change) => change,
                 Err(Failure::Compacted { .. }) => {
-                    self.state = State::Look(Fresh::Now);
+                    self.state = State::Unread(Fresh::Now);
                     continue;
                 }
                 Err(failure) => return Err(failure),
             };
 
             for event in &change.events {
-                if let Some(request) = self.word(event)? {
+                if let Some(request) = self.new_release_request(event)? {
                     return Ok(Some((AcquireState::ReleaseRequested(request), change.revision)));
                 }
 
                 if event.r#type() == EventType::Delete {
                     let fresh = Fresh::Since(change.revision);
-                    let previous = std::mem::replace(&mut self.state, State::Look(fresh));
-                    if let Some(update) = self.look(fresh, Some(previous)).await? {
+                    let previous = std::mem::replace(&mut self.state, State::Unread(fresh));
+                    if let Some(update) = self.refresh(fresh, Some(previous)).await? {
                         return Ok(Some(update));
                     }
                 }
@@ -111,7 +111,7 @@ impl<P: Primitives> AcquireProgress<P> {
     }
 
     /// Returns the request to release if this event added one to the holder key.
-    fn word(&mut self, event: &Event) -> Result<Option<ReleaseRequested>, Failure> {
+    fn new_release_request(&mut self, event: &Event) -> Result<Option<ReleaseRequested>, Failure> {
         let (State::Holding { held, .. }, Some(kv), EventType::Put) =
             (&mut self.state, &event.kv, event.r#type())
         else {
@@ -124,17 +124,18 @@ impl<P: Primitives> AcquireProgress<P> {
     }
 
     /// Reads the current state and returns it if it differs from `previous`.
-    async fn look(
+    async fn refresh(
         &mut self,
         fresh: Fresh,
         previous: Option<State<P>>,
     ) -> Result<Option<(AcquireState, i64)>, Failure> {
-        let (claimed, revision) = claim(&self.primitives, &self.root, &self.owner, &self.spec, fresh).await?;
+        let (claimed, revision) =
+            read_claim(&self.primitives, &self.root, &self.owner, &self.spec, fresh).await?;
         let keys = Keys::new(&self.root, &self.spec[0].name);
 
         let update = match claimed {
             Claim::Held(held) => {
-                let grant = grants_of(&self.root, &self.spec, &held).remove(0);
+                let grant = grant_messages(&self.root, &self.spec, &held).remove(0);
                 let held = held
                     .into_iter()
                     .next()
@@ -159,8 +160,8 @@ impl<P: Primitives> AcquireProgress<P> {
                 AcquireState::Queued(waiter)
             }
             Claim::Nothing | Claim::Mixed => {
-                let ended = self.end(previous, Fresh::Since(revision)).await?;
-                self.state = State::Over;
+                let ended = self.determine_end(previous, Fresh::Since(revision)).await?;
+                self.state = State::Finished;
                 AcquireState::Ended(ended)
             }
         };
@@ -169,9 +170,9 @@ impl<P: Primitives> AcquireProgress<P> {
     }
 
     /// Determines how the previous state ended.
-    async fn end(&self, previous: Option<State<P>>, fresh: Fresh) -> Result<Ended, Failure> {
+    async fn determine_end(&self, previous: Option<State<P>>, fresh: Fresh) -> Result<Ended, Failure> {
         let token = match previous {
-            None | Some(State::Look(_) | State::Waiting { .. } | State::Over) => 0,
+            None | Some(State::Unread(_) | State::Waiting { .. } | State::Finished) => 0,
             Some(State::Holding { ref held, .. }) => held.token,
         };
         let ended_as = |how: End| Ended { how: how.into(), token, ..Ended::default() };

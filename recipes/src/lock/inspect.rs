@@ -7,7 +7,7 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::keys::{Keys, Owner, Part, part};
-use super::reading::{Seen, policy_of};
+use super::reading::{StoredRecord, decode_policy};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
@@ -18,7 +18,7 @@ use crate::refusal::Error;
 pub const SUMMARY_HOLDERS_MAX: usize = 16;
 /// Maximum number of holders, and of waiters, in an inspection.
 pub const LIMIT_MAX: i64 = 1_000;
-const LIMIT: i64 = 100;
+const DEFAULT_LIMIT: i64 = 100;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Inspected {
@@ -38,20 +38,20 @@ pub async fn inspect<P: Primitives>(
     limit: i64,
 ) -> Result<Inspected, Error> {
     check::name("lock", name)?;
-    let limit = if limit <= 0 { LIMIT } else { limit.min(LIMIT_MAX) };
+    let limit = if limit <= 0 { DEFAULT_LIMIT } else { limit.min(LIMIT_MAX) };
 
     let keys = Keys::new(root, name);
-    let (stored, revision) = Seen::read(primitives, &keys, Fresh::Now).await?;
+    let (stored, revision) = StoredRecord::read(primitives, &keys, Fresh::Now).await?;
     let fresh = Fresh::Since(revision);
     let mut reads = Reads::default().key(keys.policy());
     if !stored.record.line.is_empty() {
         reads = reads.range(keys.queue_from(&stored.record.line), limit);
     }
     let mut found = reads.run(primitives, fresh).await?;
-    let policy = policy_of(found.take_one().as_ref())?;
-    let waiters = found.take().iter().map(|kv| waiter(root, kv)).collect::<Result<_, _>>()?;
+    let policy = decode_policy(found.take_one().as_ref())?;
+    let waiters = found.take().iter().map(|kv| decode_waiter(root, kv)).collect::<Result<_, _>>()?;
 
-    let mut lock = of_record(primitives, root, name, &stored.record).await?;
+    let mut lock = summarize_record(primitives, root, name, &stored.record).await?;
     let mut holders = read_holders(primitives, root, name, &stored.record, limit, fresh).await?;
     for holder in &mut holders {
         if let Some(ttl) = primitives.time_to_live(holder.session_id).await? {
@@ -74,8 +74,8 @@ pub async fn inspect<P: Primitives>(
 
 /// Returns a short description from this member's state, for a client that has to wait.
 pub async fn summary<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<LockSummary, Failure> {
-    let (stored, revision) = Seen::read(primitives, &Keys::new(root, name), Fresh::Any).await?;
-    let mut lock = of_record(primitives, root, name, &stored.record).await?;
+    let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), Fresh::Any).await?;
+    let mut lock = summarize_record(primitives, root, name, &stored.record).await?;
     let limit = SUMMARY_HOLDERS_MAX as i64;
     lock.holders =
         read_holders(primitives, root, name, &stored.record, limit, Fresh::Since(revision)).await?;
@@ -89,21 +89,21 @@ pub async fn ahead<P: Primitives>(
     name: &str,
     number: &str,
 ) -> Result<i64, Failure> {
-    let (stored, _) = Seen::read(primitives, &Keys::new(root, name), Fresh::Any).await?;
+    let (stored, _) = StoredRecord::read(primitives, &Keys::new(root, name), Fresh::Any).await?;
     let keys = Keys::new(root, name);
-    count(primitives, keys.queue_from(&stored.record.line).0, keys.queue_from(number).0).await
+    count_keys(primitives, keys.queue_from(&stored.record.line).0, keys.queue_from(number).0).await
 }
 
-async fn of_record<P: Primitives>(
+async fn summarize_record<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
     record: &LockRecord,
 ) -> Result<LockSummary, Failure> {
-    let mut lock = brief(name, record);
+    let mut lock = base_summary(name, record);
     if !record.line.is_empty() {
         let (from, to) = Keys::new(root, name).queue_from(&record.line);
-        lock.waiter_count = count(primitives, from, to).await?;
+        lock.waiter_count = count_keys(primitives, from, to).await?;
     }
 
     if record.revocations > 0 {
@@ -115,7 +115,7 @@ async fn of_record<P: Primitives>(
 }
 
 /// Builds a summary from the record alone.
-pub(super) fn brief(name: &str, record: &LockRecord) -> LockSummary {
+pub(super) fn base_summary(name: &str, record: &LockRecord) -> LockSummary {
     LockSummary {
         name: name.to_owned(),
         mode: record.mode,
@@ -127,7 +127,7 @@ pub(super) fn brief(name: &str, record: &LockRecord) -> LockSummary {
     }
 }
 
-async fn count<P: Primitives>(primitives: &P, from: Vec<u8>, to: Vec<u8>) -> Result<i64, Failure> {
+async fn count_keys<P: Primitives>(primitives: &P, from: Vec<u8>, to: Vec<u8>) -> Result<i64, Failure> {
     let key = from.into();
     let range_end = to.into();
     let range =
@@ -155,13 +155,13 @@ async fn read_holders<P: Primitives>(
 
     let mut found = reads.run(primitives, fresh).await?;
     let kvs = found.take().into_iter().chain(found.take()).take(limit as usize);
-    let mut holders = kvs.map(|kv| holder(root, &kv)).collect::<Result<Vec<_>, _>>()?;
+    let mut holders = kvs.map(|kv| decode_holder(root, &kv)).collect::<Result<Vec<_>, _>>()?;
     holders.sort_by_key(|holder| holder.token);
     Ok(holders)
 }
 
 /// Decodes a holder key.
-pub(super) fn holder(root: &Root, kv: &KeyValue) -> Result<LockHolder, Failure> {
+pub(super) fn decode_holder(root: &Root, kv: &KeyValue) -> Result<LockHolder, Failure> {
     let holding: LockHolding = decode(kv)?;
     let owner = match part(root, &kv.key) {
         Some((_, Part::Holder { owner, .. })) => owner,
@@ -185,7 +185,7 @@ pub(super) fn describe_holder(owner: Owner, token: i64, holding: LockHolding) ->
     }
 }
 
-fn waiter(root: &Root, kv: &KeyValue) -> Result<LockWaiter, Failure> {
+fn decode_waiter(root: &Root, kv: &KeyValue) -> Result<LockWaiter, Failure> {
     let LockQueued { locks, labels, since_unix_ms, .. } = decode(kv)?;
     let owner = match part(root, &kv.key) {
         Some((_, Part::Queued { owner, .. })) => owner,

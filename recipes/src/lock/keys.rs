@@ -53,23 +53,23 @@ impl<'a> Keys<'a> {
     }
 
     pub fn holder(&self, owner: &Owner, upgraded: bool) -> Vec<u8> {
-        self.of_owner(if upgraded { "upgraded" } else { "holder" }, owner)
+        self.owner_key(if upgraded { "upgraded" } else { "holder" }, owner)
     }
 
     pub fn mark(&self, owner: &Owner) -> Vec<u8> {
-        self.of_owner("mark", owner)
+        self.owner_key("mark", owner)
     }
 
     pub fn place(&self, owner: &Owner) -> Vec<u8> {
-        self.of_owner("place", owner)
+        self.owner_key("place", owner)
     }
 
     pub fn broken(&self, owner: &Owner) -> Vec<u8> {
-        self.of_owner("ended", owner)
+        self.owner_key("ended", owner)
     }
 
     pub fn revoked(&self, owner: &Owner) -> Vec<u8> {
-        self.of_owner("revoked", owner)
+        self.owner_key("revoked", owner)
     }
 
     pub fn all_revoked(&self) -> (Vec<u8>, Vec<u8>) {
@@ -99,7 +99,7 @@ impl<'a> Keys<'a> {
         self.root.below(&[KIND, self.name, "mark"])
     }
 
-    fn of_owner(&self, kind: &str, owner: &Owner) -> Vec<u8> {
+    fn owner_key(&self, kind: &str, owner: &Owner) -> Vec<u8> {
         self.root.key(&[KIND, self.name, kind, &hexadecimal(owner.session), &owner.id])
     }
 }

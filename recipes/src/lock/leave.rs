@@ -3,18 +3,18 @@
 
 use tenure_proto::tenure::v1::{LockHolding, LockMode, LockQueued, LockSpec};
 
-use super::claim::{Claim, QueuePlace, claim, grants_of, queue_entry};
+use super::claim::{Claim, QueuePlace, grant_messages, queue_entry, read_claim};
 use super::keys::{Keys, Owner, Part, part};
 use super::plan::{Grant, Plan};
-use super::reading::{Entry, Seen};
+use super::reading::{QueueEntry, StoredRecord};
 use super::wait::Waited;
-use super::{TRIES_MAX, crowded, reconcile};
+use super::{ATTEMPTS_MAX, contention_error, reconcile};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Fresh, Reads, decode};
 use crate::refusal::Error;
-use crate::step::{Ran, Step};
+use crate::step::{Step, TxnOutcome};
 use crate::tracking;
 
 /// Releases the grant with this token and no other. Returns the revision, or `None` if the grant
@@ -42,7 +42,7 @@ pub async fn release_tracked<P: Primitives>(
     unix_ms: i64,
 ) -> Result<Option<i64>, Error> {
     check::name("lock", name)?;
-    Call { primitives, root, name, token, owner, acquisition_id, unix_ms }.end().await
+    Call { primitives, root, name, token, owner, acquisition_id, unix_ms }.run().await
 }
 
 /// Ends an acquisition in any state. Returns whether there was one.
@@ -59,8 +59,8 @@ pub async fn leave<P: Primitives>(
     let mut existed = false;
     for name in names {
         let spec = [LockSpec { name: name.clone(), ..LockSpec::default() }];
-        for attempt in 0..TRIES_MAX {
-            match claim(primitives, root, owner, &spec, Fresh::Now).await?.0 {
+        for attempt in 0..ATTEMPTS_MAX {
+            match read_claim(primitives, root, owner, &spec, Fresh::Now).await?.0 {
                 Claim::Nothing | Claim::Mixed => break,
                 Claim::Held(held) => {
                     let token = held.first().map_or(0, |held| held.token);
@@ -68,7 +68,7 @@ pub async fn leave<P: Primitives>(
                 }
                 Claim::Waiting(waiter) => {
                     if announce_leaving(primitives, root, &waiter).await? {
-                        give_up(primitives, root, &waiter, attempt, unix_ms).await?;
+                        dequeue_and_reconcile(primitives, root, &waiter, attempt, unix_ms).await?;
                     }
                 }
             }
@@ -91,9 +91,9 @@ async fn announce_leaving<P: Primitives>(
     }
 
     let mut step = Step::default();
-    step.created(entry.key.clone(), entry.created);
+    step.require_created(entry.key.clone(), entry.create_revision);
     step.rewrite(entry.key, &LockQueued { leaving: true, ..entry.queued });
-    Ok(matches!(step.run(primitives).await?, Ran::Done(_)))
+    Ok(matches!(step.run(primitives).await?, TxnOutcome::Committed(_)))
 }
 
 /// Dequeues a caller that disconnected. A grant that was made meanwhile stays, because
@@ -104,19 +104,20 @@ pub async fn abandon<P: Primitives>(
     waiter: &QueuePlace,
     unix_ms: i64,
 ) -> Result<Waited, Failure> {
-    for attempt in 0..TRIES_MAX {
-        let (claimed, revision) = claim(primitives, root, &waiter.owner, &waiter.locks, Fresh::Now).await?;
+    for attempt in 0..ATTEMPTS_MAX {
+        let (claimed, revision) =
+            read_claim(primitives, root, &waiter.owner, &waiter.locks, Fresh::Now).await?;
         match claimed {
             Claim::Waiting(current) if current.number == waiter.number => {
-                give_up(primitives, root, &current, attempt, unix_ms).await?;
+                dequeue_and_reconcile(primitives, root, &current, attempt, unix_ms).await?;
             }
             Claim::Held(held) => {
-                return Ok(Waited::Granted { grants: grants_of(root, &waiter.locks, &held), revision });
+                return Ok(Waited::Granted { grants: grant_messages(root, &waiter.locks, &held), revision });
             }
             Claim::Nothing | Claim::Waiting(_) | Claim::Mixed => return Ok(Waited::Gone { revision }),
         }
     }
-    Err(crowded(&waiter.locks[0].name))
+    Err(contention_error(&waiter.locks[0].name))
 }
 
 struct Call<'a, P> {
@@ -130,12 +131,12 @@ struct Call<'a, P> {
 }
 
 impl<P: Primitives> Call<'_, P> {
-    async fn end(&self) -> Result<Option<i64>, Error> {
+    async fn run(&self) -> Result<Option<i64>, Error> {
         let mut fresh = Fresh::Any;
         let mut maybe_committed = false;
 
-        for _ in 0..TRIES_MAX {
-            let (stored, revision) = Seen::read(self.primitives, &self.keys(), fresh).await?;
+        for _ in 0..ATTEMPTS_MAX {
+            let (stored, revision) = StoredRecord::read(self.primitives, &self.keys(), fresh).await?;
             let Some(held) = self.find(&stored, fresh == Fresh::Any, Fresh::Since(revision)).await? else {
                 if fresh == Fresh::Any {
                     fresh = Fresh::Now;
@@ -147,27 +148,27 @@ impl<P: Primitives> Call<'_, P> {
 
             let (step, needs_reconcile) = self.plan(stored, &held, Fresh::Since(revision)).await?;
             match step.run(self.primitives).await {
-                Ok(Ran::Done(revision)) => {
+                Ok(TxnOutcome::Committed(revision)) => {
                     if needs_reconcile {
                         reconcile(self.primitives, self.root, self.name, self.unix_ms).await?;
                     }
                     return Ok(Some(revision));
                 }
-                Ok(Ran::Overtaken) => {}
-                Ok(Ran::Unknown) => maybe_committed = true,
+                Ok(TxnOutcome::Conflict) => {}
+                Ok(TxnOutcome::Unknown) => maybe_committed = true,
                 // The session of the holder or of a waiter has just ended.
                 Err(Failure::LeaseUnknown) => {}
                 Err(failure) => return Err(failure.into()),
             }
             fresh = Fresh::Now;
         }
-        Err(crowded(self.name).into())
+        Err(contention_error(self.name).into())
     }
 
     /// Builds the transaction, and returns whether more waiters can be granted the lock after it.
-    async fn plan(&self, stored: Seen, held: &Grant, fresh: Fresh) -> Result<(Step, bool), Failure> {
+    async fn plan(&self, stored: StoredRecord, held: &Grant, fresh: Fresh) -> Result<(Step, bool), Failure> {
         let mut plan = Plan::new(self.primitives, self.root, self.unix_ms);
-        plan.take_in(self.name, stored, fresh).await?;
+        plan.add_lock(self.name, stored, fresh).await?;
         plan.release(self.name, held);
         if held.holding.acquisition_id != 0 && held.holding.acquisition_id != self.acquisition_id {
             tracking::notify(plan.step(), self.root, held.owner.session);
@@ -180,7 +181,12 @@ impl<P: Primitives> Call<'_, P> {
 
     /// Finds the holder with this token. With `optimistic`, an exclusive holder is assumed to have
     /// it, and the transaction verifies this.
-    async fn find(&self, stored: &Seen, optimistic: bool, fresh: Fresh) -> Result<Option<Grant>, Failure> {
+    async fn find(
+        &self,
+        stored: &StoredRecord,
+        optimistic: bool,
+        fresh: Fresh,
+    ) -> Result<Option<Grant>, Failure> {
         let Some(id) = &stored.record.exclusive else {
             return find_by_token(self.primitives, self.root, self.name, self.token, self.owner, fresh).await;
         };
@@ -266,14 +272,14 @@ pub(super) async fn find<P: Primitives>(
 
 /// Removes the owner from all its queues and completes what that makes due. Callers must read the
 /// state again, whatever the result.
-async fn give_up<P: Primitives>(
+async fn dequeue_and_reconcile<P: Primitives>(
     primitives: &P,
     root: &Root,
     waiter: &QueuePlace,
     attempt: usize,
     unix_ms: i64,
 ) -> Result<(), Failure> {
-    if remove_place(primitives, root, waiter, attempt, unix_ms).await? {
+    if remove_waiter(primitives, root, waiter, attempt, unix_ms).await? {
         for spec in &waiter.locks {
             reconcile(primitives, root, &spec.name, unix_ms).await?;
         }
@@ -282,7 +288,7 @@ async fn give_up<P: Primitives>(
 }
 
 /// Removes the owner from all its queues in one transaction. Returns whether that certainly succeeded.
-pub(super) async fn remove_place<P: Primitives>(
+pub(super) async fn remove_waiter<P: Primitives>(
     primitives: &P,
     root: &Root,
     waiter: &QueuePlace,
@@ -298,20 +304,20 @@ pub(super) async fn remove_place<P: Primitives>(
     let mut plan = Plan::new(primitives, root, unix_ms);
     let mut locks_to_promote = Vec::new();
     for spec in &waiter.locks {
-        plan.look(&spec.name, fresh).await?;
+        plan.load(&spec.name, fresh).await?;
     }
 
     for spec in &waiter.locks {
         let key = Keys::new(root, &spec.name).queued(&waiter.number, &waiter.owner);
         let mut found = Reads::default().key(key).run(primitives, fresh).await?;
         let Some(kv) = found.take_one() else { return Ok(false) };
-        plan.leave(&spec.name, &Entry::of(root, &kv)?);
+        plan.leave(&spec.name, &QueueEntry::decode(root, &kv)?);
 
         // Only the departure of a queue's head can make a grant due.
         match plan.head(&spec.name) {
             Some(head) if head.owner != waiter.owner => {
                 if attempt < STRICT_ATTEMPTS {
-                    plan.stands(&head);
+                    plan.require_waiter(&head);
                 }
             }
             _ => locks_to_promote.push(spec.name.clone()),
@@ -323,8 +329,8 @@ pub(super) async fn remove_place<P: Primitives>(
     }
 
     match plan.finish().run(primitives).await {
-        Ok(Ran::Done(_)) => Ok(true),
-        Ok(Ran::Overtaken | Ran::Unknown) | Err(Failure::LeaseUnknown) => Ok(false),
+        Ok(TxnOutcome::Committed(_)) => Ok(true),
+        Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) | Err(Failure::LeaseUnknown) => Ok(false),
         Err(failure) => Err(failure),
     }
 }

@@ -8,7 +8,7 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::mvccpb::event::EventType;
 use tenure_proto::tenure::v1::{LockHolder, LockRecord, LockSummary};
 
-use super::inspect::{SUMMARY_HOLDERS_MAX, brief, holder, summary};
+use super::inspect::{SUMMARY_HOLDERS_MAX, base_summary, decode_holder, summary};
 use super::keys::{KIND, Owner, Part, part};
 use crate::key::Root;
 use crate::primitives::{Change, Failure, Primitives};
@@ -16,9 +16,9 @@ use crate::reads::{Fresh, Reads, decode};
 
 /// Maximum number of locks per page.
 pub const PAGE_MAX: i64 = 1_000;
-const PAGE: i64 = 100;
+const DEFAULT_PAGE: i64 = 100;
 /// Number of keys read at once for the initial state.
-const KEYS_AT_ONCE: i64 = 1_000;
+const KEYS_PER_READ: i64 = 1_000;
 
 /// State of all locks below a root, or of some of them, built from keys and events.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -43,7 +43,7 @@ pub async fn list<P: Primitives>(
     after: &str,
     limit: i64,
 ) -> Result<(Vec<LockSummary>, bool, i64), Failure> {
-    let limit = if limit <= 0 { PAGE } else { limit.min(PAGE_MAX) } as usize;
+    let limit = if limit <= 0 { DEFAULT_PAGE } else { limit.min(PAGE_MAX) } as usize;
     let (_, end) = root.below(&[KIND]);
     let start = root.key(&[KIND, prefix]);
     let mut from = if after.is_empty() { start } else { start.max(root.below(&[KIND, after]).1) };
@@ -94,7 +94,7 @@ impl Overview {
             let range = RangeRequest {
                 key: key.clone().into(),
                 range_end: to.clone().into(),
-                limit: KEYS_AT_ONCE,
+                limit: KEYS_PER_READ,
                 revision,
                 ..RangeRequest::default()
             };
@@ -133,8 +133,8 @@ impl Overview {
 
     /// Returns a lock's current state; a lock without keys is free.
     pub fn summary(&self, name: &str) -> LockSummary {
-        let Some(lock) = self.locks.get(name) else { return brief(name, &LockRecord::default()) };
-        let mut summary = brief(name, lock.record.as_ref().unwrap_or(&LockRecord::default()));
+        let Some(lock) = self.locks.get(name) else { return base_summary(name, &LockRecord::default()) };
+        let mut summary = base_summary(name, lock.record.as_ref().unwrap_or(&LockRecord::default()));
         summary.waiter_count = lock.waiters.len() as i64;
 
         let mut holders: Vec<&LockHolder> = lock.holders.values().collect();
@@ -159,7 +159,7 @@ impl Overview {
                 lock.revoked.insert(owner, decode(kv)?);
             }
             Part::Holder { owner, upgraded } => {
-                lock.holders.insert((owner, upgraded), holder(root, kv)?);
+                lock.holders.insert((owner, upgraded), decode_holder(root, kv)?);
             }
             Part::Queued { .. } => {
                 lock.waiters.insert(kv.key.to_vec());

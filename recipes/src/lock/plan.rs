@@ -27,7 +27,7 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::keys::{Keys, Owner};
-use super::reading::{Entry, Seen, waiting};
+use super::reading::{QueueEntry, StoredRecord, read_waiters};
 use super::request::{admits, exceeds_capacity};
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
@@ -45,27 +45,27 @@ const SIZE_PER_GRANT: usize = 6;
 pub struct Plan<'a, P> {
     primitives: &'a P,
     root: &'a Root,
-    locks: BTreeMap<String, LockWork>,
+    locks: BTreeMap<String, PlannedLock>,
     step: Step,
     /// Start time of new grants, for display; 0 if unknown.
     unix_ms: i64,
 }
 
 /// One lock that the transition changes.
-struct LockWork {
-    seen: Seen,
+struct PlannedLock {
+    stored: StoredRecord,
     record: LockRecord,
     /// Head of the queue, as far as it was read.
-    first: Vec<Entry>,
+    front: Vec<QueueEntry>,
     /// There are waiters after `first`.
-    rest: bool,
+    has_more: bool,
     /// Number of waiters at the head that this transition removes.
-    passed: usize,
+    removed: usize,
     /// Owner that leaves the queue.
     leaving: Option<Owner>,
     /// Waiter at the head that cannot be granted all its locks.
-    blocked: Option<Entry>,
-    looked: Fresh,
+    blocked: Option<QueueEntry>,
+    fresh: Fresh,
 }
 
 /// A grant as its keys describe it.
@@ -87,67 +87,60 @@ impl<'a, P: Primitives> Plan<'a, P> {
     }
 
     /// Reads a lock and the head of its queue.
-    pub async fn look(&mut self, name: &str, fresh: Fresh) -> Result<&mut LockRecord, Failure> {
-        let (stored, revision) = Seen::read(self.primitives, &Keys::new(self.root, name), fresh).await?;
-        self.take_in(name, stored, Fresh::Since(revision)).await
+    pub async fn load(&mut self, name: &str, fresh: Fresh) -> Result<&mut LockRecord, Failure> {
+        let (stored, revision) =
+            StoredRecord::read(self.primitives, &Keys::new(self.root, name), fresh).await?;
+        self.add_lock(name, stored, Fresh::Since(revision)).await
     }
 
     /// Adds a lock whose record has been read already.
-    pub async fn take_in(
+    pub async fn add_lock(
         &mut self,
         name: &str,
-        stored: Seen,
+        stored: StoredRecord,
         fresh: Fresh,
     ) -> Result<&mut LockRecord, Failure> {
         // Usually one waiter is granted the lock alone, and of the next one only its existence
         // matters.
-        let (front, has_more) = self.read_first(name, &stored.record.line, 1, fresh).await?;
+        let (front, has_more) = self.read_front(name, &stored.record.line, 1, fresh).await?;
 
         let record = stored.record.clone();
-        let lock = LockWork {
-            seen: stored,
-            record,
-            first: front,
-            rest: has_more,
-            passed: 0,
-            leaving: None,
-            blocked: None,
-            looked: fresh,
-        };
+        let lock =
+            PlannedLock { stored, record, front, has_more, removed: 0, leaving: None, blocked: None, fresh };
         self.locks.insert(name.to_owned(), lock);
         Ok(self.record(name))
     }
 
     pub fn record(&mut self, name: &str) -> &mut LockRecord {
-        &mut self.work(name).record
+        &mut self.lock_mut(name).record
     }
 
     /// Returns whether the queue was empty when it was read.
-    pub fn nobody_waits(&mut self, name: &str) -> bool {
-        let lock = self.work(name);
-        lock.first.is_empty() && !lock.rest
+    pub fn is_queue_empty(&mut self, name: &str) -> bool {
+        let lock = self.lock_mut(name);
+        lock.front.is_empty() && !lock.has_more
     }
 
     /// Returns the head of the queue as it was read.
-    pub fn head(&mut self, name: &str) -> Option<Entry> {
-        self.work(name).first.first().cloned()
+    pub fn head(&mut self, name: &str) -> Option<QueueEntry> {
+        self.lock_mut(name).front.first().cloned()
     }
 
     /// Ends the grant with the holder's token.
     pub fn release(&mut self, name: &str, held: &Grant) {
         self.delete_holder_key(name, held);
-        self.forget(name, &held.owner, held.holding.mode(), held.holding.permits);
+        self.remove_holder(name, &held.owner, held.holding.mode(), held.holding.permits);
     }
 
     /// Invalidates a grant's guard. The holder is still counted in the record.
     pub fn delete_holder_key(&mut self, name: &str, held: &Grant) {
         let holder = Keys::new(self.root, name).holder(&held.owner, held.upgraded);
-        self.step.created(holder.clone(), held.token);
+        self.step.require_created(holder.clone(), held.token);
         self.step.delete(holder);
     }
 
     /// Removes a holder from the record, whose key is gone or is being deleted.
-    pub fn forget(&mut self, name: &str, owner: &Owner, mode: LockMode, permits: u32) {
+    pub fn remove_holder(&mut self, name: &str, owner: &Owner, mode: LockMode, permits: u32) {
         if mode != LockMode::Exclusive {
             self.step.delete(Keys::new(self.root, name).mark(owner));
         }
@@ -168,7 +161,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
     }
 
     /// Writes the keys of a new grant.
-    pub fn hold(
+    pub fn write_grant(
         &mut self,
         name: &str,
         owner: &Owner,
@@ -179,11 +172,11 @@ impl<'a, P: Primitives> Plan<'a, P> {
         let keys = Keys::new(self.root, name);
         let holding = LockHolding { mode: spec.mode, permits: spec.permits, ..template.clone() };
         self.step.put(keys.holder(owner, upgraded), &holding, owner.session);
-        self.count_in(name, owner, &holding, spec.capacity, upgraded);
+        self.add_holder(name, owner, &holding, spec.capacity, upgraded);
     }
 
     /// Adds a holder to the record.
-    pub fn count_in(
+    pub fn add_holder(
         &mut self,
         name: &str,
         owner: &Owner,
@@ -218,16 +211,16 @@ impl<'a, P: Primitives> Plan<'a, P> {
     }
 
     /// Removes a waiter from the queue. It must be among the waiters that were read, or
-    /// [`Plan::stands`] must name one before it.
-    pub fn leave(&mut self, name: &str, entry: &Entry) {
-        self.take_out(name, entry);
-        self.work(name).leaving = Some(entry.owner.clone());
+    /// [`Plan::require_waiter`] must name one before it.
+    pub fn leave(&mut self, name: &str, entry: &QueueEntry) {
+        self.delete_waiter_keys(name, entry);
+        self.lock_mut(name).leaving = Some(entry.owner.clone());
     }
 
     /// Requires that this waiter is still in the queue. With a waiter before the one that leaves,
     /// leaving makes no grant due.
-    pub fn stands(&mut self, entry: &Entry) {
-        self.step.created(entry.key.clone(), entry.created);
+    pub fn require_waiter(&mut self, entry: &QueueEntry) {
+        self.step.require_created(entry.key.clone(), entry.create_revision);
     }
 
     /// Grants the lock to all waiters whose turn it is, together with the other locks that they
@@ -236,11 +229,11 @@ impl<'a, P: Primitives> Plan<'a, P> {
         let mut due = BTreeSet::from([name.to_owned()]);
         while let Some(name) = due.pop_first() {
             self.record(&name).more = false;
-            self.work(&name).blocked = None;
+            self.lock_mut(&name).blocked = None;
 
-            while let Some(entry) = self.next(&name).await? {
-                if self.work(&name).leaving.as_ref() == Some(&entry.owner) {
-                    self.pass(&name);
+            while let Some(entry) = self.next_waiter(&name).await? {
+                if self.lock_mut(&name).leaving.as_ref() == Some(&entry.owner) {
+                    self.advance(&name);
                     continue;
                 }
 
@@ -254,8 +247,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
                     // A waiter that can never be served is left to `reconcile`, which removes it.
                     let record = self.record(&name);
                     record.more |= exceeds_capacity(&name, record, &entry.queued.locks);
-                    self.stands(&entry);
-                    self.work(&name).blocked = Some(entry);
+                    self.require_waiter(&entry);
+                    self.lock_mut(&name).blocked = Some(entry);
                     break;
                 }
 
@@ -271,14 +264,20 @@ impl<'a, P: Primitives> Plan<'a, P> {
     /// Returns the transaction for all changed locks.
     pub fn finish(mut self) -> Step {
         for (name, lock) in std::mem::take(&mut self.locks) {
-            self.finish_one(&name, lock);
+            self.finish_lock(&name, lock);
         }
         self.step
     }
 
-    fn finish_one(&mut self, name: &str, lock: LockWork) {
-        let LockWork {
-            seen: stored, mut record, first: front, rest: has_more, passed: removed, blocked, ..
+    fn finish_lock(&mut self, name: &str, lock: PlannedLock) {
+        let PlannedLock {
+            seen: stored,
+            mut record,
+            first: front,
+            rest: has_more,
+            passed: removed,
+            blocked,
+            ..
         } = lock;
         let keys = Keys::new(self.root, name);
         let queue_drained = removed == front.len() && !has_more && !stored.record.line.is_empty();
@@ -304,25 +303,25 @@ impl<'a, P: Primitives> Plan<'a, P> {
         }
 
         let head = blocked.as_ref();
-        self.nobody_between(&keys, &stored.record.line, removed, head, closes_queue || bypasses_queue);
-        self.step.unchanged(keys.state(), stored.written);
+        self.require_queue_order(&keys, &stored.record.line, removed, head, closes_queue || bypasses_queue);
+        self.step.require_unchanged(keys.state(), stored.mod_revision);
 
         let idle = record.holders == 0 && record.line.is_empty() && record.delay_lease == 0;
         if !idle {
             self.step.put(keys.state(), &record, 0);
-        } else if stored.written != 0 {
+        } else if stored.mod_revision != 0 {
             self.step.delete(keys.state());
         }
     }
 
     /// Requires that the removed waiters are the first in the queue and `head` follows them, and
     /// with `no_others` that there are no other waiters.
-    fn nobody_between(
+    fn require_queue_order(
         &mut self,
         keys: &Keys<'_>,
         queue_start: &str,
-        removed: &[Entry],
-        head: Option<&Entry>,
+        removed: &[QueueEntry],
+        head: Option<&QueueEntry>,
         no_others: bool,
     ) {
         if queue_start.is_empty() {
@@ -331,31 +330,31 @@ impl<'a, P: Primitives> Plan<'a, P> {
 
         let (mut from, end) = keys.queue_from(queue_start);
         for entry in removed.iter().chain(head) {
-            self.step.empty(from, entry.key.clone());
+            self.step.require_empty(from, entry.key.clone());
             from = [&entry.key[..], &[0]].concat();
         }
         if no_others {
-            self.step.empty(from, end);
+            self.step.require_empty(from, end);
         }
     }
 
     /// Returns whether everything that the head of this queue requests is available. If another
     /// lock prevents it, the transaction compares that lock's state.
-    async fn may_be_granted(&mut self, name: &str, entry: &Entry) -> Result<bool, Failure> {
+    async fn may_be_granted(&mut self, name: &str, entry: &QueueEntry) -> Result<bool, Failure> {
         for spec in &entry.queued.locks {
             if spec.name != name && !self.locks.contains_key(&spec.name) {
-                let fresh = self.work(name).looked;
-                self.look(&spec.name, fresh).await?;
+                let fresh = self.lock_mut(name).fresh;
+                self.load(&spec.name, fresh).await?;
             }
 
-            let is_available = match self.next(&spec.name).await? {
+            let is_available = match self.next_waiter(&spec.name).await? {
                 Some(head) if head.owner != entry.owner || head.number != entry.number => {
                     if spec.name != name {
-                        self.stands(&head);
+                        self.require_waiter(&head);
                     }
                     return Ok(false);
                 }
-                Some(_) => admits(&self.work(&spec.name).record, spec),
+                Some(_) => admits(&self.lock_mut(&spec.name).record, spec),
                 // The lock is taken, or the waiter has left that queue and is being removed from
                 // this one too.
                 None => false,
@@ -364,8 +363,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
             if !is_available {
                 if spec.name != name {
                     let key = Keys::new(self.root, &spec.name).state();
-                    let written = self.work(&spec.name).seen.written;
-                    self.step.unchanged(key, written);
+                    let written = self.lock_mut(&spec.name).stored.mod_revision;
+                    self.step.require_unchanged(key, written);
                 }
                 return Ok(false);
             }
@@ -373,13 +372,13 @@ impl<'a, P: Primitives> Plan<'a, P> {
         Ok(true)
     }
 
-    fn grant(&mut self, name: &str, entry: &Entry, spec: &LockSpec) {
-        let index = self.work(name).passed;
+    fn grant(&mut self, name: &str, entry: &QueueEntry, spec: &LockSpec) {
+        let index = self.lock_mut(name).removed;
         // The waiter has a separate key in each lock's queue.
-        let queue_entry = self.work(name).first[index].clone();
+        let queue_entry = self.lock_mut(name).front[index].clone();
         debug_assert!(queue_entry.owner == entry.owner, "only the head of the queue can be granted the lock");
-        self.take_out(name, &queue_entry);
-        self.pass(name);
+        self.delete_waiter_keys(name, &queue_entry);
+        self.advance(name);
 
         let LockQueued { delay_s, labels, acquisition_id, locks, .. } = entry.queued.clone();
         let lock_count = if acquisition_id == 0 { 0 } else { locks.len() as u32 };
@@ -391,11 +390,11 @@ impl<'a, P: Primitives> Plan<'a, P> {
             lock_count,
             ..LockHolding::default()
         };
-        self.hold(name, &entry.owner, spec, &template, false);
+        self.write_grant(name, &entry.owner, spec, &template, false);
     }
 
-    fn take_out(&mut self, name: &str, entry: &Entry) {
-        self.step.created(entry.key.clone(), entry.created);
+    fn delete_waiter_keys(&mut self, name: &str, entry: &QueueEntry) {
+        self.step.require_created(entry.key.clone(), entry.create_revision);
         self.step.delete(entry.key.clone());
         self.step.delete(Keys::new(self.root, name).place(&entry.owner));
         if entry.queued.notify {
@@ -403,56 +402,56 @@ impl<'a, P: Primitives> Plan<'a, P> {
         }
     }
 
-    fn pass(&mut self, name: &str) {
-        self.work(name).passed += 1;
+    fn advance(&mut self, name: &str) {
+        self.lock_mut(name).removed += 1;
     }
 
     /// Returns the next waiter that this transition has not removed; `None` also if the lock cannot
     /// be granted anyway.
-    async fn next(&mut self, name: &str) -> Result<Option<Entry>, Failure> {
-        let lock = self.work(name);
+    async fn next_waiter(&mut self, name: &str) -> Result<Option<QueueEntry>, Failure> {
+        let lock = self.lock_mut(name);
         let taken = lock.record.holders > 0 && lock.record.mode() == LockMode::Exclusive;
         if taken || lock.record.delay_lease != 0 {
             return Ok(None);
         }
 
-        if lock.passed == lock.first.len() && lock.rest {
-            if lock.first.len() > GRANTS_MAX {
+        if lock.removed == lock.front.len() && lock.has_more {
+            if lock.front.len() > GRANTS_MAX {
                 lock.record.more = true;
                 return Ok(None);
             }
 
-            let queue_start = lock.seen.record.line.clone();
-            let fresh = lock.looked;
-            let removed = lock.first.clone();
-            let (front, has_more) = self.read_first(name, &queue_start, GRANTS_MAX + 1, fresh).await?;
-            let lock = self.work(name);
+            let queue_start = lock.stored.record.line.clone();
+            let fresh = lock.fresh;
+            let removed = lock.front.clone();
+            let (front, has_more) = self.read_front(name, &queue_start, GRANTS_MAX + 1, fresh).await?;
+            let lock = self.lock_mut(name);
             // If waiters have appeared before these, the transaction's conditions fail.
             if front.len() < removed.len() || front[..removed.len()] != removed {
                 return Ok(None);
             }
-            lock.first = front;
-            lock.rest = has_more;
+            lock.front = front;
+            lock.has_more = has_more;
         }
 
-        let lock = self.work(name);
-        Ok(lock.first.get(lock.passed).cloned())
+        let lock = self.lock_mut(name);
+        Ok(lock.front.get(lock.removed).cloned())
     }
 
-    async fn read_first(
+    async fn read_front(
         &self,
         name: &str,
         queue_start: &str,
         limit: usize,
         fresh: Fresh,
-    ) -> Result<(Vec<Entry>, bool), Failure> {
+    ) -> Result<(Vec<QueueEntry>, bool), Failure> {
         let keys = Keys::new(self.root, name);
-        let found = waiting(self.primitives, &keys, queue_start, limit as i64 + 1, fresh).await?;
-        let entries = found.iter().take(limit).map(|kv| Entry::of(self.root, kv));
+        let found = read_waiters(self.primitives, &keys, queue_start, limit as i64 + 1, fresh).await?;
+        let entries = found.iter().take(limit).map(|kv| QueueEntry::decode(self.root, kv));
         Ok((entries.collect::<Result<_, _>>()?, found.len() > limit))
     }
 
-    fn work(&mut self, name: &str) -> &mut LockWork {
+    fn lock_mut(&mut self, name: &str) -> &mut PlannedLock {
         self.locks.get_mut(name).expect("a lock must be loaded before it is changed")
     }
 }

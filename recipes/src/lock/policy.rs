@@ -5,15 +5,15 @@ use tenure_proto::tenure::v1::{LockMode, LockPolicy};
 
 use super::keys::Keys;
 use super::plan::Plan;
-use super::reading::{Seen, policy_of};
+use super::reading::{StoredRecord, decode_policy};
 use super::reconcile::{evict_oversized, reconcile};
-use super::{TRIES_MAX, crowded, request};
+use super::{ATTEMPTS_MAX, contention_error, request};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Fresh, Reads};
 use crate::refusal::Error;
-use crate::step::{Ran, Step};
+use crate::step::{Step, TxnOutcome};
 
 /// Returns the policy and the revision of the read. Without a policy, all fields are zero.
 pub async fn policy<P: Primitives>(
@@ -23,7 +23,7 @@ pub async fn policy<P: Primitives>(
 ) -> Result<(LockPolicy, i64), Error> {
     check::name("lock", name)?;
     let mut found = Reads::default().key(Keys::new(root, name).policy()).run(primitives, Fresh::Now).await?;
-    Ok((policy_of(found.take_one().as_ref())?, found.revision))
+    Ok((decode_policy(found.take_one().as_ref())?, found.revision))
 }
 
 /// Replaces the policy and returns the revision. A policy of zeros is deleted.
@@ -36,16 +36,16 @@ pub async fn set_policy<P: Primitives>(
     check::name("lock", name)?;
     request::policy(policy)?;
 
-    for _ in 0..TRIES_MAX {
+    for _ in 0..ATTEMPTS_MAX {
         let mut plan = Plan::new(primitives, root, 0);
         let keys = Keys::new(root, name);
-        let (stored, revision) = Seen::read(primitives, &keys, Fresh::Now).await?;
-        let resizes = policy.capacity > 0 && stored.written != 0;
+        let (stored, revision) = StoredRecord::read(primitives, &keys, Fresh::Now).await?;
+        let resizes = policy.capacity > 0 && stored.mod_revision != 0;
         if policy.capacity > 0 {
-            plan.step().unchanged(keys.state(), stored.written);
+            plan.step().require_unchanged(keys.state(), stored.mod_revision);
         }
 
-        let record = plan.take_in(name, stored, Fresh::Since(revision)).await?;
+        let record = plan.add_lock(name, stored, Fresh::Since(revision)).await?;
         if resizes {
             record.capacity = policy.capacity;
         }
@@ -54,23 +54,23 @@ pub async fn set_policy<P: Primitives>(
             plan.promote(name).await?;
         }
 
-        write(plan.step(), root, name, policy);
+        write_policy(plan.step(), root, name, policy);
         match plan.finish().run(primitives).await {
-            Ok(Ran::Done(revision)) => {
+            Ok(TxnOutcome::Committed(revision)) => {
                 if resizes {
                     evict_oversized(primitives, root, name, request::QUEUE_MAX.into(), 0).await?;
                     reconcile(primitives, root, name, 0).await?;
                 }
                 return Ok(revision);
             }
-            Ok(Ran::Overtaken | Ran::Unknown) | Err(Failure::LeaseUnknown) => {}
+            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) | Err(Failure::LeaseUnknown) => {}
             Err(failure) => return Err(failure.into()),
         }
     }
-    Err(crowded(name).into())
+    Err(contention_error(name).into())
 }
 
-fn write(step: &mut Step, root: &Root, name: &str, policy: &LockPolicy) {
+fn write_policy(step: &mut Step, root: &Root, name: &str, policy: &LockPolicy) {
     let key = Keys::new(root, name).policy();
     if *policy == LockPolicy::default() {
         step.delete(key);

@@ -12,27 +12,27 @@ use crate::reads::{Fresh, Reads, decode};
 
 /// A lock's record and the revision of its last write.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Seen {
+pub struct StoredRecord {
     pub record: LockRecord,
     /// 0 if there is no record.
-    pub written: i64,
+    pub mod_revision: i64,
 }
 
 /// A waiter in the queue.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Entry {
+pub struct QueueEntry {
     pub key: Vec<u8>,
     pub number: String,
     pub owner: Owner,
     pub queued: LockQueued,
-    pub created: i64,
+    pub create_revision: i64,
 }
 
-impl Seen {
-    pub fn of(state: Option<&KeyValue>) -> Result<Seen, Failure> {
+impl StoredRecord {
+    pub fn decode(state: Option<&KeyValue>) -> Result<StoredRecord, Failure> {
         Ok(match state {
-            Some(kv) => Seen { record: decode(kv)?, written: kv.mod_revision },
-            None => Seen::default(),
+            Some(kv) => StoredRecord { record: decode(kv)?, mod_revision: kv.mod_revision },
+            None => StoredRecord::default(),
         })
     }
 
@@ -40,25 +40,31 @@ impl Seen {
         primitives: &P,
         keys: &Keys<'_>,
         fresh: Fresh,
-    ) -> Result<(Seen, i64), Failure> {
+    ) -> Result<(StoredRecord, i64), Failure> {
         let mut found = Reads::default().key(keys.state()).run(primitives, fresh).await?;
-        Ok((Seen::of(found.take_one().as_ref())?, found.revision))
+        Ok((StoredRecord::decode(found.take_one().as_ref())?, found.revision))
     }
 }
 
-impl Entry {
-    pub fn of(root: &Root, kv: &KeyValue) -> Result<Entry, Failure> {
+impl QueueEntry {
+    pub fn decode(root: &Root, kv: &KeyValue) -> Result<QueueEntry, Failure> {
         let Some((_, Part::Queued { number, owner })) = part(root, &kv.key) else {
             return Err(Failure::Invalid(format!("{:?} is not a lock queue key", kv.key)));
         };
-        Ok(Entry { key: kv.key.to_vec(), number, owner, queued: decode(kv)?, created: kv.create_revision })
+        Ok(QueueEntry {
+            key: kv.key.to_vec(),
+            number,
+            owner,
+            queued: decode(kv)?,
+            create_revision: kv.create_revision,
+        })
     }
 }
 
 /// Returns the keys of up to `limit` waiters at or after the position `queue_start`. The store
 /// counts all keys of a range that it reads, so in a long queue a short range that probably
 /// contains enough waiters is tried first.
-pub async fn waiting<P: Primitives>(
+pub async fn read_waiters<P: Primitives>(
     primitives: &P,
     keys: &Keys<'_>,
     queue_start: &str,
@@ -86,11 +92,11 @@ pub async fn waiting<P: Primitives>(
     Ok(Reads::default().range(full_range, limit).run(primitives, fresh).await?.take())
 }
 
-pub fn policy_of(kv: Option<&KeyValue>) -> Result<LockPolicy, Failure> {
+pub fn decode_policy(kv: Option<&KeyValue>) -> Result<LockPolicy, Failure> {
     kv.map(decode).transpose().map(Option::unwrap_or_default)
 }
 
 /// Returns the first bytes of a record whose queue has been served up to this position.
-pub fn line_before(number: &str) -> Vec<u8> {
+pub fn record_prefix(number: &str) -> Vec<u8> {
     LockRecord { line: number.to_owned(), ..LockRecord::default() }.encode_to_vec()
 }

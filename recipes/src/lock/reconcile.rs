@@ -7,16 +7,16 @@ use tenure_proto::tenure::v1::{LockMark, LockMode, LockRecord};
 
 use super::claim::QueuePlace;
 use super::keys::{Keys, Owner, Part, part};
-use super::leave::remove_place;
+use super::leave::remove_waiter;
 use super::plan::Plan;
-use super::reading::{Entry, Seen, waiting};
+use super::reading::{QueueEntry, StoredRecord, read_waiters};
 use super::request::exceeds_capacity;
-use super::{TRIES_MAX, crowded};
+use super::{ATTEMPTS_MAX, contention_error};
 use crate::key::{Root, derived_lease};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Fresh, Reads, decode};
 use crate::session;
-use crate::step::{Ran, Step};
+use crate::step::{Step, TxnOutcome};
 use crate::tracking::revocation::remaining_s;
 
 /// Maximum number of lost holders per transaction. Each takes one condition and one change.
@@ -50,9 +50,9 @@ pub(super) async fn reconcile_once<P: Primitives>(
     let mut fresh = Fresh::Any;
     let mut changed = false;
 
-    for _ in 0..TRIES_MAX {
-        let (stored, revision) = Seen::read(primitives, &Keys::new(root, name), fresh).await?;
-        if stored.written == 0 {
+    for _ in 0..ATTEMPTS_MAX {
+        let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), fresh).await?;
+        if stored.mod_revision == 0 {
             return Ok(changed);
         }
         if stored.record.more && evict_oversized(primitives, root, name, 1, unix_ms).await? {
@@ -60,7 +60,8 @@ pub(super) async fn reconcile_once<P: Primitives>(
             continue;
         }
 
-        let step = due(primitives, root, name, unix_ms, stored, Fresh::Since(revision)).await?;
+        let step =
+            plan_due_transition(primitives, root, name, unix_ms, stored, Fresh::Since(revision)).await?;
         if step.changes_nothing() {
             return Ok(changed);
         }
@@ -68,14 +69,14 @@ pub(super) async fn reconcile_once<P: Primitives>(
 
         // The transition may have made another one due.
         fresh = match step.run(primitives).await {
-            Ok(Ran::Done(revision)) => Fresh::Since(revision),
-            Ok(Ran::Overtaken | Ran::Unknown) => Fresh::Now,
+            Ok(TxnOutcome::Committed(revision)) => Fresh::Since(revision),
+            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => Fresh::Now,
             // A waiting session has just ended, and its queue entry with it.
             Err(Failure::LeaseUnknown) => Fresh::Now,
             Err(failure) => return Err(failure),
         };
     }
-    Err(crowded(name))
+    Err(contention_error(name))
 }
 
 /// Removes waiters that want more permits than the lock has, among the first `limit`. Returns
@@ -88,14 +89,14 @@ pub(super) async fn evict_oversized<P: Primitives>(
     unix_ms: i64,
 ) -> Result<bool, Failure> {
     let keys = Keys::new(root, name);
-    let (stored, revision) = Seen::read(primitives, &keys, Fresh::Any).await?;
+    let (stored, revision) = StoredRecord::read(primitives, &keys, Fresh::Any).await?;
 
     let mut evicted = false;
-    for kv in waiting(primitives, &keys, &stored.record.line, limit, Fresh::Since(revision)).await? {
-        let Entry { owner, number, queued, .. } = Entry::of(root, &kv)?;
+    for kv in read_waiters(primitives, &keys, &stored.record.line, limit, Fresh::Since(revision)).await? {
+        let QueueEntry { owner, number, queued, .. } = QueueEntry::decode(root, &kv)?;
         if exceeds_capacity(name, &stored.record, &queued.locks) {
             let waiter = QueuePlace { owner, locks: queued.locks, number, revision };
-            remove_place(primitives, root, &waiter, 0, unix_ms).await?;
+            remove_waiter(primitives, root, &waiter, 0, unix_ms).await?;
             evicted = true;
         }
     }
@@ -104,7 +105,7 @@ pub(super) async fn evict_oversized<P: Primitives>(
 
 /// Returns whether a transition may be due: the holder is gone, the delay is over, or only waiters
 /// are left. Reads at most two keys.
-pub(super) async fn overdue<P: Primitives>(
+pub(super) async fn is_overdue<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
@@ -126,16 +127,16 @@ pub(super) async fn overdue<P: Primitives>(
 
 /// Builds the transaction that removes lost holders, ends or starts a lock delay, and promotes
 /// waiters.
-async fn due<P: Primitives>(
+async fn plan_due_transition<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
     unix_ms: i64,
-    stored: Seen,
+    stored: StoredRecord,
     fresh: Fresh,
 ) -> Result<Step, Failure> {
     let keys = Keys::new(root, name);
-    let lost = lost(primitives, root, name, &stored.record, fresh).await?;
+    let lost = find_lost_holders(primitives, root, name, &stored.record, fresh).await?;
 
     // The longest delay that was not waived applies.
     let mut delay_s = 0;
@@ -147,18 +148,18 @@ async fn due<P: Primitives>(
     }
 
     let mut plan = Plan::new(primitives, root, unix_ms);
-    let record = plan.take_in(name, stored.clone(), fresh).await?.clone();
+    let record = plan.add_lock(name, stored.clone(), fresh).await?.clone();
     if record.delay_lease != 0 && is_delay_over(primitives, &keys, fresh).await? {
-        plan.step().absent(keys.delay());
+        plan.step().require_absent(keys.delay());
         plan.record(name).delay_lease = 0;
     }
     for holder in &lost {
-        plan.step().absent(keys.holder(&holder.owner, holder.mark.upgraded));
-        plan.forget(name, &holder.owner, holder.mode, holder.mark.permits);
+        plan.step().require_absent(keys.holder(&holder.owner, holder.mark.upgraded));
+        plan.remove_holder(name, &holder.owner, holder.mode, holder.mark.permits);
     }
 
     if delay_s > 0 {
-        begin_delay(primitives, &mut plan, name, &keys, delay_s, stored.written).await?;
+        begin_delay(primitives, &mut plan, name, &keys, delay_s, stored.mod_revision).await?;
     }
 
     plan.promote(name).await?;
@@ -208,7 +209,7 @@ async fn is_delay_over<P: Primitives>(
 }
 
 /// Returns the recorded holders that have neither a holder key nor a barrier.
-async fn lost<P: Primitives>(
+async fn find_lost_holders<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
@@ -220,7 +221,7 @@ async fn lost<P: Primitives>(
     }
 
     if let Some(id) = &record.exclusive {
-        if !overdue(primitives, root, name, record, fresh).await? {
+        if !is_overdue(primitives, root, name, record, fresh).await? {
             return Ok(Vec::new());
         }
         let owner = Owner { session: id.session, id: id.owner.clone() };

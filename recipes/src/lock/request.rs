@@ -48,7 +48,7 @@ impl LockRequest {
             return Err(Refusal::new(Reason::Invalid, text));
         }
 
-        self.locks.iter_mut().try_for_each(spec)?;
+        self.locks.iter_mut().try_for_each(normalize_spec)?;
         self.locks.sort_by(|a, b| a.name.cmp(&b.name));
         let names: BTreeSet<&str> = self.locks.iter().map(|spec| &*spec.name).collect();
         if names.len() < self.locks.len() {
@@ -90,7 +90,7 @@ pub fn policy(policy: &LockPolicy) -> Result<(), Refusal> {
 }
 
 /// Validates a lock's mode and permits, and fills in defaults.
-fn spec(spec: &mut LockSpec) -> Result<(), Refusal> {
+fn normalize_spec(spec: &mut LockSpec) -> Result<(), Refusal> {
     check::name("lock", &spec.name)?;
     let Ok(mode) = LockMode::try_from(spec.mode) else {
         return Err(Refusal::new(Reason::Invalid, format!("invalid lock mode {}", spec.mode)));

@@ -10,15 +10,15 @@ use super::inspect::describe_holder;
 use super::keys::{Keys, Owner};
 use super::leave::find_by_token;
 use super::plan::{Grant, Plan};
-use super::reading::Seen;
+use super::reading::StoredRecord;
 use super::reconcile::begin_delay;
-use super::{TRIES_MAX, crowded, reconcile};
+use super::{ATTEMPTS_MAX, contention_error, reconcile};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Fresh, Reads, decode};
 use crate::refusal::Error;
-use crate::step::Ran;
+use crate::step::TxnOutcome;
 use crate::tracking::revocation;
 
 /// An operator's request to break another owner's grant.
@@ -93,13 +93,13 @@ impl<P: Primitives> Call<'_, P> {
         let keys = Keys::new(root, name);
         let mut maybe_committed = false;
 
-        for _ in 0..TRIES_MAX {
-            let (stored, revision) = Seen::read(primitives, &keys, Fresh::Now).await?;
+        for _ in 0..ATTEMPTS_MAX {
+            let (stored, revision) = StoredRecord::read(primitives, &keys, Fresh::Now).await?;
             let fresh = Fresh::Since(revision);
-            let record_revision = stored.written;
+            let record_revision = stored.mod_revision;
             let mut plan = Plan::new(primitives, root, request.unix_ms);
-            plan.take_in(name, stored, fresh).await?;
-            plan.step().unchanged(keys.state(), record_revision);
+            plan.add_lock(name, stored, fresh).await?;
+            plan.step().require_unchanged(keys.state(), record_revision);
 
             let grant = find_by_token(primitives, root, name, token, owner, fresh).await?;
             if let Some(grant) = &grant {
@@ -119,7 +119,7 @@ impl<P: Primitives> Call<'_, P> {
             plan.promote(name).await?;
             let needs_reconcile = plan.record(name).more;
             match plan.finish().run(primitives).await {
-                Ok(Ran::Done(revision)) => {
+                Ok(TxnOutcome::Committed(revision)) => {
                     let tracked = grant.filter(|grant| grant.holding.acquisition_id != 0);
                     if let (Some(grant), Cause::Broken) = (tracked, cause) {
                         revocation::start_timers(primitives, root, grant.owner.session).await?;
@@ -129,13 +129,13 @@ impl<P: Primitives> Call<'_, P> {
                     }
                     return Ok(Some(revision));
                 }
-                Ok(Ran::Unknown) => maybe_committed = true,
+                Ok(TxnOutcome::Unknown) => maybe_committed = true,
                 // An unknown lease is the session of the holder or of a waiter, which has just ended.
-                Ok(Ran::Overtaken) | Err(Failure::LeaseUnknown) => {}
+                Ok(TxnOutcome::Conflict) | Err(Failure::LeaseUnknown) => {}
                 Err(failure) => return Err(failure),
             }
         }
-        Err(crowded(name))
+        Err(contention_error(name))
     }
 
     /// Plans the end of a grant. `record_revision` is the revision of the lock's record.
@@ -194,7 +194,7 @@ impl<P: Primitives> Call<'_, P> {
         }
 
         let owner = Owner { session: holder.session_id, id: holder.owner_id.clone() };
-        plan.forget(self.name, &owner, holder.mode(), holder.permits);
+        plan.remove_holder(self.name, &owner, holder.mode(), holder.permits);
         Ok(())
     }
 }

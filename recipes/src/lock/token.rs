@@ -6,13 +6,13 @@ use tenure_proto::tenure::v1::lock_event::ReleaseRequested;
 
 use super::keys::{Keys, Owner};
 use super::leave::{find, find_by_token};
-use super::reading::Seen;
-use super::{TRIES_MAX, crowded};
+use super::reading::StoredRecord;
+use super::{ATTEMPTS_MAX, contention_error};
 use crate::key::Root;
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::reads::{Fresh, Reads, decode};
 use crate::refusal::Error;
-use crate::step::{Ran, Step};
+use crate::step::{Step, TxnOutcome};
 use crate::tracking;
 
 /// Result of checking a token.
@@ -29,7 +29,7 @@ pub struct Floor<P: Primitives> {
     root: Root,
     name: String,
     changes: Option<P::Changes>,
-    told: i64,
+    last_reported: i64,
 }
 
 /// Returns whether the token belongs to a current holder. Linearizable.
@@ -42,7 +42,7 @@ pub async fn check<P: Primitives>(
 ) -> Result<Checked, Error> {
     crate::check::name("lock", name)?;
 
-    let (floor, revision) = least(primitives, root, name, Fresh::Now).await?;
+    let (floor, revision) = min_valid_token(primitives, root, name, Fresh::Now).await?;
     let current = token >= floor
         && !find(primitives, root, name, owner, Fresh::Since(revision), |held| held.token == token)
             .await?
@@ -68,7 +68,7 @@ pub fn floor<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<F
     let primitives = primitives.clone();
     let root = root.clone();
     let name = name.to_owned();
-    Ok(Floor { primitives, root, name, changes: None, told: 0 })
+    Ok(Floor { primitives, root, name, changes: None, last_reported: 0 })
 }
 
 impl<P: Primitives> Floor<P> {
@@ -85,14 +85,14 @@ impl<P: Primitives> Floor<P> {
                 },
             };
 
-            let (floor, revision) = least(&self.primitives, &self.root, &self.name, fresh).await?;
+            let (floor, revision) = min_valid_token(&self.primitives, &self.root, &self.name, fresh).await?;
             if fresh == Fresh::Now {
                 let state = Keys::new(&self.root, &self.name).state();
                 self.changes = Some(self.primitives.watch(state, Vec::new(), revision + 1).await?);
             }
 
-            if floor > self.told {
-                self.told = floor;
+            if floor > self.last_reported {
+                self.last_reported = floor;
                 return Ok((floor, revision));
             }
         }
@@ -101,14 +101,14 @@ impl<P: Primitives> Floor<P> {
 
 /// Returns the smallest token that is valid or may become valid. Without a holder that is the next
 /// revision.
-async fn least<P: Primitives>(
+async fn min_valid_token<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
     fresh: Fresh,
 ) -> Result<(i64, i64), Failure> {
     let keys = Keys::new(root, name);
-    let (stored, revision) = Seen::read(primitives, &keys, fresh).await?;
+    let (stored, revision) = StoredRecord::read(primitives, &keys, fresh).await?;
 
     let reads = match &stored.record.exclusive {
         Some(id) => {
@@ -139,7 +139,7 @@ pub async fn request_release<P: Primitives>(
     crate::check::note(&request.reason)?;
     crate::check::optional_id("requester", &request.by)?;
 
-    for _ in 0..TRIES_MAX {
+    for _ in 0..ATTEMPTS_MAX {
         let found = find_by_token(primitives, root, name, token, owner, Fresh::Now).await?;
         let Some(held) = found else { return Ok(false) };
         let key = Keys::new(root, name).holder(&held.owner, held.upgraded);
@@ -149,15 +149,15 @@ pub async fn request_release<P: Primitives>(
         let holding = LockHolding { release_requested: Some(request.clone()), ..decode(&kv)? };
         let mut step = Step::default();
         // Fails if the holder converts its grant at the same time.
-        step.unchanged(key.clone(), kv.mod_revision);
+        step.require_unchanged(key.clone(), kv.mod_revision);
         step.rewrite(key, &holding);
         if holding.acquisition_id != 0 {
             tracking::notify(&mut step, root, held.owner.session);
         }
 
-        if let Ran::Done(_) = step.run(primitives).await? {
+        if let TxnOutcome::Committed(_) = step.run(primitives).await? {
             return Ok(true);
         }
     }
-    Err(crowded(name).into())
+    Err(contention_error(name).into())
 }

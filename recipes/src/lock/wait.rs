@@ -4,7 +4,7 @@
 
 use tenure_proto::tenure::v1::{LockGrant, LockQueued};
 
-use super::claim::{Claim, QueuePlace, claim, grants_of};
+use super::claim::{Claim, QueuePlace, grant_messages, read_claim};
 use super::keys::Keys;
 use crate::key::Root;
 use crate::primitives::{Changes, Failure, Primitives};
@@ -31,7 +31,7 @@ pub async fn wait<P: Primitives>(
     root: &Root,
     waiter: &QueuePlace,
 ) -> Result<Waited, Failure> {
-    Ok(watch_place(primitives, root, waiter).await?.outcome)
+    Ok(watch_queue_entry(primitives, root, waiter).await?.outcome)
 }
 
 /// Like [`wait`], but fails if [`super::leave()`] has ended the acquisition.
@@ -40,7 +40,7 @@ pub async fn wait_unless_left<P: Primitives>(
     root: &Root,
     waiter: &QueuePlace,
 ) -> Result<Waited, Error> {
-    let end = watch_place(primitives, root, waiter).await?;
+    let end = watch_queue_entry(primitives, root, waiter).await?;
     if end.leaving {
         return Err(Refusal::acquisition_ended().into());
     }
@@ -53,7 +53,7 @@ struct WaitEnd {
     leaving: bool,
 }
 
-async fn watch_place<P: Primitives>(
+async fn watch_queue_entry<P: Primitives>(
     primitives: &P,
     root: &Root,
     waiter: &QueuePlace,
@@ -75,10 +75,10 @@ async fn watch_place<P: Primitives>(
             Err(failure) => return Err(failure),
         };
 
-        let (claimed, revision) = claim(primitives, root, &waiter.owner, &waiter.locks, fresh).await?;
+        let (claimed, revision) = read_claim(primitives, root, &waiter.owner, &waiter.locks, fresh).await?;
         match claimed {
             Claim::Held(held) => {
-                let grants = grants_of(root, &waiter.locks, &held);
+                let grants = grant_messages(root, &waiter.locks, &held);
                 return Ok(WaitEnd { outcome: Waited::Granted { grants, revision }, leaving });
             }
             Claim::Waiting(current) if current.number == waiter.number => since = revision,

@@ -11,15 +11,15 @@ use crate::primitives::{Changes, Failure, Primitives};
 use crate::refusal::Error;
 
 /// Maximum number of locks per message of the initial state.
-const LOCKS_AT_ONCE: usize = 500;
+const LOCKS_PER_MESSAGE: usize = 500;
 
 pub struct LocksWatch<P: Primitives> {
     primitives: P,
     root: Root,
     range: (Vec<u8>, Vec<u8>),
-    picture: Option<(Overview, P::Changes)>,
+    view: Option<(Overview, P::Changes)>,
     /// Initial state still to be sent, in reverse order.
-    begin: Vec<LockSummary>,
+    initial: Vec<LockSummary>,
     complete: bool,
     reset: bool,
     revision: i64,
@@ -57,8 +57,8 @@ pub fn watch<P: Primitives>(
         primitives,
         root,
         range,
-        picture: None,
-        begin: Vec::new(),
+        view: None,
+        initial: Vec::new(),
         complete: true,
         reset: false,
         revision: 0,
@@ -71,14 +71,14 @@ impl<P: Primitives> LocksWatch<P> {
         loop {
             // Send the initial state first, in batches.
             if !self.complete {
-                let remaining = self.begin.len().saturating_sub(LOCKS_AT_ONCE);
-                let locks = self.begin.split_off(remaining).into_iter().rev().collect();
-                self.complete = self.begin.is_empty();
+                let remaining = self.initial.len().saturating_sub(LOCKS_PER_MESSAGE);
+                let locks = self.initial.split_off(remaining).into_iter().rev().collect();
+                self.complete = self.initial.is_empty();
                 let reset = std::mem::take(&mut self.reset);
                 return Ok(LockUpdate { locks, complete: self.complete, reset, revision: self.revision });
             }
 
-            let Some((overview, changes)) = &mut self.picture else {
+            let Some((overview, changes)) = &mut self.view else {
                 self.start().await?;
                 continue;
             };
@@ -91,7 +91,7 @@ impl<P: Primitives> LocksWatch<P> {
                     }
                 }
                 Err(Failure::Compacted { .. }) => {
-                    self.picture = None;
+                    self.view = None;
                     self.reset = true;
                 }
                 Err(failure) => return Err(failure),
@@ -104,11 +104,11 @@ impl<P: Primitives> LocksWatch<P> {
         let (from, to) = self.range.clone();
         let changes = self.primitives.watch(from, to, revision + 1).await?;
 
-        self.begin = overview.names().map(|name| overview.summary(name)).collect();
-        self.begin.reverse();
+        self.initial = overview.names().map(|name| overview.summary(name)).collect();
+        self.initial.reverse();
         self.complete = false;
         self.revision = revision;
-        self.picture = Some((overview, changes));
+        self.view = Some((overview, changes));
         Ok(())
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Registry;
 use super::keys::{InstanceKey, Keys, ParsedKey, ServiceKey};
-use super::transition::{Transition, read_these};
+use super::transition::{Transition, read_keys};
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
 
@@ -53,24 +53,21 @@ pub fn affected<'a>(
 
     for (key, change) in events {
         match (keys.parse(key), change) {
-            (Some(ParsedKey::One { kind: InstanceKey::Alive, service, .. }), KeyChange::Put) => {
+            (Some(ParsedKey::Instance { kind: InstanceKey::Alive, service, .. }), KeyChange::Put) => {
                 checks.entry(service).or_default().insert(ServiceCheck::Recovered);
             }
-            (Some(ParsedKey::One { kind: InstanceKey::Instance, service, id }), KeyChange::Deleted) => {
+            (Some(ParsedKey::Instance { kind: InstanceKey::Instance, service, id }), KeyChange::Deleted) => {
                 checks.entry(service.clone()).or_default().insert(ServiceCheck::Emptied);
                 removed.insert((service, id));
             }
             (
-                Some(ParsedKey::One { kind: InstanceKey::Alive | InstanceKey::DrainTimer, service, id }),
+                Some(ParsedKey::Instance { kind: InstanceKey::Alive | InstanceKey::DrainTimer, service, id }),
                 KeyChange::Deleted,
             ) => {
                 expired.push((service, id));
             }
-            (
-                Some(ParsedKey::Service { whole: ServiceKey::ProtectionTimer, service }),
-                KeyChange::Deleted,
-            )
-            | (Some(ParsedKey::Service { whole: ServiceKey::Projecting, service }), KeyChange::Put) => {
+            (Some(ParsedKey::Service { kind: ServiceKey::ProtectionTimer, service }), KeyChange::Deleted)
+            | (Some(ParsedKey::Service { kind: ServiceKey::Projecting, service }), KeyChange::Put) => {
                 checks.entry(service).or_default().insert(ServiceCheck::Ended);
             }
             (Some(_), _) | (None, _) => {}
@@ -90,10 +87,10 @@ impl<P: Primitives> Registry<P> {
     pub async fn run_check(&self, service: &str, check: ServiceCheck) -> Result<(), Failure> {
         match check {
             ServiceCheck::Ended => self.reconcile(service).await,
-            ServiceCheck::Emptied => self.forget_if_empty(service).await,
+            ServiceCheck::Emptied => self.remove_if_empty(service).await,
             ServiceCheck::Recovered => {
                 let protection = self.keys.service_key(ServiceKey::Protection, service);
-                match read_these(&self.primitives, [&protection]).await? {
+                match read_keys(&self.primitives, [&protection]).await? {
                     (_, [Some(_)]) => self.reconcile(service).await,
                     (_, [None]) => Ok(()),
                 }
@@ -102,21 +99,21 @@ impl<P: Primitives> Registry<P> {
     }
 
     /// Removes a service without instances and policy from the list of services.
-    pub(super) async fn forget_if_empty(&self, service: &str) -> Result<(), Failure> {
+    pub(super) async fn remove_if_empty(&self, service: &str) -> Result<(), Failure> {
         let policy_key = self.keys.policy(service);
-        let (_, [policy_kv]) = read_these(&self.primitives, [&policy_key]).await?;
+        let (_, [policy_kv]) = read_keys(&self.primitives, [&policy_key]).await?;
 
         if let Some(kv) = policy_kv.filter(|kv| kv.value.is_empty()) {
             let transition = Transition::default()
-                .unchanged(&policy_key, Some(&kv))
-                .none_in(&self.keys.instances(service))
+                .if_unchanged(&policy_key, Some(&kv))
+                .if_empty(&self.keys.instances(service))
                 .delete(&policy_key)
                 .delete(&self.keys.service_key(ServiceKey::Withdrawals, service))
                 .delete(&self.keys.service_key(ServiceKey::Projecting, service))
                 .delete(&self.keys.service_key(ServiceKey::Protection, service))
                 .delete(&self.keys.service_key(ServiceKey::ProtectionTimer, service));
             // Has no effect if an instance has registered since the read.
-            transition.attempt(&self.primitives).await?;
+            transition.commit(&self.primitives).await?;
         }
         Ok(())
     }

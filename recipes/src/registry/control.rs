@@ -12,17 +12,17 @@ use tenure_proto::tenure::v1::{
 use super::instance::{self, StoredInstance};
 use super::keys::{InstanceKey, ServiceKey};
 use super::policy::{self, Policy};
-use super::request::{self, WEIGHT_MAX};
-use super::transition::{Freshness, Transition, read_these};
-use super::{Attempts, Registry, at, drain, projection};
+use super::transition::{Freshness, Transition, read_keys};
+use super::validate::{self, WEIGHT_MAX};
+use super::{Attempts, Registry, drain, projection, response_header};
 use crate::attempt::Attempt;
 use crate::primitives::{Failure, Primitives};
 use crate::refusal::Error;
 
 /// State of one instance at one revision.
-struct Situation {
+struct InstanceState {
     revision: i64,
-    held: StoredInstance,
+    stored: StoredInstance,
     alive: bool,
     policy: Policy,
     /// Written by every operation that takes an instance out, so that two concurrent ones cannot
@@ -32,43 +32,47 @@ struct Situation {
 
 impl<P: Primitives> Registry<P> {
     pub async fn set_instance(&self, request: SetInstanceRequest) -> Result<SetInstanceResponse, Error> {
-        let change = request::set_instance(&request)?;
+        let change = validate::set_instance(&request)?;
 
         let mut attempts = Attempts::default();
         loop {
-            match self.try_set(&request, change).await {
+            match self.try_set_instance(&request, change).await {
                 Ok(Attempt::Done(response)) => return Ok(response),
-                Ok(Attempt::Retry) => attempts.after_race()?,
+                Ok(Attempt::Retry) => attempts.record_conflict()?,
                 // The lease of a lost instance's record has just expired, or the result is unknown.
                 // The next read shows the outcome.
-                Err(failure @ (Failure::LeaseUnknown | Failure::Unknown(_))) => attempts.after(failure)?,
+                Err(failure @ (Failure::LeaseUnknown | Failure::Unknown(_))) => {
+                    attempts.record_failure(failure)?
+                }
                 Err(failure) => return Err(failure.into()),
             }
         }
     }
 
-    async fn try_set(
+    async fn try_set_instance(
         &self,
         request: &SetInstanceRequest,
         change: &Change,
     ) -> Result<Attempt<SetInstanceResponse>, Failure> {
-        let (revision, found) = self.found(&request.service, &request.id).await?;
-        let Some(state) = found else { return Ok(Attempt::Done(reply(revision, Outcome::NotRegistered))) };
-        let Situation { held: stored, alive, .. } = &state;
+        let (revision, found) = self.read_control_state(&request.service, &request.id).await?;
+        let Some(state) = found else {
+            return Ok(Attempt::Done(set_instance_response(revision, Outcome::NotRegistered)));
+        };
+        let InstanceState { held: stored, alive, .. } = &state;
         let current = stored.instance(*alive);
 
         let mut record = stored.record.clone();
-        set(&mut record, change, self.now_unix_ms());
+        apply_change(&mut record, change, self.now_unix_ms());
         if record == stored.record {
             return Ok(Attempt::Done(SetInstanceResponse {
                 instance: Some(current),
-                ..reply(revision, Outcome::Set)
+                ..set_instance_response(revision, Outcome::Set)
             }));
         }
         if request.if_revision != 0 && request.if_revision != stored.kv.mod_revision {
             return Ok(Attempt::Done(SetInstanceResponse {
                 instance: Some(current),
-                ..reply(revision, Outcome::Changed)
+                ..set_instance_response(revision, Outcome::Changed)
             }));
         }
 
@@ -76,9 +80,9 @@ impl<P: Primitives> Registry<P> {
         let withdraws = current.routable && (record.drain.is_some() || record.maintenance);
         let checks_minimum = withdraws && state.policy.min_available > 0 && !request.force;
         if checks_minimum {
-            let routable = self.others_routable(&request.service, &request.id, state.revision).await?;
+            let routable = self.count_other_routable(&request.service, &request.id, state.revision).await?;
             if routable < state.policy.min_available {
-                let refused = reply(revision, Outcome::MinAvailable);
+                let refused = set_instance_response(revision, Outcome::MinAvailable);
                 return Ok(Attempt::Done(SetInstanceResponse {
                     instance: Some(current),
                     routable,
@@ -89,13 +93,13 @@ impl<P: Primitives> Registry<P> {
 
         let instance_key = self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id);
         let mut transition = Transition::default()
-            .unchanged(&instance_key, Some(&stored.kv))
+            .if_unchanged(&instance_key, Some(&stored.kv))
             .put(&instance_key, &record, stored.kv.lease)
             .project(Some(&stored.record), Some(&record));
         if checks_minimum {
             let withdrawals = self.keys.service_key(ServiceKey::Withdrawals, &request.service);
             let withdrawals_kv = state.withdrawals.as_ref();
-            transition = transition.unchanged(&withdrawals, withdrawals_kv).put_empty(&withdrawals, 0);
+            transition = transition.if_unchanged(&withdrawals, withdrawals_kv).put_empty(&withdrawals, 0);
         }
         let (transition, timer) = match change {
             Change::Drain(_) => self.with_drain_timer(transition, request, &record).await?,
@@ -103,12 +107,15 @@ impl<P: Primitives> Registry<P> {
             Change::Maintenance(_) | Change::Weight(_) => (transition, None),
         };
 
-        let Some(revision) = transition.attempt(&self.primitives).await? else {
-            self.give_up(timer).await;
+        let Some(revision) = transition.commit(&self.primitives).await? else {
+            self.discard_lease(timer).await;
             return Ok(Attempt::Retry);
         };
-        let instance = instance::seen(&record, *alive, stored.kv.create_revision, revision);
-        Ok(Attempt::Done(SetInstanceResponse { instance: Some(instance), ..reply(revision, Outcome::Set) }))
+        let instance = instance::from_record(&record, *alive, stored.kv.create_revision, revision);
+        Ok(Attempt::Done(SetInstanceResponse {
+            instance: Some(instance),
+            ..set_instance_response(revision, Outcome::Set)
+        }))
     }
 
     /// Adds a timer for the drain's deadline and returns its lease.
@@ -119,7 +126,7 @@ impl<P: Primitives> Registry<P> {
         record: &InstanceRecord,
     ) -> Result<(Transition, Option<i64>), Failure> {
         let deadline_s = record.drain.as_ref().map_or(0, |drain| drain.deadline_s);
-        let (lease, _) = self.grant(deadline_s).await?;
+        let (lease, _) = self.grant_lease(deadline_s).await?;
         let transition = transition
             .put_empty(&self.keys.instance_key(InstanceKey::Draining, &request.service, &request.id), 0)
             .put_empty(
@@ -129,18 +136,22 @@ impl<P: Primitives> Registry<P> {
         Ok((transition, Some(lease)))
     }
 
-    async fn found(&self, service: &str, id: &str) -> Result<(i64, Option<Situation>), Failure> {
+    async fn read_control_state(
+        &self,
+        service: &str,
+        id: &str,
+    ) -> Result<(i64, Option<InstanceState>), Failure> {
         let keys: [&[u8]; 4] = [
             &self.keys.instance_key(InstanceKey::Instance, service, id),
             &self.keys.instance_key(InstanceKey::Alive, service, id),
             &self.keys.policy(service),
             &self.keys.service_key(ServiceKey::Withdrawals, service),
         ];
-        let (revision, [stored, alive, policy, withdrawals]) = read_these(&self.primitives, keys).await?;
+        let (revision, [stored, alive, policy, withdrawals]) = read_keys(&self.primitives, keys).await?;
 
-        let state = stored.and_then(StoredInstance::decode).map(|stored| Situation {
+        let state = stored.and_then(StoredInstance::decode).map(|stored| InstanceState {
             revision,
-            held: stored,
+            stored,
             alive: alive.is_some(),
             policy: Policy::stored(policy.as_ref()),
             withdrawals,
@@ -148,9 +159,9 @@ impl<P: Primitives> Registry<P> {
         Ok((revision, state))
     }
 
-    async fn others_routable(&self, service: &str, id: &str, revision: i64) -> Result<u32, Failure> {
+    async fn count_other_routable(&self, service: &str, id: &str, revision: i64) -> Result<u32, Failure> {
         let range = self.keys.service(service);
-        let (mirror, _) = self.load(&range, revision, Freshness::Newest).await?;
+        let (mirror, _) = self.load(&range, revision, Freshness::Linearizable).await?;
 
         let is_other = |registration: &tenure_proto::tenure::v1::Registration| registration.id.as_str() != id;
         let others = mirror
@@ -164,15 +175,15 @@ impl<P: Primitives> Registry<P> {
         &self,
         request: SetServicePolicyRequest,
     ) -> Result<SetServicePolicyResponse, Error> {
-        let requested = request::set_policy(&request)?;
-        projection::well_formed(&requested.projections, self.keys.root())?;
+        let requested = validate::set_policy(&request)?;
+        projection::validate(&requested.projections, self.keys.root())?;
 
         let mut attempts = Attempts::default();
         loop {
             match self.try_set_policy(&request, requested).await {
                 Ok(Attempt::Done(response)) => return Ok(response),
-                Ok(Attempt::Retry) => attempts.after_race()?,
-                Err(Error::Failed(failure @ Failure::Unknown(_))) => attempts.after(failure)?,
+                Ok(Attempt::Retry) => attempts.record_conflict()?,
+                Err(Error::Failed(failure @ Failure::Unknown(_))) => attempts.record_failure(failure)?,
                 Err(error) => return Err(error),
             }
         }
@@ -187,16 +198,16 @@ impl<P: Primitives> Registry<P> {
 
         let key = self.keys.policy(&request.service);
         let projecting = self.keys.service_key(ServiceKey::Projecting, &request.service);
-        let (revision, [policy_kv, marker]) = read_these(&self.primitives, [&key, &projecting]).await?;
+        let (revision, [policy_kv, marker]) = read_keys(&self.primitives, [&key, &projecting]).await?;
         let policy_revision = policy_kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let reply = |revision, outcome: Outcome, policy, policy_revision| SetServicePolicyResponse {
-            header: at(revision),
+            header: response_header(revision),
             outcome: outcome.into(),
             policy: Some(policy),
             policy_revision,
         };
 
-        let current = policy::decoded(policy_kv.as_ref());
+        let current = policy::decode(policy_kv.as_ref());
         if policy_kv.is_some() && current == *requested {
             if marker.is_some() {
                 self.reconcile(&request.service).await?;
@@ -209,18 +220,18 @@ impl<P: Primitives> Registry<P> {
 
         // A marker key lets any process finish a change of the projections.
         let mut transition =
-            Transition::default().unchanged(&key, policy_kv.as_ref()).put(&key, requested, 0);
+            Transition::default().if_unchanged(&key, policy_kv.as_ref()).put(&key, requested, 0);
         let projections_changed = requested.projections != current.projections;
         if projections_changed && !requested.projections.is_empty() {
-            let checked_revision = self.clear_of_others(&request.service, &requested.projections).await?;
+            let checked_revision = self.check_no_overlap(&request.service, &requested.projections).await?;
             let Some(checked_revision) = checked_revision else { return Ok(Attempt::Retry) };
-            transition = transition.none_newer_in(&self.keys.policies(""), checked_revision);
+            transition = transition.if_unchanged_since(&self.keys.policies(""), checked_revision);
         }
         if projections_changed {
             transition = transition.put_empty(&projecting, 0);
         }
 
-        let Some(revision) = transition.attempt(&self.primitives).await? else { return Ok(Attempt::Retry) };
+        let Some(revision) = transition.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
         if projections_changed {
             self.reconcile(&request.service).await?;
         }
@@ -232,22 +243,22 @@ impl<P: Primitives> Registry<P> {
         &self,
         request: EndProtectionRequest,
     ) -> Result<EndProtectionResponse, Error> {
-        request::service(&request.service)?;
+        validate::service(&request.service)?;
         let protection = self.keys.service_key(ServiceKey::Protection, &request.service);
         let timer = self.keys.service_key(ServiceKey::ProtectionTimer, &request.service);
 
-        let transition = Transition::default().present(&protection).delete(&timer);
-        let was_active = transition.attempt(&self.primitives).await?.is_some();
+        let transition = Transition::default().if_present(&protection).delete(&timer);
+        let was_active = transition.commit(&self.primitives).await?.is_some();
         self.reconcile(&request.service).await?;
 
-        let (revision, []) = read_these(&self.primitives, []).await?;
-        Ok(EndProtectionResponse { header: at(revision), ended: was_active })
+        let (revision, []) = read_keys(&self.primitives, []).await?;
+        Ok(EndProtectionResponse { header: response_header(revision), ended: was_active })
     }
 }
 
 /// Applies the requested change to the record. A drain that is already in progress keeps its
 /// deadline.
-fn set(record: &mut InstanceRecord, change: &Change, unix_ms: i64) {
+fn apply_change(record: &mut InstanceRecord, change: &Change, unix_ms: i64) {
     match change {
         Change::Drain(requested) => drain::begin(&mut record.drain, requested, unix_ms),
         Change::Undrain(_) => record.drain = None,
@@ -256,6 +267,10 @@ fn set(record: &mut InstanceRecord, change: &Change, unix_ms: i64) {
     }
 }
 
-fn reply(revision: i64, outcome: Outcome) -> SetInstanceResponse {
-    SetInstanceResponse { header: at(revision), outcome: outcome.into(), ..SetInstanceResponse::default() }
+fn set_instance_response(revision: i64, outcome: Outcome) -> SetInstanceResponse {
+    SetInstanceResponse {
+        header: response_header(revision),
+        outcome: outcome.into(),
+        ..SetInstanceResponse::default()
+    }
 }

@@ -26,7 +26,7 @@ struct Streak {
 
 impl Damping {
     /// Counts a report that differs from the stored health. Returns whether to store it.
-    pub fn differs(
+    pub fn record_report(
         &mut self,
         (service, id, incarnation): (&str, &str, i64),
         stored: Health,
@@ -40,7 +40,7 @@ impl Damping {
             _ => policy.down,
         };
         if threshold <= 1 {
-            self.forget(service, id);
+            self.reset(service, id);
             return true;
         }
 
@@ -60,12 +60,12 @@ impl Damping {
         if streak.reports < threshold {
             return false;
         }
-        self.forget(service, id);
+        self.reset(service, id);
         true
     }
 
     /// Discards the count, because the instance is gone or reported the stored health.
-    pub fn forget(&mut self, service: &str, id: &str) {
+    pub fn reset(&mut self, service: &str, id: &str) {
         if !self.streaks.is_empty() {
             self.streaks.remove(&(service.to_owned(), id.to_owned()));
         }
@@ -90,7 +90,7 @@ mod tests {
     const INSTANCE: (&str, &str, i64) = ("web", "1", 1);
 
     fn policy(up: u32, down: u32) -> Policy {
-        Policy::of(&ServicePolicy { up, down, ..ServicePolicy::default() })
+        Policy::from_message(&ServicePolicy { up, down, ..ServicePolicy::default() })
     }
 
     #[test]
@@ -99,8 +99,8 @@ mod tests {
         let policy = policy(1, 2);
 
         for _ in 0..100 {
-            assert!(!damping.differs(INSTANCE, Health::Passing, Health::Critical, &policy));
-            damping.forget("web", "1");
+            assert!(!damping.record_report(INSTANCE, Health::Passing, Health::Critical, &policy));
+            damping.reset("web", "1");
         }
         assert!(damping.streaks.is_empty());
     }
@@ -109,7 +109,7 @@ mod tests {
     fn only_consecutive_equal_reports_count() {
         let mut damping = Damping::default();
         let policy = policy(2, 3);
-        let mut report = |stored, reported| damping.differs(INSTANCE, stored, reported, &policy);
+        let mut report = |stored, reported| damping.record_report(INSTANCE, stored, reported, &policy);
 
         assert!(!report(Health::Passing, Health::Critical));
         assert!(!report(Health::Passing, Health::Critical));
@@ -118,15 +118,15 @@ mod tests {
         assert!(report(Health::Passing, Health::Warning));
         assert!(!report(Health::Warning, Health::Passing));
         assert!(report(Health::Warning, Health::Passing));
-        assert!(!damping.differs(INSTANCE, Health::Passing, Health::Critical, &policy));
-        assert!(!damping.differs(("web", "1", 2), Health::Passing, Health::Critical, &policy));
+        assert!(!damping.record_report(INSTANCE, Health::Passing, Health::Critical, &policy));
+        assert!(!damping.record_report(("web", "1", 2), Health::Passing, Health::Critical, &policy));
     }
 
     #[test]
     fn first_report_after_start_is_stored_immediately() {
         let mut damping = Damping::default();
         let policy = policy(5, 5);
-        assert!(damping.differs(INSTANCE, Health::Starting, Health::Critical, &policy));
+        assert!(damping.record_report(INSTANCE, Health::Starting, Health::Critical, &policy));
     }
 
     #[test]
@@ -136,7 +136,7 @@ mod tests {
 
         for number in 0..STREAKS_MAX + 10 {
             let id = number.to_string();
-            damping.differs(("web", &id, 1), Health::Passing, Health::Critical, &policy);
+            damping.record_report(("web", &id, 1), Health::Passing, Health::Critical, &policy);
         }
         assert_eq!(damping.streaks.len(), STREAKS_MAX);
     }

@@ -8,15 +8,15 @@ use tenure_proto::tenure::v1::{Drain, Tombstone};
 use super::Registry;
 use super::instance::StoredInstance;
 use super::keys::InstanceKey;
-use super::transition::{Transition, read_these};
+use super::transition::{Transition, read_keys};
 use crate::primitives::{Failure, Primitives};
 
 /// Default deadline in seconds.
-const DEADLINE_S: i64 = 300;
+const DEFAULT_DEADLINE_S: i64 = 300;
 
 /// Starts a drain, unless the same one is in progress.
 pub fn begin(drain: &mut Option<Drain>, request: &Drain, unix_ms: i64) {
-    let deadline_s = if request.deadline_s > 0 { request.deadline_s } else { DEADLINE_S };
+    let deadline_s = if request.deadline_s > 0 { request.deadline_s } else { DEFAULT_DEADLINE_S };
     let requested = Drain { deadline_s, over: false, since_unix_ms: 0, ..request.clone() };
     let active = drain.as_ref().map(|drain| Drain { since_unix_ms: 0, ..drain.clone() });
     if active.as_ref() != Some(&requested) {
@@ -38,17 +38,18 @@ impl<P: Primitives> Registry<P> {
         let timer_key = key(InstanceKey::DrainTimer);
         let alive = key(InstanceKey::Alive);
         let draining_key = key(InstanceKey::Draining);
-        let (_, [stored, alive]) = read_these(&self.primitives, [&instance_key, &alive]).await?;
+        let (_, [stored, alive]) = read_keys(&self.primitives, [&instance_key, &alive]).await?;
 
-        let if_expired = |transition: Transition| transition.absent(&timer_key);
+        let if_expired = |transition: Transition| transition.if_absent(&timer_key);
         // Clean up after an instance that is gone, or has returned without the drain.
-        let cleanup =
-            if_expired(Transition::default()).unchanged(&instance_key, stored.as_ref()).delete(&draining_key);
+        let cleanup = if_expired(Transition::default())
+            .if_unchanged(&instance_key, stored.as_ref())
+            .delete(&draining_key);
         let active = stored
             .and_then(StoredInstance::decode)
             .and_then(|stored| Some((stored.record.drain.clone()?, stored)));
         let Some((drain, stored)) = active else {
-            return Ok(cleanup.attempt(&self.primitives).await?.is_some());
+            return Ok(cleanup.commit(&self.primitives).await?.is_some());
         };
 
         let mut record = stored.record.clone();
@@ -56,18 +57,18 @@ impl<P: Primitives> Registry<P> {
             End::Deregister => {
                 let lease = self.lease_for_tombstone(&stored, alive.is_some()).await?;
                 let tombstone = Tombstone { incarnation: stored.incarnation() };
-                if_expired(self.removing(&stored, &tombstone, lease))
+                if_expired(self.remove_transition(&stored, &tombstone, lease))
             }
             end @ (End::StayOut | End::Return) => {
                 record.drain = (end == End::StayOut).then_some(Drain { over: true, ..drain });
                 if_expired(Transition::default())
-                    .unchanged(&instance_key, Some(&stored.kv))
+                    .if_unchanged(&instance_key, Some(&stored.kv))
                     .put(&instance_key, &record, stored.kv.lease)
                     .project(Some(&stored.record), Some(&record))
                     .delete(&draining_key)
             }
         };
 
-        Ok(transition.attempt(&self.primitives).await?.is_some())
+        Ok(transition.commit(&self.primitives).await?.is_some())
     }
 }

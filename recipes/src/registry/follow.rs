@@ -8,14 +8,14 @@ use tenure_proto::tenure::v1::{Instance, InstanceSelector, WatchInstancesRequest
 use super::Registry;
 use super::keys::Range;
 use super::mirror::{Delta, Mirror};
-use super::request;
 use super::selector::selects;
 use super::transition::Freshness;
+use super::validate;
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::refusal::Error;
 
 /// Number of instances per part of a snapshot, each some hundred bytes.
-const PART: usize = 500;
+const INSTANCES_PER_PART: usize = 500;
 
 /// A message to a follower.
 #[derive(Clone, Debug, PartialEq)]
@@ -37,9 +37,9 @@ pub struct Follow<P: Primitives> {
     selector: InstanceSelector,
     state: State<P>,
     /// Everything up to this revision was reported.
-    told: i64,
+    reported_revision: i64,
     /// Message to return once the changes are being watched.
-    owed: Option<Update>,
+    pending: Option<Update>,
 }
 
 enum State<P: Primitives> {
@@ -59,14 +59,14 @@ enum State<P: Primitives> {
 
 impl<P: Primitives> Registry<P> {
     pub fn follow(&self, request: WatchInstancesRequest) -> Result<Follow<P>, Error> {
-        request::watch(&request)?;
+        validate::watch(&request)?;
         Ok(Follow {
             registry: self.clone(),
             range: self.range_of(request.services.as_ref()),
             selector: request.selector.unwrap_or_default(),
             state: State::Begin { after: request.after_revision },
-            told: request.after_revision,
-            owed: None,
+            reported_revision: request.after_revision,
+            pending: None,
         })
     }
 }
@@ -85,20 +85,20 @@ impl<P: Primitives> Follow<P> {
                 }
                 State::Snapshot { parts, .. } => match parts.pop_front() {
                     Some(part) => return Ok(Update::Part(part)),
-                    None => match self.change_over().await {
+                    None => match self.start_watch().await {
                         Err(Failure::Compacted { at }) => return Ok(self.reset(at)),
                         result => result?,
                     },
                 },
                 State::Following { changes, mirror } => {
-                    if let Some(update) = self.owed.take() {
+                    if let Some(update) = self.pending.take() {
                         return Ok(update);
                     }
 
                     match changes.next().await {
                         Ok(change) => {
                             let instance_changes = mirror.apply(&change);
-                            self.told = change.revision;
+                            self.reported_revision = change.revision;
                             let delta = Delta::of(change.revision, instance_changes, &self.selector);
                             if !delta.is_empty() {
                                 return Ok(Update::Delta(delta));
@@ -120,13 +120,13 @@ impl<P: Primitives> Follow<P> {
     /// Returns the revision up to which everything was reported.
     pub fn reported(&self) -> i64 {
         match &self.state {
-            State::Following { changes, .. } => self.told.max(changes.reached()),
-            State::Begin { .. } | State::Snapshot { .. } => self.told,
+            State::Following { changes, .. } => self.reported_revision.max(changes.reached()),
+            State::Begin { .. } | State::Snapshot { .. } => self.reported_revision,
         }
     }
 
     /// Requests progress, which a later [`Follow::reported`] returns even if nothing changes.
-    pub fn ask_told(&mut self) {
+    pub fn request_progress(&mut self) {
         if let State::Following { changes, .. } = &mut self.state {
             changes.ask_reached();
         }
@@ -134,7 +134,7 @@ impl<P: Primitives> Follow<P> {
 
     /// Reads the state to continue from. Returns a message if it is not the follower's state.
     async fn begin(&mut self, after: i64) -> Result<Option<Update>, Failure> {
-        let loaded = self.registry.load(&self.range, after, Freshness::Newest).await;
+        let loaded = self.registry.load(&self.range, after, Freshness::Linearizable).await;
         let (mirror, revision) = match loaded {
             Ok(loaded) => loaded,
             Err(Failure::Compacted { at }) if after != 0 => return Ok(Some(self.reset(at))),
@@ -142,35 +142,35 @@ impl<P: Primitives> Follow<P> {
             Err(Failure::Invalid(_)) if after != 0 => return Ok(Some(self.reset(0))),
             Err(failure) => return Err(failure),
         };
-        self.told = revision;
+        self.reported_revision = revision;
 
         if after != 0 {
-            self.owed.get_or_insert(Update::Resumed(revision));
+            self.pending.get_or_insert(Update::Resumed(revision));
             self.state = State::Snapshot { parts: VecDeque::new(), mirror };
             return Ok(None);
         }
 
-        self.owed = Some(Update::End(revision));
+        self.pending = Some(Update::End(revision));
         let selected: Vec<Instance> =
             mirror.instances().filter(|instance| selects(&self.selector, instance)).collect();
-        let parts = selected.chunks(PART).map(<[Instance]>::to_vec).collect();
+        let parts = selected.chunks(INSTANCES_PER_PART).map(<[Instance]>::to_vec).collect();
         self.state = State::Snapshot { parts, mirror };
         Ok(None)
     }
 
     /// Switches from the snapshot to watching the changes after it.
-    async fn change_over(&mut self) -> Result<(), Failure> {
-        let previous = std::mem::replace(&mut self.state, State::Begin { after: self.told });
+    async fn start_watch(&mut self) -> Result<(), Failure> {
+        let previous = std::mem::replace(&mut self.state, State::Begin { after: self.reported_revision });
         if let State::Snapshot { mirror, .. } = previous {
             let (key, range_end) = self.range.clone();
-            let changes = self.registry.primitives.watch(key, range_end, self.told + 1).await?;
+            let changes = self.registry.primitives.watch(key, range_end, self.reported_revision + 1).await?;
             self.state = State::Following { changes, mirror };
         }
         Ok(())
     }
 
     fn reset(&mut self, at: i64) -> Update {
-        self.owed = None;
+        self.pending = None;
         self.state = State::Begin { after: 0 };
         Update::Reset(at)
     }

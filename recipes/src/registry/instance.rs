@@ -5,7 +5,7 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{Health, Instance, InstanceRecord, Registration};
 
 /// Default weight.
-const WEIGHT: u32 = 100;
+const DEFAULT_WEIGHT: u32 = 100;
 
 /// A stored record with its key's revisions and lease.
 #[derive(Clone, Debug, PartialEq)]
@@ -38,12 +38,17 @@ impl StoredInstance {
 
     /// Converts the record for consumers. `alive`: whether the `alive` key exists.
     pub fn instance(&self, alive: bool) -> Instance {
-        seen(&self.record, alive, self.kv.create_revision, self.kv.mod_revision)
+        from_record(&self.record, alive, self.kv.create_revision, self.kv.mod_revision)
     }
 }
 
 /// Converts a record last written at `mod_revision`.
-pub fn seen(record: &InstanceRecord, alive: bool, create_revision: i64, mod_revision: i64) -> Instance {
+pub fn from_record(
+    record: &InstanceRecord,
+    alive: bool,
+    create_revision: i64,
+    mod_revision: i64,
+) -> Instance {
     let health = if record.lost { Health::Lost } else { record.health() };
     Instance {
         registration: record.registration.clone(),
@@ -71,5 +76,5 @@ pub fn is_routable(record: &InstanceRecord) -> bool {
 /// Returns the operator's override, or the registration's weight.
 pub fn weight(record: &InstanceRecord) -> u32 {
     let registered = record.registration.as_ref().and_then(|registration| registration.weight);
-    record.weight.or(registered).unwrap_or(WEIGHT)
+    record.weight.or(registered).unwrap_or(DEFAULT_WEIGHT)
 }

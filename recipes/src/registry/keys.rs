@@ -85,8 +85,8 @@ impl ServiceKey {
 /// A parsed key below `registry/`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParsedKey {
-    One { service: String, kind: InstanceKey, id: String },
-    Service { service: String, whole: ServiceKey },
+    Instance { service: String, kind: InstanceKey, id: String },
+    Service { service: String, kind: ServiceKey },
 }
 
 #[derive(Clone, Debug)]
@@ -132,7 +132,7 @@ impl Keys {
     }
 
     /// Returns the service whose policy has this key.
-    pub fn policy_of(&self, key: &[u8]) -> Option<String> {
+    pub fn parse_policy_key(&self, key: &[u8]) -> Option<String> {
         match <[String; 2]>::try_from(self.0.segments(key)?) {
             Ok([first, service]) if first == SERVICES => Some(service),
             _ => None,
@@ -156,11 +156,11 @@ impl Keys {
         match id {
             Some(id) => {
                 let kind = InstanceKey::ALL.into_iter().find(|kind| kind.segment() == segment)?;
-                Some(ParsedKey::One { service, kind, id })
+                Some(ParsedKey::Instance { service, kind, id })
             }
             None => {
                 let kind = ServiceKey::ALL.into_iter().find(|kind| kind.segment() == segment)?;
-                Some(ParsedKey::Service { service, whole: kind })
+                Some(ParsedKey::Service { service, kind })
             }
         }
     }
@@ -180,20 +180,17 @@ mod tests {
             for kind in InstanceKey::ALL {
                 let key = keys.instance_key(kind, service, "x/1");
                 assert!(from <= key && key < to);
-                let parsed = ParsedKey::One { service: service.to_owned(), kind, id: "x/1".to_owned() };
+                let parsed = ParsedKey::Instance { service: service.to_owned(), kind, id: "x/1".to_owned() };
                 assert_eq!(keys.parse(&key), Some(parsed));
             }
 
             for kind in ServiceKey::ALL {
                 let key = keys.service_key(kind, service);
                 assert!(from <= key && key < to);
-                assert_eq!(
-                    keys.parse(&key),
-                    Some(ParsedKey::Service { service: service.to_owned(), whole: kind })
-                );
+                assert_eq!(keys.parse(&key), Some(ParsedKey::Service { service: service.to_owned(), kind }));
             }
 
-            assert_eq!(keys.policy_of(&keys.policy(service)).as_deref(), Some(service));
+            assert_eq!(keys.parse_policy_key(&keys.policy(service)).as_deref(), Some(service));
             let prefix: String = service.chars().take(2).collect();
             let (from, to) = keys.services(&prefix);
             assert!((from..to).contains(&keys.service_key(ServiceKey::Protection, service)));

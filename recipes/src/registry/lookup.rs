@@ -11,24 +11,24 @@ use tenure_proto::tenure::v1::{
 use super::keys::Range;
 use super::mirror::Mirror;
 use super::policy;
-use super::request;
 use super::selector::selects;
 use super::transition::Freshness;
-use super::{Attempts, Registry, at};
+use super::validate;
+use super::{Attempts, Registry, response_header};
 use crate::primitives::{Failure, Primitives};
 use crate::refusal::Error;
 
 /// Maximum number of keys per range request.
-const PAGE: i64 = 2_000;
+const KEYS_PER_READ: i64 = 2_000;
 const INSTANCES_MAX: u32 = 10_000;
-const SERVICES: u32 = 100;
+const DEFAULT_SERVICES_LIMIT: u32 = 100;
 
 impl<P: Primitives> Registry<P> {
     /// Returns the selected instances at one revision, in order and in pages.
     pub async fn lookup(&self, request: LookupRequest) -> Result<LookupResponse, Error> {
-        request::lookup(&request)?;
+        validate::lookup(&request)?;
 
-        let freshness = if request.serializable { Freshness::AtHand } else { Freshness::Newest };
+        let freshness = if request.serializable { Freshness::Serializable } else { Freshness::Linearizable };
         let range = self.range_of(request.services.as_ref());
         let after = request.after.unwrap_or_default();
         let (mirror, revision) = self.load(&range, after.revision, freshness).await?;
@@ -38,30 +38,30 @@ impl<P: Primitives> Registry<P> {
         let cursor = (after.service.as_str(), after.id.as_str());
         let mut selected = mirror
             .instances()
-            .filter(|instance| place(instance) > cursor && selects(&selector, instance))
+            .filter(|instance| sort_key(instance) > cursor && selects(&selector, instance))
             .take(limit + 1)
             .collect::<Vec<Instance>>();
 
         let more = selected.len() > limit;
         selected.truncate(limit);
         let next = selected.last().filter(|_| more).map(|last| {
-            let (service, id) = place(last);
+            let (service, id) = sort_key(last);
             InstancePlace { service: service.to_owned(), id: id.to_owned(), revision }
         });
-        Ok(LookupResponse { header: at(revision), instances: selected, next })
+        Ok(LookupResponse { header: response_header(revision), instances: selected, next })
     }
 
     /// Returns all instances of a service that receive traffic, from this member's state.
     pub async fn routable(&self, service: &str) -> Result<Vec<Instance>, Failure> {
-        let (mirror, _) = self.load(&self.keys.service(service), 0, Freshness::AtHand).await?;
+        let (mirror, _) = self.load(&self.keys.service(service), 0, Freshness::Serializable).await?;
         Ok(mirror.instances().filter(|instance| instance.routable).collect())
     }
 
     /// Lists services by name, each with its counts.
     pub async fn list_services(&self, request: ListServicesRequest) -> Result<ListServicesResponse, Error> {
-        request::list_services(&request)?;
+        validate::list_services(&request)?;
 
-        let limit = if request.limit == 0 { SERVICES } else { request.limit };
+        let limit = if request.limit == 0 { DEFAULT_SERVICES_LIMIT } else { request.limit };
         let (mut from, to) = self.keys.policies(&request.prefix);
         if !request.after.is_empty() {
             from = from.max(self.keys.policy(&request.after));
@@ -78,11 +78,11 @@ impl<P: Primitives> Registry<P> {
 
         let mut services = Vec::with_capacity(response.kvs.len());
         for kv in &response.kvs {
-            let Some(name) = self.keys.policy_of(&kv.key) else { continue };
-            let (mirror, _) = self.load(&self.keys.service(&name), revision, Freshness::Newest).await?;
+            let Some(name) = self.keys.parse_policy_key(&kv.key) else { continue };
+            let (mirror, _) = self.load(&self.keys.service(&name), revision, Freshness::Linearizable).await?;
             services.push(service_summary(name, kv, &mirror));
         }
-        Ok(ListServicesResponse { header: at(revision), services, more: response.more })
+        Ok(ListServicesResponse { header: response_header(revision), services, more: response.more })
     }
 
     pub(super) fn range_of(&self, services: Option<&ServiceRange>) -> Range {
@@ -103,11 +103,13 @@ impl<P: Primitives> Registry<P> {
         let mut mirror = Mirror::new(self.keys.clone());
         let mut attempts = Attempts::default();
         loop {
-            let result = self.each(range, revision, freshness, false, |kv| mirror.load(kv)).await;
+            let result = self.scan(range, revision, freshness, false, |kv| mirror.load(kv)).await;
             match result {
                 Ok(revision) => return Ok((mirror, revision)),
                 // The revision was the latest at the start and has been compacted since.
-                Err(failure @ Failure::Compacted { .. }) if revision == 0 => attempts.after(failure)?,
+                Err(failure @ Failure::Compacted { .. }) if revision == 0 => {
+                    attempts.record_failure(failure)?
+                }
                 Err(failure) => return Err(failure),
             }
             mirror = Mirror::new(self.keys.clone());
@@ -116,7 +118,7 @@ impl<P: Primitives> Registry<P> {
 
     /// Passes every key of the range at one revision to the callback, in pages, and returns the
     /// revision.
-    pub(super) async fn each(
+    pub(super) async fn scan(
         &self,
         (from, to): &Range,
         revision: i64,
@@ -126,13 +128,13 @@ impl<P: Primitives> Registry<P> {
     ) -> Result<i64, Failure> {
         let mut from = from.clone();
         let mut revision = revision;
-        let mut serializable = freshness == Freshness::AtHand;
+        let mut serializable = freshness == Freshness::Serializable;
 
         loop {
             let range = RangeRequest {
                 key: from.into(),
                 range_end: to.clone().into(),
-                limit: PAGE,
+                limit: KEYS_PER_READ,
                 revision,
                 keys_only,
                 serializable,
@@ -157,7 +159,7 @@ impl<P: Primitives> Registry<P> {
 }
 
 /// Returns the sort key: service and id.
-fn place(instance: &Instance) -> (&str, &str) {
+fn sort_key(instance: &Instance) -> (&str, &str) {
     instance
         .registration
         .as_ref()
@@ -166,7 +168,7 @@ fn place(instance: &Instance) -> (&str, &str) {
 
 fn service_summary(name: String, policy_kv: &KeyValue, mirror: &Mirror) -> Service {
     let mut service = Service {
-        policy: Some(policy::decoded(Some(policy_kv))),
+        policy: Some(policy::decode(Some(policy_kv))),
         policy_revision: policy_kv.mod_revision,
         protection: mirror.protection(&name).cloned(),
         name,

@@ -16,16 +16,16 @@ pub struct ServiceCounts {
     /// Marked as lost before the current window.
     pub lost_before: usize,
     /// Marked as lost within the window.
-    pub lost_lately: usize,
+    pub recently_lost: usize,
     /// Silent and not marked as lost.
-    pub unheard: usize,
+    pub silent: usize,
 }
 
 /// Returns whether the protection applies, so that no instance may be marked as lost.
-pub fn is_mass(counts: &ServiceCounts, policy: &Policy) -> bool {
-    let lost = (counts.lost_lately + counts.unheard) as u64;
+pub fn is_mass_loss(counts: &ServiceCounts, policy: &Policy) -> bool {
+    let lost = (counts.recently_lost + counts.silent) as u64;
     let total = counts.instances.saturating_sub(counts.lost_before) as u64;
-    counts.unheard > 0
+    counts.silent > 0
         && lost >= u64::from(policy.protect_min)
         && lost * 100 > total * u64::from(policy.max_loss_percent)
 }
@@ -36,31 +36,36 @@ mod tests {
 
     use super::*;
 
-    fn mass(instances: usize, lost_before: usize, recently_lost: usize, silent: usize) -> bool {
-        let counts = ServiceCounts { instances, lost_before, lost_lately: recently_lost, unheard: silent };
-        is_mass(&counts, &Policy::of(&ServicePolicy::default()))
+    fn triggers_protection(
+        instances: usize,
+        lost_before: usize,
+        recently_lost: usize,
+        silent: usize,
+    ) -> bool {
+        let counts = ServiceCounts { instances, lost_before, recently_lost, silent };
+        is_mass_loss(&counts, &Policy::from_message(&ServicePolicy::default()))
     }
 
     #[test]
     fn mass_loss_requires_percentage_and_minimum() {
-        assert!(!mass(10, 0, 0, 4));
-        assert!(mass(10, 0, 0, 5));
-        assert!(mass(10, 0, 4, 1));
-        assert!(!mass(2, 0, 1, 1));
-        assert!(mass(3, 0, 2, 1));
-        assert!(!mass(3, 0, 3, 0));
+        assert!(!triggers_protection(10, 0, 0, 4));
+        assert!(triggers_protection(10, 0, 0, 5));
+        assert!(triggers_protection(10, 0, 4, 1));
+        assert!(!triggers_protection(2, 0, 1, 1));
+        assert!(triggers_protection(3, 0, 2, 1));
+        assert!(!triggers_protection(3, 0, 3, 0));
     }
 
     #[test]
     fn losses_before_the_window_are_ignored() {
-        assert!(!mass(20, 10, 0, 4));
-        assert!(mass(20, 10, 0, 5));
+        assert!(!triggers_protection(20, 10, 0, 4));
+        assert!(triggers_protection(20, 10, 0, 5));
     }
 
     #[test]
     fn protection_is_disabled_above_100_percent() {
-        let counts = ServiceCounts { instances: 10, unheard: 10, ..ServiceCounts::default() };
+        let counts = ServiceCounts { instances: 10, silent: 10, ..ServiceCounts::default() };
         let disabled = ServicePolicy { max_loss_percent: 101, ..ServicePolicy::default() };
-        assert!(!is_mass(&counts, &Policy::of(&disabled)));
+        assert!(!is_mass_loss(&counts, &Policy::from_message(&disabled)));
     }
 }

@@ -25,13 +25,13 @@ pub struct Mirror {
 /// A record and whether its `alive` key exists. Both change independently.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct MirroredInstance {
-    held: Option<StoredInstance>,
+    stored: Option<StoredInstance>,
     alive: bool,
 }
 
 impl MirroredInstance {
     fn instance(&self) -> Option<Instance> {
-        self.held.as_ref().map(|stored| stored.instance(self.alive))
+        self.stored.as_ref().map(|stored| stored.instance(self.alive))
     }
 }
 
@@ -61,7 +61,7 @@ impl Mirror {
         let mut touched: BTreeMap<(String, String), (Option<Instance>, bool)> = BTreeMap::new();
         for event in &change.events {
             let Some(kv) = &event.kv else { continue };
-            if let Some(ParsedKey::One { service, kind, id }) = self.keys.parse(&kv.key) {
+            if let Some(ParsedKey::Instance { service, kind, id }) = self.keys.parse(&kv.key) {
                 let before = || self.instance(&service, &id);
                 let name = (service.clone(), id.clone());
                 let (_, deregistered) = touched.entry(name).or_insert_with(|| (before(), false));
@@ -98,49 +98,49 @@ impl Mirror {
 
     fn put(&mut self, kv: KeyValue) {
         match self.keys.parse(&kv.key) {
-            Some(ParsedKey::One { service, kind: InstanceKey::Instance, id }) => {
-                self.known(service, id).held = StoredInstance::decode(kv);
+            Some(ParsedKey::Instance { service, kind: InstanceKey::Instance, id }) => {
+                self.entry(service, id).stored = StoredInstance::decode(kv);
             }
-            Some(ParsedKey::One { service, kind: InstanceKey::Alive, id }) => {
-                self.known(service, id).alive = true
+            Some(ParsedKey::Instance { service, kind: InstanceKey::Alive, id }) => {
+                self.entry(service, id).alive = true
             }
-            Some(ParsedKey::Service { service, whole: ServiceKey::Protection }) => {
+            Some(ParsedKey::Service { service, kind: ServiceKey::Protection }) => {
                 let protection = Protection::decode(kv.value).unwrap_or_default();
                 self.protections.insert(service, protection);
             }
-            Some(ParsedKey::One { .. } | ParsedKey::Service { .. }) | None => {}
+            Some(ParsedKey::Instance { .. } | ParsedKey::Service { .. }) | None => {}
         }
     }
 
     fn delete(&mut self, key: &[u8]) {
         match self.keys.parse(key) {
-            Some(ParsedKey::One {
+            Some(ParsedKey::Instance {
                 service,
                 kind: kind @ (InstanceKey::Instance | InstanceKey::Alive),
                 id,
             }) => {
-                let entry = self.known(service.clone(), id.clone());
+                let entry = self.entry(service.clone(), id.clone());
                 if kind == InstanceKey::Instance {
-                    entry.held = None;
+                    entry.stored = None;
                 } else {
                     entry.alive = false;
                 }
                 if *entry == MirroredInstance::default() {
-                    self.forget(&service, &id);
+                    self.remove(&service, &id);
                 }
             }
-            Some(ParsedKey::Service { service, whole: ServiceKey::Protection }) => {
+            Some(ParsedKey::Service { service, kind: ServiceKey::Protection }) => {
                 self.protections.remove(&service);
             }
-            Some(ParsedKey::One { .. } | ParsedKey::Service { .. }) | None => {}
+            Some(ParsedKey::Instance { .. } | ParsedKey::Service { .. }) | None => {}
         }
     }
 
-    fn known(&mut self, service: String, id: String) -> &mut MirroredInstance {
+    fn entry(&mut self, service: String, id: String) -> &mut MirroredInstance {
         self.services.entry(service).or_default().entry(id).or_default()
     }
 
-    fn forget(&mut self, service: &str, id: &str) {
+    fn remove(&mut self, service: &str, id: &str) {
         if let Some(instances) = self.services.get_mut(service) {
             instances.remove(id);
             if instances.is_empty() {
@@ -155,7 +155,7 @@ impl Mirror {
 pub struct Delta {
     pub revision: i64,
     /// Changes, keyed by service and id.
-    news: BTreeMap<(String, String), DeltaEntry>,
+    entries: BTreeMap<(String, String), DeltaEntry>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -181,22 +181,22 @@ impl Delta {
             };
             Some(((change.service, change.id), entry))
         });
-        Delta { revision, news: entries.collect() }
+        Delta { revision, entries: entries.collect() }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.news.is_empty()
+        self.entries.is_empty()
     }
 
     /// Merges the changes of a later revision.
     pub fn join(&mut self, later: Delta) {
         self.revision = later.revision;
-        self.news.extend(later.news);
+        self.entries.extend(later.entries);
     }
 
     pub fn into_response(self) -> reply::Delta {
         let mut response = reply::Delta { revision: self.revision, ..reply::Delta::default() };
-        for ((service, id), entry) in self.news {
+        for ((service, id), entry) in self.entries {
             match entry {
                 DeltaEntry::Upsert(instance) => response.upserts.push(*instance),
                 DeltaEntry::Removal(reason) => {

@@ -22,50 +22,50 @@ pub struct Policy {
     pub max_protect_s: i64,
 }
 
-const TTL_S: i64 = 15;
-const UP: u32 = 1;
-const DOWN: u32 = 2;
+const DEFAULT_TTL_S: i64 = 15;
+const DEFAULT_UP: u32 = 1;
+const DEFAULT_DOWN: u32 = 2;
 /// Multiple of the TTL.
-const DEREGISTER_AFTER: i64 = 10;
-const MAX_LOSS_PERCENT: u32 = 40;
-const PROTECT_MIN: u32 = 3;
-const MAX_PROTECT_S: i64 = 600;
+const DEFAULT_DEREGISTER_AFTER_TTLS: i64 = 10;
+const DEFAULT_MAX_LOSS_PERCENT: u32 = 40;
+const DEFAULT_PROTECT_MIN: u32 = 3;
+const DEFAULT_MAX_PROTECT_S: i64 = 600;
 
 const REPORTS_MAX: u32 = 100;
 const DEREGISTER_AFTER_S_MAX: i64 = 30 * 86_400;
 
 impl Policy {
-    pub fn of(policy: &ServicePolicy) -> Policy {
+    pub fn from_message(policy: &ServicePolicy) -> Policy {
         let i64_or = |value: i64, default: i64| if value > 0 { value } else { default };
         let u32_or = |value: u32, default: u32| if value > 0 { value } else { default };
 
-        let ttl_s = i64_or(policy.ttl_s, TTL_S);
+        let ttl_s = i64_or(policy.ttl_s, DEFAULT_TTL_S);
         Policy {
             ttl_s,
-            up: u32_or(policy.up, UP),
-            down: u32_or(policy.down, DOWN),
-            deregister_after_s: i64_or(policy.deregister_after_s, DEREGISTER_AFTER * ttl_s),
+            up: u32_or(policy.up, DEFAULT_UP),
+            down: u32_or(policy.down, DEFAULT_DOWN),
+            deregister_after_s: i64_or(policy.deregister_after_s, DEFAULT_DEREGISTER_AFTER_TTLS * ttl_s),
             min_available: policy.min_available,
-            max_loss_percent: u32_or(policy.max_loss_percent, MAX_LOSS_PERCENT),
-            protect_min: u32_or(policy.protect_min, PROTECT_MIN),
+            max_loss_percent: u32_or(policy.max_loss_percent, DEFAULT_MAX_LOSS_PERCENT),
+            protect_min: u32_or(policy.protect_min, DEFAULT_PROTECT_MIN),
             window_s: i64_or(policy.window_s, ttl_s),
-            max_protect_s: i64_or(policy.max_protect_s, MAX_PROTECT_S),
+            max_protect_s: i64_or(policy.max_protect_s, DEFAULT_MAX_PROTECT_S),
         }
     }
 
     /// Returns the effective policy stored under a policy's key. Without a readable value, all
     /// defaults apply.
     pub fn stored(kv: Option<&KeyValue>) -> Policy {
-        Policy::of(&decoded(kv))
+        Policy::from_message(&decode(kv))
     }
 }
 
 /// Returns the policy as it was set.
-pub fn decoded(kv: Option<&KeyValue>) -> ServicePolicy {
+pub fn decode(kv: Option<&KeyValue>) -> ServicePolicy {
     kv.and_then(|kv| ServicePolicy::decode(kv.value.clone()).ok()).unwrap_or_default()
 }
 
-pub fn well_formed(policy: &ServicePolicy) -> Result<(), Refusal> {
+pub fn validate(policy: &ServicePolicy) -> Result<(), Refusal> {
     let seconds = [
         ("ttl_s", policy.ttl_s, check::TTL_S_MAX),
         ("deregister_after_s", policy.deregister_after_s, DEREGISTER_AFTER_S_MAX),
@@ -86,5 +86,5 @@ pub fn well_formed(policy: &ServicePolicy) -> Result<(), Refusal> {
         }
     }
 
-    policy.check.as_ref().map_or(Ok(()), remote::well_formed)
+    policy.check.as_ref().map_or(Ok(()), remote::validate)
 }

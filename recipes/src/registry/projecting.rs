@@ -9,74 +9,75 @@ use super::instance::StoredInstance;
 use super::keys::{InstanceKey, ServiceKey};
 use super::policy;
 use super::projection::{self, PROJECTIONS_MAX};
-use super::transition::{Freshness, Read, Transition, read, read_these};
+use super::transition::{Freshness, Read, Transition, read, read_keys};
 use crate::primitives::{Failure, Primitives};
 use crate::refusal::{Error, Reason, Refusal};
 
 /// Number of instances per transaction: each is written, loses old keys and gets new ones.
-const AT_ONCE: usize = 120 / (1 + 2 * PROJECTIONS_MAX);
+const INSTANCES_PER_TXN: usize = 120 / (1 + 2 * PROJECTIONS_MAX);
 /// Number of keys per read transaction.
-const READ_AT_ONCE: usize = 100;
+const KEYS_PER_READ: usize = 100;
 
 impl<P: Primitives> Registry<P> {
     /// Updates all instances once, and deletes the marker when all match the policy.
-    pub(super) async fn project(&self, service: &str, marker: &KeyValue) -> Result<(), Failure> {
+    pub(super) async fn apply_projections(&self, service: &str, marker: &KeyValue) -> Result<(), Failure> {
         let policy_key = self.keys.policy(service);
         let marker_key = self.keys.service_key(ServiceKey::Projecting, service);
-        let (_, [policy]) = read_these(&self.primitives, [&policy_key]).await?;
-        let projections = policy::decoded(policy.as_ref()).projections;
+        let (_, [policy]) = read_keys(&self.primitives, [&policy_key]).await?;
+        let projections = policy::decode(policy.as_ref()).projections;
 
         let mut outdated = Vec::new();
         let collect = |kv| {
             outdated
                 .extend(StoredInstance::decode(kv).filter(|stored| stored.record.projections != projections))
         };
-        match self.each(&self.keys.instances(service), 0, Freshness::Newest, false, collect).await {
+        match self.scan(&self.keys.instances(service), 0, Freshness::Linearizable, false, collect).await {
             // The next check starts again.
             Err(Failure::Compacted { .. }) => return Ok(()),
             result => result?,
         };
 
-        let if_policy_unchanged = || Transition::default().unchanged(&policy_key, policy.as_ref());
+        let if_policy_unchanged = || Transition::default().if_unchanged(&policy_key, policy.as_ref());
         let mut all_updated = true;
-        for batch in outdated.chunks(AT_ONCE) {
+        for batch in outdated.chunks(INSTANCES_PER_TXN) {
             let transition = batch.iter().fold(if_policy_unchanged(), |transition, stored| {
                 let registration = stored.registration();
                 let key =
                     self.keys.instance_key(InstanceKey::Instance, &registration.service, &registration.id);
                 let record = InstanceRecord { projections: projections.clone(), ..stored.record.clone() };
                 let transition =
-                    transition.unchanged(&key, Some(&stored.kv)).put(&key, &record, stored.kv.lease);
+                    transition.if_unchanged(&key, Some(&stored.kv)).put(&key, &record, stored.kv.lease);
                 transition.project(Some(&stored.record), Some(&record))
             });
-            all_updated &= transition.attempt(&self.primitives).await?.is_some();
+            all_updated &= transition.commit(&self.primitives).await?.is_some();
         }
 
         if all_updated {
             let remove_marker =
-                if_policy_unchanged().unchanged(&marker_key, Some(marker)).delete(&marker_key);
+                if_policy_unchanged().if_unchanged(&marker_key, Some(marker)).delete(&marker_key);
             // After a conflict the marker remains, and the next check retries.
-            remove_marker.attempt(&self.primitives).await?;
+            remove_marker.commit(&self.primitives).await?;
         }
         Ok(())
     }
 
     /// Returns the revision at which these projections do not overlap with another service's,
     /// including those being removed. `None` if another attempt may succeed.
-    pub(super) async fn clear_of_others(
+    pub(super) async fn check_no_overlap(
         &self,
         service: &str,
         projections: &[Projection],
     ) -> Result<Option<i64>, Error> {
         let mut others = Vec::new();
         let collect = |kv: KeyValue| {
-            let name = self.keys.policy_of(&kv.key).filter(|name| name != service);
-            others.extend(name.map(|name| (name, policy::decoded(Some(&kv)).projections)));
+            let name = self.keys.parse_policy_key(&kv.key).filter(|name| name != service);
+            others.extend(name.map(|name| (name, policy::decode(Some(&kv)).projections)));
         };
-        let revision = match self.each(&self.keys.policies(""), 0, Freshness::Newest, false, collect).await {
-            Err(Failure::Compacted { .. }) => return Ok(None),
-            result => result?,
-        };
+        let revision =
+            match self.scan(&self.keys.policies(""), 0, Freshness::Linearizable, false, collect).await {
+                Err(Failure::Compacted { .. }) => return Ok(None),
+                result => result?,
+            };
 
         for (name, other_projections) in &others {
             let overlaps = |candidate: &&Projection| {
@@ -93,11 +94,11 @@ impl<P: Primitives> Registry<P> {
         }
 
         // A service whose projections are changing may still have keys under its old prefixes.
-        for others in others.chunks(READ_AT_ONCE) {
+        for others in others.chunks(KEYS_PER_READ) {
             let marker_keys =
                 others.iter().map(|(name, _)| self.keys.service_key(ServiceKey::Projecting, name));
             let marker_keys: Vec<Vec<u8>> = marker_keys.collect();
-            let Read { kvs, .. } = read(&self.primitives, &marker_keys, Freshness::Newest).await?;
+            let Read { kvs, .. } = read(&self.primitives, &marker_keys, Freshness::Linearizable).await?;
             let changing = others.iter().zip(kvs).filter(|(_, marker)| marker.is_some());
             let changing: Vec<&str> = changing.map(|((name, _), _)| name.as_str()).collect();
             for name in &changing {

@@ -25,14 +25,14 @@ const TARGET_BYTES_MAX: usize = 256;
 const DOMAIN_BYTES_MAX: usize = 180;
 const LABEL_BYTES_MAX: usize = 63;
 /// Length of the id's part in a label, before the separator and the 16 digits of the checksum.
-const KEPT_BYTES_MAX: usize = LABEL_BYTES_MAX - 17;
-const PATH: &str = "/skydns";
-const TTL_S: i64 = 30;
+const ID_PART_BYTES_MAX: usize = LABEL_BYTES_MAX - 17;
+const DEFAULT_PATH: &str = "/skydns";
+const DEFAULT_TTL_S: i64 = 30;
 /// CoreDNS treats this label in a query as a wildcard.
 const WILDCARD: &str = "any";
 
 /// Returns the keys and values of an instance; none if it is not routable.
-pub fn shown(record: &InstanceRecord) -> BTreeMap<Vec<u8>, String> {
+pub fn projected_keys(record: &InstanceRecord) -> BTreeMap<Vec<u8>, String> {
     let Some(registration) = record.registration.as_ref().filter(|_| instance::is_routable(record)) else {
         return BTreeMap::new();
     };
@@ -47,11 +47,11 @@ pub fn shown(record: &InstanceRecord) -> BTreeMap<Vec<u8>, String> {
         let value = match projection.into.as_ref()? {
             Into::Naming(_) => {
                 escape(&registration.id, &mut key);
-                naming(endpoint)
+                naming_value(endpoint)
             }
             Into::Skydns(config) => {
-                key.extend(label(&registration.id).into_bytes());
-                skydns(endpoint, instance::weight(record), config)
+                key.extend(dns_label(&registration.id).into_bytes());
+                skydns_value(endpoint, instance::weight(record), config)
             }
         };
         Some((key, value))
@@ -64,13 +64,13 @@ impl Transition {
     /// Adds the changes of an instance's projected keys to a transition; `None` stands for a
     /// missing record.
     pub fn project(self, before: Option<&InstanceRecord>, after: Option<&InstanceRecord>) -> Transition {
-        let before = before.map(shown).unwrap_or_default();
-        let after = after.map(shown).unwrap_or_default();
+        let before = before.map(projected_keys).unwrap_or_default();
+        let after = after.map(projected_keys).unwrap_or_default();
 
         let deletes = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key.clone(), None));
         let puts = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
         let puts = puts.map(|(key, value)| (key.clone(), Some(value.clone())));
-        self.show(deletes.chain(puts).collect::<Vec<_>>())
+        self.set_projected(deletes.chain(puts).collect::<Vec<_>>())
     }
 }
 
@@ -79,7 +79,7 @@ pub fn prefix(projection: &Projection) -> Option<Vec<u8>> {
     let prefix = match projection.into.as_ref()? {
         Into::Naming(Naming { target }) => format!("{target}/"),
         Into::Skydns(SkyDns { domain, path, .. }) => {
-            let path = if path.is_empty() { PATH } else { path };
+            let path = if path.is_empty() { DEFAULT_PATH } else { path };
             let labels = domain.rsplit('.').collect::<Vec<_>>().join("/");
             format!("{path}/{labels}/")
         }
@@ -95,7 +95,7 @@ pub fn overlap(left: &Projection, right: &Projection) -> bool {
     }
 }
 
-pub fn well_formed(projections: &[Projection], root: &Root) -> Result<(), Refusal> {
+pub fn validate(projections: &[Projection], root: &Root) -> Result<(), Refusal> {
     if projections.len() > PROJECTIONS_MAX {
         let count = projections.len();
         return Err(invalid(format!("at most {PROJECTIONS_MAX} projections are allowed, got {count}")));
@@ -103,8 +103,8 @@ pub fn well_formed(projections: &[Projection], root: &Root) -> Result<(), Refusa
 
     for (index, projection) in projections.iter().enumerate() {
         match &projection.into {
-            Some(Into::Naming(config)) => well_formed_naming(config)?,
-            Some(Into::Skydns(config)) => well_formed_skydns(config)?,
+            Some(Into::Naming(config)) => validate_naming(config)?,
+            Some(Into::Skydns(config)) => validate_skydns(config)?,
             None => return Err(invalid("projection has no type; set `naming` or `skydns`")),
         }
         if projection.endpoint.len() > TARGET_BYTES_MAX {
@@ -130,7 +130,7 @@ pub fn well_formed(projections: &[Projection], root: &Root) -> Result<(), Refusa
     Ok(())
 }
 
-fn well_formed_naming(Naming { target }: &Naming) -> Result<(), Refusal> {
+fn validate_naming(Naming { target }: &Naming) -> Result<(), Refusal> {
     let is_bounded = (1..=TARGET_BYTES_MAX).contains(&target.len());
     if is_bounded && !target.ends_with('/') && !target.bytes().any(|byte| byte.is_ascii_control()) {
         return Ok(());
@@ -141,7 +141,7 @@ fn well_formed_naming(Naming { target }: &Naming) -> Result<(), Refusal> {
     )))
 }
 
-fn well_formed_skydns(SkyDns { domain, path, ttl_s }: &SkyDns) -> Result<(), Refusal> {
+fn validate_skydns(SkyDns { domain, path, ttl_s }: &SkyDns) -> Result<(), Refusal> {
     let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     let is_label = |label: &str| {
         (1..=LABEL_BYTES_MAX).contains(&label.len())
@@ -169,46 +169,48 @@ fn is_host(host: &str) -> bool {
 }
 
 /// The optional metadata is left out: grpc-go compares it with `==`, which panics for most types.
-fn naming(Endpoint { host, port, .. }: &Endpoint) -> String {
+fn naming_value(Endpoint { host, port, .. }: &Endpoint) -> String {
     let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };
     format!(r#"{{"Op":0,"Addr":"{host}:{port}"}}"#)
 }
 
 /// CoreDNS reads a weight of 0 as none, which means 100.
-fn skydns(Endpoint { host, port, .. }: &Endpoint, weight: u32, config: &SkyDns) -> String {
+fn skydns_value(Endpoint { host, port, .. }: &Endpoint, weight: u32, config: &SkyDns) -> String {
     let weight = weight.max(1);
-    let ttl_s = if config.ttl_s > 0 { config.ttl_s } else { TTL_S };
+    let ttl_s = if config.ttl_s > 0 { config.ttl_s } else { DEFAULT_TTL_S };
     format!(r#"{{"host":"{host}","port":{port},"weight":{weight},"ttl":{ttl_s}}}"#)
 }
 
 /// Returns the id if it is a valid label and cannot be confused with a generated one. Otherwise
 /// returns its valid part with a checksum of the whole id.
-fn label(id: &str) -> String {
+fn dns_label(id: &str) -> String {
     let is_allowed = |letter: &char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || *letter == '-';
     let is_label = (1..=LABEL_BYTES_MAX).contains(&id.len())
         && id.chars().all(|letter| is_allowed(&letter))
         && !id.starts_with('-')
         && !id.ends_with('-');
-    if is_label && id != WILDCARD && !ends_in_sum(id) {
+    if is_label && id != WILDCARD && !ends_with_checksum(id) {
         return id.to_owned();
     }
 
     let letters = id.chars().map(|letter| letter.to_ascii_lowercase());
-    let sanitized: String =
-        letters.map(|letter| if is_allowed(&letter) { letter } else { '-' }).take(KEPT_BYTES_MAX).collect();
+    let sanitized: String = letters
+        .map(|letter| if is_allowed(&letter) { letter } else { '-' })
+        .take(ID_PART_BYTES_MAX)
+        .collect();
     match sanitized.trim_matches('-') {
-        "" => format!("i-{:016x}", sum(id)),
-        sanitized => format!("{sanitized}-{:016x}", sum(id)),
+        "" => format!("i-{:016x}", checksum(id)),
+        sanitized => format!("{sanitized}-{:016x}", checksum(id)),
     }
 }
 
-fn ends_in_sum(label: &str) -> bool {
+fn ends_with_checksum(label: &str) -> bool {
     let end = label.rsplit_once('-').map(|(_, end)| end);
     end.is_some_and(|end| end.len() == 16 && end.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 /// FNV-1a, 64 bits. A deliberate collision only makes two instances of one service share a key.
-fn sum(id: &str) -> u64 {
+fn checksum(id: &str) -> u64 {
     id.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
     })
@@ -226,17 +228,17 @@ mod tests {
 
     use super::*;
 
-    fn into_naming(target: &str) -> Projection {
+    fn naming_projection(target: &str) -> Projection {
         Projection { into: Some(Into::Naming(Naming { target: target.to_owned() })), endpoint: String::new() }
     }
 
-    fn into_skydns(domain: &str, path: &str) -> Projection {
+    fn skydns_projection(domain: &str, path: &str) -> Projection {
         let domain = domain.to_owned();
         let path = path.to_owned();
         Projection { into: Some(Into::Skydns(SkyDns { domain, path, ttl_s: 0 })), endpoint: String::new() }
     }
 
-    fn shows(projection: Projection, id: &str, host: &str) -> Vec<(String, String)> {
+    fn project_instance(projection: Projection, id: &str, host: &str) -> Vec<(String, String)> {
         let endpoint = |name: &str, port| Endpoint {
             name: name.to_owned(),
             host: host.to_owned(),
@@ -255,7 +257,10 @@ mod tests {
             ..InstanceRecord::default()
         };
 
-        shown(&record).into_iter().map(|(key, value)| (String::from_utf8(key).unwrap(), value)).collect()
+        projected_keys(&record)
+            .into_iter()
+            .map(|(key, value)| (String::from_utf8(key).unwrap(), value))
+            .collect()
     }
 
     fn pair(key: &str, value: &str) -> Vec<(String, String)> {
@@ -264,35 +269,38 @@ mod tests {
 
     #[test]
     fn projections_use_naming_and_skydns_formats() {
-        let found = shows(into_naming("services/web"), "10.0.0.1:80/a", "10.0.0.1");
+        let found = project_instance(naming_projection("services/web"), "10.0.0.1:80/a", "10.0.0.1");
         assert_eq!(found, pair("services/web/10.0.0.1:80%2Fa", r#"{"Op":0,"Addr":"10.0.0.1:80"}"#));
 
-        let grpc = Projection { endpoint: "grpc".to_owned(), ..into_naming("web") };
-        assert_eq!(shows(grpc, "a", "fd00::1"), pair("web/a", r#"{"Op":0,"Addr":"[fd00::1]:90"}"#));
+        let grpc = Projection { endpoint: "grpc".to_owned(), ..naming_projection("web") };
+        assert_eq!(
+            project_instance(grpc, "a", "fd00::1"),
+            pair("web/a", r#"{"Op":0,"Addr":"[fd00::1]:90"}"#)
+        );
 
-        let found = shows(into_skydns("web.services.local", ""), "a-1", "10.0.0.1");
+        let found = project_instance(skydns_projection("web.services.local", ""), "a-1", "10.0.0.1");
         let value = r#"{"host":"10.0.0.1","port":80,"weight":100,"ttl":30}"#;
         assert_eq!(found, pair("/skydns/local/services/web/a-1", value));
     }
 
     #[test]
     fn projection_omits_missing_endpoints_and_invalid_hosts() {
-        let other = Projection { endpoint: "metrics".to_owned(), ..into_naming("web") };
-        assert_eq!(shows(other, "a", "10.0.0.1"), []);
+        let other = Projection { endpoint: "metrics".to_owned(), ..naming_projection("web") };
+        assert_eq!(project_instance(other, "a", "10.0.0.1"), []);
         for host in ["a\"b", "a b", "ä", "[::1]"] {
-            assert_eq!(shows(into_naming("web"), "a", host), [], "{host}");
+            assert_eq!(project_instance(naming_projection("web"), "a", host), [], "{host}");
         }
     }
 
     #[test]
     fn ids_map_to_distinct_valid_dns_labels() {
         let long = "x".repeat(128);
-        let generated = label("Web-1");
+        let generated = dns_label("Web-1");
         let ids = [
             "web-1", "Web-1", "WEB-1", "web.1", "web/1", "-web-1", "any", "i", "ä", "ö", "-", &long,
             &generated,
         ];
-        let labels: std::collections::BTreeSet<String> = ids.iter().map(|id| label(id)).collect();
+        let labels: std::collections::BTreeSet<String> = ids.iter().map(|id| dns_label(id)).collect();
 
         assert_eq!(labels.len(), ids.len(), "{labels:?}");
         assert!(labels.contains("web-1") && !labels.contains("any"));
@@ -305,32 +313,32 @@ mod tests {
     #[test]
     fn validation_rejects_malformed_and_overlapping_prefixes() {
         let root = Root::server();
-        let refused = |projections: &[Projection]| well_formed(projections, &root).is_err();
+        let refused = |projections: &[Projection]| validate(projections, &root).is_err();
 
         for target in ["", "a/", "/_tenure", "/_tenure/registry/web/instance", "a\n", &"x".repeat(257)] {
-            assert!(refused(&[into_naming(target)]), "{target:?}");
+            assert!(refused(&[naming_projection(target)]), "{target:?}");
         }
         for domain in ["", ".", "a..b", "A.local", "a.any.local", "a b", &"a.".repeat(100)] {
-            assert!(refused(&[into_skydns(domain, "")]), "{domain:?}");
+            assert!(refused(&[skydns_projection(domain, "")]), "{domain:?}");
         }
         for path in ["skydns", "/", "/a/b", "/_tenure", "/a b"] {
-            assert!(refused(&[into_skydns("web.local", path)]), "{path:?}");
+            assert!(refused(&[skydns_projection("web.local", path)]), "{path:?}");
         }
 
-        let outer = into_skydns("local", "");
-        let inner = into_skydns("web.local", "");
+        let outer = skydns_projection("local", "");
+        let inner = skydns_projection("web.local", "");
         assert!(overlap(&outer, &inner) && refused(&[outer.clone(), inner.clone()]));
-        assert!(overlap(&into_naming("/skydns/local"), &inner));
-        assert!(!overlap(&into_naming("web"), &into_naming("web2")));
+        assert!(overlap(&naming_projection("/skydns/local"), &inner));
+        assert!(!overlap(&naming_projection("web"), &naming_projection("web2")));
 
         let valid = [
-            into_naming("_tenure/web"),
-            into_naming("services/web"),
-            into_skydns("web.local", "/dns"),
+            naming_projection("_tenure/web"),
+            naming_projection("services/web"),
+            skydns_projection("web.local", "/dns"),
             inner,
         ];
         assert!(!refused(&valid));
-        assert!(refused(&[&valid[..], &[into_naming("fifth")]].concat()));
+        assert!(refused(&[&valid[..], &[naming_projection("fifth")]].concat()));
         assert!(refused(&[Projection::default()]));
     }
 }

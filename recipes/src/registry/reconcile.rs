@@ -6,20 +6,20 @@ use tenure_proto::tenure::v1::{InstanceRecord, Protection};
 
 use super::instance::StoredInstance;
 use super::keys::{InstanceKey, ServiceKey};
-use super::loss::{ServiceCounts, is_mass};
+use super::loss::{ServiceCounts, is_mass_loss};
 use super::policy::Policy;
 use super::projection::PROJECTIONS_MAX;
 use super::survey::Survey;
-use super::transition::{Freshness, Read, Transition, read, read_these};
-use super::{ATTEMPTS, Registry};
+use super::transition::{Freshness, Read, Transition, read, read_keys};
+use super::{ATTEMPTS_MAX, Registry};
 use crate::primitives::{Failure, Primitives};
 
 /// Number of instances per transaction: each needs two compares, two writes and one write per
 /// projection, and etcd allows 128 operations.
-const AT_ONCE: usize = 120 / (2 + PROJECTIONS_MAX);
+const INSTANCES_PER_TXN: usize = 120 / (2 + PROJECTIONS_MAX);
 
 /// Number of instances per lease that removes them, to limit the size of one revision.
-const ONE_LEASE: usize = 15 * AT_ONCE;
+const INSTANCES_PER_LEASE: usize = 15 * INSTANCES_PER_TXN;
 
 /// Change to make to silent instances.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -27,22 +27,22 @@ enum Rewrite {
     /// Mark as lost, and remember it for a window.
     Lost,
     /// Mark as lost at the end of the protection.
-    GivenUp,
+    LostAfterProtection,
     /// Restore: too many were lost at once.
-    TakenBack,
+    Restore,
 }
 
 /// Leases for how long lost instances stay, and count as recently lost.
 #[derive(Clone, Copy, Default)]
 struct Leases {
-    stay: i64,
+    retention: i64,
     window: i64,
 }
 
 impl<P: Primitives> Registry<P> {
     /// Completes transitions at one service until none is due.
     pub async fn reconcile(&self, service: &str) -> Result<(), Failure> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
             match self.reconcile_once(service).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
@@ -60,8 +60,9 @@ impl<P: Primitives> Registry<P> {
     pub async fn reconcile_all(&self) -> Result<(), Failure> {
         let mut services = Vec::new();
         let policies = self.keys.policies("");
-        let collect = |kv: tenure_proto::mvccpb::KeyValue| services.extend(self.keys.policy_of(&kv.key));
-        self.each(&policies, 0, Freshness::Newest, true, collect).await?;
+        let collect =
+            |kv: tenure_proto::mvccpb::KeyValue| services.extend(self.keys.parse_policy_key(&kv.key));
+        self.scan(&policies, 0, Freshness::Linearizable, true, collect).await?;
 
         for service in services {
             self.reconcile(&service).await?;
@@ -83,26 +84,26 @@ impl<P: Primitives> Registry<P> {
         }
 
         if let Some(marker) = &survey.projecting {
-            self.project(service, marker).await?;
+            self.apply_projections(service, marker).await?;
             return Ok(true);
         }
 
-        let silent = survey.unheard();
+        let silent = survey.silent();
         if survey.protection.is_some() {
             return self.reconcile_protected(service, &survey, silent).await;
         }
         if survey.is_empty() {
-            self.forget_if_empty(service).await?;
+            self.remove_if_empty(service).await?;
         }
         if silent.is_empty() {
             return Ok(false);
         }
 
-        let (_, [policy]) = read_these(&self.primitives, [&self.keys.policy(service)]).await?;
+        let (_, [policy]) = read_keys(&self.primitives, [&self.keys.policy(service)]).await?;
         let policy = Policy::stored(policy.as_ref());
-        let counts = survey.standing();
-        if is_mass(&counts, &policy) {
-            self.protect(service, &counts, &policy).await?;
+        let counts = survey.counts();
+        if is_mass_loss(&counts, &policy) {
+            self.start_protection(service, &counts, &policy).await?;
         } else {
             self.rewrite(service, &silent, Rewrite::Lost, &policy).await?;
         }
@@ -115,13 +116,13 @@ impl<P: Primitives> Registry<P> {
         survey: &Survey,
         silent: Vec<String>,
     ) -> Result<bool, Failure> {
-        let (_, [policy]) = read_these(&self.primitives, [&self.keys.policy(service)]).await?;
+        let (_, [policy]) = read_keys(&self.primitives, [&self.keys.policy(service)]).await?;
         let policy = Policy::stored(policy.as_ref());
 
         // While the timer runs, recent losses are undone and silent instances stay.
-        let recently_lost = survey.lost_lately();
+        let recently_lost = survey.recently_lost();
         if survey.protection_timer && !recently_lost.is_empty() {
-            self.rewrite(service, &recently_lost, Rewrite::TakenBack, &policy).await?;
+            self.rewrite(service, &recently_lost, Rewrite::Restore, &policy).await?;
             return Ok(true);
         }
         if survey.protection_timer && !silent.is_empty() {
@@ -130,33 +131,38 @@ impl<P: Primitives> Registry<P> {
 
         // The timer has expired, so instances that are still silent are lost.
         if !silent.is_empty() {
-            self.rewrite(service, &silent, Rewrite::GivenUp, &policy).await?;
+            self.rewrite(service, &silent, Rewrite::LostAfterProtection, &policy).await?;
             return Ok(true);
         }
 
         let protection = self.keys.service_key(ServiceKey::Protection, service);
         let transition = Transition::default()
-            .unchanged(&protection, survey.protection.as_ref())
+            .if_unchanged(&protection, survey.protection.as_ref())
             .delete(&protection)
             .delete(&self.keys.service_key(ServiceKey::ProtectionTimer, service));
-        transition.attempt(&self.primitives).await?;
+        transition.commit(&self.primitives).await?;
         Ok(true)
     }
 
-    async fn protect(&self, service: &str, counts: &ServiceCounts, policy: &Policy) -> Result<(), Failure> {
-        let (lease, _) = self.grant(policy.max_protect_s).await?;
+    async fn start_protection(
+        &self,
+        service: &str,
+        counts: &ServiceCounts,
+        policy: &Policy,
+    ) -> Result<(), Failure> {
+        let (lease, _) = self.grant_lease(policy.max_protect_s).await?;
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let value = Protection {
-            lost: count(counts.lost_lately + counts.unheard),
+            lost: count(counts.recently_lost + counts.silent),
             instances: count(counts.instances - counts.lost_before),
             since_unix_ms: self.now_unix_ms(),
         };
 
         let protection = self.keys.service_key(ServiceKey::Protection, service);
         let timer = self.keys.service_key(ServiceKey::ProtectionTimer, service);
-        let transition = Transition::default().absent(&protection).put(&protection, &value, 0);
-        let committed = transition.put_empty(&timer, lease).attempt(&self.primitives).await?;
-        self.give_up(committed.is_none().then_some(lease)).await;
+        let transition = Transition::default().if_absent(&protection).put(&protection, &value, 0);
+        let committed = transition.put_empty(&timer, lease).commit(&self.primitives).await?;
+        self.discard_lease(committed.is_none().then_some(lease)).await;
         Ok(())
     }
 
@@ -169,26 +175,26 @@ impl<P: Primitives> Registry<P> {
         action: Rewrite,
         policy: &Policy,
     ) -> Result<(), Failure> {
-        for ids in ids.chunks(ONE_LEASE) {
+        for ids in ids.chunks(INSTANCES_PER_LEASE) {
             let leases = match action {
                 Rewrite::Lost => {
-                    let (retention, _) = self.grant(policy.deregister_after_s).await?;
-                    Leases { stay: retention, window: self.grant(policy.window_s).await?.0 }
+                    let (retention, _) = self.grant_lease(policy.deregister_after_s).await?;
+                    Leases { retention, window: self.grant_lease(policy.window_s).await?.0 }
                 }
-                Rewrite::GivenUp => {
-                    Leases { stay: self.grant(policy.deregister_after_s).await?.0, window: 0 }
+                Rewrite::LostAfterProtection => {
+                    Leases { retention: self.grant_lease(policy.deregister_after_s).await?.0, window: 0 }
                 }
-                Rewrite::TakenBack => Leases::default(),
+                Rewrite::Restore => Leases::default(),
             };
 
-            for ids in ids.chunks(AT_ONCE) {
-                self.rewrite_some(service, ids, action, leases).await?;
+            for ids in ids.chunks(INSTANCES_PER_TXN) {
+                self.rewrite_batch(service, ids, action, leases).await?;
             }
         }
         Ok(())
     }
 
-    async fn rewrite_some(
+    async fn rewrite_batch(
         &self,
         service: &str,
         ids: &[String],
@@ -197,22 +203,22 @@ impl<P: Primitives> Registry<P> {
     ) -> Result<(), Failure> {
         let keys: Vec<Vec<u8>> =
             ids.iter().map(|id| self.keys.instance_key(InstanceKey::Instance, service, id)).collect();
-        let Read { kvs, .. } = read(&self.primitives, &keys, Freshness::Newest).await?;
+        let Read { kvs, .. } = read(&self.primitives, &keys, Freshness::Linearizable).await?;
 
         let protection = self.keys.service_key(ServiceKey::Protection, service);
         let base = match action {
-            Rewrite::Lost => Transition::default().absent(&protection),
-            Rewrite::GivenUp | Rewrite::TakenBack => Transition::default().present(&protection),
+            Rewrite::Lost => Transition::default().if_absent(&protection),
+            Rewrite::LostAfterProtection | Rewrite::Restore => Transition::default().if_present(&protection),
         };
         let stored = kvs.into_iter().flatten().filter_map(StoredInstance::decode);
         let transition =
-            stored.fold(base, |transition, stored| self.rewriting(transition, &stored, action, leases));
+            stored.fold(base, |transition, stored| self.add_rewrite(transition, &stored, action, leases));
 
-        transition.attempt(&self.primitives).await?;
+        transition.commit(&self.primitives).await?;
         Ok(())
     }
 
-    fn rewriting(
+    fn add_rewrite(
         &self,
         transition: Transition,
         stored: &StoredInstance,
@@ -226,20 +232,20 @@ impl<P: Primitives> Registry<P> {
         let loss_key = key(InstanceKey::Loss);
 
         let record = InstanceRecord {
-            lost: action != Rewrite::TakenBack,
+            lost: action != Rewrite::Restore,
             health_since_unix_ms: self.now_unix_ms(),
             ..stored.record.clone()
         };
         let transition = transition
-            .unchanged(&instance_key, Some(&stored.kv))
-            .absent(&alive_key)
-            .put(&instance_key, &record, leases.stay)
+            .if_unchanged(&instance_key, Some(&stored.kv))
+            .if_absent(&alive_key)
+            .put(&instance_key, &record, leases.retention)
             .project(Some(&stored.record), Some(&record));
 
         match action {
             Rewrite::Lost => transition.put_empty(&loss_key, leases.window),
-            Rewrite::GivenUp => transition,
-            Rewrite::TakenBack => transition.delete(&loss_key),
+            Rewrite::LostAfterProtection => transition,
+            Rewrite::Restore => transition.delete(&loss_key),
         }
     }
 }

@@ -12,17 +12,17 @@ use super::instance::{self, StoredInstance};
 use super::keys::InstanceKey;
 use super::policy::{self, Policy};
 use super::remote;
-use super::request;
-use super::transition::{Transition, read_these};
-use super::{Attempts, Registry, at};
+use super::transition::{Transition, read_keys};
+use super::validate;
+use super::{Attempts, Registry, response_header};
 use crate::attempt::Attempt;
 use crate::primitives::{Failure, Primitives};
 use crate::refusal::{Error, Reason, Refusal};
 
 /// State of one instance at one revision.
-struct Situation {
+struct InstanceState {
     revision: i64,
-    held: Option<StoredInstance>,
+    stored: Option<StoredInstance>,
     alive: Option<KeyValue>,
     tombstone: Option<KeyValue>,
     policy: Option<KeyValue>,
@@ -30,23 +30,23 @@ struct Situation {
 
 /// Decision about a registration.
 enum Verdict {
-    Answer(Outcome),
+    Respond(Outcome),
     /// Write the record, with the existing `alive` key or a new one.
     Write {
-        keeps_life: bool,
+        keeps_lease: bool,
     },
 }
 
 impl<P: Primitives> Registry<P> {
     pub async fn register(&self, request: RegisterRequest) -> Result<RegisterResponse, Error> {
-        let registration = request::register(&request)?;
+        let registration = validate::register(&request)?;
 
         let mut spare_lease = None;
         let mut attempts = Attempts::default();
         let response = loop {
             match self.try_register(&request, registration, &mut spare_lease).await {
                 Ok(Attempt::Done(response)) => break Ok(response),
-                Ok(Attempt::Retry) => attempts.after_race()?,
+                Ok(Attempt::Retry) => attempts.record_conflict()?,
                 Err(Error::Failed(Failure::LeaseUnknown)) if registration.session != 0 => {
                     break Err(Refusal::session_gone(registration.session).into());
                 }
@@ -54,13 +54,13 @@ impl<P: Primitives> Registry<P> {
                 // shows the outcome.
                 Err(Error::Failed(failure @ (Failure::LeaseUnknown | Failure::Unknown(_)))) => {
                     spare_lease = None;
-                    attempts.after(failure)?;
+                    attempts.record_failure(failure)?;
                 }
                 Err(error) => break Err(error),
             }
         };
 
-        self.give_up(spare_lease.map(|(lease, _)| lease)).await;
+        self.discard_lease(spare_lease.map(|(lease, _)| lease)).await;
         response
     }
 
@@ -72,8 +72,8 @@ impl<P: Primitives> Registry<P> {
         registration: &Registration,
         spare_lease: &mut Option<(i64, i64)>,
     ) -> Result<Attempt<RegisterResponse>, Error> {
-        let state = self.situation(&registration.service, &registration.id).await?;
-        let check = policy::decoded(state.policy.as_ref()).check;
+        let state = self.read_instance_state(&registration.service, &registration.id).await?;
+        let check = policy::decode(state.policy.as_ref()).check;
         if registration.remote && check.is_none() {
             let text = format!(
                 "service {0} has no health check for remote instances; configure one, for example with \
@@ -85,7 +85,7 @@ impl<P: Primitives> Registry<P> {
 
         let policy = Policy::stored(state.policy.as_ref());
         let keeps_lease = match decide(&state, request, registration, &policy) {
-            Verdict::Answer(outcome) => return Ok(self.answered(&state, outcome).await?),
+            Verdict::Respond(outcome) => return Ok(self.respond_without_write(&state, outcome).await?),
             Verdict::Write { keeps_life: keeps_lease } => keeps_lease,
         };
 
@@ -94,45 +94,45 @@ impl<P: Primitives> Registry<P> {
         if let Some(check) = check.filter(|_| registration.remote) {
             requested_ttl_s = requested_ttl_s.max(remote::ttl_min_s(&check));
         }
-        let (lease, ttl_s) = match (registration.session, keeps_lease, &state.held) {
+        let (lease, ttl_s) = match (registration.session, keeps_lease, &state.stored) {
             (0, true, Some(stored)) => match self.primitives.keep_alive(stored.record.lease).await? {
                 Some(ttl_s) => (stored.record.lease, ttl_s),
                 None => return Ok(Attempt::Retry),
             },
             (0, ..) => {
                 if spare_lease.is_none() {
-                    *spare_lease = Some(self.grant(requested_ttl_s).await?);
+                    *spare_lease = Some(self.grant_lease(requested_ttl_s).await?);
                 }
                 spare_lease.unwrap_or_default()
             }
             (session, ..) => (session, 0),
         };
 
-        let record = self.record(&state, request, registration, lease, requested_ttl_s);
-        let transition = self.registering(&state, registration, &record, keeps_lease);
-        let Some(revision) = transition.attempt(&self.primitives).await? else { return Ok(Attempt::Retry) };
+        let record = self.build_record(&state, request, registration, lease, requested_ttl_s);
+        let transition = self.register_transition(&state, registration, &record, keeps_lease);
+        let Some(revision) = transition.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
 
         // The new lease is now in use, and the one that it replaces is not.
         if spare_lease.is_some_and(|(id, _)| id == lease) {
             *spare_lease = None;
         }
         let replaced =
-            state.held.as_ref().filter(|stored| stored.has_own_lease() && stored.record.lease != lease);
-        self.give_up(replaced.map(|stored| stored.record.lease)).await;
+            state.stored.as_ref().filter(|stored| stored.has_own_lease() && stored.record.lease != lease);
+        self.discard_lease(replaced.map(|stored| stored.record.lease)).await;
 
-        let created = state.held.as_ref().map_or(revision, |stored| stored.kv.create_revision);
-        let instance = instance::seen(&record, true, created, revision);
-        Ok(Attempt::Done(answer(revision, Outcome::Registered, Some(instance), ttl_s)))
+        let created = state.stored.as_ref().map_or(revision, |stored| stored.kv.create_revision);
+        let instance = instance::from_record(&record, true, created, revision);
+        Ok(Attempt::Done(register_response(revision, Outcome::Registered, Some(instance), ttl_s)))
     }
 
     /// Responds to a registration that needs no write. Renews the instance's lease, because
     /// registering counts as a heartbeat.
-    async fn answered(
+    async fn respond_without_write(
         &self,
-        state: &Situation,
+        state: &InstanceState,
         outcome: Outcome,
     ) -> Result<Attempt<RegisterResponse>, Failure> {
-        let Situation { revision, held: stored, alive, .. } = state;
+        let InstanceState { revision, held: stored, alive, .. } = state;
         let instance = stored.as_ref().map(|stored| stored.instance(alive.is_some()));
 
         let mut ttl_s = 0;
@@ -142,18 +142,18 @@ impl<P: Primitives> Registry<P> {
             };
             ttl_s = if stored.has_own_lease() { renewed_ttl_s } else { 0 };
         }
-        Ok(Attempt::Done(answer(*revision, outcome, instance, ttl_s)))
+        Ok(Attempt::Done(register_response(*revision, outcome, instance, ttl_s)))
     }
 
-    fn record(
+    fn build_record(
         &self,
-        state: &Situation,
+        state: &InstanceState,
         request: &RegisterRequest,
         registration: &Registration,
         lease: i64,
         ttl_s: i64,
     ) -> InstanceRecord {
-        let previous = state.held.as_ref();
+        let previous = state.stored.as_ref();
         let same_incarnation = previous.filter(|stored| stored.incarnation() == registration.incarnation);
         let health = match (request.health(), same_incarnation) {
             (Health::Unspecified, Some(stored)) => stored.record.health(),
@@ -178,13 +178,13 @@ impl<P: Primitives> Registry<P> {
             lease,
             ttl_s,
             health_since_unix_ms: since,
-            projections: policy::decoded(state.policy.as_ref()).projections,
+            projections: policy::decode(state.policy.as_ref()).projections,
         }
     }
 
-    fn registering(
+    fn register_transition(
         &self,
-        state: &Situation,
+        state: &InstanceState,
         registration: &Registration,
         record: &InstanceRecord,
         keeps_lease: bool,
@@ -192,10 +192,10 @@ impl<P: Primitives> Registry<P> {
         let key = |kind| self.keys.instance_key(kind, &registration.service, &registration.id);
         let policy = self.keys.policy(&registration.service);
         let mut transition = Transition::default()
-            .unchanged(&policy, state.policy.as_ref())
-            .unchanged(&key(InstanceKey::Instance), state.held.as_ref().map(|stored| &stored.kv))
-            .unchanged(&key(InstanceKey::Alive), state.alive.as_ref())
-            .unchanged(&key(InstanceKey::Tombstone), state.tombstone.as_ref())
+            .if_unchanged(&policy, state.policy.as_ref())
+            .if_unchanged(&key(InstanceKey::Instance), state.stored.as_ref().map(|stored| &stored.kv))
+            .if_unchanged(&key(InstanceKey::Alive), state.alive.as_ref())
+            .if_unchanged(&key(InstanceKey::Tombstone), state.tombstone.as_ref())
             .put(&key(InstanceKey::Instance), record, 0);
 
         // A service is listed through its policy's key, which is removed with the last instance.
@@ -205,28 +205,31 @@ impl<P: Primitives> Registry<P> {
 
         // Write all projected keys, not only the changed ones, so that registering repairs keys
         // that a client has overwritten.
-        let previous = state.held.as_ref().map(|stored| &stored.record);
+        let previous = state.stored.as_ref().map(|stored| &stored.record);
         transition = transition.project(previous, None).project(None, Some(record));
 
         if !keeps_lease {
             transition =
                 transition.put_empty(&key(InstanceKey::Alive), record.lease).delete(&key(InstanceKey::Loss));
         }
-        if record.drain.is_none() && state.held.as_ref().is_some_and(|stored| stored.record.drain.is_some()) {
+        if record.drain.is_none() && state.stored.as_ref().is_some_and(|stored| stored.record.drain.is_some())
+        {
             transition = transition.delete(&key(InstanceKey::Draining)).delete(&key(InstanceKey::DrainTimer));
         }
         transition
     }
 
     pub async fn deregister(&self, request: DeregisterRequest) -> Result<DeregisterResponse, Error> {
-        request::deregister(&request)?;
+        validate::deregister(&request)?;
 
         let mut attempts = Attempts::default();
         loop {
             match self.try_deregister(&request).await {
                 Ok(Attempt::Done(response)) => return Ok(response),
-                Ok(Attempt::Retry) => attempts.after_race()?,
-                Err(failure @ (Failure::LeaseUnknown | Failure::Unknown(_))) => attempts.after(failure)?,
+                Ok(Attempt::Retry) => attempts.record_conflict()?,
+                Err(failure @ (Failure::LeaseUnknown | Failure::Unknown(_))) => {
+                    attempts.record_failure(failure)?
+                }
                 Err(failure) => return Err(failure.into()),
             }
         }
@@ -237,25 +240,27 @@ impl<P: Primitives> Registry<P> {
         request: &DeregisterRequest,
     ) -> Result<Attempt<DeregisterResponse>, Failure> {
         use deregister_response::Outcome;
-        let respond =
-            |revision, outcome: Outcome| DeregisterResponse { header: at(revision), outcome: outcome.into() };
+        let respond = |revision, outcome: Outcome| DeregisterResponse {
+            header: response_header(revision),
+            outcome: outcome.into(),
+        };
 
-        let state = self.situation(&request.service, &request.id).await?;
+        let state = self.read_instance_state(&request.service, &request.id).await?;
         let tombstone_incarnation = incarnation_of(state.tombstone.as_ref());
-        let Some(stored) = &state.held else {
+        let Some(stored) = &state.stored else {
             if tombstone_incarnation >= request.incarnation {
                 return Ok(Attempt::Done(respond(state.revision, Outcome::Deregistered)));
             }
 
             // A registration may still be in flight.
             let policy = Policy::stored(state.policy.as_ref());
-            let (lease, _) = self.grant(policy.ttl_s).await?;
+            let (lease, _) = self.grant_lease(policy.ttl_s).await?;
             let tombstone = self.keys.instance_key(InstanceKey::Tombstone, &request.service, &request.id);
             let transition = Transition::default()
-                .absent(&self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id))
-                .unchanged(&tombstone, state.tombstone.as_ref())
+                .if_absent(&self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id))
+                .if_unchanged(&tombstone, state.tombstone.as_ref())
                 .put(&tombstone, &Tombstone { incarnation: request.incarnation }, lease);
-            let Some(revision) = transition.attempt(&self.primitives).await? else {
+            let Some(revision) = transition.commit(&self.primitives).await? else {
                 return Ok(Attempt::Retry);
             };
             return Ok(Attempt::Done(respond(revision, Outcome::Deregistered)));
@@ -267,8 +272,8 @@ impl<P: Primitives> Registry<P> {
 
         let incarnation = stored.incarnation().max(request.incarnation).max(tombstone_incarnation);
         let lease = self.lease_for_tombstone(stored, state.alive.is_some()).await?;
-        let transition = self.removing(stored, &Tombstone { incarnation }, lease);
-        let Some(revision) = transition.attempt(&self.primitives).await? else { return Ok(Attempt::Retry) };
+        let transition = self.remove_transition(stored, &Tombstone { incarnation }, lease);
+        let Some(revision) = transition.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
         Ok(Attempt::Done(respond(revision, Outcome::Deregistered)))
     }
 
@@ -283,16 +288,21 @@ impl<P: Primitives> Registry<P> {
         {
             return Ok(stored.record.lease);
         }
-        let (lease, _) = self.grant(stored.record.ttl_s).await?;
+        let (lease, _) = self.grant_lease(stored.record.ttl_s).await?;
         Ok(lease)
     }
 
     /// Builds the transition that deletes all keys of an instance and leaves a tombstone.
-    pub(super) fn removing(&self, stored: &StoredInstance, tombstone: &Tombstone, lease: i64) -> Transition {
+    pub(super) fn remove_transition(
+        &self,
+        stored: &StoredInstance,
+        tombstone: &Tombstone,
+        lease: i64,
+    ) -> Transition {
         let registration = stored.registration();
         let key = |kind| self.keys.instance_key(kind, &registration.service, &registration.id);
         let transition = Transition::default()
-            .unchanged(&key(InstanceKey::Instance), Some(&stored.kv))
+            .if_unchanged(&key(InstanceKey::Instance), Some(&stored.kv))
             .put(&key(InstanceKey::Tombstone), tombstone, lease)
             .project(Some(&stored.record), None);
 
@@ -307,7 +317,7 @@ impl<P: Primitives> Registry<P> {
         .fold(transition, |transition, kind| transition.delete(&key(kind)))
     }
 
-    async fn situation(&self, service: &str, id: &str) -> Result<Situation, Failure> {
+    async fn read_instance_state(&self, service: &str, id: &str) -> Result<InstanceState, Failure> {
         let key = |kind| self.keys.instance_key(kind, service, id);
         let keys: [&[u8]; 4] = [
             &key(InstanceKey::Instance),
@@ -316,42 +326,48 @@ impl<P: Primitives> Registry<P> {
             &self.keys.policy(service),
         ];
 
-        let (revision, [instance, alive, tombstone, policy]) = read_these(&self.primitives, keys).await?;
-        Ok(Situation { revision, held: instance.and_then(StoredInstance::decode), alive, tombstone, policy })
+        let (revision, [instance, alive, tombstone, policy]) = read_keys(&self.primitives, keys).await?;
+        Ok(InstanceState {
+            revision,
+            stored: instance.and_then(StoredInstance::decode),
+            alive,
+            tombstone,
+            policy,
+        })
     }
 }
 
 fn decide(
-    state: &Situation,
+    state: &InstanceState,
     request: &RegisterRequest,
     registration: &Registration,
     policy: &Policy,
 ) -> Verdict {
     if incarnation_of(state.tombstone.as_ref()) >= registration.incarnation {
-        return Verdict::Answer(Outcome::Deregistered);
+        return Verdict::Respond(Outcome::Deregistered);
     }
-    let Some(stored) = &state.held else { return Verdict::Write { keeps_life: false } };
+    let Some(stored) = &state.stored else { return Verdict::Write { keeps_lease: false } };
 
     let alive = state.alive.is_some();
     let version = |registration: &Registration| (registration.incarnation, registration.sequence);
     if version(registration) < version(stored.registration()) {
-        return Verdict::Answer(Outcome::Superseded);
+        return Verdict::Respond(Outcome::Superseded);
     }
     if registration.incarnation > stored.incarnation() {
         if alive && !request.takeover {
-            return Verdict::Answer(Outcome::AlreadyRegistered);
+            return Verdict::Respond(Outcome::AlreadyRegistered);
         }
-        return Verdict::Write { keeps_life: false };
+        return Verdict::Write { keeps_lease: false };
     }
 
     // A delayed retry must not undo a health reported since.
     if alive && stored.registration() == registration {
-        return Verdict::Answer(Outcome::Registered);
+        return Verdict::Respond(Outcome::Registered);
     }
 
     let ttl_s = if registration.ttl_s > 0 { registration.ttl_s } else { policy.ttl_s };
     let same_lease = registration.session == stored.registration().session && ttl_s == stored.record.ttl_s;
-    Verdict::Write { keeps_life: alive && same_lease }
+    Verdict::Write { keeps_lease: alive && same_lease }
 }
 
 /// Returns a tombstone's incarnation, or 0 without one.
@@ -360,6 +376,11 @@ fn incarnation_of(tombstone: Option<&KeyValue>) -> i64 {
     tombstone.and_then(|kv| Tombstone::decode(kv.value.clone()).ok()).unwrap_or_default().incarnation
 }
 
-fn answer(revision: i64, outcome: Outcome, instance: Option<Instance>, ttl_s: i64) -> RegisterResponse {
-    RegisterResponse { header: at(revision), outcome: outcome.into(), instance, ttl_s }
+fn register_response(
+    revision: i64,
+    outcome: Outcome,
+    instance: Option<Instance>,
+    ttl_s: i64,
+) -> RegisterResponse {
+    RegisterResponse { header: response_header(revision), outcome: outcome.into(), instance, ttl_s }
 }

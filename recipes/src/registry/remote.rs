@@ -15,15 +15,15 @@ use super::transition::Freshness;
 use crate::primitives::{Changes, Failure, Primitives};
 use crate::refusal::{Reason, Refusal};
 
-const EVERY_S: u32 = 10;
-const EVERY_S_MAX: u32 = 3_600;
-const TIMEOUT_MS: u32 = 2_000;
+const DEFAULT_INTERVAL_S: u32 = 10;
+const INTERVAL_S_MAX: u32 = 3_600;
+const DEFAULT_TIMEOUT_MS: u32 = 2_000;
 const TIMEOUT_MS_MAX: u32 = 60_000;
 const TEXT_BYTES_MAX: usize = 256;
 
 /// Returns the time between two checks, in milliseconds.
 pub fn interval_ms(check: &HealthCheck) -> u64 {
-    1_000 * u64::from(if check.every_s == 0 { EVERY_S } else { check.every_s })
+    1_000 * u64::from(if check.every_s == 0 { DEFAULT_INTERVAL_S } else { check.every_s })
 }
 
 /// Returns the minimum TTL of a remote instance in seconds: six intervals, so that every other result
@@ -35,10 +35,10 @@ pub(super) fn ttl_min_s(check: &HealthCheck) -> i64 {
 
 /// Returns the time after which a check without a response has failed, in milliseconds.
 pub fn timeout_ms(check: &HealthCheck) -> u64 {
-    u64::from(if check.timeout_ms == 0 { TIMEOUT_MS } else { check.timeout_ms.min(TIMEOUT_MS_MAX) })
+    u64::from(if check.timeout_ms == 0 { DEFAULT_TIMEOUT_MS } else { check.timeout_ms.min(TIMEOUT_MS_MAX) })
 }
 
-pub(super) fn well_formed(check: &HealthCheck) -> Result<(), Refusal> {
+pub(super) fn validate(check: &HealthCheck) -> Result<(), Refusal> {
     let invalid = |text: String| Err(Refusal::new(Reason::Invalid, text));
     match &check.question {
         Some(Question::Http(path)) if !is_path(path) => {
@@ -60,7 +60,7 @@ pub(super) fn well_formed(check: &HealthCheck) -> Result<(), Refusal> {
     }
 
     for (name, value, max) in
-        [("every_s", check.every_s, EVERY_S_MAX), ("timeout_ms", check.timeout_ms, TIMEOUT_MS_MAX)]
+        [("every_s", check.every_s, INTERVAL_S_MAX), ("timeout_ms", check.timeout_ms, TIMEOUT_MS_MAX)]
     {
         if value > max {
             return invalid(format!("health check field {name} must be between 0 and {max}, got {value}"));
@@ -85,7 +85,9 @@ impl<P: Primitives> Registry<P> {
         let range = self.keys.policies("");
         let mut policies = BTreeMap::new();
         let revision = self
-            .each(&range, 0, Freshness::Newest, false, |kv| update(&mut policies, &self.keys, &kv, true))
+            .scan(&range, 0, Freshness::Linearizable, false, |kv| {
+                update(&mut policies, &self.keys, &kv, true)
+            })
             .await?;
 
         let changes = self.primitives.watch(range.0, range.1, revision + 1).await?;
@@ -111,8 +113,8 @@ impl<P: Primitives> CheckedServices<P> {
 }
 
 fn update(policies: &mut BTreeMap<String, ServicePolicy>, keys: &Keys, kv: &KeyValue, exists: bool) {
-    let Some(service) = keys.policy_of(&kv.key) else { return };
-    let policy = policy::decoded(Some(kv));
+    let Some(service) = keys.parse_policy_key(&kv.key) else { return };
+    let policy = policy::decode(Some(kv));
     if exists && policy.check.is_some() {
         policies.insert(service, policy);
     } else {

@@ -26,13 +26,13 @@ pub struct Survey {
 
 impl Survey {
     /// Returns the silent instances that are not marked as lost.
-    pub fn unheard(&self) -> Vec<String> {
+    pub fn silent(&self) -> Vec<String> {
         let silent = self.instances.iter().filter(|(id, lost)| !**lost && !self.alive.contains(*id));
         silent.map(|(id, _)| id.clone()).collect()
     }
 
     /// Returns the instances marked as lost within the last window.
-    pub fn lost_lately(&self) -> Vec<String> {
+    pub fn recently_lost(&self) -> Vec<String> {
         let lost = self.instances.iter().filter(|(id, lost)| **lost && self.losses.contains(*id));
         lost.map(|(id, _)| id.clone()).collect()
     }
@@ -42,14 +42,14 @@ impl Survey {
         self.draining.difference(&self.drain_timers).cloned().collect()
     }
 
-    pub fn standing(&self) -> ServiceCounts {
+    pub fn counts(&self) -> ServiceCounts {
         let lost = self.instances.values().filter(|lost| **lost).count();
-        let recently_lost = self.lost_lately().len();
+        let recently_lost = self.recently_lost().len();
         ServiceCounts {
             instances: self.instances.len(),
             lost_before: lost - recently_lost,
-            lost_lately: recently_lost,
-            unheard: self.unheard().len(),
+            recently_lost,
+            silent: self.silent().len(),
         }
     }
 
@@ -57,28 +57,28 @@ impl Survey {
         self.instances.is_empty()
     }
 
-    fn take(&mut self, key: ParsedKey, kv: KeyValue) {
+    fn insert(&mut self, key: ParsedKey, kv: KeyValue) {
         match key {
-            ParsedKey::One { kind: InstanceKey::Instance, id, .. } => {
+            ParsedKey::Instance { kind: InstanceKey::Instance, id, .. } => {
                 self.instances.insert(id, kv.lease != 0);
             }
-            ParsedKey::One { kind: InstanceKey::Alive, id, .. } => {
+            ParsedKey::Instance { kind: InstanceKey::Alive, id, .. } => {
                 self.alive.insert(id);
             }
-            ParsedKey::One { kind: InstanceKey::Loss, id, .. } => {
+            ParsedKey::Instance { kind: InstanceKey::Loss, id, .. } => {
                 self.losses.insert(id);
             }
-            ParsedKey::One { kind: InstanceKey::Draining, id, .. } => {
+            ParsedKey::Instance { kind: InstanceKey::Draining, id, .. } => {
                 self.draining.insert(id);
             }
-            ParsedKey::One { kind: InstanceKey::DrainTimer, id, .. } => {
+            ParsedKey::Instance { kind: InstanceKey::DrainTimer, id, .. } => {
                 self.drain_timers.insert(id);
             }
-            ParsedKey::Service { whole: ServiceKey::Protection, .. } => self.protection = Some(kv),
-            ParsedKey::Service { whole: ServiceKey::ProtectionTimer, .. } => self.protection_timer = true,
-            ParsedKey::Service { whole: ServiceKey::Projecting, .. } => self.projecting = Some(kv),
-            ParsedKey::One { kind: InstanceKey::Tombstone, .. }
-            | ParsedKey::Service { whole: ServiceKey::Withdrawals, .. } => {}
+            ParsedKey::Service { kind: ServiceKey::Protection, .. } => self.protection = Some(kv),
+            ParsedKey::Service { kind: ServiceKey::ProtectionTimer, .. } => self.protection_timer = true,
+            ParsedKey::Service { kind: ServiceKey::Projecting, .. } => self.projecting = Some(kv),
+            ParsedKey::Instance { kind: InstanceKey::Tombstone, .. }
+            | ParsedKey::Service { kind: ServiceKey::Withdrawals, .. } => {}
         }
     }
 }
@@ -89,11 +89,11 @@ impl<P: Primitives> Registry<P> {
         let range = self.keys.service(service);
         let collect = |kv: KeyValue| {
             if let Some(key) = self.keys.parse(&kv.key) {
-                survey.take(key, kv);
+                survey.insert(key, kv);
             }
         };
 
-        match self.each(&range, 0, Freshness::Newest, true, collect).await {
+        match self.scan(&range, 0, Freshness::Linearizable, true, collect).await {
             Ok(_) => Ok(survey),
             Err(Failure::Compacted { .. }) => {
                 Err(Failure::contended("a compaction interrupted the read of the service; retry"))

@@ -20,42 +20,42 @@ pub struct Transition {
     txn: TxnRequest,
     /// Changes of projected keys; `None` deletes. Kept separately because a transaction may write
     /// each key only once, and two instances may share a key.
-    shown: BTreeMap<Vec<u8>, Option<String>>,
+    projected: BTreeMap<Vec<u8>, Option<String>>,
 }
 
 impl Transition {
     /// Requires that the key is as it was read, or still absent.
-    pub fn unchanged(self, key: &[u8], expected: Option<&KeyValue>) -> Transition {
+    pub fn if_unchanged(self, key: &[u8], expected: Option<&KeyValue>) -> Transition {
         let revision = expected.map_or(0, |kv| kv.mod_revision);
         let target = (CompareTarget::Mod, TargetUnion::ModRevision(revision));
         self.compare(CompareResult::Equal, target, key, &[])
     }
 
-    pub fn absent(self, key: &[u8]) -> Transition {
+    pub fn if_absent(self, key: &[u8]) -> Transition {
         let target = (CompareTarget::Create, TargetUnion::CreateRevision(0));
         self.compare(CompareResult::Equal, target, key, &[])
     }
 
-    pub fn present(self, key: &[u8]) -> Transition {
+    pub fn if_present(self, key: &[u8]) -> Transition {
         let target = (CompareTarget::Create, TargetUnion::CreateRevision(0));
         self.compare(CompareResult::Greater, target, key, &[])
     }
 
     /// Requires that the range is empty.
-    pub fn none_in(self, range: &Range) -> Transition {
+    pub fn if_empty(self, range: &Range) -> Transition {
         let target = (CompareTarget::Create, TargetUnion::CreateRevision(0));
         self.compare(CompareResult::Equal, target, &range.0, &range.1)
     }
 
     /// Requires that no key of the range was written after this revision.
-    pub fn none_newer_in(self, range: &Range, revision: i64) -> Transition {
+    pub fn if_unchanged_since(self, range: &Range, revision: i64) -> Transition {
         let target = (CompareTarget::Mod, TargetUnion::ModRevision(revision + 1));
         self.compare(CompareResult::Less, target, &range.0, &range.1)
     }
 
     /// Sets projected keys. For a key set twice, the last value wins.
-    pub fn show(mut self, keys: impl IntoIterator<Item = (Vec<u8>, Option<String>)>) -> Transition {
-        self.shown.extend(keys);
+    pub fn set_projected(mut self, keys: impl IntoIterator<Item = (Vec<u8>, Option<String>)>) -> Transition {
+        self.projected.extend(keys);
         self
     }
 
@@ -81,8 +81,8 @@ impl Transition {
     }
 
     /// Runs the transaction. Returns its revision, or `None` if a condition failed.
-    pub async fn attempt(mut self, primitives: &impl Primitives) -> Result<Option<i64>, Failure> {
-        for (key, value) in std::mem::take(&mut self.shown) {
+    pub async fn commit(mut self, primitives: &impl Primitives) -> Result<Option<i64>, Failure> {
+        for (key, value) in std::mem::take(&mut self.projected) {
             self = match value {
                 Some(value) => self.put_bytes(&key, value.into(), 0),
                 None => self.delete(&key),
@@ -121,8 +121,8 @@ pub struct Read {
 /// Freshness of a read: linearizable, or from this member's current state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    Newest,
-    AtHand,
+    Linearizable,
+    Serializable,
 }
 
 /// Reads at most 128 keys.
@@ -134,7 +134,7 @@ pub async fn read(
     let ranges = keys.iter().map(|key| RequestOp {
         request: Some(Request::RequestRange(RangeRequest {
             key: Bytes::copy_from_slice(key),
-            serializable: freshness == Freshness::AtHand,
+            serializable: freshness == Freshness::Serializable,
             ..RangeRequest::default()
         })),
     });
@@ -150,12 +150,12 @@ pub async fn read(
 }
 
 /// Reads a fixed set of keys from the latest state.
-pub async fn read_these<const N: usize>(
+pub async fn read_keys<const N: usize>(
     primitives: &impl Primitives,
     keys: [&[u8]; N],
 ) -> Result<(i64, [Option<KeyValue>; N]), Failure> {
     let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
-    let Read { revision, kvs } = read(primitives, &keys, Freshness::Newest).await?;
+    let Read { revision, kvs } = read(primitives, &keys, Freshness::Linearizable).await?;
 
     let kvs = <[Option<KeyValue>; N]>::try_from(kvs);
     let kvs = kvs.map_err(|_| {

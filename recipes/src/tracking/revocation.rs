@@ -9,7 +9,7 @@ use tenure_proto::tenure::v1::RevocationRecord;
 use crate::key::{Root, derived_lease, hexadecimal};
 use crate::primitives::{Failure, Primitives};
 use crate::reads::{Fresh, Reads, decode};
-use crate::step::{Ran, Step};
+use crate::step::{Step, TxnOutcome};
 
 /// First segment of the records' keys.
 pub const KIND: &str = "revoked";
@@ -30,7 +30,7 @@ impl Pending {
 
     /// Makes the transaction delete the record and the barrier.
     pub fn remove(&self, step: &mut Step) {
-        step.unchanged(self.stored.key.to_vec(), self.stored.mod_revision);
+        step.require_unchanged(self.stored.key.to_vec(), self.stored.mod_revision);
         for key in self.keys() {
             step.delete(key);
         }
@@ -55,7 +55,7 @@ impl Pending {
                 Err(failure) => return Err(failure),
             }
 
-            step.unchanged(self.stored.key.to_vec(), self.stored.mod_revision);
+            step.require_unchanged(self.stored.key.to_vec(), self.stored.mod_revision);
             for key in self.keys() {
                 step.attach(key, lease);
             }
@@ -64,7 +64,8 @@ impl Pending {
         }
 
         match step.run(primitives).await {
-            Ok(Ran::Done(_) | Ran::Overtaken | Ran::Unknown) | Err(Failure::LeaseUnknown) => Ok(()),
+            Ok(TxnOutcome::Committed(_) | TxnOutcome::Conflict | TxnOutcome::Unknown)
+            | Err(Failure::LeaseUnknown) => Ok(()),
             Err(failure) => Err(failure),
         }
     }

@@ -6,7 +6,7 @@ use crate::primitives::{Failure, Primitives};
 use crate::reads::{Fresh, Reads, decode};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::session;
-use crate::step::{Ran, Step};
+use crate::step::{Step, TxnOutcome};
 
 /// Number of low bits of an id that hold the sequence number. The others hold the slot.
 const SEQUENCE_BITS: u32 = 40;
@@ -64,8 +64,8 @@ impl Slot {
     /// Makes the transaction record the id, provided that the slot is still as it was read.
     pub fn consume(&self, step: &mut Step, root: &Root) {
         let key = key(root, self.session, self.id);
-        step.absent(session::ended_key(root, self.session));
-        step.unchanged(key.clone(), self.mod_revision);
+        step.require_absent(session::ended_key(root, self.session));
+        step.require_unchanged(key.clone(), self.mod_revision);
         step.put(key, &self.id, self.session);
     }
 }
@@ -87,8 +87,8 @@ pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id
         let mut step = Step::default();
         slot.consume(&mut step, root);
         match step.run(primitives).await {
-            Ok(Ran::Done(_)) | Err(Failure::LeaseUnknown) => return Ok(()),
-            Ok(Ran::Overtaken | Ran::Unknown) => fresh = Fresh::Now,
+            Ok(TxnOutcome::Committed(_)) | Err(Failure::LeaseUnknown) => return Ok(()),
+            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => fresh = Fresh::Now,
             Err(failure) => return Err(failure.into()),
         }
     }

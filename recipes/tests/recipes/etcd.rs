@@ -14,9 +14,9 @@ use tenure_recipes::etcd::lock;
 use tenure_recipes::{Failure, Primitives};
 use tenure_state::LeaseId;
 
-use crate::support::{Fault, Started, Store, Tasks, run};
+use crate::support::{Fault, Store, TaskHandle, Tasks, run};
 
-type Waiting = Started<Result<(QueuePlace, Turn), Failure>>;
+type Waiter = TaskHandle<Result<(QueuePlace, Turn), Failure>>;
 
 fn grant(store: &Store, lease: i64) {
     let store = store.clone();
@@ -24,7 +24,7 @@ fn grant(store: &Store, lease: i64) {
 }
 
 /// Starts a call that takes the lease's place in the queue and waits for its turn.
-fn wait(store: &Store, tasks: &mut Tasks, lease: i64) -> Waiting {
+fn wait(store: &Store, tasks: &mut Tasks, lease: i64) -> Waiter {
     let store = store.clone();
     tasks.start(async move {
         let entry = line::enter(&store, "l".into(), lease, lease.to_string().into()).await?;
@@ -34,12 +34,12 @@ fn wait(store: &Store, tasks: &mut Tasks, lease: i64) -> Waiting {
 }
 
 /// Grants a lease and starts a call that waits with it.
-fn come(store: &Store, tasks: &mut Tasks, lease: i64) -> Waiting {
+fn enqueue(store: &Store, tasks: &mut Tasks, lease: i64) -> Waiter {
     grant(store, lease);
     wait(store, tasks, lease)
 }
 
-fn front(waiter: &Waiting) -> QueuePlace {
+fn expect_front(waiter: &Waiter) -> QueuePlace {
     match waiter.done() {
         Ok((entry, Turn::Front { .. })) => entry,
         other => panic!("{other:?}"),
@@ -63,12 +63,12 @@ fn key_names_match_etcd_clients() {
 fn waiters_acquire_in_arrival_order() {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let waiters: Vec<Waiting> = (1..=20).map(|lease| come(&store, &mut tasks, lease)).collect();
+    let waiters: Vec<Waiter> = (1..=20).map(|lease| enqueue(&store, &mut tasks, lease)).collect();
     tasks.settle();
 
     let mut last = 0;
     for (number, waiter) in waiters.iter().enumerate() {
-        let entry = front(waiter);
+        let entry = expect_front(waiter);
         assert!(entry.create_revision > last);
         last = entry.create_revision;
 
@@ -89,7 +89,7 @@ fn waiters_acquire_in_arrival_order() {
 fn waiter_is_notified_when_its_lease_expires() {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let waiters: Vec<Waiting> = (1..=3).map(|lease| come(&store, &mut tasks, lease)).collect();
+    let waiters: Vec<Waiter> = (1..=3).map(|lease| enqueue(&store, &mut tasks, lease)).collect();
     tasks.settle();
 
     store.expire(2);
@@ -97,17 +97,17 @@ fn waiter_is_notified_when_its_lease_expires() {
     assert_eq!(waiters[1].done().unwrap().1, Turn::Gone);
     assert!(!waiters[2].is_done(), "the next waiter must still wait");
 
-    unlock(&store, front(&waiters[0]).key);
+    unlock(&store, expect_front(&waiters[0]).key);
     tasks.settle();
-    front(&waiters[2]);
+    expect_front(&waiters[2]);
 }
 
 #[test]
 fn waiter_deleted_with_predecessor_gets_no_lock() {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let first = come(&store, &mut tasks, 1);
-    let second = come(&store, &mut tasks, 2);
+    let first = enqueue(&store, &mut tasks, 1);
+    let second = enqueue(&store, &mut tasks, 2);
     tasks.settle();
 
     store.with(|solo| {
@@ -117,7 +117,7 @@ fn waiter_deleted_with_predecessor_gets_no_lock() {
     });
     tasks.settle();
 
-    front(&first);
+    expect_front(&first);
     assert_eq!(second.done().unwrap().1, Turn::Gone);
 }
 
@@ -125,17 +125,17 @@ fn waiter_deleted_with_predecessor_gets_no_lock() {
 fn second_call_with_same_lease_shares_queue_entry() {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let first = come(&store, &mut tasks, 1);
-    let second = come(&store, &mut tasks, 2);
+    let first = enqueue(&store, &mut tasks, 1);
+    let second = enqueue(&store, &mut tasks, 2);
     tasks.settle();
 
     let retry = wait(&store, &mut tasks, 2);
     tasks.settle();
-    unlock(&store, front(&first).key);
+    unlock(&store, expect_front(&first).key);
     tasks.settle();
 
-    let first = front(&second);
-    let retry = front(&retry);
+    let first = expect_front(&second);
+    let retry = expect_front(&retry);
     assert_eq!(first.create_revision, retry.create_revision);
     assert_eq!((first.fresh, retry.fresh), (true, false));
     assert_eq!(retry.value, Bytes::from("2"));
@@ -148,9 +148,9 @@ fn lost_response_creates_no_second_queue_entry() {
         let mut tasks = Tasks::default();
         store.on_txn(0, fault);
 
-        let waiter = come(&store, &mut tasks, 1);
+        let waiter = enqueue(&store, &mut tasks, 1);
         tasks.settle();
-        assert!(front(&waiter).fresh, "{fault:?}");
+        assert!(expect_front(&waiter).fresh, "{fault:?}");
         assert_eq!(store.keys(b"l/").len(), 1);
     }
 }
@@ -159,30 +159,30 @@ fn lost_response_creates_no_second_queue_entry() {
 fn waiters_survive_compaction() {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let waiters: Vec<Waiting> = (1..=3).map(|lease| come(&store, &mut tasks, lease)).collect();
+    let waiters: Vec<Waiter> = (1..=3).map(|lease| enqueue(&store, &mut tasks, lease)).collect();
     tasks.settle();
 
-    unlock(&store, front(&waiters[0]).key);
+    unlock(&store, expect_front(&waiters[0]).key);
     unlock(&store, line::key(b"l", 2));
     store.compact(store.revision());
     tasks.settle();
 
     assert_eq!(waiters[1].done().unwrap().1, Turn::Gone);
-    front(&waiters[2]);
+    expect_front(&waiters[2]);
 }
 
 #[test]
 fn leave_deletes_only_matching_create_revision() {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let waiter = come(&store, &mut tasks, 1);
+    let waiter = enqueue(&store, &mut tasks, 1);
     tasks.settle();
-    let old = front(&waiter);
+    let old = expect_front(&waiter);
 
     unlock(&store, old.key.clone());
     let new = wait(&store, &mut tasks, 1);
     tasks.settle();
-    let new = front(&new);
+    let new = expect_front(&new);
 
     for (entry, remaining) in [(old, 1), (new, 0)] {
         let client = store.clone();
@@ -195,9 +195,9 @@ fn leave_deletes_only_matching_create_revision() {
 fn proclaim_requires_leader_key_and_keeps_lease() {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let waiter = come(&store, &mut tasks, 1);
+    let waiter = enqueue(&store, &mut tasks, 1);
     tasks.settle();
-    let entry = front(&waiter);
+    let entry = expect_front(&waiter);
     let proclaim = |created| {
         let store = store.clone();
         let key = entry.key.clone();
@@ -266,7 +266,7 @@ fn observer_reports_every_leader_and_no_candidate() {
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    Come(i64),
+    Enqueue(i64),
     Expire(i64),
     Unlock(usize),
     Compact,
@@ -275,7 +275,7 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        4 => (1..30i64).prop_map(Step::Come),
+        4 => (1..30i64).prop_map(Step::Enqueue),
         2 => (1..30i64).prop_map(Step::Expire),
         3 => (0..4usize).prop_map(Step::Unlock),
         1 => Just(Step::Compact),
@@ -285,17 +285,17 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// Checks that a waiter is notified of its turn only if it was at the front at that revision, and that
 /// after each `Settle` the waiter at the front has been notified.
-fn the_line_is_what_the_keys_say(steps: Vec<Step>) {
+fn check_queue_matches_keys(steps: Vec<Step>) {
     let store = Store::default();
     let mut tasks = Tasks::default();
-    let mut waiting: Vec<Waiting> = Vec::new();
+    let mut waiting: Vec<Waiter> = Vec::new();
     let mut granted: Vec<i64> = Vec::new();
 
     for step in steps.into_iter().chain([Step::Settle]) {
         match step {
-            Step::Come(lease) => {
+            Step::Enqueue(lease) => {
                 if store.with(|solo| solo.machine().leases().get(LeaseId(lease)).is_none()) {
-                    waiting.push(come(&store, &mut tasks, lease));
+                    waiting.push(enqueue(&store, &mut tasks, lease));
                 }
             }
             Step::Expire(lease) => store.expire(lease),
@@ -348,6 +348,6 @@ proptest! {
 
     #[test]
     fn front_waiter_is_always_notified(steps in prop::collection::vec(step(), 1..60)) {
-        the_line_is_what_the_keys_say(steps);
+        check_queue_matches_keys(steps);
     }
 }

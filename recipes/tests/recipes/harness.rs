@@ -115,6 +115,7 @@ fn in_memory_store_passes_conformance_suite() {
     let store = Store::default();
     run(async move {
         let compacted = store.clone();
-        tenure_harness::conformance::conforms(store, async |revision| compacted.compact(revision)).await;
+        tenure_harness::conformance::check_conformance(store, async |revision| compacted.compact(revision))
+            .await;
     });
 }

@@ -4,8 +4,8 @@
 mod acquiring;
 mod exhaustive;
 mod failures;
-mod ground;
+mod fixture;
+mod inspection;
 mod late;
-mod looking;
 mod model;
 mod tracked;

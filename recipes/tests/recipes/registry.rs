@@ -1,6 +1,7 @@
 //! Tests of the registry on a server in memory.
 
 mod failures;
+mod fixture;
 mod invariants;
 mod model;
 mod projections;
@@ -8,4 +9,3 @@ mod races;
 mod reference;
 mod remote;
 mod stepwise;
-mod world;

@@ -11,30 +11,30 @@ use tenure_recipes::{Changes, Error, Primitives, Reason, Root};
 
 use crate::support::{Fault, Store, Tasks, run};
 
-fn wish(client_key: &str) -> OpenRequest {
+fn open_request(client_key: &str) -> OpenRequest {
     let labels = BTreeMap::from([("host".to_owned(), "batch-3".to_owned())]);
     OpenRequest { ttl_s: 10, labels, client_key: client_key.to_owned(), unix_ms: 5 }
 }
 
 fn open(store: &Store, lease_id: i64, client_key: &str) -> Result<Opened, Error> {
     let store = store.clone();
-    let request = wish(client_key);
+    let request = open_request(client_key);
     run(async move { session::open(&store, &Root::server(), lease_id, &request).await })
 }
 
 /// Attaches a key to a session, as a lock does.
-fn hold(store: &Store, key: &'static str, lease: i64) {
+fn attach_key(store: &Store, key: &'static str, lease: i64) {
     let put = PutRequest { key: key.into(), lease, ..PutRequest::default() };
     let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
     let store = store.clone();
     run(async move { store.txn(TxnRequest { success, ..TxnRequest::default() }).await }).unwrap();
 }
 
-fn leases(store: &Store) -> usize {
+fn lease_count(store: &Store) -> usize {
     store.with(|solo| solo.machine().leases().len())
 }
 
-fn refused(error: Error) -> Reason {
+fn refusal_reason(error: Error) -> Reason {
     match error {
         Error::Refused(refusal) => refusal.reason,
         Error::Failed(failure) => panic!("{failure}"),
@@ -49,7 +49,7 @@ fn open_with_same_client_key_returns_same_session() {
 
     let second = open(&store, 12, "key").unwrap();
     assert_eq!((second.session, second.existed), (first.session, true));
-    assert_eq!(leases(&store), 1, "the retry leaked a lease");
+    assert_eq!(lease_count(&store), 1, "the retry leaked a lease");
 
     // An open without a client key, or with another one, creates a new session.
     assert_eq!(open(&store, 13, "").unwrap().session.id, 13);
@@ -64,7 +64,7 @@ fn lost_response_opens_no_second_session() {
             let store = Store::default();
             store.on_txn(0, fault);
             assert_eq!(open(&store, 11, key).unwrap().session.id, 11, "{fault:?}");
-            assert_eq!(leases(&store), 1);
+            assert_eq!(lease_count(&store), 1);
         }
     }
 }
@@ -88,15 +88,17 @@ fn invalid_open_requests_are_rejected() {
     let store = Store::default();
     let reject_reason = |request: OpenRequest| {
         let store = store.clone();
-        refused(run(async move { session::open(&store, &Root::server(), 7, &request).await }).unwrap_err())
+        refusal_reason(
+            run(async move { session::open(&store, &Root::server(), 7, &request).await }).unwrap_err(),
+        )
     };
 
-    assert_eq!(reject_reason(OpenRequest { ttl_s: 0, ..wish("") }), Reason::TtlOutOfRange);
-    assert_eq!(reject_reason(OpenRequest { ttl_s: 86_401, ..wish("") }), Reason::TtlOutOfRange);
-    assert_eq!(reject_reason(wish(&"k".repeat(129))), Reason::IdInvalid);
+    assert_eq!(reject_reason(OpenRequest { ttl_s: 0, ..open_request("") }), Reason::TtlOutOfRange);
+    assert_eq!(reject_reason(OpenRequest { ttl_s: 86_401, ..open_request("") }), Reason::TtlOutOfRange);
+    assert_eq!(reject_reason(open_request(&"k".repeat(129))), Reason::IdInvalid);
     let labels = (0..33).map(|label| (label.to_string(), String::new())).collect();
-    assert_eq!(reject_reason(OpenRequest { labels, ..wish("") }), Reason::LabelsInvalid);
-    assert_eq!(leases(&store), 0);
+    assert_eq!(reject_reason(OpenRequest { labels, ..open_request("") }), Reason::LabelsInvalid);
+    assert_eq!(lease_count(&store), 0);
 }
 
 #[test]
@@ -123,7 +125,7 @@ fn kill_reason_is_readable_when_keys_are_deleted() {
         let store = Store::default();
         let root = Root::server();
         open(&store, 11, "").unwrap();
-        hold(&store, "/_tenure/lock/a/h", 11);
+        attach_key(&store, "/_tenure/lock/a/h", 11);
 
         let mut tasks = Tasks::default();
         let observer = {
@@ -177,7 +179,7 @@ fn first_end_record_is_kept_until_its_ttl() {
 
     store.advance(session::ENDED_TTL_S as u64 * 1_000 + 1_000);
     assert_eq!(end_reason(&store), None);
-    assert_eq!((leases(&store), store.keys(b"").len()), (0, 0), "leases or keys were leaked");
+    assert_eq!((lease_count(&store), store.keys(b"").len()), (0, 0), "leases or keys were leaked");
 }
 
 #[test]

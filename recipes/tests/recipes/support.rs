@@ -19,4 +19,4 @@ pub mod store;
 pub mod tasks;
 
 pub use store::{Fault, Store};
-pub use tasks::{Started, Tasks, run};
+pub use tasks::{TaskHandle, Tasks, run};

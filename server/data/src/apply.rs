@@ -7,7 +7,7 @@ use tenure_disk::store::{Prepared, Store};
 use tenure_proto::internal::{self, Command, Membership, Node};
 use tenure_state::{
     Admission, AdmissionUndo, Applied, Commit, DeferredReads, Effect, Effort, Execution, Fatal, Finished,
-    Lease, Machine, Member, Place, Position, ProposalId, Records, Refusal, Response, Revision, Write,
+    Lease, Machine, Member, Position, ProposalId, RecordId, Records, Refusal, Response, Revision, Write,
 };
 
 /// Entries that are applied together. The store gets all their writes at once.
@@ -22,7 +22,7 @@ pub struct Batch<'a> {
 /// Result of one command.
 #[derive(Debug)]
 pub struct Outcome {
-    pub answer: Result<Response, Refusal>,
+    pub result: Result<Response, Refusal>,
     pub revision: Revision,
     pub effects: Vec<Effect>,
     pub deferred: DeferredReads,
@@ -70,18 +70,18 @@ impl<'a> Batch<'a> {
     pub fn finish(&mut self, execution: Execution) -> Outcome {
         let (outcome, writes, commit) = finish(execution);
         self.machine.commit(commit);
-        self.pending.take(writes);
+        self.pending.extend(writes);
         outcome
     }
 
     /// Returns the outcome of an entry that is not a command.
     pub fn no_command(&self, effects: Vec<Effect>) -> Outcome {
         let revision = self.machine.revision();
-        Outcome { answer: Ok(Response::None), revision, effects, deferred: DeferredReads::default() }
+        Outcome { result: Ok(Response::None), revision, effects, deferred: DeferredReads::default() }
     }
 
     pub fn set_members(&mut self, membership: &Membership) {
-        self.pending.take(self.machine.set_members(members(membership)));
+        self.pending.extend(self.machine.set_members(members(membership)));
     }
 
     /// Passes all writes to the store. `applied` has the position after the last entry; this
@@ -108,7 +108,7 @@ impl<'a> Batch<'a> {
     /// Adds the writes for the admitted proposals, and returns the encoded position.
     fn conclude(&mut self, applied: internal::Applied) -> Bytes {
         let seen = self.proposers.iter().filter_map(|member| self.machine.write_proposals(*member));
-        self.pending.take(seen.collect());
+        self.pending.extend(seen.collect());
 
         let revision = self.machine.revision().0;
         let compacted = self.machine.compacted().0;
@@ -133,8 +133,8 @@ impl Assembled {
 
 fn finish(execution: Execution) -> (Outcome, Vec<Write>, Commit) {
     let Finished { applied, deferred, commit } = execution.finish();
-    let Applied { answer, revision, effects, writes } = applied;
-    (Outcome { answer, revision, effects, deferred }, writes, commit)
+    let Applied { result: answer, revision, effects, writes } = applied;
+    (Outcome { result: answer, revision, effects, deferred }, writes, commit)
 }
 
 /// Returns the members as the machine lists them. A member that is to become a voter counts as one.
@@ -170,7 +170,7 @@ impl<'a> PendingWrites<'a> {
         }
     }
 
-    fn take(&mut self, writes: Vec<Write>) {
+    fn extend(&mut self, writes: Vec<Write>) {
         for write in writes {
             if matches!(write, Write::Record { .. }) {
                 self.records.push(self.writes.len() as u32);
@@ -179,7 +179,7 @@ impl<'a> PendingWrites<'a> {
         }
     }
 
-    fn written(&self, place: Place) -> Option<&Bytes> {
+    fn written(&self, place: RecordId) -> Option<&Bytes> {
         if place.revision() <= self.base {
             return None;
         }
@@ -195,7 +195,7 @@ impl<'a> PendingWrites<'a> {
 }
 
 impl Records for PendingWrites<'_> {
-    fn record(&self, place: Place) -> Result<Option<Bytes>, Fatal> {
+    fn record(&self, place: RecordId) -> Result<Option<Bytes>, Fatal> {
         match self.written(place) {
             Some(bytes) => Ok(Some(bytes.clone())),
             None => self.store.record(place),

@@ -31,14 +31,14 @@ impl From<Fatal> for Error {
 /// A backup that was read to its end and found complete, with the state that it contains.
 pub struct VerifiedBackup {
     pub head: BackupHead,
-    pub whole: Summary,
+    pub summary: Summary,
     /// The rebuilt state, without values.
     pub machine: Machine,
 }
 
 impl VerifiedBackup {
     /// Reads the whole backup. Needs memory for its keys, but not for their values.
-    pub fn of(input: impl Read) -> Result<VerifiedBackup, Error> {
+    pub fn verify(input: impl Read) -> Result<VerifiedBackup, Error> {
         let mut reader = Reader::open(input)?;
         let outcome = rebuild(&mut reader);
 
@@ -50,43 +50,43 @@ impl VerifiedBackup {
 
         let (head, machine) = outcome?;
         let summary = reader.summary().cloned().expect("a reader that ended without an error has a summary");
-        Ok(VerifiedBackup { head, whole: summary, machine })
+        Ok(VerifiedBackup { head, summary, machine })
     }
 
     /// Reads the backup again and returns the hash that `etcdctl endpoint hashkv` prints for the
     /// same history.
     pub fn hash(&self, input: impl Read) -> Result<u32, Error> {
-        let mut checksum = Checksum::begin();
+        let mut checksum = Checksum::start();
         let selection = Selection {
             floor: self.machine.compacted(),
             upto: self.machine.revision(),
             internal: Internal::newest(&self.machine),
         };
 
-        let mut reader = self.again(input)?;
+        let mut reader = self.reopen(input)?;
         for item in reader.by_ref() {
             if let Item::Record(record_id, bytes) = item?
-                && selection.counts(&self.machine, record_id, &bytes)?
+                && selection.includes(&self.machine, record_id, &bytes)?
             {
                 checksum.add(record_id, changed_by::without_user(&bytes));
             }
         }
 
-        self.same(&reader)?;
+        self.check_unchanged(&reader)?;
         Ok(checksum.value())
     }
 
-    /// Starts to read the same file again. At the end, [`VerifiedBackup::same`] checks that it has
+    /// Starts to read the same file again. At the end, [`VerifiedBackup::check_unchanged`] checks that it has
     /// not changed.
-    pub fn again<R: Read>(&self, input: R) -> Result<Reader<R>, Error> {
+    pub fn reopen<R: Read>(&self, input: R) -> Result<Reader<R>, Error> {
         Ok(Reader::open(input)?)
     }
 
-    pub fn same<R>(&self, reader: &Reader<R>) -> Result<(), Error>
+    pub fn check_unchanged<R>(&self, reader: &Reader<R>) -> Result<(), Error>
     where
         R: Read,
     {
-        if reader.summary() == Some(&self.whole) { Ok(()) } else { Err(Error::Changed) }
+        if reader.summary() == Some(&self.summary) { Ok(()) } else { Err(Error::Changed) }
     }
 }
 

@@ -29,7 +29,7 @@ pub enum Names {
 
 impl Bootstrap {
     /// Returns a cluster of one member.
-    pub fn alone(name: &str, peer_urls: &[Url], token: &str) -> Result<Bootstrap, String> {
+    pub fn single_member(name: &str, peer_urls: &[Url], token: &str) -> Result<Bootstrap, String> {
         Bootstrap::checked(BTreeMap::from([(name.to_owned(), peer_urls.to_owned())]), name, peer_urls, token)
     }
 
@@ -53,7 +53,7 @@ impl Bootstrap {
         peer_urls: &[Url],
         token: &str,
     ) -> Result<Bootstrap, String> {
-        check_no_url_twice(&members)?;
+        check_unique_urls(&members)?;
         let Some(listed) = members.get(name) else {
             let names = members.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
             return Err(format!(
@@ -120,7 +120,7 @@ fn members(text: &str, names: Names) -> Result<BTreeMap<String, Vec<Url>>, Strin
     Ok(members)
 }
 
-fn check_no_url_twice(members: &BTreeMap<String, Vec<Url>>) -> Result<(), String> {
+fn check_unique_urls(members: &BTreeMap<String, Vec<Url>>) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     match members.values().flatten().find(|url| !seen.insert(*url)) {
         Some(url) => {

@@ -7,18 +7,18 @@ use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_state::internal::is_internal;
 use tenure_state::level::INTERNAL_HISTORY;
-use tenure_state::{Fatal, Machine, Place, Revision};
+use tenure_state::{Fatal, Machine, RecordId, Revision};
 
 /// Checksum of the records added so far.
 #[derive(Clone, Copy, Debug)]
 pub struct Checksum(u32);
 
 impl Checksum {
-    pub fn begin() -> Checksum {
+    pub fn start() -> Checksum {
         Checksum(crc32c::crc32c(b"key"))
     }
 
-    pub fn add(&mut self, record_id: Place, record: &[u8]) {
+    pub fn add(&mut self, record_id: RecordId, record: &[u8]) {
         self.0 = crc32c::crc32c_append(self.0, &etcd_key(record_id));
         self.0 = crc32c::crc32c_append(self.0, record);
     }
@@ -65,7 +65,7 @@ impl Internal {
 impl Selection {
     /// Returns whether a record is part of the checksum. The record must lie at or before `upto`,
     /// and `upto` must not lie below the machine's compaction floor.
-    pub fn counts(self, machine: &Machine, record_id: Place, record: &Bytes) -> Result<bool, Fatal> {
+    pub fn includes(self, machine: &Machine, record_id: RecordId, record: &Bytes) -> Result<bool, Fatal> {
         let is_above_floor = record_id.revision() > self.floor;
         if is_above_floor && self.internal == Internal::History {
             return Ok(true);
@@ -88,7 +88,7 @@ impl Selection {
 
 /// Encodes a record's id as etcd does: revision, underscore, sub-revision, and `t` for a
 /// tombstone.
-fn etcd_key(record_id: Place) -> Vec<u8> {
+fn etcd_key(record_id: RecordId) -> Vec<u8> {
     let mut key = Vec::with_capacity(18);
     key.extend_from_slice(&record_id.main.to_be_bytes());
     key.push(b'_');

@@ -67,13 +67,13 @@ pub enum Origin {
 impl Identity {
     /// Returns whether a token from the command line is compatible with this cluster.
     pub fn accepts(&self, token: &str) -> bool {
-        token_fits(token, &self.token)
+        token_matches(token, &self.token)
     }
 }
 
 /// Returns whether `given` is compatible with a cluster's token. The flag's default value is
 /// compatible with every token.
-pub fn token_fits(given: &str, token: &str) -> bool {
+pub fn token_matches(given: &str, token: &str) -> bool {
     given == DEFAULT_TOKEN || given == token
 }
 
@@ -89,7 +89,7 @@ impl StoppedMember {
     ///
     /// # Errors
     /// A member is running on it, or it is not a member's directory.
-    pub fn hold(path: &Path) -> Result<StoppedMember, Error> {
+    pub fn lock(path: &Path) -> Result<StoppedMember, Error> {
         let Some(identity) = identity_at(path)? else { return Err(Error::NoMember(path.to_owned())) };
         let io_error = |attempt| move |source| Error::Io { attempt, path: path.to_owned(), source };
 
@@ -175,24 +175,24 @@ impl DataDir {
     }
 
     /// Locks a directory that is empty or does not exist yet, and durably marks it as unfinished.
-    /// No member can start on it until [`DataDir::restored`] has removed the mark.
+    /// No member can start on it until [`DataDir::finish_restore`] has removed the mark.
     pub fn for_restore(disk: &dyn Disk, path: &Path) -> Result<DataDir, Error> {
-        must_be_empty(path)?;
+        check_empty(path)?;
         let data_dir = DataDir::open(disk, path)?;
 
         let marked = disk.create(&path.join(UNFINISHED)).and_then(|mark| mark.sync_data());
         marked
             .and_then(|()| disk.sync_dir(path))
-            .map_err(|source| data_dir.failed("create the restore marker in", source))?;
+            .map_err(|source| data_dir.io_error("create the restore marker in", source))?;
         Ok(data_dir)
     }
 
     /// Removes the mark of an unfinished restore, so that a member can start on the directory.
-    pub fn restored(&self, disk: &dyn Disk) -> Result<(), Error> {
+    pub fn finish_restore(&self, disk: &dyn Disk) -> Result<(), Error> {
         let unmarked = disk.remove(&self.path.join(UNFINISHED));
         unmarked
             .and_then(|()| disk.sync_dir(&self.path))
-            .map_err(|source| self.failed("remove the restore marker from", source))
+            .map_err(|source| self.io_error("remove the restore marker from", source))
     }
 
     /// Returns the stored identity. It takes precedence over the initial flags, which may be
@@ -214,8 +214,8 @@ impl DataDir {
 
     /// Durably writes the identity to a new directory.
     pub fn claim(&self, disk: &dyn Disk, identity: &Identity) -> Result<(), Error> {
-        let written = replace_file(disk, &self.path, IDENTITY, &text(identity));
-        written.map_err(|source| self.failed("write the identity in", source))
+        let written = replace_file(disk, &self.path, IDENTITY, &format_identity(identity));
+        written.map_err(|source| self.io_error("write the identity in", source))
     }
 
     pub fn has(&self, marker: Marker) -> bool {
@@ -234,7 +234,7 @@ impl DataDir {
         synced.map_err(|source| Error::Io { attempt: "update", path, source })
     }
 
-    fn failed(&self, attempt: &'static str, source: io::Error) -> Error {
+    fn io_error(&self, attempt: &'static str, source: io::Error) -> Error {
         Error::Io { attempt, path: self.path.clone(), source }
     }
 
@@ -258,7 +258,7 @@ pub(crate) fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, text: &str) 
     disk.sync_dir(dir)
 }
 
-fn text(identity: &Identity) -> String {
+fn format_identity(identity: &Identity) -> String {
     let Identity { cluster, member, token, origin, first_members } = identity;
     let origin = match origin {
         Origin::Founded => "founded",
@@ -276,11 +276,11 @@ fn text(identity: &Identity) -> String {
 /// Entries that do not count as data: those that file systems keep in a volume's root (ext4,
 /// snapshots of NetApp and others), and the lock file left by a member that was refused at its
 /// first start.
-const NO_DATA: [&str; 4] = ["lost+found", ".snapshot", ".snapshots", "LOCK"];
+const IGNORED_ENTRIES: [&str; 4] = ["lost+found", ".snapshot", ".snapshots", "LOCK"];
 
 /// Refuses a directory for a restore if it contains data. A directory that does not exist counts as
 /// empty, and so does the root of a new volume.
-pub fn must_be_empty(path: &Path) -> Result<(), Error> {
+pub fn check_empty(path: &Path) -> Result<(), Error> {
     let io_error = |source| Error::Io { attempt: "list", path: path.to_owned(), source };
     let entries = match std::fs::read_dir(path) {
         Ok(entries) => entries,
@@ -290,7 +290,7 @@ pub fn must_be_empty(path: &Path) -> Result<(), Error> {
 
     for entry in entries {
         let name = entry.map_err(io_error)?.file_name();
-        if !NO_DATA.iter().any(|ignored| name == *ignored) {
+        if !IGNORED_ENTRIES.iter().any(|ignored| name == *ignored) {
             return Err(Error::NotEmpty {
                 path: path.to_owned(),
                 found: name.to_string_lossy().escape_debug().to_string(),
@@ -323,12 +323,12 @@ fn parse(path: &Path, text: &str) -> Result<Identity, Error> {
         Some("joined") => Origin::Joined,
         _ => return Err(damaged()),
     };
-    let first_members = lines.map(first_member).collect::<Option<_>>().ok_or_else(damaged)?;
+    let first_members = lines.map(parse_member).collect::<Option<_>>().ok_or_else(damaged)?;
 
     Ok(Identity { cluster, member, token, origin, first_members })
 }
 
-fn first_member(line: &str) -> Option<(u64, Vec<String>)> {
+fn parse_member(line: &str) -> Option<(u64, Vec<String>)> {
     let (id, peer_urls) = line.strip_prefix("with ")?.split_once(' ')?;
     let peer_urls = peer_urls.split(',').map(str::to_owned).collect();
     Some((u64::from_str_radix(id, 16).ok()?, peer_urls))
@@ -375,11 +375,11 @@ mod tests {
         let volume = tempfile::tempdir().unwrap();
         std::fs::create_dir(volume.path().join("lost+found")).unwrap();
         std::fs::write(volume.path().join("LOCK"), "").unwrap();
-        must_be_empty(volume.path()).unwrap();
-        must_be_empty(&volume.path().join("missing")).unwrap();
+        check_empty(volume.path()).unwrap();
+        check_empty(&volume.path().join("missing")).unwrap();
 
         std::fs::write(volume.path().join("precious"), "").unwrap();
-        let error = must_be_empty(volume.path()).unwrap_err().to_string();
+        let error = check_empty(volume.path()).unwrap_err().to_string();
         assert!(error.contains("it contains precious"), "{error}");
     }
 
@@ -387,22 +387,22 @@ mod tests {
     fn stopped_member_is_locked_and_unchanged() {
         let temp_dir = tempfile::tempdir().unwrap();
         let path = temp_dir.path().join("data");
-        assert!(matches!(StoppedMember::hold(&path), Err(Error::NoMember(_))));
+        assert!(matches!(StoppedMember::lock(&path), Err(Error::NoMember(_))));
         assert!(!path.exists());
 
         let running = DataDir::open(&Files, &path).unwrap();
         running.claim(&Files, &identity(Origin::Joined)).unwrap();
-        assert!(matches!(StoppedMember::hold(&path), Err(Error::InUse(_))));
+        assert!(matches!(StoppedMember::lock(&path), Err(Error::InUse(_))));
 
         drop(running);
-        let stopped = StoppedMember::hold(&path).unwrap();
+        let stopped = StoppedMember::lock(&path).unwrap();
         assert_eq!(stopped.identity, identity(Origin::Joined));
         assert!(matches!(DataDir::open(&Files, &path), Err(Error::InUse(_))));
     }
 
     #[test]
     fn malformed_identity_is_rejected() {
-        let valid = text(&identity(Origin::Joined));
+        let valid = format_identity(&identity(Origin::Joined));
         let path = Path::new("IDENTITY");
         assert!(parse(path, &valid).is_ok());
 

@@ -43,7 +43,7 @@ impl ClusterId {
         for member in sorted {
             hash.update(member.0.to_be_bytes());
         }
-        ClusterId(first_eight(&hash.finalize()))
+        ClusterId(truncate_digest(&hash.finalize()))
     }
 }
 
@@ -62,10 +62,10 @@ fn hash_of_urls<U: AsRef<str>>(peer_urls: &[U], suffix: &str) -> u64 {
         hash.update(url.as_bytes());
     }
     hash.update(suffix.as_bytes());
-    first_eight(&hash.finalize())
+    truncate_digest(&hash.finalize())
 }
 
-fn first_eight(digest: &[u8]) -> u64 {
+fn truncate_digest(digest: &[u8]) -> u64 {
     let bytes: [u8; 8] = digest[..8].try_into().expect("a SHA-1 digest has 20 bytes");
     u64::from_be_bytes(bytes)
 }

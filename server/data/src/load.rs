@@ -50,10 +50,10 @@ pub fn machine(store: &Store, record_bytes_max: usize) -> Result<Machine, Fatal>
 
 /// Checks that the log covers the range from the applied state onwards. A gap before the log, or a
 /// log that ends before the applied index, means that files are missing.
-pub fn check_agreement(wal: &Wal, store: &Store) -> Result<(), Fatal> {
+pub fn check_consistency(wal: &Wal, store: &Store) -> Result<(), Fatal> {
     let Applied { position, installed, .. } = applied(store)?;
     if let Some(snapshot) = position.as_ref().filter(|_| installed) {
-        drop_contradicted(wal, LogId { term: snapshot.term, node: snapshot.node, index: snapshot.index });
+        truncate_conflicting(wal, LogId { term: snapshot.term, node: snapshot.node, index: snapshot.index });
     }
 
     let applied = position.map_or(0, |position| position.index);
@@ -82,7 +82,7 @@ pub fn check_agreement(wal: &Wal, store: &Store) -> Result<(), Fatal> {
 /// Cuts off the end of a log that contradicts the snapshot installed in the store. Earlier versions
 /// installed a snapshot without waiting for the truncation before it, so a crash between the two
 /// could leave such a log.
-fn drop_contradicted(wal: &Wal, installed: LogId) {
+fn truncate_conflicting(wal: &Wal, installed: LogId) {
     if installed.index > 0 && wal.id(installed.index).is_some_and(|id| id != installed) {
         tracing::warn!(
             after = installed.index - 1,

@@ -7,7 +7,7 @@ use tenure_disk::Disk;
 use tenure_disk::wal::Wal;
 
 use crate::data_dir::{DataDir, Error, Marker};
-use crate::restore::BEGINNING;
+use crate::restore::RESTORED_LOG_ID;
 
 /// An operation after which acknowledged revisions may be missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub enum Recovery {
 pub fn begin(disk: &dyn Disk, data_dir: &DataDir, wal: &Wal) -> Result<Option<Recovery>, Error> {
     // If the log has grown, an earlier version has served from this directory. An upgrade must not
     // compact that history.
-    let is_unused = wal.state().last.is_none_or(|last| last.index <= BEGINNING.index);
+    let is_unused = wal.state().last.is_none_or(|last| last.index <= RESTORED_LOG_ID.index);
     if data_dir.has(Marker::Restored) && is_unused {
         data_dir.set(disk, Marker::RaiseAfterRestore, true)?;
     }

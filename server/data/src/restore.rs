@@ -40,7 +40,7 @@ use crate::ids::ClusterId;
 
 /// Position of the restored state in the new cluster's log. It comes after the entry with which an
 /// empty cluster is founded, so that the two cannot be confused.
-pub(crate) const BEGINNING: LogId = LogId { term: 1, node: 0, index: 1 };
+pub(crate) const RESTORED_LOG_ID: LogId = LogId { term: 1, node: 0, index: 1 };
 
 /// Settings for a restore.
 pub struct Plan {
@@ -87,7 +87,7 @@ pub enum Error {
     #[error(
         "--bump-revision={bump} added to revision {revision} exceeds the maximum revision; choose a smaller value"
     )]
-    TooFar { bump: i64, revision: i64 },
+    BumpTooLarge { bump: i64, revision: i64 },
 }
 
 /// Restores a backup from `input`, after `verified` has read the same one. Nothing is changed until
@@ -98,37 +98,38 @@ pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Resu
     if identity.cluster.0 == verified.head.cluster {
         return Err(Error::SameCluster(identity.cluster));
     }
-    let applied = beginning(plan, verified, &identity)?;
+    let applied = initial_applied(plan, verified, &identity)?;
     if let Some(wal_dir) = &plan.wal_dir {
-        data_dir::must_be_empty(wal_dir)?;
+        data_dir::check_empty(wal_dir)?;
     }
 
     let disk = Arc::new(Files);
     let data_dir = DataDir::for_restore(&*disk, &plan.data_dir)?;
     let store = Store::open(&data_dir.state_dir(), StoreOptions::default())?;
-    fill(store.begin_install()?, verified, input, &applied)?;
+    copy_state(store.begin_install()?, verified, input, &applied)?;
     drop(store);
 
     let log_dir = plan.wal_dir.clone().unwrap_or_else(|| data_dir.log_dir());
-    begin_log(disk.clone(), &log_dir)?;
+    create_log(disk.clone(), &log_dir)?;
 
     // The directory becomes usable only now that store and log are complete.
     data_dir.claim(&*disk, &identity)?;
     data_dir.set(&*disk, Marker::Restored, plan.bump.is_none())?;
-    data_dir.restored(&*disk)?;
+    data_dir.finish_restore(&*disk)?;
     Ok(Restored { identity, data_dir: plan.data_dir.clone(), revision: applied.revision })
 }
 
 /// Returns the state's position and membership at the start of the new cluster. It is the same for
 /// all members.
-fn beginning(plan: &Plan, verified: &VerifiedBackup, identity: &Identity) -> Result<Applied, Error> {
+fn initial_applied(plan: &Plan, verified: &VerifiedBackup, identity: &Identity) -> Result<Applied, Error> {
     let old = verified.machine.revision().0;
     let bump = plan.bump.unwrap_or_else(|| raise::offline_margin(verified.machine.revision()));
     let revision = old.checked_add(bump).filter(|revision| bump == 0 || *revision < raise::REQUESTED_MAX.0);
-    let revision = revision.ok_or(Error::TooFar { bump, revision: old })?;
+    let revision = revision.ok_or(Error::BumpTooLarge { bump, revision: old })?;
     let compacted = if plan.mark_compacted { revision } else { verified.machine.compacted().0 };
 
-    let position = LogPosition { term: BEGINNING.term, node: BEGINNING.node, index: BEGINNING.index };
+    let position =
+        LogPosition { term: RESTORED_LOG_ID.term, node: RESTORED_LOG_ID.node, index: RESTORED_LOG_ID.index };
     let members = &identity.first_members;
     let voters = VoterSet { ids: members.keys().copied().collect() };
     let node = |(id, peer_urls): (&u64, &Vec<String>)| Node {
@@ -150,14 +151,14 @@ fn beginning(plan: &Plan, verified: &VerifiedBackup, identity: &Identity) -> Res
 
 /// Copies the records and all other data. Leaves out what belongs to the old cluster only: its
 /// current and former members, and its alarms.
-fn fill(
+fn copy_state(
     mut installer: Installer,
     verified: &VerifiedBackup,
     input: impl Read,
     applied: &Applied,
 ) -> Result<(), Error> {
     let mut state: BTreeMap<Bytes, Bytes> = applied.membership.iter().flat_map(members).collect();
-    let mut reader = verified.again(input)?;
+    let mut reader = verified.reopen(input)?;
     for item in reader.by_ref() {
         match item.map_err(backup::Error::from)? {
             Item::Record(record_id, bytes) => installer.record(record_id, bytes)?,
@@ -168,7 +169,7 @@ fn fill(
             }
         }
     }
-    verified.same(&reader)?;
+    verified.check_unchanged(&reader)?;
 
     for (key, value) in state {
         installer.meta(key, value)?;
@@ -197,23 +198,23 @@ fn carried_over(key: &[u8], value: Bytes) -> Result<Option<Bytes>, backup::Error
             let lease = StoredLease::decode(value).map_err(|error| {
                 backup::Error::Unknown(format!("cannot decode the lease at {key:?}: {error}"))
             })?;
-            let lease = StoredLease { epoch: BEGINNING.index, remaining_ttl: 0, ..lease };
+            let lease = StoredLease { epoch: RESTORED_LOG_ID.index, remaining_ttl: 0, ..lease };
             Ok(Some(lease.encode_to_vec().into()))
         }
         _ => Ok(Some(value)),
     }
 }
 
-/// Creates a log that is purged up to [`BEGINNING`], as after a snapshot, and in which this
+/// Creates a log that is purged up to [`RESTORED_LOG_ID`], as after a snapshot, and in which this
 /// member's vote in that term is used up.
-fn begin_log(disk: Arc<Files>, dir: &Path) -> Result<(), Error> {
+fn create_log(disk: Arc<Files>, dir: &Path) -> Result<(), Error> {
     disk.create_dir(dir).map_err(|source| Error::Vote { dir: dir.to_owned(), source })?;
     let options = WalOptions { workers: Workers::Caller, segment_bytes: 1 << 20, ..WalOptions::default() };
     let wal = Wal::open(disk, dir, options)?;
-    wal.purge(BEGINNING);
+    wal.purge(RESTORED_LOG_ID);
 
     let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-    let vote = Vote { term: BEGINNING.term, node: BEGINNING.node, committed: false };
+    let vote = Vote { term: RESTORED_LOG_ID.term, node: RESTORED_LOG_ID.node, committed: false };
     wal.save_vote(vote, move |outcome| drop(sender.send(outcome)));
     let saved = receiver.recv().unwrap_or_else(|_| Err(std::io::Error::other("the log was closed")));
     saved.map_err(|source| Error::Vote { dir: dir.to_owned(), source })?;

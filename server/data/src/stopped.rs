@@ -20,7 +20,7 @@ use crate::load;
 /// Maximum size of the entries read from the log at a time, in bytes.
 const READ_BYTES: u64 = 4 << 20;
 
-/// Result of [`keep_only`].
+/// Result of [`make_sole_member`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SoleMembership {
     /// Ids of the members that are no longer in the cluster.
@@ -45,8 +45,8 @@ pub struct Recovered {
 ///
 /// # Errors
 /// The member is not in its cluster, or the log cannot be read or written.
-pub fn keep_only(member: u64, wal: &Wal, store: &Store) -> Result<Option<SoleMembership>, Fatal> {
-    load::check_agreement(wal, store)?;
+pub fn make_sole_member(member: u64, wal: &Wal, store: &Store) -> Result<Option<SoleMembership>, Fatal> {
+    load::check_consistency(wal, store)?;
     let applied = load::applied(store)?;
     let applied_id = applied.position.map(|position| LogId {
         term: position.term,
@@ -134,7 +134,7 @@ fn membership(wal: &Wal, applied: &Applied, upto: u64) -> Result<Membership, Fat
 /// the disk.
 pub fn recover(wal: &Wal, store: Store) -> Result<Recovered, Fatal> {
     let mut machine = load::machine(&store, 0)?;
-    load::check_agreement(wal, &store)?;
+    load::check_consistency(wal, &store)?;
     let mut applied = load::applied(&store)?;
     let applied_index = applied.position.map_or(0, |position| position.index);
     let committed = committed_index(wal, applied_index);
@@ -222,7 +222,7 @@ mod tests {
 
     /// Creates a log of three members with two puts that are known to be committed and one that is
     /// not, beside an empty store.
-    fn killed(dir: &Path) {
+    fn create_crashed_member(dir: &Path) {
         let (wal, _store) = open(dir);
         let node = |id: u64| Node { id, peer_urls: vec![format!("http://m{id}:1")], voter_wanted: true };
         let membership =
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn recover_applies_committed_entries() {
         let dir = tempfile::tempdir().unwrap();
-        killed(dir.path());
+        create_crashed_member(dir.path());
         let (wal, store) = open(dir.path());
 
         let recovered = recover(&wal, store).unwrap();
@@ -256,17 +256,17 @@ mod tests {
     #[test]
     fn sole_membership_follows_last_committed_entry() {
         let dir = tempfile::tempdir().unwrap();
-        killed(dir.path());
+        create_crashed_member(dir.path());
         let (wal, store) = open(dir.path());
 
-        let removed = keep_only(2, &wal, &store).unwrap();
+        let removed = make_sole_member(2, &wal, &store).unwrap();
         assert_eq!(removed, Some(SoleMembership { members: vec![1, 3], entries: 1 }));
         let last = LogId { term: 4, node: 2, index: 4 };
         assert_eq!((wal.state().last, wal.committed()), (Some(last), Some(last)));
         assert_eq!(wal.vote(), Some(Vote { term: 4, node: 2, committed: true }));
 
-        assert_eq!(keep_only(2, &wal, &store).unwrap(), None, "a second call changes nothing");
-        let error = keep_only(1, &wal, &store).unwrap_err().to_string();
+        assert_eq!(make_sole_member(2, &wal, &store).unwrap(), None, "a second call changes nothing");
+        let error = make_sole_member(1, &wal, &store).unwrap_err().to_string();
         assert!(error.contains("removed from its cluster"), "{error}");
 
         let recovered = recover(&wal, store).unwrap();

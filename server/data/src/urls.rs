@@ -5,7 +5,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-const NO_PEER_CALLS: &str =
+const UNIX_PEER_ERROR: &str =
     "a peer URL must use http:// or https://, because other members cannot reach a Unix socket";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -62,7 +62,7 @@ impl Url {
         let url = Url::advertised(text)?;
         match url.scheme {
             Scheme::Http | Scheme::Https => Ok(url),
-            Scheme::Unix | Scheme::Unixs => Err(format!("{NO_PEER_CALLS}: {url}")),
+            Scheme::Unix | Scheme::Unixs => Err(format!("{UNIX_PEER_ERROR}: {url}")),
         }
     }
 

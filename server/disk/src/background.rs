@@ -22,7 +22,7 @@ pub fn start<T: Send + 'static>(
     thread::Builder::new().name(name.to_owned()).spawn(move || {
         // If this fails, the work is done all the same but disturbs others. `check` tells the
         // operator at the start.
-        let _ = step_back();
+        let _ = lower_priority();
         work()
     })
 }
@@ -32,11 +32,11 @@ pub fn start<T: Send + 'static>(
 /// # Errors
 /// The system has no thread left, or forbids it, as sandboxes do.
 pub fn check() -> io::Result<()> {
-    let probe = thread::Builder::new().name("priority".to_owned()).spawn(step_back)?;
+    let probe = thread::Builder::new().name("priority".to_owned()).spawn(lower_priority)?;
     probe.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Lowers the priority of the calling thread and of all threads that it will start.
-fn step_back() -> io::Result<()> {
+fn lower_priority() -> io::Result<()> {
     Ok(rustix::process::setpriority_process(None, NICENESS)?)
 }

@@ -17,7 +17,7 @@ mod reader;
 use bytes::{BufMut, Bytes, BytesMut};
 use sha2::{Digest, Sha256};
 use tenure_state::stored::SIGNING_KEY;
-use tenure_state::{Fatal, Place};
+use tenure_state::{Fatal, RecordId};
 
 pub use self::reader::{Item, ReadError, Reader, Summary};
 
@@ -43,7 +43,7 @@ impl Kind {
 
 /// Passes the stream to `send` in pieces, until it is complete or `send` returns false.
 pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) -> Result<(), Fatal> {
-    let mut stream = Stream { digest: Sha256::new(), written: 0, send, listening: true };
+    let mut stream = Stream { digest: Sha256::new(), written: 0, send, is_open: true };
     stream.put(Bytes::from_static(MAGIC));
     stream.frame(Kind::Head, head);
 
@@ -51,7 +51,7 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
     let mut pairs = 0u64;
     let mut body = BytesMut::with_capacity(FRAME_BYTES + 4096);
     for record in snapshot.records() {
-        let (record_id, bytes): (Place, Bytes) = record?;
+        let (record_id, bytes): (RecordId, Bytes) = record?;
         body.put_slice(&record_id.encode());
         body.put_u32(bytes.len() as u32);
         body.put_slice(&bytes);
@@ -87,14 +87,14 @@ struct Stream<F> {
     digest: Sha256,
     written: u64,
     send: F,
-    listening: bool,
+    is_open: bool,
 }
 
 impl<F: FnMut(Bytes) -> bool> Stream<F> {
     fn put(&mut self, bytes: Bytes) {
         self.digest.update(&bytes);
         self.written += bytes.len() as u64;
-        self.listening = self.listening && (self.send)(bytes);
+        self.is_open = self.is_open && (self.send)(bytes);
     }
 
     fn frame(&mut self, kind: Kind, body: &[u8]) {
@@ -111,7 +111,7 @@ impl<F: FnMut(Bytes) -> bool> Stream<F> {
             self.frame(kind, body);
             body.clear();
         }
-        self.listening
+        self.is_open
     }
 
     fn finish(mut self) {

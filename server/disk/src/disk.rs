@@ -165,7 +165,7 @@ impl Disk for Files {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(private().truncate(true).open(path)?))
+        Ok(Arc::new(private_options().truncate(true).open(path)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -182,7 +182,7 @@ impl Disk for Files {
 
     fn lock(&self, dir: &Path) -> io::Result<DirLock> {
         let path = dir.join("LOCK");
-        let file = private().truncate(false).open(path)?;
+        let file = private_options().truncate(false).open(path)?;
         match file.try_lock() {
             Ok(()) => Ok(DirLock::new(file)),
             Err(TryLockError::WouldBlock) => Err(DirLock::busy(dir)),
@@ -192,7 +192,7 @@ impl Disk for Files {
 }
 
 /// Returns options that make new files accessible to this user only.
-fn private() -> OpenOptions {
+fn private_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).mode(0o600);
     options

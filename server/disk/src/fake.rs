@@ -27,7 +27,7 @@ const PAGE: u64 = 4096;
 /// The fake disk. Clones share it; [`FakeDisk::fork`] copies it.
 #[derive(Clone, Default)]
 pub struct FakeDisk {
-    world: Arc<Mutex<World>>,
+    state: Arc<Mutex<DiskState>>,
     /// Locked while a file is created.
     creating: Arc<Mutex<()>>,
 }
@@ -49,7 +49,7 @@ pub enum Loss {
 }
 
 #[derive(Clone, Default)]
-struct World {
+struct DiskState {
     names: BTreeMap<PathBuf, u64>,
     names_durable: BTreeMap<PathBuf, u64>,
     names_unsynced: Vec<NameChange>,
@@ -58,7 +58,7 @@ struct World {
     locks: BTreeSet<PathBuf>,
     next_node: u64,
     /// Number of power cuts. Handles opened before the latest one fail.
-    life: u64,
+    generation: u64,
     /// If set, files can be opened for writes that bypass the page cache.
     direct: bool,
     faults: Faults,
@@ -67,7 +67,7 @@ struct World {
 
 #[derive(Clone, Default)]
 struct Node {
-    seen: Vec<u8>,
+    visible: Vec<u8>,
     durable: Vec<u8>,
 }
 
@@ -96,27 +96,27 @@ struct Faults {
     /// Number of changes that succeed before all others fail, as in the moment before a power cut.
     changes_left: Option<u64>,
     /// If set, file syncs succeed without doing anything.
-    lying: bool,
+    ignore_syncs: bool,
 }
 
 impl FakeDisk {
     /// Returns an independent copy, including unsynced writes.
     pub fn fork(&self) -> FakeDisk {
-        let mut state = self.world.lock().clone();
+        let mut state = self.state.lock().clone();
         state.locks.clear();
-        FakeDisk { world: Arc::new(Mutex::new(state)), creating: Arc::default() }
+        FakeDisk { state: Arc::new(Mutex::new(state)), creating: Arc::default() }
     }
 
     /// Simulates a power cut and restart. `loss` decides which unsynced data survives. Open handles
     /// fail from then on, locks are released, and faults end.
     pub fn cut_power(&self, loss: Loss) {
-        let mut state = self.world.lock();
+        let mut state = self.state.lock();
         let writes = std::mem::take(&mut state.unsynced);
         let names = std::mem::take(&mut state.names_unsynced);
 
         let mut rng = match loss {
-            Loss::Pages(seed) | Loss::Sectors(seed) => Chance(seed),
-            _ => Chance(0),
+            Loss::Pages(seed) | Loss::Sectors(seed) => Rng(seed),
+            _ => Rng(0),
         };
         // Either one page in `one_in` is lost, or only one in `one_in` survives.
         let one_in = 2 << rng.below(8);
@@ -150,7 +150,7 @@ impl FakeDisk {
                     }
                 };
                 left = left.saturating_sub((end - from) as u64);
-                state.node(write.node).arrive(offset, &write.bytes[from..from + kept]);
+                state.node(write.node).write_durable(offset, &write.bytes[from..from + kept]);
                 from = end;
             }
         }
@@ -160,45 +160,45 @@ impl FakeDisk {
         let named: BTreeSet<u64> = state.names.values().copied().collect();
         state.nodes.retain(|node, _| named.contains(node));
         for node in state.nodes.values_mut() {
-            node.seen.clone_from(&node.durable);
+            node.visible.clone_from(&node.durable);
         }
         state.locks.clear();
         state.faults = Faults::default();
-        state.life += 1;
+        state.generation += 1;
     }
 
     /// Limits the number of bytes by which all files together may still grow. Then the disk is
     /// full.
     pub fn limit_space(&self, bytes: Option<u64>) {
-        self.world.lock().faults.space_left = bytes;
+        self.state.lock().faults.space_left = bytes;
     }
 
     /// Limits the number of bytes that one write accepts.
     pub fn limit_writes(&self, bytes: Option<usize>) {
-        self.world.lock().faults.write_bytes_max = bytes;
+        self.state.lock().faults.write_bytes_max = bytes;
     }
 
     /// Makes one file sync fail after that many `successes`. As on Linux, the pages then count as
     /// clean: they can be read but are never written, and the next sync reports no error.
     pub fn fail_sync_after(&self, successes: u64) {
-        self.world.lock().faults.syncs_left = Some(successes);
+        self.state.lock().faults.syncs_left = Some(successes);
     }
 
     /// Makes every change (write, sync or name) fail after that many `successes`, until the next
     /// power cut or [`FakeDisk::end_faults`].
-    pub fn die_after(&self, successes: u64) {
-        self.world.lock().faults.changes_left = Some(successes);
+    pub fn fail_after(&self, successes: u64) {
+        self.state.lock().faults.changes_left = Some(successes);
     }
 
     /// Makes file syncs report success without doing anything, as some drives with their own cache
     /// have done.
-    pub fn lie(&self) {
-        self.world.lock().faults.lying = true;
+    pub fn ignore_syncs(&self) {
+        self.state.lock().faults.ignore_syncs = true;
     }
 
     /// Supports writes that bypass the page cache from now on, as most real file systems do.
     pub fn allow_direct_writes(&self) {
-        self.world.lock().direct = true;
+        self.state.lock().direct = true;
     }
 
     /// Makes callers that create a file wait until the guard is dropped.
@@ -208,15 +208,15 @@ impl FakeDisk {
 
     /// Ends all faults and limits. Their effects remain.
     pub fn end_faults(&self) {
-        self.world.lock().faults = Faults::default();
+        self.state.lock().faults = Faults::default();
     }
 
     /// Flips one bit of a file, in both the visible and the durable content. Bit 0 is the lowest
     /// bit of the first byte.
     pub fn flip(&self, path: &Path, bit: u64) {
-        let mut state = self.world.lock();
-        let node = state.at(path);
-        for content in [&mut node.seen, &mut node.durable] {
+        let mut state = self.state.lock();
+        let node = state.node_at(path);
+        for content in [&mut node.visible, &mut node.durable] {
             if let Some(byte) = content.get_mut((bit / 8) as usize) {
                 *byte ^= 1 << (bit % 8);
             }
@@ -226,54 +226,54 @@ impl FakeDisk {
     /// Overwrites part of a file, in both the visible and the durable content, as a media fault
     /// would.
     pub fn overwrite(&self, path: &Path, offset: u64, bytes: &[u8]) {
-        let mut state = self.world.lock();
-        let node = state.at(path);
-        node.arrive(offset, bytes);
-        node.see(offset, bytes);
+        let mut state = self.state.lock();
+        let node = state.node_at(path);
+        node.write_durable(offset, bytes);
+        node.write_visible(offset, bytes);
     }
 
     /// Truncates a file to `bytes`, in both the visible and the durable content.
-    pub fn shorten(&self, path: &Path, bytes: u64) {
-        let mut state = self.world.lock();
-        let node = state.at(path);
-        node.seen.truncate(bytes as usize);
+    pub fn truncate(&self, path: &Path, bytes: u64) {
+        let mut state = self.state.lock();
+        let node = state.node_at(path);
+        node.visible.truncate(bytes as usize);
         node.durable.truncate(bytes as usize);
     }
 
     /// Returns the contents of a file as programs see them.
     pub fn contents(&self, path: &Path) -> Vec<u8> {
-        self.world.lock().at(path).seen.clone()
+        self.state.lock().node_at(path).visible.clone()
     }
 
     /// Returns the paths of all files.
     pub fn paths(&self) -> Vec<PathBuf> {
-        self.world.lock().names.keys().cloned().collect()
+        self.state.lock().names.keys().cloned().collect()
     }
 
     /// Returns the number of bytes that were written but not synced.
     pub fn unsynced_bytes(&self) -> u64 {
-        self.world.lock().unsynced.iter().map(|write| write.bytes.len() as u64).sum()
+        self.state.lock().unsynced.iter().map(|write| write.bytes.len() as u64).sum()
     }
 
     /// Returns the number of file syncs so far.
     pub fn syncs(&self) -> u64 {
-        self.world.lock().syncs
+        self.state.lock().syncs
     }
 }
 
-impl World {
+impl DiskState {
     fn node(&mut self, node: u64) -> &mut Node {
         self.nodes.entry(node).or_default()
     }
 
     /// Returns the node of the file at `path`. Panics if the file does not exist, which is an error
     /// in the test.
-    fn at(&mut self, path: &Path) -> &mut Node {
+    fn node_at(&mut self, path: &Path) -> &mut Node {
         let node = *self.names.get(path).expect("the file exists");
         self.node(node)
     }
 
-    fn change(&mut self) -> io::Result<()> {
+    fn count_change(&mut self) -> io::Result<()> {
         match &mut self.faults.changes_left {
             Some(0) => Err(io::Error::other("simulated disk failure")),
             Some(left) => {
@@ -284,25 +284,25 @@ impl World {
         }
     }
 
-    fn rename(&mut self, change: NameChange) -> io::Result<()> {
-        self.change()?;
+    fn change_name(&mut self, change: NameChange) -> io::Result<()> {
+        self.count_change()?;
         change.apply(&mut self.names);
         self.names_unsynced.push(change);
         Ok(())
     }
 
-    fn known(&self, path: &Path) -> io::Result<u64> {
+    fn lookup(&self, path: &Path) -> io::Result<u64> {
         self.names.get(path).copied().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 }
 
 impl Node {
-    fn see(&mut self, offset: u64, bytes: &[u8]) {
-        place(&mut self.seen, offset, bytes);
+    fn write_visible(&mut self, offset: u64, bytes: &[u8]) {
+        write_into(&mut self.visible, offset, bytes);
     }
 
-    fn arrive(&mut self, offset: u64, bytes: &[u8]) {
-        place(&mut self.durable, offset, bytes);
+    fn write_durable(&mut self, offset: u64, bytes: &[u8]) {
+        write_into(&mut self.durable, offset, bytes);
     }
 }
 
@@ -338,42 +338,42 @@ impl Disk for FakeDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let state = self.world.lock();
+        let state = self.state.lock();
         let paths = state.names.keys().filter(|path| path.parent() == Some(dir));
         Ok(paths.filter_map(|path| Some(path.file_name()?.to_string_lossy().into_owned())).collect())
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let state = self.world.lock();
-        let node = state.known(path)?;
-        Ok(Arc::new(FakeFile { disk: self.clone(), node, life: state.life, direct: false }))
+        let state = self.state.lock();
+        let node = state.lookup(path)?;
+        Ok(Arc::new(FakeFile { disk: self.clone(), node, generation: state.generation, direct: false }))
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let _creating = self.creating.lock();
-        let mut state = self.world.lock();
+        let mut state = self.state.lock();
         let node = state.next_node;
-        state.rename(NameChange::Put(path.to_owned(), node))?;
+        state.change_name(NameChange::Put(path.to_owned(), node))?;
         state.next_node += 1;
         state.nodes.insert(node, Node::default());
-        Ok(Arc::new(FakeFile { disk: self.clone(), node, life: state.life, direct: false }))
+        Ok(Arc::new(FakeFile { disk: self.clone(), node, generation: state.generation, direct: false }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.world.lock();
-        state.known(from)?;
-        state.rename(NameChange::Rename(from.to_owned(), to.to_owned()))
+        let mut state = self.state.lock();
+        state.lookup(from)?;
+        state.change_name(NameChange::Rename(from.to_owned(), to.to_owned()))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.world.lock();
-        state.known(path)?;
-        state.rename(NameChange::Remove(path.to_owned()))
+        let mut state = self.state.lock();
+        state.lookup(path)?;
+        state.change_name(NameChange::Remove(path.to_owned()))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.world.lock();
-        state.change()?;
+        let mut state = self.state.lock();
+        state.count_change()?;
 
         let (synced, rest): (Vec<NameChange>, _) = std::mem::take(&mut state.names_unsynced)
             .into_iter()
@@ -386,33 +386,33 @@ impl Disk for FakeDisk {
     }
 
     fn lock(&self, dir: &Path) -> io::Result<DirLock> {
-        let mut state = self.world.lock();
+        let mut state = self.state.lock();
         if !state.locks.insert(dir.to_owned()) {
             return Err(DirLock::busy(dir));
         }
-        Ok(DirLock::new(FakeLock { disk: self.clone(), dir: dir.to_owned(), life: state.life }))
+        Ok(DirLock::new(FakeLock { disk: self.clone(), dir: dir.to_owned(), generation: state.generation }))
     }
 }
 
 struct FakeLock {
     disk: FakeDisk,
     dir: PathBuf,
-    life: u64,
+    generation: u64,
 }
 
 impl Drop for FakeLock {
     fn drop(&mut self) {
-        let mut state = self.disk.world.lock();
-        if state.life == self.life {
+        let mut state = self.disk.state.lock();
+        if state.generation == self.generation {
             state.locks.remove(&self.dir);
         }
     }
 }
 
 /// A small deterministic random number generator (splitmix64).
-struct Chance(u64);
+struct Rng(u64);
 
-impl Chance {
+impl Rng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
@@ -422,7 +422,7 @@ impl Chance {
     }
 }
 
-fn place(content: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
+fn write_into(content: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
     if bytes.is_empty() {
         return;
     }

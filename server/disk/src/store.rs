@@ -21,7 +21,7 @@
 //! - Compare [`Store::applied`] with the first index of the log at start. A gap means that the
 //!   database lost more than its unsynced tail, as fjall opens some damaged journals without
 //!   an error. Set the store aside and rebuild it.
-//! - Await [`Store::room`] before applying more. Nothing else bounds the backlog.
+//! - Await [`Store::capacity`] before applying more. Nothing else bounds the backlog.
 //!
 //! # Reads
 //!
@@ -32,7 +32,7 @@
 //!
 //! | task or thread | owns | waits for |
 //! |---|---|---|
-//! | the apply task | `write`, in order | [`Store::room`] |
+//! | the apply task | `write`, in order | [`Store::capacity`] |
 //! | the store thread (`store`) | all commits and syncs | the disk |
 //! | readers, any thread | their [`Scan`] or [`Snapshot`] | the disk, if neither backlog nor cache has the record |
 //! | the read-ahead thread (`store-ahead`), at start | a [`Scan`] of a snapshot | the disk, and the consumer of the records |
@@ -47,7 +47,6 @@
 //!   state-0000/         the database; an install fills the next number and then switches CURRENT
 //! ```
 
-mod ahead;
 mod backlog;
 mod batch;
 mod database;
@@ -59,6 +58,7 @@ mod memory;
 mod open;
 mod open_error;
 mod options;
+mod read_ahead;
 mod read_cache;
 mod reclaim;
 mod scan;
@@ -71,16 +71,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tenure_state::{Fatal, Place, Records, Write};
+use tenure_state::{Fatal, RecordId, Records, Write};
 
-pub use self::ahead::ReadAhead;
 pub use self::batch::Prepared;
 pub use self::install::{InstallError, Installer, Sealed};
 pub use self::memory::Memory;
 pub use self::open_error::OpenError;
 pub use self::options::{Observer, StoreEvent, StoreOptions};
+pub use self::read_ahead::ReadAhead;
 pub use self::scan::{Chunk, MetaScan, Scan};
-pub use self::shared::{Figures, Room, Settled};
+pub use self::shared::{Capacity, Settled, StoreStats};
 pub use self::snapshot::Snapshot;
 
 use self::batch::Batch;
@@ -88,7 +88,7 @@ use self::shared::Shared;
 use self::thread::StoreThread;
 
 /// A handle to the store; clones share it. Dropping the last one commits what is still in memory
-/// and closes the database, which blocks for the disk. A [`Scan`], [`Snapshot`], [`Room`] or
+/// and closes the database, which blocks for the disk. A [`Scan`], [`Snapshot`], [`Capacity`] or
 /// [`Settled`] that outlives it keeps the database open.
 #[derive(Clone)]
 pub struct Store {
@@ -112,7 +112,7 @@ impl Store {
     /// Creates a deterministic store for simulations, in memory and without a thread. Writes are
     /// committed when the call returns. The store continues from the contents of `memory`.
     pub fn in_memory(memory: &Memory, options: StoreOptions) -> Store {
-        Store { thread: Arc::new(StoreThread::in_place(open::in_memory(memory, options))) }
+        Store { thread: Arc::new(StoreThread::inline(open::in_memory(memory, options))) }
     }
 
     /// Moves a store that cannot be opened to `<dir>.aside`, so that [`Store::open`] creates a new
@@ -124,7 +124,7 @@ impl Store {
 
     /// Writes the changes of one or more commands, with the `applied` position that they reach.
     /// They are readable on return and committed soon after. Only one task may call this, in log
-    /// order. Never blocks; see [`Store::room`].
+    /// order. Never blocks; see [`Store::capacity`].
     ///
     /// # Errors
     /// The store has failed. Nothing was written.
@@ -143,8 +143,8 @@ impl Store {
     }
 
     /// Waits until less than `pending_bytes_max` is uncommitted. Cancel-safe.
-    pub fn room(&self) -> Room {
-        Room::new(Arc::clone(self.shared()))
+    pub fn capacity(&self) -> Capacity {
+        Capacity::new(Arc::clone(self.shared()))
     }
 
     /// Waits until everything written before this call is committed. It then survives a killed
@@ -174,9 +174,9 @@ impl Store {
     /// Visits the records in `from <= id < to`, in order, as of this call. Blocks for the disk.
     pub fn scan(
         &self,
-        from: Place,
-        to: Place,
-        visit: &mut dyn FnMut(Place, Bytes) -> ControlFlow<()>,
+        from: RecordId,
+        to: RecordId,
+        visit: &mut dyn FnMut(RecordId, Bytes) -> ControlFlow<()>,
     ) -> Result<(), Fatal> {
         for item in self.shared().scan(from, to)? {
             let (record_id, bytes) = item?;
@@ -189,7 +189,7 @@ impl Store {
 
     /// Like [`Store::scan`], but returns an iterator. It can be kept, and sent to another thread,
     /// while writes continue.
-    pub fn scanner(&self, from: Place, to: Place) -> Result<Scan, Fatal> {
+    pub fn scanner(&self, from: RecordId, to: RecordId) -> Result<Scan, Fatal> {
         self.shared().scan(from, to)
     }
 
@@ -198,8 +198,8 @@ impl Store {
     /// [`Chunk::next`].
     pub fn scan_chunk(
         &self,
-        from: Place,
-        to: Place,
+        from: RecordId,
+        to: RecordId,
         items_max: usize,
         bytes_max: usize,
     ) -> Result<Chunk, Fatal> {
@@ -228,11 +228,11 @@ impl Store {
         self.shared().engine().health()
     }
 
-    pub fn figures(&self) -> Figures {
-        self.shared().figures()
+    pub fn stats(&self) -> StoreStats {
+        self.shared().stats()
     }
 
-    /// Returns [`Figures::size_on_disk`].
+    /// Returns [`StoreStats::size_on_disk`].
     pub fn size_on_disk(&self) -> u64 {
         self.shared().engine().size_on_disk()
     }
@@ -264,7 +264,7 @@ impl Store {
 }
 
 impl Records for Store {
-    fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal> {
+    fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
         self.shared().record(record_id)
     }
 }

@@ -120,7 +120,7 @@ pub enum Workers {
     /// The caller, before the call returns. Deterministic, for simulations and tests.
     Caller,
     /// The caller of [`Wal::work`]. A simulation uses it to delay the disk.
-    Hand,
+    Manual,
 }
 
 /// Receives events for metrics and logging. Called on the log's threads, so it must not block.
@@ -153,11 +153,11 @@ pub enum WalEvent<'a> {
     /// A batch became durable. `bytes` includes everything written for it.
     Synced { entries: u64, bytes: u64, write: Duration, sync: Duration },
     /// The log continues in a new segment.
-    SegmentBegun { number: u64 },
+    SegmentStarted { number: u64 },
     /// A segment was purged and its file released.
     SegmentRemoved { number: u64 },
     /// A failure that does not stop the log yet, for example while preparing the next segment.
-    Trouble(&'a str),
+    Warning(&'a str),
     /// The log is broken. This process writes nothing more to it.
     Broken(&'a str),
 }
@@ -216,10 +216,10 @@ struct Owner {
 }
 
 enum Worker {
-    /// `at_once`: with every request, not only in [`Wal::work`].
+    /// `eager`: with every request, not only in [`Wal::work`].
     Caller {
         writer: Box<Mutex<Writer>>,
-        at_once: bool,
+        eager: bool,
     },
     Thread(Mutex<Option<JoinHandle<()>>>),
 }
@@ -237,8 +237,8 @@ impl Wal {
 
         let recovered = recovery::recover(&*disk, dir)?;
         let Recovered { extent, map, start, prepared, empty, next_number, report } = recovered;
-        let vote = start.standing.vote;
-        let committed = start.standing.committed;
+        let vote = start.metadata.vote;
+        let committed = start.metadata.committed;
 
         let pool = SegmentPool::open(disk, dir.to_owned(), &options, next_number, prepared);
         let pool = pool.map_err(io("start the threads for"))?;
@@ -247,9 +247,9 @@ impl Wal {
 
         let shared = Arc::new(Shared::new(State::new(extent, map, vote, committed, options.tail_bytes_max)));
         let worker = match options.workers {
-            Workers::Caller | Workers::Hand => {
+            Workers::Caller | Workers::Manual => {
                 let eager = options.workers == Workers::Caller;
-                Worker::Caller { writer: Box::new(Mutex::new(writer)), at_once: eager }
+                Worker::Caller { writer: Box::new(Mutex::new(writer)), eager }
             }
             Workers::Threads => {
                 let queue = shared.clone();
@@ -269,7 +269,7 @@ impl Wal {
     /// nothing is appended and `done` receives `InvalidInput`. `done` may be called before this
     /// returns and must not block.
     pub fn append(&self, entries: Vec<(LogId, Bytes)>, done: impl FnOnce(io::Result<()>) + Send + 'static) {
-        if self.append_quietly(entries, done) {
+        if self.append_without_wake(entries, done) {
             self.wake();
         }
     }
@@ -278,7 +278,7 @@ impl Wal {
     /// fsync. If it returns true, the caller must call [`Wal::wake`] soon. Otherwise the writer is
     /// running, or another caller will wake it.
     #[must_use = "if true, the caller must wake the writer"]
-    pub fn append_quietly(
+    pub fn append_without_wake(
         &self,
         entries: Vec<(LogId, Bytes)>,
         done: impl FnOnce(io::Result<()>) + Send + 'static,
@@ -288,7 +288,7 @@ impl Wal {
         asleep
     }
 
-    /// Starts writing what [`Wal::append_quietly`] appended.
+    /// Starts writing what [`Wal::append_without_wake`] appended.
     pub fn wake(&self) {
         self.owner.shared.wake();
     }
@@ -301,7 +301,7 @@ impl Wal {
 
     /// Returns the last saved vote.
     pub fn vote(&self) -> Option<Vote> {
-        self.owner.shared.book().vote
+        self.owner.shared.state().vote
     }
 
     /// Removes the entries after `index`, or all entries if it is `None`. Purged entries stay
@@ -326,16 +326,16 @@ impl Wal {
 
     /// Returns the last committed index. After a restart it may be older than the last one saved.
     pub fn committed(&self) -> Option<LogId> {
-        self.owner.shared.book().committed
+        self.owner.shared.state().committed
     }
 
     pub fn state(&self) -> LogState {
-        self.owner.shared.book().state()
+        self.owner.shared.state().log_state()
     }
 
     /// Returns the id of an entry that is held, or was purged last. Does not read files.
     pub fn id(&self, index: u64) -> Option<LogId> {
-        self.owner.shared.book().id(index)
+        self.owner.shared.state().id(index)
     }
 
     /// Reads the entries of a range in order: at least one if there is one, up to `bytes_max` of
@@ -351,7 +351,7 @@ impl Wal {
     /// Selects the entries for [`Wal::read`] without touching the disk, so that another thread can
     /// read them.
     pub fn locate(&self, range: Range<u64>, bytes_max: u64) -> Located {
-        let (spans, recent) = self.owner.shared.book().find(range, bytes_max);
+        let (spans, recent) = self.owner.shared.state().find(range, bytes_max);
         Located { spans, recent, bytes_max }
     }
 
@@ -367,12 +367,12 @@ impl Wal {
 
     /// Returns why the log accepts no more writes: it broke or was closed.
     pub fn stopped(&self) -> Option<String> {
-        self.owner.shared.book().stopped().map(|stopped| stopped.text.clone())
+        self.owner.shared.state().stopped().map(|stopped| stopped.text.clone())
     }
 
-    /// Writes the queue with [`Workers::Hand`].
+    /// Writes the queue with [`Workers::Manual`].
     pub fn work(&self) {
-        self.owner.work_through();
+        self.owner.drain_queue();
     }
 
     /// Writes the queue and ends the log's threads. Clones can still read, but not write.
@@ -400,12 +400,12 @@ impl Owner {
     /// Writes the queue if callers do the work. Requests made by a `done` callback are only queued,
     /// and the running writer handles them before it returns.
     fn work(&self) {
-        if let Worker::Caller { at_once: true, .. } = &self.worker {
-            self.work_through();
+        if let Worker::Caller { eager: true, .. } = &self.worker {
+            self.drain_queue();
         }
     }
 
-    fn work_through(&self) {
+    fn drain_queue(&self) {
         let Worker::Caller { writer, .. } = &self.worker else { return };
         while self.shared.has_work() {
             let Some(mut writer) = writer.try_lock() else { return };
@@ -416,7 +416,7 @@ impl Owner {
     fn close(&self) {
         self.shared.close();
         match &self.worker {
-            Worker::Caller { .. } => self.work_through(),
+            Worker::Caller { .. } => self.drain_queue(),
             Worker::Thread(thread) => {
                 let thread = thread.lock().take();
                 // A callback may drop the last handle on the very thread that has to end.

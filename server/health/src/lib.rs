@@ -16,7 +16,7 @@ use tonic::codegen::http::StatusCode;
 use tonic::transport::Endpoint;
 
 /// Maximum number of bytes read from an HTTP or gRPC response.
-const ANSWER_BYTES_MAX: usize = 16 << 10;
+const RESPONSE_BYTES_MAX: usize = 16 << 10;
 
 /// The result of one check, with the reason unless it passed.
 #[derive(Clone, Debug, PartialEq)]
@@ -44,7 +44,7 @@ pub fn parse(text: &str) -> Option<Question> {
 }
 
 /// Formats a check in the syntax that [`parse`] accepts.
-pub fn show(kind: &Question) -> String {
+pub fn format_probe(kind: &Question) -> String {
     match kind {
         Question::Http(path) => format!("http:{path}"),
         Question::Tcp(_) => "tcp".to_owned(),
@@ -55,19 +55,19 @@ pub fn show(kind: &Question) -> String {
 
 /// Runs a check against the first of these addresses that accepts a connection. They have the same
 /// port, and `host` is their name in the request. There is no time limit.
-pub async fn ask(kind: &Question, host: &str, addresses: &[SocketAddr]) -> Verdict {
+pub async fn probe(kind: &Question, host: &str, addresses: &[SocketAddr]) -> Verdict {
     let result = match kind {
-        Question::Http(path) => ask_http(host, addresses, path).await,
+        Question::Http(path) => probe_http(host, addresses, path).await,
         Question::Tcp(_) => TcpStream::connect(addresses).await.map(|_| Verdict::PASSING).map_err(Into::into),
-        Question::Grpc(service) => ask_grpc(host, addresses, service).await,
+        Question::Grpc(service) => probe_grpc(host, addresses, service).await,
     };
-    result.unwrap_or_else(|error| Verdict::critical(cause(&*error)))
+    result.unwrap_or_else(|error| Verdict::critical(root_cause(&*error)))
 }
 
-type Failed = Box<dyn Error + Send + Sync>;
+type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Returns the innermost error message, such as "Connection refused", without the OS error code.
-fn cause(mut error: &(dyn Error + 'static)) -> String {
+fn root_cause(mut error: &(dyn Error + 'static)) -> String {
     while let Some(source) = error.source() {
         error = source;
     }
@@ -82,7 +82,7 @@ fn authority(host: &str, port: u16) -> String {
 
 /// Sends a request and reads the response up to its status. An HTTP library would need a third more
 /// CPU time for the whole check.
-async fn ask_http(host: &str, addresses: &[SocketAddr], path: &str) -> Result<Verdict, Failed> {
+async fn probe_http(host: &str, addresses: &[SocketAddr], path: &str) -> Result<Verdict, BoxError> {
     if !path.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(format!("the path {path:?} has characters that must be written as %XX").into());
     }
@@ -100,10 +100,10 @@ async fn ask_http(host: &str, addresses: &[SocketAddr], path: &str) -> Result<Ve
         if stream.read_buf(&mut response).await? == 0 {
             return Err("the connection was closed without a response".into());
         }
-        if let Some(status) = status(&response)? {
+        if let Some(status) = parse_status(&response)? {
             break status;
         }
-        if response.len() > ANSWER_BYTES_MAX {
+        if response.len() > RESPONSE_BYTES_MAX {
             return Err("the response has no status".into());
         }
     };
@@ -117,7 +117,7 @@ async fn ask_http(host: &str, addresses: &[SocketAddr], path: &str) -> Result<Ve
 
 /// Returns the status of a response whose rest may be missing. Informational responses before it are
 /// skipped.
-fn status(mut input: &[u8]) -> Result<Option<StatusCode>, Failed> {
+fn parse_status(mut input: &[u8]) -> Result<Option<StatusCode>, BoxError> {
     loop {
         let mut headers = [httparse::EMPTY_HEADER; 32];
         let mut response = httparse::Response::new(&mut headers);
@@ -133,13 +133,13 @@ fn status(mut input: &[u8]) -> Result<Option<StatusCode>, Failed> {
     }
 }
 
-async fn ask_grpc(host: &str, addresses: &[SocketAddr], service: &str) -> Result<Verdict, Failed> {
-    let mut last_error: Failed = "it has no address".into();
+async fn probe_grpc(host: &str, addresses: &[SocketAddr], service: &str) -> Result<Verdict, BoxError> {
+    let mut last_error: BoxError = "it has no address".into();
     for address in addresses {
         let origin = format!("http://{}", authority(host, address.port())).parse()?;
         match Endpoint::from_shared(format!("http://{address}"))?.origin(origin).connect().await {
             Ok(channel) => {
-                let mut client = HealthClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+                let mut client = HealthClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
                 let request = HealthCheckRequest { service: service.to_owned() };
                 return Ok(match client.check(request).await?.into_inner().status() {
                     ServingStatus::Serving => Verdict::PASSING,
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn check_syntax_round_trips() {
         for text in ["http:/healthz?full=1", "tcp", "grpc", "grpc:a.B"] {
-            assert_eq!(show(&parse(text).unwrap()), text);
+            assert_eq!(format_probe(&parse(text).unwrap()), text);
         }
 
         for invalid in ["", "http", "http:healthz", "tcp:80", "ping"] {
@@ -174,7 +174,7 @@ mod tests {
     }
 
     /// Returns the verdict on a server that gives this response to the first request.
-    async fn verdict(response: &'static str) -> Verdict {
+    async fn probe_with_response(response: &'static str) -> Verdict {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = async {
@@ -187,7 +187,7 @@ mod tests {
 
         let kind = Question::Http("/healthz".into());
         let addresses = [address];
-        let (verdict, request) = tokio::join!(ask(&kind, "db.example", &addresses), server);
+        let (verdict, request) = tokio::join!(probe(&kind, "db.example", &addresses), server);
 
         assert!(request.starts_with("GET /healthz HTTP/1.1\r\n"), "{request}");
         assert!(request.contains(&format!("host: db.example:{}\r\n", address.port())), "{request}");
@@ -196,26 +196,29 @@ mod tests {
 
     #[tokio::test]
     async fn http_status_determines_health_without_redirects() {
-        assert_eq!(verdict("HTTP/1.1 204 No Content\r\n\r\n").await, Verdict::PASSING);
+        assert_eq!(probe_with_response("HTTP/1.1 204 No Content\r\n\r\n").await, Verdict::PASSING);
 
-        let busy = verdict("HTTP/1.1 429 Too Many Requests\r\ncontent-length: 0\r\n\r\n").await;
+        let busy = probe_with_response("HTTP/1.1 429 Too Many Requests\r\ncontent-length: 0\r\n\r\n").await;
         assert_eq!(busy.health, Health::Warning);
 
-        let moved = verdict("HTTP/1.1 302 Found\r\nlocation: http://127.0.0.1:1/\r\n\r\n").await;
+        let moved = probe_with_response("HTTP/1.1 302 Found\r\nlocation: http://127.0.0.1:1/\r\n\r\n").await;
         assert_eq!(moved, Verdict::critical("GET /healthz: 302 Found"));
 
-        assert_eq!(verdict("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.0 200\r\n").await, Verdict::PASSING);
+        assert_eq!(
+            probe_with_response("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.0 200\r\n").await,
+            Verdict::PASSING
+        );
 
         let many_headers = "x: y\r\n".repeat(100);
         let response = format!("HTTP/1.1 200 OK\r\n{many_headers}\r\n").leak();
-        assert_eq!(verdict(response).await, Verdict::PASSING);
+        assert_eq!(probe_with_response(response).await, Verdict::PASSING);
 
         for (invalid, reason) in [
             ("", "without a response"),
             ("SSH-2.0-x\r\n", "does not speak HTTP"),
             ("HTTP/1.1 099 x\r\n", "no status"),
         ] {
-            let verdict = verdict(invalid).await;
+            let verdict = probe_with_response(invalid).await;
             assert!(verdict.health == Health::Critical && verdict.reason.contains(reason), "{verdict:?}");
         }
     }
@@ -224,11 +227,11 @@ mod tests {
     async fn closed_port_is_critical_for_every_check_type() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        assert_eq!(ask(&Question::Tcp(true), "x", &[address]).await, Verdict::PASSING);
+        assert_eq!(probe(&Question::Tcp(true), "x", &[address]).await, Verdict::PASSING);
 
         drop(listener);
         for text in ["tcp", "http:/", "grpc"] {
-            let verdict = ask(&parse(text).unwrap(), "x", &[address]).await;
+            let verdict = probe(&parse(text).unwrap(), "x", &[address]).await;
             assert_eq!(verdict.health, Health::Critical);
             assert_eq!(verdict.reason, "Connection refused", "{text}");
         }

@@ -5,10 +5,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tenured::ids::Dice;
+use tenured::ids::Rng;
 
-use crate::errand;
-use crate::journal::{Ask, Journal, Told};
+use crate::execute;
+use crate::journal::{ClientRequest, Journal, Reply};
 use crate::member::Member;
 
 /// Prefix of keys that are put, swapped and deleted at random. There are few of them, so that
@@ -20,18 +20,18 @@ const PLAIN_KEYS: u64 = 5;
 
 /// The kind of work that a client does.
 #[derive(Clone, Debug)]
-pub enum Trade {
+pub enum Workload {
     /// Puts, swaps, deletes and reads plain keys.
     Worker,
     /// Compacts the history from time to time.
     Compactor,
     /// Holds one lease after another.
-    Holder(Holding),
+    Holder(LeaseState),
 }
 
 /// State of a client that holds a lease.
 #[derive(Clone, Debug, Default)]
-pub struct Holding {
+pub struct LeaseState {
     lease: Option<i64>,
     ttl_s: i64,
     keys: u64,
@@ -41,212 +41,216 @@ pub struct Holding {
 
 pub struct Client {
     number: usize,
-    dice: Dice,
-    trade: Trade,
-    home: usize,
+    rng: Rng,
+    workload: Workload,
+    member: usize,
     /// The request in progress, and the time at which the client gives up.
-    doing: Option<(usize, u64)>,
+    in_flight: Option<(usize, u64)>,
     next_ms: u64,
-    made: u64,
+    sequence: u64,
     /// Last known revision of a plain key, and revision of the last response header.
-    known_at: i64,
-    header_at: i64,
-    flaws: Flaws,
+    key_revision: i64,
+    header_revision: i64,
+    bugs: ClientBugs,
 }
 
 /// Planted bugs in clients.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Flaws {
+pub struct ClientBugs {
     /// Sends linearizable reads as serializable ones.
-    pub trusts: bool,
+    pub local_reads: bool,
     /// Proposes a put a second time if the response takes long.
-    pub proposes_anew: bool,
+    pub duplicate_puts: bool,
 }
 
 /// Time after which such a put is proposed again.
-const IMPATIENCE: Duration = Duration::from_millis(300);
+const DUPLICATE_DELAY: Duration = Duration::from_millis(300);
 
 impl Client {
-    pub fn new(number: usize, workload: Trade, rng: Dice, bugs: Flaws) -> Client {
+    pub fn new(number: usize, workload: Workload, rng: Rng, bugs: ClientBugs) -> Client {
         let member = number;
         Client {
             number,
-            dice: rng,
-            trade: workload,
-            home: member,
-            doing: None,
+            rng,
+            workload,
+            member,
+            in_flight: None,
             next_ms: 0,
-            made: 0,
-            known_at: 0,
-            header_at: 0,
-            flaws: bugs,
+            sequence: 0,
+            key_revision: 0,
+            header_revision: 0,
+            bugs,
         }
     }
 
-    pub fn idle(&self) -> bool {
-        self.doing.is_none()
+    pub fn is_idle(&self) -> bool {
+        self.in_flight.is_none()
     }
 
     /// Processes the response, and sends the next request unless `draining` is set.
     pub fn tick(&mut self, now_ms: u64, members: &[Member], journal: &Journal, draining: bool) {
-        if let Some((exchange, deadline_ms)) = self.doing {
+        if let Some((exchange, deadline_ms)) = self.in_flight {
             if now_ms >= deadline_ms {
-                journal.tell(exchange, Told::Unknown("the client gave up".into()));
+                journal.record_reply(exchange, Reply::Unknown("the client gave up".into()));
             }
-            let Some(reply) = journal.told(exchange) else { return };
-            self.doing = None;
-            self.hear(&reply, now_ms, members.len());
+            let Some(reply) = journal.reply(exchange) else { return };
+            self.in_flight = None;
+            self.handle_reply(&reply, now_ms, members.len());
         }
 
         if draining || now_ms < self.next_ms {
             return;
         }
 
-        self.home %= members.len();
-        let member = &members[self.home];
-        let Some(handles) = member.desk().filter(|_| member.serving()) else {
-            self.move_on(now_ms, members.len());
+        self.member %= members.len();
+        let member = &members[self.member];
+        let Some(handles) = member.handles().filter(|_| member.serving()) else {
+            self.switch_member(now_ms, members.len());
             return;
         };
 
-        let request = self.choose();
-        let exchange = journal.ask(self.number, self.home, member.lives, request.clone());
-        self.doing = Some((exchange, now_ms + 2_000 + self.dice.below(7_000)));
+        let request = self.next_request();
+        let exchange = journal.record_request(self.number, self.member, member.runs, request.clone());
+        self.in_flight = Some((exchange, now_ms + 2_000 + self.rng.below(7_000)));
 
         // Planted bugs alter the request that is sent, but not the one in the journal.
         let sent = match request {
-            Ask::Get { key, serializable } => {
-                Ask::Get { key, serializable: serializable || self.flaws.trusts }
+            ClientRequest::Get { key, serializable } => {
+                ClientRequest::Get { key, serializable: serializable || self.bugs.local_reads }
             }
             request => request,
         };
 
         let journal = journal.clone();
-        if self.flaws.proposes_anew && matches!(sent, Ask::Put { .. }) {
+        if self.bugs.duplicate_puts && matches!(sent, ClientRequest::Put { .. }) {
             let handles = handles.clone();
             let journal = journal.clone();
             let duplicate = sent.clone();
             member.spawn(async move {
-                tokio::time::sleep(IMPATIENCE).await;
-                if journal.told(exchange).is_none() {
-                    errand::run(&handles, duplicate).await;
+                tokio::time::sleep(DUPLICATE_DELAY).await;
+                if journal.reply(exchange).is_none() {
+                    execute::run(&handles, duplicate).await;
                 }
             });
         }
-        member.spawn(async move { journal.tell(exchange, errand::run(&handles, sent).await) });
+        member.spawn(async move { journal.record_reply(exchange, execute::run(&handles, sent).await) });
     }
 
     /// Switches to a random member after a short pause.
-    fn move_on(&mut self, now_ms: u64, members: usize) {
-        self.home = self.dice.below(members as u64) as usize;
-        self.next_ms = now_ms + 10 + self.dice.below(200);
+    fn switch_member(&mut self, now_ms: u64, members: usize) {
+        self.member = self.rng.below(members as u64) as usize;
+        self.next_ms = now_ms + 10 + self.rng.below(200);
     }
 
-    fn choose(&mut self) -> Ask {
-        match self.trade.clone() {
-            Trade::Worker => self.work(),
-            Trade::Compactor if self.made.is_multiple_of(2) => {
-                self.made += 1;
-                Ask::Get { key: Bytes::from_static(b"k/a"), serializable: true }
+    fn next_request(&mut self) -> ClientRequest {
+        match self.workload.clone() {
+            Workload::Worker => self.next_key_request(),
+            Workload::Compactor if self.sequence.is_multiple_of(2) => {
+                self.sequence += 1;
+                ClientRequest::Get { key: Bytes::from_static(b"k/a"), serializable: true }
             }
-            Trade::Compactor => {
-                self.made += 1;
-                Ask::Compact { at: (self.header_at - self.dice.below(40) as i64).max(1) }
+            Workload::Compactor => {
+                self.sequence += 1;
+                ClientRequest::Compact { revision: (self.header_revision - self.rng.below(40) as i64).max(1) }
             }
-            Trade::Holder(state) => self.hold(state),
+            Workload::Holder(state) => self.next_lease_request(state),
         }
     }
 
-    fn work(&mut self) -> Ask {
+    fn next_key_request(&mut self) -> ClientRequest {
         let mut key = PLAIN.to_vec();
-        key.push(b'a' + self.dice.below(PLAIN_KEYS) as u8);
+        key.push(b'a' + self.rng.below(PLAIN_KEYS) as u8);
         let key = Bytes::from(key);
 
-        match self.dice.below(20) {
-            0..=6 => Ask::Put { key, value: self.value(), lease: 0 },
-            7..=11 => Ask::Get { key, serializable: false },
-            12..=13 => Ask::Get { key, serializable: true },
-            14..=17 => Ask::Swap { key, at: self.known_at, value: self.value() },
-            _ => Ask::Delete { key },
+        match self.rng.below(20) {
+            0..=6 => ClientRequest::Put { key, value: self.unique_value(), lease: 0 },
+            7..=11 => ClientRequest::Get { key, serializable: false },
+            12..=13 => ClientRequest::Get { key, serializable: true },
+            14..=17 => ClientRequest::Swap { key, revision: self.key_revision, value: self.unique_value() },
+            _ => ClientRequest::Delete { key },
         }
     }
 
-    fn hold(&mut self, mut state: Holding) -> Ask {
+    fn next_lease_request(&mut self, mut state: LeaseState) -> ClientRequest {
         let request = match state.lease {
             None => {
-                state = Holding {
-                    keys: 1 + self.dice.below(3),
-                    renewals: self.dice.below(8),
-                    ttl_s: 1 + self.dice.below(4) as i64,
+                state = LeaseState {
+                    keys: 1 + self.rng.below(3),
+                    renewals: self.rng.below(8),
+                    ttl_s: 1 + self.rng.below(4) as i64,
                     lease: None,
                 };
-                Ask::Grant { ttl_s: state.ttl_s }
+                ClientRequest::Grant { ttl_s: state.ttl_s }
             }
             Some(lease) if state.keys > 0 => {
                 state.keys -= 1;
                 let mut key = LEASED.to_vec();
                 key.extend_from_slice(format!("{lease:x}/{}", state.keys).as_bytes());
-                Ask::Put { key: key.into(), value: self.value(), lease }
+                ClientRequest::Put { key: key.into(), value: self.unique_value(), lease }
             }
             Some(lease) if state.renewals > 0 => {
                 state.renewals -= 1;
-                if self.dice.below(5) == 0 { Ask::Left { lease } } else { Ask::Renew { lease } }
+                if self.rng.below(5) == 0 {
+                    ClientRequest::TimeToLive { lease }
+                } else {
+                    ClientRequest::Renew { lease }
+                }
             }
-            Some(lease) if self.dice.below(3) == 0 => Ask::Revoke { lease },
+            Some(lease) if self.rng.below(3) == 0 => ClientRequest::Revoke { lease },
             // The lease is abandoned, as if the client had died.
-            Some(lease) => Ask::Left { lease },
+            Some(lease) => ClientRequest::TimeToLive { lease },
         };
 
-        self.trade = Trade::Holder(state);
+        self.workload = Workload::Holder(state);
         request
     }
 
     /// Returns a value that no other request uses.
-    fn value(&mut self) -> Bytes {
-        self.made += 1;
-        format!("{}-{}", self.number, self.made).into()
+    fn unique_value(&mut self) -> Bytes {
+        self.sequence += 1;
+        format!("{}-{}", self.number, self.sequence).into()
     }
 
-    fn hear(&mut self, reply: &Told, now_ms: u64, members: usize) {
-        self.next_ms = now_ms + self.dice.below(60);
-        if let Some(revision) = reply.at() {
-            self.header_at = revision;
-            self.known_at = match reply {
-                Told::Got { held: entry, .. } | Told::Swapped { held: entry @ Some(_), .. } => {
-                    entry.as_ref().map_or(0, |entry| entry.at)
+    fn handle_reply(&mut self, reply: &Reply, now_ms: u64, members: usize) {
+        self.next_ms = now_ms + self.rng.below(60);
+        if let Some(revision) = reply.revision() {
+            self.header_revision = revision;
+            self.key_revision = match reply {
+                Reply::Got { held: entry, .. } | Reply::Swapped { entry: entry @ Some(_), .. } => {
+                    entry.as_ref().map_or(0, |entry| entry.revision)
                 }
                 _ => revision,
             };
         }
 
-        let failed = matches!(reply, Told::Unknown(_))
-            || matches!(reply, Told::Refused(reason) if reason == "NoLeader");
+        let failed = matches!(reply, Reply::Unknown(_))
+            || matches!(reply, Reply::Refused(reason) if reason == "NoLeader");
         if failed {
-            self.move_on(now_ms, members);
+            self.switch_member(now_ms, members);
         }
 
-        match &mut self.trade {
-            Trade::Worker => {}
-            Trade::Compactor => self.next_ms = now_ms + 500 + self.dice.below(1_500),
-            Trade::Holder(state) => {
+        match &mut self.workload {
+            Workload::Worker => {}
+            Workload::Compactor => self.next_ms = now_ms + 500 + self.rng.below(1_500),
+            Workload::Holder(state) => {
                 let lease_ended = match reply {
-                    Told::Granted { lease, ttl_s, .. } => {
+                    Reply::Granted { lease, ttl_s, .. } => {
                         state.lease = Some(*lease);
                         state.ttl_s = *ttl_s;
                         false
                     }
-                    Told::Renewed { ttl_s } => *ttl_s <= 0,
-                    Told::Revoked { .. } => true,
-                    Told::Refused(reason) => reason != "NoLeader" && reason != "Busy",
-                    Told::Left { granted_s, .. } => granted_s.is_none() || state.renewals == 0,
+                    Reply::Renewed { ttl_s } => *ttl_s <= 0,
+                    Reply::Revoked { .. } => true,
+                    Reply::Refused(reason) => reason != "NoLeader" && reason != "Busy",
+                    Reply::TimeToLive { granted_s, .. } => granted_s.is_none() || state.renewals == 0,
                     _ => false,
                 };
 
                 if lease_ended {
-                    *state = Holding::default();
+                    *state = LeaseState::default();
                 } else if state.keys == 0 && !failed {
                     let third_of_ttl_ms = state.ttl_s.unsigned_abs() * 1_000 / 3;
-                    self.next_ms = now_ms + third_of_ttl_ms / 2 + self.dice.below(third_of_ttl_ms + 1);
+                    self.next_ms = now_ms + third_of_ttl_ms / 2 + self.rng.below(third_of_ttl_ms + 1);
                 }
             }
         }

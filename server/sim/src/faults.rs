@@ -2,17 +2,17 @@
 
 use std::fmt;
 
-use tenured::ids::Dice;
+use tenured::ids::Rng;
 
-use crate::member::{DISK_MS, Death, HUNG, Member, member_id};
+use crate::member::{CrashKind, DISK_MS, HUNG, Member, member_id};
 use crate::network::{Block, Network};
 
 /// A single fault.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    Die {
+    Crash {
         member: usize,
-        death: Death,
+        kind: CrashKind,
         down_ms: u64,
     },
     Stop {
@@ -26,7 +26,7 @@ pub enum Fault {
         down_ms: Vec<u64>,
     },
     /// Makes the leader transfer its leadership, repeatedly.
-    PassOn {
+    TransferLeadership {
         times: u64,
         pause_ms: u64,
     },
@@ -69,7 +69,7 @@ pub enum Fault {
     },
     SlowDisk {
         member: usize,
-        most_ms: u64,
+        max_ms: u64,
         ms: u64,
     },
 }
@@ -82,17 +82,17 @@ impl fmt::Display for Fault {
 
 /// Injects random faults at random intervals.
 pub struct Faults {
-    dice: Dice,
+    rng: Rng,
     next_ms: u64,
     /// Faults to repair, and when.
-    wounds: Vec<(u64, Wound)>,
+    active: Vec<(u64, ActiveFault)>,
     /// Members to start, and when.
     down: Vec<(u64, usize)>,
     /// Times of further leadership transfers.
-    pass_on_ms: Vec<u64>,
+    transfers_ms: Vec<u64>,
 }
 
-enum Wound {
+enum ActiveFault {
     Cut { from: usize, to: usize },
     Blocked { from: usize, to: usize },
     Delayed { from: usize, to: usize },
@@ -100,37 +100,37 @@ enum Wound {
 }
 
 impl Faults {
-    pub fn new(mut rng: Dice) -> Faults {
+    pub fn new(mut rng: Rng) -> Faults {
         let next_ms = 500 + rng.below(1_500);
-        Faults { dice: rng, next_ms, wounds: Vec::new(), down: Vec::new(), pass_on_ms: Vec::new() }
+        Faults { rng, next_ms, active: Vec::new(), down: Vec::new(), transfers_ms: Vec::new() }
     }
 
     /// Repairs faults and starts members that are due, and injects a new fault if it is time.
     /// Returns that fault.
     pub fn tick(&mut self, now_ms: u64, members: &mut [Member], network: &Network) -> Option<Fault> {
-        self.mend(now_ms, members, network);
+        self.repair_due(now_ms, members, network);
         self.restart(now_ms, members);
-        if self.pass_on_ms.extract_if(.., |due_ms| *due_ms <= now_ms).count() > 0 {
-            self.pass_lead_on(members);
+        if self.transfers_ms.extract_if(.., |due_ms| *due_ms <= now_ms).count() > 0 {
+            self.transfer_leadership(members);
         }
 
         if now_ms < self.next_ms {
             return None;
         }
 
-        self.next_ms = now_ms + 100 + self.dice.below(2_500);
-        let fault = self.draw(members);
-        self.harm(&fault, now_ms, members, network);
+        self.next_ms = now_ms + 100 + self.rng.below(2_500);
+        let fault = self.random_fault(members);
+        self.inject(&fault, now_ms, members, network);
         Some(fault)
     }
 
     /// Repairs everything at once.
-    pub fn end(&mut self, now_ms: u64, members: &mut [Member], network: &Network) {
-        network.calm();
-        self.wounds.clear();
+    pub fn repair_all(&mut self, now_ms: u64, members: &mut [Member], network: &Network) {
+        network.heal();
+        self.active.clear();
         for member in members.iter_mut() {
-            member.slow_disk(DISK_MS);
-            if let Some(process) = &mut member.life {
+            member.set_disk_latency(DISK_MS);
+            if let Some(process) = &mut member.process {
                 process.frozen_until_ms = process.frozen_until_ms.min(now_ms);
             }
         }
@@ -144,99 +144,101 @@ impl Faults {
     /// Starts the members that are due, and cleans up after those that have stopped normally.
     pub fn restart(&mut self, now_ms: u64, members: &mut [Member]) {
         for member in members.iter_mut() {
-            if member.ended() == Some(Ok(())) {
-                member.die(Death::Killed);
+            if member.exit_result() == Some(Ok(())) {
+                member.crash(CrashKind::Killed);
             }
         }
 
         let due: Vec<usize> =
             self.down.iter().filter(|(due_ms, _)| *due_ms <= now_ms).map(|(_, member)| *member).collect();
         for index in due {
-            if members[index].life.is_none() {
+            if members[index].process.is_none() {
                 self.down.retain(|(_, member)| *member != index);
-                let rng = Dice::seeded(self.dice.number());
+                let rng = Rng::seeded(self.rng.next_u64());
                 members[index].start(now_ms, rng);
             }
         }
     }
 
-    fn draw(&mut self, members: &[Member]) -> Fault {
+    fn random_fault(&mut self, members: &[Member]) -> Fault {
         let count = members.len() as u64;
-        let member = self.victim(members);
-        let other = (member + 1 + self.dice.below(count.max(2) - 1) as usize) % members.len();
-        let ms = 200 + self.dice.below(3_500);
+        let member = self.choose_target(members);
+        let other = (member + 1 + self.rng.below(count.max(2) - 1) as usize) % members.len();
+        let ms = 200 + self.rng.below(3_500);
         let single_member = members.len() == 1;
 
-        match self.dice.below(if single_member { 7 } else { 21 }) {
-            0 | 1 => Fault::Die {
+        match self.rng.below(if single_member { 7 } else { 21 }) {
+            0 | 1 => Fault::Crash {
                 member,
-                death: Death::PowerCut { seed: self.dice.number() },
-                down_ms: 50 + self.dice.below(3_000),
+                kind: CrashKind::PowerCut { seed: self.rng.next_u64() },
+                down_ms: 50 + self.rng.below(3_000),
             },
-            2 => Fault::Die { member, death: Death::Killed, down_ms: 50 + self.dice.below(3_000) },
-            3 => Fault::Stop { member, down_ms: self.dice.below(2_000) },
-            4 => Fault::SlowDisk { member, most_ms: 20 + self.dice.below(400), ms },
+            2 => Fault::Crash { member, kind: CrashKind::Killed, down_ms: 50 + self.rng.below(3_000) },
+            3 => Fault::Stop { member, down_ms: self.rng.below(2_000) },
+            4 => Fault::SlowDisk { member, max_ms: 20 + self.rng.below(400), ms },
             5 | 6 => Fault::Freeze { member, ms },
             7..=9 => Fault::Isolate { member, ms },
             10 | 11 => {
-                let side = (0..members.len()).filter(|_| self.dice.below(2) == 0).collect();
+                let side = (0..members.len()).filter(|_| self.rng.below(2) == 0).collect();
                 Fault::Split { side, ms }
             }
             12 => Fault::OneWay { from: member, to: other, ms },
             13 | 14 => {
-                let min_ms = self.dice.below(60);
-                let delay_ms = (min_ms, min_ms + self.dice.below(300));
+                let min_ms = self.rng.below(60);
+                let delay_ms = (min_ms, min_ms + self.rng.below(300));
                 Fault::Delay { from: member, to: other, delay_ms, ms }
             }
             15 => Fault::Reset { one: member, other },
             16 | 17 => {
                 let majority = members.len() / 2 + 1;
                 let members = (0..majority).map(|next| (member + next) % members.len()).collect();
-                let down_ms = (0..majority).map(|_| 50 + self.dice.below(2_000)).collect();
+                let down_ms = (0..majority).map(|_| 50 + self.rng.below(2_000)).collect();
                 Fault::KillMajority { members, down_ms }
             }
-            19 => Fault::SlowDisk { member, most_ms: HUNG, ms },
-            20 => Fault::ClosePort { member, block: Block::ALL[self.dice.below(3) as usize], ms },
-            _ => Fault::PassOn { times: 2 + self.dice.below(6), pause_ms: 5 + self.dice.below(200) },
+            19 => Fault::SlowDisk { member, max_ms: HUNG, ms },
+            20 => Fault::ClosePort { member, block: Block::ALL[self.rng.below(3) as usize], ms },
+            _ => {
+                Fault::TransferLeadership { times: 2 + self.rng.below(6), pause_ms: 5 + self.rng.below(200) }
+            }
         }
     }
 
     /// Chooses a member at random. The leader is more likely than others.
-    fn victim(&mut self, members: &[Member]) -> usize {
+    fn choose_target(&mut self, members: &[Member]) -> usize {
         let is_leader = |member: &&Member| {
-            member.desk().is_some_and(|handles| handles.consensus.leadership().borrow().here)
+            member.handles().is_some_and(|handles| handles.consensus.leadership().borrow().is_leader)
         };
-        match members.iter().find(is_leader).filter(|_| self.dice.below(2) == 0) {
+        match members.iter().find(is_leader).filter(|_| self.rng.below(2) == 0) {
             Some(leader) => leader.index,
-            None => self.dice.below(members.len() as u64) as usize,
+            None => self.rng.below(members.len() as u64) as usize,
         }
     }
 
-    fn harm(&mut self, fault: &Fault, now_ms: u64, members: &mut [Member], network: &Network) {
+    fn inject(&mut self, fault: &Fault, now_ms: u64, members: &mut [Member], network: &Network) {
         match fault {
-            Fault::Die { member, death: kind, down_ms } => {
-                if members[*member].life.is_some() {
-                    members[*member].die(*kind);
+            Fault::Crash { member, death: kind, down_ms } => {
+                if members[*member].process.is_some() {
+                    members[*member].crash(*kind);
                     self.down.push((now_ms + down_ms, *member));
                 }
             }
             Fault::Stop { member, down_ms } => {
-                if members[*member].life.is_some() {
+                if members[*member].process.is_some() {
                     members[*member].stop();
                     self.down.push((now_ms + down_ms, *member));
                 }
             }
             Fault::KillMajority { members: targets, down_ms } => {
                 for (member, down_ms) in targets.iter().zip(down_ms) {
-                    let fault = Fault::Die { member: *member, death: Death::Killed, down_ms: *down_ms };
-                    self.harm(&fault, now_ms, members, network);
+                    let fault = Fault::Crash { member: *member, kind: CrashKind::Killed, down_ms: *down_ms };
+                    self.inject(&fault, now_ms, members, network);
                 }
             }
-            Fault::PassOn { times, pause_ms } => {
-                self.pass_on_ms.extend((0..*times).map(|time| now_ms + time * pause_ms));
+            Fault::TransferLeadership { times, pause_ms } => {
+                self.transfers_ms.extend((0..*times).map(|time| now_ms + time * pause_ms));
             }
             Fault::Freeze { member, ms } => {
-                if let Some(process) = &mut members[*member].life {
+                if let Some(process) = &mut members[*member].process {
                     process.frozen_until_ms = now_ms + ms;
                 }
             }
@@ -244,31 +246,31 @@ impl Faults {
             Fault::Split { side, ms } => self.split(side, now_ms + ms, members.len(), network),
             Fault::OneWay { from, to, ms } => {
                 network.cut(*from, *to, true);
-                self.wounds.push((now_ms + ms, Wound::Cut { from: *from, to: *to }));
+                self.active.push((now_ms + ms, ActiveFault::Cut { from: *from, to: *to }));
             }
             Fault::Delay { from, to, delay_ms, ms } => {
                 network.delay(*from, *to, *delay_ms);
-                self.wounds.push((now_ms + ms, Wound::Delayed { from: *from, to: *to }));
+                self.active.push((now_ms + ms, ActiveFault::Delayed { from: *from, to: *to }));
             }
             Fault::ClosePort { member, block, ms } => {
                 for from in 0..members.len() {
                     network.block(from, *member, Some(*block));
-                    self.wounds.push((now_ms + ms, Wound::Blocked { from, to: *member }));
+                    self.active.push((now_ms + ms, ActiveFault::Blocked { from, to: *member }));
                 }
             }
             Fault::Reset { one, other } => network.reset(*one, *other),
             Fault::SlowDisk { member, most_ms: max_ms, ms } => {
-                members[*member].slow_disk(*max_ms);
-                self.wounds.push((now_ms + ms, Wound::SlowDisk { member: *member }));
+                members[*member].set_disk_latency(*max_ms);
+                self.active.push((now_ms + ms, ActiveFault::SlowDisk { member: *member }));
             }
         }
     }
 
-    fn pass_lead_on(&mut self, members: &[Member]) {
-        let to = member_id(self.dice.below(members.len() as u64) as usize).0;
+    fn transfer_leadership(&mut self, members: &[Member]) {
+        let to = member_id(self.rng.below(members.len() as u64) as usize).0;
         for member in members {
-            let Some(consensus) = member.desk().map(|handles| handles.consensus) else { continue };
-            if consensus.leadership().borrow().here {
+            let Some(consensus) = member.handles().map(|handles| handles.consensus) else { continue };
+            if consensus.leadership().borrow().is_leader {
                 // This fails if the member has lost the leadership in the meantime.
                 member.spawn(async move {
                     let _ = consensus.transfer(to).await;
@@ -281,18 +283,18 @@ impl Faults {
         for from in 0..members {
             for to in (0..members).filter(|to| side.contains(to) != side.contains(&from)) {
                 network.cut(from, to, true);
-                self.wounds.push((until_ms, Wound::Cut { from, to }));
+                self.active.push((until_ms, ActiveFault::Cut { from, to }));
             }
         }
     }
 
-    fn mend(&mut self, now_ms: u64, members: &[Member], network: &Network) {
-        for (_, fault) in self.wounds.extract_if(.., |(until_ms, _)| *until_ms <= now_ms) {
+    fn repair_due(&mut self, now_ms: u64, members: &[Member], network: &Network) {
+        for (_, fault) in self.active.extract_if(.., |(until_ms, _)| *until_ms <= now_ms) {
             match fault {
-                Wound::Cut { from, to } => network.cut(from, to, false),
-                Wound::Blocked { from, to } => network.block(from, to, None),
-                Wound::Delayed { from, to } => network.delay(from, to, (0, 2)),
-                Wound::SlowDisk { member } => members[member].slow_disk(DISK_MS),
+                ActiveFault::Cut { from, to } => network.cut(from, to, false),
+                ActiveFault::Blocked { from, to } => network.block(from, to, None),
+                ActiveFault::Delayed { from, to } => network.delay(from, to, (0, 2)),
+                ActiveFault::SlowDisk { member } => members[member].set_disk_latency(DISK_MS),
             }
         }
     }

@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::errand;
-use crate::journal::{Ask, Told};
-use crate::member::Desk;
+use crate::execute;
+use crate::journal::{ClientRequest, Reply};
+use crate::member::MemberHandles;
 use crate::trio::{MEMBERS, Trio};
 
 /// Number of clients that write, at each member.
@@ -21,9 +21,9 @@ const WRITERS: usize = 8;
 const DELAY_MS: (u64, u64) = (5, 10);
 /// Delay of the responses. It is longer than an election takes, and shorter than the time after
 /// which a silent connection is closed.
-const HELD_BACK_MS: (u64, u64) = (1_500, 1_700);
+const RESPONSE_DELAY_MS: (u64, u64) = (1_500, 1_700);
 /// Time between the election of the next leader and the reads at the former one.
-const LED_MS: u64 = 100;
+const READ_AFTER_MS: u64 = 100;
 /// Pause of a client after a failed request.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -31,7 +31,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 #[derive(Clone, Debug, Default)]
 pub struct Reads {
     /// Number of reads that were answered.
-    pub answered: usize,
+    pub succeeded: usize,
     /// Descriptions of the reads that missed an acknowledged write.
     pub stale: Vec<String>,
 }
@@ -51,23 +51,23 @@ pub fn read_at_former_leaders(seed: u64, times: usize) -> Result<Reads, String> 
     }
 
     for _ in 0..times {
-        let healthy_ms = 1_000 + trio.dice.below(100);
-        trio.live(healthy_ms);
+        let healthy_ms = 1_000 + trio.rng.below(100);
+        trio.advance(healthy_ms);
 
-        let former = trio.one_that_leads(true)?;
+        let former = trio.find_by_leadership(true)?;
         let others = (0..MEMBERS).filter(|other| *other != former);
         for other in others.clone() {
-            trio.network.delay(other, former, HELD_BACK_MS);
+            trio.network.delay(other, former, RESPONSE_DELAY_MS);
         }
-        trio.live(20);
+        trio.advance(20);
         for other in others.clone() {
             trio.network.cut(former, other, true);
         }
-        trio.another_leads(former)?;
-        trio.live(LED_MS);
+        trio.wait_for_new_leader(former)?;
+        trio.advance(READ_AFTER_MS);
 
         trio.spawn(former, |handles| read(handles, written.clone(), reads.clone()))?;
-        trio.live(HELD_BACK_MS.1);
+        trio.advance(RESPONSE_DELAY_MS.1);
 
         for other in others {
             trio.network.cut(former, other, false);
@@ -81,26 +81,26 @@ pub fn read_at_former_leaders(seed: u64, times: usize) -> Result<Reads, String> 
 
 /// Writes repeatedly while the member leads. `written` is the latest revision that any client got for
 /// a write.
-async fn write(handles: Desk, number: usize, written: Arc<AtomicI64>) {
+async fn write(handles: MemberHandles, number: usize, written: Arc<AtomicI64>) {
     let key = Bytes::from(format!("writer {number}"));
     let mut leadership = handles.consensus.leadership();
 
-    while leadership.wait_for(|state| state.here).await.is_ok() {
-        let put = Ask::Put { key: key.clone(), value: Bytes::new(), lease: 0 };
-        match errand::run(&handles, put).await {
-            Told::Put { at: revision } => drop(written.fetch_max(revision, Ordering::Relaxed)),
+    while leadership.wait_for(|state| state.is_leader).await.is_ok() {
+        let put = ClientRequest::Put { key: key.clone(), value: Bytes::new(), lease: 0 };
+        match execute::run(&handles, put).await {
+            Reply::Put { at: revision } => drop(written.fetch_max(revision, Ordering::Relaxed)),
             _ => tokio::time::sleep(PAUSE).await,
         }
     }
 }
 
-async fn read(handles: Desk, written: Arc<AtomicI64>, reads: Arc<Mutex<Reads>>) {
+async fn read(handles: MemberHandles, written: Arc<AtomicI64>, reads: Arc<Mutex<Reads>>) {
     let acknowledged = written.load(Ordering::Relaxed);
-    let get = Ask::Get { key: Bytes::from_static(b"writer 0"), serializable: false };
+    let get = ClientRequest::Get { key: Bytes::from_static(b"writer 0"), serializable: false };
 
-    if let Told::Got { at: revision, .. } = errand::run(&handles, get).await {
+    if let Reply::Got { at: revision, .. } = execute::run(&handles, get).await {
         let mut reads = reads.lock();
-        reads.answered += 1;
+        reads.succeeded += 1;
         if revision < acknowledged {
             reads
                 .stale

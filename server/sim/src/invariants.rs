@@ -4,10 +4,10 @@
 mod acknowledged_kept;
 mod applied_once;
 mod election_safety;
-mod headers_never_go_back;
 mod lease_keys_together;
 mod linearizable;
 mod log_matching;
+mod monotonic_revisions;
 mod no_early_expiry;
 mod no_late_acknowledgement;
 mod no_late_end;
@@ -17,40 +17,40 @@ mod watch_complete;
 use prost::Message;
 use tenure_disk::wal::Wal;
 
+use crate::history::History;
 use crate::journal::Journal;
-use crate::member::{Desk, Member};
-use crate::truth::Truth;
-use crate::watching::Watching;
+use crate::member::{Member, MemberHandles};
+use crate::watcher::Watcher;
 
 /// Everything that the invariants can see.
-pub struct Scene<'a> {
+pub struct CheckContext<'a> {
     pub now_ms: u64,
     /// One entry per member. `None` while its node is not running.
-    pub sights: &'a [Option<Sight>],
-    pub truth: &'a Truth,
+    pub probes: &'a [Option<MemberProbe>],
+    pub history: &'a History,
     pub journal: &'a Journal,
-    pub watchers: &'a [Watching],
+    pub watchers: &'a [Watcher],
 }
 
-impl Scene<'_> {
-    pub fn living(&self) -> impl Iterator<Item = &Sight> {
-        self.sights.iter().flatten()
+impl CheckContext<'_> {
+    pub fn running(&self) -> impl Iterator<Item = &MemberProbe> {
+        self.probes.iter().flatten()
     }
 }
 
 /// Access to a member's state during one of its runs.
-pub struct Sight {
+pub struct MemberProbe {
     pub member: usize,
-    pub life: u64,
-    pub desk: Desk,
+    pub run: u64,
+    pub handles: MemberHandles,
     pub wal: Wal,
     pub serving: bool,
     pub paused: bool,
 }
 
-impl Sight {
-    pub fn refresh(probe: &mut Option<Sight>, member: &Member) {
-        if probe.as_ref().is_some_and(|probe| member.life.is_none() || probe.life != member.lives) {
+impl MemberProbe {
+    pub fn refresh(probe: &mut Option<MemberProbe>, member: &Member) {
+        if probe.as_ref().is_some_and(|probe| member.process.is_none() || probe.run != member.runs) {
             *probe = None;
         }
 
@@ -60,11 +60,11 @@ impl Sight {
                 probe.paused = member.paused();
             }
             None => {
-                let (Some(handles), Some(wal)) = (member.desk(), member.wal()) else { return };
-                *probe = Some(Sight {
+                let (Some(handles), Some(wal)) = (member.handles(), member.wal()) else { return };
+                *probe = Some(MemberProbe {
                     member: member.index,
-                    life: member.lives,
-                    desk: handles,
+                    run: member.runs,
+                    handles,
                     wal,
                     serving: false,
                     paused: false,
@@ -75,7 +75,7 @@ impl Sight {
 
     /// Returns the index of the last log entry that its state includes.
     pub fn applied(&self) -> u64 {
-        let bytes = self.desk.view.store().applied().unwrap_or_default();
+        let bytes = self.handles.view.store().applied().unwrap_or_default();
         let applied = tenure_proto::internal::Applied::decode(bytes).unwrap_or_default();
         applied.position.map_or(0, |position| position.index)
     }
@@ -83,15 +83,15 @@ impl Sight {
 
 pub trait Invariant {
     /// Returns the invariant in a few words.
-    fn law(&self) -> &'static str;
+    fn name(&self) -> &'static str;
 
     /// Checks the invariant at every step.
-    fn look(&mut self, _context: &Scene<'_>) -> Result<(), String> {
+    fn check_step(&mut self, _context: &CheckContext<'_>) -> Result<(), String> {
         Ok(())
     }
 
     /// Checks the invariant at the end, when the cluster is quiescent.
-    fn conclude(&mut self, _context: &Scene<'_>) -> Result<(), String> {
+    fn check_final(&mut self, _context: &CheckContext<'_>) -> Result<(), String> {
         Ok(())
     }
 
@@ -102,7 +102,7 @@ pub trait Invariant {
 
     /// Returns the number of checked leases that were abandoned before a change of leader. 0 if the
     /// invariant does not count them.
-    fn judged(&self) -> usize {
+    fn abandoned_leases(&self) -> usize {
         0
     }
 }
@@ -114,7 +114,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(replicas_agree::ReplicasAgree::default()),
         Box::new(applied_once::AppliedOnce::default()),
         Box::new(acknowledged_kept::AcknowledgedKept),
-        Box::new(headers_never_go_back::HeadersNeverGoBack::default()),
+        Box::new(monotonic_revisions::MonotonicRevisions::default()),
         Box::new(linearizable::Linearizable),
         Box::new(watch_complete::WatchComplete),
         Box::new(lease_keys_together::LeaseKeysTogether::default()),

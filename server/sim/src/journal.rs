@@ -16,7 +16,7 @@ pub struct Moment {
 
 /// A client's request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Ask {
+pub enum ClientRequest {
     Put {
         key: Bytes,
         value: Bytes,
@@ -29,14 +29,14 @@ pub enum Ask {
     /// Puts the key if it is still at revision `at` (0 if it must not exist), otherwise reads it.
     Swap {
         key: Bytes,
-        at: i64,
+        revision: i64,
         value: Bytes,
     },
     Delete {
         key: Bytes,
     },
     Compact {
-        at: i64,
+        revision: i64,
     },
     Grant {
         ttl_s: i64,
@@ -47,41 +47,41 @@ pub enum Ask {
     Revoke {
         lease: i64,
     },
-    Left {
+    TimeToLive {
         lease: i64,
     },
 }
 
 /// Current state of a key, as far as the invariants need it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
-    pub at: i64,
+pub struct KeyState {
+    pub revision: i64,
     pub value: Bytes,
     pub lease: i64,
 }
 
 /// A member's response. `at` is the revision in the header.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Told {
+pub enum Reply {
     Put {
-        at: i64,
+        revision: i64,
     },
     Got {
-        at: i64,
-        held: Option<Held>,
+        revision: i64,
+        entry: Option<KeyState>,
     },
     Swapped {
-        at: i64,
-        done: bool,
-        held: Option<Held>,
+        revision: i64,
+        succeeded: bool,
+        entry: Option<KeyState>,
     },
     Deleted {
-        at: i64,
+        revision: i64,
         count: i64,
     },
     Compacted,
     Granted {
-        at: i64,
+        revision: i64,
         lease: i64,
         ttl_s: i64,
     },
@@ -89,11 +89,11 @@ pub enum Told {
         ttl_s: i64,
     },
     Revoked {
-        at: i64,
+        revision: i64,
     },
     /// `granted_s` is `None` if the lease does not exist.
-    Left {
-        at: i64,
+    TimeToLive {
+        revision: i64,
         granted_s: Option<i64>,
     },
     /// The request was refused and certainly had no effect.
@@ -102,18 +102,18 @@ pub enum Told {
     Unknown(String),
 }
 
-impl Told {
+impl Reply {
     /// Returns the revision in the header.
-    pub fn at(&self) -> Option<i64> {
+    pub fn revision(&self) -> Option<i64> {
         match self {
-            Told::Put { at: revision }
-            | Told::Got { at: revision, .. }
-            | Told::Swapped { at: revision, .. }
-            | Told::Deleted { at: revision, .. }
-            | Told::Granted { at: revision, .. }
-            | Told::Revoked { at: revision }
-            | Told::Left { at: revision, .. } => Some(*revision),
-            Told::Compacted | Told::Renewed { .. } | Told::Refused(_) | Told::Unknown(_) => None,
+            Reply::Put { at: revision }
+            | Reply::Got { at: revision, .. }
+            | Reply::Swapped { at: revision, .. }
+            | Reply::Deleted { at: revision, .. }
+            | Reply::Granted { at: revision, .. }
+            | Reply::Revoked { at: revision }
+            | Reply::TimeToLive { at: revision, .. } => Some(*revision),
+            Reply::Compacted | Reply::Renewed { .. } | Reply::Refused(_) | Reply::Unknown(_) => None,
         }
     }
 }
@@ -124,10 +124,10 @@ pub struct Exchange {
     pub client: usize,
     pub member: usize,
     /// Number of the member's run that received the request: it increases with each start.
-    pub life: u64,
-    pub ask: Ask,
-    pub asked: Moment,
-    pub told: Option<(Moment, Told)>,
+    pub run: u64,
+    pub request: ClientRequest,
+    pub sent: Moment,
+    pub reply: Option<(Moment, Reply)>,
 }
 
 impl fmt::Display for Exchange {
@@ -144,11 +144,11 @@ impl fmt::Display for Exchange {
 /// All exchanges, by number. Clones share them.
 #[derive(Clone, Default)]
 pub struct Journal {
-    pages: Arc<Mutex<Pages>>,
+    state: Arc<Mutex<JournalState>>,
 }
 
 #[derive(Default)]
-struct Pages {
+struct JournalState {
     now: Moment,
     exchanges: Vec<Exchange>,
     /// Hash of everything that happened.
@@ -157,60 +157,60 @@ struct Pages {
 
 impl Journal {
     pub fn tick(&self, now_ms: u64) {
-        self.pages.lock().now.ms = now_ms;
+        self.state.lock().now.ms = now_ms;
     }
 
     /// Returns a new moment, later than all before.
     pub fn moment(&self) -> Moment {
-        let mut state = self.pages.lock();
+        let mut state = self.state.lock();
         state.now.seq += 1;
         state.now
     }
 
-    pub fn ask(&self, client: usize, member: usize, run: u64, request: Ask) -> usize {
+    pub fn record_request(&self, client: usize, member: usize, run: u64, request: ClientRequest) -> usize {
         let sent = self.moment();
-        let mut state = self.pages.lock();
-        state.exchanges.push(Exchange { client, member, life: run, ask: request, asked: sent, told: None });
+        let mut state = self.state.lock();
+        state.exchanges.push(Exchange { client, member, run, request, sent, reply: None });
         state.exchanges.len() - 1
     }
 
     /// Records the response. Only the first one for an exchange counts.
-    pub fn tell(&self, number: usize, reply: Told) {
+    pub fn record_reply(&self, number: usize, reply: Reply) {
         let moment = self.moment();
-        let mut state = self.pages.lock();
+        let mut state = self.state.lock();
         let exchange = &mut state.exchanges[number];
 
-        if exchange.told.is_none() {
-            exchange.told = Some((moment, reply));
+        if exchange.reply.is_none() {
+            exchange.reply = Some((moment, reply));
             let line = exchange.to_string();
-            state.hash.fold(line.as_bytes());
+            state.hash.update(line.as_bytes());
         }
     }
 
-    pub fn told(&self, number: usize) -> Option<Told> {
-        self.pages.lock().exchanges[number].told.as_ref().map(|(_, reply)| reply.clone())
+    pub fn reply(&self, number: usize) -> Option<Reply> {
+        self.state.lock().exchanges[number].reply.as_ref().map(|(_, reply)| reply.clone())
     }
 
     /// Adds another event to the hash.
-    pub fn note(&self, event: &str) {
-        self.pages.lock().hash.fold(event.as_bytes());
+    pub fn hash_event(&self, event: &str) {
+        self.state.lock().hash.update(event.as_bytes());
     }
 
     pub fn exchanges(&self) -> Vec<Exchange> {
-        self.pages.lock().exchanges.clone()
+        self.state.lock().exchanges.clone()
     }
 
     pub fn len(&self) -> usize {
-        self.pages.lock().exchanges.len()
+        self.state.lock().exchanges.len()
     }
 
     /// Passes the exchanges from `from` on to `visit` without copying them.
     pub fn read<T>(&self, from: usize, visit: impl FnOnce(&[Exchange]) -> T) -> T {
-        visit(self.pages.lock().exchanges.get(from..).unwrap_or_default())
+        visit(self.state.lock().exchanges.get(from..).unwrap_or_default())
     }
 
     pub fn hash(&self) -> u64 {
-        self.pages.lock().hash.0
+        self.state.lock().hash.0
     }
 }
 
@@ -225,7 +225,7 @@ impl Default for Hash {
 }
 
 impl Hash {
-    pub fn fold(&mut self, bytes: &[u8]) {
+    pub fn update(&mut self, bytes: &[u8]) {
         for byte in bytes.iter().chain(&[0xff]) {
             self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
         }

@@ -16,11 +16,12 @@
 
 mod clients;
 mod distance;
-mod errand;
+mod execute;
 mod faults;
 mod former_leader;
 #[cfg(test)]
 mod gray_failures;
+mod history;
 mod invariants;
 mod journal;
 mod member;
@@ -28,12 +29,11 @@ mod network;
 mod replacement;
 mod time;
 mod trio;
-mod truth;
-mod watching;
+mod watcher;
 mod world;
 
-pub use distance::live_apart;
+pub use distance::run_with_latency;
 pub use former_leader::{Reads, read_at_former_leaders};
-pub use replacement::{live_among_resets, replace_killed_leader};
-pub use trio::Seen;
-pub use world::{Broken, Lived, Plan, Planted, live};
+pub use replacement::{replace_killed_leader, run_with_resets};
+pub use trio::Observations;
+pub use world::{Plan, Planted, RunReport, Violation, simulate};

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use clap::Parser;
-use tenure_sim::{Broken, Lived, Plan, live};
+use tenure_sim::{Plan, RunReport, Violation, simulate};
 
 /// Simulates one cluster per seed, and checks the invariants.
 #[derive(Parser)]
@@ -60,8 +60,8 @@ fn main() -> ExitCode {
 
                     // Each seed has its own thread, because libraries keep state per thread.
                     let plan = plan(&options, seed);
-                    let result = std::thread::scope(|scope| scope.spawn(|| live(&plan)).join());
-                    report(&options, &plan, result.as_ref().ok(), &results, started);
+                    let result = std::thread::scope(|scope| scope.spawn(|| simulate(&plan)).join());
+                    print_progress(&options, &plan, result.as_ref().ok(), &results, started);
                     if let Ok(result) = result
                         && let Ok(mut results) = results.lock()
                     {
@@ -73,64 +73,74 @@ fn main() -> ExitCode {
     });
 
     let results = results.into_inner().unwrap_or_default();
-    summary(&options, &results, started)
+    print_summary(&options, &results, started)
 }
 
 fn plan(options: &Options, seed: u64) -> Plan {
     let members = options.members.unwrap_or([3, 1, 3, 5][(seed % 4) as usize]);
-    let print_event: fn(u64, &str) = |ms, event| say(&format!("{ms:>7} ms  {event}"));
+    let print_event: fn(u64, &str) = |ms, event| print_line(&format!("{ms:>7} ms  {event}"));
     let on_event = options.tell.then_some(print_event);
-    Plan { seed, members, trouble_ms: options.trouble * 1_000, planted: None, tell: on_event }
+    Plan { seed, members, faults_ms: options.trouble * 1_000, planted: None, on_event }
 }
 
-type Results = Mutex<Vec<(Plan, Result<Lived, Broken>)>>;
+type Results = Mutex<Vec<(Plan, Result<RunReport, Violation>)>>;
 
-fn report(
+fn print_progress(
     options: &Options,
     plan: &Plan,
-    result: Option<&Result<Lived, Broken>>,
+    result: Option<&Result<RunReport, Violation>>,
     results: &Results,
     started: Instant,
 ) {
     match result {
-        Some(Ok(result)) if options.tell => say(&format!("seed {}: {result:?}", plan.seed)),
+        Some(Ok(result)) if options.tell => print_line(&format!("seed {}: {result:?}", plan.seed)),
         Some(Ok(_)) => {
             let done = results.lock().map_or(0, |results| results.len() + 1);
             if done.is_multiple_of(25) {
-                say(&format!("{done} of {} seeds, {:.0} s", options.seeds, started.elapsed().as_secs_f64()));
+                print_line(&format!(
+                    "{done} of {} seeds, {:.0} s",
+                    options.seeds,
+                    started.elapsed().as_secs_f64()
+                ));
             }
         }
-        Some(Err(violation)) => say(&format!(
+        Some(Err(violation)) => print_line(&format!(
             "seed {} violates \"{}\": {}\n  {}",
             plan.seed,
-            violation.law,
-            violation.what,
-            plan.again()
+            violation.invariant,
+            violation.message,
+            plan.repro_command()
         )),
-        None => say(&format!("seed {} panicked\n  {}", plan.seed, plan.again())),
+        None => print_line(&format!("seed {} panicked\n  {}", plan.seed, plan.repro_command())),
     }
 }
 
-fn summary(options: &Options, results: &[(Plan, Result<Lived, Broken>)], started: Instant) -> ExitCode {
-    say("members   seeds  failed   faults   requests succeeded  revisions  leaders   abandoned   simulated");
+fn print_summary(
+    options: &Options,
+    results: &[(Plan, Result<RunReport, Violation>)],
+    started: Instant,
+) -> ExitCode {
+    print_line(
+        "members   seeds  failed   faults   requests succeeded  revisions  leaders   abandoned   simulated",
+    );
     for members in [1, 3, 5, 7] {
         let runs: Vec<_> = results.iter().filter(|(plan, _)| plan.members == members).collect();
         if runs.is_empty() {
             continue;
         }
 
-        let reports: Vec<&Lived> = runs.iter().filter_map(|(_, result)| result.as_ref().ok()).collect();
-        let sum = |field: fn(&Lived) -> u64| reports.iter().map(|report| field(report)).sum::<u64>();
-        say(&format!(
+        let reports: Vec<&RunReport> = runs.iter().filter_map(|(_, result)| result.as_ref().ok()).collect();
+        let sum = |field: fn(&RunReport) -> u64| reports.iter().map(|report| field(report)).sum::<u64>();
+        print_line(&format!(
             "{members:>7} {:>7} {:>7} {:>8} {:>10} {:>9} {:>10} {:>8} {:>11} {:>9} s",
             runs.len(),
             runs.len() - reports.len(),
             sum(|report| report.faults as u64),
             sum(|report| report.exchanges as u64),
-            sum(|report| report.answered as u64),
+            sum(|report| report.succeeded as u64),
             sum(|report| report.revisions.unsigned_abs()),
             sum(|report| report.leaders as u64),
-            sum(|report| report.left_alone as u64),
+            sum(|report| report.abandoned_leases as u64),
             sum(|report| report.ms) / 1_000,
         ));
     }
@@ -138,16 +148,16 @@ fn summary(options: &Options, results: &[(Plan, Result<Lived, Broken>)], started
     let failed: Vec<&Plan> =
         results.iter().filter(|(_, result)| result.is_err()).map(|(plan, _)| plan).collect();
     let elapsed_s = started.elapsed().as_secs_f64();
-    say(&format!("{} seeds in {elapsed_s:.0} s", results.len()));
+    print_line(&format!("{} seeds in {elapsed_s:.0} s", results.len()));
     for plan in &failed {
-        say(&format!("failed: {}", plan.again()));
+        print_line(&format!("failed: {}", plan.repro_command()));
     }
 
     let none_panicked = results.len() as u64 == options.seeds;
     if failed.is_empty() && none_panicked { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn say(line: &str) {
+fn print_line(line: &str) {
     // There is nowhere to report a failure to.
     let _ = writeln!(std::io::stdout().lock(), "{line}");
 }

@@ -14,7 +14,7 @@ use tenure_disk::store::{Memory, Store, StoreOptions};
 use tenure_disk::wal::{Wal, WalOptions, Workers};
 use tenure_disk::{FakeDisk, Loss};
 use tenured::clock::Clock;
-use tenured::ids::Dice;
+use tenured::ids::Rng;
 use tenured::metrics::Meters;
 use tenured::node::{Leases, Node, Pace, Reader, Retention, Rules, Settings, View, Watches, Writer};
 use tenured::peers::{self, Peers};
@@ -25,8 +25,8 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::network::{Network, Station};
-use crate::time::UNIX_EPOCH_OF_WORLD;
+use crate::network::{Endpoint, Network};
+use crate::time::START_UNIX_TIME;
 
 /// Half of the server's defaults, so that more happens in the same simulated time.
 pub const HEARTBEAT: Duration = Duration::from_millis(50);
@@ -43,20 +43,20 @@ const PLAIN: Schemes = Schemes { plain: true, tls: false };
 
 /// Cluster settings that all members share.
 #[derive(Clone)]
-pub struct Charter {
+pub struct ClusterConfig {
     pub cluster: ClusterId,
     pub founders: BTreeMap<u64, Vec<String>>,
     pub heartbeat: Duration,
     pub election: Duration,
 }
 
-impl Charter {
-    pub fn new(members: usize) -> Charter {
+impl ClusterConfig {
+    pub fn new(members: usize) -> ClusterConfig {
         let urls = |member| vec![format!("http://{}", Network::address(member))];
         let founders: BTreeMap<u64, Vec<String>> =
             (0..members).map(|member| (member_id(member).0, urls(member))).collect();
         let ids: Vec<MemberId> = founders.keys().map(|id| MemberId(*id)).collect();
-        Charter { cluster: ClusterId::of(&ids), founders, heartbeat: HEARTBEAT, election: ELECTION }
+        ClusterConfig { cluster: ClusterId::of(&ids), founders, heartbeat: HEARTBEAT, election: ELECTION }
     }
 }
 
@@ -67,26 +67,26 @@ pub fn member_id(member: usize) -> MemberId {
 
 pub struct Member {
     pub index: usize,
-    charter: Charter,
+    config: ClusterConfig,
     pub disk: FakeDisk,
     pub memory: Memory,
-    station: Station,
+    endpoint: Endpoint,
     network: Network,
     /// Rate of the member's clock, in millionths of the simulated time.
     pub rate_ppm: u64,
-    pub life: Option<Life>,
+    pub process: Option<Process>,
     /// Number of starts so far.
-    pub lives: u64,
+    pub runs: u64,
 }
 
 /// A member's run, from a start to its end.
-pub struct Life {
+pub struct Process {
     runtime: Runtime,
     base: Instant,
-    began_ms: u64,
+    started_ms: u64,
     /// Time on the member's own clock, in milliseconds since the start.
-    lived_ms: u64,
-    hall: Arc<Mutex<Hall>>,
+    uptime_ms: u64,
+    published: Arc<Mutex<PublishedState>>,
     stop: Option<oneshot::Sender<()>>,
     disk_ms: Arc<AtomicU64>,
     /// Simulated time until which the member is suspended.
@@ -95,16 +95,16 @@ pub struct Life {
 
 /// State that a running member publishes to the simulation.
 #[derive(Default)]
-struct Hall {
+struct PublishedState {
     wal: Option<Wal>,
-    desk: Option<Desk>,
+    handles: Option<MemberHandles>,
     serving: bool,
-    ended: Option<Result<(), String>>,
+    exit_result: Option<Result<(), String>>,
 }
 
 /// Handles of a member, for clients and invariants.
 #[derive(Clone)]
-pub struct Desk {
+pub struct MemberHandles {
     pub view: Arc<View>,
     pub writer: Writer,
     pub reader: Reader,
@@ -117,7 +117,7 @@ pub struct Desk {
 
 /// An abrupt end of a member's process.
 #[derive(Clone, Copy, Debug)]
-pub enum Death {
+pub enum CrashKind {
     /// The process is killed. The kernel keeps everything written, and closes the connections.
     Killed,
     /// The power is cut. Some of the unsynced data is lost, and the other members are not notified.
@@ -125,54 +125,54 @@ pub enum Death {
 }
 
 impl Member {
-    pub fn new(index: usize, config: Charter, network: &Network, rate_ppm: u64) -> Member {
+    pub fn new(index: usize, config: ClusterConfig, network: &Network, rate_ppm: u64) -> Member {
         let disk = FakeDisk::default();
         disk.allow_direct_writes();
         Member {
             index,
-            charter: config,
+            config,
             disk,
             memory: Memory::default(),
-            station: network.station(index),
+            endpoint: network.endpoint(index),
             network: network.clone(),
             rate_ppm,
-            life: None,
-            lives: 0,
+            process: None,
+            runs: 0,
         }
     }
 
-    pub fn start(&mut self, now_ms: u64, mut rng: Dice) {
-        self.network.power(self.index, true);
-        self.lives += 1;
+    pub fn start(&mut self, now_ms: u64, mut rng: Rng) {
+        self.network.set_power(self.index, true);
+        self.runs += 1;
 
         let runtime = runtime(&mut rng);
         let base = runtime.block_on(async { Instant::now() });
-        let published = Arc::new(Mutex::new(Hall::default()));
+        let published = Arc::new(Mutex::new(PublishedState::default()));
         let (stop, stopped) = oneshot::channel();
         let disk_ms = Arc::new(AtomicU64::new(DISK_MS));
-        let task = Living {
+        let task = MemberTask {
             index: self.index,
-            charter: self.charter.clone(),
+            config: self.config.clone(),
             disk: self.disk.clone(),
             memory: self.memory.clone(),
-            net: Arc::new(self.station.clone()),
-            clock: Arc::new(LocalClock { base, unix_ms: UNIX_EPOCH_OF_WORLD.as_millis() as u64 + now_ms }),
-            hall: published.clone(),
+            net: Arc::new(self.endpoint.clone()),
+            clock: Arc::new(LocalClock { base, unix_ms: START_UNIX_TIME.as_millis() as u64 + now_ms }),
+            published: published.clone(),
             disk_ms: disk_ms.clone(),
-            dice: rng,
+            rng,
         };
         runtime.spawn(async move {
-            let published = task.hall.clone();
+            let published = task.published.clone();
             let outcome = task.run(stopped).await;
-            published.lock().ended = Some(outcome);
+            published.lock().exit_result = Some(outcome);
         });
 
-        self.life = Some(Life {
+        self.process = Some(Process {
             runtime,
             base,
-            began_ms: now_ms,
-            lived_ms: 0,
-            hall: published,
+            started_ms: now_ms,
+            uptime_ms: 0,
+            published,
             stop: Some(stop),
             disk_ms,
             frozen_until_ms: 0,
@@ -181,23 +181,23 @@ impl Member {
 
     /// Returns whether the member's process is suspended.
     pub fn paused(&self) -> bool {
-        self.life.as_ref().is_some_and(|process| process.frozen_until_ms > 0)
+        self.process.as_ref().is_some_and(|process| process.frozen_until_ms > 0)
     }
 
     /// Runs the member up to this simulated time.
     pub fn step(&mut self, now_ms: u64) {
         let rate_ppm = self.rate_ppm;
-        let Some(process) = &mut self.life else { return };
+        let Some(process) = &mut self.process else { return };
         if now_ms < process.frozen_until_ms {
             return;
         }
-        let until_ms = (now_ms - process.began_ms) * rate_ppm / 1_000_000;
-        if until_ms <= process.lived_ms {
+        let until_ms = (now_ms - process.started_ms) * rate_ppm / 1_000_000;
+        if until_ms <= process.uptime_ms {
             return;
         }
 
         let target = process.base + Duration::from_millis(until_ms);
-        let missed_ms = until_ms - process.lived_ms;
+        let missed_ms = until_ms - process.uptime_ms;
         process.runtime.block_on(async {
             if process.frozen_until_ms > 0 {
                 // After a suspension, the clock has jumped.
@@ -207,22 +207,22 @@ impl Member {
         });
 
         process.frozen_until_ms = 0;
-        process.lived_ms = until_ms;
+        process.uptime_ms = until_ms;
     }
 
     /// Crashes the member. `kind` decides which unsynced writes survive.
-    pub fn die(&mut self, kind: Death) {
-        let Some(process) = self.life.take() else { return };
+    pub fn crash(&mut self, kind: CrashKind) {
+        let Some(process) = self.process.take() else { return };
         match kind {
-            Death::Killed => {
+            CrashKind::Killed => {
                 self.disk.cut_power(Loss::Nothing);
                 self.memory.cut_power(usize::MAX);
-                self.network.hang_up(self.index);
+                self.network.close_connections(self.index);
                 drop(process);
-                self.network.power(self.index, true);
+                self.network.set_power(self.index, true);
             }
-            Death::PowerCut { seed } => {
-                let mut rng = Dice::seeded(seed);
+            CrashKind::PowerCut { seed } => {
+                let mut rng = Rng::seeded(seed);
                 let loss = match rng.below(3) {
                     0 => Loss::Everything,
                     1 => Loss::Pages(seed),
@@ -231,53 +231,53 @@ impl Member {
 
                 self.disk.cut_power(loss);
                 self.memory.cut_power(rng.below(self.memory.unsynced() as u64 + 1) as usize);
-                self.network.power(self.index, false);
+                self.network.set_power(self.index, false);
                 drop(process);
             }
         }
     }
 
-    /// Starts a graceful shutdown. [`Member::ended`] returns its result.
+    /// Starts a graceful shutdown. [`Member::exit_result`] returns its result.
     pub fn stop(&mut self) {
-        if let Some(stop) = self.life.as_mut().and_then(|process| process.stop.take()) {
+        if let Some(stop) = self.process.as_mut().and_then(|process| process.stop.take()) {
             // An error means that the member has already ended.
             let _ = stop.send(());
         }
     }
 
     /// Returns the result of the member's process, if it has exited.
-    pub fn ended(&self) -> Option<Result<(), String>> {
-        self.life.as_ref()?.hall.lock().ended.clone()
+    pub fn exit_result(&self) -> Option<Result<(), String>> {
+        self.process.as_ref()?.published.lock().exit_result.clone()
     }
 
     pub fn serving(&self) -> bool {
-        self.life.as_ref().is_some_and(|process| process.hall.lock().serving)
+        self.process.as_ref().is_some_and(|process| process.published.lock().serving)
     }
 
     /// Returns true if the member was asked to stop.
     pub fn stopping(&self) -> bool {
-        self.life.as_ref().is_some_and(|process| process.stop.is_none())
+        self.process.as_ref().is_some_and(|process| process.stop.is_none())
     }
 
     /// Returns the member's handles from the moment at which its node has started. It may not serve
     /// clients yet.
-    pub fn desk(&self) -> Option<Desk> {
-        self.life.as_ref()?.hall.lock().desk.clone()
+    pub fn handles(&self) -> Option<MemberHandles> {
+        self.process.as_ref()?.published.lock().handles.clone()
     }
 
     pub fn wal(&self) -> Option<Wal> {
-        self.life.as_ref()?.hall.lock().wal.clone()
+        self.process.as_ref()?.published.lock().wal.clone()
     }
 
     /// Runs a task on the member's runtime. It advances and ends with the member.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Some(process) = &self.life {
+        if let Some(process) = &self.process {
             process.runtime.spawn(task);
         }
     }
 
-    pub fn slow_disk(&self, max_ms: u64) {
-        if let Some(process) = &self.life {
+    pub fn set_disk_latency(&self, max_ms: u64) {
+        if let Some(process) = &self.process {
             process.disk_ms.store(max_ms, Ordering::Relaxed);
         }
     }
@@ -286,11 +286,11 @@ impl Member {
 /// Creates a runtime whose time stands still between steps. Tokio chooses at random which of
 /// several waiters it wakes first. Its random number generator can be seeded only in builds with
 /// `--cfg tokio_unstable`, as `cargo sim` makes them.
-fn runtime(rng: &mut Dice) -> Runtime {
+fn runtime(rng: &mut Rng) -> Runtime {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
 
-    let seed = rng.number();
+    let seed = rng.next_u64();
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes()));
     let _ = seed;
@@ -314,21 +314,21 @@ impl Clock for LocalClock {
 }
 
 /// The task that runs a member.
-struct Living {
+struct MemberTask {
     index: usize,
-    charter: Charter,
+    config: ClusterConfig,
     disk: FakeDisk,
     memory: Memory,
     net: Arc<dyn Net>,
     clock: Arc<dyn Clock>,
-    hall: Arc<Mutex<Hall>>,
+    published: Arc<Mutex<PublishedState>>,
     disk_ms: Arc<AtomicU64>,
-    dice: Dice,
+    rng: Rng,
 }
 
-impl Living {
+impl MemberTask {
     async fn run(self, stopped: oneshot::Receiver<()>) -> Result<(), String> {
-        let Living {
+        let MemberTask {
             index,
             charter: config,
             disk,
@@ -337,20 +337,20 @@ impl Living {
             clock,
             hall: published,
             disk_ms,
-            dice: mut rng,
+            mut rng,
         } = self;
-        let first_ticket = rng.number();
+        let first_ticket = rng.next_u64();
         let wal =
             Wal::open(Arc::new(disk), Path::new("/wal"), log_options()).map_err(|error| error.to_string())?;
         published.lock().wal = Some(wal.clone());
-        tokio::spawn(turn_disk(wal.clone(), disk_ms, rng));
+        tokio::spawn(drive_wal(wal.clone(), disk_ms, rng));
 
         let store = Store::in_memory(&memory, StoreOptions::default());
         let local_id = member_id(index);
         let peers = Peers::new(config.cluster, local_id, net.clone(), config.election);
         let node = Node::start(settings(index, &config, first_ticket), clock, peers, wal, store);
         let node = node.await.map_err(|error| error.to_string())?;
-        published.lock().desk = Some(desk(&node));
+        published.lock().handles = Some(handles(&node));
 
         let listener = net.listen(Network::address(index), PLAIN).await.map_err(|error| error.to_string())?;
         let (close, closing) = oneshot::channel::<()>();
@@ -380,14 +380,14 @@ impl Living {
     }
 }
 
-fn desk(node: &Node) -> Desk {
-    Desk {
+fn handles(node: &Node) -> MemberHandles {
+    MemberHandles {
         view: node.view.clone(),
         writer: node.writer.clone(),
         reader: node.reader.clone(),
         leases: node.leases.clone(),
         #[cfg(test)]
-        store: node.here(),
+        store: node.local_store(),
         watches: node.watches.clone(),
         consensus: node.consensus.clone(),
     }
@@ -395,7 +395,7 @@ fn desk(node: &Node) -> Desk {
 
 /// Processes the log's queue repeatedly, each time after a random delay that stands for the disk's
 /// latency. In a server, the log's own thread does this.
-async fn turn_disk(wal: Wal, max_ms: Arc<AtomicU64>, mut rng: Dice) {
+async fn drive_wal(wal: Wal, max_ms: Arc<AtomicU64>, mut rng: Rng) {
     loop {
         let latency_ms = match max_ms.load(Ordering::Relaxed) {
             HUNG => DISK_MS,
@@ -415,12 +415,12 @@ fn log_options() -> WalOptions {
         segment_bytes: 32 << 10,
         first_segment_bytes: 8 << 10,
         tail_bytes_max: 64 << 10,
-        workers: Workers::Hand,
+        workers: Workers::Manual,
         ..WalOptions::default()
     }
 }
 
-fn settings(index: usize, config: &Charter, first_ticket: u64) -> Settings {
+fn settings(index: usize, config: &ClusterConfig, first_ticket: u64) -> Settings {
     Settings {
         member: member_id(index),
         name: format!("m{}", index + 1),
@@ -431,7 +431,7 @@ fn settings(index: usize, config: &Charter, first_ticket: u64) -> Settings {
         snapshot_entries: SNAPSHOT_ENTRIES,
         kept_entries: KEPT_ENTRIES,
         pre_vote: true,
-        sweep: Pace { keys_at_once: 16, rest: Duration::from_millis(10) },
+        sweep: Pace { keys_per_step: 16, step_delay: Duration::from_millis(10) },
         // Small, so that most records come from the store, as in a large cluster.
         record_bytes_max: 512,
         recent_change_bytes_max: 16 << 20,
@@ -439,11 +439,11 @@ fn settings(index: usize, config: &Charter, first_ticket: u64) -> Settings {
         quota_bytes_max: None,
         retention: Retention::Everything,
         watch_progress_interval: Duration::from_secs(2),
-        first_ticket,
+        first_proposal_number: first_ticket,
         recovery: None,
-        meters: Meters::unread(),
+        meters: Meters::unregistered(),
         // Disabled, because the simulation's invariants compare more than the audit.
-        audit_interval: Duration::ZERO,
+        corruption_check_interval: Duration::ZERO,
         token: "simulated".into(),
         membership: Rules { strict: true, learners_max: 1 },
     }

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tenure_data::urls::Url;
-use tenured::ids::Dice;
+use tenured::ids::Rng;
 use tenured::transport::net::{Net, PeerListener, PeerStream};
 use tenured::transport::tls::Schemes;
 
@@ -29,30 +29,30 @@ const WINDOW: usize = 1 << 20;
 /// The whole network. Clones share it.
 #[derive(Clone)]
 pub struct Network {
-    web: Arc<Mutex<Web>>,
+    state: Arc<Mutex<NetworkState>>,
 }
 
-struct Web {
+struct NetworkState {
     now_ms: u64,
-    dice: Dice,
+    rng: Rng,
     hosts: Vec<Host>,
     /// Links, indexed by sender and then by receiver.
     links: Vec<Vec<Link>>,
     pipes: BTreeMap<u64, Pipe>,
     dials: BTreeMap<u64, Dial>,
-    next: u64,
+    last_id: u64,
 }
 
 #[derive(Default)]
 struct Host {
     /// True if the host responds at all, even if it only refuses connections.
     up: bool,
-    door: Option<Doorway>,
+    listener: Option<AcceptQueue>,
 }
 
 #[derive(Default)]
-struct Doorway {
-    callers: VecDeque<Socket>,
+struct AcceptQueue {
+    pending: VecDeque<Socket>,
     waker: Option<Waker>,
 }
 
@@ -80,21 +80,21 @@ struct Pipe {
     from: usize,
     to: usize,
     /// Id of the opposite direction. The direction away from the caller has the lower id.
-    twin: u64,
-    under_way: VecDeque<(u64, Parcel)>,
+    reverse: u64,
+    in_flight: VecDeque<(u64, Packet)>,
     arrived: VecDeque<Bytes>,
     /// Number of bytes written but not read.
-    held: usize,
+    unread_bytes: usize,
     ended: bool,
     /// A reset arrived, in this direction or in the opposite one.
     reset: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
-    reader_gone: bool,
-    writer_gone: bool,
+    reader_closed: bool,
+    writer_closed: bool,
 }
 
-enum Parcel {
+enum Packet {
     Bytes(Bytes),
     End,
     Reset,
@@ -108,25 +108,25 @@ struct Dial {
     waker: Option<Waker>,
 }
 
-const CALM: Link = Link { cut: false, delay_ms: (0, 2), block: None };
+const HEALTHY_LINK: Link = Link { cut: false, delay_ms: (0, 2), block: None };
 
 impl Network {
-    pub fn new(hosts: usize, rng: Dice) -> Network {
-        let state = Web {
+    pub fn new(hosts: usize, rng: Rng) -> Network {
+        let state = NetworkState {
             now_ms: 0,
-            dice: rng,
+            rng,
             hosts: (0..hosts).map(|_| Host::default()).collect(),
-            links: vec![vec![CALM; hosts]; hosts],
+            links: vec![vec![HEALTHY_LINK; hosts]; hosts],
             pipes: BTreeMap::new(),
             dials: BTreeMap::new(),
-            next: 0,
+            last_id: 0,
         };
-        Network { web: Arc::new(Mutex::new(state)) }
+        Network { state: Arc::new(Mutex::new(state)) }
     }
 
     /// Returns the network as seen by one member.
-    pub fn station(&self, member: usize) -> Station {
-        Station { network: self.clone(), member }
+    pub fn endpoint(&self, member: usize) -> Endpoint {
+        Endpoint { network: self.clone(), member }
     }
 
     /// Returns a member's peer address.
@@ -137,10 +137,10 @@ impl Network {
     /// Advances the time and delivers everything that is due.
     pub fn tick(&self, now_ms: u64) {
         let wakers = {
-            let mut state = self.web.lock();
+            let mut state = self.state.lock();
             state.now_ms = now_ms;
             let mut wakers = Vec::new();
-            state.answer_dials(self, &mut wakers);
+            state.complete_dials(self, &mut wakers);
             state.deliver(&mut wakers);
             wakers
         };
@@ -150,11 +150,11 @@ impl Network {
         }
     }
 
-    pub fn power(&self, member: usize, up: bool) {
+    pub fn set_power(&self, member: usize, up: bool) {
         let listener = {
-            let mut state = self.web.lock();
+            let mut state = self.state.lock();
             state.hosts[member].up = up;
-            state.hosts[member].door.take()
+            state.hosts[member].listener.take()
         };
 
         // Dropped outside the lock, because dropping a socket takes it.
@@ -164,9 +164,9 @@ impl Network {
     /// Closes all connections of a member in the order in which they were opened, as the kernel
     /// does for a process that has died. Dropping the runtime would close them too, but in an order
     /// that depends on the number of tasks in the whole process.
-    pub fn hang_up(&self, member: usize) {
+    pub fn close_connections(&self, member: usize) {
         let dials: Vec<Dial> = {
-            let mut state = self.web.lock();
+            let mut state = self.state.lock();
             let ids: Vec<u64> = state.pipes.keys().copied().collect();
             for id in ids {
                 let Some(pipe) = state.pipes.get(&id) else { continue };
@@ -185,68 +185,68 @@ impl Network {
 
     /// Cuts or repairs a link in one direction.
     pub fn cut(&self, from: usize, to: usize, cut: bool) {
-        self.web.lock().links[from][to].cut = cut;
+        self.state.lock().links[from][to].cut = cut;
     }
 
     /// Blocks or allows the connections that `from` opens, including those that exist.
     pub fn block(&self, from: usize, to: usize, block: Option<Block>) {
-        let mut state = self.web.lock();
+        let mut state = self.state.lock();
         state.links[from][to].block = block;
 
         let resets = block.is_some_and(|block| block != Block::Drop);
         for (id, pipe) in &mut state.pipes {
-            if resets && (pipe.from, pipe.to) == (from, to) && *id < pipe.twin {
-                pipe.under_way.push_front((0, Parcel::Reset));
+            if resets && (pipe.from, pipe.to) == (from, to) && *id < pipe.reverse {
+                pipe.in_flight.push_front((0, Packet::Reset));
             }
         }
     }
 
     pub fn delay(&self, from: usize, to: usize, delay_ms: (u64, u64)) {
-        self.web.lock().links[from][to].delay_ms = delay_ms;
+        self.state.lock().links[from][to].delay_ms = delay_ms;
     }
 
     /// Repairs all links and resets their delays.
-    pub fn calm(&self) {
-        for link in self.web.lock().links.iter_mut().flatten() {
-            *link = CALM;
+    pub fn heal(&self) {
+        for link in self.state.lock().links.iter_mut().flatten() {
+            *link = HEALTHY_LINK;
         }
     }
 
     /// Resets all connections between two members.
     pub fn reset(&self, one: usize, other: usize) {
-        let mut state = self.web.lock();
+        let mut state = self.state.lock();
         let now_ms = state.now_ms;
         for pipe in state.pipes.values_mut() {
             if (pipe.from, pipe.to) == (one, other) || (pipe.to, pipe.from) == (one, other) {
-                pipe.under_way.push_front((now_ms, Parcel::Reset));
+                pipe.in_flight.push_front((now_ms, Packet::Reset));
             }
         }
     }
 
-    fn dial(&self, from: usize, to: usize) -> Dialling {
-        let mut state = self.web.lock();
-        let id = state.number();
-        let due_ms = state.due(from, to);
+    fn dial(&self, from: usize, to: usize) -> PendingDial {
+        let mut state = self.state.lock();
+        let id = state.next_id();
+        let due_ms = state.arrival_ms(from, to);
         state.dials.insert(id, Dial { from, to, due_ms, outcome: None, waker: None });
-        Dialling { network: self.clone(), id }
+        PendingDial { network: self.clone(), id }
     }
 }
 
-impl Web {
-    fn number(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+impl NetworkState {
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    fn due(&mut self, from: usize, to: usize) -> u64 {
+    fn arrival_ms(&mut self, from: usize, to: usize) -> u64 {
         let (min_ms, max_ms) = self.links[from][to].delay_ms;
-        self.now_ms + 1 + min_ms + self.dice.below(max_ms - min_ms + 1)
+        self.now_ms + 1 + min_ms + self.rng.below(max_ms - min_ms + 1)
     }
 
     /// Completes connection attempts. Both directions of the link must be intact, and the host must
     /// be up.
-    fn answer_dials(&mut self, network: &Network, wakers: &mut Vec<Waker>) {
-        let ready = |state: &Web, dial: &Dial| {
+    fn complete_dials(&mut self, network: &Network, wakers: &mut Vec<Waker>) {
+        let ready = |state: &NetworkState, dial: &Dial| {
             let intact = !state.links[dial.from][dial.to].cut
                 && !state.links[dial.to][dial.from].cut
                 && state.links[dial.from][dial.to].block != Some(Block::Drop);
@@ -261,10 +261,10 @@ impl Web {
             let block = self.links[from][to].block;
             let outcome = if block == Some(Block::UnknownName) {
                 Err(io::ErrorKind::NotFound.into())
-            } else if block.is_none() && self.hosts[to].door.is_some() {
+            } else if block.is_none() && self.hosts[to].listener.is_some() {
                 let (caller, callee) = self.connect(network, from, to);
-                if let Some(listener) = &mut self.hosts[to].door {
-                    listener.callers.push_back(callee);
+                if let Some(listener) = &mut self.hosts[to].listener {
+                    listener.pending.push_back(callee);
                     wakers.extend(listener.waker.take());
                 }
                 Ok(caller)
@@ -279,8 +279,8 @@ impl Web {
     }
 
     fn connect(&mut self, network: &Network, from: usize, to: usize) -> (Socket, Socket) {
-        let forward = self.number();
-        let backward = self.number();
+        let forward = self.next_id();
+        let backward = self.next_id();
         for (id, reverse, from, to) in [(forward, backward, from, to), (backward, forward, to, from)] {
             self.pipes.insert(id, Pipe::new(from, to, reverse));
         }
@@ -294,21 +294,21 @@ impl Web {
         let mut reverse_pipes = Vec::new();
         for (id, pipe) in &mut self.pipes {
             let link = self.links[pipe.from][pipe.to];
-            let dropped = link.block == Some(Block::Drop) && *id < pipe.twin;
+            let dropped = link.block == Some(Block::Drop) && *id < pipe.reverse;
             if link.cut || dropped || !self.hosts[pipe.to].up {
                 continue;
             }
 
-            while pipe.under_way.front().is_some_and(|(due_ms, _)| *due_ms <= self.now_ms) {
-                let Some((_, packet)) = pipe.under_way.pop_front() else { break };
+            while pipe.in_flight.front().is_some_and(|(due_ms, _)| *due_ms <= self.now_ms) {
+                let Some((_, packet)) = pipe.in_flight.pop_front() else { break };
                 match packet {
-                    Parcel::Bytes(_) if pipe.reader_gone => resets.push(pipe.twin),
-                    Parcel::Bytes(bytes) => pipe.arrived.push_back(bytes),
-                    Parcel::End => pipe.ended = true,
-                    Parcel::Reset => {
+                    Packet::Bytes(_) if pipe.reader_closed => resets.push(pipe.reverse),
+                    Packet::Bytes(bytes) => pipe.arrived.push_back(bytes),
+                    Packet::End => pipe.ended = true,
+                    Packet::Reset => {
                         pipe.reset = true;
-                        pipe.under_way.clear();
-                        reverse_pipes.push(pipe.twin);
+                        pipe.in_flight.clear();
+                        reverse_pipes.push(pipe.reverse);
                     }
                 }
                 wakers.extend(pipe.reader.take());
@@ -323,38 +323,38 @@ impl Web {
             }
         }
         for pipe in resets {
-            self.send(pipe, Parcel::Reset);
+            self.send(pipe, Packet::Reset);
         }
 
-        self.pipes.retain(|_, pipe| !(pipe.reader_gone && pipe.writer_gone));
+        self.pipes.retain(|_, pipe| !(pipe.reader_closed && pipe.writer_closed));
     }
 
     /// Sends the end of the stream to the other side, unless that was done before or the host is
     /// down.
     fn end_writing(&mut self, pipe: u64) {
-        let can_send = |pipe: &Pipe| !pipe.writer_gone && self.hosts[pipe.from].up;
+        let can_send = |pipe: &Pipe| !pipe.writer_closed && self.hosts[pipe.from].up;
         if self.pipes.get(&pipe).is_some_and(can_send) {
-            self.send(pipe, Parcel::End);
+            self.send(pipe, Packet::End);
         }
 
         if let Some(pipe) = self.pipes.get_mut(&pipe) {
-            pipe.writer_gone = true;
+            pipe.writer_closed = true;
         }
     }
 
     fn end_reading(&mut self, pipe: u64) {
         if let Some(pipe) = self.pipes.get_mut(&pipe) {
-            pipe.reader_gone = true;
+            pipe.reader_closed = true;
             pipe.arrived.clear();
         }
     }
 
-    fn send(&mut self, pipe: u64, packet: Parcel) {
+    fn send(&mut self, pipe: u64, packet: Packet) {
         let Some((from, to)) = self.pipes.get(&pipe).map(|pipe| (pipe.from, pipe.to)) else { return };
-        let due_ms = self.due(from, to);
+        let due_ms = self.arrival_ms(from, to);
         if let Some(pipe) = self.pipes.get_mut(&pipe) {
-            let last_ms = pipe.under_way.back().map_or(0, |(due_ms, _)| *due_ms);
-            pipe.under_way.push_back((due_ms.max(last_ms), packet));
+            let last_ms = pipe.in_flight.back().map_or(0, |(due_ms, _)| *due_ms);
+            pipe.in_flight.push_back((due_ms.max(last_ms), packet));
         }
     }
 }
@@ -364,36 +364,36 @@ impl Pipe {
         Pipe {
             from,
             to,
-            twin: reverse,
-            under_way: VecDeque::new(),
+            reverse,
+            in_flight: VecDeque::new(),
             arrived: VecDeque::new(),
-            held: 0,
+            unread_bytes: 0,
             ended: false,
             reset: false,
             reader: None,
             writer: None,
-            reader_gone: false,
-            writer_gone: false,
+            reader_closed: false,
+            writer_closed: false,
         }
     }
 }
 
 /// A member's access to the network.
 #[derive(Clone)]
-pub struct Station {
+pub struct Endpoint {
     network: Network,
     member: usize,
 }
 
-impl fmt::Debug for Station {
+impl fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Endpoint({})", self.member)
     }
 }
 
-impl Net for Station {
+impl Net for Endpoint {
     fn dial(&self, url: Url) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>> {
-        let hosts = self.network.web.lock().hosts.len();
+        let hosts = self.network.state.lock().hosts.len();
         let to = (0..hosts).find(|member| Network::address(*member).ip().to_string() == url.host());
         let Some(to) = to else {
             return Box::pin(async { Err(io::ErrorKind::NotFound.into()) });
@@ -404,23 +404,23 @@ impl Net for Station {
     }
 
     fn listen(&self, _: SocketAddr, _: Schemes) -> BoxFuture<'static, io::Result<Box<dyn PeerListener>>> {
-        let previous = self.network.web.lock().hosts[self.member].door.replace(Doorway::default());
+        let previous = self.network.state.lock().hosts[self.member].listener.replace(AcceptQueue::default());
         drop(previous);
         let listener = SimulatedListener { network: self.network.clone(), member: self.member };
         Box::pin(async move { Ok(Box::new(listener) as Box<dyn PeerListener>) })
     }
 }
 
-struct Dialling {
+struct PendingDial {
     network: Network,
     id: u64,
 }
 
-impl Future for Dialling {
+impl Future for PendingDial {
     type Output = io::Result<Socket>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut state = self.network.web.lock();
+        let mut state = self.network.state.lock();
         let Some(dial) = state.dials.get_mut(&self.id) else {
             return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
         };
@@ -438,9 +438,9 @@ impl Future for Dialling {
     }
 }
 
-impl Drop for Dialling {
+impl Drop for PendingDial {
     fn drop(&mut self) {
-        let dial = self.network.web.lock().dials.remove(&self.id);
+        let dial = self.network.state.lock().dials.remove(&self.id);
         // Dropped outside the lock, because dropping an unused socket closes it.
         drop(dial);
     }
@@ -454,9 +454,9 @@ struct SimulatedListener {
 impl PeerListener for SimulatedListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn PeerStream>>> {
         Box::pin(std::future::poll_fn(|context| {
-            let mut state = self.network.web.lock();
-            let Some(listener) = &mut state.hosts[self.member].door else { return Poll::Pending };
-            match listener.callers.pop_front() {
+            let mut state = self.network.state.lock();
+            let Some(listener) = &mut state.hosts[self.member].listener else { return Poll::Pending };
+            match listener.pending.pop_front() {
                 Some(socket) => Poll::Ready(Ok(Box::new(socket) as Box<dyn PeerStream>)),
                 None => {
                     listener.waker = Some(context.waker().clone());
@@ -469,7 +469,7 @@ impl PeerListener for SimulatedListener {
 
 impl Drop for SimulatedListener {
     fn drop(&mut self) {
-        let listener = self.network.web.lock().hosts[self.member].door.take();
+        let listener = self.network.state.lock().hosts[self.member].listener.take();
         // Dropped outside the lock, because dropping a socket takes it.
         drop(listener);
     }

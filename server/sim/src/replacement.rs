@@ -1,32 +1,32 @@
 //! Tests leader failure detection: a killed leader is replaced immediately, and connection resets
 //! never depose a running one.
 
-use crate::trio::{MEMBERS, Seen, Trio};
+use crate::trio::{MEMBERS, Observations, Trio};
 
 /// Maximum time between two resets.
-const CALM_MS: u64 = 150;
+const MAX_RESET_INTERVAL_MS: u64 = 150;
 /// Time after which the cluster must have a new leader. The election timeout is a second.
-const REPLACED_MS: u64 = 5_000;
+const FAILOVER_TIMEOUT_MS: u64 = 5_000;
 
 /// Resets the connections between two members, repeatedly, in both directions.
 ///
 /// # Errors
 /// A member did not begin to serve.
-pub fn live_among_resets(seed: u64, duration_ms: u64) -> Result<Seen, String> {
+pub fn run_with_resets(seed: u64, duration_ms: u64) -> Result<Observations, String> {
     let mut trio = Trio::start(seed, (0, 2))?;
-    trio.employ_all()?;
+    trio.start_clients()?;
 
     let mut elapsed_ms = 0;
     while elapsed_ms < duration_ms {
-        let interval_ms = 1 + trio.dice.below(CALM_MS);
-        trio.live(interval_ms);
+        let interval_ms = 1 + trio.rng.below(MAX_RESET_INTERVAL_MS);
+        trio.advance(interval_ms);
         elapsed_ms += interval_ms;
 
-        let one = trio.dice.below(MEMBERS as u64) as usize;
-        let other = (one + 1 + trio.dice.below(MEMBERS as u64 - 1) as usize) % MEMBERS;
+        let one = trio.rng.below(MEMBERS as u64) as usize;
+        let other = (one + 1 + trio.rng.below(MEMBERS as u64 - 1) as usize) % MEMBERS;
         trio.network.reset(one, other);
     }
-    Ok(trio.seen())
+    Ok(trio.observations())
 }
 
 /// Kills the leader, and returns the time until another member leads, in milliseconds.
@@ -35,17 +35,17 @@ pub fn live_among_resets(seed: u64, duration_ms: u64) -> Result<Seen, String> {
 /// No other member leads in time.
 pub fn replace_killed_leader(seed: u64, round_trip_ms: u64) -> Result<u64, String> {
     let mut trio = Trio::start(seed, (round_trip_ms / 2, round_trip_ms / 2))?;
-    trio.employ_all()?;
-    trio.live(1_000);
+    trio.start_clients()?;
+    trio.advance(1_000);
 
-    let leader = trio.one_that_leads(true)?;
+    let leader = trio.find_by_leadership(true)?;
     trio.kill(leader);
 
-    for ms in 1..=REPLACED_MS {
-        trio.live(1);
-        if trio.one_that_leads(true).is_ok() {
+    for ms in 1..=FAILOVER_TIMEOUT_MS {
+        trio.advance(1);
+        if trio.find_by_leadership(true).is_ok() {
             return Ok(ms);
         }
     }
-    Err(format!("no leader {REPLACED_MS} ms after the leader was killed"))
+    Err(format!("no leader {FAILOVER_TIMEOUT_MS} ms after the leader was killed"))
 }

@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 /// System time at the start of a simulation.
-pub const UNIX_EPOCH_OF_WORLD: Duration = Duration::from_secs(1_800_000_000);
+pub const START_UNIX_TIME: Duration = Duration::from_secs(1_800_000_000);
 /// Uptime of the machine at the start of a simulation. Greater than 0, because libraries subtract
 /// durations from the current time.
 const UPTIME: Duration = Duration::from_secs(1_000_000);
@@ -21,7 +21,7 @@ thread_local! {
 }
 
 /// Sets the time of this thread. From the first call on, it sees the simulated time.
-pub fn stand_at(elapsed_ms: u64) {
+pub fn set_now(elapsed_ms: u64) {
     ELAPSED.set(Some(Duration::from_millis(elapsed_ms)));
 }
 
@@ -35,7 +35,7 @@ pub fn stand_at(elapsed_ms: u64) {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> libc::c_int {
     let simulated = ELAPSED.get().and_then(|elapsed| match clock {
-        libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => Some(UNIX_EPOCH_OF_WORLD + elapsed),
+        libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => Some(START_UNIX_TIME + elapsed),
         libc::CLOCK_MONOTONIC
         | libc::CLOCK_MONOTONIC_COARSE
         | libc::CLOCK_MONOTONIC_RAW
@@ -63,21 +63,21 @@ mod tests {
     use std::thread;
     use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-    use super::{UNIX_EPOCH_OF_WORLD, stand_at};
+    use super::{START_UNIX_TIME, set_now};
 
     #[test]
     fn clock_is_simulated_only_on_simulation_threads() {
         let before = Instant::now();
         thread::spawn(|| {
-            stand_at(7);
+            set_now(7);
             let started = Instant::now();
             assert!((0..10_000).all(|_| Instant::now() == started));
             assert_eq!(
                 SystemTime::now().duration_since(UNIX_EPOCH).unwrap(),
-                UNIX_EPOCH_OF_WORLD + Duration::from_millis(7)
+                START_UNIX_TIME + Duration::from_millis(7)
             );
 
-            stand_at(1_007);
+            set_now(1_007);
             assert_eq!(started.elapsed(), Duration::from_secs(1));
         })
         .join()

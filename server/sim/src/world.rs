@@ -8,28 +8,28 @@
 
 use std::fmt;
 
-use tenured::ids::Dice;
+use tenured::ids::Rng;
 use tenured::simulation;
 
-use crate::clients::{Client, Flaws, Holding, LEASED, PLAIN, Trade};
+use crate::clients::{Client, ClientBugs, LEASED, LeaseState, PLAIN, Workload};
 use crate::faults::Faults;
-use crate::invariants::{self, Invariant, Scene, Sight};
-use crate::journal::{Journal, Told};
-use crate::member::{Charter, Member};
+use crate::history::History;
+use crate::invariants::{self, CheckContext, Invariant, MemberProbe};
+use crate::journal::{Journal, Reply};
+use crate::member::{ClusterConfig, Member};
 use crate::network::Network;
 use crate::time;
-use crate::truth::Truth;
-use crate::watching::Watching;
+use crate::watcher::Watcher;
 
 /// Maximum time until the members of a new cluster serve.
-const BEGIN_MS: u64 = 10_000;
+const START_TIMEOUT_MS: u64 = 10_000;
 /// Maximum time until all members serve again after all faults were repaired.
-const HEAL_MS: u64 = 15_000;
+const RECOVERY_TIMEOUT_MS: u64 = 15_000;
 /// Time for which clients continue after that.
-const AFTER_MS: u64 = 1_500;
+const FINAL_LOAD_MS: u64 = 1_500;
 /// Maximum time until all requests have ended and abandoned leases have expired. Longer than the
 /// longest TTL that clients use.
-const REST_MS: u64 = 15_000;
+const QUIESCE_TIMEOUT_MS: u64 = 15_000;
 const WORKERS: usize = 4;
 const HOLDERS: usize = 3;
 
@@ -39,15 +39,15 @@ pub struct Plan {
     pub seed: u64,
     pub members: usize,
     /// Duration of the period with faults.
-    pub trouble_ms: u64,
+    pub faults_ms: u64,
     pub planted: Option<Planted>,
     /// Receives the time and a description of each event.
-    pub tell: Option<fn(u64, &str)>,
+    pub on_event: Option<fn(u64, &str)>,
 }
 
 impl Plan {
     /// Returns the command that repeats the run.
-    pub fn again(&self) -> String {
+    pub fn repro_command(&self) -> String {
         let Plan { seed, members, trouble_ms: faults_ms, .. } = self;
         format!(
             "cargo sim --seeds 1 --from {seed} --members {members} --trouble {} --tell",
@@ -60,100 +60,100 @@ impl Plan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
     /// Disks report unsynced writes as synced.
-    LyingDisks,
+    IgnoredFsync,
     /// A watcher misses an event.
     LostEvent,
     /// Linearizable reads are answered from the member's local state.
     LocalReads,
     /// One member's clock runs much faster than the others.
-    RacingClock,
+    FastClock,
     /// A put without a quick response is proposed again as a new proposal.
-    ProposedAnew,
+    DuplicateProposal,
 }
 
 /// Result of a run without violations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Lived {
+pub struct RunReport {
     /// Hash of all events. The same seed and program always produce the same one.
     pub hash: u64,
     pub faults: usize,
     pub exchanges: usize,
-    pub answered: usize,
+    pub succeeded: usize,
     pub revisions: i64,
     pub leaders: usize,
     /// Number of leases that were abandoned before a change of leader, and whose end was checked.
-    pub left_alone: usize,
+    pub abandoned_leases: usize,
     pub ms: u64,
 }
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Broken {
-    pub law: &'static str,
-    pub what: String,
+pub struct Violation {
+    pub invariant: &'static str,
+    pub message: String,
     pub at_ms: u64,
     pub hash: u64,
 }
 
-impl fmt::Display for Broken {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {} (at {} ms)", self.law, self.what, self.at_ms)
+        write!(f, "{}: {} (at {} ms)", self.invariant, self.message, self.at_ms)
     }
 }
 
 /// Runs a seed.
-pub fn live(plan: &Plan) -> Result<Lived, Broken> {
+pub fn simulate(plan: &Plan) -> Result<RunReport, Violation> {
     simulation::begin(plan.seed);
-    time::stand_at(0);
+    time::set_now(0);
     World::new(plan).run()
 }
 
 struct World {
     plan: Plan,
     now_ms: u64,
-    dice: Dice,
+    rng: Rng,
     network: Network,
     members: Vec<Member>,
     clients: Vec<Client>,
-    watchers: Vec<Watching>,
+    watchers: Vec<Watcher>,
     faults: Faults,
-    faults_done: usize,
+    faults_injected: usize,
     journal: Journal,
-    truth: Truth,
-    sights: Vec<Option<Sight>>,
+    history: History,
+    probes: Vec<Option<MemberProbe>>,
     invariants: Vec<Box<dyn Invariant>>,
 }
 
 impl World {
     fn new(plan: &Plan) -> World {
-        let mut rng = Dice::seeded(plan.seed);
-        let mut fork_rng = || Dice::seeded(rng.number());
+        let mut rng = Rng::seeded(plan.seed);
+        let mut fork_rng = || Rng::seeded(rng.next_u64());
         let network = Network::new(plan.members, fork_rng());
-        let config = Charter::new(plan.members);
+        let config = ClusterConfig::new(plan.members);
 
         let mut clock_rng = fork_rng();
         let members: Vec<Member> = (0..plan.members)
             .map(|index| {
                 // Rates differ by at most 0.5 %, which the grace period of leases compensates for.
                 let rate_ppm = match (index, plan.planted) {
-                    (0, Some(Planted::RacingClock)) => 1_600_000,
+                    (0, Some(Planted::FastClock)) => 1_600_000,
                     _ => 995_000 + clock_rng.below(10_001),
                 };
                 let member = Member::new(index, config.clone(), &network, rate_ppm);
-                if plan.planted == Some(Planted::LyingDisks) {
-                    member.disk.lie();
+                if plan.planted == Some(Planted::IgnoredFsync) {
+                    member.disk.ignore_syncs();
                 }
                 member
             })
             .collect();
 
-        let bugs = Flaws {
-            trusts: plan.planted == Some(Planted::LocalReads),
-            proposes_anew: plan.planted == Some(Planted::ProposedAnew),
+        let bugs = ClientBugs {
+            local_reads: plan.planted == Some(Planted::LocalReads),
+            duplicate_puts: plan.planted == Some(Planted::DuplicateProposal),
         };
-        let workloads = std::iter::repeat_n(Trade::Worker, WORKERS)
-            .chain(std::iter::repeat_n(Trade::Holder(Holding::default()), HOLDERS))
-            .chain([Trade::Compactor]);
+        let workloads = std::iter::repeat_n(Workload::Worker, WORKERS)
+            .chain(std::iter::repeat_n(Workload::Holder(LeaseState::default()), HOLDERS))
+            .chain([Workload::Compactor]);
         let clients = workloads
             .enumerate()
             .map(|(number, workload)| Client::new(number, workload, fork_rng(), bugs))
@@ -161,65 +161,65 @@ impl World {
 
         let drops_event = plan.planted == Some(Planted::LostEvent);
         let watchers =
-            [PLAIN, LEASED, PLAIN].map(|prefix| Watching::new(prefix, fork_rng(), drops_event)).into();
+            [PLAIN, LEASED, PLAIN].map(|prefix| Watcher::new(prefix, fork_rng(), drops_event)).into();
         let faults = Faults::new(fork_rng());
 
         World {
             plan: plan.clone(),
             now_ms: 0,
-            sights: members.iter().map(|_| None).collect(),
-            dice: rng,
+            probes: members.iter().map(|_| None).collect(),
+            rng,
             network,
             members,
             clients,
             watchers,
             faults,
-            faults_done: 0,
+            faults_injected: 0,
             journal: Journal::default(),
-            truth: Truth::default(),
+            history: History::default(),
             invariants: invariants::all(),
         }
     }
 
-    fn run(mut self) -> Result<Lived, Broken> {
+    fn run(mut self) -> Result<RunReport, Violation> {
         for index in 0..self.members.len() {
-            let rng = Dice::seeded(self.dice.number());
+            let rng = Rng::seeded(self.rng.next_u64());
             self.members[index].start(0, rng);
         }
-        self.until("start serving", BEGIN_MS, false, World::all_serve)?;
+        self.run_until("start serving", START_TIMEOUT_MS, false, World::check_serving)?;
 
-        let faults_end_ms = self.now_ms + self.plan.trouble_ms;
+        let faults_end_ms = self.now_ms + self.plan.faults_ms;
         while self.now_ms < faults_end_ms {
             let injected = self.faults.tick(self.now_ms, &mut self.members, &self.network);
             if let Some(fault) = injected {
-                self.faults_done += 1;
-                self.say(&fault.to_string());
+                self.faults_injected += 1;
+                self.trace(&fault.to_string());
             }
             self.tick(true)?;
         }
 
-        self.say("all faults are repaired");
-        self.faults.end(self.now_ms, &mut self.members, &self.network);
-        self.until("recover", HEAL_MS, true, World::all_serve)?;
+        self.trace("all faults are repaired");
+        self.faults.repair_all(self.now_ms, &mut self.members, &self.network);
+        self.run_until("recover", RECOVERY_TIMEOUT_MS, true, World::check_serving)?;
 
-        let load_end_ms = self.now_ms + AFTER_MS;
+        let load_end_ms = self.now_ms + FINAL_LOAD_MS;
         while self.now_ms < load_end_ms {
             self.tick(true)?;
         }
 
-        self.say("clients stop");
-        self.until("become quiescent", REST_MS, false, World::at_rest)?;
-        self.verdict()
+        self.trace("clients stop");
+        self.run_until("become quiescent", QUIESCE_TIMEOUT_MS, false, World::check_quiescent)?;
+        self.finish()
     }
 
     /// Continues until the condition holds. Returns an error if that takes longer than `timeout_ms`.
-    fn until(
+    fn run_until(
         &mut self,
         goal: &'static str,
         timeout_ms: u64,
         with_load: bool,
         condition: impl Fn(&World) -> Result<(), String>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let deadline_ms = self.now_ms + timeout_ms;
         loop {
             self.faults.restart(self.now_ms, &mut self.members);
@@ -227,7 +227,7 @@ impl World {
                 Ok(()) => return Ok(()),
                 Err(reason) if self.now_ms >= deadline_ms => {
                     return Err(
-                        self.broken("the cluster is available", format!("it did not {goal}: {reason}"))
+                        self.violation("the cluster is available", format!("it did not {goal}: {reason}"))
                     );
                 }
                 Err(_) => self.tick(with_load)?,
@@ -235,9 +235,9 @@ impl World {
         }
     }
 
-    fn tick(&mut self, with_load: bool) -> Result<(), Broken> {
+    fn tick(&mut self, with_load: bool) -> Result<(), Violation> {
         self.now_ms += 1;
-        time::stand_at(self.now_ms);
+        time::set_now(self.now_ms);
         self.journal.tick(self.now_ms);
         self.network.tick(self.now_ms);
 
@@ -251,47 +251,47 @@ impl World {
             member.step(self.now_ms);
         }
 
-        self.look()
+        self.check_step()
     }
 
     /// Checks all members and invariants.
-    fn look(&mut self) -> Result<(), Broken> {
-        for (member, probe) in self.members.iter().zip(&mut self.sights) {
-            Sight::refresh(probe, member);
+    fn check_step(&mut self) -> Result<(), Violation> {
+        for (member, probe) in self.members.iter().zip(&mut self.probes) {
+            MemberProbe::refresh(probe, member);
         }
 
         for member in &self.members {
-            if let Some(Err(reason)) = member.ended() {
+            if let Some(Err(reason)) = member.exit_result() {
                 let message = format!("member {} exited: {reason}", member.index + 1);
-                return Err(self.broken("no member fails", message));
+                return Err(self.violation("no member fails", message));
             }
         }
 
         let now = self.journal.moment();
-        for probe in self.sights.iter().flatten() {
+        for probe in self.probes.iter().flatten() {
             let stopping = self.members[probe.member].stopping();
-            if let Some(reason) = probe.desk.consensus.failure().filter(|_| !stopping) {
+            if let Some(reason) = probe.handles.consensus.failure().filter(|_| !stopping) {
                 let message = format!("member {} failed: {reason}", probe.member + 1);
-                return Err(self.broken("no member fails", message));
+                return Err(self.violation("no member fails", message));
             }
-            let collected = self.truth.look(probe.member, probe.life, &probe.desk, now);
+            let collected = self.history.collect(probe.member, probe.run, &probe.handles, now);
             if let Err(message) = collected {
-                return Err(self.broken("replicas agree", message));
+                return Err(self.violation("replicas agree", message));
             }
         }
 
-        self.judge(now.ms, |invariant, context| invariant.look(context))
+        self.check_invariants(now.ms, |invariant, context| invariant.check_step(context))
     }
 
-    fn judge(
+    fn check_invariants(
         &mut self,
         now_ms: u64,
-        check: impl Fn(&mut dyn Invariant, &Scene<'_>) -> Result<(), String>,
-    ) -> Result<(), Broken> {
-        let context = Scene {
+        check: impl Fn(&mut dyn Invariant, &CheckContext<'_>) -> Result<(), String>,
+    ) -> Result<(), Violation> {
+        let context = CheckContext {
             now_ms,
-            sights: &self.sights,
-            truth: &self.truth,
+            probes: &self.probes,
+            history: &self.history,
             journal: &self.journal,
             watchers: &self.watchers,
         };
@@ -301,16 +301,16 @@ impl World {
             if let Err(message) = result {
                 let at_ms = self.now_ms;
                 let hash = self.journal.hash();
-                return Err(Broken { law: invariant.law(), what: message, at_ms, hash });
+                return Err(Violation { invariant: invariant.name(), message, at_ms, hash });
             }
         }
         Ok(())
     }
 
-    fn all_serve(&self) -> Result<(), String> {
+    fn check_serving(&self) -> Result<(), String> {
         for member in &self.members {
             if !member.serving() {
-                let state = member.desk().map(|handles| {
+                let state = member.handles().map(|handles| {
                     let leadership = *handles.consensus.leadership().borrow();
                     format!("{leadership:?}, {:?}", handles.consensus.progress())
                 });
@@ -321,25 +321,25 @@ impl World {
         let last_reply = |client: usize| {
             let is_from_client = |exchange: &&crate::journal::Exchange| exchange.client == client;
             self.journal.read(0, |exchanges| {
-                exchanges.iter().rev().find(is_from_client).map(|exchange| exchange.told.clone())
+                exchanges.iter().rev().find(is_from_client).map(|exchange| exchange.reply.clone())
             })
         };
         for client in 0..self.clients.len() {
-            if let Some(Some((_, Told::Unknown(reason)))) = last_reply(client) {
+            if let Some(Some((_, Reply::Unknown(reason)))) = last_reply(client) {
                 return Err(format!("the last request of client {client} failed: {reason}"));
             }
         }
         Ok(())
     }
 
-    fn at_rest(&self) -> Result<(), String> {
-        if let Some(client_index) = self.clients.iter().position(|client| !client.idle()) {
+    fn check_quiescent(&self) -> Result<(), String> {
+        if let Some(client_index) = self.clients.iter().position(|client| !client.is_idle()) {
             return Err(format!("client {client_index} is waiting for a response"));
         }
 
-        let last = self.truth.last();
-        for probe in self.sights.iter().flatten() {
-            let machine = probe.desk.view.machine();
+        let last = self.history.last();
+        for probe in self.probes.iter().flatten() {
+            let machine = probe.handles.view.machine();
             if machine.revision().0 != last {
                 return Err(format!(
                     "member {} is at revision {}, expected {last}",
@@ -352,7 +352,7 @@ impl World {
             }
         }
 
-        let applied: Vec<u64> = self.sights.iter().flatten().map(Sight::applied).collect();
+        let applied: Vec<u64> = self.probes.iter().flatten().map(MemberProbe::applied).collect();
         if applied.len() != self.members.len() || applied.iter().any(|index| *index != applied[0]) {
             return Err(format!("members applied up to {applied:?}"));
         }
@@ -366,40 +366,42 @@ impl World {
         Ok(())
     }
 
-    fn verdict(mut self) -> Result<Lived, Broken> {
-        self.judge(self.now_ms, |invariant, context| invariant.conclude(context))?;
+    fn finish(mut self) -> Result<RunReport, Violation> {
+        self.check_invariants(self.now_ms, |invariant, context| invariant.check_final(context))?;
 
         let leaders = self.invariants.iter().map(|invariant| invariant.leaders()).sum();
-        let abandoned_leases = self.invariants.iter().map(|invariant| invariant.judged()).sum();
-        let is_success = |reply: &Told| !matches!(reply, Told::Unknown(_) | Told::Refused(_));
+        let abandoned_leases = self.invariants.iter().map(|invariant| invariant.abandoned_leases()).sum();
+        let is_success = |reply: &Reply| !matches!(reply, Reply::Unknown(_) | Reply::Refused(_));
         let succeeded = self.journal.read(0, |exchanges| {
             exchanges
                 .iter()
-                .filter(|exchange| exchange.told.as_ref().is_some_and(|(_, reply)| is_success(reply)))
+                .filter(|exchange| exchange.reply.as_ref().is_some_and(|(_, reply)| is_success(reply)))
                 .count()
         });
 
-        self.journal
-            .note(&format!("{:?}", self.truth.revisions().map(|(revision, _)| revision).collect::<Vec<_>>()));
-        Ok(Lived {
+        self.journal.hash_event(&format!(
+            "{:?}",
+            self.history.revisions().map(|(revision, _)| revision).collect::<Vec<_>>()
+        ));
+        Ok(RunReport {
             hash: self.journal.hash(),
-            faults: self.faults_done,
+            faults: self.faults_injected,
             exchanges: self.journal.len(),
-            answered: succeeded,
-            revisions: self.truth.last(),
+            succeeded,
+            revisions: self.history.last(),
             leaders,
-            left_alone: abandoned_leases,
+            abandoned_leases,
             ms: self.now_ms,
         })
     }
 
-    fn broken(&self, invariant: &'static str, message: String) -> Broken {
-        Broken { law: invariant, what: message, at_ms: self.now_ms, hash: self.journal.hash() }
+    fn violation(&self, invariant: &'static str, message: String) -> Violation {
+        Violation { invariant, message, at_ms: self.now_ms, hash: self.journal.hash() }
     }
 
-    fn say(&self, event: &str) {
-        self.journal.note(event);
-        if let Some(on_event) = self.plan.tell {
+    fn trace(&self, event: &str) {
+        self.journal.hash_event(event);
+        if let Some(on_event) = self.plan.on_event {
             on_event(self.now_ms, event);
         }
     }

@@ -25,14 +25,14 @@ use tonic::codegen::http::{Request, Response};
 use tonic::{Code, Status};
 use tower_layer::Layer;
 
+use self::stream::AuditedBody;
 pub use self::stream::StreamAudit;
-use self::stream::Watched;
 use crate::config::{AuditedCalls, Config};
 use crate::logging::{AuditLog, Error};
 use crate::transport::{Caller, RequestOrigin};
 
 /// Paths of the methods that are always logged.
-const ALWAYS: &[&str] = &[
+const ALWAYS_LOGGED: &[&str] = &[
     "/etcdserverpb.Auth/AuthDisable",
     "/etcdserverpb.Auth/AuthEnable",
     "/etcdserverpb.Auth/Authenticate",
@@ -63,7 +63,7 @@ const ALWAYS: &[&str] = &[
     "/tenure.v1.Sessions/Kill",
 ];
 /// Methods that change nothing.
-const READS: &[&str] = &[
+const READ_ONLY_METHODS: &[&str] = &[
     "AuthStatus",
     "Check",
     "CheckToken",
@@ -95,7 +95,7 @@ const READS: &[&str] = &[
     "Watch",
 ];
 /// Fields that are never logged.
-const SECRET: &[&str] = &["password", "hashedPassword", "value"];
+const SECRET_FIELDS: &[&str] = &["password", "hashedPassword", "value"];
 /// Maximum size of a message in the log.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
@@ -108,7 +108,7 @@ struct Audit {
 }
 
 /// Returns whether a call failed authentication or authorization.
-fn is_refusal(status: &Status) -> bool {
+fn is_auth_failure(status: &Status) -> bool {
     match status.code() {
         Code::Unauthenticated | Code::PermissionDenied => true,
         Code::InvalidArgument => {
@@ -122,11 +122,11 @@ fn is_refusal(status: &Status) -> bool {
 impl Audit {
     fn is_logged(&self, path: &str, status: &Status) -> bool {
         let method = path.rsplit('/').next().unwrap_or_default();
-        is_refusal(status)
-            || ALWAYS.contains(&path)
+        is_auth_failure(status)
+            || ALWAYS_LOGGED.contains(&path)
             || match self.calls {
                 AuditedCalls::None => false,
-                AuditedCalls::Writes => !READS.contains(&method),
+                AuditedCalls::Writes => !READ_ONLY_METHODS.contains(&method),
                 AuditedCalls::All => true,
             }
     }
@@ -166,17 +166,17 @@ impl Audit {
         let decoded = descriptor
             .zip(message)
             .and_then(|(descriptor, bytes)| DynamicMessage::decode(descriptor, bytes).ok());
-        decoded.map_or(Json::Null, |message| shown(&message))
+        decoded.map_or(Json::Null, |message| message_to_json(&message))
     }
 }
 
 /// Returns a message as JSON, without secrets. Bytes are shown as text.
-fn shown(message: &DynamicMessage) -> Json {
-    let fields = message.fields().filter(|(field, _)| !SECRET.contains(&field.name()));
-    Json::Object(fields.map(|(field, value)| (field.name().to_owned(), value_shown(value))).collect())
+fn message_to_json(message: &DynamicMessage) -> Json {
+    let fields = message.fields().filter(|(field, _)| !SECRET_FIELDS.contains(&field.name()));
+    Json::Object(fields.map(|(field, value)| (field.name().to_owned(), value_to_json(value))).collect())
 }
 
-fn value_shown(value: &Value) -> Json {
+fn value_to_json(value: &Value) -> Json {
     match value {
         Value::Bool(value) => json!(value),
         Value::I32(value) | Value::EnumNumber(value) => json!(value),
@@ -187,15 +187,15 @@ fn value_shown(value: &Value) -> Json {
         Value::F64(value) => json!(value),
         Value::String(value) => json!(value),
         Value::Bytes(value) => json!(String::from_utf8_lossy(value)),
-        Value::Message(message) => shown(message),
-        Value::List(values) => values.iter().map(value_shown).collect(),
+        Value::Message(message) => message_to_json(message),
+        Value::List(values) => values.iter().map(value_to_json).collect(),
         Value::Map(entries) => {
-            entries.iter().map(|(key, value)| (format!("{key:?}"), value_shown(value))).collect()
+            entries.iter().map(|(key, value)| (format!("{key:?}"), value_to_json(value))).collect()
         }
     }
 }
 
-/// Layer that adds [`Logged`] to the services.
+/// Layer that adds [`AuditService`] to the services.
 #[derive(Clone)]
 pub struct AuditLayer {
     /// `None` without an audit log.
@@ -230,16 +230,16 @@ fn messages() -> BTreeMap<String, MessageDescriptor> {
 }
 
 #[derive(Clone)]
-pub struct Logged<S> {
+pub struct AuditService<S> {
     service: S,
     audit: Option<Arc<Audit>>,
 }
 
 impl<S> Layer<S> for AuditLayer {
-    type Service = Logged<S>;
+    type Service = AuditService<S>;
 
-    fn layer(&self, service: S) -> Logged<S> {
-        Logged { service, audit: self.audit.clone() }
+    fn layer(&self, service: S) -> AuditService<S> {
+        AuditService { service, audit: self.audit.clone() }
     }
 }
 
@@ -259,7 +259,7 @@ struct Call {
 impl Call {
     /// Logs the call, if it has to be. Its response may be a stream in which something is refused
     /// later.
-    fn answered(self, response: Response<Body>) -> Response<Body> {
+    fn finish(self, response: Response<Body>) -> Response<Body> {
         let origin = self.origin.clone();
         let status = Status::from_header_map(response.headers());
         let caller = response.extensions().get::<Caller>();
@@ -275,25 +275,25 @@ impl Call {
         }
 
         let caller = caller.cloned();
-        response.map(|body| Body::new(Watched { body, late: StreamAudit::new(origin, caller) }))
+        response.map(|body| Body::new(AuditedBody { body, audit: StreamAudit::new(origin, caller) }))
     }
 }
 
-impl<S> Service<Request<Body>> for Logged<S>
+impl<S> Service<Request<Body>> for AuditService<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Unpin>,
 {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answer<S::Future>;
+    type Future = ResponseFuture<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.service.poll_ready(context)
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> Answer<S::Future> {
+    fn call(&mut self, mut request: Request<Body>) -> ResponseFuture<S::Future> {
         let Some(audit) = &self.audit else {
-            return Answer { answer: self.service.call(request), logged: None };
+            return ResponseFuture { future: self.service.call(request), call: None };
         };
 
         let origin = request.extensions_mut().get_or_insert_default::<RequestOrigin>();
@@ -308,27 +308,28 @@ where
 
         let call = Call { origin, message: Arc::default() };
         let recorded = Arc::downgrade(&call.message);
-        let request = request.map(|body| Body::new(Copied { body, copy: recorded, room: MESSAGE_BYTES_MAX }));
-        Answer { answer: self.service.call(request), logged: Some(Box::new(call)) }
+        let request = request
+            .map(|body| Body::new(RecordedBody { body, recorded, remaining_bytes: MESSAGE_BYTES_MAX }));
+        ResponseFuture { future: self.service.call(request), call: Some(Box::new(call)) }
     }
 }
 
 /// The future of a response.
-pub struct Answer<F> {
-    answer: F,
-    logged: Option<Box<Call>>,
+pub struct ResponseFuture<F> {
+    future: F,
+    call: Option<Box<Call>>,
 }
 
-impl<F> Future for Answer<F>
+impl<F> Future for ResponseFuture<F>
 where
     F: Future<Output = Result<Response<Body>, Infallible>> + Unpin,
 {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        let Ok(response) = ready!(Pin::new(&mut self.answer).poll(context));
-        Poll::Ready(Ok(match self.logged.take() {
-            Some(call) => call.answered(response),
+        let Ok(response) = ready!(Pin::new(&mut self.future).poll(context));
+        Poll::Ready(Ok(match self.call.take() {
+            Some(call) => call.finish(response),
             None => response,
         }))
     }
@@ -336,13 +337,13 @@ where
 
 /// A request's body, whose first bytes are kept until the call is logged. A stream may stay open for
 /// much longer.
-struct Copied {
+struct RecordedBody {
     body: Body,
-    copy: Weak<Mutex<Vec<Bytes>>>,
-    room: usize,
+    recorded: Weak<Mutex<Vec<Bytes>>>,
+    remaining_bytes: usize,
 }
 
-impl http_body::Body for Copied {
+impl http_body::Body for RecordedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -352,10 +353,10 @@ impl http_body::Body for Copied {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         if let Some(data) = frame.as_ref().and_then(|frame| frame.as_ref().ok()).and_then(Frame::data_ref)
-            && self.room > 0
-            && let Some(recorded) = self.copy.upgrade()
+            && self.remaining_bytes > 0
+            && let Some(recorded) = self.recorded.upgrade()
         {
-            self.room = self.room.saturating_sub(data.len());
+            self.remaining_bytes = self.remaining_bytes.saturating_sub(data.len());
             recorded.lock().push(data.clone());
         }
 
@@ -378,12 +379,12 @@ mod tests {
     #[test]
     fn listed_methods_exist() {
         let messages = messages();
-        for path in ALWAYS {
+        for path in ALWAYS_LOGGED {
             assert!(messages.contains_key(*path), "{path}");
         }
 
         // The reflection service has descriptors of its own.
-        for name in READS.iter().filter(|name| **name != "ServerReflectionInfo") {
+        for name in READ_ONLY_METHODS.iter().filter(|name| **name != "ServerReflectionInfo") {
             assert!(messages.keys().any(|path| path.ends_with(&format!("/{name}"))), "{name}");
         }
     }

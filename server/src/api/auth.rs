@@ -13,27 +13,27 @@ use tenure_state::AuthRefusal;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use super::authentication::login::{Credentials, unusable};
+use super::authentication::login::{Credentials, password_status};
 use super::header::Headers;
 use super::{authentication, status};
 use crate::credentials::SignError;
-use crate::ids::Dice;
-use crate::node::{Permits, View, Writer};
+use crate::ids::Rng;
+use crate::node::{Authorizer, View, Writer};
 use crate::raft::Unavailable;
 
 /// Metadata of the status response with the caller's name.
-const USER: &str = "tenure-user-bin";
+const USER_METADATA: &str = "tenure-user-bin";
 
 pub struct AuthService {
     pub headers: Headers,
     pub view: std::sync::Arc<View>,
     pub writer: Writer,
-    pub permits: Permits,
+    pub authorizer: Authorizer,
     pub credentials: Credentials,
 }
 
 /// Permission that members report for the role `root`, which has no others.
-fn everything() -> tenure_proto::authpb::Permission {
+fn root_permission() -> tenure_proto::authpb::Permission {
     tenure_proto::authpb::Permission {
         perm_type: tenure_proto::authpb::permission::Type::Readwrite.into(),
         key: Bytes::new(),
@@ -46,7 +46,7 @@ impl AuthService {
     async fn write(&self, author: Option<Author>, change: Change) -> Result<Option<ResponseHeader>, Status> {
         let operation = Some(Operation::AuthChange(AuthChange { change: Some(change) }));
         let command = Command { author, operation, ..Command::default() };
-        let written = self.writer.write(command).await.map_err(status::of)?;
+        let written = self.writer.write(command).await.map_err(status::from_error)?;
         Ok(Some(self.headers.at(written.revision)))
     }
 
@@ -61,15 +61,15 @@ impl AuthService {
     }
 
     /// Waits until this member has applied everything committed so far, and returns a header.
-    async fn current(&self) -> Result<Option<ResponseHeader>, Status> {
-        self.permits.catch_up().await.map_err(status::of)?;
+    async fn catch_up(&self) -> Result<Option<ResponseHeader>, Status> {
+        self.authorizer.catch_up().await.map_err(status::from_error)?;
         Ok(Some(self.headers.at(self.view.machine().revision())))
     }
 
     /// Returns the hash for a new password. Clients may send a hash instead of the password.
     async fn hash(&self, password: String, hashed: &str) -> Result<Bytes, Status> {
         if !password.is_empty() || hashed.is_empty() {
-            return self.credentials.passwords.hash(password).await.map_err(unusable);
+            return self.credentials.passwords.hash(password).await.map_err(password_status);
         }
 
         let hash = STANDARD.decode(hashed).map_err(|error| {
@@ -82,18 +82,18 @@ impl AuthService {
 
     /// Returns the key that signs tokens. After a restore there is none, and this member creates one.
     async fn signing_key(&self) -> Result<Bytes, Status> {
-        if let Some(key) = self.permits.signing_key() {
+        if let Some(key) = self.authorizer.signing_key() {
             return Ok(key.0);
         }
 
         self.write(None, Change::Enable(new_signing_key())).await?;
-        let key = self.permits.signing_key();
-        key.map(|key| key.0).ok_or_else(|| status::of(Unavailable::TimedOut.into()))
+        let key = self.authorizer.signing_key();
+        key.map(|key| key.0).ok_or_else(|| status::from_error(Unavailable::TimedOut.into()))
     }
 }
 
 fn new_signing_key() -> AuthEnable {
-    AuthEnable { signing_key: Bytes::copy_from_slice(&Dice::from_system().bytes::<32>()) }
+    AuthEnable { signing_key: Bytes::copy_from_slice(&Rng::from_system().bytes::<32>()) }
 }
 
 #[tonic::async_trait]
@@ -111,7 +111,9 @@ impl Auth for AuthService {
         let mut response = Response::new(AuthStatusResponse { header, enabled, auth_revision });
         if !author.user.is_empty() && machine.access(Some(&author)).is_ok() {
             // Tells a client that is known by its certificate which user it is.
-            response.metadata_mut().insert_bin(USER, MetadataValue::from_bytes(author.user.as_bytes()));
+            response
+                .metadata_mut()
+                .insert_bin(USER_METADATA, MetadataValue::from_bytes(author.user.as_bytes()));
         }
         Ok(response)
     }
@@ -137,7 +139,7 @@ impl Auth for AuthService {
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
         let AuthenticateRequest { name, password } = request.into_inner();
-        let header = self.current().await?;
+        let header = self.catch_up().await?;
         let token = self.credentials.verify(name, password).await?;
 
         let key = self.signing_key().await?;
@@ -168,7 +170,7 @@ impl Auth for AuthService {
         request: Request<AuthUserGetRequest>,
     ) -> Result<Response<AuthUserGetResponse>, Status> {
         let author = authentication::author(&request)?;
-        let header = self.current().await?;
+        let header = self.catch_up().await?;
         let machine = self.view.machine();
         let name = &request.get_ref().name;
 
@@ -186,7 +188,7 @@ impl Auth for AuthService {
         &self,
         _request: Request<AuthUserListRequest>,
     ) -> Result<Response<AuthUserListResponse>, Status> {
-        let header = self.current().await?;
+        let header = self.catch_up().await?;
         let users = self.view.machine().auth().users().map(str::to_owned).collect();
         Ok(Response::new(AuthUserListResponse { header, users }))
     }
@@ -240,7 +242,7 @@ impl Auth for AuthService {
         request: Request<AuthRoleGetRequest>,
     ) -> Result<Response<AuthRoleGetResponse>, Status> {
         let author = authentication::author(&request)?;
-        let header = self.current().await?;
+        let header = self.catch_up().await?;
         let machine = self.view.machine();
         let auth = machine.auth();
         let name = &request.get_ref().role;
@@ -255,7 +257,7 @@ impl Auth for AuthService {
         let role = auth.role(name).ok_or_else(|| status::denied(AuthRefusal::RoleNotFound))?;
         let mut perm: Vec<_> = role.permissions().collect();
         if name == tenure_state::auth::ROOT {
-            perm = vec![everything()];
+            perm = vec![root_permission()];
         }
         Ok(Response::new(AuthRoleGetResponse { header, perm }))
     }
@@ -264,7 +266,7 @@ impl Auth for AuthService {
         &self,
         _request: Request<AuthRoleListRequest>,
     ) -> Result<Response<AuthRoleListResponse>, Status> {
-        let header = self.current().await?;
+        let header = self.catch_up().await?;
         let roles = self.view.machine().auth().roles().map(str::to_owned).collect();
         Ok(Response::new(AuthRoleListResponse { header, roles }))
     }

@@ -24,10 +24,10 @@ use tonic::{Extensions, Status};
 use tower_layer::Layer;
 
 pub use self::login::Credentials;
-use super::authorization::{self, Needs};
+use super::authorization::{self, Requirement};
 use super::status;
 use crate::credentials::Token;
-use crate::node::{Error, Node, Permits};
+use crate::node::{Authorizer, Error, Node};
 use crate::raft::Unavailable;
 use crate::transport::{CachedToken, Caller, ConnectionInfo, RequestOrigin};
 
@@ -39,7 +39,7 @@ const BASIC: &[u8] = b"Basic ";
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
 /// Time for which a connection caches its latest token. Verifying it again resets its idle timer.
-const REMEMBERED_MS: u64 = 500;
+const TOKEN_CACHE_MS: u64 = 500;
 
 static ANONYMOUS: Author = Author { user: String::new(), auth_revision: 0 };
 
@@ -55,8 +55,8 @@ impl Caller {
 }
 
 /// Identifies callers by their tokens and certificates.
-struct Identities {
-    permits: Permits,
+struct Authenticator {
+    authorizer: Authorizer,
     credentials: Credentials,
     applied: watch::Receiver<u64>,
 }
@@ -66,17 +66,17 @@ fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
     headers.get(&TOKEN).or_else(|| headers.get(AUTHORIZATION))
 }
 
-impl Identities {
+impl Authenticator {
     /// Returns the caller if it is known without waiting and the method checks permissions itself.
     /// This is the case for nearly all requests.
-    fn known(&self, request: &Request<Body>) -> Option<Caller> {
+    fn identify_cached(&self, request: &Request<Body>) -> Option<Caller> {
         let RequestOrigin { connection, is_audited, .. } = request.extensions().get()?;
-        if *is_audited || authorization::of(request.uri().path()) != Needs::Permission {
+        if *is_audited || authorization::requirement(request.uri().path()) != Requirement::Permission {
             return None;
         }
 
         let Some(token) = token(request.headers()) else {
-            return Some(by_certificate(connection));
+            return Some(caller_from_certificate(connection));
         };
 
         let now_ms = self.credentials.tokens.coarse_ms();
@@ -84,38 +84,38 @@ impl Identities {
     }
 
     async fn identify(&self, headers: &HeaderMap, connection: &ConnectionInfo) -> Result<Caller, Status> {
-        let Some(token) = token(headers) else { return Ok(by_certificate(connection)) };
+        let Some(token) = token(headers) else { return Ok(caller_from_certificate(connection)) };
 
-        if let Some((name, password)) = name_and_password(token.as_bytes()) {
+        if let Some((name, password)) = parse_basic_auth(token.as_bytes()) {
             let token = self.credentials.verify(name, password).await?;
             return Ok(Caller::User(Arc::new(token.author)));
         }
 
-        let Some(content) = self.read(token).await.map_err(status::of)? else {
+        let Some(content) = self.verify_token(token).await.map_err(status::from_error)? else {
             return Ok(Caller::InvalidToken);
         };
 
         let author = Arc::new(content.author.clone());
-        let until_ms = self.credentials.tokens.coarse_ms() + REMEMBERED_MS;
+        let until_ms = self.credentials.tokens.coarse_ms() + TOKEN_CACHE_MS;
         connection.cache_token(CachedToken { token: token.clone(), author: author.clone(), until_ms });
         Ok(Caller::User(author))
     }
 
     /// Returns the content of a valid token, once this member knows its user.
-    async fn read(&self, value: &HeaderValue) -> Result<Option<Arc<Token>>, Error> {
+    async fn verify_token(&self, value: &HeaderValue) -> Result<Option<Arc<Token>>, Error> {
         let text = value.as_bytes();
         let text = text.strip_prefix(BEARER).unwrap_or(text);
 
-        let key = match self.permits.signing_key() {
+        let key = match self.authorizer.signing_key() {
             Some(key) => key,
             // This member may not have received the key yet.
             None => {
-                self.permits.catch_up().await?;
-                let Some(key) = self.permits.signing_key() else { return Ok(None) };
+                self.authorizer.catch_up().await?;
+                let Some(key) = self.authorizer.signing_key() else { return Ok(None) };
                 key
             }
         };
-        let Some(token) = self.credentials.tokens.read(text, &key.0) else { return Ok(None) };
+        let Some(token) = self.credentials.tokens.validate(text, &key.0) else { return Ok(None) };
 
         // The token may come from a member that is ahead of this one.
         if *self.applied.borrow() < token.index {
@@ -131,72 +131,72 @@ impl Identities {
     }
 }
 
-fn by_certificate(connection: &ConnectionInfo) -> Caller {
+fn caller_from_certificate(connection: &ConnectionInfo) -> Caller {
     connection.common_name().map_or(Caller::Anonymous, |name| {
         Caller::User(Arc::new(Author { user: name.to_owned(), auth_revision: BY_CERTIFICATE }))
     })
 }
 
-/// Layer that adds [`Identified`] to the services.
+/// Layer that adds [`Authenticated`] to the services.
 #[derive(Clone)]
-pub struct IdentityLayer {
-    identities: Arc<Identities>,
+pub struct AuthenticationLayer {
+    authenticator: Arc<Authenticator>,
 }
 
-impl IdentityLayer {
-    pub fn new(node: &Node, credentials: Credentials) -> IdentityLayer {
-        let authorizer = node.permits();
+impl AuthenticationLayer {
+    pub fn new(node: &Node, credentials: Credentials) -> AuthenticationLayer {
+        let authorizer = node.authorizer();
         let applied = node.consensus.applied();
-        IdentityLayer { identities: Arc::new(Identities { permits: authorizer, credentials, applied }) }
+        AuthenticationLayer { authenticator: Arc::new(Authenticator { authorizer, credentials, applied }) }
     }
 }
 
 #[derive(Clone)]
-pub struct Identified<S> {
+pub struct Authenticated<S> {
     service: S,
-    identities: Arc<Identities>,
+    authenticator: Arc<Authenticator>,
 }
 
-impl<S> Layer<S> for IdentityLayer {
-    type Service = Identified<S>;
+impl<S> Layer<S> for AuthenticationLayer {
+    type Service = Authenticated<S>;
 
-    fn layer(&self, service: S) -> Identified<S> {
-        Identified { service, identities: self.identities.clone() }
+    fn layer(&self, service: S) -> Authenticated<S> {
+        Authenticated { service, authenticator: self.authenticator.clone() }
     }
 }
 
-impl<S> Service<Request<Body>> for Identified<S>
+impl<S> Service<Request<Body>> for Authenticated<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
     S::Future: Unpin + Send,
 {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answer<S::Future>;
+    type Future = ResponseFuture<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.service.poll_ready(context)
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> Answer<S::Future> {
-        if !self.identities.permits.is_enabled() {
-            return Answer::Direct(self.service.call(request));
+    fn call(&mut self, mut request: Request<Body>) -> ResponseFuture<S::Future> {
+        if !self.authenticator.authorizer.is_enabled() {
+            return ResponseFuture::Direct(self.service.call(request));
         }
 
-        if let Some(caller) = self.identities.known(&request) {
+        if let Some(caller) = self.authenticator.identify_cached(&request) {
             request.extensions_mut().get_or_insert_default::<RequestOrigin>().caller = caller;
-            return Answer::Direct(self.service.call(request));
+            return ResponseFuture::Direct(self.service.call(request));
         }
 
         let service = self.service.clone();
-        let authenticator = self.identities.clone();
-        Answer::Identified(Box::pin(identified(service, authenticator, request)))
+        let authenticator = self.authenticator.clone();
+        ResponseFuture::Authenticated(Box::pin(authenticate_and_call(service, authenticator, request)))
     }
 }
 
-async fn identified<S>(
+async fn authenticate_and_call<S>(
     mut service: S,
-    authenticator: Arc<Identities>,
+    authenticator: Arc<Authenticator>,
     request: Request<Body>,
 ) -> Result<Response<Body>, Infallible>
 where
@@ -211,8 +211,9 @@ where
         Err(status) => return Ok(status.into_http()),
     };
 
-    if let Err(error) = authorization::check_method(&authenticator.permits, head.uri.path(), &caller).await {
-        let mut refusal = status::of(error).into_http();
+    if let Err(error) = authorization::check_method(&authenticator.authorizer, head.uri.path(), &caller).await
+    {
+        let mut refusal = status::from_error(error).into_http();
         refusal.extensions_mut().insert(caller);
         return Ok(refusal);
     }
@@ -229,23 +230,23 @@ where
 }
 
 /// Parses HTTP's `Basic` scheme, which `curl --user` and Prometheus use.
-fn name_and_password(value: &[u8]) -> Option<(String, String)> {
+fn parse_basic_auth(value: &[u8]) -> Option<(String, String)> {
     let encoded = value.strip_prefix(BASIC)?;
     let text = String::from_utf8(STANDARD.decode(encoded).ok()?).ok()?;
     let (name, password) = text.split_once(':')?;
     Some((name.to_owned(), password.to_owned()))
 }
 
-type Boxed = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+type BoxedFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 /// The future of a response.
-pub enum Answer<F> {
+pub enum ResponseFuture<F> {
     /// Authentication is off, or the caller is known.
     Direct(F),
-    Identified(Boxed),
+    Authenticated(BoxedFuture),
 }
 
-impl<F> Future for Answer<F>
+impl<F> Future for ResponseFuture<F>
 where
     F: Future<Output = Result<Response<Body>, Infallible>> + Unpin,
 {
@@ -253,15 +254,15 @@ where
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         match &mut *self {
-            Answer::Direct(future) => Pin::new(future).poll(context),
-            Answer::Identified(future) => future.as_mut().poll(context),
+            ResponseFuture::Direct(future) => Pin::new(future).poll(context),
+            ResponseFuture::Authenticated(future) => future.as_mut().poll(context),
         }
     }
 }
 
 /// Returns the author for a stream with an invalid token. Everything is refused to it for that
 /// reason, because no user has authenticated at revision 0.
-pub fn void() -> Author {
+pub fn invalid_token_author() -> Author {
     Author { user: "invalid token".to_owned(), auth_revision: 0 }
 }
 

@@ -2,17 +2,17 @@
 //! that is not listed requires the role `root`.
 //!
 //! Permissions for keys depend on the request. Handlers express them as [`claims`], which the
-//! node's [`Permits`] checks. Writes are checked again when they are applied.
+//! node's [`Authorizer`] checks. Writes are checked again when they are applied.
 
 pub mod claims;
 
-use crate::node::{Error, Permits};
+use crate::node::{Authorizer, Error};
 use crate::transport::Caller;
 
 /// The requirement of a method on its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Needs {
-    Nothing,
+pub enum Requirement {
+    Public,
     /// Any user.
     User,
     Root,
@@ -70,25 +70,25 @@ const SERVICES_WITH_PERMISSION: &[&str] = &[
 ];
 
 /// Checks a method's requirement, except for permissions that its handler checks.
-pub async fn check_method(authorizer: &Permits, path: &str, caller: &Caller) -> Result<(), Error> {
-    match of(path) {
-        Needs::Nothing | Needs::Permission => Ok(()),
-        Needs::User => authorizer.check(caller.author()?, |access, _| access.any_user()).await,
-        Needs::Root => authorizer.check(caller.author()?, |access, _| access.root()).await,
+pub async fn check_method(authorizer: &Authorizer, path: &str, caller: &Caller) -> Result<(), Error> {
+    match requirement(path) {
+        Requirement::Public | Requirement::Permission => Ok(()),
+        Requirement::User => authorizer.check(caller.author()?, |access, _| access.any_user()).await,
+        Requirement::Root => authorizer.check(caller.author()?, |access, _| access.root()).await,
     }
 }
 
 /// Returns the requirement of the method with this request path.
-pub fn of(path: &str) -> Needs {
+pub fn requirement(path: &str) -> Requirement {
     let is_in_service = |service: &&str| path.starts_with(*service);
     if WITH_PERMISSION.contains(&path) || SERVICES_WITH_PERMISSION.iter().any(is_in_service) {
-        Needs::Permission
+        Requirement::Permission
     } else if PUBLIC.contains(&path) {
-        Needs::Nothing
+        Requirement::Public
     } else if FOR_USERS.contains(&path) {
-        Needs::User
+        Requirement::User
     } else {
-        Needs::Root
+        Requirement::Root
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
             assert!(methods.iter().any(|method| method.starts_with(service)), "{service}");
         }
 
-        assert_eq!(of("/etcdserverpb.Maintenance/Snapshot"), Needs::Root);
-        assert_eq!(of("/etcdserverpb.New/Method"), Needs::Root);
+        assert_eq!(requirement("/etcdserverpb.Maintenance/Snapshot"), Requirement::Root);
+        assert_eq!(requirement("/etcdserverpb.New/Method"), Requirement::Root);
     }
 }

@@ -29,10 +29,10 @@ impl Cluster for ClusterService {
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
         if request.into_inner().linearizable {
-            self.read_index.confirm().await.map_err(|error| status::of(error.into()))?;
+            self.read_index.confirm().await.map_err(|error| status::from_error(error.into()))?;
         }
 
-        let members = listed(&self.members.list());
+        let members = members_to_proto(&self.members.list());
         Ok(Response::new(MemberListResponse { header: self.header(), members }))
     }
 
@@ -41,10 +41,10 @@ impl Cluster for ClusterService {
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
         let MemberAddRequest { peer_urls, is_learner } = request.into_inner();
-        let (added, members) = self.members.add(&peer_urls, is_learner).await.map_err(status::of)?;
+        let (added, members) = self.members.add(&peer_urls, is_learner).await.map_err(status::from_error)?;
 
-        let member = Some(member(&added));
-        let members = listed(&members);
+        let member = Some(member_to_proto(&added));
+        let members = members_to_proto(&members);
         Ok(Response::new(MemberAddResponse { header: self.header(), member, members }))
     }
 
@@ -52,8 +52,8 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        let members = self.members.remove(request.into_inner().id).await.map_err(status::of)?;
-        Ok(Response::new(MemberRemoveResponse { header: self.header(), members: listed(&members) }))
+        let members = self.members.remove(request.into_inner().id).await.map_err(status::from_error)?;
+        Ok(Response::new(MemberRemoveResponse { header: self.header(), members: members_to_proto(&members) }))
     }
 
     async fn member_update(
@@ -61,24 +61,27 @@ impl Cluster for ClusterService {
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
         let MemberUpdateRequest { id, peer_urls } = request.into_inner();
-        let members = self.members.update(id, &peer_urls).await.map_err(status::of)?;
-        Ok(Response::new(MemberUpdateResponse { header: self.header(), members: listed(&members) }))
+        let members = self.members.update(id, &peer_urls).await.map_err(status::from_error)?;
+        Ok(Response::new(MemberUpdateResponse { header: self.header(), members: members_to_proto(&members) }))
     }
 
     async fn member_promote(
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        let members = self.members.promote(request.into_inner().id).await.map_err(status::of)?;
-        Ok(Response::new(MemberPromoteResponse { header: self.header(), members: listed(&members) }))
+        let members = self.members.promote(request.into_inner().id).await.map_err(status::from_error)?;
+        Ok(Response::new(MemberPromoteResponse {
+            header: self.header(),
+            members: members_to_proto(&members),
+        }))
     }
 }
 
-fn listed(members: &[tenure_state::Member]) -> Vec<Member> {
-    members.iter().map(member).collect()
+fn members_to_proto(members: &[tenure_state::Member]) -> Vec<Member> {
+    members.iter().map(member_to_proto).collect()
 }
 
-fn member(member: &tenure_state::Member) -> Member {
+fn member_to_proto(member: &tenure_state::Member) -> Member {
     Member {
         id: member.id,
         name: member.name.clone(),

@@ -19,37 +19,37 @@ use tonic::{Request, Response, Status};
 
 use super::authorization::claims::{self, ELECTION};
 use super::header::Headers;
-use super::streams::{self, Answers};
+use super::streams::{self, ResponseStream};
 use super::{admission, authentication, reason};
 use crate::node::LocalStore;
 use crate::offload::{self, Lane};
 
 /// Maximum time between two events of a stream, so that clients can tell a quiet stream from a dead
 /// one.
-const PROGRESS: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of attempts to withdraw the candidate of a disconnected caller, and the pause
 /// between them. Together they cover the time that a cluster may be without a leader. After that,
 /// the candidate ends with its session.
-const TRIES: usize = 120;
-const PAUSE: Duration = Duration::from_millis(500);
+const WITHDRAW_ATTEMPTS_MAX: usize = 120;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 type Elections = election::Elections<LocalStore>;
 
 pub struct ElectionsService {
     headers: Headers,
-    here: LocalStore,
+    store: LocalStore,
     elections: Elections,
 }
 
 impl ElectionsService {
     pub fn new(headers: Headers, store: LocalStore) -> ElectionsService {
         let elections = Elections::new(store.clone(), Root::server());
-        ElectionsService { headers, here: store, elections }
+        ElectionsService { headers, store, elections }
     }
 
     /// Returns the recipe for writes on behalf of the caller.
     async fn on_behalf(&self, author: &Author, claims: Claims) -> Result<Cow<'_, Elections>, Status> {
-        Ok(match claims::on_behalf(&self.here, author, claims).await? {
+        Ok(match claims::on_behalf(&self.store, author, claims).await? {
             Cow::Borrowed(_) => Cow::Borrowed(&self.elections),
             Cow::Owned(store) => Cow::Owned(Elections::new(store, Root::server())),
         })
@@ -73,12 +73,12 @@ impl ElectionsService {
         name: &str,
         token: i64,
     ) -> Result<Cow<'_, Elections>, Status> {
-        if !self.here.permits().is_enabled() {
+        if !self.store.authorizer().is_enabled() {
             return Ok(Cow::Borrowed(&self.elections));
         }
 
         let request = ElectionLeaderRequest { name: name.to_owned(), detail: false };
-        let term = self.elections.leader(&request).await.map_err(reason::of)?.term;
+        let term = self.elections.leader(&request).await.map_err(reason::from_error)?.term;
         let leader = term.filter(|term| term.token == token).and_then(|term| term.leader);
         self.for_session(author, name, leader.map_or(0, |leader| leader.session_id)).await
     }
@@ -91,14 +91,14 @@ impl ElectionsService {
 #[tonic::async_trait]
 impl ElectionsApi for ElectionsService {
     async fn stand(&self, request: Request<CampaignRequest>) -> Result<Response<StandResponse>, Status> {
-        self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
+        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
         let author = authentication::author(&request)?;
         let name = &request.get_ref().name;
         let session = request.get_ref().session_id;
         let elections = self.for_session(&author, name, session).await?;
-        self.here.admit_acquisition(request.get_ref().acquisition_id).await.map_err(reason::failed)?;
+        self.store.admit_acquisition(request.get_ref().acquisition_id).await.map_err(reason::from_failure)?;
 
-        let response = elections.stand(request.get_ref()).await.map_err(reason::of)?;
+        let response = elections.stand(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(StandResponse { header: self.header(response.header), ..response }))
     }
 
@@ -106,13 +106,13 @@ impl ElectionsApi for ElectionsService {
         &self,
         request: Request<UpdateCandidateRequest>,
     ) -> Result<Response<UpdateCandidateResponse>, Status> {
-        self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
+        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
         let author = authentication::author(&request)?;
         let name = &request.get_ref().name;
         let session = request.get_ref().session_id;
         let elections = self.for_session(&author, name, session).await?;
 
-        let response = elections.update_candidate(request.get_ref()).await.map_err(reason::of)?;
+        let response = elections.update_candidate(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(UpdateCandidateResponse { header: self.header(response.header), ..response }))
     }
 
@@ -120,11 +120,11 @@ impl ElectionsApi for ElectionsService {
         &self,
         request: Request<ElectionProclaimRequest>,
     ) -> Result<Response<ElectionProclaimResponse>, Status> {
-        self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
+        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
         let author = authentication::author(&request)?;
         let elections = self.for_leader(&author, &request.get_ref().name, request.get_ref().token).await?;
 
-        let response = elections.proclaim(request.get_ref()).await.map_err(reason::of)?;
+        let response = elections.proclaim(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(ElectionProclaimResponse { header: self.header(response.header), ..response }))
     }
 
@@ -135,7 +135,7 @@ impl ElectionsApi for ElectionsService {
         let author = authentication::author(&request)?;
         let elections = self.for_leader(&author, &request.get_ref().name, request.get_ref().token).await?;
 
-        let response = elections.resign(request.get_ref()).await.map_err(reason::of)?;
+        let response = elections.resign(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(ElectionResignResponse { header: self.header(response.header), ..response }))
     }
 
@@ -148,7 +148,7 @@ impl ElectionsApi for ElectionsService {
         let session = request.get_ref().session_id;
         let elections = self.for_session(&author, name, session).await?;
 
-        let response = elections.withdraw(request.get_ref()).await.map_err(reason::of)?;
+        let response = elections.withdraw(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(WithdrawResponse { header: self.header(response.header), ..response }))
     }
 
@@ -159,8 +159,8 @@ impl ElectionsApi for ElectionsService {
         let author = authentication::author(&request)?;
         let claims = claims::to_read(ELECTION, &request.get_ref().name);
 
-        let read = async { self.elections.leader(request.get_ref()).await.map_err(reason::of) };
-        let response = claims::reading(&self.here, &author, &claims, read).await?;
+        let read = async { self.elections.leader(request.get_ref()).await.map_err(reason::from_error) };
+        let response = claims::authorized_read(&self.store, &author, &claims, read).await?;
         Ok(Response::new(ElectionLeaderResponse { header: self.header(response.header), ..response }))
     }
 
@@ -171,8 +171,8 @@ impl ElectionsApi for ElectionsService {
         let author = authentication::author(&request)?;
         let claims = claims::to_read(ELECTION, &request.get_ref().name);
 
-        let read = async { self.elections.history(request.get_ref()).await.map_err(reason::of) };
-        let response = claims::reading(&self.here, &author, &claims, read).await?;
+        let read = async { self.elections.history(request.get_ref()).await.map_err(reason::from_error) };
+        let response = claims::authorized_read(&self.store, &author, &claims, read).await?;
         Ok(Response::new(ElectionHistoryResponse { header: self.header(response.header), ..response }))
     }
 
@@ -180,7 +180,7 @@ impl ElectionsApi for ElectionsService {
         let author = authentication::author(&request)?;
         let elections = self.on_behalf(&author, claims::to_administer()).await?;
 
-        let response = elections.depose(request.get_ref()).await.map_err(reason::of)?;
+        let response = elections.depose(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(DeposeResponse { header: self.header(response.header), ..response }))
     }
 
@@ -195,7 +195,7 @@ impl ElectionsApi for ElectionsService {
         };
         let elections = self.on_behalf(&author, claims).await?;
 
-        let response = elections.policy(request.get_ref()).await.map_err(reason::of)?;
+        let response = elections.policy(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(ElectionPolicyResponse { header: self.header(response.header), ..response }))
     }
 
@@ -206,18 +206,18 @@ impl ElectionsApi for ElectionsService {
         let author = authentication::author(&request)?;
         let claims = claims::to_list(ELECTION, &request.get_ref().prefix);
 
-        let read = async { self.elections.list(request.get_ref()).await.map_err(reason::of) };
-        let response = claims::reading(&self.here, &author, &claims, read).await?;
+        let read = async { self.elections.list(request.get_ref()).await.map_err(reason::from_error) };
+        let response = claims::authorized_read(&self.store, &author, &claims, read).await?;
         Ok(Response::new(ListElectionsResponse { header: self.header(response.header), ..response }))
     }
 
-    type CampaignStream = Answers<CampaignEvent>;
+    type CampaignStream = ResponseStream<CampaignEvent>;
 
     async fn campaign(
         &self,
         request: Request<CampaignRequest>,
     ) -> Result<Response<Self::CampaignStream>, Status> {
-        self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
+        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
         let requires_leader = admission::requires_leader(request.metadata());
         let author = authentication::author(&request)?;
         let request = request.into_inner();
@@ -227,14 +227,14 @@ impl ElectionsApi for ElectionsService {
 
         let elections = self.for_session(&author, &request.name, request.session_id).await?;
         let claims = claims::to_write(ELECTION, &request.name);
-        self.here.admit_acquisition(request.acquisition_id).await.map_err(reason::failed)?;
+        self.store.admit_acquisition(request.acquisition_id).await.map_err(reason::from_failure)?;
 
         let candidacy = if request.withdraw_on_disconnect {
-            Candidacy::begin_apart(elections.into_owned(), self.elections.clone(), request).await
+            Candidacy::start_detached(elections.into_owned(), self.elections.clone(), request).await
         } else {
-            Candidacy::begin(&elections, &request).await
+            Candidacy::start(&elections, &request).await
         };
-        let candidacy = candidacy.map_err(reason::of)?;
+        let candidacy = candidacy.map_err(reason::from_error)?;
 
         let headers = self.headers.clone();
         let events = stream::unfold(Some(candidacy), move |candidacy| {
@@ -247,16 +247,16 @@ impl ElectionsApi for ElectionsService {
                         Some((Ok(CampaignEvent { header, event: Some(event) }), Some(candidacy)))
                     }
                     Ok(None) => None,
-                    Err(failure) => Some((Err(reason::of(failure)), None)),
+                    Err(failure) => Some((Err(reason::from_error(failure)), None)),
                 }
             }
         });
 
-        let events = claims::stream_while_permitted(&self.here, author, claims, events);
-        Ok(Response::new(streams::while_led(requires_leader, &self.headers, events)))
+        let events = claims::stream_while_permitted(&self.store, author, claims, events);
+        Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, events)))
     }
 
-    type ObserveStream = Answers<ElectionEvent>;
+    type ObserveStream = ResponseStream<ElectionEvent>;
 
     async fn observe(
         &self,
@@ -266,27 +266,27 @@ impl ElectionsApi for ElectionsService {
         let author = authentication::author(&request)?;
         let claims = claims::to_read(ELECTION, &request.get_ref().name);
 
-        let observation = self.elections.observe(request.get_ref()).await.map_err(reason::of)?;
+        let observation = self.elections.observe(request.get_ref()).await.map_err(reason::from_error)?;
         let headers = self.headers.clone();
         let events = stream::unfold(Some(observation), move |observation| {
             let headers = headers.clone();
             async move {
                 let mut observation = observation?;
-                match seen(&mut observation).await {
+                match next_election_event(&mut observation).await {
                     Ok((revision, event)) => {
                         let header = Some(headers.at(Revision(revision)));
                         Some((Ok(ElectionEvent { header, event: Some(event) }), Some(observation)))
                     }
-                    Err(error) => Some((Err(reason::of(error)), None)),
+                    Err(error) => Some((Err(reason::from_error(error)), None)),
                 }
             }
         });
 
-        let events = claims::stream_while_permitted(&self.here, author, claims, events);
-        Ok(Response::new(streams::while_led(requires_leader, &self.headers, events)))
+        let events = claims::stream_while_permitted(&self.store, author, claims, events);
+        Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, events)))
     }
 
-    type TransferStream = Answers<TransferEvent>;
+    type TransferStream = ResponseStream<TransferEvent>;
 
     async fn transfer(
         &self,
@@ -303,37 +303,39 @@ impl ElectionsApi for ElectionsService {
         };
         let elections = self.on_behalf(&author, claims).await?;
 
-        let transfer = elections.transfer(request.get_ref()).await.map_err(reason::of)?;
+        let transfer = elections.transfer(request.get_ref()).await.map_err(reason::from_error)?;
         let headers = self.headers.clone();
         let events = stream::unfold(Some(transfer), move |transfer| {
             let headers = headers.clone();
             async move {
                 let mut transfer = transfer?;
-                match followed(&mut transfer).await {
+                match next_transfer_event(&mut transfer).await {
                     Ok(Some(event)) => {
                         let header = event.header.map(|header| headers.at(Revision(header.revision)));
                         Some((Ok(TransferEvent { header, ..event }), Some(transfer)))
                     }
                     Ok(None) => None,
-                    Err(error) => Some((Err(reason::of(error)), None)),
+                    Err(error) => Some((Err(reason::from_error(error)), None)),
                 }
             }
         });
 
-        Ok(Response::new(streams::while_led(requires_leader, &self.headers, events)))
+        Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, events)))
     }
 }
 
-/// Returns the next event for an observer, or a progress event after [`PROGRESS`].
-async fn seen(observation: &mut Observation<LocalStore>) -> Result<(i64, Event), Error> {
-    match tokio::time::timeout(PROGRESS, observation.next()).await {
+/// Returns the next event for an observer, or a progress event after [`PROGRESS_INTERVAL`].
+async fn next_election_event(observation: &mut Observation<LocalStore>) -> Result<(i64, Event), Error> {
+    match tokio::time::timeout(PROGRESS_INTERVAL, observation.next()).await {
         Ok(event) => Ok(event?),
         Err(_) => Ok((observation.revision(), Event::Progress(election_event::Progress {}))),
     }
 }
 
-async fn followed(transfer: &mut TransferProgress<LocalStore>) -> Result<Option<TransferEvent>, Error> {
-    match tokio::time::timeout(PROGRESS, transfer.next()).await {
+async fn next_transfer_event(
+    transfer: &mut TransferProgress<LocalStore>,
+) -> Result<Option<TransferEvent>, Error> {
+    match tokio::time::timeout(PROGRESS_INTERVAL, transfer.next()).await {
         Ok(event) => event,
         Err(_) => {
             let header = Some(ResponseHeader { revision: transfer.revision(), ..Default::default() });
@@ -346,17 +348,17 @@ async fn followed(transfer: &mut TransferProgress<LocalStore>) -> Result<Option<
 /// A candidate whose caller reads the campaign's events.
 struct Candidacy {
     campaign: Campaign<LocalStore>,
-    _leaving: Option<Leaving>,
+    _guard: Option<WithdrawGuard>,
 }
 
 impl Candidacy {
-    async fn begin(elections: &Elections, request: &CampaignRequest) -> Result<Candidacy, Error> {
-        Ok(Candidacy { campaign: elections.campaign(request).await?, _leaving: None })
+    async fn start(elections: &Elections, request: &CampaignRequest) -> Result<Candidacy, Error> {
+        Ok(Candidacy { campaign: elections.campaign(request).await?, _guard: None })
     }
 
     /// Starts the campaign in a task of its own. If the caller disconnected while its own task did
     /// this, the candidate would be left behind.
-    async fn begin_apart(
+    async fn start_detached(
         elections: Elections,
         cluster_elections: Elections,
         request: CampaignRequest,
@@ -365,19 +367,19 @@ impl Candidacy {
         tokio::spawn(offload::run(Lane::Bulk, async move {
             let CampaignRequest { name, session_id, candidate_id, .. } = request.clone();
             let withdrawal = WithdrawRequest { name, session_id, candidate_id };
-            let guard = Leaving { elections: cluster_elections, request: withdrawal };
+            let guard = WithdrawGuard { elections: cluster_elections, request: withdrawal };
 
             let campaign = elections.campaign(&request).await;
             // If the caller is gone, this drops the candidacy, which withdraws it.
-            let _ = sender.send(campaign.map(|campaign| Candidacy { campaign, _leaving: Some(guard) }));
+            let _ = sender.send(campaign.map(|campaign| Candidacy { campaign, _guard: Some(guard) }));
         }));
 
         receiver.await.unwrap_or_else(|_| Err(Failure::Unavailable(Cause::Stopping.into()).into()))
     }
 
-    /// Returns the next event for the candidate, or a progress event after [`PROGRESS`].
+    /// Returns the next event for the candidate, or a progress event after [`PROGRESS_INTERVAL`].
     async fn next(&mut self) -> Result<Option<(i64, CampaignUpdate)>, Error> {
-        match tokio::time::timeout(PROGRESS, self.campaign.next()).await {
+        match tokio::time::timeout(PROGRESS_INTERVAL, self.campaign.next()).await {
             Ok(event) => Ok(event?),
             Err(_) => {
                 Ok(Some((self.campaign.revision(), CampaignUpdate::Progress(campaign_event::Progress {}))))
@@ -388,26 +390,29 @@ impl Candidacy {
 
 /// Withdraws the candidate on drop, on behalf of the cluster. This has no effect if the candidacy
 /// has already ended.
-struct Leaving {
+struct WithdrawGuard {
     elections: Elections,
     request: WithdrawRequest,
 }
 
-impl Drop for Leaving {
+impl Drop for WithdrawGuard {
     fn drop(&mut self) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        runtime.spawn(offload::run(Lane::Bulk, leave(self.elections.clone(), self.request.clone())));
+        runtime.spawn(offload::run(
+            Lane::Bulk,
+            withdraw_with_retries(self.elections.clone(), self.request.clone()),
+        ));
     }
 }
 
-async fn leave(elections: Elections, request: WithdrawRequest) {
-    for _ in 0..TRIES {
+async fn withdraw_with_retries(elections: Elections, request: WithdrawRequest) {
+    for _ in 0..WITHDRAW_ATTEMPTS_MAX {
         match elections.withdraw(&request).await {
             Ok(_) | Err(Error::Refused(_)) => return,
             Err(Error::Failed(failure)) => {
                 tracing::debug!(%failure, "cannot withdraw the candidate of a disconnected caller");
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

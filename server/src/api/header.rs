@@ -49,7 +49,7 @@ impl Headers {
     }
 
     /// Completes once there has been no leader for a long time.
-    pub fn long_lost(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
+    pub fn wait_for_leader_loss(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
         let leadership = self.leadership.clone();
         async move {
             let mut leadership = (*leadership).clone();

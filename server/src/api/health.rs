@@ -34,10 +34,10 @@ impl HealthService {
         }
     }
 
-    fn check_of(&self, service: &str) -> Result<HealthCheckResponse, Status> {
+    fn check_service(&self, service: &str) -> Result<HealthCheckResponse, Status> {
         match self.status(service) {
             ServingStatus::ServiceUnknown => Err(Status::not_found("unknown service")),
-            status => Ok(answer(status)),
+            status => Ok(to_response(status)),
         }
     }
 
@@ -58,7 +58,7 @@ impl HealthService {
     }
 }
 
-fn answer(status: ServingStatus) -> HealthCheckResponse {
+fn to_response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status as i32 }
 }
 
@@ -68,11 +68,11 @@ impl Health for HealthService {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        self.check_of(&request.into_inner().service).map(Response::new)
+        self.check_service(&request.into_inner().service).map(Response::new)
     }
 
     async fn list(&self, _: Request<HealthListRequest>) -> Result<Response<HealthListResponse>, Status> {
-        let statuses = [(String::new(), self.check_of("")?)].into_iter().collect();
+        let statuses = [(String::new(), self.check_service("")?)].into_iter().collect();
         Ok(Response::new(HealthListResponse { statuses }))
     }
 
@@ -94,6 +94,6 @@ impl Health for HealthService {
                 Some((status, (health, service, status)))
             });
         let statuses = stream::iter([first]).chain(changes).chain(stream::iter([last]));
-        Ok(Response::new(Box::pin(statuses.map(answer).map(Ok))))
+        Ok(Response::new(Box::pin(statuses.map(to_response).map(Ok))))
     }
 }

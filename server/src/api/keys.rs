@@ -24,9 +24,10 @@ impl Keys for KeysService {
         let author = authentication::author(&request)?;
         let LastChangesRequest { key, range_end, limit } = request.into_inner();
         let range = RangeRequest { key, range_end, limit, ..RangeRequest::default() };
-        check::range(&range).map_err(|refusal| status::refused(&refusal))?;
+        check::range(&range).map_err(|refusal| status::from_refusal(&refusal))?;
 
-        let (mut response, revision) = self.reader.last_changes(&author, &range).await.map_err(status::of)?;
+        let (mut response, revision) =
+            self.reader.last_changes(&author, &range).await.map_err(status::from_error)?;
         response.header = Some(self.headers.at(revision));
         Ok(Response::new(response))
     }

@@ -18,7 +18,7 @@ use super::header::Headers;
 use super::{admission, authentication, reason, reply, reserved, status};
 use crate::budget::{Budget, Reservation};
 use crate::bulk;
-use crate::node::{Error, Permits, Quota, Read, Reader, Sweeper, Writer, Written};
+use crate::node::{Authorizer, Error, Quota, Read, Reader, Sweeper, Writer, Written};
 
 /// Name of the metadata that carries guards. Static, because parsing it costs more than the lookup.
 static GUARD: HeaderName = HeaderName::from_static("tenure-guard");
@@ -27,7 +27,7 @@ pub struct KvService {
     pub headers: Headers,
     pub reader: Reader,
     pub writer: Writer,
-    pub permits: Permits,
+    pub authorizer: Authorizer,
     pub quota: Quota,
     pub sweeper: Sweeper,
     pub budget: Budget,
@@ -37,23 +37,23 @@ pub struct KvService {
 impl KvService {
     /// Proposes a write whose response may contain ranges, and reads those after it was applied.
     async fn write_and_read(&self, command: Command) -> Result<Read<Outcome>, Status> {
-        self.permits.proposal(&command).await.map_err(status::of)?;
-        self.reader.check_response_size(&self.budget, &command).await.map_err(status::of)?;
+        self.authorizer.check_proposal(&command).await.map_err(status::from_error)?;
+        self.reader.check_response_size(&self.budget, &command).await.map_err(status::from_error)?;
 
-        let written = self.writer.write(command).await.map_err(status::of)?;
+        let written = self.writer.write(command).await.map_err(status::from_error)?;
         let revision = written.revision;
         self.reader.complete(Some(&self.budget), written).await.map_err(|error| match error {
             // Not `Unavailable`, after which clients may repeat the write.
             Error::Budget(refused) => Status::unknown(format!(
                 "tenure: the write was applied at revision {revision}, but {refused}"
             )),
-            error => status::of(error),
+            error => status::from_error(error),
         })
     }
 
     async fn read(&self, author: &Author, request: &RangeRequest) -> Result<Read<RangeResponse>, Status> {
         let read = self.reader.range_within(Some(&self.budget), Some(author), request).await;
-        let mut read = read.map_err(status::of)?;
+        let mut read = read.map_err(status::from_error)?;
         read.response.header = self.header(read.revision);
         Ok(read)
     }
@@ -96,7 +96,7 @@ fn parse_guards(metadata: &MetadataMap) -> Result<Vec<Compare>, Status> {
 
 /// Returns the error for a response that does not match the request type. Only a bug in this server
 /// causes it.
-fn mismatched(outcome: &Outcome) -> Status {
+fn unexpected_response(outcome: &Outcome) -> Status {
     Status::internal(format!("tenure: unexpected response type: {outcome:?}"))
 }
 
@@ -114,7 +114,7 @@ impl Kv for KvService {
         let (metadata, extensions, request) = request.into_parts();
         admission::check_range(metadata.as_ref(), &self.headers, request.serializable)?;
         let author = authentication::author_in(&extensions)?;
-        check::range(&request).map_err(|refusal| status::refused(&refusal))?;
+        check::range(&request).map_err(|refusal| status::from_refusal(&refusal))?;
 
         let Read { response, reservation, .. } = self.read(author, &request).await?;
         Ok(reply::unary(response, reservation))
@@ -124,15 +124,16 @@ impl Kv for KvService {
         let author = authentication::author(&request)?;
         let guards = parse_guards(request.metadata())?;
         let request = request.into_inner();
-        check::put(&request).map_err(|refusal| status::refused(&refusal))?;
+        check::put(&request).map_err(|refusal| status::from_refusal(&refusal))?;
         reserved::check(&request.key)?;
-        self.quota.admit(request.key.len() + request.value.len()).await.map_err(status::of)?;
+        self.quota.admit(request.key.len() + request.value.len()).await.map_err(status::from_error)?;
 
         let command = new_command(author, Operation::Put(request), guards);
-        self.permits.proposal(&command).await.map_err(status::of)?;
-        let Written { response, revision, .. } = self.writer.write(command).await.map_err(status::of)?;
+        self.authorizer.check_proposal(&command).await.map_err(status::from_error)?;
+        let Written { response, revision, .. } =
+            self.writer.write(command).await.map_err(status::from_error)?;
 
-        let Outcome::Put(response) = response else { return Err(mismatched(&response)) };
+        let Outcome::Put(response) = response else { return Err(unexpected_response(&response)) };
         Ok(reply::charged(PutResponse { header: self.header(revision), ..response }, &self.budget))
     }
 
@@ -143,19 +144,21 @@ impl Kv for KvService {
         let author = authentication::author(&request)?;
         let guards = parse_guards(request.metadata())?;
         let request = request.into_inner();
-        check::delete_range(&request).map_err(|refusal| status::refused(&refusal))?;
+        check::delete_range(&request).map_err(|refusal| status::from_refusal(&refusal))?;
 
-        let operation = match reserved::remainder(&request)? {
+        let operation = match reserved::unreserved_parts(&request)? {
             None => Operation::DeleteRange(request),
-            Some(parts) => Operation::Txn(reserved::all(parts)),
+            Some(parts) => Operation::Txn(reserved::to_txn(parts)),
         };
 
         let command = new_command(author, operation, guards);
         let Read { response, revision, reservation } = self.write_and_read(command).await?;
         let response = match response {
             Outcome::DeleteRange(response) => response,
-            Outcome::Txn(parts) => rearrange(&reservation, || reserved::sum(parts.responses)).await?,
-            other => return Err(mismatched(&other)),
+            Outcome::Txn(parts) => {
+                rearrange(&reservation, || reserved::merge_responses(parts.responses)).await?
+            }
+            other => return Err(unexpected_response(&other)),
         };
         Ok(self.reply(DeleteRangeResponse { header: self.header(revision), ..response }, reservation))
     }
@@ -164,23 +167,23 @@ impl Kv for KvService {
         let author = authentication::author(&request)?;
         let guards = parse_guards(request.metadata())?;
         let request = request.into_inner();
-        check::txn(&request, self.txn_operations_max).map_err(|refusal| status::refused(&refusal))?;
+        check::txn(&request, self.txn_operations_max).map_err(|refusal| status::from_refusal(&refusal))?;
 
         if txn::is_read_only(&request) && guards.is_empty() {
             let read = self.reader.txn(Some(&self.budget), Some(&author), &request).await;
-            let Read { response, revision, reservation } = read.map_err(status::of)?;
+            let Read { response, revision, reservation } = read.map_err(status::from_error)?;
             return Ok(reply::unary(TxnResponse { header: self.header(revision), ..response }, reservation));
         }
 
-        self.quota.admit(txn::put_bytes(&request)).await.map_err(status::of)?;
-        let (operation, original) = match reserved::spare(&request)? {
+        self.quota.admit(txn::put_bytes(&request)).await.map_err(status::from_error)?;
+        let (operation, original) = match reserved::exclude_from_txn(&request)? {
             None => (request, None),
             Some(rewritten) => (rewritten, Some(request)),
         };
 
         let command = new_command(author, Operation::Txn(operation), guards);
         let Read { response, revision, reservation } = self.write_and_read(command).await?;
-        let Outcome::Txn(mut response) = response else { return Err(mismatched(&response)) };
+        let Outcome::Txn(mut response) = response else { return Err(unexpected_response(&response)) };
 
         if let Some(original) = original {
             let restore = move || {
@@ -202,11 +205,11 @@ impl Kv for KvService {
         let physical = request.physical;
 
         let command = new_command(author, Operation::Compact(request), Vec::new());
-        self.permits.proposal(&command).await.map_err(status::of)?;
-        let written = self.writer.write(command).await.map_err(status::of)?;
+        self.authorizer.check_proposal(&command).await.map_err(status::from_error)?;
+        let written = self.writer.write(command).await.map_err(status::from_error)?;
 
         if physical {
-            self.sweeper.swept(revision).await.map_err(status::of)?;
+            self.sweeper.swept(revision).await.map_err(status::from_error)?;
         }
         Ok(Response::new(CompactionResponse { header: self.header(written.revision) }))
     }
@@ -222,7 +225,7 @@ impl Kv for KvService {
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         let author = authentication::author(&request)?;
         let request = request.into_inner();
-        check::range(&request).map_err(|refusal| status::refused(&refusal))?;
+        check::range(&request).map_err(|refusal| status::from_refusal(&refusal))?;
 
         let sorted = match request.sort_order() {
             SortOrder::None => false,
@@ -239,7 +242,7 @@ impl Kv for KvService {
         }
 
         let Read { response, reservation, .. } = self.read(&author, &request).await?;
-        Ok(reply::split(response, chunks, reservation))
+        Ok(reply::split(response, split_into_chunks, reservation))
     }
 }
 
@@ -248,7 +251,7 @@ impl Kv for KvService {
 const FIRST_CHUNK_KEYS: usize = 10;
 const CHUNK_BYTES: usize = 1 << 20;
 
-fn chunks(mut response: RangeResponse) -> Vec<RangeStreamResponse> {
+fn split_into_chunks(mut response: RangeResponse) -> Vec<RangeStreamResponse> {
     let kvs = std::mem::take(&mut response.kvs);
     let mut chunks = Vec::new();
     let mut chunk = Vec::new();

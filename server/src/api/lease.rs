@@ -12,19 +12,19 @@ use tonic::{Request, Response, Status, Streaming};
 use super::header::Headers;
 use super::{admission, authentication, reply, status, streams};
 use crate::budget::Budget;
-use crate::node::{Error, Leases, Permits, Quota, Renewed, View};
+use crate::node::{Authorizer, Error, Leases, Quota, Renewed, View};
 
 /// Maximum number of keepalives of one stream that share one proof of leadership.
-const RENEWALS_AT_ONCE: usize = 256;
+const RENEWAL_BATCH_MAX: usize = 256;
 /// Maximum number of pending slow renewals per stream. At this limit, no further requests are read.
-const SLOW_AT_ONCE: usize = 64;
+const SLOW_RENEWALS_MAX: usize = 64;
 /// Size of a lease for the quota, in bytes; etcd's value.
 const LEASE_BYTES: usize = 64;
 
 pub struct LeaseService {
     pub headers: Headers,
     pub leases: Leases,
-    pub permits: Permits,
+    pub authorizer: Authorizer,
     pub quota: Quota,
     pub budget: Budget,
     pub view: std::sync::Arc<View>,
@@ -39,9 +39,10 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseGrantResponse>, Status> {
         let author = authentication::author(&request)?;
         let LeaseGrantRequest { ttl, id } = request.into_inner();
-        self.quota.admit(LEASE_BYTES).await.map_err(status::of)?;
+        self.quota.admit(LEASE_BYTES).await.map_err(status::from_error)?;
 
-        let (id, ttl, revision) = self.leases.grant(Some(author), id, ttl).await.map_err(status::of)?;
+        let (id, ttl, revision) =
+            self.leases.grant(Some(author), id, ttl).await.map_err(status::from_error)?;
         let header = Some(self.headers.at(revision));
         Ok(Response::new(LeaseGrantResponse { header, id: id.0, ttl, error: String::new() }))
     }
@@ -52,13 +53,13 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let author = authentication::author(&request)?;
         let id = LeaseId(request.into_inner().id);
-        self.asker(author.clone()).check(&[id]).await.map_err(status::of)?;
+        self.caller(author.clone()).authorize(&[id]).await.map_err(status::from_error)?;
 
-        let revision = self.leases.revoke(Some(author), id).await.map_err(status::of)?;
+        let revision = self.leases.revoke(Some(author), id).await.map_err(status::from_error)?;
         Ok(Response::new(LeaseRevokeResponse { header: Some(self.headers.at(revision)) }))
     }
 
-    type LeaseKeepAliveStream = streams::Answers<LeaseKeepAliveResponse>;
+    type LeaseKeepAliveStream = streams::ResponseStream<LeaseKeepAliveResponse>;
 
     /// Renews leases. All requests that have arrived when a proof of leadership begins share it.
     /// Responses keep the order of the requests, except that a lease that has to wait does not
@@ -70,10 +71,10 @@ impl Lease for LeaseService {
         let requires_leader = admission::requires_leader(request.metadata());
         let author = authentication::author(&request)?;
 
-        let state = Renewing {
-            questions: Some(request.into_inner().ready_chunks(RENEWALS_AT_ONCE)),
+        let state = KeepAliveStream {
+            requests: Some(request.into_inner().ready_chunks(RENEWAL_BATCH_MAX)),
             slow: FuturesUnordered::new(),
-            asker: self.asker(author),
+            caller: self.caller(author),
         };
         let responses = stream::unfold(state, |mut state| async move {
             let responses = state.next().await?;
@@ -81,7 +82,7 @@ impl Lease for LeaseService {
         });
 
         let responses = streams::until_stopped(&self.stopping, status::stopped(), responses.flatten());
-        Ok(Response::new(streams::while_led(requires_leader, &self.headers, responses)))
+        Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, responses)))
     }
 
     async fn lease_time_to_live(
@@ -91,7 +92,7 @@ impl Lease for LeaseService {
         let author = authentication::author(&request)?;
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let lease = self.leases.time_to_live(Some(&author), LeaseId(id), keys).await;
-        let (lease, revision) = lease.map_err(status::of)?;
+        let (lease, revision) = lease.map_err(status::from_error)?;
 
         let header = Some(self.headers.at(revision));
         let response = match lease {
@@ -112,7 +113,7 @@ impl Lease for LeaseService {
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let author = authentication::author(&request)?;
-        let (ids, revision) = self.leases.list(Some(&author)).await.map_err(status::of)?;
+        let (ids, revision) = self.leases.list(Some(&author)).await.map_err(status::from_error)?;
 
         let leases = ids.into_iter().map(|id| LeaseStatus { id: id.0 }).collect();
         Ok(reply::charged(
@@ -123,10 +124,10 @@ impl Lease for LeaseService {
 }
 
 impl LeaseService {
-    fn asker(&self, author: Author) -> Asker {
-        Asker {
+    fn caller(&self, author: Author) -> LeaseCaller {
+        LeaseCaller {
             author,
-            permits: self.permits.clone(),
+            authorizer: self.authorizer.clone(),
             leases: self.leases.clone(),
             headers: self.headers.clone(),
             view: self.view.clone(),
@@ -135,27 +136,27 @@ impl LeaseService {
 }
 
 /// State of one keepalive stream.
-struct Renewing {
+struct KeepAliveStream {
     /// `None` once the client has closed its side.
-    questions: Option<ReadyChunks<Streaming<LeaseKeepAliveRequest>>>,
-    slow: FuturesUnordered<BoxFuture<'static, Answers>>,
-    asker: Asker,
+    requests: Option<ReadyChunks<Streaming<LeaseKeepAliveRequest>>>,
+    slow: FuturesUnordered<BoxFuture<'static, Responses>>,
+    caller: LeaseCaller,
 }
 
-type Answers = Vec<Result<LeaseKeepAliveResponse, Status>>;
+type Responses = Vec<Result<LeaseKeepAliveResponse, Status>>;
 
-impl Renewing {
+impl KeepAliveStream {
     /// Returns the next responses, or `None` when the client has closed its side and all responses
     /// were sent.
-    async fn next(&mut self) -> Option<Answers> {
+    async fn next(&mut self) -> Option<Responses> {
         loop {
-            if self.questions.is_none() && self.slow.is_empty() {
+            if self.requests.is_none() && self.slow.is_empty() {
                 return None;
             }
 
-            let is_full = self.slow.len() >= SLOW_AT_ONCE;
+            let is_full = self.slow.len() >= SLOW_RENEWALS_MAX;
             let next_batch = async {
-                match &mut self.questions {
+                match &mut self.requests {
                     Some(requests) if !is_full => requests.next().await,
                     _ => std::future::pending().await,
                 }
@@ -164,16 +165,16 @@ impl Renewing {
                 biased;
                 Some(responses) = self.slow.next() => return Some(responses),
                 batch = next_batch => match batch {
-                    Some(batch) => return Some(self.answer(batch).await),
-                    None => self.questions = None,
+                    Some(batch) => return Some(self.renew_batch(batch).await),
+                    None => self.requests = None,
                 },
             }
         }
     }
 
-    async fn answer(&mut self, batch: Vec<Result<LeaseKeepAliveRequest, Status>>) -> Answers {
+    async fn renew_batch(&mut self, batch: Vec<Result<LeaseKeepAliveRequest, Status>>) -> Responses {
         // Like etcd, the header shows the revision before the renewal.
-        let header = self.asker.headers.at(self.asker.view.machine().revision());
+        let header = self.caller.headers.at(self.caller.view.machine().revision());
 
         let mut stream_error = None;
         let mut ids = Vec::with_capacity(batch.len());
@@ -184,21 +185,21 @@ impl Renewing {
             }
         }
 
-        match self.asker.check(&ids).await {
+        match self.caller.authorize(&ids).await {
             Ok(()) => {}
-            Err(error @ Error::Refused(_)) => return vec![Err(status::of(error))],
-            Err(error) => return vec![Err(status::of_renewal(error))],
+            Err(error @ Error::Refused(_)) => return vec![Err(status::from_error(error))],
+            Err(error) => return vec![Err(status::from_renewal_error(error))],
         }
 
-        let Renewed { known, slow } = match self.asker.leases.renew(&ids).await {
+        let Renewed { completed: known, delayed: slow } = match self.caller.leases.renew(&ids).await {
             Ok(renewed) => renewed,
-            Err(error) => return vec![Err(status::of_renewal(error))],
+            Err(error) => return vec![Err(status::from_renewal_error(error))],
         };
         if !slow.is_empty() {
-            self.slow.push(Box::pin(self.asker.clone().answer_slowly(header, slow)));
+            self.slow.push(Box::pin(self.caller.clone().renew_slow(header, slow)));
         }
 
-        let mut responses: Answers =
+        let mut responses: Responses =
             known.into_iter().map(|(id, ttl)| Ok(keep_alive_response(header, id, ttl))).collect();
         responses.extend(stream_error.map(Err));
         responses
@@ -206,29 +207,29 @@ impl Renewing {
 }
 
 #[derive(Clone)]
-struct Asker {
+struct LeaseCaller {
     author: Author,
-    permits: Permits,
+    authorizer: Authorizer,
     leases: Leases,
     headers: Headers,
     view: std::sync::Arc<View>,
 }
 
-impl Asker {
+impl LeaseCaller {
     /// Checks that the caller may change these leases.
-    async fn check(&self, ids: &[LeaseId]) -> Result<(), Error> {
-        let check = self.permits.check(&self.author, |access, machine| {
+    async fn authorize(&self, ids: &[LeaseId]) -> Result<(), Error> {
+        let check = self.authorizer.check(&self.author, |access, machine| {
             ids.iter().try_for_each(|id| access.renew(*id, machine.leases()))
         });
         check.await
     }
 
-    async fn answer_slowly(self, header: ResponseHeader, ids: Vec<LeaseId>) -> Answers {
-        match self.leases.renew_patiently(&ids).await {
+    async fn renew_slow(self, header: ResponseHeader, ids: Vec<LeaseId>) -> Responses {
+        match self.leases.renew_waiting(&ids).await {
             Ok(ttls) => {
                 ids.into_iter().zip(ttls).map(|(id, ttl)| Ok(keep_alive_response(header, id, ttl))).collect()
             }
-            Err(error) => vec![Err(status::of_renewal(error))],
+            Err(error) => vec![Err(status::from_renewal_error(error))],
         }
     }
 }

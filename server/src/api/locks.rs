@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 
 use super::authorization::claims::{self, LOCK};
 use super::header::Headers;
-use super::streams::Answers;
+use super::streams::ResponseStream;
 use super::{authentication, reason, reply};
 use crate::budget::Budget;
 use crate::node::LocalStore;
@@ -29,45 +29,45 @@ use pending::{Outcome, PendingAcquire};
 
 pub struct LocksService {
     pub headers: Headers,
-    pub here: LocalStore,
+    pub store: LocalStore,
     budget: Budget,
     root: Root,
 }
 
 #[tonic::async_trait]
 impl Locks for LocksService {
-    type FollowStream = Answers<LockEvent>;
-    type WatchStream = Answers<WatchLocksResponse>;
-    type TokenFloorStream = Answers<LockTokenFloorResponse>;
+    type FollowStream = ResponseStream<LockEvent>;
+    type WatchStream = ResponseStream<WatchLocksResponse>;
+    type TokenFloorStream = ResponseStream<LockTokenFloorResponse>;
 
     async fn acquire(
         &self,
         request: Request<AcquireLockRequest>,
     ) -> Result<Response<AcquireLockResponse>, Status> {
-        self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
+        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
         let author = authentication::author(&request)?;
         let request = request.into_inner();
 
         let names: Vec<String> = request.locks.iter().map(|spec| spec.name.clone()).collect();
         let claims = claims::to_write_all(LOCK, names.iter().map(String::as_str));
         let claims = claims::with_session(claims, request.session_id);
-        let store = claims::on_behalf(&self.here, &author, claims.clone()).await?;
-        self.here.admit_acquisition(request.acquisition_id).await.map_err(reason::failed)?;
+        let store = claims::on_behalf(&self.store, &author, claims.clone()).await?;
+        self.store.admit_acquisition(request.acquisition_id).await.map_err(reason::from_failure)?;
 
-        let wait = wait(request.wait_ms)?;
+        let wait = parse_wait(request.wait_ms)?;
         let keep_place = request.keep_place;
         let request = LockRequest {
             locks: request.locks,
             owner: Owner { session: request.session_id, id: request.owner_id },
             delay_s: request.delay_s,
             labels: request.labels,
-            unix_ms: self.here.unix_ms(),
+            unix_ms: self.store.unix_ms(),
             acquisition_id: request.acquisition_id,
             notify: request.notify,
         };
         let mut pending = PendingAcquire::new(&store, request, wait != Some(Duration::ZERO), keep_place);
-        let acquire = async { pending.acquire(wait).await.map_err(reason::of) };
-        let outcome = claims::while_permitted(&self.here, &author, &claims, acquire).await;
+        let acquire = async { pending.acquire(wait).await.map_err(reason::from_error) };
+        let outcome = claims::while_permitted(&self.store, &author, &claims, acquire).await;
 
         // A caller that has lost its permission loses its queue position too.
         let outcome = outcome.inspect_err(|_| pending.keep_place = false)?;
@@ -83,9 +83,9 @@ impl Locks for LocksService {
         let claims = claims::to_read(LOCK, &name);
         let owner = Owner { session: session_id, id: owner_id };
 
-        let progress = lock::follow(&self.here, &self.root, &name, &owner).map_err(reason::of)?;
-        let events = streams::follow(self.headers.clone(), self.here.clone(), name, progress);
-        Ok(Response::new(claims::stream_while_permitted(&self.here, author, claims, events)))
+        let progress = lock::follow(&self.store, &self.root, &name, &owner).map_err(reason::from_error)?;
+        let events = streams::follow(self.headers.clone(), self.store.clone(), name, progress);
+        Ok(Response::new(claims::stream_while_permitted(&self.store, author, claims, events)))
     }
 
     async fn release(
@@ -94,15 +94,15 @@ impl Locks for LocksService {
     ) -> Result<Response<ReleaseLockResponse>, Status> {
         let author = authentication::author(&request)?;
         let ReleaseLockRequest { name, token, session_id, owner_id, acquisition_id } = request.into_inner();
-        let owner = self.owner(&name, token, session_id, owner_id).await?;
-        let store = self.of_owner(&author, &name, owner.as_ref()).await?;
+        let owner = self.resolve_owner(&name, token, session_id, owner_id).await?;
+        let store = self.store_for_owner(&author, &name, owner.as_ref()).await?;
 
-        let unix_ms = self.here.unix_ms();
+        let unix_ms = self.store.unix_ms();
         let released =
             lock::release_tracked(&*store, &self.root, &name, token, owner.as_ref(), acquisition_id, unix_ms)
                 .await;
 
-        let (outcome, header) = match released.map_err(reason::of)? {
+        let (outcome, header) = match released.map_err(reason::from_error)? {
             Some(revision) => (ReleaseOutcome::Released, self.header_at(revision)),
             None => (ReleaseOutcome::NotCurrent, self.header()),
         };
@@ -116,10 +116,13 @@ impl Locks for LocksService {
 
         let claims = claims::to_write_all(LOCK, names.iter().map(String::as_str));
         let claims = claims::with_session(claims, session_id);
-        let store = claims::on_behalf(&self.here, &author, claims).await?;
+        let store = claims::on_behalf(&self.store, &author, claims).await?;
 
-        let left = lock::leave(&*store, &self.root, &names, &owner, self.here.unix_ms()).await;
-        Ok(Response::new(LeaveLockResponse { left: left.map_err(reason::of)?, header: self.header() }))
+        let left = lock::leave(&*store, &self.root, &names, &owner, self.store.unix_ms()).await;
+        Ok(Response::new(LeaveLockResponse {
+            left: left.map_err(reason::from_error)?,
+            header: self.header(),
+        }))
     }
 
     async fn convert(
@@ -131,12 +134,12 @@ impl Locks for LocksService {
         let mode =
             LockMode::try_from(mode).map_err(|_| reason::invalid(format!("invalid lock mode {mode}")))?;
 
-        let owner = self.owner(&name, token, session_id, owner_id).await?;
-        let store = self.of_owner(&author, &name, owner.as_ref()).await?;
+        let owner = self.resolve_owner(&name, token, session_id, owner_id).await?;
+        let store = self.store_for_owner(&author, &name, owner.as_ref()).await?;
 
-        let unix_ms = self.here.unix_ms();
+        let unix_ms = self.store.unix_ms();
         let converted = lock::convert(&*store, &self.root, &name, token, mode, owner.as_ref(), unix_ms).await;
-        let (outcome, grant, revision) = match converted.map_err(reason::of)? {
+        let (outcome, grant, revision) = match converted.map_err(reason::from_error)? {
             lock::Converted::Granted { grant, revision } => (ConvertOutcome::Granted, Some(grant), revision),
             lock::Converted::Busy { grant, revision } => (ConvertOutcome::Busy, Some(grant), revision),
             lock::Converted::NotCurrent { revision } => (ConvertOutcome::NotCurrent, None, revision),
@@ -156,8 +159,10 @@ impl Locks for LocksService {
         let author = authentication::author(&request)?;
         let InspectLockRequest { name, limit } = request.into_inner();
 
-        let inspect = async { lock::inspect(&self.here, &self.root, &name, limit).await.map_err(reason::of) };
-        let inspected = claims::reading(&self.here, &author, &claims::to_read(LOCK, &name), inspect).await?;
+        let inspect =
+            async { lock::inspect(&self.store, &self.root, &name, limit).await.map_err(reason::from_error) };
+        let inspected =
+            claims::authorized_read(&self.store, &author, &claims::to_read(LOCK, &name), inspect).await?;
 
         let lock::Inspected { lock, holders, waiters, policy, revision } = inspected;
         let header = self.header_at(revision);
@@ -171,10 +176,10 @@ impl Locks for LocksService {
         let ListLocksRequest { prefix, after, limit } = request.into_inner();
 
         let list = async {
-            lock::list(&self.here, &self.root, &prefix, &after, limit).await.map_err(reason::failed)
+            lock::list(&self.store, &self.root, &prefix, &after, limit).await.map_err(reason::from_failure)
         };
         let claims = claims::to_list(LOCK, &prefix);
-        let (locks, more, revision) = claims::reading(&self.here, &author, &claims, list).await?;
+        let (locks, more, revision) = claims::authorized_read(&self.store, &author, &claims, list).await?;
         Ok(reply::charged(ListLocksResponse { header: self.header_at(revision), locks, more }, &self.budget))
     }
 
@@ -184,11 +189,11 @@ impl Locks for LocksService {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let author = authentication::author(&request)?;
         let WatchLocksRequest { name, prefix } = request.into_inner();
-        let watch = lock::watch(&self.here, &self.root, &name, prefix).map_err(reason::of)?;
+        let watch = lock::watch(&self.store, &self.root, &name, prefix).map_err(reason::from_error)?;
         let claims = if prefix { claims::to_list(LOCK, &name) } else { claims::to_read(LOCK, &name) };
 
         let events = streams::watch(self.headers.clone(), watch);
-        Ok(Response::new(claims::stream_while_permitted(&self.here, author, claims, events)))
+        Ok(Response::new(claims::stream_while_permitted(&self.store, author, claims, events)))
     }
 
     async fn check_token(
@@ -200,10 +205,12 @@ impl Locks for LocksService {
         let owner = explicit_owner(session_id, owner_id);
 
         let check = async {
-            lock::check(&self.here, &self.root, &name, token, owner.as_ref()).await.map_err(reason::of)
+            lock::check(&self.store, &self.root, &name, token, owner.as_ref())
+                .await
+                .map_err(reason::from_error)
         };
         let claims = claims::to_read(LOCK, &name);
-        let checked = claims::reading(&self.here, &author, &claims, check).await?;
+        let checked = claims::authorized_read(&self.store, &author, &claims, check).await?;
 
         let lock::Checked { current, floor, revision } = checked;
         Ok(Response::new(CheckLockTokenResponse { header: self.header_at(revision), current, floor }))
@@ -216,10 +223,10 @@ impl Locks for LocksService {
         let author = authentication::author(&request)?;
         let name = request.into_inner().name;
 
-        let floor = lock::floor(&self.here, &self.root, &name).map_err(reason::of)?;
+        let floor = lock::floor(&self.store, &self.root, &name).map_err(reason::from_error)?;
         let floors = streams::floor(self.headers.clone(), floor);
         let claims = claims::to_read(LOCK, &name);
-        Ok(Response::new(claims::stream_while_permitted(&self.here, author, claims, floors)))
+        Ok(Response::new(claims::stream_while_permitted(&self.store, author, claims, floors)))
     }
 
     async fn request_release(
@@ -230,12 +237,12 @@ impl Locks for LocksService {
         let RequestLockReleaseRequest { name, token, reason, by, session_id, owner_id } =
             request.into_inner();
         let owner = explicit_owner(session_id, owner_id);
-        let store = claims::on_behalf(&self.here, &author, claims::to_write(LOCK, &name)).await?;
+        let store = claims::on_behalf(&self.store, &author, claims::to_write(LOCK, &name)).await?;
 
         let notice = ReleaseRequested { reason, by };
         let requested =
             lock::request_release(&*store, &self.root, &name, token, owner.as_ref(), &notice).await;
-        let requested = requested.map_err(reason::of)?;
+        let requested = requested.map_err(reason::from_error)?;
         Ok(Response::new(RequestLockReleaseResponse { header: self.header(), asked: requested }))
     }
 
@@ -247,16 +254,16 @@ impl Locks for LocksService {
         let BreakLockRequest { name, token, reason, by, skip_delay, session_id, owner_id } =
             request.into_inner();
         let owner = explicit_owner(session_id, owner_id);
-        let store = claims::on_behalf(&self.here, &author, claims::to_administer()).await?;
+        let store = claims::on_behalf(&self.store, &author, claims::to_administer()).await?;
 
         tracing::info!(name, token, reason, by, "breaking a lock on operator request");
-        let break_request = lock::BreakRequest { reason, by, skip_delay, unix_ms: self.here.unix_ms() };
+        let break_request = lock::BreakRequest { reason, by, skip_delay, unix_ms: self.store.unix_ms() };
         let broken =
             lock::break_grant(&*store, &self.root, &name, token, owner.as_ref(), &break_request).await;
-        let broken = broken.map_err(reason::of)?.is_some();
+        let broken = broken.map_err(reason::from_error)?.is_some();
 
-        let max_wait_s = lock::revocation_wait_s(&self.here, &self.root, &name, token, owner.as_ref()).await;
-        let max_wait_s = max_wait_s.map_err(reason::failed)?;
+        let max_wait_s = lock::revocation_wait_s(&self.store, &self.root, &name, token, owner.as_ref()).await;
+        let max_wait_s = max_wait_s.map_err(reason::from_failure)?;
         Ok(Response::new(BreakLockResponse { header: self.header(), broken, max_wait_s }))
     }
 
@@ -268,34 +275,40 @@ impl Locks for LocksService {
         let LockPolicyRequest { name, set } = request.into_inner();
 
         if let Some(policy) = &set {
-            let store = claims::on_behalf(&self.here, &author, claims::to_administer()).await?;
-            lock::set_policy(&*store, &self.root, &name, policy).await.map_err(reason::of)?;
+            let store = claims::on_behalf(&self.store, &author, claims::to_administer()).await?;
+            lock::set_policy(&*store, &self.root, &name, policy).await.map_err(reason::from_error)?;
         }
 
-        let read = async { lock::policy(&self.here, &self.root, &name).await.map_err(reason::of) };
+        let read = async { lock::policy(&self.store, &self.root, &name).await.map_err(reason::from_error) };
         let claims = claims::to_read(LOCK, &name);
-        let (policy, revision) = claims::reading(&self.here, &author, &claims, read).await?;
+        let (policy, revision) = claims::authorized_read(&self.store, &author, &claims, read).await?;
         Ok(Response::new(LockPolicyResponse { header: self.header_at(revision), policy: Some(policy) }))
     }
 }
 
 impl LocksService {
     pub fn new(headers: Headers, store: LocalStore, budget: Budget) -> LocksService {
-        LocksService { headers, here: store, budget, root: Root::server() }
+        LocksService { headers, store, budget, root: Root::server() }
     }
 
     /// Returns the owner that a call acts for. While authentication is on, it must be known, because
     /// the caller must be allowed to use its session.
-    async fn owner(&self, name: &str, token: i64, session: i64, id: String) -> Result<Option<Owner>, Status> {
+    async fn resolve_owner(
+        &self,
+        name: &str,
+        token: i64,
+        session: i64,
+        id: String,
+    ) -> Result<Option<Owner>, Status> {
         let explicit = explicit_owner(session, id);
-        if explicit.is_some() || !self.here.permits().is_enabled() {
+        if explicit.is_some() || !self.store.authorizer().is_enabled() {
             return Ok(explicit);
         }
-        lock::holder(&self.here, &self.root, name, token).await.map_err(reason::of)
+        lock::holder(&self.store, &self.root, name, token).await.map_err(reason::from_error)
     }
 
     /// Returns the store for writes that only this owner's user may make.
-    async fn of_owner(
+    async fn store_for_owner(
         &self,
         author: &Author,
         name: &str,
@@ -303,7 +316,7 @@ impl LocksService {
     ) -> Result<Cow<'_, LocalStore>, Status> {
         let claims = claims::to_write(LOCK, name);
         let claims = claims::with_session(claims, owner.map_or(0, |owner| owner.session));
-        claims::on_behalf(&self.here, author, claims).await
+        claims::on_behalf(&self.store, author, claims).await
     }
 
     /// Builds the response to an acquisition. `names` has the locks' names as they were requested.
@@ -314,7 +327,7 @@ impl LocksService {
         mut pending: PendingAcquire,
     ) -> Result<AcquireLockResponse, Status> {
         let response = match outcome {
-            Outcome::Granted { grants, revision } => self.granted(names, grants, revision),
+            Outcome::Granted { grants, revision } => self.granted_response(names, grants, revision),
             Outcome::Busy { obstacle, revision } => {
                 let obstacle = Some(self.summary(&obstacle).await?);
                 let header = self.header_at(revision);
@@ -327,9 +340,9 @@ impl LocksService {
             }
             Outcome::TimedOut { place: waiter } if pending.keep_place => {
                 let name = &waiter.locks[0].name;
-                let ahead = lock::ahead(&self.here, &self.root, name, &waiter.number)
+                let ahead = lock::ahead(&self.store, &self.root, name, &waiter.number)
                     .await
-                    .map_err(reason::failed)?;
+                    .map_err(reason::from_failure)?;
                 let header = self.header();
                 let obstacle = Some(self.summary(name).await?);
                 AcquireLockResponse {
@@ -340,24 +353,31 @@ impl LocksService {
                     ..Default::default()
                 }
             }
-            Outcome::TimedOut { place: waiter } => match pending.give_up().await.map_err(reason::failed)? {
-                Waited::Granted { grants, revision } => self.granted(names, grants, revision),
-                Waited::Gone { revision } => {
-                    let obstacle = Some(self.summary(&waiter.locks[0].name).await?);
-                    let header = self.header_at(revision);
-                    AcquireLockResponse {
-                        header,
-                        outcome: AcquireOutcome::TimedOut.into(),
-                        obstacle,
-                        ..Default::default()
+            Outcome::TimedOut { place: waiter } => {
+                match pending.leave_queue().await.map_err(reason::from_failure)? {
+                    Waited::Granted { grants, revision } => self.granted_response(names, grants, revision),
+                    Waited::Gone { revision } => {
+                        let obstacle = Some(self.summary(&waiter.locks[0].name).await?);
+                        let header = self.header_at(revision);
+                        AcquireLockResponse {
+                            header,
+                            outcome: AcquireOutcome::TimedOut.into(),
+                            obstacle,
+                            ..Default::default()
+                        }
                     }
                 }
-            },
+            }
         };
         Ok(response)
     }
 
-    fn granted(&self, names: &[String], mut grants: Vec<LockGrant>, revision: i64) -> AcquireLockResponse {
+    fn granted_response(
+        &self,
+        names: &[String],
+        mut grants: Vec<LockGrant>,
+        revision: i64,
+    ) -> AcquireLockResponse {
         grants.sort_by_key(|grant| names.iter().position(|name| *name == grant.name));
         let header = self.header_at(revision);
         let outcome = AcquireOutcome::Granted.into();
@@ -365,11 +385,11 @@ impl LocksService {
     }
 
     async fn summary(&self, name: &str) -> Result<LockSummary, Status> {
-        lock::summary(&self.here, &self.root, name).await.map_err(reason::failed)
+        lock::summary(&self.store, &self.root, name).await.map_err(reason::from_failure)
     }
 
     fn header(&self) -> Option<ResponseHeader> {
-        Some(self.headers.at(self.here.revision()))
+        Some(self.headers.at(self.store.revision()))
     }
 
     fn header_at(&self, revision: i64) -> Option<ResponseHeader> {
@@ -377,7 +397,7 @@ impl LocksService {
     }
 }
 
-fn wait(wait_ms: Option<i64>) -> Result<Option<Duration>, Status> {
+fn parse_wait(wait_ms: Option<i64>) -> Result<Option<Duration>, Status> {
     let wait_ms = wait_ms.map(u64::try_from).transpose();
     let wait_ms =
         wait_ms.map_err(|_| reason::invalid("wait_ms must not be negative; omit it to wait indefinitely"))?;

@@ -21,12 +21,12 @@ use super::header::Headers;
 use super::{authentication, status};
 use crate::clock::Clock;
 use crate::config::ETCD_COMPATIBILITY_VERSION;
-use crate::node::{DatabaseSize, Error, Members, Permits, Quota, Sweeper, View, Writer, hash};
+use crate::node::{Authorizer, DatabaseSize, Error, Members, Quota, Sweeper, View, Writer, hash};
 use crate::raft::Consensus;
 use crate::simulation;
 
 /// Maximum number of snapshot chunks that are buffered for a slow receiver.
-const SNAPSHOT_PIECES: usize = 8;
+const SNAPSHOT_CHUNKS_MAX: usize = 8;
 /// Time after which a snapshot whose client reads nothing is aborted, to release its permit.
 const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(120);
 
@@ -35,13 +35,13 @@ pub struct MaintenanceService {
     pub view: Arc<View>,
     pub consensus: Consensus,
     pub writer: Writer,
-    pub permits: Permits,
+    pub authorizer: Authorizer,
     pub quota: Quota,
     pub clock: Arc<dyn Clock>,
     pub members: Members,
     pub sweeper: Sweeper,
     /// Limits concurrent reads of the whole store; further ones wait.
-    pub whole_reads: Arc<Semaphore>,
+    pub full_scans: Arc<Semaphore>,
 }
 
 #[tonic::async_trait]
@@ -64,8 +64,8 @@ impl Maintenance for MaintenanceService {
 
         let operation = Some(Operation::Alarm(request));
         let command = Command { author: Some(author), operation, ..Command::default() };
-        self.permits.proposal(&command).await.map_err(status::of)?;
-        let written = self.writer.write(command).await.map_err(status::of)?;
+        self.authorizer.check_proposal(&command).await.map_err(status::from_error)?;
+        let written = self.writer.write(command).await.map_err(status::from_error)?;
 
         let header = Some(self.headers.at(written.revision));
         match written.response {
@@ -89,9 +89,9 @@ impl Maintenance for MaintenanceService {
         Ok(Response::new(StatusResponse {
             header: Some(self.headers.at(machine.revision())),
             version: ETCD_COMPATIBILITY_VERSION.into(),
-            db_size: signed(size.total),
-            db_size_in_use: signed(size.in_use),
-            db_size_quota: self.quota.bytes_max().map_or(0, signed),
+            db_size: saturating_i64(size.total),
+            db_size_in_use: saturating_i64(size.in_use),
+            db_size_quota: self.quota.bytes_max().map_or(0, saturating_i64),
             leader: leadership.leader.filter(|_| !leadership.lost).unwrap_or(0),
             raft_index: progress.committed,
             raft_term: leadership.term,
@@ -120,17 +120,17 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn hash(&self, _request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        let _permit = self.whole_reads.acquire().await;
-        let hash = hash::history(self.view.clone(), Revision(0)).await.map_err(status::of)?;
+        let _permit = self.full_scans.acquire().await;
+        let hash = hash::history(self.view.clone(), Revision(0)).await.map_err(status::from_error)?;
         Ok(Response::new(HashResponse { header: Some(self.headers.at(hash.current)), hash: hash.hash }))
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
         let revision = Revision(request.into_inner().revision.max(0));
-        let _permit = self.whole_reads.acquire().await;
-        let hash = match self.sweeper.hash(revision).await.map_err(status::of)? {
+        let _permit = self.full_scans.acquire().await;
+        let hash = match self.sweeper.hash(revision).await.map_err(status::from_error)? {
             Some(hash) => hash,
-            None => hash::history(self.view.clone(), revision).await.map_err(status::of)?,
+            None => hash::history(self.view.clone(), revision).await.map_err(status::from_error)?,
         };
 
         Ok(Response::new(HashKvResponse {
@@ -148,21 +148,21 @@ impl Maintenance for MaintenanceService {
         &self,
         _request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        let permit = self.whole_reads.clone().acquire_owned().await;
+        let permit = self.full_scans.clone().acquire_owned().await;
         let store = self.view.store().clone();
-        store.settled().await.map_err(|fatal| status::of(fatal.into()))?;
+        store.settled().await.map_err(|fatal| status::from_error(fatal.into()))?;
         let snapshot = simulation::blocking(move || store.snapshot()).await.map_err(|_| status::stopped())?;
-        let snapshot = snapshot.map_err(|fatal| status::of(fatal.into()))?;
+        let snapshot = snapshot.map_err(|fatal| status::from_error(fatal.into()))?;
         let total = self.view.machine().index().record_bytes();
-        let head = self.backup_head(&snapshot).map_err(status::of)?;
+        let head = self.backup_head(&snapshot).map_err(status::from_error)?;
 
-        let (sender, receiver) = mpsc::channel(SNAPSHOT_PIECES);
+        let (sender, receiver) = mpsc::channel(SNAPSHOT_CHUNKS_MAX);
         let write = move || {
             let _permit = permit;
             let send = |chunk| sender.blocking_send(Ok(chunk)).is_ok();
             if let Err(fatal) = tenure_disk::backup::write(&snapshot, &head, send) {
                 // An error means that the receiver is gone.
-                let _ = sender.blocking_send(Err(status::of(fatal.into())));
+                let _ = sender.blocking_send(Err(status::from_error(fatal.into())));
             }
         };
         tenure_disk::background::start("snapshot-save", write).map_err(|error| {
@@ -186,7 +186,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
-        self.members.transfer_leadership(request.into_inner().target_id).await.map_err(status::of)?;
+        self.members.transfer_leadership(request.into_inner().target_id).await.map_err(status::from_error)?;
         Ok(Response::new(MoveLeaderResponse { header: None }))
     }
 
@@ -246,7 +246,7 @@ fn alarm_text(alarm: &AlarmMember) -> String {
     format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name())
 }
 
-fn signed(bytes: u64) -> i64 {
+fn saturating_i64(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 

@@ -49,43 +49,43 @@ where
 {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answering<S::Future>;
+    type Future = ResponseFuture<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.service.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Answering<S::Future> {
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture<S::Future> {
         let Some(method) = self.grpc.method(request.uri().path()) else {
-            return Answering { answer: self.service.call(request), call: None };
+            return ResponseFuture { future: self.service.call(request), call: None };
         };
 
-        let call = Some(Call::begin(method));
-        let request = if method.kind.asks_many {
+        let call = Some(Call::start(method));
+        let request = if method.kind.client_streaming {
             let method = method.clone();
-            request.map(|body| Body::new(Watched::new(body, Direction::In(method))))
+            request.map(|body| Body::new(CountedBody::new(body, Direction::In(method))))
         } else {
             request
         };
-        Answering { answer: self.service.call(request), call }
+        ResponseFuture { future: self.service.call(request), call }
     }
 }
 
 /// The future of a response.
-pub struct Answering<F> {
-    answer: F,
+pub struct ResponseFuture<F> {
+    future: F,
     /// `None` once the response has arrived, and for calls that are not counted.
     call: Option<Call>,
 }
 
-impl<F> Future for Answering<F>
+impl<F> Future for ResponseFuture<F>
 where
     F: Future<Output = Result<Response<Body>, Infallible>> + Unpin,
 {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        let Ok(response) = ready!(Pin::new(&mut self.answer).poll(context));
+        let Ok(response) = ready!(Pin::new(&mut self.future).poll(context));
         let Some(call) = self.call.take() else { return Poll::Ready(Ok(response)) };
 
         // A response without messages has its status in the headers.
@@ -93,12 +93,12 @@ where
             call.end(code as i32);
             return Poll::Ready(Ok(response));
         }
-        if !call.method().kind.answers_many {
+        if !call.method().kind.server_streaming {
             call.end(Code::Ok as i32);
             return Poll::Ready(Ok(response));
         }
 
-        Poll::Ready(Ok(response.map(|body| Body::new(Watched::new(body, Direction::Out(Some(call)))))))
+        Poll::Ready(Ok(response.map(|body| Body::new(CountedBody::new(body, Direction::Out(Some(call)))))))
     }
 }
 
@@ -107,10 +107,10 @@ fn code(headers: &HeaderMap) -> Option<Code> {
 }
 
 /// A body whose messages are counted.
-struct Watched {
+struct CountedBody {
     body: Body,
-    frames: Frames,
-    way: Direction,
+    counter: MessageCounter,
+    direction: Direction,
 }
 
 enum Direction {
@@ -119,15 +119,15 @@ enum Direction {
     Out(Option<Call>),
 }
 
-impl Watched {
-    fn new(body: Body, direction: Direction) -> Watched {
-        Watched { body, frames: Frames::default(), way: direction }
+impl CountedBody {
+    fn new(body: Body, direction: Direction) -> CountedBody {
+        CountedBody { body, counter: MessageCounter::default(), direction }
     }
 
     fn record(&mut self, frame: &Frame<Bytes>) {
         if let Some(data) = frame.data_ref() {
-            let messages = self.frames.count(data);
-            match &self.way {
+            let messages = self.counter.count(data);
+            match &self.direction {
                 Direction::In(method) => method.received(messages),
                 Direction::Out(Some(call)) => call.method().sent(messages),
                 Direction::Out(None) => {}
@@ -138,7 +138,7 @@ impl Watched {
     }
 
     fn end(&mut self, code: Code) {
-        if let Direction::Out(call) = &mut self.way
+        if let Direction::Out(call) = &mut self.direction
             && let Some(call) = call.take()
         {
             call.end(code as i32);
@@ -146,7 +146,7 @@ impl Watched {
     }
 }
 
-impl http_body::Body for Watched {
+impl http_body::Body for CountedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -175,16 +175,16 @@ impl http_body::Body for Watched {
 /// Finds the starts of messages in a byte stream. Each message has a flag byte and a length of four
 /// bytes before its content.
 #[derive(Debug, Default)]
-struct Frames {
+struct MessageCounter {
     /// Number of bytes of the current message that have not arrived.
     missing: usize,
     /// Number of bytes read of the current message's prefix, and the length decoded from them.
-    head: usize,
+    prefix_read: usize,
     length: usize,
 }
 
-impl Frames {
-    const HEAD: usize = 5;
+impl MessageCounter {
+    const PREFIX_BYTES: usize = 5;
 
     /// Returns the number of messages that start in this chunk. A message counts when its prefix is
     /// complete.
@@ -198,11 +198,11 @@ impl Frames {
             // Read one byte of the prefix. The first is the compression flag.
             let Some((byte, rest)) = chunk.split_first() else { return messages };
             chunk = rest;
-            self.length = if self.head == 0 { 0 } else { self.length << 8 | usize::from(*byte) };
-            self.head += 1;
-            if self.head == Frames::HEAD {
+            self.length = if self.prefix_read == 0 { 0 } else { self.length << 8 | usize::from(*byte) };
+            self.prefix_read += 1;
+            if self.prefix_read == MessageCounter::PREFIX_BYTES {
                 messages += 1;
-                self.head = 0;
+                self.prefix_read = 0;
                 self.missing = self.length;
             }
         }
@@ -223,7 +223,7 @@ mod tests {
         }
 
         for size in [1, 2, 3, 5, 7, 1_000, stream.len()] {
-            let mut counter = Frames::default();
+            let mut counter = MessageCounter::default();
             let count: u64 = stream.chunks(size).map(|chunk| counter.count(chunk)).sum();
             assert_eq!(count, 5, "in chunks of {size}");
         }

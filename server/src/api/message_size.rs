@@ -38,34 +38,34 @@ where
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Answer<S::Future>;
+    type Future = ResponseFuture<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.service.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Answer<S::Future> {
-        Answer { answer: self.service.call(request), bytes_max: self.bytes_max }
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture<S::Future> {
+        ResponseFuture { future: self.service.call(request), bytes_max: self.bytes_max }
     }
 }
 
 /// The future of a response.
-pub struct Answer<F> {
-    answer: F,
+pub struct ResponseFuture<F> {
+    future: F,
     bytes_max: usize,
 }
 
-impl<F, E> Future for Answer<F>
+impl<F, E> Future for ResponseFuture<F>
 where
     F: Future<Output = Result<Response<Body>, E>> + Unpin,
 {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        let mut response = ready!(Pin::new(&mut self.answer).poll(context))?;
+        let mut response = ready!(Pin::new(&mut self.future).poll(context))?;
         super::reply::substitute(&mut response);
 
-        let Some(bytes) = too_large(response.headers()) else { return Poll::Ready(Ok(response)) };
+        let Some(bytes) = rejected_size(response.headers()) else { return Poll::Ready(Ok(response)) };
         let text = format!("grpc: received message larger than max ({bytes} vs. {})", self.bytes_max);
         Poll::Ready(Ok(Status::new(Code::ResourceExhausted, text).into_http()))
     }
@@ -73,7 +73,7 @@ where
 
 /// Returns the message's size if tonic refused it as too large. It reports `OutOfRange` with
 /// its own text, percent-encoded in the header.
-fn too_large(headers: &HeaderMap) -> Option<u64> {
+fn rejected_size(headers: &HeaderMap) -> Option<u64> {
     if headers.get(Status::GRPC_STATUS)? != "11" {
         return None;
     }
@@ -94,7 +94,7 @@ mod tests {
         );
         let response: Response<Body> = status.into_http();
 
-        assert_eq!(too_large(response.headers()), Some(5_000_000));
-        assert_eq!(too_large(Status::out_of_range("another").into_http::<Body>().headers()), None);
+        assert_eq!(rejected_size(response.headers()), Some(5_000_000));
+        assert_eq!(rejected_size(Status::out_of_range("another").into_http::<Body>().headers()), None);
     }
 }

@@ -13,38 +13,42 @@ use tonic_types::{ErrorDetails, StatusExt};
 const DOMAIN: &str = "tenure";
 /// Retry delay suggested to clients when the cluster cannot answer: about the duration of an
 /// election.
-const RETRY: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-pub fn of(error: Error) -> Status {
+pub fn from_error(error: Error) -> Status {
     match error {
-        Error::Failed(failure) => failed(failure),
-        Error::Refused(refusal) => refused(refusal),
+        Error::Failed(failure) => from_failure(failure),
+        Error::Refused(refusal) => from_refusal(refusal),
     }
 }
 
-pub fn failed(failure: Failure) -> Status {
+pub fn from_failure(failure: Failure) -> Status {
     let text = failure.to_string();
     match failure {
-        Failure::Unavailable(outage) => unavailable(name(outage.cause), text),
+        Failure::Unavailable(outage) => unavailable(reason_name(outage.cause), text),
         // The call may have taken effect. Repeating it returns the outcome.
         Failure::Unknown(_) => unavailable("OUTCOME_UNKNOWN", text),
         Failure::Compacted { at } => {
             let metadata = HashMap::from([("compact_revision".to_owned(), at.to_string())]);
-            because(Code::OutOfRange, "COMPACTED", text, metadata)
+            with_reason(Code::OutOfRange, "COMPACTED", text, metadata)
         }
         Failure::LeaseUnknown => {
             let text = "the session has ended and everything it held was released; open a new session";
-            because(Code::NotFound, Reason::SessionGone.name(), text, HashMap::new())
+            with_reason(Code::NotFound, Reason::SessionGone.name(), text, HashMap::new())
         }
-        Failure::LeaseExists => because(Code::AlreadyExists, "LEASE_EXISTS", text, HashMap::new()),
-        Failure::Exhausted(_) => because(Code::ResourceExhausted, Reason::Quota.name(), text, HashMap::new()),
-        Failure::Denied(_) => because(Code::PermissionDenied, "PERMISSION_DENIED", text, HashMap::new()),
-        Failure::Forbidden(_) => because(Code::PermissionDenied, "FORBIDDEN", text, HashMap::new()),
-        Failure::Invalid(_) => because(Code::InvalidArgument, Reason::Invalid.name(), text, HashMap::new()),
+        Failure::LeaseExists => with_reason(Code::AlreadyExists, "LEASE_EXISTS", text, HashMap::new()),
+        Failure::Exhausted(_) => {
+            with_reason(Code::ResourceExhausted, Reason::Quota.name(), text, HashMap::new())
+        }
+        Failure::Denied(_) => with_reason(Code::PermissionDenied, "PERMISSION_DENIED", text, HashMap::new()),
+        Failure::Forbidden(_) => with_reason(Code::PermissionDenied, "FORBIDDEN", text, HashMap::new()),
+        Failure::Invalid(_) => {
+            with_reason(Code::InvalidArgument, Reason::Invalid.name(), text, HashMap::new())
+        }
     }
 }
 
-pub fn refused(refusal: Refusal) -> Status {
+pub fn from_refusal(refusal: Refusal) -> Status {
     let code = match refusal.reason {
         Reason::SessionGone | Reason::NotFound => Code::NotFound,
         Reason::StaleToken
@@ -63,31 +67,31 @@ pub fn refused(refusal: Refusal) -> Status {
     };
 
     let metadata = refusal.details.into_iter().map(|(name, value)| (name.to_owned(), value));
-    because(code, refusal.reason.name(), refusal.text, metadata.collect())
+    with_reason(code, refusal.reason.name(), refusal.text, metadata.collect())
 }
 
 /// Returns the status that ends a stream when this member stops.
 pub fn stopping() -> Status {
-    failed(Failure::Unavailable(Cause::Stopping.into()))
+    from_failure(Failure::Unavailable(Cause::Stopping.into()))
 }
 
 /// Returns the status of a write whose guard does not hold.
 pub fn stale_guard() -> Status {
     let text = "tenure: the guard does not hold because its grant has ended; acquire again before writing";
-    because(Code::FailedPrecondition, Reason::StaleToken.name(), text, HashMap::new())
+    with_reason(Code::FailedPrecondition, Reason::StaleToken.name(), text, HashMap::new())
 }
 
 /// Returns the status of a request that is invalid and will fail again if it is repeated unchanged.
 pub fn invalid(text: impl Into<String>) -> Status {
-    because(Code::InvalidArgument, Reason::Invalid.name(), text, HashMap::new())
+    with_reason(Code::InvalidArgument, Reason::Invalid.name(), text, HashMap::new())
 }
 
 /// Returns the status of a write to keys that belong to the server's own services.
 pub fn reserved(text: impl Into<String>) -> Status {
-    because(Code::PermissionDenied, "RESERVED", text, HashMap::new())
+    with_reason(Code::PermissionDenied, "RESERVED", text, HashMap::new())
 }
 
-fn name(cause: Cause) -> &'static str {
+fn reason_name(cause: Cause) -> &'static str {
     match cause {
         Cause::NoLeader => "NO_LEADER",
         Cause::LeaderChanged => "LEADER_CHANGED",
@@ -99,11 +103,16 @@ fn name(cause: Cause) -> &'static str {
 
 fn unavailable(reason: &str, text: String) -> Status {
     let mut details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::<String, String>::new());
-    details.set_retry_info(Some(RETRY));
+    details.set_retry_info(Some(RETRY_DELAY));
     Status::with_error_details(Code::Unavailable, text, details)
 }
 
-fn because(code: Code, reason: &str, text: impl Into<String>, metadata: HashMap<String, String>) -> Status {
+fn with_reason(
+    code: Code,
+    reason: &str,
+    text: impl Into<String>,
+    metadata: HashMap<String, String>,
+) -> Status {
     let details = ErrorDetails::with_error_info(reason, DOMAIN, metadata);
     Status::with_error_details(code, text, details)
 }
@@ -116,7 +125,7 @@ mod tests {
 
     use super::*;
 
-    fn told(status: &Status) -> (Code, String, bool) {
+    fn summarize(status: &Status) -> (Code, String, bool) {
         let details = status.get_error_details();
         let info = details.error_info().unwrap();
         assert_eq!(info.domain, "tenure");
@@ -126,20 +135,20 @@ mod tests {
     #[test]
     fn cluster_failure_is_unavailable_with_a_reason() {
         let outage = Outage::from(Cause::Stopping);
-        let stopping = failed(Failure::Unavailable(outage.clone()));
-        assert_eq!(told(&stopping), (Code::Unavailable, "SHUTTING_DOWN".into(), true));
+        let stopping = from_failure(Failure::Unavailable(outage.clone()));
+        assert_eq!(summarize(&stopping), (Code::Unavailable, "SHUTTING_DOWN".into(), true));
         assert_eq!(stopping.message(), outage.to_string());
 
-        let unknown = failed(Failure::Unknown(outage));
-        assert_eq!(told(&unknown), (Code::Unavailable, "OUTCOME_UNKNOWN".into(), true));
+        let unknown = from_failure(Failure::Unknown(outage));
+        assert_eq!(summarize(&unknown), (Code::Unavailable, "OUTCOME_UNKNOWN".into(), true));
     }
 
     #[test]
     fn refusal_carries_reason_and_metadata() {
-        let status = of(Refusal::stale_token("jobs/nightly", 812).into());
-        assert_eq!(told(&status), (Code::FailedPrecondition, "STALE_TOKEN".into(), false));
+        let status = from_error(Refusal::stale_token("jobs/nightly", 812).into());
+        assert_eq!(summarize(&status), (Code::FailedPrecondition, "STALE_TOKEN".into(), false));
         let details = status.get_error_details();
         assert_eq!(details.error_info().unwrap().metadata["token"], "812");
-        assert_eq!(told(&failed(Failure::LeaseUnknown)).1, "SESSION_GONE");
+        assert_eq!(summarize(&from_failure(Failure::LeaseUnknown)).1, "SESSION_GONE");
     }
 }

@@ -11,8 +11,8 @@ pub use tonic_reflection::pb::v1alpha::server_reflection_server::SERVICE_NAME as
 use tonic_reflection::server::{Builder, v1, v1alpha};
 
 /// Prefix of the packages that clients do not see.
-const PRIVATE: &str = "tenure.internal";
-const SOUND: &str = "embedded descriptors are valid";
+const INTERNAL_PACKAGE: &str = "tenure.internal";
+const VALID_DESCRIPTORS: &str = "embedded descriptors are valid";
 
 /// A descriptor set whose files stay encoded, because decoding them would drop the HTTP rules.
 #[derive(Clone, PartialEq, Message)]
@@ -22,21 +22,30 @@ struct Files {
 }
 
 /// The public descriptors, encoded once because the library's services borrow them for `'static`.
-static PUBLIC: LazyLock<Vec<u8>> = LazyLock::new(public);
+static PUBLIC_DESCRIPTORS: LazyLock<Vec<u8>> = LazyLock::new(public_descriptors);
 
-pub fn current() -> v1::ServerReflectionServer<impl v1::ServerReflection> {
-    Builder::configure().register_encoded_file_descriptor_set(&PUBLIC).build_v1().expect(SOUND)
+pub fn v1_service() -> v1::ServerReflectionServer<impl v1::ServerReflection> {
+    Builder::configure()
+        .register_encoded_file_descriptor_set(&PUBLIC_DESCRIPTORS)
+        .build_v1()
+        .expect(VALID_DESCRIPTORS)
 }
 
 /// Returns the `v1alpha` service, for clients from before 2023.
-pub fn former() -> v1alpha::ServerReflectionServer<impl v1alpha::ServerReflection> {
-    Builder::configure().register_encoded_file_descriptor_set(&PUBLIC).build_v1alpha().expect(SOUND)
+pub fn v1alpha_service() -> v1alpha::ServerReflectionServer<impl v1alpha::ServerReflection> {
+    Builder::configure()
+        .register_encoded_file_descriptor_set(&PUBLIC_DESCRIPTORS)
+        .build_v1alpha()
+        .expect(VALID_DESCRIPTORS)
 }
 
-fn public() -> Vec<u8> {
-    let mut files = Files::decode(tenure_proto::DESCRIPTORS).expect(SOUND);
+fn public_descriptors() -> Vec<u8> {
+    let mut files = Files::decode(tenure_proto::DESCRIPTORS).expect(VALID_DESCRIPTORS);
     files.files.retain(|file| {
-        !FileDescriptorProto::decode(file.as_ref()).expect(SOUND).package().starts_with(PRIVATE)
+        !FileDescriptorProto::decode(file.as_ref())
+            .expect(VALID_DESCRIPTORS)
+            .package()
+            .starts_with(INTERNAL_PACKAGE)
     });
     files.encode_to_vec()
 }

@@ -19,8 +19,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::authorization::claims::{self, SERVICE};
 use super::header::Headers;
-use super::reason::of as to_status;
-use super::streams::{self, Answers};
+use super::reason::from_error as to_status;
+use super::streams::{self, ResponseStream};
 use super::{admission, authentication, reason, reply, status};
 use crate::budget::Budget;
 use crate::checks::{CheckResults, LATEST_MAX};
@@ -28,12 +28,12 @@ use crate::node::{LocalStore, registry};
 use crate::offload;
 
 /// Maximum time between two messages of a `Watch` stream.
-const BOOKMARK: Duration = Duration::from_secs(10);
+const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 pub struct RegistryService {
     headers: Headers,
-    here: LocalStore,
+    store: LocalStore,
     registry: Recipe<LocalStore>,
     checks: CheckResults,
     budget: Budget,
@@ -63,14 +63,14 @@ impl Registry for RegistryService {
     ) -> Result<Response<RegisterResponse>, Status> {
         let registration = request.get_ref().registration.clone().unwrap_or_default();
         self.admit_remote(registration.remote).await?;
-        self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
+        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
 
         let claims =
             claims::with_session(claims::to_write(SERVICE, &registration.service), registration.session);
         Ok(Response::new(call_recipe!(self, register, request, claims)))
     }
 
-    type HeartbeatStream = Answers<HeartbeatResponse>;
+    type HeartbeatStream = ResponseStream<HeartbeatResponse>;
 
     /// Answers the messages of a stream one after the other. A client with many instances should
     /// put many heartbeats into one message, or use several streams.
@@ -85,7 +85,7 @@ impl Registry for RegistryService {
         let responses = stream::unfold(state, |state| async move {
             let (service, author, mut requests) = state?;
             let response = match requests.next().await? {
-                Ok(request) => service.beats(&author, request).await,
+                Ok(request) => service.process_heartbeats(&author, request).await,
                 Err(status) => Err(status),
             };
             // A message that fails ends the stream, so that the client does not take the next
@@ -95,12 +95,12 @@ impl Registry for RegistryService {
         });
 
         let responses = streams::until_stopped(&self.stopping, reason::stopping(), responses);
-        Ok(Response::new(streams::while_led(requires_leader, &self.headers, responses)))
+        Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, responses)))
     }
 
     async fn beat(&self, request: Request<HeartbeatRequest>) -> Result<Response<HeartbeatResponse>, Status> {
         let author = authentication::author(&request)?;
-        self.beats(&author, request.into_inner()).await.map(Response::new)
+        self.process_heartbeats(&author, request.into_inner()).await.map(Response::new)
     }
 
     async fn deregister(
@@ -120,11 +120,11 @@ impl Registry for RegistryService {
     }
 
     async fn lookup(&self, request: Request<LookupRequest>) -> Result<Response<LookupResponse>, Status> {
-        let claims = to_read(request.get_ref().services.as_ref());
+        let claims = read_claims(request.get_ref().services.as_ref());
         Ok(reply::charged(call_recipe!(self, lookup, request, claims), &self.budget))
     }
 
-    type WatchStream = Answers<WatchInstancesResponse>;
+    type WatchStream = ResponseStream<WatchInstancesResponse>;
 
     async fn watch(
         &self,
@@ -133,15 +133,15 @@ impl Registry for RegistryService {
         let requires_leader = admission::requires_leader(request.metadata());
         let coalesce = Duration::from_millis(u64::from(request.get_ref().coalesce_ms));
         let author = authentication::author(&request)?;
-        let claims = to_read(request.get_ref().services.as_ref());
+        let claims = read_claims(request.get_ref().services.as_ref());
 
         let follow = self.registry.follow(request.into_inner()).map_err(to_status)?;
         let watch = InstancesWatch {
             service: self.clone(),
             follow,
             coalesce,
-            kept: None,
-            bookmark: Box::pin(sleep(BOOKMARK)),
+            pending: None,
+            bookmark: Box::pin(sleep(BOOKMARK_INTERVAL)),
         };
         let responses = stream::unfold(Some(watch), |watch| async move {
             let mut watch = watch?;
@@ -150,8 +150,8 @@ impl Registry for RegistryService {
             Some((response, next_state))
         });
 
-        let responses = claims::stream_while_permitted(&self.here, author, claims, responses);
-        Ok(Response::new(streams::while_led(requires_leader, &self.headers, responses)))
+        let responses = claims::stream_while_permitted(&self.store, author, claims, responses);
+        Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, responses)))
     }
 
     async fn list_services(
@@ -168,7 +168,7 @@ impl Registry for RegistryService {
     ) -> Result<Response<SetServicePolicyResponse>, Status> {
         let has_check = request.get_ref().policy.as_ref().is_some_and(|policy| policy.check.is_some());
         self.admit_remote(has_check).await?;
-        self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
+        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
 
         let claims = claims::to_administer();
         Ok(Response::new(call_recipe!(self, set_policy, request, claims)))
@@ -189,8 +189,8 @@ impl Registry for RegistryService {
         let claims = claims::to_read(SERVICE, &request.service);
         self.authorize(&author, &claims).await?;
 
-        let header = Some(self.headers.at(self.here.revision()));
-        let checks = self.checks.latest(request).await.map_err(reason::failed)?;
+        let header = Some(self.headers.at(self.store.revision()));
+        let checks = self.checks.latest(request).await.map_err(reason::from_failure)?;
         Ok(Response::new(InspectChecksResponse { header, checks }))
     }
 
@@ -211,23 +211,23 @@ impl RegistryService {
         budget: Budget,
         stopping: watch::Receiver<bool>,
     ) -> RegistryService {
-        let registry = registry::at(store.clone());
-        RegistryService { headers, here: store, registry, checks, budget, stopping }
+        let registry = registry::open(store.clone());
+        RegistryService { headers, store, registry, checks, budget, stopping }
     }
 
     async fn authorize(&self, author: &Author, claims: &Claims) -> Result<(), Status> {
-        self.here.permits().claims(author, claims).await.map_err(status::of)
+        self.store.authorizer().check_claims(author, claims).await.map_err(status::from_error)
     }
 
     /// Rejects requests about remote instances until all members support them.
     async fn admit_remote(&self, concerns_remote: bool) -> Result<(), Status> {
-        if !concerns_remote || self.here.has_remote_instances() {
+        if !concerns_remote || self.store.has_remote_instances() {
             return Ok(());
         }
 
         // This member may be behind.
-        self.here.permits().catch_up().await.map_err(status::of)?;
-        if self.here.has_remote_instances() {
+        self.store.authorizer().catch_up().await.map_err(status::from_error)?;
+        if self.store.has_remote_instances() {
             return Ok(());
         }
 
@@ -247,30 +247,34 @@ impl RegistryService {
         author: &Author,
         claims: Claims,
     ) -> Result<Cow<'_, Recipe<LocalStore>>, Status> {
-        Ok(match claims::on_behalf(&self.here, author, claims).await? {
+        Ok(match claims::on_behalf(&self.store, author, claims).await? {
             Cow::Borrowed(_) => Cow::Borrowed(&self.registry),
             Cow::Owned(store) => Cow::Owned(self.registry.on(store)),
         })
     }
 
-    async fn beats(&self, author: &Author, request: HeartbeatRequest) -> Result<HeartbeatResponse, Status> {
+    async fn process_heartbeats(
+        &self,
+        author: &Author,
+        request: HeartbeatRequest,
+    ) -> Result<HeartbeatResponse, Status> {
         offload::charge(request.heartbeats.len()).await;
 
-        if self.here.permits().is_enabled() {
+        if self.store.authorizer().is_enabled() {
             let services: BTreeSet<&str> = request.heartbeats.iter().map(|beat| &*beat.service).collect();
             let claims = claims::to_write_all(SERVICE, services);
             self.authorize(author, &claims).await?;
         }
 
         // The header shows the revision before the renewal, as in a lease's keepalive.
-        let header = Some(self.headers.at(self.here.revision()));
+        let header = Some(self.headers.at(self.store.revision()));
         let results = self.registry.heartbeat(&request.heartbeats).await.map_err(to_status)?;
         Ok(HeartbeatResponse { header, results })
     }
 }
 
 /// Returns the permission to read about these services.
-fn to_read(services: Option<&ServiceRange>) -> Claims {
+fn read_claims(services: Option<&ServiceRange>) -> Claims {
     match services.and_then(|services| services.which.as_ref()) {
         Some(service_range::Which::Service(service)) => claims::to_read(SERVICE, service),
         Some(service_range::Which::Prefix(prefix)) => claims::to_list(SERVICE, prefix),
@@ -286,7 +290,7 @@ struct InstancesWatch {
     /// this.
     coalesce: Duration,
     /// Changes that are held back, and the timer after which they are sent.
-    kept: Option<(Delta, Pin<Box<Sleep>>)>,
+    pending: Option<(Delta, Pin<Box<Sleep>>)>,
     /// Timer for the next bookmark.
     bookmark: Pin<Box<Sleep>>,
 }
@@ -295,17 +299,17 @@ impl InstancesWatch {
     async fn next(&mut self) -> Result<WatchInstancesResponse, Status> {
         loop {
             let update = if self.follow.is_current() {
-                let timer = self.kept.as_mut().map_or(&mut self.bookmark, |(_, timer)| timer);
+                let timer = self.pending.as_mut().map_or(&mut self.bookmark, |(_, timer)| timer);
                 tokio::select! {
                     biased;
-                    () = timer => return Ok(self.in_time()),
+                    () = timer => return Ok(self.on_timer()),
                     update = self.follow.next() => update,
                 }
             } else {
                 self.follow.next().await
             };
 
-            match update.map_err(reason::failed)? {
+            match update.map_err(reason::from_failure)? {
                 Update::Part(instances) => {
                     return Ok(self
                         .response(self.follow.reported(), Event::SnapshotPart(SnapshotPart { instances })));
@@ -316,14 +320,14 @@ impl InstancesWatch {
                 Update::Resumed(revision) => {
                     return Ok(self.response(revision, Event::Bookmark(Bookmark { revision })));
                 }
-                Update::Delta(delta) if self.coalesce.is_zero() => return Ok(self.changed(delta)),
-                Update::Delta(delta) => match &mut self.kept {
+                Update::Delta(delta) if self.coalesce.is_zero() => return Ok(self.delta_response(delta)),
+                Update::Delta(delta) => match &mut self.pending {
                     Some((pending, _)) => pending.join(delta),
-                    None => self.kept = Some((delta, Box::pin(sleep(self.coalesce)))),
+                    None => self.pending = Some((delta, Box::pin(sleep(self.coalesce)))),
                 },
                 Update::Reset(compact_revision) => {
                     // The snapshot that follows contains these changes.
-                    self.kept = None;
+                    self.pending = None;
                     return Ok(
                         self.response(self.follow.reported(), Event::Reset(Reset { compact_revision }))
                     );
@@ -333,22 +337,22 @@ impl InstancesWatch {
     }
 
     /// Returns the message whose timer has fired: the changes held back, or else a bookmark.
-    fn in_time(&mut self) -> WatchInstancesResponse {
-        if let Some((delta, _)) = self.kept.take() {
-            return self.changed(delta);
+    fn on_timer(&mut self) -> WatchInstancesResponse {
+        if let Some((delta, _)) = self.pending.take() {
+            return self.delta_response(delta);
         }
 
         let revision = self.follow.reported();
-        self.follow.ask_told();
+        self.follow.request_progress();
         self.response(revision, Event::Bookmark(Bookmark { revision }))
     }
 
-    fn changed(&mut self, delta: Delta) -> WatchInstancesResponse {
+    fn delta_response(&mut self, delta: Delta) -> WatchInstancesResponse {
         self.response(delta.revision, Event::Delta(delta.into_response()))
     }
 
     fn response(&mut self, revision: i64, event: Event) -> WatchInstancesResponse {
-        self.bookmark = Box::pin(sleep(BOOKMARK));
+        self.bookmark = Box::pin(sleep(BOOKMARK_INTERVAL));
         let header = Some(self.service.headers.at(Revision(revision)));
         WatchInstancesResponse { header, event: Some(event) }
     }

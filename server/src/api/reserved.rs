@@ -33,7 +33,7 @@ pub fn check(key: &[u8]) -> Result<(), Status> {
 
 /// Returns the parts of a client's deletion that lie outside the reserved keys, or `None` if it
 /// does not touch them.
-pub fn remainder(delete: &DeleteRangeRequest) -> Result<Option<Vec<DeleteRangeRequest>>, Status> {
+pub fn unreserved_parts(delete: &DeleteRangeRequest) -> Result<Option<Vec<DeleteRangeRequest>>, Status> {
     let (start, end) = &*RESERVED;
     let is_unbounded = *delete.range_end == [0];
     if delete.range_end.is_empty() {
@@ -60,38 +60,38 @@ pub fn remainder(delete: &DeleteRangeRequest) -> Result<Option<Vec<DeleteRangeRe
 
 /// Replaces each deletion in a client's txn that would touch reserved keys by a nested txn of the
 /// remaining parts. Returns `None` if there is no such deletion.
-pub fn spare(txn: &TxnRequest) -> Result<Option<TxnRequest>, Status> {
-    if !meets_reserved(txn)? {
+pub fn exclude_from_txn(txn: &TxnRequest) -> Result<Option<TxnRequest>, Status> {
+    if !touches_reserved(txn)? {
         return Ok(None);
     }
 
     let mut rewritten = txn.clone();
-    divide(&mut rewritten)?;
+    split_deletions(&mut rewritten)?;
     Ok(Some(rewritten))
 }
 
-fn meets_reserved(txn: &TxnRequest) -> Result<bool, Status> {
+fn touches_reserved(txn: &TxnRequest) -> Result<bool, Status> {
     let mut touches = false;
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
             Some(Request::RequestPut(put)) => check(&put.key)?,
-            Some(Request::RequestDeleteRange(delete)) => touches |= remainder(delete)?.is_some(),
-            Some(Request::RequestTxn(nested)) => touches |= meets_reserved(nested)?,
+            Some(Request::RequestDeleteRange(delete)) => touches |= unreserved_parts(delete)?.is_some(),
+            Some(Request::RequestTxn(nested)) => touches |= touches_reserved(nested)?,
             Some(Request::RequestRange(_)) | None => {}
         }
     }
     Ok(touches)
 }
 
-fn divide(txn: &mut TxnRequest) -> Result<(), Status> {
+fn split_deletions(txn: &mut TxnRequest) -> Result<(), Status> {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
             Some(Request::RequestDeleteRange(delete)) => {
-                if let Some(parts) = remainder(delete)? {
-                    op.request = Some(Request::RequestTxn(all(parts)));
+                if let Some(parts) = unreserved_parts(delete)? {
+                    op.request = Some(Request::RequestTxn(to_txn(parts)));
                 }
             }
-            Some(Request::RequestTxn(nested)) => divide(nested)?,
+            Some(Request::RequestTxn(nested)) => split_deletions(nested)?,
             Some(Request::RequestRange(_) | Request::RequestPut(_)) | None => {}
         }
     }
@@ -99,12 +99,12 @@ fn divide(txn: &mut TxnRequest) -> Result<(), Status> {
 }
 
 /// Returns a txn that deletes all parts in one revision.
-pub fn all(parts: Vec<DeleteRangeRequest>) -> TxnRequest {
+pub fn to_txn(parts: Vec<DeleteRangeRequest>) -> TxnRequest {
     let op = |part| RequestOp { request: Some(Request::RequestDeleteRange(part)) };
     TxnRequest { success: parts.into_iter().map(op).collect(), ..TxnRequest::default() }
 }
 
-/// Converts the response to a txn from [`spare`] into the response to the client's original txn.
+/// Converts the response to a txn from [`exclude_from_txn`] into the response to the client's original txn.
 pub fn restore_response(original: &TxnRequest, response: &mut TxnResponse) {
     let branch = if response.succeeded { &original.success } else { &original.failure };
     for (request_op, response_op) in branch.iter().zip(&mut response.responses) {
@@ -113,7 +113,7 @@ pub fn restore_response(original: &TxnRequest, response: &mut TxnResponse) {
             Some(Request::RequestTxn(txn)) => restore_response(txn, nested),
             Some(Request::RequestDeleteRange(_)) => {
                 let parts = std::mem::take(&mut nested.responses);
-                response_op.response = Some(Response::ResponseDeleteRange(sum(parts)));
+                response_op.response = Some(Response::ResponseDeleteRange(merge_responses(parts)));
             }
             Some(Request::RequestRange(_) | Request::RequestPut(_)) | None => {}
         }
@@ -121,7 +121,7 @@ pub fn restore_response(original: &TxnRequest, response: &mut TxnResponse) {
 }
 
 /// Merges the responses to the parts of one deletion.
-pub fn sum(parts: Vec<ResponseOp>) -> DeleteRangeResponse {
+pub fn merge_responses(parts: Vec<ResponseOp>) -> DeleteRangeResponse {
     let mut merged = DeleteRangeResponse::default();
     for part in parts {
         if let Some(Response::ResponseDeleteRange(part)) = part.response {
@@ -143,9 +143,9 @@ mod tests {
         DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: false }
     }
 
-    fn remains(key: &'static str, range_end: &'static str) -> Option<Vec<(String, String)>> {
+    fn remaining_ranges(key: &'static str, range_end: &'static str) -> Option<Vec<(String, String)>> {
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-        let parts = remainder(&delete(key, range_end)).unwrap()?;
+        let parts = unreserved_parts(&delete(key, range_end)).unwrap()?;
         Some(parts.iter().map(|part| (text(&part.key), text(&part.range_end))).collect())
     }
 
@@ -158,16 +158,16 @@ mod tests {
         for (key, range_end) in
             [("a", ""), ("a", "b"), ("/", "/_tenure/"), ("/_tenure0", "\0"), ("/_tenure", ""), ("b", "a")]
         {
-            assert_eq!(remains(key, range_end), None, "{key} {range_end}");
+            assert_eq!(remaining_ranges(key, range_end), None, "{key} {range_end}");
         }
     }
 
     #[test]
     fn wide_deletion_skips_reserved_keys() {
-        assert_eq!(remains("\0", "\0").unwrap(), [part("\0", "/_tenure/"), part("/_tenure0", "\0")]);
-        assert_eq!(remains("/", "0").unwrap(), [part("/", "/_tenure/"), part("/_tenure0", "0")]);
-        assert_eq!(remains("/", "/_tenure/lock").unwrap(), [part("/", "/_tenure/")]);
-        assert_eq!(remains("/_tenure/lock", "0").unwrap(), [part("/_tenure0", "0")]);
+        assert_eq!(remaining_ranges("\0", "\0").unwrap(), [part("\0", "/_tenure/"), part("/_tenure0", "\0")]);
+        assert_eq!(remaining_ranges("/", "0").unwrap(), [part("/", "/_tenure/"), part("/_tenure0", "0")]);
+        assert_eq!(remaining_ranges("/", "/_tenure/lock").unwrap(), [part("/", "/_tenure/")]);
+        assert_eq!(remaining_ranges("/_tenure/lock", "0").unwrap(), [part("/_tenure0", "0")]);
     }
 
     #[test]
@@ -175,7 +175,7 @@ mod tests {
         for (key, range_end) in
             [("/_tenure/", ""), ("/_tenure/a", ""), ("/_tenure/", "/_tenure0"), ("/_tenure/a", "/_tenure/b")]
         {
-            let status = remainder(&delete(key, range_end)).unwrap_err();
+            let status = unreserved_parts(&delete(key, range_end)).unwrap_err();
             assert_eq!(status.code(), tonic::Code::PermissionDenied);
         }
 
@@ -191,11 +191,15 @@ mod tests {
             ..TxnRequest::default()
         };
 
-        let rewritten = spare(&original).unwrap().unwrap();
+        let rewritten = exclude_from_txn(&original).unwrap().unwrap();
         assert_eq!(rewritten.success[0], original.success[0]);
         assert_ne!(rewritten.success[1], original.success[1]);
         assert_eq!(
-            spare(&TxnRequest { success: vec![original.success[0].clone()], ..Default::default() }).unwrap(),
+            exclude_from_txn(&TxnRequest {
+                success: vec![original.success[0].clone()],
+                ..Default::default()
+            })
+            .unwrap(),
             None
         );
 

@@ -41,7 +41,7 @@ impl Revisions for RevisionsService {
         let raise = RevisionRaise { revision: target.revision.0, compact, completes_restore: false };
         let operation = Some(Operation::RevisionRaise(raise));
         let command = Command { author: Some(author), operation, ..Command::default() };
-        let written = self.writer.write(command).await.map_err(status::of)?;
+        let written = self.writer.write(command).await.map_err(status::from_error)?;
 
         tracing::info!(above, compact, revision = written.revision.0, "raised the revision on request");
         Ok(Response::new(RaiseRevisionResponse { header: Some(self.headers.at(written.revision)) }))

@@ -19,25 +19,25 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::authorization::claims;
 use super::header::Headers;
-use super::streams::{self, Answers};
+use super::streams::{self, ResponseStream};
 use super::{admission, authentication, reason, status};
 use crate::node::{LocalStore, Renewed};
 
 /// Maximum number of sessions in one `BeatRequest`.
 const BEATS_MAX: usize = 10_000;
 /// Maximum number of pending slow renewals per stream. At this limit, no further requests are read.
-const SLOW_AT_ONCE: usize = 64;
+const SLOW_RENEWALS_MAX: usize = 64;
 /// Default number of sessions per page of a listing.
-const PAGE: i64 = 100;
+const DEFAULT_PAGE_SIZE: i64 = 100;
 /// Maximum number of sessions of one request whose reports are read concurrently.
-const REPORTS_AT_ONCE: usize = 256;
+const CONCURRENT_REPORTS_MAX: usize = 256;
 /// Maximum time between two messages of a `Follow` stream.
-const HEARTBEAT: Duration = Duration::from_secs(5);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub struct SessionService {
     pub headers: Headers,
-    pub here: LocalStore,
+    pub store: LocalStore,
     pub stopping: watch::Receiver<bool>,
 }
 
@@ -47,21 +47,22 @@ impl Sessions for SessionService {
         &self,
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
-        self.here.admit(request.get_ref()).await.map_err(reason::failed)?;
+        self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
         let author = authentication::author(&request)?;
-        let store = self.here.for_session_of(&author).await.map_err(status::of)?;
+        let store = self.store.for_session_of(&author).await.map_err(status::from_error)?;
 
         let OpenSessionRequest { ttl, labels, client_key } = request.into_inner();
-        let operation = session::OpenRequest { ttl_s: ttl, labels, client_key, unix_ms: self.here.unix_ms() };
-        let opened = session::open(&*store, &Root::server(), self.here.unused_lease(), &operation).await;
-        let session::Opened { session, existed, revision } = opened.map_err(reason::of)?;
+        let operation =
+            session::OpenRequest { ttl_s: ttl, labels, client_key, unix_ms: self.store.unix_ms() };
+        let opened = session::open(&*store, &Root::server(), self.store.next_lease_id(), &operation).await;
+        let session::Opened { session, existed, revision } = opened.map_err(reason::from_error)?;
         if existed {
             // The client key may belong to a session of another user.
-            self.check(&author, &[session.id]).await?;
+            self.authorize(&author, &[session.id]).await?;
         }
 
         let header = Some(self.headers.at(Revision(revision)));
-        let tracks_acquisitions = self.here.tracks_acquisitions();
+        let tracks_acquisitions = self.store.tracks_acquisitions();
         Ok(Response::new(OpenSessionResponse {
             header,
             session: Some(session),
@@ -70,7 +71,7 @@ impl Sessions for SessionService {
         }))
     }
 
-    type KeepAliveStream = Answers<BeatResponse>;
+    type KeepAliveStream = ResponseStream<BeatResponse>;
 
     async fn keep_alive(
         &self,
@@ -79,8 +80,8 @@ impl Sessions for SessionService {
         let requires_leader = admission::requires_leader(request.metadata());
         let author = authentication::author(&request)?;
 
-        let state = KeepAlives {
-            beats: Some(request.into_inner()),
+        let state = KeepAliveStream {
+            requests: Some(request.into_inner()),
             slow: FuturesUnordered::new(),
             service: self.clone(),
             author,
@@ -96,7 +97,7 @@ impl Sessions for SessionService {
         });
 
         let responses = streams::until_stopped(&self.stopping, reason::stopping(), responses);
-        Ok(Response::new(streams::while_led(requires_leader, &self.headers, responses)))
+        Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, responses)))
     }
 
     async fn beat(&self, request: Request<BeatRequest>) -> Result<Response<BeatResponse>, Status> {
@@ -104,12 +105,12 @@ impl Sessions for SessionService {
         let (mut response, slow) = self.renew(&author, request.get_ref()).await?;
 
         if !slow.is_empty() {
-            response.beats.extend(self.renew_slowly(slow, reporting(request.get_ref())).await?.beats);
+            response.beats.extend(self.renew_slow(slow, reporting(request.get_ref())).await?.beats);
         }
         Ok(Response::new(response))
     }
 
-    type FollowStream = Answers<FollowSessionResponse>;
+    type FollowStream = ResponseStream<FollowSessionResponse>;
 
     async fn follow(
         &self,
@@ -117,22 +118,22 @@ impl Sessions for SessionService {
     ) -> Result<Response<Self::FollowStream>, Status> {
         let author = authentication::author(&request)?;
         let session = request.into_inner().session;
-        check::session(session).map_err(reason::refused)?;
+        check::session(session).map_err(reason::from_refusal)?;
 
         // A member that does not know the session yet would admit any user.
-        self.here.permits().catch_up().await.map_err(status::of)?;
-        self.check(&author, &[session]).await?;
+        self.store.authorizer().catch_up().await.map_err(status::from_error)?;
+        self.authorize(&author, &[session]).await?;
 
-        let reports = acquisitions::follow(&self.here, &Root::server(), session);
+        let reports = acquisitions::follow(&self.store, &Root::server(), session);
         let responses = stream::unfold(Some((self.clone(), reports)), move |state| async move {
             let (service, mut reports) = state?;
-            let response = service.next_report(session, &mut reports).await.map_err(reason::failed);
+            let response = service.next_report(session, &mut reports).await.map_err(reason::from_failure);
             let continues = response.as_ref().is_ok_and(|response| response.ended.is_none());
             Some((response, continues.then_some((service, reports))))
         });
 
         let claims = claims::with_session(Claims::default(), session);
-        Ok(Response::new(claims::stream_while_permitted(&self.here, author, claims, responses)))
+        Ok(Response::new(claims::stream_while_permitted(&self.store, author, claims, responses)))
     }
 
     async fn end_acquisitions(
@@ -143,13 +144,13 @@ impl Sessions for SessionService {
         let EndAcquisitionsRequest { session, acquisition_ids } = request.into_inner();
         self.check_may_acknowledge(&author, session).await?;
         let any_id = acquisition_ids.first().copied().unwrap_or(0);
-        self.here.admit_acquisition(any_id).await.map_err(reason::failed)?;
+        self.store.admit_acquisition(any_id).await.map_err(reason::from_failure)?;
 
         let store =
-            claims::on_behalf(&self.here, &author, claims::with_session(Claims::default(), session)).await?;
+            claims::on_behalf(&self.store, &author, claims::with_session(Claims::default(), session)).await?;
         let ended =
             acquisitions::end(&*store, &Root::server(), session, &acquisition_ids, store.unix_ms()).await;
-        ended.map_err(reason::of)?;
+        ended.map_err(reason::from_error)?;
         Ok(Response::new(EndAcquisitionsResponse { header: self.header() }))
     }
 
@@ -161,24 +162,26 @@ impl Sessions for SessionService {
         let id = request.into_inner().session;
         self.check_may_acknowledge(&author, id).await?;
 
-        self.resign(id).await.map_err(reason::of)?;
-        let lease_id = self.here.unused_lease();
-        let now = self.here.unix_ms();
-        acquisitions::acknowledge_all(&self.here, &Root::server(), id, now).await.map_err(reason::of)?;
-        let closed = session::close(&self.here, &Root::server(), lease_id, id, now).await;
-        let closed = closed.map_err(reason::of)?;
+        self.resign(id).await.map_err(reason::from_error)?;
+        let lease_id = self.store.next_lease_id();
+        let now = self.store.unix_ms();
+        acquisitions::acknowledge_all(&self.store, &Root::server(), id, now)
+            .await
+            .map_err(reason::from_error)?;
+        let closed = session::close(&self.store, &Root::server(), lease_id, id, now).await;
+        let closed = closed.map_err(reason::from_error)?;
         Ok(Response::new(CloseSessionResponse { header: self.header(), closed }))
     }
 
     async fn get(&self, request: Request<GetSessionRequest>) -> Result<Response<GetSessionResponse>, Status> {
         let author = authentication::author(&request)?;
         let id = request.into_inner().session;
-        let found = self.find(id).await.map_err(reason::failed)?;
+        let found = self.find(id).await.map_err(reason::from_failure)?;
 
-        let authorizer = self.here.permits();
+        let authorizer = self.store.authorizer();
         let may_read =
             |access: Access<'_>, machine: &Machine| access.time_to_live(LeaseId(id), true, machine.leases());
-        authorizer.check(&author, may_read).await.map_err(status::of)?;
+        authorizer.check(&author, may_read).await.map_err(status::from_error)?;
         Ok(Response::new(GetSessionResponse { header: self.header(), ..found }))
     }
 
@@ -188,12 +191,13 @@ impl Sessions for SessionService {
     ) -> Result<Response<ListSessionsResponse>, Status> {
         let author = authentication::author(&request)?;
         let ListSessionsRequest { limit, after } = request.into_inner();
-        let limit = if limit == 0 { PAGE } else { limit };
+        let limit = if limit == 0 { DEFAULT_PAGE_SIZE } else { limit };
 
-        let list =
-            async { session::list(&self.here, &Root::server(), after, limit).await.map_err(reason::of) };
+        let list = async {
+            session::list(&self.store, &Root::server(), after, limit).await.map_err(reason::from_error)
+        };
         let claims = claims::to_list("session", "");
-        let (sessions, next, revision) = claims::reading(&self.here, &author, &claims, list).await?;
+        let (sessions, next, revision) = claims::authorized_read(&self.store, &author, &claims, list).await?;
 
         let header = Some(self.headers.at(Revision(revision)));
         Ok(Response::new(ListSessionsResponse { header, sessions, next }))
@@ -204,44 +208,44 @@ impl Sessions for SessionService {
         request: Request<KillSessionRequest>,
     ) -> Result<Response<KillSessionResponse>, Status> {
         let author = authentication::author(&request)?;
-        let store = claims::on_behalf(&self.here, &author, claims::to_administer()).await?;
+        let store = claims::on_behalf(&self.store, &author, claims::to_administer()).await?;
         let KillSessionRequest { session, reason, by, skip_delay } = request.into_inner();
         let ended =
-            Ended { session, reason, by, skip_delay, unix_ms: self.here.unix_ms(), ..Ended::default() };
+            Ended { session, reason, by, skip_delay, unix_ms: self.store.unix_ms(), ..Ended::default() };
 
         // In a task of its own, so that a cancelled call does not leave the session half killed.
         let store = store.into_owned();
         let kill =
-            async move { acquisitions::kill(&store, &Root::server(), store.unused_lease(), &ended).await };
+            async move { acquisitions::kill(&store, &Root::server(), store.next_lease_id(), &ended).await };
         let killed = tokio::spawn(kill).await.map_err(|_| reason::stopping())?;
-        let killed = killed.map_err(reason::of)?;
+        let killed = killed.map_err(reason::from_error)?;
 
-        let max_wait_s = revocation::session_wait_s(&self.here, &Root::server(), session).await;
-        let max_wait_s = max_wait_s.map_err(reason::failed)?;
+        let max_wait_s = revocation::session_wait_s(&self.store, &Root::server(), session).await;
+        let max_wait_s = max_wait_s.map_err(reason::from_failure)?;
         Ok(Response::new(KillSessionResponse { header: self.header(), killed, max_wait_s }))
     }
 }
 
 impl SessionService {
     /// Checks that the caller may use these sessions.
-    async fn check(&self, author: &Author, sessions: &[i64]) -> Result<(), Status> {
+    async fn authorize(&self, author: &Author, sessions: &[i64]) -> Result<(), Status> {
         let may_renew = |access: Access<'_>, machine: &Machine| {
             access.any_user()?;
             sessions.iter().try_for_each(|id| access.renew(LeaseId(*id), machine.leases()))
         };
-        self.here.permits().check(author, may_renew).await.map_err(status::of)
+        self.store.authorizer().check(author, may_renew).await.map_err(status::from_error)
     }
 
     /// Checks that the caller may use the session and the names of its revoked grants. A killed
     /// session has no owner on record, so the names alone decide then.
     async fn check_may_acknowledge(&self, author: &Author, session: i64) -> Result<(), Status> {
         let mut required = claims::with_session(Claims::default(), session);
-        if self.here.permits().is_enabled() {
-            let barriers = acquisitions::barriers(&self.here, &Root::server(), session).await;
-            let barriers = barriers.map_err(reason::failed)?;
+        if self.store.authorizer().is_enabled() {
+            let barriers = acquisitions::barriers(&self.store, &Root::server(), session).await;
+            let barriers = barriers.map_err(reason::from_failure)?;
             required.keys.extend(barriers.iter().flat_map(|key| claims::to_write_key(key).keys));
         }
-        self.here.permits().claims(author, &required).await.map_err(status::of)
+        self.store.authorizer().check_claims(author, &required).await.map_err(status::from_error)
     }
 
     /// Returns the next message of a `Follow` stream.
@@ -250,7 +254,7 @@ impl SessionService {
         session: i64,
         reports: &mut Reports<LocalStore>,
     ) -> Result<FollowSessionResponse, Failure> {
-        let Ok(changed) = tokio::time::timeout(HEARTBEAT, reports.changed()).await else {
+        let Ok(changed) = tokio::time::timeout(HEARTBEAT_INTERVAL, reports.changed()).await else {
             return Ok(FollowSessionResponse { header: self.header(), ..Default::default() });
         };
         changed?;
@@ -261,15 +265,15 @@ impl SessionService {
     }
 
     fn header(&self) -> Option<ResponseHeader> {
-        Some(self.headers.at(self.here.revision()))
+        Some(self.headers.at(self.store.revision()))
     }
 
     /// Withdraws the session's candidates before its lease ends. The next leader of an election
     /// then starts in the revision in which this one ends, and the record states the reason.
     async fn resign(&self, session: i64) -> Result<(), Error> {
-        let Some(lease) = self.here.lease(session, true).await? else { return Ok(()) };
+        let Some(lease) = self.store.lease(session, true).await? else { return Ok(()) };
         for key in lease.keys {
-            election::leave(&self.here, &Root::server(), &key).await?;
+            election::leave(&self.store, &Root::server(), &key).await?;
         }
         Ok(())
     }
@@ -292,21 +296,18 @@ impl SessionService {
         if request.report && request.sessions.iter().collect::<BTreeSet<_>>().len() < request.sessions.len() {
             return Err(reason::invalid("a request for reports must not name a session twice"));
         }
-        self.check(author, &request.sessions).await?;
+        self.authorize(author, &request.sessions).await?;
 
         // The header shows the revision before the renewal, as in a lease's keepalive.
         let header = self.header();
-        let Renewed { known, slow } = self.here.renew(&request.sessions).await.map_err(reason::failed)?;
+        let Renewed { completed: known, delayed: slow } =
+            self.store.renew(&request.sessions).await.map_err(reason::from_failure)?;
         Ok((self.respond(header, known, reporting(request)).await?, slow))
     }
 
-    async fn renew_slowly(
-        &self,
-        sessions: Vec<LeaseId>,
-        reporting: Reporting,
-    ) -> Result<BeatResponse, Status> {
+    async fn renew_slow(&self, sessions: Vec<LeaseId>, reporting: Reporting) -> Result<BeatResponse, Status> {
         let header = self.header();
-        let ttls = self.here.renew_patiently(&sessions).await.map_err(reason::failed)?;
+        let ttls = self.store.renew_waiting(&sessions).await.map_err(reason::from_failure)?;
         self.respond(header, sessions.into_iter().zip(ttls).collect(), reporting).await
     }
 
@@ -319,12 +320,14 @@ impl SessionService {
         let mut reports = None;
         if let Some(known_revision) = reporting.filter(|_| !renewed.is_empty()) {
             let sessions: Vec<LeaseId> = renewed.iter().map(|(id, _)| *id).collect();
-            reports = Some(self.here.for_reports(&sessions, known_revision).await.map_err(reason::failed)?);
+            reports =
+                Some(self.store.for_reports(&sessions, known_revision).await.map_err(reason::from_failure)?);
         }
 
         let beats = stream::iter(renewed).map(|(id, ttl)| self.describe_renewal(id.0, ttl, reports.as_ref()));
-        let beats = beats.buffered(REPORTS_AT_ONCE).try_collect().await.map_err(reason::failed)?;
-        Ok(BeatResponse { header, beats, tracks_acquisitions: self.here.tracks_acquisitions() })
+        let beats =
+            beats.buffered(CONCURRENT_REPORTS_MAX).try_collect().await.map_err(reason::from_failure)?;
+        Ok(BeatResponse { header, beats, tracks_acquisitions: self.store.tracks_acquisitions() })
     }
 
     /// Describes a completed renewal. The report must be read after it: a revocation that the report
@@ -351,16 +354,16 @@ impl SessionService {
     /// expired, because the caller must learn in any case that the session is gone.
     async fn ended(&self, session: i64) -> Ended {
         let expired = Ended { session, how: ended::How::Expired.into(), ..Ended::default() };
-        session::ended(&self.here, &Root::server(), session).await.ok().flatten().unwrap_or(expired)
+        session::ended(&self.store, &Root::server(), session).await.ok().flatten().unwrap_or(expired)
     }
 
     async fn find(&self, id: i64) -> Result<GetSessionResponse, Failure> {
         let root = Root::server();
-        let Some(lease) = self.here.lease(id, true).await? else {
+        let Some(lease) = self.store.lease(id, true).await? else {
             return Ok(GetSessionResponse { ended: Some(self.ended(id).await), ..Default::default() });
         };
 
-        let recorded = session::get(&self.here, &root, id).await?;
+        let recorded = session::get(&self.store, &root, id).await?;
         let session = recorded.unwrap_or(Session { id, ttl: lease.granted_s, ..Session::default() });
         let keys = lease.keys.into_iter();
         let belongings = keys.filter_map(|key| session::belonging(&root, key)).collect();
@@ -381,21 +384,21 @@ fn reporting(request: &BeatRequest) -> Reporting {
 }
 
 /// State of one keepalive stream.
-struct KeepAlives {
+struct KeepAliveStream {
     /// `None` once the client has closed its side.
-    beats: Option<Streaming<BeatRequest>>,
+    requests: Option<Streaming<BeatRequest>>,
     slow: FuturesUnordered<BoxFuture<'static, Result<BeatResponse, Status>>>,
     service: SessionService,
     author: Author,
 }
 
-impl KeepAlives {
+impl KeepAliveStream {
     /// Returns the next response, or `None` when the client has closed its side and all responses
     /// were sent.
     async fn next(&mut self) -> Option<Result<BeatResponse, Status>> {
         loop {
-            let is_full = self.slow.len() >= SLOW_AT_ONCE;
-            let next: Pin<Box<dyn Future<Output = _> + Send>> = match &mut self.beats {
+            let is_full = self.slow.len() >= SLOW_RENEWALS_MAX;
+            let next: Pin<Box<dyn Future<Output = _> + Send>> = match &mut self.requests {
                 Some(requests) if !is_full => Box::pin(requests.next()),
                 None if self.slow.is_empty() => return None,
                 Some(_) | None => Box::pin(std::future::pending()),
@@ -405,20 +408,20 @@ impl KeepAlives {
                 biased;
                 Some(response) = self.slow.next() => return Some(response),
                 request = next => match request {
-                    Some(Ok(request)) => return Some(self.answer(&request).await),
+                    Some(Ok(request)) => return Some(self.handle_request(&request).await),
                     Some(Err(status)) => return Some(Err(status)),
-                    None => self.beats = None,
+                    None => self.requests = None,
                 },
             }
         }
     }
 
-    async fn answer(&mut self, request: &BeatRequest) -> Result<BeatResponse, Status> {
+    async fn handle_request(&mut self, request: &BeatRequest) -> Result<BeatResponse, Status> {
         let (response, slow) = self.service.renew(&self.author, request).await?;
         if !slow.is_empty() {
             let service = self.service.clone();
             let reporting = reporting(request);
-            self.slow.push(Box::pin(async move { service.renew_slowly(slow, reporting).await }));
+            self.slow.push(Box::pin(async move { service.renew_slow(slow, reporting).await }));
         }
         Ok(response)
     }

@@ -10,13 +10,13 @@ use super::reason;
 use crate::node::{Error, Refused};
 use crate::raft::Unavailable;
 
-pub fn of(error: Error) -> Status {
+pub fn from_error(error: Error) -> Status {
     match error {
-        Error::Refused(refusal) => refused(&refusal),
-        Error::Unavailable(unavailable) => unreachable_cluster(unavailable),
+        Error::Refused(refusal) => from_refusal(&refusal),
+        Error::Unavailable(unavailable) => from_unavailable(unavailable),
         Error::TooLarge => Status::new(Code::InvalidArgument, "etcdserver: request is too large"),
         Error::Budget(refused) => refused.into(),
-        Error::Membership(refused) => membership(refused),
+        Error::Membership(refused) => from_membership_error(refused),
         Error::NotLeader => Status::new(Code::FailedPrecondition, "etcdserver: not leader"),
         Error::BadTransferee => Status::new(Code::FailedPrecondition, "etcdserver: bad leader transferee"),
         Error::TransferFailed => {
@@ -36,14 +36,14 @@ pub fn stopped() -> Status {
 
 /// Returns the status of a failed renewal, which is always `Unavailable`. Clients take any other
 /// code for the end of the lease.
-pub fn of_renewal(error: Error) -> Status {
-    Status::new(Code::Unavailable, of(error).message())
+pub fn from_renewal_error(error: Error) -> Status {
+    Status::new(Code::Unavailable, from_error(error).message())
 }
 
 /// Returns the status of a failed call to etcd's Lock or Election service. Like etcd, these use
 /// code 2 (`Unknown`) with the text of the error. The exception is a failure of the cluster, which
 /// is `Unavailable` here, so that clients retry instead of giving up what they hold.
-pub fn of_recipe(failure: Failure) -> Status {
+pub fn from_failure(failure: Failure) -> Status {
     match failure {
         Failure::Unavailable(outage) | Failure::Unknown(outage) => Status::new(
             Code::Unavailable,
@@ -89,12 +89,12 @@ pub fn denied(refusal: AuthRefusal) -> Status {
 }
 
 /// Formats a status as Go prints it. etcd gives the reasons of cancelled watches in this form.
-pub fn in_words(status: &Status) -> String {
+pub fn to_go_string(status: &Status) -> String {
     let code = GRPC_CODES.get(status.code() as usize).copied().unwrap_or_default();
     format!("rpc error: code = {code} desc = {}", status.message())
 }
 
-pub fn refused(refusal: &Refusal) -> Status {
+pub fn from_refusal(refusal: &Refusal) -> Status {
     let (code, text) = match refusal {
         Refusal::KeyNotProvided => (Code::InvalidArgument, "etcdserver: key is not provided"),
         Refusal::KeyNotFound => (Code::InvalidArgument, "etcdserver: key not found"),
@@ -117,7 +117,7 @@ pub fn refused(refusal: &Refusal) -> Status {
         Refusal::MemberNotFound => (Code::NotFound, "etcdserver: member not found"),
         Refusal::GuardFailed => return reason::stale_guard(),
         Refusal::Auth(refusal) => return denied(*refusal),
-        Refusal::AuthNotKnownByAll => (
+        Refusal::AuthUnsupported => (
             Code::FailedPrecondition,
             "tenure: a member runs a version without users and roles; upgrade all members first",
         ),
@@ -129,7 +129,7 @@ pub fn refused(refusal: &Refusal) -> Status {
     Status::new(code, text)
 }
 
-fn membership(refused: Refused) -> Status {
+fn from_membership_error(refused: Refused) -> Status {
     let (code, text) = match refused {
         Refused::IdExists => (Code::FailedPrecondition, "etcdserver: member ID already exist"),
         Refused::PeerUrlsExist => (Code::FailedPrecondition, "etcdserver: Peer URLs already exists"),
@@ -152,7 +152,7 @@ fn membership(refused: Refused) -> Status {
     Status::new(code, text)
 }
 
-fn unreachable_cluster(unavailable: Unavailable) -> Status {
+fn from_unavailable(unavailable: Unavailable) -> Status {
     let (code, text) = match unavailable {
         Unavailable::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
         // etcd intends `ResourceExhausted`, but its clients receive `Unknown`.

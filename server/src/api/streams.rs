@@ -9,21 +9,21 @@ use tonic::Status;
 use super::admission::no_leader;
 use super::header::Headers;
 
-pub type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Forwards a stream's responses. If its caller requires a leader, the stream ends with an error
 /// once there has been none for too long.
-pub fn while_led<T: Send + 'static>(
+pub fn until_leader_lost<T: Send + 'static>(
     requires_leader: bool,
     headers: &Headers,
     responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
-) -> Answers<T> {
-    let responses: Answers<T> = Box::pin(responses);
+) -> ResponseStream<T> {
+    let responses: ResponseStream<T> = Box::pin(responses);
     if !requires_leader {
         return responses;
     }
 
-    let leader_lost = Box::pin(headers.long_lost());
+    let leader_lost = Box::pin(headers.wait_for_leader_loss());
     Box::pin(stream::unfold(Some((responses, leader_lost)), |state| async move {
         let (mut responses, mut leader_lost) = state?;
         tokio::select! {
@@ -41,7 +41,7 @@ pub fn until_stopped<T: Send + 'static>(
     stopping: &Receiver<bool>,
     stopped: Status,
     responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
-) -> Answers<T> {
+) -> ResponseStream<T> {
     let mut stopping = stopping.clone();
     // An error means that the sender is gone, so the member stops too.
     let stop = Box::pin(async move { drop(stopping.wait_for(|stop| *stop).await) });

@@ -10,14 +10,14 @@ use tonic::{Request, Response, Status};
 
 use super::authorization::claims;
 use super::header::Headers;
-use super::streams::{self, Answers};
-use super::waiting::HeldPlace;
+use super::streams::{self, ResponseStream};
+use super::waiting::QueueGuard;
 use super::{admission, authentication, reserved, status};
 use crate::node::LocalStore;
 
 pub struct ElectionService {
     pub headers: Headers,
-    pub here: LocalStore,
+    pub store: LocalStore,
 }
 
 #[tonic::async_trait]
@@ -26,30 +26,30 @@ impl Election for ElectionService {
         &self,
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
-        self.here.admit(request.get_ref()).await.map_err(status::of_recipe)?;
+        self.store.check_quota(request.get_ref()).await.map_err(status::from_failure)?;
         let author = authentication::author(&request)?;
         let CampaignRequest { name, lease, value } = request.into_inner();
         reserved::check(&line::keys(&name).0)?;
-        let claims = claims::with_session(claims::to_line_up(&name), lease);
-        let store = claims::on_behalf(&self.here, &author, claims.clone()).await?;
+        let claims = claims::with_session(claims::to_join_queue(&name), lease);
+        let store = claims::on_behalf(&self.store, &author, claims.clone()).await?;
 
-        let candidate = HeldPlace::take(&store, name.clone(), lease, value.clone()).await;
-        let candidate = candidate.map_err(status::of_recipe)?;
-        let key = candidate.place.key.clone();
-        let rev = candidate.place.create_revision;
+        let candidate = QueueGuard::enqueue(&store, name.clone(), lease, value.clone()).await;
+        let candidate = candidate.map_err(status::from_failure)?;
+        let key = candidate.entry.key.clone();
+        let rev = candidate.entry.create_revision;
 
         // A repeated campaign keeps its key but may change its value.
-        if candidate.place.value != value {
+        if candidate.entry.value != value {
             let proclaimed = election::proclaim(&*store, &key, rev, value).await;
-            proclaimed.map_err(status::of_recipe)?.ok_or_else(not_leader)?;
+            proclaimed.map_err(status::from_failure)?.ok_or_else(not_leader)?;
         }
 
-        let wait = async { candidate.wait().await.map_err(status::of_recipe) };
-        match claims::while_permitted(&self.here, &author, &claims, wait).await? {
+        let wait = async { candidate.wait().await.map_err(status::from_failure) };
+        match claims::while_permitted(&self.store, &author, &claims, wait).await? {
             Turn::Front { .. } => {
                 let leader = LeaderKey { name, key, rev, lease: candidate.lease };
                 // Like etcd, the header shows the revision at which the candidacy began.
-                let header = Some(self.headers.at(Revision(candidate.place.revision)));
+                let header = Some(self.headers.at(Revision(candidate.entry.revision)));
                 candidate.keep();
                 Ok(Response::new(CampaignResponse { header, leader: Some(leader) }))
             }
@@ -61,15 +61,15 @@ impl Election for ElectionService {
         &self,
         request: Request<ProclaimRequest>,
     ) -> Result<Response<ProclaimResponse>, Status> {
-        self.here.admit(request.get_ref()).await.map_err(status::of_recipe)?;
+        self.store.check_quota(request.get_ref()).await.map_err(status::from_failure)?;
         let author = authentication::author(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let LeaderKey { key, rev, .. } = leader.ok_or_else(no_leader_key)?;
         reserved::check(&key)?;
-        let store = claims::on_behalf(&self.here, &author, claims::to_write_key(&key)).await?;
+        let store = claims::on_behalf(&self.store, &author, claims::to_write_key(&key)).await?;
 
         let proclaimed = election::proclaim(&*store, &key, rev, value).await;
-        let revision = proclaimed.map_err(status::of_recipe)?.ok_or_else(not_leader)?;
+        let revision = proclaimed.map_err(status::from_failure)?.ok_or_else(not_leader)?;
         Ok(Response::new(ProclaimResponse { header: Some(self.headers.at(Revision(revision))) }))
     }
 
@@ -77,13 +77,14 @@ impl Election for ElectionService {
         let author = authentication::author(&request)?;
         let name = request.into_inner().name;
 
-        let read = async { election::leader(&self.here, &name).await.map_err(status::of_recipe) };
-        let (kv, revision) = claims::reading(&self.here, &author, &claims::to_see_line(&name), read).await?;
+        let read = async { election::leader(&self.store, &name).await.map_err(status::from_failure) };
+        let (kv, revision) =
+            claims::authorized_read(&self.store, &author, &claims::to_read_queue(&name), read).await?;
         let kv = kv.ok_or_else(|| Status::unknown("election: no leader"))?;
         Ok(Response::new(LeaderResponse { header: Some(self.headers.at(Revision(revision))), kv: Some(kv) }))
     }
 
-    type ObserveStream = Answers<LeaderResponse>;
+    type ObserveStream = ResponseStream<LeaderResponse>;
 
     async fn observe(
         &self,
@@ -92,11 +93,11 @@ impl Election for ElectionService {
         let requires_leader = admission::requires_leader(request.metadata());
         let author = authentication::author(&request)?;
         let name = request.into_inner().name;
-        let claims = claims::to_see_line(&name);
-        self.here.permits().claims(&author, &claims).await.map_err(status::of)?;
+        let claims = claims::to_read_queue(&name);
+        self.store.authorizer().check_claims(&author, &claims).await.map_err(status::from_error)?;
 
-        let observer = Observer::begin(self.here.clone(), name).await;
-        let observer = observer.map_err(status::of_recipe)?;
+        let observer = Observer::begin(self.store.clone(), name).await;
+        let observer = observer.map_err(status::from_failure)?;
         let headers = self.headers.clone();
         let responses = stream::unfold(Some(observer), move |observer| {
             let headers = headers.clone();
@@ -107,22 +108,22 @@ impl Election for ElectionService {
                         let header = Some(headers.at(Revision(revision)));
                         Some((Ok(LeaderResponse { header, kv: Some(kv) }), Some(observer)))
                     }
-                    Err(failure) => Some((Err(status::of_recipe(failure)), None)),
+                    Err(failure) => Some((Err(status::from_failure(failure)), None)),
                 }
             }
         });
 
-        let responses = claims::stream_while_permitted(&self.here, author, claims, responses);
-        Ok(Response::new(streams::while_led(requires_leader, &self.headers, responses)))
+        let responses = claims::stream_while_permitted(&self.store, author, claims, responses);
+        Ok(Response::new(streams::until_leader_lost(requires_leader, &self.headers, responses)))
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
         let author = authentication::author(&request)?;
         let LeaderKey { key, rev, .. } = request.into_inner().leader.ok_or_else(no_leader_key)?;
         reserved::check(&key)?;
-        let store = claims::on_behalf(&self.here, &author, claims::to_write_key(&key)).await?;
+        let store = claims::on_behalf(&self.store, &author, claims::to_write_key(&key)).await?;
 
-        let revision = election::resign(&*store, &key, rev).await.map_err(status::of_recipe)?;
+        let revision = election::resign(&*store, &key, rev).await.map_err(status::from_failure)?;
         Ok(Response::new(ResignResponse { header: Some(self.headers.at(Revision(revision))) }))
     }
 }

@@ -8,31 +8,32 @@ use tonic::{Request, Response, Status};
 
 use super::authorization::claims;
 use super::header::Headers;
-use super::waiting::HeldPlace;
+use super::waiting::QueueGuard;
 use super::{authentication, reserved, status};
 use crate::node::LocalStore;
 
 pub struct LockService {
     pub headers: Headers,
-    pub here: LocalStore,
+    pub store: LocalStore,
 }
 
 #[tonic::async_trait]
 impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        self.here.admit(request.get_ref()).await.map_err(status::of_recipe)?;
+        self.store.check_quota(request.get_ref()).await.map_err(status::from_failure)?;
         let author = authentication::author(&request)?;
         let LockRequest { name, lease } = request.into_inner();
         reserved::check(&line::keys(&name).0)?;
-        let claims = claims::with_session(claims::to_line_up(&name), lease);
-        let store = claims::on_behalf(&self.here, &author, claims.clone()).await?;
+        let claims = claims::with_session(claims::to_join_queue(&name), lease);
+        let store = claims::on_behalf(&self.store, &author, claims.clone()).await?;
 
-        let waiter =
-            HeldPlace::take(&store, name, lease, Default::default()).await.map_err(status::of_recipe)?;
-        let wait = async { waiter.wait().await.map_err(status::of_recipe) };
-        match claims::while_permitted(&self.here, &author, &claims, wait).await? {
+        let waiter = QueueGuard::enqueue(&store, name, lease, Default::default())
+            .await
+            .map_err(status::from_failure)?;
+        let wait = async { waiter.wait().await.map_err(status::from_failure) };
+        match claims::while_permitted(&self.store, &author, &claims, wait).await? {
             Turn::Front { revision } => {
-                let key = waiter.place.key.clone();
+                let key = waiter.entry.key.clone();
                 waiter.keep();
                 let header = Some(self.headers.at(Revision(revision)));
                 Ok(Response::new(LockResponse { header, key }))
@@ -49,8 +50,8 @@ impl Lock for LockService {
         }
         reserved::check(&key)?;
 
-        let store = claims::on_behalf(&self.here, &author, claims::to_write_key(&key)).await?;
-        let revision = lock::unlock(&*store, key).await.map_err(status::of_recipe)?;
+        let store = claims::on_behalf(&self.store, &author, claims::to_write_key(&key)).await?;
+        let revision = lock::unlock(&*store, key).await.map_err(status::from_failure)?;
         Ok(Response::new(UnlockResponse { header: Some(self.headers.at(Revision(revision))) }))
     }
 }

@@ -12,30 +12,30 @@ use tokio::sync::oneshot;
 use crate::node::LocalStore;
 
 /// Interval at which the call's own lease is renewed.
-const RENEWAL: Duration = Duration::from_secs(LEASE_TTL_S as u64 / 3);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(LEASE_TTL_S as u64 / 3);
 /// Maximum number of attempts to dequeue a disconnected caller, and the delay between them.
 /// Together they cover a leader outage. After that, the entry expires with its lease.
-const TRIES: usize = 120;
-const PAUSE: Duration = Duration::from_millis(500);
+const DEQUEUE_ATTEMPTS_MAX: usize = 120;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// A queue entry that is removed on drop, unless [`HeldPlace::keep`] was called.
-pub struct HeldPlace {
-    here: LocalStore,
-    pub place: QueuePlace,
+/// A queue entry that is removed on drop, unless [`QueueGuard::keep`] was called.
+pub struct QueueGuard {
+    store: LocalStore,
+    pub entry: QueuePlace,
     pub lease: i64,
     /// The lease was created for this call.
-    own_lease: bool,
+    owns_lease: bool,
     kept: bool,
 }
 
-impl HeldPlace {
+impl QueueGuard {
     /// Joins the queue of a name. If `lease` is 0, a lease is created for the call.
-    pub async fn take(
+    pub async fn enqueue(
         store: &LocalStore,
         name: Bytes,
         lease: i64,
         value: Bytes,
-    ) -> Result<HeldPlace, Failure> {
+    ) -> Result<QueueGuard, Failure> {
         // Runs in a task of its own. If the caller disconnected while its own task joined the
         // queue, the entry would be left behind.
         let (sender, receiver) = oneshot::channel();
@@ -49,24 +49,24 @@ impl HeldPlace {
     }
 
     pub async fn wait(&self) -> Result<Turn, Failure> {
-        if !self.own_lease {
-            return line::wait(&self.here, &self.place).await;
+        if !self.owns_lease {
+            return line::wait(&self.store, &self.entry).await;
         }
 
         let keep_alive = async {
             loop {
-                tokio::time::sleep(RENEWAL).await;
+                tokio::time::sleep(RENEWAL_INTERVAL).await;
                 // If the renewal fails, `line::wait` notices the end of the lease at the key.
-                let _ = self.here.keep_alive(self.lease).await;
+                let _ = self.store.keep_alive(self.lease).await;
             }
         };
         let outcome = tokio::select! {
-            outcome = line::wait(&self.here, &self.place) => outcome?,
+            outcome = line::wait(&self.store, &self.entry) => outcome?,
             () = keep_alive => return Ok(Turn::Gone),
         };
 
         // Renews once more, so that the caller starts with the full TTL however long it waited.
-        let _ = self.here.keep_alive(self.lease).await;
+        let _ = self.store.keep_alive(self.lease).await;
         Ok(outcome)
     }
 
@@ -76,35 +76,35 @@ impl HeldPlace {
     }
 }
 
-async fn join(store: LocalStore, name: Bytes, lease: i64, value: Bytes) -> Result<HeldPlace, Failure> {
+async fn join(store: LocalStore, name: Bytes, lease: i64, value: Bytes) -> Result<QueueGuard, Failure> {
     let owns_lease = lease == 0;
-    let lease = if owns_lease { store.unused_lease() } else { lease };
+    let lease = if owns_lease { store.next_lease_id() } else { lease };
     if owns_lease {
         store.grant(lease, LEASE_TTL_S).await?;
     }
 
     let entry = line::enter(&store, name, lease, value).await?;
-    Ok(HeldPlace { here: store, place: entry, lease, own_lease: owns_lease, kept: false })
+    Ok(QueueGuard { store, entry, lease, owns_lease, kept: false })
 }
 
-impl Drop for HeldPlace {
+impl Drop for QueueGuard {
     fn drop(&mut self) {
         // An entry that an earlier call created belongs to that call.
-        if self.kept || !self.place.fresh {
+        if self.kept || !self.entry.fresh {
             return;
         }
 
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        runtime.spawn(leave(
-            self.here.of_cluster(),
-            self.place.clone(),
-            self.own_lease.then_some(self.lease),
+        runtime.spawn(dequeue_with_retries(
+            self.store.as_system(),
+            self.entry.clone(),
+            self.owns_lease.then_some(self.lease),
         ));
     }
 }
 
-async fn leave(store: LocalStore, entry: QueuePlace, owned_lease: Option<i64>) {
-    for _ in 0..TRIES {
+async fn dequeue_with_retries(store: LocalStore, entry: QueuePlace, owned_lease: Option<i64>) {
+    for _ in 0..DEQUEUE_ATTEMPTS_MAX {
         let result = match owned_lease {
             Some(lease) => store.revoke(lease).await.map(drop),
             None => line::leave(&store, &entry.key, entry.create_revision).await.map(drop),
@@ -113,6 +113,6 @@ async fn leave(store: LocalStore, entry: QueuePlace, owned_lease: Option<i64>) {
             Ok(()) => return,
             Err(failure) => tracing::debug!(%failure, "cannot remove a disconnected caller from the queue"),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

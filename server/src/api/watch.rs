@@ -17,13 +17,13 @@ use tonic::{Request, Response, Status, Streaming};
 use super::audit::StreamAudit;
 use super::header::Headers;
 use super::reply::{self, Item};
-use super::streams::{self, Answers};
+use super::streams::{self, ResponseStream};
 use super::{admission, authentication, status};
 use crate::metrics::Counter;
 use crate::node::{Error, Next, Node, View, WatchStream, Watches};
 
 /// Silence after which a stream with the metadata `tenure-heartbeat` gets a heartbeat.
-const HEARTBEAT: Duration = Duration::from_secs(2);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 pub struct WatchService {
     headers: Headers,
@@ -42,16 +42,17 @@ impl WatchService {
 
 #[tonic::async_trait]
 impl Watch for WatchService {
-    type WatchStream = Answers<WatchResponse>;
+    type WatchStream = ResponseStream<WatchResponse>;
 
     async fn watch(
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let requires_leader = admission::requires_leader(request.metadata());
-        let author = authentication::author(&request).unwrap_or_else(|_| authentication::void());
-        let audit = StreamAudit::of(&request);
-        let state = Conversation {
+        let author =
+            authentication::author(&request).unwrap_or_else(|_| authentication::invalid_token_author());
+        let audit = StreamAudit::for_request(&request);
+        let state = StreamState {
             wants_heartbeats: request.metadata().contains_key("tenure-heartbeat"),
             requests: Some(request.into_inner()),
             stream: self.watches.open(Some(author)),
@@ -67,12 +68,12 @@ impl Watch for WatchService {
             let next_state = response.is_ok().then_some(state);
             Some((response, next_state))
         });
-        Ok(reply::streaming(streams::while_led(requires_leader, &self.headers, responses)))
+        Ok(reply::streaming(streams::until_leader_lost(requires_leader, &self.headers, responses)))
     }
 }
 
 /// State of one watch stream.
-struct Conversation {
+struct StreamState {
     /// For clients that can send neither pings nor progress requests, as over HTTP/1.
     wants_heartbeats: bool,
     /// `None` once the client has closed its side. It may still read responses.
@@ -84,7 +85,7 @@ struct Conversation {
     audit: StreamAudit,
 }
 
-impl Conversation {
+impl StreamState {
     /// Returns the next response. An error ends the stream.
     async fn next(&mut self) -> Result<Item<WatchResponse>, Status> {
         loop {
@@ -99,15 +100,15 @@ impl Conversation {
             tokio::select! {
                 biased;
                 request = next_request => match request {
-                    Some(Ok(request)) => if let Some(response) = self.take(request) {
+                    Some(Ok(request)) => if let Some(response) = self.handle_request(request) {
                         return Ok(Item::Ready(response));
                     },
                     // The client disconnected, or its message cannot be decoded.
                     Some(Err(status)) => return Err(status),
                     None => self.requests = None,
                 },
-                next = self.stream.next() => return self.tell(next),
-                () = async { tokio::time::sleep(HEARTBEAT).await }, if self.wants_heartbeats => {
+                next = self.stream.next() => return self.to_response(next),
+                () = async { tokio::time::sleep(HEARTBEAT_INTERVAL).await }, if self.wants_heartbeats => {
                     // A progress request is not always answered, so the heartbeat is a message of
                     // its own. It has no revision, as events may still be pending.
                     self.stream.request_progress();
@@ -119,7 +120,7 @@ impl Conversation {
     }
 
     /// Handles one request. Returns the response if there is an immediate one.
-    fn take(&mut self, request: WatchRequest) -> Option<WatchResponse> {
+    fn handle_request(&mut self, request: WatchRequest) -> Option<WatchResponse> {
         match request.request_union? {
             RequestUnion::CreateRequest(request) => Some(self.create_watcher(&request)),
             RequestUnion::CancelRequest(cancel) => {
@@ -164,12 +165,12 @@ impl Conversation {
         let status = status::denied(refusal);
         let text = String::from_utf8_lossy;
         let range = || json!({ "key": text(&request.key), "range_end": text(&request.range_end) });
-        self.audit.refused(range, &status);
-        status::in_words(&status)
+        self.audit.log_denial(range, &status);
+        status::to_go_string(&status)
     }
 
-    fn tell(&self, next: Result<Next, Fatal>) -> Result<Item<WatchResponse>, Status> {
-        match next.map_err(|fatal| status::of(Error::Fatal(fatal)))? {
+    fn to_response(&self, next: Result<Next, Fatal>) -> Result<Item<WatchResponse>, Status> {
+        match next.map_err(|fatal| status::from_error(Error::Fatal(fatal)))? {
             Next::Events(delivery) => {
                 self.delivered.increment(delivery.count() as u64);
                 events::respond(&self.view, self.headers.at(delivery.header_revision), delivery)
@@ -183,12 +184,12 @@ impl Conversation {
             })),
             Next::Denied { watch_id, refusal } => {
                 let status = status::denied(refusal);
-                self.audit.refused(|| json!({ "watch_id": watch_id.0 }), &status);
+                self.audit.log_denial(|| json!({ "watch_id": watch_id.0 }), &status);
                 Ok(Item::Ready(WatchResponse {
                     header: Some(self.headers.at(self.stream.watches().current())),
                     watch_id: watch_id.0,
                     canceled: true,
-                    cancel_reason: status::in_words(&status),
+                    cancel_reason: status::to_go_string(&status),
                     ..WatchResponse::default()
                 }))
             }

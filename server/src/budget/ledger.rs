@@ -59,7 +59,7 @@ pub struct Share {
     pub holders: BTreeMap<i64, Holder>,
     pub waiters: BTreeMap<i64, Waiter>,
     /// The key in [`Class::queue`].
-    place: Option<i64>,
+    queue_position: Option<i64>,
 }
 
 pub struct Waiter {
@@ -240,16 +240,17 @@ impl Ledger {
         let class = &mut self.classes[class];
 
         let is_eligible = share.waiters.values().next().is_some_and(|next| share.fits(class, next.bytes));
-        if is_eligible && share.place.is_none() {
+        if is_eligible && share.queue_position.is_none() {
             self.sequence += 1;
-            share.place = Some(self.sequence);
+            share.queue_position = Some(self.sequence);
             class.queue.insert(self.sequence, client);
-        } else if let Some(place) = share.place.take_if(|_| !is_eligible) {
+        } else if let Some(place) = share.queue_position.take_if(|_| !is_eligible) {
             class.queue.remove(&place);
         }
 
-        let is_unused =
-            |share: &Share| share.holders.is_empty() && share.waiters.is_empty() && share.place.is_none();
+        let is_unused = |share: &Share| {
+            share.holders.is_empty() && share.waiters.is_empty() && share.queue_position.is_none()
+        };
         if account.abandoned == 0 && account.shares.iter().all(is_unused) {
             self.accounts.remove(&client);
         }
@@ -270,7 +271,7 @@ impl Ledger {
             // If the request was just cancelled, its ticket is about to be closed.
             let _ = waiter.grant.send(());
 
-            share.place = None;
+            share.queue_position = None;
             class.queue.pop_first();
             self.requeue(client, index);
         }
@@ -285,7 +286,7 @@ impl Ledger {
             self.sequence += 1;
             queue.insert(-self.sequence, client);
             if let Some(account) = self.accounts.get_mut(&client) {
-                account.shares[class].place = Some(-self.sequence);
+                account.shares[class].queue_position = Some(-self.sequence);
             }
         }
     }

@@ -27,18 +27,18 @@ use crate::peers::{Lane, Peers};
 use crate::raft::{Leadership, View};
 
 /// Time for which checks and heartbeats are collected, so that they share messages.
-const COLLECT_MS: u64 = 500;
+const BATCH_INTERVAL_MS: u64 = 500;
 /// Time that a member has to respond, in addition to twice the longest check timeout: a check may
 /// have to wait for a permit.
-const ANSWER_TIME: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which an unresponsive member receives no checks.
-const AWAY_MS: u64 = 10_000;
+const BACKOFF_MS: u64 = 10_000;
 /// Maximum number of checks in progress.
-const UNDER_WAY_MAX: usize = 4_000;
+const IN_FLIGHT_MAX: usize = 4_000;
 /// Maximum number of unread changes of instances.
 const UPDATES_MAX: usize = 64;
 /// Delay before the work starts again after an error.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub struct Leader {
     pub registry: Registry<LocalStore>,
@@ -51,45 +51,45 @@ pub struct Leader {
 }
 
 /// A change of a service's instances.
-type Told = Result<(String, Update), Failure>;
+type ServiceUpdate = Result<(String, Update), Failure>;
 
 /// The result of a background operation.
-enum Done {
+enum Completion {
     Checked(u64, Vec<Check>, Option<Vec<CheckResult>>),
-    Beaten(Vec<Heartbeat>, Option<Vec<HeartbeatResult>>),
+    HeartbeatsSent(Vec<Heartbeat>, Option<Vec<HeartbeatResult>>),
     Removed,
 }
 
 /// State of one leadership.
-struct Work<'a> {
+struct LeaderState<'a> {
     leader: &'a Leader,
-    running: FuturesUnordered<BoxFuture<'a, Done>>,
+    running: FuturesUnordered<BoxFuture<'a, Completion>>,
     /// Number of checks that have no result yet.
-    under_way: usize,
+    in_flight: usize,
     /// Results that wait for the next message to the registry.
     reports: Vec<Heartbeat>,
-    is_beating: bool,
+    heartbeat_in_flight: bool,
     /// Unresponsive members, with the time at which their backoff ends.
-    away: BTreeMap<u64, u64>,
-    followers: JoinSet<()>,
-    followed: BTreeMap<String, AbortHandle>,
-    updates: mpsc::Sender<Told>,
-    collected_ms: u64,
+    backoff_until_ms: BTreeMap<u64, u64>,
+    watch_tasks: JoinSet<()>,
+    watched_services: BTreeMap<String, AbortHandle>,
+    updates: mpsc::Sender<ServiceUpdate>,
+    last_batch_ms: u64,
 }
 
 impl Leader {
     pub async fn run(self) {
         let mut leadership = self.leadership.clone();
-        while leadership.wait_for(|state| state.here).await.is_ok() {
+        while leadership.wait_for(|state| state.is_leader).await.is_ok() {
             let result = tokio::select! {
                 result = self.lead() => result,
-                _ = leadership.wait_for(|state| !state.here) => Ok(()),
+                _ = leadership.wait_for(|state| !state.is_leader) => Ok(()),
             };
 
             *self.results.schedule() = Schedule::default();
             if let Err(failure) = result {
                 tracing::debug!(%failure, "restarting health checks after an error");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -98,26 +98,26 @@ impl Leader {
     async fn lead(&self) -> Result<(), Failure> {
         let mut services = self.registry.checked_services().await?;
         let (updates, mut receiver) = mpsc::channel(UPDATES_MAX);
-        let mut state = Work {
+        let mut state = LeaderState {
             leader: self,
             running: FuturesUnordered::new(),
-            under_way: 0,
+            in_flight: 0,
             reports: Vec::new(),
-            is_beating: false,
-            away: BTreeMap::new(),
-            followers: JoinSet::new(),
-            followed: BTreeMap::new(),
+            heartbeat_in_flight: false,
+            backoff_until_ms: BTreeMap::new(),
+            watch_tasks: JoinSet::new(),
+            watched_services: BTreeMap::new(),
             updates,
-            collected_ms: 0,
+            last_batch_ms: 0,
         };
-        state.follow(&services)?;
+        state.watch_services(&services)?;
 
         loop {
             let wait = state.wait();
             tokio::select! {
                 changed = services.changed() => {
                     changed?;
-                    state.follow(&services)?;
+                    state.watch_services(&services)?;
                 }
                 Some(received) = receiver.recv() => {
                     let (service, update) = received?;
@@ -132,30 +132,30 @@ impl Leader {
     }
 
     /// Runs checks on a member. Returns `None` if it does not respond.
-    async fn ask(&self, member: u64, targets: Vec<CheckTarget>) -> Option<Vec<CheckResult>> {
-        if member == self.peers.own().0 {
+    async fn run_checks_on(&self, member: u64, targets: Vec<CheckTarget>) -> Option<Vec<CheckResult>> {
+        if member == self.peers.local_id().0 {
             return Some(self.checker.run(&targets).await);
         }
 
         let longest_ms = targets.iter().filter_map(|target| target.check.as_ref()).map(timeout_ms).max();
-        let timeout = ANSWER_TIME + 2 * Duration::from_millis(longest_ms.unwrap_or_default());
+        let timeout = RESPONSE_TIMEOUT + 2 * Duration::from_millis(longest_ms.unwrap_or_default());
 
         let mut client = HealthChecksClient::new(self.peers.channel(member, Lane::Forwarding)?);
-        let call = client.run(self.peers.address(member, CheckRequest { targets }));
+        let call = client.run(self.peers.request_to(member, CheckRequest { targets }));
         Some(tokio::time::timeout(timeout, call).await.ok()?.ok()?.into_inner().results)
     }
 }
 
-impl<'a> Work<'a> {
+impl<'a> LeaderState<'a> {
     fn schedule(&self) -> MutexGuard<'a, Schedule> {
         self.leader.results.schedule()
     }
 
     /// Watches the instances of all services that have a check.
-    fn follow(&mut self, services: &CheckedServices<LocalStore>) -> Result<(), Failure> {
+    fn watch_services(&mut self, services: &CheckedServices<LocalStore>) -> Result<(), Failure> {
         let changed: BTreeSet<String> = self.schedule().set_policies(services.policies());
         for service in changed {
-            if let Some(task) = self.followed.remove(&service) {
+            if let Some(task) = self.watched_services.remove(&service) {
                 task.abort();
             }
             if !services.policies().contains_key(&service) {
@@ -167,9 +167,9 @@ impl<'a> Work<'a> {
             let watch = self.leader.registry.follow(request);
             let watch = watch.map_err(|error| Failure::Invalid(error.to_string()))?;
 
-            let task = tell(service.clone(), watch, self.updates.clone());
-            let task = self.followers.spawn(offload::run(offload::Lane::Bulk, task));
-            self.followed.insert(service, task);
+            let task = forward_updates(service.clone(), watch, self.updates.clone());
+            let task = self.watch_tasks.spawn(offload::run(offload::Lane::Bulk, task));
+            self.watched_services.insert(service, task);
         }
         Ok(())
     }
@@ -188,7 +188,7 @@ impl<'a> Work<'a> {
                     self.schedule().update(instance, now_ms);
                 }
                 for removal in delta.removals {
-                    self.schedule().forget_instance(removal.service, removal.id);
+                    self.schedule().remove_instance(removal.service, removal.id);
                 }
             }
             Update::Reset(_) => self.schedule().clear(service),
@@ -200,7 +200,7 @@ impl<'a> Work<'a> {
     fn wait(&self) -> impl Future<Output = ()> + use<> {
         let now_ms = self.leader.clock.now_ms();
         let next_ms = if self.reports.is_empty() { self.schedule().next_ms() } else { Some(now_ms) };
-        let next_ms = next_ms.map(|next_ms| next_ms.max(self.collected_ms + COLLECT_MS));
+        let next_ms = next_ms.map(|next_ms| next_ms.max(self.last_batch_ms + BATCH_INTERVAL_MS));
 
         async move {
             match next_ms {
@@ -215,38 +215,38 @@ impl<'a> Work<'a> {
     /// Starts the heartbeats and checks that are due.
     fn start(&mut self) {
         let now_ms = self.leader.clock.now_ms();
-        self.collected_ms = now_ms;
-        self.beat(now_ms);
+        self.last_batch_ms = now_ms;
+        self.send_heartbeats(now_ms);
 
-        let members = self.members(now_ms);
-        let capacity = UNDER_WAY_MAX.saturating_sub(self.under_way);
+        let members = self.available_members(now_ms);
+        let capacity = IN_FLIGHT_MAX.saturating_sub(self.in_flight);
         let mut due: BTreeMap<u64, Vec<Check>> = BTreeMap::new();
         let checks = self.schedule().take_checks(&members, capacity, now_ms);
         for (member, check) in checks {
-            self.under_way += 1;
+            self.in_flight += 1;
             due.entry(member).or_default().push(check);
         }
 
-        self.ask(due);
+        self.dispatch(due);
     }
 
-    fn ask(&mut self, due: BTreeMap<u64, Vec<Check>>) {
+    fn dispatch(&mut self, due: BTreeMap<u64, Vec<Check>>) {
         let leader = self.leader;
         for (member, mut checks) in due {
             while !checks.is_empty() {
                 let batch = checks.split_off(checks.len().saturating_sub(TARGETS_MAX));
                 let targets = batch.iter().map(|check| check.target.clone()).collect();
                 self.running.push(Box::pin(async move {
-                    let results = leader.ask(member, targets).await;
-                    Done::Checked(member, batch, results)
+                    let results = leader.run_checks_on(member, targets).await;
+                    Completion::Checked(member, batch, results)
                 }));
             }
         }
     }
 
     /// Sends results and due heartbeats to the registry, one message at a time.
-    fn beat(&mut self, now_ms: u64) {
-        if self.is_beating {
+    fn send_heartbeats(&mut self, now_ms: u64) {
+        if self.heartbeat_in_flight {
             return;
         }
 
@@ -257,54 +257,59 @@ impl<'a> Work<'a> {
             return;
         }
 
-        self.is_beating = true;
+        self.heartbeat_in_flight = true;
         let leader = self.leader;
         self.running.push(Box::pin(async move {
             let results = leader.registry.heartbeat(&heartbeats).await;
             if let Err(error) = &results {
                 tracing::debug!(%error, "cannot record health check results");
             }
-            Done::Beaten(heartbeats, results.ok())
+            Completion::HeartbeatsSent(heartbeats, results.ok())
         }));
     }
 
     /// Returns the members that are not in backoff.
-    fn members(&mut self, now_ms: u64) -> Vec<u64> {
-        self.away.retain(|_, until_ms| now_ms < *until_ms);
+    fn available_members(&mut self, now_ms: u64) -> Vec<u64> {
+        self.backoff_until_ms.retain(|_, until_ms| now_ms < *until_ms);
         let machine = self.leader.view.machine();
-        machine.members().iter().map(|member| member.id).filter(|id| !self.away.contains_key(id)).collect()
+        machine
+            .members()
+            .iter()
+            .map(|member| member.id)
+            .filter(|id| !self.backoff_until_ms.contains_key(id))
+            .collect()
     }
 
-    fn finish(&mut self, completion: Done) {
+    fn finish(&mut self, completion: Completion) {
         let now_ms = self.leader.clock.now_ms();
         match completion {
-            Done::Checked(member, checks, results) => {
+            Completion::Checked(member, checks, results) => {
                 if results.is_none() {
-                    self.away.insert(member, now_ms + AWAY_MS);
+                    self.backoff_until_ms.insert(member, now_ms + BACKOFF_MS);
                 }
-                self.hear(checks, results.unwrap_or_default(), now_ms);
+                self.handle_results(checks, results.unwrap_or_default(), now_ms);
             }
-            Done::Beaten(heartbeats, results) => {
-                self.is_beating = false;
+            Completion::HeartbeatsSent(heartbeats, results) => {
+                self.heartbeat_in_flight = false;
                 for (heartbeat, result) in heartbeats.into_iter().zip(results.unwrap_or_default()) {
-                    self.schedule().heard(heartbeat, &result, now_ms);
+                    self.schedule().record_heartbeat(heartbeat, &result, now_ms);
                 }
             }
-            Done::Removed => {}
+            Completion::Removed => {}
         }
     }
 
-    fn hear(&mut self, checks: Vec<Check>, results: Vec<CheckResult>, now_ms: u64) {
-        let members = self.members(now_ms);
+    fn handle_results(&mut self, checks: Vec<Check>, results: Vec<CheckResult>, now_ms: u64) {
+        let members = self.available_members(now_ms);
         let mut rechecks: BTreeMap<u64, Vec<Check>> = BTreeMap::new();
         let has_verdict = |result: &CheckResult| result.health() != Health::Unspecified;
         let results =
             results.into_iter().map(|result| Some(result).filter(has_verdict)).chain(std::iter::repeat(None));
 
         for (check, result) in checks.into_iter().zip(results) {
-            let next = self.schedule().hear(check, result, &members, now_ms);
+            let next = self.schedule().record_result(check, result, &members, now_ms);
             match next {
-                Next::Ask(member, check) => {
+                Next::Recheck(member, check) => {
                     rechecks.entry(member).or_default().push(check);
                     continue;
                 }
@@ -319,20 +324,24 @@ impl<'a> Work<'a> {
                     self.running.push(Box::pin(async move {
                         // If it fails, the next check removes the instance.
                         let _ = leader.registry.deregister(request).await;
-                        Done::Removed
+                        Completion::Removed
                     }));
                 }
                 Next::Nothing => {}
             }
-            self.under_way -= 1;
+            self.in_flight -= 1;
         }
 
-        self.ask(rechecks);
+        self.dispatch(rechecks);
     }
 }
 
 /// Forwards a service's updates until an error occurs or the receiver is dropped.
-async fn tell(service: String, mut watch: Follow<LocalStore>, updates: mpsc::Sender<Told>) {
+async fn forward_updates(
+    service: String,
+    mut watch: Follow<LocalStore>,
+    updates: mpsc::Sender<ServiceUpdate>,
+) {
     loop {
         let result = watch.next().await.map(|update| (service.clone(), update));
         let is_ok = result.is_ok();

@@ -37,17 +37,17 @@ impl CheckResults {
     /// Returns the latest results of a service's instances.
     pub async fn latest(&self, request: InspectChecksRequest) -> Result<Vec<LatestCheck>, Failure> {
         let leadership = *self.leadership.borrow();
-        if leadership.here {
-            return self.own(request).await;
+        if leadership.is_leader {
+            return self.latest_local(request).await;
         }
 
         let no_leader = || Failure::Unavailable(Cause::NoLeader.into());
         let leader =
-            leadership.leader.filter(|leader| *leader != self.peers.own().0).ok_or_else(no_leader)?;
+            leadership.leader.filter(|leader| *leader != self.peers.local_id().0).ok_or_else(no_leader)?;
         let channel = self.peers.channel(leader, Lane::Forwarding).ok_or_else(no_leader)?;
 
         let mut client = HealthChecksClient::new(channel).max_decoding_message_size(usize::MAX);
-        match client.latest(self.peers.address(leader, request)).await {
+        match client.latest(self.peers.request_to(leader, request)).await {
             Ok(response) => Ok(response.into_inner().checks),
             // An earlier version does not keep them.
             Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
@@ -56,8 +56,11 @@ impl CheckResults {
     }
 
     /// Returns the results that this member has as the leader.
-    pub(super) async fn own(&self, request: InspectChecksRequest) -> Result<Vec<LatestCheck>, Failure> {
-        if !self.leadership.borrow().here {
+    pub(super) async fn latest_local(
+        &self,
+        request: InspectChecksRequest,
+    ) -> Result<Vec<LatestCheck>, Failure> {
+        if !self.leadership.borrow().is_leader {
             return Err(Failure::Unavailable(Cause::NoLeader.into()));
         }
 

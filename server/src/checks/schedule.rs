@@ -16,30 +16,30 @@ use tenure_proto::tenure::v1::{
 use tenure_recipes::registry::interval_ms;
 
 /// Number of members that must confirm a failure.
-const OPINIONS: usize = 2;
+const CONFIRMATIONS: usize = 2;
 /// A member is suspect if more than this percentage of its instances, and at least `FAILING_MIN`,
-/// change from healthy to failing. It stays suspect for at most `DOUBT_MS`.
+/// change from healthy to failing. It stays suspect for at most `SUSPECT_MS`.
 const FAILING_PERCENT: usize = 40;
 const FAILING_MIN: usize = 3;
-const DOUBT_MS: u64 = 600_000;
+const SUSPECT_MS: u64 = 600_000;
 /// Time until the first heartbeat of an instance. Later ones follow after half of the TTL, unless a
 /// result was reported meanwhile.
-const FIRST_BEAT_MS: u64 = 500;
+const FIRST_HEARTBEAT_MS: u64 = 500;
 /// Maximum number of results that are shown at a time.
 pub const LATEST_MAX: usize = 10_000;
 
 /// Service and id of an instance.
-type Name = (String, String);
+type InstanceKey = (String, String);
 
 #[derive(Default)]
 pub struct Schedule {
     policies: BTreeMap<String, ServicePolicy>,
-    instances: BTreeMap<Name, RemoteInstance>,
+    instances: BTreeMap<InstanceKey, RemoteInstance>,
     /// Times of the next check and the next heartbeat. An instance being checked is not in `checks`.
-    checks: BTreeSet<(u64, Name)>,
-    beats: BTreeSet<(u64, Name)>,
+    checks: BTreeSet<(u64, InstanceKey)>,
+    heartbeats: BTreeSet<(u64, InstanceKey)>,
     /// Instances that each member checks as the first one.
-    views: BTreeMap<u64, MemberView>,
+    member_stats: BTreeMap<u64, MemberStats>,
 }
 
 struct RemoteInstance {
@@ -51,9 +51,9 @@ struct RemoteInstance {
     reported: Option<Health>,
     critical_since_ms: Option<u64>,
     check_ms: u64,
-    beat_ms: u64,
+    heartbeat_ms: u64,
     /// First member of the latest check, and whether it reported a new failure.
-    seen: Option<(u64, bool)>,
+    first_result: Option<(u64, bool)>,
     latest: Option<Latest>,
 }
 
@@ -66,35 +66,35 @@ struct Latest {
 
 /// Results of one member.
 #[derive(Default)]
-struct MemberView {
+struct MemberStats {
     instances: usize,
     failing: usize,
     /// When too many began to fail.
-    doubtful_since_ms: Option<u64>,
+    suspect_since_ms: Option<u64>,
 }
 
-impl MemberView {
-    fn count(&mut self, now_ms: u64) {
+impl MemberStats {
+    fn update_suspicion(&mut self, now_ms: u64) {
         let exceeds_threshold =
             self.failing >= FAILING_MIN && self.failing * 100 > self.instances * FAILING_PERCENT;
-        self.doubtful_since_ms = exceeds_threshold.then(|| self.doubtful_since_ms.unwrap_or(now_ms));
+        self.suspect_since_ms = exceeds_threshold.then(|| self.suspect_since_ms.unwrap_or(now_ms));
     }
 
-    fn is_doubtful(&self, now_ms: u64) -> bool {
-        self.doubtful_since_ms.is_some_and(|since_ms| now_ms < since_ms + DOUBT_MS)
+    fn is_suspect(&self, now_ms: u64) -> bool {
+        self.suspect_since_ms.is_some_and(|since_ms| now_ms < since_ms + SUSPECT_MS)
     }
 }
 
 /// A check in progress.
 #[derive(Clone, Debug)]
 pub struct Check {
-    name: Name,
+    name: InstanceKey,
     incarnation: i64,
     pub target: CheckTarget,
-    began_ms: u64,
+    started_ms: u64,
     /// Members that were tried, including those that did not respond.
-    asked: Vec<u64>,
-    opinions: usize,
+    tried: Vec<u64>,
+    result_count: usize,
     /// The best result, and the member that had it.
     best: Option<(u64, CheckResult)>,
 }
@@ -103,7 +103,7 @@ pub struct Check {
 #[derive(Debug)]
 pub enum Next {
     /// Repeat the check on this member.
-    Ask(u64, Check),
+    Recheck(u64, Check),
     /// The check is complete, and its result is a heartbeat of the instance.
     Report(Heartbeat),
     Remove(DeregisterRequest),
@@ -144,10 +144,10 @@ impl Schedule {
 
         // New instances are not used before their first check.
         let is_new = instance.health() == Health::Starting;
-        let first_ms = if is_new { now_ms } else { next_turn_ms(&name, check, now_ms) };
+        let first_ms = if is_new { now_ms } else { next_check_ms(&name, check, now_ms) };
         let entry = self.instances.entry(name.clone()).or_insert_with(|| {
             self.checks.insert((first_ms, name.clone()));
-            self.beats.insert((now_ms + FIRST_BEAT_MS, name));
+            self.heartbeats.insert((now_ms + FIRST_HEARTBEAT_MS, name));
             RemoteInstance {
                 incarnation: 0,
                 target: CheckTarget::default(),
@@ -155,8 +155,8 @@ impl Schedule {
                 reported: None,
                 critical_since_ms: None,
                 check_ms: first_ms,
-                beat_ms: now_ms + FIRST_BEAT_MS,
-                seen: None,
+                heartbeat_ms: now_ms + FIRST_HEARTBEAT_MS,
+                first_result: None,
                 latest: None,
             }
         });
@@ -172,29 +172,29 @@ impl Schedule {
         entry.critical_since_ms = is_critical.then(|| entry.critical_since_ms.unwrap_or(now_ms));
     }
 
-    pub fn forget_instance(&mut self, service: String, id: String) {
+    pub fn remove_instance(&mut self, service: String, id: String) {
         self.remove(&(service, id));
     }
 
     /// Forgets a service's instances before they are listed anew.
     pub fn clear(&mut self, service: &str) {
-        let names: Vec<Name> = self.of_service(service).map(|(name, _)| name.clone()).collect();
+        let names: Vec<InstanceKey> = self.instances_of(service).map(|(name, _)| name.clone()).collect();
         for name in &names {
             self.remove(name);
         }
     }
 
-    fn remove(&mut self, name: &Name) {
+    fn remove(&mut self, name: &InstanceKey) {
         let Some(instance) = self.instances.remove(name) else { return };
         self.checks.remove(&(instance.check_ms, name.clone()));
-        self.beats.remove(&(instance.beat_ms, name.clone()));
-        if let Some((member, failing)) = instance.seen {
-            self.forget(member, failing);
+        self.heartbeats.remove(&(instance.heartbeat_ms, name.clone()));
+        if let Some((member, failing)) = instance.first_result {
+            self.remove_from_stats(member, failing);
         }
     }
 
-    fn forget(&mut self, member: u64, failing: bool) {
-        if let Some(stats) = self.views.get_mut(&member) {
+    fn remove_from_stats(&mut self, member: u64, failing: bool) {
+        if let Some(stats) = self.member_stats.get_mut(&member) {
             stats.instances -= 1;
             stats.failing -= usize::from(failing);
         }
@@ -202,8 +202,8 @@ impl Schedule {
 
     /// Returns when something is due next.
     pub fn next_ms(&self) -> Option<u64> {
-        let first = |queue: &BTreeSet<(u64, Name)>| queue.first().map(|(at_ms, _)| *at_ms);
-        first(&self.checks).into_iter().chain(first(&self.beats)).min()
+        let first = |queue: &BTreeSet<(u64, InstanceKey)>| queue.first().map(|(at_ms, _)| *at_ms);
+        first(&self.checks).into_iter().chain(first(&self.heartbeats)).min()
     }
 
     /// Returns up to `limit` checks that are due, each with the member that should run it.
@@ -218,23 +218,23 @@ impl Schedule {
             let mut check = Check {
                 incarnation: instance.incarnation,
                 target: instance.target.clone(),
-                began_ms: now_ms,
-                asked: Vec::new(),
-                opinions: 0,
+                started_ms: now_ms,
+                tried: Vec::new(),
+                result_count: 0,
                 best: None,
                 name,
             };
 
             match check.next_member(members) {
                 Some(member) => due.push((member, check)),
-                None => self.complete(&check, now_ms),
+                None => self.reschedule(&check, now_ms),
             }
         }
         due
     }
 
     /// Records a member's result, which is `None` if it did not respond.
-    pub fn hear(
+    pub fn record_result(
         &mut self,
         mut check: Check,
         response: Option<CheckResult>,
@@ -242,26 +242,26 @@ impl Schedule {
         now_ms: u64,
     ) -> Next {
         let Some(instance) = self.instances.get_mut(&check.name) else { return Next::Nothing };
-        let member = check.asked.last().copied().unwrap_or_default();
+        let member = check.tried.last().copied().unwrap_or_default();
         let passed = response.as_ref().is_some_and(|result| result.health() == Health::Passing);
 
         if let Some(result) = response {
             let was_healthy = matches!(instance.health, Health::Passing | Health::Warning);
             let failing = was_healthy && result.health() == Health::Critical;
             // Only the first result of a check counts toward a member's statistics.
-            if check.opinions == 0 {
-                let previous = instance.seen.replace((member, failing));
+            if check.result_count == 0 {
+                let previous = instance.first_result.replace((member, failing));
                 if let Some((member, failing)) = previous {
-                    self.forget(member, failing);
+                    self.remove_from_stats(member, failing);
                 }
-                let stats = self.views.entry(member).or_default();
+                let stats = self.member_stats.entry(member).or_default();
                 stats.instances += 1;
                 stats.failing += usize::from(failing);
-                stats.count(now_ms);
+                stats.update_suspicion(now_ms);
             }
 
-            check.opinions += 1;
-            let is_suspect = self.views.get(&member).is_some_and(|stats| stats.is_doubtful(now_ms));
+            check.result_count += 1;
+            let is_suspect = self.member_stats.get(&member).is_some_and(|stats| stats.is_suspect(now_ms));
             let is_better = check.best.as_ref().is_none_or(|(_, best)| rank(&result) > rank(best));
             if is_better && !(failing && is_suspect) {
                 check.best = Some((member, result));
@@ -269,21 +269,21 @@ impl Schedule {
         }
 
         if !passed
-            && check.opinions < OPINIONS
+            && check.result_count < CONFIRMATIONS
             && let Some(member) = check.next_member(members)
         {
-            return Next::Ask(member, check);
+            return Next::Recheck(member, check);
         }
 
-        self.complete(&check, now_ms);
+        self.reschedule(&check, now_ms);
         self.conclude(check, now_ms)
     }
 
     /// Schedules the next check of an instance.
-    fn complete(&mut self, check: &Check, now_ms: u64) {
+    fn reschedule(&mut self, check: &Check, now_ms: u64) {
         let Some(instance) = self.instances.get_mut(&check.name) else { return };
         self.checks.remove(&(instance.check_ms, check.name.clone()));
-        let next_ms = |policy| next_turn_ms(&check.name, policy, check.began_ms).max(now_ms);
+        let next_ms = |policy| next_check_ms(&check.name, policy, check.started_ms).max(now_ms);
         instance.check_ms = instance.target.check.as_ref().map_or(u64::MAX, next_ms);
         self.checks.insert((instance.check_ms, check.name.clone()));
     }
@@ -306,7 +306,7 @@ impl Schedule {
         let new_health = result.health();
         let is_unchanged = instance.health == new_health && instance.reported == Some(new_health);
         let interval_ms = instance.target.check.as_ref().map_or(0, interval_ms);
-        if is_unchanged && instance.beat_ms > instance.check_ms + interval_ms / 2 {
+        if is_unchanged && instance.heartbeat_ms > instance.check_ms + interval_ms / 2 {
             // The next check comes in time for the next heartbeat.
             return Next::Nothing;
         }
@@ -320,7 +320,7 @@ impl Schedule {
     /// Returns the latest results of these instances, or, if there are no ids, of the service's first
     /// ones. `unix_ms` is the wall clock time at `now_ms`.
     pub fn latest(&self, service: &str, ids: &[String], now_ms: u64, unix_ms: u64) -> Vec<LatestCheck> {
-        let to_proto = |((_, id), instance): (&Name, &RemoteInstance)| {
+        let to_proto = |((_, id), instance): (&InstanceKey, &RemoteInstance)| {
             let Latest { member, result, at_ms } = instance.latest.as_ref()?;
             Some(LatestCheck {
                 id: id.clone(),
@@ -334,14 +334,17 @@ impl Schedule {
         };
 
         if ids.is_empty() {
-            return self.of_service(service).take(LATEST_MAX).filter_map(to_proto).collect();
+            return self.instances_of(service).take(LATEST_MAX).filter_map(to_proto).collect();
         }
 
-        let names: BTreeSet<Name> = ids.iter().map(|id| (service.to_owned(), id.clone())).collect();
+        let names: BTreeSet<InstanceKey> = ids.iter().map(|id| (service.to_owned(), id.clone())).collect();
         names.iter().filter_map(|name| self.instances.get_key_value(name)).filter_map(to_proto).collect()
     }
 
-    fn of_service<'a>(&'a self, service: &'a str) -> impl Iterator<Item = (&'a Name, &'a RemoteInstance)> {
+    fn instances_of<'a>(
+        &'a self,
+        service: &'a str,
+    ) -> impl Iterator<Item = (&'a InstanceKey, &'a RemoteInstance)> {
         let first = (service.to_owned(), String::new());
         self.instances.range(first..).take_while(move |((name, _), _)| name == service)
     }
@@ -351,14 +354,14 @@ impl Schedule {
     pub fn take_heartbeats(&mut self, limit: usize, now_ms: u64) -> Vec<Heartbeat> {
         let mut due = Vec::new();
         while due.len() < limit
-            && let Some((at_ms, _)) = self.beats.first()
+            && let Some((at_ms, _)) = self.heartbeats.first()
             && *at_ms <= now_ms
-            && let Some((_, name)) = self.beats.pop_first()
+            && let Some((_, name)) = self.heartbeats.pop_first()
         {
             let Some(instance) = self.instances.get_mut(&name) else { continue };
             // Retry after a second, unless a response reschedules the heartbeat.
-            instance.beat_ms = now_ms + 1_000;
-            self.beats.insert((instance.beat_ms, name.clone()));
+            instance.heartbeat_ms = now_ms + 1_000;
+            self.heartbeats.insert((instance.heartbeat_ms, name.clone()));
 
             let incarnation = instance.incarnation;
             let (service, id) = name;
@@ -368,13 +371,13 @@ impl Schedule {
     }
 
     /// Schedules the next heartbeat from the registry's response.
-    pub fn heard(&mut self, heartbeat: Heartbeat, result: &HeartbeatResult, now_ms: u64) {
+    pub fn record_heartbeat(&mut self, heartbeat: Heartbeat, result: &HeartbeatResult, now_ms: u64) {
         let name = (heartbeat.service, heartbeat.id);
         let Some(instance) = self.instances.get_mut(&name) else { return };
         if result.outcome() == Outcome::Alive {
-            self.beats.remove(&(instance.beat_ms, name.clone()));
-            instance.beat_ms = now_ms + u64::try_from(result.ttl_s).unwrap_or_default() * 1_000 / 2;
-            self.beats.insert((instance.beat_ms, name));
+            self.heartbeats.remove(&(instance.heartbeat_ms, name.clone()));
+            instance.heartbeat_ms = now_ms + u64::try_from(result.ttl_s).unwrap_or_default() * 1_000 / 2;
+            self.heartbeats.insert((instance.heartbeat_ms, name));
         }
     }
 }
@@ -383,16 +386,16 @@ impl Check {
     /// Returns the next member to ask, or `None` if all were asked. Each instance has its own order of
     /// the members, which changes little when one comes or goes.
     fn next_member(&mut self, members: &[u64]) -> Option<u64> {
-        let untried = members.iter().filter(|member| !self.asked.contains(member));
+        let untried = members.iter().filter(|member| !self.tried.contains(member));
         let next = untried.max_by_key(|member| hash(&(*member, &self.name))).copied()?;
-        self.asked.push(next);
+        self.tried.push(next);
         Some(next)
     }
 }
 
 /// Returns the next check time of an instance. Its offset within the interval depends on
 /// its name, so that not all instances are checked together.
-fn next_turn_ms(name: &Name, check: &HealthCheck, after_ms: u64) -> u64 {
+fn next_check_ms(name: &InstanceKey, check: &HealthCheck, after_ms: u64) -> u64 {
     let interval_ms = interval_ms(check);
     let offset_ms = hash(name) % interval_ms;
     after_ms + interval_ms - (after_ms + interval_ms - offset_ms) % interval_ms

@@ -23,13 +23,13 @@ use crate::peers::Peers;
 /// Maximum number of targets per request.
 pub const TARGETS_MAX: usize = 1_000;
 /// Maximum number of checks at the same time. Each one has a connection.
-const AT_ONCE: usize = 256;
+const CONCURRENT_CHECKS_MAX: usize = 256;
 /// Maximum length of a reason in characters.
 const REASON_MAX: usize = 200;
 
 pub struct Checker {
     networks: CheckNetworks,
-    free: Semaphore,
+    semaphore: Semaphore,
     passed: Counter,
     failed: Counter,
     /// Checks that timed out waiting for a permit.
@@ -44,7 +44,7 @@ impl Checker {
         };
         Checker {
             networks,
-            free: Semaphore::new(AT_ONCE),
+            semaphore: Semaphore::new(CONCURRENT_CHECKS_MAX),
             passed: counter("passed"),
             failed: counter("failed"),
             skipped: counter("skipped"),
@@ -61,14 +61,14 @@ impl Checker {
     async fn check(&self, target: &CheckTarget) -> CheckResult {
         let limit_ms = target.check.as_ref().map_or(0, timeout_ms);
         let timeout = Duration::from_millis(limit_ms);
-        let Ok(_permit) = tokio::time::timeout(timeout, self.free.acquire()).await else {
+        let Ok(_permit) = tokio::time::timeout(timeout, self.semaphore.acquire()).await else {
             self.skipped.increment(1);
             return CheckResult::default();
         };
 
         let stopwatch = Stopwatch::start();
-        let result = tokio::time::timeout(timeout, self.ask(target)).await;
-        let latency_us = u32::try_from(stopwatch.read().as_micros()).unwrap_or(u32::MAX);
+        let result = tokio::time::timeout(timeout, self.probe(target)).await;
+        let latency_us = u32::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u32::MAX);
         let verdict = result.unwrap_or_else(|_| Verdict::critical(format!("no answer in {limit_ms} ms")));
 
         let counter = if verdict.health == Health::Passing { &self.passed } else { &self.failed };
@@ -78,7 +78,7 @@ impl Checker {
         CheckResult { health: verdict.health.into(), reason, latency_us }
     }
 
-    async fn ask(&self, target: &CheckTarget) -> Verdict {
+    async fn probe(&self, target: &CheckTarget) -> Verdict {
         let Some(kind) = target.check.as_ref().and_then(|check| check.question.as_ref()) else {
             return Verdict::critical("this member's version does not know the check");
         };
@@ -96,7 +96,7 @@ impl Checker {
                 let ip = first.ip();
                 Verdict::critical(format!("members do not connect to {ip}; see --check-networks"))
             }
-            Some(_) => tenure_health::ask(kind, &target.host, &allowed).await,
+            Some(_) => tenure_health::probe(kind, &target.host, &allowed).await,
             None => Verdict::critical("its host has no address"),
         }
     }
@@ -139,7 +139,7 @@ impl HealthChecks for Service {
         request: Request<InspectChecksRequest>,
     ) -> Result<Response<InspectChecksResponse>, Status> {
         self.peers.caller(request.metadata())?;
-        let checks = self.results.own(request.into_inner()).await;
+        let checks = self.results.latest_local(request.into_inner()).await;
         let checks = checks.map_err(|failure| Status::unavailable(failure.to_string()))?;
         Ok(Response::new(InspectChecksResponse { checks, ..InspectChecksResponse::default() }))
     }
@@ -165,7 +165,7 @@ mod tests {
         let networks = CheckNetworks::Listed(vec!["127.0.0.1/32".parse().unwrap()]);
         let checker = Checker::new(networks, &Registry::default());
 
-        let all_permits = checker.free.acquire_many(AT_ONCE as u32).await.unwrap();
+        let all_permits = checker.semaphore.acquire_many(CONCURRENT_CHECKS_MAX as u32).await.unwrap();
         let targets = [target];
         assert_eq!(checker.run(&targets).await, [CheckResult::default()]);
 

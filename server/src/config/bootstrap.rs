@@ -57,7 +57,7 @@ impl Config {
         };
 
         let bootstrap = match cluster {
-            None => Bootstrap::alone(&self.name, advertise_peer_urls, token),
+            None => Bootstrap::single_member(&self.name, advertise_peer_urls, token),
             Some(text) => Bootstrap::parse(text, names, &self.name, advertise_peer_urls, token),
         };
         bootstrap.map_err(Error::check)

@@ -10,8 +10,8 @@ use tracing::level_filters::LevelFilter;
 
 use super::bootstrap::InitialFlags;
 use super::flags::{
-    ClusteringFlags, Flags, HazardFlags, HistoryFlags, LimitFlags, MemberFlags, ObservationFlags,
-    SecurityFlags, TlsFlags,
+    ClusteringFlags, Flags, HistoryFlags, LimitFlags, MemberFlags, ObservabilityFlags, SecurityFlags,
+    TlsFlags, UnsafeFlags,
 };
 use super::urls::{ListenUrl, UrlList};
 use super::{
@@ -20,32 +20,32 @@ use super::{
 };
 use crate::logging::{self, Output};
 
-const ELECTION_TIMEOUT_MOST: Duration = Duration::from_millis(50_000);
+const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(50_000);
 const SNAPSHOT_COUNT_DEFAULT: u64 = 100_000;
 const WATCH_PROGRESS_DEFAULT: Duration = Duration::from_secs(600);
-const LOG_SEGMENT_BYTES_MOST: u64 = 1 << 30;
+const LOG_SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
 /// Returns the configuration that the flags describe, or all errors. Adds a warning for each
 /// setting that is allowed but questionable.
-pub(super) fn checked(flags: Flags, warnings: &mut Vec<String>) -> Result<Config, Vec<Error>> {
+pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<Config, Vec<Error>> {
     let Flags { member, clustering, limits, http, dns, history, observation: observability, .. } = flags;
-    let mut errors = Problems(Vec::new());
-    errors.unless(!member.name.is_empty(), "--name is empty; each member needs a unique name");
-    warn_of_what_waits(&limits, &flags.hazards, warnings);
+    let mut errors = ErrorCollector(Vec::new());
+    errors.require(!member.name.is_empty(), "--name is empty; each member needs a unique name");
+    warn_ineffective_flags(&limits, &flags.unsafe_flags, warnings);
 
     let metrics_urls = observability.listen_metrics_urls.as_ref();
-    let listen = errors.of(listen(&member, &clustering, metrics_urls, &flags.tls, warnings));
-    let advertise_client_urls = given_or(clustering.advertise_client_urls.clone(), default_url(2379));
+    let listen = errors.record(listen(&member, &clustering, metrics_urls, &flags.tls, warnings));
+    let advertise_client_urls = urls_or_default(clustering.advertise_client_urls.clone(), default_url(2379));
     let initial = initial(&clustering);
     let has_tls = listen.as_ref().is_none_or(|listen| listen.client_tls.is_some());
-    warn_of_useless_urls(&advertise_client_urls, &initial.advertise_peer_urls, has_tls, warnings);
+    warn_unreachable_urls(&advertise_client_urls, &initial.advertise_peer_urls, has_tls, warnings);
 
-    let request_limits = errors.of(request_limits(&limits));
-    let raft = errors.of(raft(&member, &clustering, limits.max_request_bytes));
-    let compaction = errors.of(compaction(&history));
-    let auth = errors.of(auth(&flags.security));
-    errors.of(logger(&observability));
-    let log = errors.of(log(&observability));
+    let request_limits = errors.record(request_limits(&limits));
+    let raft = errors.record(raft(&member, &clustering, limits.max_request_bytes));
+    let compaction = errors.record(compaction(&history));
+    let auth = errors.record(auth(&flags.security));
+    errors.record(check_logger(&observability));
+    let log = errors.record(log(&observability));
     let (Some(listen), Some(request_limits), Some(raft), Some(compaction), Some(auth), Some(log), []) =
         (listen, request_limits, raft, compaction, auth, log, errors.0.as_slice())
     else {
@@ -84,7 +84,7 @@ pub(super) fn checked(flags: Flags, warnings: &mut Vec<String>) -> Result<Config
             origins: http.cors,
             hosts: http.host_whitelist,
             console: http.console,
-            own_names: advertise_client_urls.iter().map(|url| url.host().to_lowercase()).collect(),
+            advertised_hosts: advertise_client_urls.iter().map(|url| url.host().to_lowercase()).collect(),
         },
         dns: Dns {
             listen: dns.listen_dns.map_or_else(Vec::new, |addresses| addresses.0),
@@ -94,28 +94,28 @@ pub(super) fn checked(flags: Flags, warnings: &mut Vec<String>) -> Result<Config
         check_networks: flags.checks.check_networks,
         advertise_client_urls,
         keepalive: keepalive(&limits),
-        force_new_cluster: flags.hazards.force_new_cluster,
+        force_new_cluster: flags.unsafe_flags.force_new_cluster,
         initial,
     })
 }
 
 /// Collects errors, so that the operator sees all of them at once.
-struct Problems(Vec<Error>);
+struct ErrorCollector(Vec<Error>);
 
-impl Problems {
-    fn unless(&mut self, condition: bool, message: &str) {
+impl ErrorCollector {
+    fn require(&mut self, condition: bool, message: &str) {
         if !condition {
             self.0.push(Error::check(message.to_owned()));
         }
     }
 
-    fn of<T>(&mut self, outcome: Result<T, Error>) -> Option<T> {
+    fn record<T>(&mut self, outcome: Result<T, Error>) -> Option<T> {
         outcome.map_err(|error| self.0.push(error)).ok()
     }
 }
 
 /// Warns about flags that are understood but have no effect yet.
-fn warn_of_what_waits(limits: &LimitFlags, unsafe_flags: &HazardFlags, warnings: &mut Vec<String>) {
+fn warn_ineffective_flags(limits: &LimitFlags, unsafe_flags: &UnsafeFlags, warnings: &mut Vec<String>) {
     let ineffective = [
         (
             limits.grpc_keepalive_min_time != Duration::from_secs(5),
@@ -148,7 +148,7 @@ fn listen(
         return Err(Error::check(text.to_owned()));
     }
 
-    let mut client = given_or(member.listen_client_urls.clone(), default_listener(2379));
+    let mut client = urls_or_default(member.listen_client_urls.clone(), default_listener(2379));
     if let Some(UrlList(more)) = &member.listen_client_http_urls {
         warnings.push("--listen-client-http-urls: all client addresses serve both gRPC and HTTP".to_owned());
         client.extend(more.iter().cloned());
@@ -156,22 +156,25 @@ fn listen(
         client.dedup();
     }
 
-    let peer = given_or(member.listen_peer_urls.clone(), default_listener(2380));
+    let peer = urls_or_default(member.listen_peer_urls.clone(), default_listener(2380));
     let metrics = metrics.map(|list| list.0.clone()).unwrap_or_default();
     let (client_tls, peer_tls) = super::tls::tls(tls, [&client, &metrics, &peer], warnings)?;
-    Ok(Listen { client, client_tls, peer, peer_tls, metrics, ports_shared: member.socket_reuse_port })
+    Ok(Listen { client, client_tls, peer, peer_tls, metrics, reuse_port: member.socket_reuse_port })
 }
 
 fn initial(clustering: &ClusteringFlags) -> InitialFlags {
     InitialFlags {
-        advertise_peer_urls: given_or(clustering.initial_advertise_peer_urls.clone(), default_url(2380)),
+        advertise_peer_urls: urls_or_default(
+            clustering.initial_advertise_peer_urls.clone(),
+            default_url(2380),
+        ),
         cluster: clustering.initial_cluster.clone(),
         state: clustering.initial_cluster_state,
         token: clustering.initial_cluster_token.clone(),
     }
 }
 
-fn warn_of_useless_urls(client: &[Url], peer: &[Url], has_tls: bool, warnings: &mut Vec<String>) {
+fn warn_unreachable_urls(client: &[Url], peer: &[Url], has_tls: bool, warnings: &mut Vec<String>) {
     for (flag, urls) in [("--advertise-client-urls", client), ("--initial-advertise-peer-urls", peer)] {
         if let Some(url) = urls.iter().find(|url| url.is_unspecified()) {
             warnings.push(format!(
@@ -192,11 +195,11 @@ fn raft(member: &MemberFlags, clustering: &ClusteringFlags, request_bytes_max: u
     check_raft_timing(member.heartbeat_interval, member.election_timeout).map_err(Error::check)?;
 
     // An oversized request limit is reported by `request_limits`.
-    let segment_bytes_min = 2 * request_bytes_max.min(Limits::REQUEST_BYTES_MOST / 2);
-    if !(segment_bytes_min..=LOG_SEGMENT_BYTES_MOST).contains(&member.log_segment_bytes) {
+    let segment_bytes_min = 2 * request_bytes_max.min(Limits::REQUEST_BYTES_LIMIT / 2);
+    if !(segment_bytes_min..=LOG_SEGMENT_BYTES_MAX).contains(&member.log_segment_bytes) {
         return Err(Error::check(format!(
             "--log-segment-bytes[{}] must be from {segment_bytes_min} (twice --max-request-bytes) to {}",
-            member.log_segment_bytes, LOG_SEGMENT_BYTES_MOST
+            member.log_segment_bytes, LOG_SEGMENT_BYTES_MAX
         )));
     }
 
@@ -231,26 +234,26 @@ fn check_raft_timing(heartbeat: Duration, election: Duration) -> Result<(), Stri
              --heartbeat-interval[{heartbeat_ms}ms]"
         ));
     }
-    if election > ELECTION_TIMEOUT_MOST {
+    if election > ELECTION_TIMEOUT_MAX {
         return Err(format!(
             "--election-timeout[{election_ms}ms] is too long, and should be set less than {}ms",
-            ELECTION_TIMEOUT_MOST.as_millis()
+            ELECTION_TIMEOUT_MAX.as_millis()
         ));
     }
     Ok(())
 }
 
 fn request_limits(flags: &LimitFlags) -> Result<Limits, Error> {
-    if !(1..=Limits::REQUEST_BYTES_MOST).contains(&flags.max_request_bytes) {
+    if !(1..=Limits::REQUEST_BYTES_LIMIT).contains(&flags.max_request_bytes) {
         return Err(Error::check(format!(
             "--max-request-bytes[{}] must be from 1 to {}",
             flags.max_request_bytes,
-            Limits::REQUEST_BYTES_MOST
+            Limits::REQUEST_BYTES_LIMIT
         )));
     }
 
     for (flag, bytes, max) in [
-        ("max-response-bytes", flags.max_response_bytes, Limits::RESPONSE_BYTES_MOST),
+        ("max-response-bytes", flags.max_response_bytes, Limits::RESPONSE_BYTES_LIMIT),
         ("response-budget-bytes", flags.response_budget_bytes, 1 << 40),
     ] {
         if let Some(bytes) = bytes.filter(|bytes| !(1 << 20..=max).contains(bytes)) {
@@ -329,7 +332,7 @@ fn auth(flags: &SecurityFlags) -> Result<Auth, Error> {
     let (kind, options) = flags.auth_token.split_once(',').unwrap_or((&flags.auth_token, ""));
     let tokens = match kind {
         "" => TokenKind::None,
-        "simple" => TokenKind::Own { lifetime },
+        "simple" => TokenKind::Simple { lifetime },
         "jwt" => {
             TokenKind::Jwt(jwt(options).map_err(|reason| Error::check(format!("--auth-token: {reason}")))?)
         }
@@ -377,7 +380,7 @@ fn jwt(options: &str) -> Result<JwtSettings, String> {
     Ok(jwt)
 }
 
-fn logger(flags: &ObservationFlags) -> Result<(), Error> {
+fn check_logger(flags: &ObservabilityFlags) -> Result<(), Error> {
     match flags.logger.as_str() {
         "zap" => Ok(()),
         "capnslog" => Err(Error::check("--logger=capnslog is removed in v3.5; omit --logger".to_owned())),
@@ -385,7 +388,7 @@ fn logger(flags: &ObservationFlags) -> Result<(), Error> {
     }
 }
 
-fn log(flags: &ObservationFlags) -> Result<logging::Settings, Error> {
+fn log(flags: &ObservabilityFlags) -> Result<logging::Settings, Error> {
     let level = match flags.log_level.to_ascii_lowercase().as_str() {
         "debug" => LevelFilter::DEBUG,
         "" | "info" => LevelFilter::INFO,
@@ -416,7 +419,7 @@ fn log(flags: &ObservationFlags) -> Result<logging::Settings, Error> {
     Ok(logging::Settings { level, format: flags.log_format, outputs })
 }
 
-fn given_or<U>(value: Option<UrlList<U>>, default: U) -> Vec<U> {
+fn urls_or_default<U>(value: Option<UrlList<U>>, default: U) -> Vec<U> {
     value.map_or_else(|| vec![default], |list| list.0)
 }
 

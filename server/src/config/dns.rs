@@ -20,15 +20,15 @@ pub struct Dns {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Names {
     /// All while authentication is disabled, and none otherwise.
-    WithoutLogins,
+    AllUnlessAuthEnabled,
     /// Those whose names start with one of these.
     StartingWith(Vec<String>),
 }
 
 impl Names {
-    pub fn show(&self, name: &str, auth_enabled: bool) -> bool {
+    pub fn exposes(&self, name: &str, auth_enabled: bool) -> bool {
         match self {
-            Names::WithoutLogins => !auth_enabled,
+            Names::AllUnlessAuthEnabled => !auth_enabled,
             Names::StartingWith(prefixes) => prefixes.iter().any(|prefix| name.starts_with(prefix)),
         }
     }
@@ -66,7 +66,7 @@ pub(super) fn domain(text: &str) -> Result<Domain, String> {
 
 pub(super) fn names(text: &str) -> Result<Names, String> {
     let prefixes: Vec<String> = items(text).map(|prefix| prefix.trim_end_matches('*').to_owned()).collect();
-    Ok(if prefixes.is_empty() { Names::WithoutLogins } else { Names::StartingWith(prefixes) })
+    Ok(if prefixes.is_empty() { Names::AllUnlessAuthEnabled } else { Names::StartingWith(prefixes) })
 }
 
 #[cfg(test)]
@@ -88,14 +88,14 @@ mod tests {
     #[test]
     fn authentication_hides_unlisted_names() {
         let all = names("").unwrap();
-        assert!(all.show("web", false) && !all.show("web", true));
+        assert!(all.exposes("web", false) && !all.exposes("web", true));
 
         let restricted = names("web, public/*").unwrap();
         assert!(
-            restricted.show("web-2", true)
-                && restricted.show("public/db", true)
-                && !restricted.show("billing", false)
+            restricted.exposes("web-2", true)
+                && restricted.exposes("public/db", true)
+                && !restricted.exposes("billing", false)
         );
-        assert!(names("*").unwrap().show("billing", true));
+        assert!(names("*").unwrap().exposes("billing", true));
     }
 }

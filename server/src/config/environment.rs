@@ -8,7 +8,7 @@ use tenure_recipes::guard;
 use tenure_recipes::key::Root;
 
 /// Variables that `tenure` sets for the commands that it runs, or reads itself.
-const OF_THE_COMMAND_LINE: [&str; 11] = [
+const CLIENT_VARIABLES: [&str; 11] = [
     "TENURE_CACERT",
     "TENURE_CERT",
     "TENURE_ENDPOINTS",
@@ -26,7 +26,7 @@ const OF_THE_COMMAND_LINE: [&str; 11] = [
 /// Removes the variables that are not settings. `TENURE_NAME` is removed with a warning if it is
 /// the name of the lock or election that the server was started under.
 pub(super) fn remove_foreign(variables: &mut Vec<(String, OsString)>, warnings: &mut Vec<String>) {
-    let grant_name = name_of_grant(variables);
+    let grant_name = inherited_grant_name(variables);
     variables.retain(|(variable, value)| {
         if variable == "TENURE_NAME" && grant_name.as_deref().is_some_and(|grant_name| value == grant_name) {
             warnings.push(format!(
@@ -35,13 +35,13 @@ pub(super) fn remove_foreign(variables: &mut Vec<(String, OsString)>, warnings: 
             ));
             return false;
         }
-        !OF_THE_COMMAND_LINE.contains(&variable.as_str())
+        !CLIENT_VARIABLES.contains(&variable.as_str())
     });
 }
 
 /// Returns the name of the lock or election that this process was started under, according to
 /// `TENURE_GUARD`.
-fn name_of_grant(variables: &[(String, OsString)]) -> Option<String> {
+fn inherited_grant_name(variables: &[(String, OsString)]) -> Option<String> {
     let (_, text) = variables.iter().find(|(variable, _)| variable == "TENURE_GUARD")?;
     let guards = guard::parse(text.to_str()?).ok()?;
     // The guard's key is `lock/NAME/holder/...` or `election/NAME/term/...`.

@@ -27,7 +27,7 @@ pub(super) struct Entry {
 
 /// An error in a file, with its line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Complaint {
+pub(super) struct ConfigError {
     pub line: usize,
     pub text: String,
 }
@@ -71,27 +71,27 @@ const SECTIONS: &[(&str, &str, &str)] = &[
 ];
 
 /// Parses the text of a file. `known` contains every flag that a file may set, with its kind.
-pub(super) fn read(text: &str, known: &BTreeMap<String, Kind>) -> (Vec<Entry>, Vec<Complaint>) {
-    let mut reader = Reading { known, entries: Vec::new(), complaints: Vec::new() };
-    match tree(text) {
+pub(super) fn read(text: &str, known: &BTreeMap<String, Kind>) -> (Vec<Entry>, Vec<ConfigError>) {
+    let mut reader = Reader { known, entries: Vec::new(), errors: Vec::new() };
+    match parse_document(text) {
         Ok(None) => {}
-        Ok(Some(Node { what: What::Mapping(pairs), .. })) => reader.top(pairs),
+        Ok(Some(Node { content: Content::Mapping(pairs), .. })) => reader.read_root(pairs),
         Ok(Some(Node { line, .. })) => {
             let text = format!(
                 "the file is not a mapping; expected one key: value pair per line{}",
-                odd_blank(text)
+                nbsp_hint(text)
             );
-            reader.complain(line, text);
+            reader.add_error(line, text);
         }
-        Err(Complaint { line, text: reason }) => reader.complain(line, reason + &odd_blank(text)),
+        Err(ConfigError { line, text: reason }) => reader.add_error(line, reason + &nbsp_hint(text)),
     }
 
-    (reader.entries, reader.complaints)
+    (reader.entries, reader.errors)
 }
 
 /// Returns a hint if the text has a non-breaking space, which is invisible and common in text
 /// copied from web pages.
-fn odd_blank(text: &str) -> String {
+fn nbsp_hint(text: &str) -> String {
     match text.lines().position(|line| line.contains('\u{a0}')) {
         Some(index) => {
             format!("; line {} has a non-breaking space: replace it with a regular space", index + 1)
@@ -100,65 +100,65 @@ fn odd_blank(text: &str) -> String {
     }
 }
 
-struct Reading<'a> {
+struct Reader<'a> {
     known: &'a BTreeMap<String, Kind>,
     entries: Vec<Entry>,
-    complaints: Vec<Complaint>,
+    errors: Vec<ConfigError>,
 }
 
-impl Reading<'_> {
-    fn top(&mut self, pairs: Vec<Pair>) {
-        for pair in self.without_repetition(pairs, "") {
+impl Reader<'_> {
+    fn read_root(&mut self, pairs: Vec<Pair>) {
+        for pair in self.deduplicate(pairs, "") {
             if SECTIONS.iter().any(|(section, ..)| *section == pair.key) {
-                self.section(pair);
+                self.read_section(pair);
             } else if self.known.contains_key(&pair.key) {
                 let flag = pair.key.clone();
-                self.setting(flag, pair.key, pair.value);
+                self.read_setting(flag, pair.key, pair.value);
             } else {
                 let sections = SECTIONS.iter().map(|(section, ..)| *section);
                 let candidates = self.known.keys().map(String::as_str).chain(sections);
                 let suggestion = nearest(&pair.key, candidates);
-                self.complain(pair.line, unknown(&pair.key, suggestion));
+                self.add_error(pair.line, unknown_key_message(&pair.key, suggestion));
             }
         }
     }
 
-    fn section(&mut self, section: Pair) {
-        let entries = match section.value.what {
-            What::Mapping(pairs) => pairs,
-            What::Scalar { text, plain } if plain && is_null(&text) => return,
-            What::Scalar { .. } | What::List(_) => {
+    fn read_section(&mut self, section: Pair) {
+        let entries = match section.value.content {
+            Content::Mapping(pairs) => pairs,
+            Content::Scalar { text, plain } if plain && is_null(&text) => return,
+            Content::Scalar { .. } | Content::List(_) => {
                 let text =
                     format!("{} is a section: expected indented key: value pairs below it", section.key);
-                return self.complain(section.line, text);
+                return self.add_error(section.line, text);
             }
         };
 
-        for pair in self.without_repetition(entries, &section.key) {
+        for pair in self.deduplicate(entries, &section.key) {
             let path = format!("{}.{}", section.key, pair.key);
             let section_keys = || SECTIONS.iter().filter(|(name, ..)| *name == section.key);
             match section_keys().find(|(_, key, _)| *key == pair.key) {
-                Some((_, _, flag)) => self.setting((*flag).to_owned(), path, pair.value),
-                None => self.complain(
+                Some((_, _, flag)) => self.read_setting((*flag).to_owned(), path, pair.value),
+                None => self.add_error(
                     pair.line,
-                    unknown(&path, nearest(&pair.key, section_keys().map(|(_, key, _)| *key))),
+                    unknown_key_message(&path, nearest(&pair.key, section_keys().map(|(_, key, _)| *key))),
                 ),
             }
         }
     }
 
-    fn setting(&mut self, flag: String, key: String, value: Node) {
+    fn read_setting(&mut self, flag: String, key: String, value: Node) {
         let kind = self.known.get(&flag).copied().unwrap_or(Kind::Value);
         let line = value.line;
-        match text_of(value.what, kind) {
+        match flag_value(value.content, kind) {
             Ok(Some(value)) => self.entries.push(Entry { flag, key, value, line }),
             // Like etcd, a key without a value leaves the default.
             Ok(None) => {}
-            Err(reason) => self.complain(line, format!("{key} {reason}")),
+            Err(reason) => self.add_error(line, format!("{key} {reason}")),
         }
     }
 
-    fn without_repetition(&mut self, pairs: Vec<Pair>, section: &str) -> Vec<Pair> {
+    fn deduplicate(&mut self, pairs: Vec<Pair>, section: &str) -> Vec<Pair> {
         let mut unique: Vec<Pair> = Vec::new();
         for pair in pairs {
             match unique.iter().find(|other| other.key == pair.key) {
@@ -166,7 +166,7 @@ impl Reading<'_> {
                 Some(first) => {
                     let dot = if section.is_empty() { "" } else { "." };
                     let text = format!("{section}{dot}{} is already set on line {}", pair.key, first.line);
-                    self.complain(pair.line, text);
+                    self.add_error(pair.line, text);
                 }
             }
         }
@@ -174,12 +174,12 @@ impl Reading<'_> {
         unique
     }
 
-    fn complain(&mut self, line: usize, text: String) {
-        self.complaints.push(Complaint { line, text });
+    fn add_error(&mut self, line: usize, text: String) {
+        self.errors.push(ConfigError { line, text });
     }
 }
 
-fn unknown(key: &str, nearest: Option<&str>) -> String {
+fn unknown_key_message(key: &str, nearest: Option<&str>) -> String {
     match nearest {
         Some(suggestion) => format!("unknown key {key}; did you mean {suggestion}?"),
         None => format!("unknown key {key}; keys are the names of flags"),
@@ -187,22 +187,22 @@ fn unknown(key: &str, nearest: Option<&str>) -> String {
 }
 
 /// Returns the value as a command line would have it, or `None` if there is no value.
-fn text_of(content: What, kind: Kind) -> Result<Option<String>, &'static str> {
+fn flag_value(content: Content, kind: Kind) -> Result<Option<String>, &'static str> {
     match content {
-        What::Mapping(_) => Err("must be a value, not a mapping"),
-        What::List(items) if kind == Kind::List => {
+        Content::Mapping(_) => Err("must be a value, not a mapping"),
+        Content::List(items) if kind == Kind::List => {
             let mut texts = Vec::new();
             for item in items {
-                match item.what {
-                    What::Scalar { text, .. } => texts.push(text),
-                    What::List(_) | What::Mapping(_) => return Err("must be a list of scalars"),
+                match item.content {
+                    Content::Scalar { text, .. } => texts.push(text),
+                    Content::List(_) | Content::Mapping(_) => return Err("must be a list of scalars"),
                 }
             }
             Ok(Some(texts.join(",")))
         }
-        What::List(_) => Err("must be a single value, not a list"),
-        What::Scalar { text, plain: true } if is_null(&text) => Ok(None),
-        What::Scalar { text, plain } => Ok(Some(match kind {
+        Content::List(_) => Err("must be a single value, not a list"),
+        Content::Scalar { text, plain: true } if is_null(&text) => Ok(None),
+        Content::Scalar { text, plain } => Ok(Some(match kind {
             // Like etcd's file, a bare number is in nanoseconds, Go's representation of a duration.
             Kind::Duration if plain => match tenure_units::whole_number(&text) {
                 Some(ns) if !ns.starts_with('-') => format!("{ns}ns"),
@@ -226,13 +226,14 @@ fn is_null(text: &str) -> bool {
 /// Returns the candidate with the smallest edit distance, unless that exceeds a third of the word's
 /// length.
 pub(super) fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let (distance, suggestion) = candidates.map(|candidate| (edits(word, candidate), candidate)).min()?;
+    let (distance, suggestion) =
+        candidates.map(|candidate| (edit_distance(word, candidate), candidate)).min()?;
     (distance <= word.len().max(3) / 3).then_some(suggestion)
 }
 
 /// Returns the edit distance: the number of letters to insert, delete or replace to turn one word
 /// into the other.
-fn edits(from: &str, to: &str) -> usize {
+fn edit_distance(from: &str, to: &str) -> usize {
     let mut row: Vec<usize> = (0..=to.len()).collect();
     for (i, left) in from.bytes().take(100).enumerate() {
         let mut diagonal = std::mem::replace(&mut row[0], i + 1);
@@ -248,11 +249,11 @@ fn edits(from: &str, to: &str) -> usize {
 #[derive(Debug)]
 struct Node {
     line: usize,
-    what: What,
+    content: Content,
 }
 
 #[derive(Debug)]
-enum What {
+enum Content {
     /// `plain` means without quotes, so that words such as `null` have their YAML meaning.
     Scalar {
         text: String,
@@ -270,7 +271,7 @@ struct Pair {
 }
 
 /// Parses the only document. Returns `None` if it is empty.
-fn tree(text: &str) -> Result<Option<Node>, Complaint> {
+fn parse_document(text: &str) -> Result<Option<Node>, ConfigError> {
     let mut events = Events(Parser::new_from_str(text));
     let mut root = None;
     loop {
@@ -279,44 +280,47 @@ fn tree(text: &str) -> Result<Option<Node>, Complaint> {
             Event::StreamEnd => break,
             Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing => {}
             _ if root.is_some() => {
-                return Err(Complaint { line, text: "multiple YAML documents are not supported".to_owned() });
+                return Err(ConfigError {
+                    line,
+                    text: "multiple YAML documents are not supported".to_owned(),
+                });
             }
             start_event => root = Some(events.node(start_event, line, 1)?),
         }
     }
 
-    Ok(root.filter(|node| !matches!(&node.what, What::Scalar { text, plain: true } if is_null(text))))
+    Ok(root.filter(|node| !matches!(&node.content, Content::Scalar { text, plain: true } if is_null(text))))
 }
 
 struct Events<'a>(Parser<'a, StrInput<'a>>);
 
 impl<'a> Events<'a> {
-    fn next(&mut self) -> Result<(Event<'a>, usize), Complaint> {
+    fn next(&mut self) -> Result<(Event<'a>, usize), ConfigError> {
         match self.0.next_event() {
             Some(Ok((event, Span { start, .. }))) => Ok((event, start.line())),
             Some(Err(error)) => {
                 let text = format!("invalid YAML: {}", error.info());
-                Err(Complaint { line: error.marker().line(), text })
+                Err(ConfigError { line: error.marker().line(), text })
             }
             None => Ok((Event::StreamEnd, 0)),
         }
     }
 
-    fn node(&mut self, start_event: Event<'a>, line: usize, depth: usize) -> Result<Node, Complaint> {
-        let reject = |text: &str| Err(Complaint { line, text: text.to_owned() });
+    fn node(&mut self, start_event: Event<'a>, line: usize, depth: usize) -> Result<Node, ConfigError> {
+        let reject = |text: &str| Err(ConfigError { line, text: text.to_owned() });
         if depth > DEPTH_MAX {
             return reject("the value is nested too deeply");
         }
 
         let content = match start_event {
             Event::Scalar(text, style, ..) => {
-                What::Scalar { text: text.into_owned(), plain: style == ScalarStyle::Plain }
+                Content::Scalar { text: text.into_owned(), plain: style == ScalarStyle::Plain }
             }
             Event::SequenceStart(..) => {
                 let mut items = Vec::new();
                 loop {
                     match self.next()? {
-                        (Event::SequenceEnd, _) => break What::List(items),
+                        (Event::SequenceEnd, _) => break Content::List(items),
                         (item, line) => items.push(self.node(item, line, depth + 1)?),
                     }
                 }
@@ -325,14 +329,14 @@ impl<'a> Events<'a> {
                 let mut pairs = Vec::new();
                 loop {
                     match self.next()? {
-                        (Event::MappingEnd, _) => break What::Mapping(pairs),
+                        (Event::MappingEnd, _) => break Content::Mapping(pairs),
                         (Event::Scalar(key, ..), line) => {
                             let (value, value_line) = self.next()?;
                             let value = self.node(value, value_line, depth + 1)?;
                             pairs.push(Pair { key: key.into_owned(), line, value });
                         }
                         (_, line) => {
-                            return Err(Complaint { line, text: "a key must be a scalar".to_owned() });
+                            return Err(ConfigError { line, text: "a key must be a scalar".to_owned() });
                         }
                     }
                 }
@@ -340,7 +344,7 @@ impl<'a> Events<'a> {
             Event::Alias(_) => return reject("aliases (*) are not supported; repeat the value"),
             _ => return reject("unexpected end of document; expected a value"),
         };
-        Ok(Node { line, what: content })
+        Ok(Node { line, content })
     }
 }
 
@@ -379,7 +383,7 @@ mod tests {
         entries
     }
 
-    fn complaint(text: &str) -> (usize, String) {
+    fn single_error(text: &str) -> (usize, String) {
         let (_, mut errors) = read_with(text);
         assert_eq!(errors.len(), 1, "{errors:?}");
         errors.remove(0)
@@ -454,15 +458,15 @@ mod tests {
         ];
 
         for (text, line, expected) in cases {
-            assert_eq!(complaint(text), (line, expected.to_owned()), "{text}");
+            assert_eq!(single_error(text), (line, expected.to_owned()), "{text}");
         }
 
-        let (_, text) = complaint("pre-vote: true\nname:\u{a0}a\n");
+        let (_, text) = single_error("pre-vote: true\nname:\u{a0}a\n");
         assert!(
             text.ends_with("; line 2 has a non-breaking space: replace it with a regular space"),
             "{text}"
         );
-        let (line, text) = complaint("name: a\n  data-dir: 'x");
+        let (line, text) = single_error("name: a\n  data-dir: 'x");
         assert!(line >= 2 && text.starts_with("invalid YAML: "), "{line} {text}");
     }
 

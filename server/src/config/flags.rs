@@ -69,9 +69,9 @@ pub(super) struct Flags {
     #[command(flatten)]
     pub security: SecurityFlags,
     #[command(flatten)]
-    pub observation: ObservationFlags,
+    pub observability: ObservabilityFlags,
     #[command(flatten)]
-    pub hazards: HazardFlags,
+    pub unsafe_flags: UnsafeFlags,
 }
 
 #[derive(Debug, clap::Args)]
@@ -377,7 +377,7 @@ pub(super) struct SecurityFlags {
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Logging and monitoring")]
-pub(super) struct ObservationFlags {
+pub(super) struct ObservabilityFlags {
     /// Additional URLs that serve only the metrics and health endpoints.
     #[arg(long, value_name = "URLS", value_parser = listen_client_list)]
     pub listen_metrics_urls: Option<UrlList<ListenUrl>>,
@@ -406,7 +406,7 @@ pub(super) struct ObservationFlags {
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Unsafe (these can break consensus guarantees)")]
-pub(super) struct HazardFlags {
+pub(super) struct UnsafeFlags {
     /// Force a single-member cluster from this member's data after a permanent loss of quorum.
     /// Takes effect once; to repeat it, first start without the flag.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
@@ -417,15 +417,15 @@ pub(super) struct HazardFlags {
 }
 
 /// A value that clap refused, and the reason.
-pub(super) struct Refused {
+pub(super) struct InvalidValue {
     /// The flag's name without dashes.
     pub name: String,
-    pub why: String,
+    pub reason: String,
 }
 
 impl Flags {
     /// Parses flags that `go_syntax::split` has split into names and values.
-    pub fn read<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Flags, Refused> {
+    pub fn read<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Flags, InvalidValue> {
         Flags::try_parse_from(pairs.map(|(name, value)| format!("--{name}={value}")))
             .map_err(|error| explain(&error))
     }
@@ -487,7 +487,7 @@ fn text(text: &str) -> Result<String, std::convert::Infallible> {
     Ok(text.to_owned())
 }
 
-fn explain(error: &clap::Error) -> Refused {
+fn explain(error: &clap::Error) -> InvalidValue {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.as_str(),
         _ => "",
@@ -508,5 +508,5 @@ fn explain(error: &clap::Error) -> Refused {
     };
 
     let reason = choices.or_else(cause).unwrap_or_else(|| error.kind().to_string());
-    Refused { name: flag.trim_start_matches('-').to_owned(), why: reason.replace('\n', " ") }
+    InvalidValue { name: flag.trim_start_matches('-').to_owned(), reason: reason.replace('\n', " ") }
 }

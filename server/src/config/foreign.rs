@@ -7,7 +7,7 @@ use super::go_syntax::Kind;
 
 /// Handling of a foreign flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Treatment {
+pub(super) enum Handling {
     /// The flag is ignored with a warning that ends with this text.
     Ignored(&'static str),
     /// The server does not start, for this reason.
@@ -18,26 +18,26 @@ pub(super) enum Treatment {
     FeatureGates,
 }
 
+use Handling::{FeatureGates, Ignored, Refused, Renamed};
 use Kind::{Boolean, Duration, List, Number, Value};
-use Treatment::{FeatureGates, Ignored, Refused, Renamed};
 
-const OWN_CALLS: Treatment =
+const NO_GATEWAY_CLIENT: Handling =
     Ignored("the gateway does not connect to the client port, so it needs no certificate");
-const NO_DISCOVERY: Treatment = Refused("discovery is not available; list the members in --initial-cluster");
-const ONLY_WITH_DISCOVERY: Treatment = Ignored("discovery is not supported");
-const NO_BBOLT: Treatment = Ignored("the storage engine is not bbolt and has no such setting");
-const NO_V2: Treatment = Ignored("the v2 API is not supported");
-const NO_PROXY: Treatment = Refused("the v2 proxy is not supported; connect clients directly to the members");
-const ONLY_WITH_PROXY: Treatment = Ignored("the v2 proxy is not supported");
-const NO_TRACING: Treatment = Ignored("distributed tracing is not supported");
-const NO_CORRUPTION_CHECK: Treatment =
+const NO_DISCOVERY: Handling = Refused("discovery is not available; list the members in --initial-cluster");
+const ONLY_WITH_DISCOVERY: Handling = Ignored("discovery is not supported");
+const NO_BBOLT: Handling = Ignored("the storage engine is not bbolt and has no such setting");
+const NO_V2: Handling = Ignored("the v2 API is not supported");
+const NO_PROXY: Handling = Refused("the v2 proxy is not supported; connect clients directly to the members");
+const ONLY_WITH_PROXY: Handling = Ignored("the v2 proxy is not supported");
+const NO_TRACING: Handling = Ignored("distributed tracing is not supported");
+const NO_CORRUPTION_CHECK: Handling =
     Ignored("corruption checks run only at the interval of --corrupt-check-time");
-const CHECKPOINTS: Treatment = Ignored("remaining lease TTLs are always replicated");
-const LONG_GONE: Treatment = Ignored("etcd itself ignores it");
-const OLD_FILES: Treatment = Ignored("obsolete files are removed automatically");
+const CHECKPOINTS: Handling = Ignored("remaining lease TTLs are always replicated");
+const OBSOLETE: Handling = Ignored("etcd itself ignores it");
+const OLD_FILES: Handling = Ignored("obsolete files are removed automatically");
 
 /// Flag, kind of its value, and handling.
-const FOREIGN: &[(&str, Kind, Treatment)] = &[
+const FOREIGN: &[(&str, Kind, Handling)] = &[
     // Current etcd flags: member.
     ("max-wals", Value, OLD_FILES),
     ("backend-bbolt-freelist-type", Value, NO_BBOLT),
@@ -75,8 +75,8 @@ const FOREIGN: &[(&str, Kind, Treatment)] = &[
     ("discovery-proxy", Value, ONLY_WITH_DISCOVERY),
     // Security.
     ("ca-file", Value, Renamed("trusted-ca-file")),
-    ("client-cert-file", Value, OWN_CALLS),
-    ("client-key-file", Value, OWN_CALLS),
+    ("client-cert-file", Value, NO_GATEWAY_CLIENT),
+    ("client-key-file", Value, NO_GATEWAY_CLIENT),
     ("peer-ca-file", Value, Renamed("peer-trusted-ca-file")),
     // Monitoring, logging, tracing.
     ("enable-pprof", Boolean, Ignored("there is no pprof endpoint")),
@@ -139,19 +139,19 @@ const FOREIGN: &[(&str, Kind, Treatment)] = &[
     ("proxy-write-timeout", Value, ONLY_WITH_PROXY),
     ("proxy-read-timeout", Value, ONLY_WITH_PROXY),
     // Names from before etcd 3, all of which etcd reads as booleans.
-    ("cluster-active-size", Boolean, LONG_GONE),
-    ("cluster-remove-delay", Boolean, LONG_GONE),
-    ("cluster-sync-interval", Boolean, LONG_GONE),
-    ("config", Boolean, LONG_GONE),
-    ("force", Boolean, LONG_GONE),
-    ("max-result-buffer", Boolean, LONG_GONE),
-    ("max-retry-attempts", Boolean, LONG_GONE),
-    ("peer-heartbeat-interval", Boolean, LONG_GONE),
-    ("peer-election-timeout", Boolean, LONG_GONE),
-    ("retry-interval", Boolean, LONG_GONE),
-    ("snapshot", Boolean, LONG_GONE),
-    ("v", Boolean, LONG_GONE),
-    ("vv", Boolean, LONG_GONE),
+    ("cluster-active-size", Boolean, OBSOLETE),
+    ("cluster-remove-delay", Boolean, OBSOLETE),
+    ("cluster-sync-interval", Boolean, OBSOLETE),
+    ("config", Boolean, OBSOLETE),
+    ("force", Boolean, OBSOLETE),
+    ("max-result-buffer", Boolean, OBSOLETE),
+    ("max-retry-attempts", Boolean, OBSOLETE),
+    ("peer-heartbeat-interval", Boolean, OBSOLETE),
+    ("peer-election-timeout", Boolean, OBSOLETE),
+    ("retry-interval", Boolean, OBSOLETE),
+    ("snapshot", Boolean, OBSOLETE),
+    ("v", Boolean, OBSOLETE),
+    ("vv", Boolean, OBSOLETE),
 ];
 
 /// Booleans that are true by default in etcd, so that `false` is the value that requests something.
@@ -183,7 +183,7 @@ pub(super) fn names() -> impl Iterator<Item = (&'static str, Kind)> {
 
 /// Returns the handling of a flag, or `None` if it is not foreign or requests nothing with this
 /// `value`.
-pub(super) fn treatment(name: &str, value: &str) -> Option<Treatment> {
+pub(super) fn handling(name: &str, value: &str) -> Option<Handling> {
     let (_, kind, action) = FOREIGN.iter().find(|(foreign, ..)| *foreign == name)?;
     let has_effect = match kind {
         Boolean => tenure_units::boolean(value) != Ok(ON_BY_DEFAULT.contains(&name)),

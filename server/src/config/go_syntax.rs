@@ -21,20 +21,20 @@ pub(super) enum Kind {
 
 /// Error for a command line that cannot be parsed.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Mistake {
+pub(super) enum SyntaxError {
     UnknownFlag(String),
-    NeedsValue(String),
+    MissingValue(String),
     BadSyntax(String),
     /// A word that is not a flag. The second field is the boolean flag directly before it, whose
     /// value it may be.
-    Stray(String, Option<String>),
+    UnexpectedArgument(String, Option<String>),
 }
 
 /// Splits arguments (without the program's name) into flags and their values, in order.
 pub(super) fn split(
     arguments: &[String],
     kind_of: impl Fn(&str) -> Option<Kind>,
-) -> Result<Vec<Pair>, Mistake> {
+) -> Result<Vec<Pair>, SyntaxError> {
     let mut pairs: Vec<Pair> = Vec::new();
     let mut bare_boolean = None;
     let mut rest = arguments.iter();
@@ -42,30 +42,30 @@ pub(super) fn split(
     while let Some(argument) = rest.next() {
         let word = match argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) {
             Some("") if argument == "--" => break,
-            None | Some("") => return Err(Mistake::Stray(argument.clone(), bare_boolean)),
+            None | Some("") => return Err(SyntaxError::UnexpectedArgument(argument.clone(), bare_boolean)),
             Some(word) => word,
         };
         if word.starts_with(['-', '=']) {
-            return Err(Mistake::BadSyntax(argument.clone()));
+            return Err(SyntaxError::BadSyntax(argument.clone()));
         }
 
         let (name, inline_value) = match word.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (word, None),
         };
-        let kind = kind_of(name).ok_or_else(|| Mistake::UnknownFlag(name.to_owned()))?;
+        let kind = kind_of(name).ok_or_else(|| SyntaxError::UnknownFlag(name.to_owned()))?;
         bare_boolean = (kind == Kind::Boolean && inline_value.is_none()).then(|| name.to_owned());
 
         let value = match (inline_value, kind) {
             (Some(value), _) => value,
             (None, Kind::Boolean) => "true".to_owned(),
-            (None, _) => rest.next().ok_or_else(|| Mistake::NeedsValue(name.to_owned()))?.clone(),
+            (None, _) => rest.next().ok_or_else(|| SyntaxError::MissingValue(name.to_owned()))?.clone(),
         };
         pairs.push((name.to_owned(), value));
     }
 
     match rest.next() {
-        Some(stray) => Err(Mistake::Stray(stray.clone(), None)),
+        Some(stray) => Err(SyntaxError::UnexpectedArgument(stray.clone(), None)),
         None => Ok(pairs),
     }
 }
@@ -76,7 +76,7 @@ mod tests {
 
     use super::*;
 
-    fn read(line: &str) -> Result<Vec<Pair>, Mistake> {
+    fn read(line: &str) -> Result<Vec<Pair>, SyntaxError> {
         let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         split(&arguments, |name| match name {
             "name" | "quota" => Some(Kind::Value),
@@ -106,19 +106,22 @@ mod tests {
     fn boolean_flags_do_not_consume_the_next_argument() {
         assert_eq!(read("--pre-vote").unwrap(), [pair("pre-vote", "true")]);
         assert_eq!(read("--pre-vote=false").unwrap(), [pair("pre-vote", "false")]);
-        let stray = Mistake::Stray("false".to_owned(), Some("pre-vote".to_owned()));
+        let stray = SyntaxError::UnexpectedArgument("false".to_owned(), Some("pre-vote".to_owned()));
         assert_eq!(read("--pre-vote false").unwrap_err(), stray);
     }
 
     #[test]
     fn syntax_errors_are_distinguished() {
-        assert_eq!(read("--nonsense").unwrap_err(), Mistake::UnknownFlag("nonsense".to_owned()));
-        assert_eq!(read("--nonsense=1").unwrap_err(), Mistake::UnknownFlag("nonsense".to_owned()));
-        assert_eq!(read("--name").unwrap_err(), Mistake::NeedsValue("name".to_owned()));
-        assert_eq!(read("---name x").unwrap_err(), Mistake::BadSyntax("---name".to_owned()));
-        assert_eq!(read("--=x").unwrap_err(), Mistake::BadSyntax("--=x".to_owned()));
-        assert_eq!(read("gateway").unwrap_err(), Mistake::Stray("gateway".to_owned(), None));
-        assert_eq!(read("-").unwrap_err(), Mistake::Stray("-".to_owned(), None));
-        assert_eq!(read("--pre-vote -- x").unwrap_err(), Mistake::Stray("x".to_owned(), None));
+        assert_eq!(read("--nonsense").unwrap_err(), SyntaxError::UnknownFlag("nonsense".to_owned()));
+        assert_eq!(read("--nonsense=1").unwrap_err(), SyntaxError::UnknownFlag("nonsense".to_owned()));
+        assert_eq!(read("--name").unwrap_err(), SyntaxError::MissingValue("name".to_owned()));
+        assert_eq!(read("---name x").unwrap_err(), SyntaxError::BadSyntax("---name".to_owned()));
+        assert_eq!(read("--=x").unwrap_err(), SyntaxError::BadSyntax("--=x".to_owned()));
+        assert_eq!(read("gateway").unwrap_err(), SyntaxError::UnexpectedArgument("gateway".to_owned(), None));
+        assert_eq!(read("-").unwrap_err(), SyntaxError::UnexpectedArgument("-".to_owned(), None));
+        assert_eq!(
+            read("--pre-vote -- x").unwrap_err(),
+            SyntaxError::UnexpectedArgument("x".to_owned(), None)
+        );
     }
 }

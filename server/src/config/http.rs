@@ -16,7 +16,7 @@ pub struct Http {
     pub origins: Origins,
     pub hosts: Hosts,
     /// Hosts of `--advertise-client-urls`, in lower case.
-    pub own_names: Vec<String>,
+    pub advertised_hosts: Vec<String>,
 }
 
 impl Http {
@@ -27,8 +27,8 @@ impl Http {
         let origin = origin.to_ascii_lowercase();
         match &self.origins {
             Origins::All => true,
-            Origins::These(listed) if listed.contains(&origin) => true,
-            Origins::These(_) | Origins::Own => {
+            Origins::Listed(listed) if listed.contains(&origin) => true,
+            Origins::Listed(_) | Origins::SameOrigin => {
                 let same_origin = origin
                     .split_once("://")
                     .is_some_and(|(_, origin_host)| origin_host.eq_ignore_ascii_case(host));
@@ -42,8 +42,11 @@ impl Http {
     /// page (DNS rebinding).
     pub fn is_known(&self, host: &str) -> bool {
         let host = without_port(host).to_ascii_lowercase();
-        let is_listed = matches!(&self.hosts, Hosts::These(names) if names.contains(&host));
-        host == "localhost" || host.parse::<IpAddr>().is_ok() || self.own_names.contains(&host) || is_listed
+        let is_listed = matches!(&self.hosts, Hosts::Listed(names) if names.contains(&host));
+        host == "localhost"
+            || host.parse::<IpAddr>().is_ok()
+            || self.advertised_hosts.contains(&host)
+            || is_listed
     }
 }
 
@@ -62,10 +65,10 @@ pub enum Console {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origins {
     /// Only pages that this member itself has served.
-    Own,
+    SameOrigin,
     All,
     /// A list of `scheme://host[:port]` in lower case.
-    These(Vec<String>),
+    Listed(Vec<String>),
 }
 
 /// Host names that requests may be addressed to.
@@ -73,7 +76,7 @@ pub enum Origins {
 pub enum Hosts {
     Any,
     /// Names without ports in lower case, and IPv6 addresses without brackets.
-    These(Vec<String>),
+    Listed(Vec<String>),
 }
 
 impl Hosts {
@@ -81,7 +84,7 @@ impl Hosts {
     pub fn allow(&self, authority: &str) -> bool {
         match self {
             Hosts::Any => true,
-            Hosts::These(names) => names.contains(&without_port(authority).to_ascii_lowercase()),
+            Hosts::Listed(names) => names.contains(&without_port(authority).to_ascii_lowercase()),
         }
     }
 }
@@ -108,7 +111,7 @@ pub(super) fn origins(text: &str) -> Result<Origins, String> {
         }
         origins.push(origin.to_ascii_lowercase());
     }
-    Ok(if origins.is_empty() { Origins::Own } else { Origins::These(origins) })
+    Ok(if origins.is_empty() { Origins::SameOrigin } else { Origins::Listed(origins) })
 }
 
 pub(super) fn hosts(text: &str) -> Result<Hosts, String> {
@@ -125,7 +128,7 @@ pub(super) fn hosts(text: &str) -> Result<Hosts, String> {
         }
     }
 
-    Ok(if hosts.is_empty() { Hosts::Any } else { Hosts::These(hosts) })
+    Ok(if hosts.is_empty() { Hosts::Any } else { Hosts::Listed(hosts) })
 }
 
 /// Splits a list at its commas.
@@ -144,11 +147,11 @@ mod tests {
         for all in ["*", "http://a:1,*"] {
             assert_eq!(origins(all).unwrap(), Origins::All, "{all}");
         }
-        assert_eq!(origins("").unwrap(), Origins::Own);
+        assert_eq!(origins("").unwrap(), Origins::SameOrigin);
 
         let listed = origins("https://App.example.com, http://localhost:3000").unwrap();
         let expected = ["https://app.example.com", "http://localhost:3000"].map(str::to_owned).to_vec();
-        assert_eq!(listed, Origins::These(expected));
+        assert_eq!(listed, Origins::Listed(expected));
 
         for invalid in ["example.com", "ftp://a", "http://a/path", "http://"] {
             assert!(origins(invalid).is_err(), "{invalid}");
@@ -162,7 +165,7 @@ mod tests {
             console: None,
             origins: origins(cors).unwrap(),
             hosts: hosts(names).unwrap(),
-            own_names: vec!["node-1.example.com".to_owned()],
+            advertised_hosts: vec!["node-1.example.com".to_owned()],
         };
 
         let default = http("", "*");

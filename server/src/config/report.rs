@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::sources::Given;
+use super::sources::RawSetting;
 use super::{Config, Error, flags};
 
 /// The result of `tenured config check`.
@@ -14,13 +14,13 @@ pub struct Report {
     /// if there are errors.
     pub settings: String,
     /// Lines for standard error: `warning: ...`, `error: ...`.
-    pub remarks: Vec<String>,
+    pub diagnostics: Vec<String>,
     pub exit_code: u8,
 }
 
 impl Report {
     pub(super) fn new(
-        provided: &BTreeMap<String, Given>,
+        provided: &BTreeMap<String, RawSetting>,
         result: Result<&Config, &[Error]>,
         warnings: &[String],
     ) -> Report {
@@ -29,7 +29,7 @@ impl Report {
 
         let (settings, exit_code) = match result {
             Ok(config) => match config.initial_members() {
-                Ok(_) => (written(config, provided), 0),
+                Ok(_) => (render_settings(config, provided), 0),
                 Err(error) => {
                     diagnostics
                         .push(format!("error: the first start of this member would fail: {}", error.message));
@@ -41,18 +41,19 @@ impl Report {
                 (String::new(), errors.first().map_or(1, Error::exit_code))
             }
         };
-        Report { settings, remarks: diagnostics, exit_code }
+        Report { settings, diagnostics, exit_code }
     }
 }
 
-fn written(config: &Config, provided: &BTreeMap<String, Given>) -> String {
+fn render_settings(config: &Config, provided: &BTreeMap<String, RawSetting>) -> String {
     let mut text = String::new();
     for (flag, default) in flags::defaults().into_iter().filter(|(flag, _)| flag != "config-file") {
         let raw = provided.get(&flag);
-        let value = settled(config, &flag).unwrap_or_else(|| raw.map_or(default, |raw| raw.value.clone()));
+        let value =
+            effective_value(config, &flag).unwrap_or_else(|| raw.map_or(default, |raw| raw.value.clone()));
         let origin = match raw {
-            Some(Given { place: Some(location), .. }) => location,
-            Some(Given { origin, .. }) => origin,
+            Some(RawSetting { location: Some(location), .. }) => location,
+            Some(RawSetting { origin, .. }) => origin,
             None => "default",
         };
 
@@ -63,7 +64,7 @@ fn written(config: &Config, provided: &BTreeMap<String, Given>) -> String {
 }
 
 /// Returns the value in use if it can differ from the given one, or depends on other settings.
-fn settled(config: &Config, flag: &str) -> Option<String> {
+fn effective_value(config: &Config, flag: &str) -> Option<String> {
     fn list<T: ToString>(items: &[T]) -> String {
         items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
     }

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
-use super::foreign::{self, Treatment};
-use super::go_syntax::{self, Kind, Mistake, Pair};
-use super::{Error, Files, encoding, environment, file, flags, wrapping};
+use super::foreign::{self, Handling};
+use super::go_syntax::{self, Kind, Pair, SyntaxError};
+use super::{Error, Files, encoding, environment, file, flags, normalize};
 
-const OWN_PREFIX: &str = "TENURE_";
+const TENURE_PREFIX: &str = "TENURE_";
 const ETCD_PREFIX: &str = "ETCD_";
 
 /// The flag that names the configuration file. It cannot be set in the file, and is not ignored
@@ -20,29 +20,31 @@ const CONFIG_FILE: &str = "config-file";
 
 /// Flags that request a text instead of starting the server, wherever they stand on the command
 /// line.
-const QUESTIONS: [&str; 4] = ["help", "h", "version", "manual"];
+const INFO_FLAGS: [&str; 4] = ["help", "h", "version", "manual"];
 
 /// A setting as it was given.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Given {
+pub(super) struct RawSetting {
     pub value: String,
     /// Name under which it was given: `--name`, `TENURE_NAME`, `ETCD_NAME`, or `name` in a file.
     pub origin: String,
     /// File and line, if it comes from a file.
-    pub place: Option<String>,
+    pub location: Option<String>,
 }
 
-impl Given {
+impl RawSetting {
     /// Prefixes a message with the file and line, as compilers do.
-    pub fn placed(&self, text: String) -> String {
-        match &self.place {
+    pub fn with_location(&self, text: String) -> String {
+        match &self.location {
             Some(location) => format!("{location}: {text}"),
             None => text,
         }
     }
 
     pub fn invalid(&self, reason: &str) -> Error {
-        Error::usage(self.placed(format!("invalid value {:?} for {}: {reason}", self.value, self.origin)))
+        Error::usage(
+            self.with_location(format!("invalid value {:?} for {}: {reason}", self.value, self.origin)),
+        )
     }
 }
 
@@ -50,14 +52,14 @@ impl Given {
 #[derive(Debug, Default)]
 pub(super) struct Sources {
     /// Settings by flag name without dashes.
-    pub settings: BTreeMap<String, Given>,
+    pub settings: BTreeMap<String, RawSetting>,
     pub warnings: Vec<String>,
     pub errors: Vec<Error>,
 }
 
 /// Action that a command line requests.
 #[derive(Debug)]
-pub(super) enum Asked {
+pub(super) enum Action {
     Help,
     Version,
     Manual,
@@ -71,49 +73,50 @@ pub(super) fn gather(
     arguments: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     files: Files<'_>,
-) -> Result<Asked, Error> {
+) -> Result<Action, Error> {
     let known = known_flags();
     let arguments = utf8_arguments(arguments)?;
-    let check = Check::asked(&arguments)?;
-    let flags = &arguments[check.as_ref().map_or(0, |check| check.words)..];
+    let check = Check::parse(&arguments)?;
+    let flags = &arguments[check.as_ref().map_or(0, |check| check.argument_count)..];
     let pairs = go_syntax::split(flags, |name| known.get(name).copied()).map_err(explain)?;
 
     let is_set =
         |names: &[&str]| pairs.iter().any(|(name, value)| names.contains(&name.as_str()) && value == "true");
     if is_set(&["help", "h"]) {
-        return Ok(Asked::Help);
+        return Ok(Action::Help);
     }
     if is_set(&["version"]) {
-        return Ok(Asked::Version);
+        return Ok(Action::Version);
     }
     if is_set(&["manual"]) {
-        return Ok(Asked::Manual);
+        return Ok(Action::Manual);
     }
 
     let mut variables = sorted_variables(environment);
     let mut sources = Sources::default();
     environment::remove_foreign(&mut variables, &mut sources.warnings);
-    match check.as_ref().and_then(|check| check.file.clone()).or_else(|| named_file(&pairs, &variables)) {
-        Some(path) => sources.read_file(&known, &path, files, ignored_beside(&known, &pairs, &variables)),
+    match check.as_ref().and_then(|check| check.file.clone()).or_else(|| config_file_path(&pairs, &variables))
+    {
+        Some(path) => sources.read_file(&known, &path, files, overridden_by_file(&known, &pairs, &variables)),
         None => {
             for (name, value) in pairs {
                 // If a flag is repeated, the last value counts, as in Go.
                 let origin = format!("--{name}");
-                sources.settings.insert(name, Given { value, origin, place: None });
+                sources.settings.insert(name, RawSetting { value, origin, location: None });
             }
             sources.add_environment(&known, variables);
         }
     }
 
     sources.settings.remove(CONFIG_FILE);
-    sources.unwrap(&known);
-    sources.settle_foreign();
-    Ok(if check.is_some() { Asked::Check(sources) } else { Asked::Run(sources) })
+    sources.normalize_values(&known);
+    sources.handle_foreign_flags();
+    Ok(if check.is_some() { Action::Check(sources) } else { Action::Run(sources) })
 }
 
 /// Returns whether JSON log lines are requested. This also works if the command line or the
 /// environment cannot be parsed.
-pub(super) fn json_asked(arguments: &[OsString], environment: &[(OsString, OsString)]) -> bool {
+pub(super) fn requests_json(arguments: &[OsString], environment: &[(OsString, OsString)]) -> bool {
     let flag = |text: &OsString| text.to_str().map(|text| text.trim_start_matches('-').to_owned());
     let by_flag = arguments.iter().any(|argument| flag(argument).as_deref() == Some("log-format=json"))
         || arguments
@@ -128,17 +131,17 @@ pub(super) fn json_asked(arguments: &[OsString], environment: &[(OsString, OsStr
 /// The subcommand `tenured config check [FILE]`.
 struct Check {
     /// Number of arguments that belong to the subcommand.
-    words: usize,
+    argument_count: usize,
     file: Option<String>,
 }
 
 impl Check {
-    fn asked(arguments: &[String]) -> Result<Option<Check>, Error> {
+    fn parse(arguments: &[String]) -> Result<Option<Check>, Error> {
         match arguments.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
             ["config", "check", file, ..] if !file.starts_with('-') => {
-                Ok(Some(Check { words: 3, file: Some((*file).to_owned()) }))
+                Ok(Some(Check { argument_count: 3, file: Some((*file).to_owned()) }))
             }
-            ["config", "check", ..] => Ok(Some(Check { words: 2, file: None })),
+            ["config", "check", ..] => Ok(Some(Check { argument_count: 2, file: None })),
             ["config", ..] => Err(Error::usage("usage: tenured config check [FILE] [flags]".to_owned())),
             _ => Ok(None),
         }
@@ -160,7 +163,7 @@ impl Sources {
             ));
         }
 
-        let text = match text_of(path, files) {
+        let text = match read_text(path, files) {
             Ok(text) => text,
             Err(reason) => {
                 let text =
@@ -170,7 +173,7 @@ impl Sources {
         };
 
         let mut settable = known.clone();
-        settable.retain(|name, _| name != CONFIG_FILE && !QUESTIONS.contains(&name.as_str()));
+        settable.retain(|name, _| name != CONFIG_FILE && !INFO_FLAGS.contains(&name.as_str()));
         let (entries, errors) = file::read(&text, &settable);
         if entries.is_empty() && errors.is_empty() {
             self.warnings.push(format!(
@@ -178,7 +181,7 @@ impl Sources {
                  the right file and complete"
             ));
         }
-        for file::Complaint { line, text } in errors {
+        for file::ConfigError { line, text } in errors {
             self.errors.push(Error::usage(format!("{path}:{line}: {text}")));
         }
 
@@ -187,7 +190,7 @@ impl Sources {
             // a file name.
             if !value.is_empty() {
                 let location = Some(format!("{path}:{line}"));
-                self.settings.insert(flag, Given { value, origin: key, place: location });
+                self.settings.insert(flag, RawSetting { value, origin: key, location });
             }
         }
         self.warn_of_missing_advertised_address(path);
@@ -204,15 +207,16 @@ impl Sources {
                 "{path} sets listen-client-urls without advertise-client-urls; advertising {DEFAULT}"
             ));
             let origin = "advertise-client-urls".to_owned();
-            self.settings.insert(origin.clone(), Given { value: DEFAULT.to_owned(), origin, place: None });
+            self.settings
+                .insert(origin.clone(), RawSetting { value: DEFAULT.to_owned(), origin, location: None });
         }
     }
 
     fn add_environment(&mut self, known: &BTreeMap<String, Kind>, variables: Vec<(String, OsString)>) {
         let mut unknown = Vec::new();
         for (variable, value) in variables {
-            let Some(name) = setting_of(&variable) else { continue };
-            if !known.contains_key(&name) || QUESTIONS.contains(&name.as_str()) {
+            let Some(name) = setting_name(&variable) else { continue };
+            if !known.contains_key(&name) || INFO_FLAGS.contains(&name.as_str()) {
                 unknown.push(variable);
                 continue;
             }
@@ -232,7 +236,7 @@ impl Sources {
     fn add_variable(&mut self, name: String, variable: String, value: String) {
         match self.settings.get(&name) {
             None => {
-                self.settings.insert(name, Given { value, origin: variable, place: None });
+                self.settings.insert(name, RawSetting { value, origin: variable, location: None });
             }
             Some(flag) if flag.origin.starts_with('-') && variable.starts_with(ETCD_PREFIX) => {
                 self.errors.push(Error::check(format!(
@@ -248,20 +252,21 @@ impl Sources {
     }
 
     /// Removes quotes, whitespace and the like that files and programs have left around the values.
-    fn unwrap(&mut self, known: &BTreeMap<String, Kind>) {
+    fn normalize_values(&mut self, known: &BTreeMap<String, Kind>) {
         let Sources { settings, warnings, errors } = self;
         // A value of only quotes or whitespace counts as not set.
-        settings.retain(|_, setting| setting.value.is_empty() || !wrapping::bare(&setting.value).is_empty());
+        settings
+            .retain(|_, setting| setting.value.is_empty() || !normalize::unquote(&setting.value).is_empty());
 
         for (flag, setting) in settings {
             match known.get(flag) {
                 // The values of foreign flags are not used, so they cause no errors here.
                 Some(_) if foreign::names().any(|(name, _)| name == flag) => {
-                    setting.value = wrapping::bare(&setting.value).to_owned();
+                    setting.value = normalize::unquote(&setting.value).to_owned();
                 }
                 kind => {
                     let kind = kind.copied().unwrap_or(Kind::Value);
-                    errors.extend(wrapping::taken_off(flag, kind, setting, warnings).err());
+                    errors.extend(normalize::normalize_value(flag, kind, setting, warnings).err());
                 }
             }
         }
@@ -269,23 +274,24 @@ impl Sources {
 
     /// Removes the flags that Tenure does not have, with the warning or error that each requires.
     /// Old names are replaced by the current ones.
-    fn settle_foreign(&mut self) {
+    fn handle_foreign_flags(&mut self) {
         let foreign: Vec<&str> =
             foreign::names().map(|(name, _)| name).filter(|name| self.settings.contains_key(*name)).collect();
         for name in foreign {
             let Some(setting) = self.settings.remove(name) else { continue };
-            let Given { value, origin, .. } = &setting;
-            match foreign::treatment(name, value) {
+            let RawSetting { value, origin, .. } = &setting;
+            match foreign::handling(name, value) {
                 None => {}
-                Some(Treatment::Ignored(note)) => {
-                    self.warnings.push(setting.placed(format!("{origin} is accepted but not used: {note}")));
+                Some(Handling::Ignored(note)) => {
+                    self.warnings
+                        .push(setting.with_location(format!("{origin} is accepted but not used: {note}")));
                 }
-                Some(Treatment::Refused(reason)) => {
-                    let text = setting.placed(format!("cannot honour {origin}={value:?}: {reason}"));
+                Some(Handling::Refused(reason)) => {
+                    let text = setting.with_location(format!("cannot honour {origin}={value:?}: {reason}"));
                     self.errors.push(Error::check(text));
                 }
-                Some(Treatment::Renamed(new)) => self.rename(new, setting),
-                Some(Treatment::FeatureGates) => match foreign::feature_gates(value) {
+                Some(Handling::Renamed(new)) => self.rename(new, setting),
+                Some(Handling::FeatureGates) => match foreign::feature_gates(value) {
                     Ok(notes) => self.warnings.extend(notes),
                     Err(reason) => self.errors.push(setting.invalid(&reason)),
                 },
@@ -293,40 +299,40 @@ impl Sources {
         }
     }
 
-    fn rename(&mut self, new: &str, setting: Given) {
+    fn rename(&mut self, new: &str, setting: RawSetting) {
         if let Some(newer) = self.settings.get(new) {
             let text = format!("{} is not used: {} takes precedence", setting.origin, newer.origin);
-            self.warnings.push(setting.placed(text));
+            self.warnings.push(setting.with_location(text));
         } else {
-            let dashes = if setting.place.is_some() { "" } else { "--" };
+            let dashes = if setting.location.is_some() { "" } else { "--" };
             self.warnings
-                .push(setting.placed(format!("{} is the old name of {dashes}{new}", setting.origin)));
+                .push(setting.with_location(format!("{} is the old name of {dashes}{new}", setting.origin)));
             self.settings.insert(new.to_owned(), setting);
         }
     }
 }
 
 /// Returns the configuration file that the command line names, or else the environment.
-fn named_file(pairs: &[Pair], variables: &[(String, OsString)]) -> Option<String> {
+fn config_file_path(pairs: &[Pair], variables: &[(String, OsString)]) -> Option<String> {
     let flag = pairs.iter().rev().find(|(name, _)| name == CONFIG_FILE).map(|(_, value)| value.clone());
     let from_variable = |(variable, value): &(String, OsString)| {
-        (setting_of(variable)? == CONFIG_FILE).then(|| value.to_string_lossy().into_owned())
+        (setting_name(variable)? == CONFIG_FILE).then(|| value.to_string_lossy().into_owned())
     };
 
-    let non_empty = |path: String| Some(wrapping::bare(&path).to_owned()).filter(|path| !path.is_empty());
+    let non_empty = |path: String| Some(normalize::unquote(&path).to_owned()).filter(|path| !path.is_empty());
     flag.and_then(non_empty).or_else(|| variables.iter().filter_map(from_variable).find_map(non_empty))
 }
 
 /// Returns the names of the settings that are ignored because a configuration file is used.
-fn ignored_beside(
+fn overridden_by_file(
     known: &BTreeMap<String, Kind>,
     pairs: &[Pair],
     variables: &[(String, OsString)],
 ) -> Vec<String> {
-    let is_setting = |name: &str| name != CONFIG_FILE && !QUESTIONS.contains(&name);
+    let is_setting = |name: &str| name != CONFIG_FILE && !INFO_FLAGS.contains(&name);
     let flags = pairs.iter().filter(|(name, _)| is_setting(name)).map(|(name, _)| format!("--{name}"));
     let is_relevant = |(variable, value): &&(String, OsString)| {
-        let name = setting_of(variable);
+        let name = setting_name(variable);
         !value.is_empty() && name.is_some_and(|name| is_setting(&name) && known.contains_key(&name))
     };
     let variables = variables.iter().filter(is_relevant).map(|(variable, _)| variable.clone());
@@ -336,7 +342,7 @@ fn ignored_beside(
     names
 }
 
-fn text_of(path: &str, files: Files<'_>) -> Result<String, String> {
+fn read_text(path: &str, files: Files<'_>) -> Result<String, String> {
     let bytes = files(Path::new(path)).map_err(|error| error.to_string())?;
     if bytes.len() > file::BYTES_MAX {
         return Err(format!(
@@ -351,7 +357,7 @@ fn text_of(path: &str, files: Files<'_>) -> Result<String, String> {
 fn known_flags() -> BTreeMap<String, Kind> {
     let native = flags::names().into_iter();
     let foreign = foreign::names().map(|(name, kind)| (name.to_owned(), kind));
-    let informational = QUESTIONS.map(|name| (name.to_owned(), Kind::Boolean));
+    let informational = INFO_FLAGS.map(|name| (name.to_owned(), Kind::Boolean));
     native.chain(foreign).chain(informational).collect()
 }
 
@@ -367,29 +373,29 @@ fn utf8_arguments(arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<S
 fn sorted_variables(environment: impl IntoIterator<Item = (OsString, OsString)>) -> Vec<(String, OsString)> {
     let named = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value));
     let mut variables: Vec<_> = environment.into_iter().filter_map(named).collect();
-    variables.sort_by_key(|(name, _)| (!name.starts_with(OWN_PREFIX), name.clone()));
+    variables.sort_by_key(|(name, _)| (!name.starts_with(TENURE_PREFIX), name.clone()));
     variables
 }
 
 /// Returns the setting that a variable names, for example `data-dir` for `ETCD_DATA_DIR`.
-fn setting_of(variable: &str) -> Option<String> {
-    let rest = variable.strip_prefix(OWN_PREFIX).or_else(|| variable.strip_prefix(ETCD_PREFIX))?;
+fn setting_name(variable: &str) -> Option<String> {
+    let rest = variable.strip_prefix(TENURE_PREFIX).or_else(|| variable.strip_prefix(ETCD_PREFIX))?;
     let upper = !rest.bytes().any(|byte| byte.is_ascii_lowercase() || byte == b'-');
     Some(if upper { rest.to_ascii_lowercase().replace('_', "-") } else { rest.to_owned() })
 }
 
-fn explain(error: Mistake) -> Error {
+fn explain(error: SyntaxError) -> Error {
     Error::usage(match error {
-        Mistake::UnknownFlag(name) => match flags::similar_to(&name) {
+        SyntaxError::UnknownFlag(name) => match flags::similar_to(&name) {
             Some(similar) => format!("flag provided but not defined: --{name}; did you mean {similar}?"),
             None => format!("flag provided but not defined: --{name}"),
         },
-        Mistake::NeedsValue(name) => format!("flag needs an argument: --{name}"),
-        Mistake::BadSyntax(argument) => format!("bad flag syntax: {argument:?}"),
-        Mistake::Stray(word, Some(boolean)) => {
+        SyntaxError::MissingValue(name) => format!("flag needs an argument: --{name}"),
+        SyntaxError::BadSyntax(argument) => format!("bad flag syntax: {argument:?}"),
+        SyntaxError::UnexpectedArgument(word, Some(boolean)) => {
             format!("{word:?} is not a valid flag; to set a boolean, use --{boolean}={word}")
         }
-        Mistake::Stray(word, None) => {
+        SyntaxError::UnexpectedArgument(word, None) => {
             format!("{word:?} is not a valid flag; the only subcommand is 'tenured config check'")
         }
     })

@@ -15,7 +15,7 @@ pub struct Tls {
     pub prefix: &'static str,
     pub identity: Identity,
     /// Pair that this member presents when it calls others, if it is not that of `identity`.
-    pub caller: Option<KeyPair>,
+    pub client_key_pair: Option<KeyPair>,
     pub trust: Trust,
     /// Revoked certificates.
     pub crl_file: Option<PathBuf>,
@@ -26,7 +26,7 @@ pub struct Tls {
     /// Require that a caller's address is one of those in its certificate.
     pub checks_addresses: bool,
     /// The common name of a caller's certificate is its user.
-    pub names_users: bool,
+    pub common_name_is_user: bool,
     pub protocol: Protocol,
 }
 
@@ -55,7 +55,7 @@ pub enum Trust {
     /// One signed by a CA in the system trust store.
     System,
     /// One signed by a CA in this file.
-    Authorities(PathBuf),
+    CaFile(PathBuf),
 }
 
 /// Versions and ciphers.
@@ -77,10 +77,10 @@ const SUITES: &[&str] = &[
     "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
 ];
 /// Suites of TLS 1.3, which are always available and cannot be chosen.
-const SUITES_OF_13: &[&str] =
+const TLS13_SUITES: &[&str] =
     &["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
 /// Parts of the names of suites that etcd has and that are no longer safe.
-const UNSAFE: &[&str] = &["_CBC_", "_RC4_", "TLS_RSA_WITH_"];
+const INSECURE_SUITE_PATTERNS: &[&str] = &["_CBC_", "_RC4_", "TLS_RSA_WITH_"];
 
 /// Returns the settings of the client port and of the peer port. `urls` are those to listen on for
 /// clients, metrics and peers.
@@ -112,19 +112,19 @@ fn clients(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) ->
         ("client-crl-file", file(&flags.client_crl_file).is_some()),
         ("client-cert-allowed-hostname", !flags.client_cert_allowed_hostname.is_empty()),
     ];
-    warn_of_unused("", identity.as_ref(), &trust, &checks, warnings);
+    warn_unused_checks("", identity.as_ref(), &trust, &checks, warnings);
 
     let Some(identity) = identity else { return Ok(None) };
     Ok(Some(Tls {
         prefix: "",
         identity,
-        caller: None,
+        client_key_pair: None,
         trust,
         crl_file: file(&flags.client_crl_file),
         allowed_hostnames: list(&flags.client_cert_allowed_hostname),
         allowed_names: Vec::new(),
         checks_addresses: false,
-        names_users: flags.client_cert_auth,
+        common_name_is_user: flags.client_cert_auth,
         protocol: protocol.clone(),
     }))
 }
@@ -149,7 +149,7 @@ fn peers(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> R
         ("peer-cert-allowed-cn", !flags.peer_cert_allowed_cn.is_empty()),
         ("peer-cert-allowed-hostname", !flags.peer_cert_allowed_hostname.is_empty()),
     ];
-    warn_of_unused("peer-", identity.as_ref().filter(|_| is_checked), &trust, &checks, warnings);
+    warn_unused_checks("peer-", identity.as_ref().filter(|_| is_checked), &trust, &checks, warnings);
 
     let Some(identity) = identity else { return Ok(None) };
     let allowed_hostnames = list(&flags.peer_cert_allowed_hostname);
@@ -164,12 +164,12 @@ fn peers(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> R
     Ok(Some(Tls {
         prefix: "peer-",
         identity,
-        caller,
+        client_key_pair: caller,
         trust,
         crl_file: file(&flags.peer_crl_file),
         allowed_hostnames,
         allowed_names,
-        names_users: false,
+        common_name_is_user: false,
         checks_addresses: !flags.peer_skip_client_san_verification,
         protocol: protocol.clone(),
     }))
@@ -177,7 +177,7 @@ fn peers(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> R
 
 /// Warns about client certificate checks that cannot take effect: a port without a certificate
 /// has no TLS, and one without a CA requests no client certificates.
-fn warn_of_unused(
+fn warn_unused_checks(
     prefix: &str,
     identity: Option<&Identity>,
     trust: &Trust,
@@ -241,7 +241,7 @@ fn pair(prefix: &str, certificate: &Option<String>, key: &Option<String>) -> Res
 
 fn trust(ca_file: &Option<String>, required: bool) -> Trust {
     match file(ca_file) {
-        Some(ca_file) => Trust::Authorities(ca_file),
+        Some(ca_file) => Trust::CaFile(ca_file),
         None if required => Trust::System,
         None => Trust::Anyone,
     }
@@ -278,9 +278,9 @@ fn protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protocol, Er
         let full = if name.ends_with("_CHACHA20_POLY1305") { format!("{name}_SHA256") } else { name.clone() };
         if let Some(known) = SUITES.iter().find(|known| **known == full) {
             cipher_suites.push(*known);
-        } else if UNSAFE.iter().any(|part| name.starts_with("TLS_") && name.contains(part)) {
+        } else if INSECURE_SUITE_PATTERNS.iter().any(|part| name.starts_with("TLS_") && name.contains(part)) {
             warnings.push(format!("--cipher-suites: ignoring the insecure suite {name}"));
-        } else if !SUITES_OF_13.contains(&name.as_str()) {
+        } else if !TLS13_SUITES.contains(&name.as_str()) {
             return Err(Error::check(format!(
                 "unexpected TLS cipher suite {name:?}; supported suites: {}",
                 SUITES.join(", ")
@@ -288,7 +288,7 @@ fn protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protocol, Er
         }
     }
 
-    let only_tls13 = requested.iter().all(|name| SUITES_OF_13.contains(&name.as_str()));
+    let only_tls13 = requested.iter().all(|name| TLS13_SUITES.contains(&name.as_str()));
     if cipher_suites.is_empty() && !only_tls13 {
         return Err(Error::check(format!(
             "--cipher-suites contains no secure suite; supported suites: {}",

@@ -88,9 +88,9 @@ impl Jwt {
             ));
         };
 
-        let private = private_key.as_deref().map(|path| signing_key(path, scheme)).transpose()?;
+        let private = private_key.as_deref().map(|path| read_signing_key(path, scheme)).transpose()?;
         let public = match (public_key, &private) {
-            (Some(path), _) => public_part(path)?,
+            (Some(path), _) => read_public_key(path)?,
             (None, Some(key)) => {
                 let public = key.public_key().ok_or("this key type also requires pub-key=FILE")?;
                 key_bits(&public)?
@@ -114,7 +114,7 @@ impl Jwt {
     }
 
     /// Returns the content of a valid token and its expiry time in Unix seconds.
-    pub fn read(&self, text: &[u8], unix_s: u64) -> Option<(Token, u64)> {
+    pub fn verify(&self, text: &[u8], unix_s: u64) -> Option<(Token, u64)> {
         let text = std::str::from_utf8(text).ok()?;
         let (signed, signature) = text.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
@@ -123,7 +123,9 @@ impl Jwt {
         };
 
         let algorithm_matches = decode(header)?.get("alg")?.as_str() == Some(self.algorithm);
-        if !algorithm_matches || !self.verifies(signed.as_bytes(), &URL_SAFE_NO_PAD.decode(signature).ok()?) {
+        if !algorithm_matches
+            || !self.is_valid_signature(signed.as_bytes(), &URL_SAFE_NO_PAD.decode(signature).ok()?)
+        {
             return None;
         }
 
@@ -143,15 +145,15 @@ impl Jwt {
                 let (key, scheme) = private.as_ref()?;
                 let signature = key.choose_scheme(&[*scheme])?.sign(text).ok()?;
                 match scheme {
-                    SignatureScheme::ECDSA_NISTP256_SHA256 => fixed_length(&signature, 32),
-                    SignatureScheme::ECDSA_NISTP384_SHA384 => fixed_length(&signature, 48),
+                    SignatureScheme::ECDSA_NISTP256_SHA256 => der_to_fixed(&signature, 32),
+                    SignatureScheme::ECDSA_NISTP384_SHA384 => der_to_fixed(&signature, 48),
                     _ => Some(signature),
                 }
             }
         }
     }
 
-    fn verifies(&self, text: &[u8], signature: &[u8]) -> bool {
+    fn is_valid_signature(&self, text: &[u8], signature: &[u8]) -> bool {
         match &self.keys {
             Keys::Shared(key) => hmac::verify(key, text, signature).is_ok(),
             Keys::Pair { public, verification, .. } => {
@@ -164,7 +166,7 @@ impl Jwt {
 
 /// Converts an ECDSA signature from ASN.1, a sequence of two integers, to the two numbers with
 /// `length` bytes each.
-fn fixed_length(signature: &[u8], length: usize) -> Option<Vec<u8>> {
+fn der_to_fixed(signature: &[u8], length: usize) -> Option<Vec<u8>> {
     // The sequence has a short length, as it has at most 2 * (48 + 3) bytes.
     let mut rest = signature.get(2..)?;
     let mut fixed = Vec::with_capacity(2 * length);
@@ -184,7 +186,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
-fn signing_key(path: &Path, scheme: SignatureScheme) -> Result<Arc<dyn SigningKey>, String> {
+fn read_signing_key(path: &Path, scheme: SignatureScheme) -> Result<Arc<dyn SigningKey>, String> {
     let invalid = |cause: String| {
         format!("{} is not a valid private key for this sign-method: {cause}", path.display())
     };
@@ -199,7 +201,7 @@ fn signing_key(path: &Path, scheme: SignatureScheme) -> Result<Arc<dyn SigningKe
 }
 
 /// Reads a public key, which may also be given as a certificate.
-fn public_part(path: &Path) -> Result<Vec<u8>, String> {
+fn read_public_key(path: &Path) -> Result<Vec<u8>, String> {
     let pem = read_file(path)?;
     if let Ok(key) = SubjectPublicKeyInfoDer::from_pem_slice(&pem) {
         return key_bits(&key);
@@ -255,8 +257,8 @@ mod tests {
             // ECDSA signatures are random and vary in length.
             for _ in 0..50 {
                 let text = signer.issue(&token(), 1_000).unwrap();
-                assert_eq!(verifier.read(text.as_bytes(), 1_059), Some((token(), 1_060)), "{method}");
-                assert_eq!(verifier.read(text.as_bytes(), 1_060), None, "the token has expired");
+                assert_eq!(verifier.verify(text.as_bytes(), 1_059), Some((token(), 1_060)), "{method}");
+                assert_eq!(verifier.verify(text.as_bytes(), 1_060), None, "the token has expired");
             }
             assert!(verifier.issue(&token(), 1_000).is_err(), "there is no key to sign with");
         }
@@ -270,14 +272,18 @@ mod tests {
         let jwt = jwt("HS256", Some(&key), None).unwrap();
 
         let text = jwt.issue(&token(), 1_000).unwrap();
-        assert_eq!(jwt.read(text.as_bytes(), 1_000), Some((token(), 1_060)));
+        assert_eq!(jwt.verify(text.as_bytes(), 1_000), Some((token(), 1_060)));
 
         let header = URL_SAFE_NO_PAD.encode(r#"{"alg":"none","typ":"JWT"}"#);
         let claims = text.split('.').nth(1).unwrap();
-        assert_eq!(jwt.read(format!("{header}.{claims}.").as_bytes(), 1_000), None, "the token is unsigned");
+        assert_eq!(
+            jwt.verify(format!("{header}.{claims}.").as_bytes(), 1_000),
+            None,
+            "the token is unsigned"
+        );
 
         for invalid in ["", ".", "..", "a.b.c", &text[..text.len() - 2]] {
-            assert_eq!(jwt.read(invalid.as_bytes(), 1_000), None, "{invalid}");
+            assert_eq!(jwt.verify(invalid.as_bytes(), 1_000), None, "{invalid}");
         }
     }
 

@@ -12,7 +12,7 @@ use ring::hmac;
 use tokio::sync::OnceCell;
 
 use crate::background::Background;
-use crate::ids::Dice;
+use crate::ids::Rng;
 
 /// Maximum length of a password in bytes. bcrypt ignores the rest of a longer one.
 const PASSWORD_BYTES_MAX: usize = 72;
@@ -21,11 +21,11 @@ const WAITING_MAX: usize = 4_000;
 /// Number of pairs that are remembered as matching.
 const MATCHES_MAX: u64 = 10_000;
 /// Time for which wrong passwords of a user count, and how many cause no delay.
-const FAILURES_FOR: Duration = Duration::from_secs(60);
-const FAILURES_FREE: u32 = 5;
+const FAILURE_WINDOW: Duration = Duration::from_secs(60);
+const FAILURES_BEFORE_DELAY: u32 = 5;
 /// First delay after repeated wrong passwords. It doubles with each further one, up to
 /// [`DELAY_MAX`].
-const DELAY: Duration = Duration::from_millis(50);
+const INITIAL_DELAY: Duration = Duration::from_millis(50);
 const DELAY_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,14 +46,14 @@ pub struct Passwords {
 
 impl Passwords {
     /// `cost` is the base-2 logarithm of bcrypt's rounds.
-    pub fn new(cost: u32, rng: &mut Dice) -> Passwords {
+    pub fn new(cost: u32, rng: &mut Rng) -> Passwords {
         Passwords {
             cost,
             threads: OnceCell::new(),
             waiting: AtomicUsize::new(0),
             digest_key: hmac::Key::new(hmac::HMAC_SHA256, &rng.bytes::<32>()),
             matches: Cache::new(MATCHES_MAX),
-            failures: Cache::builder().max_capacity(MATCHES_MAX).time_to_live(FAILURES_FOR).build(),
+            failures: Cache::builder().max_capacity(MATCHES_MAX).time_to_live(FAILURE_WINDOW).build(),
         }
     }
 
@@ -64,8 +64,8 @@ impl Passwords {
         }
 
         let cost = self.cost;
-        let salt = Dice::from_system().bytes();
-        let hashed = self.on_thread(move || bcrypt::hash_with_salt(password, cost, salt)).await?;
+        let salt = Rng::from_system().bytes();
+        let hashed = self.run_in_background(move || bcrypt::hash_with_salt(password, cost, salt)).await?;
         // The cost was checked with the flags.
         hashed.map(|parts| parts.to_string().into()).map_err(|_| PasswordError::Busy)
     }
@@ -85,8 +85,8 @@ impl Passwords {
         }
 
         let failures = self.failures.get(user).unwrap_or(0);
-        if let Some(doublings) = failures.checked_sub(FAILURES_FREE) {
-            tokio::time::sleep(DELAY.saturating_mul(1 << doublings.min(10)).min(DELAY_MAX)).await;
+        if let Some(doublings) = failures.checked_sub(FAILURES_BEFORE_DELAY) {
+            tokio::time::sleep(INITIAL_DELAY.saturating_mul(1 << doublings.min(10)).min(DELAY_MAX)).await;
         }
 
         let user_exists = hash.is_some();
@@ -105,7 +105,7 @@ impl Passwords {
             // Hash anyway, so that the timing does not reveal whether the user exists.
             _ => bcrypt::hash_with_salt(password, cost, [0; 16]).is_err(),
         };
-        let is_correct = self.on_thread(compare).await? && user_exists;
+        let is_correct = self.run_in_background(compare).await? && user_exists;
 
         if is_correct {
             self.failures.invalidate(user);
@@ -123,42 +123,42 @@ impl Passwords {
         Bytes::copy_from_slice(digest.sign().as_ref())
     }
 
-    async fn on_thread<T: Send + 'static>(
+    async fn run_in_background<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PasswordError> {
-        let slot = Place::take(&self.waiting)?;
-        let threads = self.threads.get_or_try_init(start).await;
+        let slot = QueueSlot::acquire(&self.waiting)?;
+        let threads = self.threads.get_or_try_init(start_threads).await;
         let threads = threads.map_err(|error| {
             tracing::warn!(%error, "cannot start the password hashing threads");
             PasswordError::Busy
         })?;
 
-        let result = threads[slot.number % threads.len()].work(work).await;
+        let result = threads[slot.index % threads.len()].run(work).await;
         result.map_err(|_| PasswordError::Busy)
     }
 }
 
 /// Starts one thread for every two cores.
-async fn start() -> std::io::Result<Vec<Background>> {
+async fn start_threads() -> std::io::Result<Vec<Background>> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     (0..cores.div_ceil(2)).map(|_| Background::start("passwords")).collect()
 }
 
 /// A slot in the queue, released on drop.
-struct Place<'a> {
+struct QueueSlot<'a> {
     waiting: &'a AtomicUsize,
-    number: usize,
+    index: usize,
 }
 
-impl Place<'_> {
-    fn take(waiting: &AtomicUsize) -> Result<Place<'_>, PasswordError> {
-        let slot = Place { waiting, number: waiting.fetch_add(1, Ordering::Relaxed) };
-        if slot.number >= WAITING_MAX { Err(PasswordError::Busy) } else { Ok(slot) }
+impl QueueSlot<'_> {
+    fn acquire(waiting: &AtomicUsize) -> Result<QueueSlot<'_>, PasswordError> {
+        let slot = QueueSlot { waiting, index: waiting.fetch_add(1, Ordering::Relaxed) };
+        if slot.index >= WAITING_MAX { Err(PasswordError::Busy) } else { Ok(slot) }
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueueSlot<'_> {
     fn drop(&mut self) {
         self.waiting.fetch_sub(1, Ordering::Relaxed);
     }
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     fn passwords() -> Passwords {
-        Passwords::new(4, &mut Dice::seeded(1))
+        Passwords::new(4, &mut Rng::seeded(1))
     }
 
     #[tokio::test]

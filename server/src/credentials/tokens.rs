@@ -21,10 +21,10 @@ use crate::clock::Clock;
 use crate::config::TokenKind;
 
 const VERSION: u8 = 1;
-const HEAD_BYTES: usize = 25;
+const HEADER_BYTES: usize = 25;
 const SIGNATURE_BYTES: usize = 32;
 /// Number of tokens whose last use is remembered.
-const REMEMBERED_MAX: u64 = 100_000;
+const CACHED_TOKENS_MAX: u64 = 100_000;
 
 /// The content of a token.
 #[derive(Clone, Debug, PartialEq)]
@@ -45,7 +45,7 @@ pub struct Tokens {
 }
 
 enum Kind {
-    Own {
+    Native {
         lifetime_ms: u64,
         used: Cache<Box<[u8]>, Arc<Token>>,
     },
@@ -63,12 +63,12 @@ impl Tokens {
     /// The keys for JSON Web Tokens cannot be used.
     pub fn new(kind: &TokenKind, clock: Arc<dyn Clock>) -> Result<Tokens, String> {
         let kind = match kind {
-            TokenKind::Own { lifetime } => Kind::Own {
+            TokenKind::Simple { lifetime } => Kind::Native {
                 lifetime_ms: lifetime.as_millis() as u64,
-                used: Cache::builder().max_capacity(REMEMBERED_MAX).time_to_idle(*lifetime).build(),
+                used: Cache::builder().max_capacity(CACHED_TOKENS_MAX).time_to_idle(*lifetime).build(),
             },
             TokenKind::Jwt(settings) => {
-                Kind::Jwt { jwt: Box::new(Jwt::new(settings)?), verified: Cache::new(REMEMBERED_MAX) }
+                Kind::Jwt { jwt: Box::new(Jwt::new(settings)?), verified: Cache::new(CACHED_TOKENS_MAX) }
             }
             TokenKind::None => Kind::None,
         };
@@ -78,7 +78,7 @@ impl Tokens {
     /// Returns a token for a user who has logged in. `key` is the cluster's signing key.
     pub fn issue(&self, token: &Token, key: &[u8]) -> Result<String, SignError> {
         match &self.kind {
-            Kind::Own { .. } => Ok(self.sign(token, key)),
+            Kind::Native { .. } => Ok(self.sign(token, key)),
             Kind::Jwt { jwt, .. } => jwt.issue(token, self.clock.unix_ms() / 1000),
             Kind::None => Ok(String::new()),
         }
@@ -90,9 +90,9 @@ impl Tokens {
     }
 
     /// Returns the content of a token, or `None` if it is invalid or has expired.
-    pub fn read(&self, text: &[u8], key: &[u8]) -> Option<Arc<Token>> {
+    pub fn validate(&self, text: &[u8], key: &[u8]) -> Option<Arc<Token>> {
         match &self.kind {
-            Kind::Own { lifetime_ms, used } => {
+            Kind::Native { lifetime_ms, used } => {
                 if let Some(token) = used.get(text) {
                     return Some(token);
                 }
@@ -107,7 +107,7 @@ impl Tokens {
                     return (unix_s < expires_s).then_some(token);
                 }
 
-                let (token, expires_s) = jwt.read(text, unix_s)?;
+                let (token, expires_s) = jwt.verify(text, unix_s)?;
                 let token = Arc::new(token);
                 verified.insert(text.into(), (token.clone(), expires_s));
                 Some(token)
@@ -133,7 +133,7 @@ impl Tokens {
         let (signed, signature) = bytes.split_at_checked(bytes.len().checked_sub(SIGNATURE_BYTES)?)?;
         hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), signed, signature).ok()?;
 
-        let (header, user) = signed.split_at_checked(HEAD_BYTES)?;
+        let (header, user) = signed.split_at_checked(HEADER_BYTES)?;
         if header[0] != VERSION {
             return None;
         }
@@ -166,7 +166,7 @@ mod tests {
     }
 
     fn tokens(clock: &Arc<ManualClock>) -> Tokens {
-        Tokens::new(&TokenKind::Own { lifetime: HOUR }, clock.clone()).unwrap()
+        Tokens::new(&TokenKind::Simple { lifetime: HOUR }, clock.clone()).unwrap()
     }
 
     #[test]
@@ -176,30 +176,30 @@ mod tests {
         let other = tokens(&clock);
 
         let text = issuer.issue(&token(), b"key").unwrap();
-        assert_eq!(other.read(text.as_bytes(), b"key").as_deref(), Some(&token()));
+        assert_eq!(other.validate(text.as_bytes(), b"key").as_deref(), Some(&token()));
         assert!(text.bytes().all(|byte| byte.is_ascii_graphic()), "the token must be a valid header value");
 
         let issued = issuer.issue(&token(), b"key").unwrap();
         clock.advance(HOUR.as_millis() as u64);
-        assert!(other.read(text.as_bytes(), b"key").is_some(), "a recently used token stays valid");
-        assert!(issuer.read(issued.as_bytes(), b"key").is_none(), "an unused token expires");
+        assert!(other.validate(text.as_bytes(), b"key").is_some(), "a recently used token stays valid");
+        assert!(issuer.validate(issued.as_bytes(), b"key").is_none(), "an unused token expires");
     }
 
     #[test]
     fn modified_or_foreign_token_is_rejected() {
         let tokens = tokens(&Arc::new(ManualClock::starting_at(1_000_000)));
         let text = tokens.issue(&token(), b"key").unwrap();
-        assert!(tokens.read(text.as_bytes(), b"other key").is_none());
+        assert!(tokens.validate(text.as_bytes(), b"other key").is_none());
 
         for offset in 0..text.len() - 1 {
             let mut changed = text.clone().into_bytes();
             changed[offset] = if changed[offset] == b'A' { b'B' } else { b'A' };
-            assert!(tokens.read(&changed, b"key").is_none(), "changed at {offset}");
+            assert!(tokens.validate(&changed, b"key").is_none(), "changed at {offset}");
         }
 
         for length in 0..text.len() {
-            assert!(tokens.read(&text.as_bytes()[..length], b"key").is_none(), "cut at {length}");
+            assert!(tokens.validate(&text.as_bytes()[..length], b"key").is_none(), "cut at {length}");
         }
-        assert!(tokens.read(b"abcdefghijklmnop.99999", b"key").is_none());
+        assert!(tokens.validate(b"abcdefghijklmnop.99999", b"key").is_none());
     }
 }

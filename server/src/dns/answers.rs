@@ -3,23 +3,23 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::directory::{Host, Place};
+use super::directory::{Host, Target};
 use super::message::{
-    self, A, AAAA, ANY, Answer, CNAME, HINFO, Owner, Question, SRV, Section, TXT, name, texts,
+    self, A, AAAA, ANY, CNAME, HINFO, Owner, Query, Response, SRV, Section, TXT, encode_txt, name,
 };
 use super::names;
-use crate::ids::Dice;
+use crate::ids::Rng;
 
 /// Shuffles the targets so that each comes first in proportion to its weight. This balances clients
 /// that use only the first record.
-pub fn shuffle(targets: &mut [Place], rng: &mut Dice) {
+pub fn shuffle(targets: &mut [Target], rng: &mut Rng) {
     // The smallest of several exponential times belongs to each target in proportion to its rate.
-    let mut draw = |target: &Place| {
+    let mut draw = |target: &Target| {
         let uniform = (rng.below(1 << 52) + 1) as f64 / (1_u64 << 52) as f64;
         -uniform.ln() / f64::from(target.weight).max(f64::MIN_POSITIVE)
     };
 
-    let mut drawn: Vec<(f64, Place)> = targets.iter().map(|target| (draw(target), target.clone())).collect();
+    let mut drawn: Vec<(f64, Target)> = targets.iter().map(|target| (draw(target), target.clone())).collect();
     drawn.sort_by(|(left, _), (right, _)| left.total_cmp(right));
 
     for (target, (_, next)) in targets.iter_mut().zip(drawn) {
@@ -29,9 +29,9 @@ pub fn shuffle(targets: &mut [Place], rng: &mut Dice) {
 
 /// Writes the records for these targets. Returns whether some did not fit.
 pub fn write(
-    response: &mut Answer,
-    query: &Question,
-    targets: &[Place],
+    response: &mut Response,
+    query: &Query,
+    targets: &[Target],
     domain: &[String],
     ttl_s: u32,
 ) -> bool {
@@ -39,26 +39,26 @@ pub fn write(
         A | AAAA | CNAME => write_addresses(response, query.kind, targets, ttl_s),
         SRV => write_services(response, targets, domain, ttl_s),
         TXT => {
-            let data = targets.iter().map(|target| texts(target.texts.iter().map(String::as_str)));
+            let data = targets.iter().map(|target| encode_txt(target.texts.iter().map(String::as_str)));
             write_all(response, data.map(|data| (TXT, data)), ttl_s)
         }
         // RFC 8482: one small record instead of all.
-        ANY => write_all(response, [(HINFO, texts(["RFC8482", ""]))].into_iter(), ttl_s),
+        ANY => write_all(response, [(HINFO, encode_txt(["RFC8482", ""]))].into_iter(), ttl_s),
         _ => false,
     }
 }
 
-fn write_all(response: &mut Answer, records: impl Iterator<Item = (u16, Vec<u8>)>, ttl_s: u32) -> bool {
+fn write_all(response: &mut Response, records: impl Iterator<Item = (u16, Vec<u8>)>, ttl_s: u32) -> bool {
     for (kind, data) in records {
-        if response.push(Section::Answers, Owner::Question, kind, ttl_s, &data).is_none() {
+        if response.push(Section::Answers, Owner::Query, kind, ttl_s, &data).is_none() {
             return true;
         }
     }
     false
 }
 
-fn write_addresses(response: &mut Answer, record_type: u16, targets: &[Place], ttl_s: u32) -> bool {
-    let address = |target: &Place| match target.host {
+fn write_addresses(response: &mut Response, record_type: u16, targets: &[Target], ttl_s: u32) -> bool {
+    let address = |target: &Target| match target.parse_host {
         Host::Address(address) => Some(address),
         Host::Name(_) => None,
     };
@@ -70,7 +70,7 @@ fn write_addresses(response: &mut Answer, record_type: u16, targets: &[Place], t
     }
 
     // A name can have only one CNAME record.
-    let alias = targets.iter().find_map(|target| match &target.host {
+    let alias = targets.iter().find_map(|target| match &target.parse_host {
         Host::Name(host) => name(host.trim_end_matches('.').split('.')),
         Host::Address(_) => None,
     });
@@ -86,16 +86,16 @@ pub fn record(address: IpAddr) -> (u16, Vec<u8>) {
 }
 
 /// Writes SRV records, and the addresses of their targets as far as they fit.
-fn write_services(response: &mut Answer, targets: &[Place], domain: &[String], ttl_s: u32) -> bool {
+fn write_services(response: &mut Response, targets: &[Target], domain: &[String], ttl_s: u32) -> bool {
     const PRIORITY: u16 = 1;
     let domain = domain.iter().map(String::as_str);
     let mut name_offsets = Vec::new();
-    for Place { host, port, weight, .. } in targets {
+    for Target { parse_host: host, port, weight, .. } in targets {
         let target_name = match host {
             Host::Name(host) => name(host.trim_end_matches('.').split('.')),
-            Host::Address(address) => {
-                message::name([names::digits(*address).as_str(), "addr"].into_iter().chain(domain.clone()))
-            }
+            Host::Address(address) => message::name(
+                [names::address_label(*address).as_str(), "addr"].into_iter().chain(domain.clone()),
+            ),
         };
         let Some(target_name) = target_name else { continue };
 
@@ -103,7 +103,7 @@ fn write_services(response: &mut Answer, targets: &[Place], domain: &[String], t
             [PRIORITY, *weight, *port].iter().flat_map(|number| number.to_be_bytes()).collect();
         let prefix_bytes = data.len();
         data.extend(target_name);
-        match response.push(Section::Answers, Owner::Question, SRV, ttl_s, &data) {
+        match response.push(Section::Answers, Owner::Query, SRV, ttl_s, &data) {
             Some(start) => name_offsets.push((start + prefix_bytes, host)),
             None => return true,
         }
@@ -127,19 +127,19 @@ mod tests {
 
     #[test]
     fn first_target_is_chosen_by_weight() {
-        let target = |last: u8, weight| Place {
-            host: Host::Address([10, 0, 0, last].into()),
+        let target = |last: u8, weight| Target {
+            parse_host: Host::Address([10, 0, 0, last].into()),
             port: 80,
             weight,
             texts: Vec::new(),
         };
 
-        let mut rng = Dice::seeded(1);
+        let mut rng = Rng::seeded(1);
         let mut first = [0; 3];
         for _ in 0..10_000 {
             let mut targets = [target(0, 300), target(1, 100), target(2, 0)];
             shuffle(&mut targets, &mut rng);
-            let Host::Address(IpAddr::V4(address)) = targets[0].host else {
+            let Host::Address(IpAddr::V4(address)) = targets[0].parse_host else {
                 panic!("expected an IPv4 address")
             };
             first[usize::from(address.octets()[3])] += 1;

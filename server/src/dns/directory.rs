@@ -19,14 +19,14 @@ use crate::node::{LocalStore, Node, registry};
 use crate::{bulk, offload};
 
 /// Time for which instances are cached. Clients cache responses for longer.
-const FRESH_MS: u64 = 1_000;
+const CACHE_TTL_MS: u64 = 1_000;
 /// Maximum number of services whose instances are kept for that time.
-const KEPT_MAX: usize = 1_000;
+const CACHED_SERVICES_MAX: usize = 1_000;
 
 /// The address of an instance or a leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
-    pub host: Host,
+pub struct Target {
+    pub parse_host: Host,
     pub port: u16,
     pub weight: u16,
     /// Strings for TXT records.
@@ -40,15 +40,15 @@ pub enum Host {
 }
 
 pub struct Directory {
-    here: LocalStore,
+    store: LocalStore,
     registry: Registry<LocalStore>,
     clock: Arc<dyn Clock>,
     /// Concurrent queries for a service share one lookup.
-    recent: Mutex<BTreeMap<String, Arc<OnceCell<Found>>>>,
+    cache: Mutex<BTreeMap<String, Arc<OnceCell<CachedInstances>>>>,
 }
 
 /// The instances of a service that were found last.
-struct Found {
+struct CachedInstances {
     at_ms: u64,
     instances: Arc<[Instance]>,
 }
@@ -56,15 +56,15 @@ struct Found {
 impl Directory {
     pub fn new(node: &Node) -> Directory {
         Directory {
-            here: node.here(),
-            registry: registry::at(node.here()),
+            store: node.local_store(),
+            registry: registry::open(node.local_store()),
             clock: node.clock.clone(),
-            recent: Mutex::default(),
+            cache: Mutex::default(),
         }
     }
 
     /// Returns where the selected instances are reached, or `None` if there is no such service.
-    pub async fn service(&self, selection: &Selection) -> Result<Option<Vec<Place>>, Error> {
+    pub async fn service(&self, selection: &Selection) -> Result<Option<Vec<Target>>, Error> {
         let instances = self.instances(&selection.service).await?;
         offload::charge(instances.len()).await;
         if instances.is_empty() && !self.exists(&["services", &selection.service]).await? {
@@ -75,7 +75,7 @@ impl Directory {
         let targets = instances
             .iter()
             .filter(has_tag)
-            .filter_map(|instance| place(instance, selection.endpoint.as_deref()));
+            .filter_map(|instance| instance_target(instance, selection.endpoint.as_deref()));
         Ok(Some(targets.collect()))
     }
 
@@ -84,20 +84,21 @@ impl Directory {
         let entry = self.entry(service);
         let cached = entry.get_or_try_init(|| async {
             let instances = self.registry.routable(service).await?.into();
-            Ok::<_, Failure>(Found { at_ms: self.clock.now_ms(), instances })
+            Ok::<_, Failure>(CachedInstances { at_ms: self.clock.now_ms(), instances })
         });
         Ok(cached.await?.instances.clone())
     }
 
     /// Returns the cache entry of a service, which is empty or fresh.
-    fn entry(&self, service: &str) -> Arc<OnceCell<Found>> {
-        let mut cache = self.recent.lock();
-        if cache.len() >= KEPT_MAX {
+    fn entry(&self, service: &str) -> Arc<OnceCell<CachedInstances>> {
+        let mut cache = self.cache.lock();
+        if cache.len() >= CACHED_SERVICES_MAX {
             bulk::discard(std::mem::take(&mut *cache));
         }
 
         let entry = cache.entry(service.to_owned()).or_default();
-        if entry.get().is_some_and(|cached| self.clock.now_ms().saturating_sub(cached.at_ms) >= FRESH_MS) {
+        if entry.get().is_some_and(|cached| self.clock.now_ms().saturating_sub(cached.at_ms) >= CACHE_TTL_MS)
+        {
             bulk::discard(std::mem::take(entry));
         }
         entry.clone()
@@ -105,7 +106,7 @@ impl Directory {
 
     /// Returns where the leader of an election is reached: at the value that it publishes. The outer
     /// `None`: there is no such election.
-    pub async fn leader(&self, election: &str) -> Result<Option<Option<Place>>, Failure> {
+    pub async fn leader(&self, election: &str) -> Result<Option<Option<Target>>, Failure> {
         let root = Root::server();
         let (key, range_end) = root.below(&["election", election, "term", "leader"]);
         let Some(holder) = self.read(key, range_end).await?.kvs.pop() else {
@@ -118,7 +119,7 @@ impl Directory {
             Some(term) => term.value,
             None => Candidate::decode(&holder.value[..]).unwrap_or_default().value,
         };
-        Ok(Some(published(&value)))
+        Ok(Some(parse_leader_value(&value)))
     }
 
     async fn exists(&self, segments: &[&str]) -> Result<bool, Failure> {
@@ -128,7 +129,7 @@ impl Directory {
     async fn read(&self, key: Vec<u8>, range_end: Vec<u8>) -> Result<RangeResponse, Failure> {
         let key = key.into();
         let range_end = range_end.into();
-        self.here.range(RangeRequest { key, range_end, serializable: true, ..RangeRequest::default() }).await
+        self.store.range(RangeRequest { key, range_end, serializable: true, ..RangeRequest::default() }).await
     }
 }
 
@@ -141,7 +142,7 @@ fn has_tag(instance: &Instance, tag: &str) -> bool {
 
 /// Returns the instance's endpoint whose name or protocol is `selector`. Returns the first endpoint
 /// if `selector` is a tag or only a transport.
-fn place(instance: &Instance, selector: Option<&str>) -> Option<Place> {
+fn instance_target(instance: &Instance, selector: Option<&str>) -> Option<Target> {
     let registration = instance.registration.as_ref()?;
     let first = registration.endpoints.first();
     let endpoint = match selector {
@@ -159,21 +160,21 @@ fn place(instance: &Instance, selector: Option<&str>) -> Option<Place> {
         [("id", &registration.id), ("version", &registration.version), ("zone", &registration.zone)];
     let labels = registration.labels.iter().map(|(name, value)| (name.as_str(), value));
     let attributes = attributes.into_iter().filter(|(_, value)| !value.is_empty()).chain(labels);
-    Some(Place {
-        host: host(&endpoint.host),
+    Some(Target {
+        parse_host: parse_host(&endpoint.host),
         port: u16::try_from(endpoint.port).unwrap_or_default(),
         weight: u16::try_from(instance.weight).unwrap_or(u16::MAX),
         texts: attributes.map(|(name, value)| format!("{name}={value}")).collect(),
     })
 }
 
-fn host(text: &str) -> Host {
+fn parse_host(text: &str) -> Host {
     let address = text.trim_matches(['[', ']']).parse();
     address.map_or_else(|_| Host::Name(text.to_ascii_lowercase()), Host::Address)
 }
 
 /// Parses a leader's value: `10.0.0.1:5432`, a host alone, or a URL.
-fn published(value: &str) -> Option<Place> {
+fn parse_leader_value(value: &str) -> Option<Target> {
     let address = value.split_once("://").map_or(value, |(_, rest)| rest);
     let address = address.split(['/', '?']).next().unwrap_or_default();
     let address = address.rsplit_once('@').map_or(address, |(_, host)| host);
@@ -187,7 +188,12 @@ fn published(value: &str) -> Option<Place> {
     let is_host = |name: &str| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-:[]".contains(&byte))
     };
-    is_host(name).then(|| Place { host: host(name), port, weight: 1, texts: vec![value.to_owned()] })
+    is_host(name).then(|| Target {
+        parse_host: parse_host(name),
+        port,
+        weight: 1,
+        texts: vec![value.to_owned()],
+    })
 }
 
 #[cfg(test)]
@@ -200,7 +206,7 @@ mod tests {
 
     #[test]
     fn leader_value_parses_as_address_host_or_url() {
-        let parse = |value: &str| published(value).map(|target| (target.host, target.port));
+        let parse = |value: &str| parse_leader_value(value).map(|target| (target.parse_host, target.port));
         let ipv4 = Host::Address("10.0.0.1".parse().unwrap());
 
         for value in ["10.0.0.1:5432", "postgres://me:secret@10.0.0.1:5432/db?x=y"] {
@@ -230,7 +236,7 @@ mod tests {
             ..Registration::default()
         };
         let instance = Instance { registration: Some(registration), ..Instance::default() };
-        let port = |selector| place(&instance, selector).map(|target| target.port);
+        let port = |selector| instance_target(&instance, selector).map(|target| target.port);
 
         assert_eq!([None, Some("tcp"), Some("http"), Some("canary")].map(port), [Some(80); 4]);
         assert_eq!(port(Some("metrics")), Some(9100));

@@ -28,7 +28,7 @@ const OPT_BYTES: usize = 11;
 
 /// Flags of the header.
 const RESPONSE: u16 = 1 << 15;
-const OPERATION: u16 = 0xf << 11;
+const OPCODE: u16 = 0xf << 11;
 const AUTHORITATIVE: u16 = 1 << 10;
 const TRUNCATED: u16 = 1 << 9;
 const RECURSION_DESIRED: u16 = 1 << 8;
@@ -36,11 +36,11 @@ const RECURSION_DESIRED: u16 = 1 << 8;
 /// Result codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
-    Done = 0,
-    Malformed = 1,
-    Failed = 2,
+    NoError = 0,
+    FormatError = 1,
+    ServerFailure = 2,
     /// There is no such name.
-    Unknown = 3,
+    NameError = 3,
     NotImplemented = 4,
     /// The name is not in this server's domain.
     Refused = 5,
@@ -48,12 +48,12 @@ pub enum Code {
 
 /// A DNS query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct Query {
     id: u16,
     /// Flags that the answer repeats.
     flags: u16,
     /// Name, type and class as they were sent. Some clients check the case of the letters.
-    sent: Vec<u8>,
+    raw_question: Vec<u8>,
     /// The name in lower case.
     pub labels: Vec<String>,
     pub kind: u16,
@@ -61,12 +61,12 @@ pub struct Question {
     udp_bytes: Option<u16>,
 }
 
-impl Question {
+impl Query {
     /// Returns the name without its first labels, as the owner of a record.
     pub fn parent(&self, labels: usize) -> Owner {
         let mut offset = 0;
         for _ in 0..labels {
-            offset += 1 + usize::from(self.sent[offset]);
+            offset += 1 + usize::from(self.raw_question[offset]);
         }
         Owner::At(HEADER_BYTES + offset)
     }
@@ -76,7 +76,7 @@ impl Question {
 ///
 /// # Errors
 /// Returns the error response to an invalid query, or `None` if the packet is ignored.
-pub fn read(packet: &[u8]) -> Result<Question, Option<Vec<u8>>> {
+pub fn parse_query(packet: &[u8]) -> Result<Query, Option<Vec<u8>>> {
     let Some((header, rest)) = packet.split_at_checked(HEADER_BYTES) else { return Err(None) };
     let field = |offset: usize| u16::from_be_bytes([header[offset], header[offset + 1]]);
     let id = field(0);
@@ -87,30 +87,31 @@ pub fn read(packet: &[u8]) -> Result<Question, Option<Vec<u8>>> {
         return Err(None);
     }
 
-    let reject = |code: Code| Err(Some(bare(id, flags, code)));
-    if flags & OPERATION != 0 {
+    let reject = |code: Code| Err(Some(error_response(id, flags, code)));
+    if flags & OPCODE != 0 {
         return reject(Code::NotImplemented);
     }
     let [question_count, answer_count, authority_count, additional_count] = [4, 6, 8, 10].map(field);
     if question_count != 1 || answer_count != 0 || authority_count != 0 {
-        return reject(Code::Malformed);
+        return reject(Code::FormatError);
     }
 
     let mut reader = Reader(rest);
-    let question = reader.name().and_then(|labels| Some((labels, reader.number()?, reader.number()?)));
-    let Some((labels, kind, class)) = question else { return reject(Code::Malformed) };
+    let question =
+        reader.read_name().and_then(|labels| Some((labels, reader.read_u16()?, reader.read_u16()?)));
+    let Some((labels, kind, class)) = question else { return reject(Code::FormatError) };
     if class != IN && class != ANY_CLASS {
         return reject(Code::NotImplemented);
     }
 
     let raw_question = rest[..rest.len() - reader.0.len()].to_vec();
-    let Some(udp_bytes) = reader.udp_bytes(additional_count) else { return reject(Code::Malformed) };
-    Ok(Question { id, flags: flags & RECURSION_DESIRED, sent: raw_question, labels, kind, udp_bytes })
+    let Some(udp_bytes) = reader.udp_bytes(additional_count) else { return reject(Code::FormatError) };
+    Ok(Query { id, flags: flags & RECURSION_DESIRED, raw_question, labels, kind, udp_bytes })
 }
 
 /// Returns a response that consists only of a header.
-fn bare(id: u16, flags: u16, code: Code) -> Vec<u8> {
-    let flags = RESPONSE | (flags & (OPERATION | RECURSION_DESIRED)) | code as u16;
+fn error_response(id: u16, flags: u16, code: Code) -> Vec<u8> {
+    let flags = RESPONSE | (flags & (OPCODE | RECURSION_DESIRED)) | code as u16;
     [id, flags, 0, 0, 0, 0].iter().flat_map(|number| number.to_be_bytes()).collect()
 }
 
@@ -124,13 +125,13 @@ impl<'a> Reader<'a> {
         Some(taken)
     }
 
-    fn number(&mut self) -> Option<u16> {
+    fn read_u16(&mut self) -> Option<u16> {
         let bytes = self.take(2)?;
         Some(u16::from_be_bytes([bytes[0], bytes[1]]))
     }
 
     /// Reads a name without compression pointers, which queries do not use.
-    fn name(&mut self) -> Option<Vec<String>> {
+    fn read_name(&mut self) -> Option<Vec<String>> {
         let mut labels = Vec::new();
         let mut length = 1;
         loop {
@@ -151,11 +152,11 @@ impl<'a> Reader<'a> {
     fn udp_bytes(&mut self, records: u16) -> Option<Option<u16>> {
         let mut size = None;
         for _ in 0..records {
-            self.name()?;
-            let kind = self.number()?;
-            let class = self.number()?;
+            self.read_name()?;
+            let kind = self.read_u16()?;
+            let class = self.read_u16()?;
             self.take(4)?;
-            let length = usize::from(self.number()?);
+            let length = usize::from(self.read_u16()?);
             self.take(length)?;
 
             if kind == OPT {
@@ -170,18 +171,18 @@ impl<'a> Reader<'a> {
 #[derive(Clone, Copy, Debug)]
 pub enum Owner {
     /// The name in the question.
-    Question,
+    Query,
     /// The name at this offset of the response.
     At(usize),
 }
 
 /// A response that is being written. It contains only whole records.
-pub struct Answer {
+pub struct Response {
     bytes: Vec<u8>,
     bytes_max: usize,
     /// Numbers of answers, authorities and additional records.
     counts: [u16; 3],
-    has_size: bool,
+    has_edns: bool,
 }
 
 /// Sections of a response, in their order.
@@ -192,25 +193,25 @@ pub enum Section {
     Additional = 2,
 }
 
-impl Answer {
-    pub fn over_udp(query: &Question) -> Answer {
+impl Response {
+    pub fn over_udp(query: &Query) -> Response {
         let accepted = query.udp_bytes.map_or(UDP_BYTES, usize::from);
-        Answer::new(query, accepted.clamp(UDP_BYTES, UDP_BYTES_MAX))
+        Response::new(query, accepted.clamp(UDP_BYTES, UDP_BYTES_MAX))
     }
 
-    pub fn over_tcp(query: &Question) -> Answer {
-        Answer::new(query, TCP_BYTES_MAX)
+    pub fn over_tcp(query: &Query) -> Response {
+        Response::new(query, TCP_BYTES_MAX)
     }
 
-    fn new(query: &Question, bytes_max: usize) -> Answer {
+    fn new(query: &Query, bytes_max: usize) -> Response {
         let has_edns = query.udp_bytes.is_some();
         let flags = RESPONSE | AUTHORITATIVE | query.flags;
         let header = [query.id, flags, 1, 0, 0, 0];
         let mut bytes: Vec<u8> = header.iter().flat_map(|number| number.to_be_bytes()).collect();
-        bytes.extend_from_slice(&query.sent);
+        bytes.extend_from_slice(&query.raw_question);
 
         let bytes_max = if has_edns { bytes_max - OPT_BYTES } else { bytes_max };
-        Answer { bytes, bytes_max, counts: [0; 3], has_size: has_edns }
+        Response { bytes, bytes_max, counts: [0; 3], has_edns }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -231,7 +232,7 @@ impl Answer {
         data: &[u8],
     ) -> Option<usize> {
         let offset = match owner {
-            Owner::Question => HEADER_BYTES,
+            Owner::Query => HEADER_BYTES,
             Owner::At(offset) => offset,
         };
         // A compression pointer has 14 bits.
@@ -260,12 +261,12 @@ impl Answer {
         if is_truncated {
             self.bytes[2] |= (TRUNCATED >> 8) as u8;
         }
-        if code == Code::Refused || code == Code::Failed {
+        if code == Code::Refused || code == Code::ServerFailure {
             self.bytes[2] &= !((AUTHORITATIVE >> 8) as u8);
         }
 
         // Append the OPT record of EDNS.
-        if self.has_size {
+        if self.has_edns {
             self.bytes.push(0);
             self.bytes.extend_from_slice(&OPT.to_be_bytes());
             self.bytes.extend_from_slice(&(UDP_BYTES_MAX as u16).to_be_bytes());
@@ -296,7 +297,7 @@ pub fn name<'a>(labels: impl IntoIterator<Item = &'a str>) -> Option<Vec<u8>> {
 }
 
 /// Returns texts as a TXT record contains them. Those that are too long are left out.
-pub fn texts<'a>(texts: impl IntoIterator<Item = &'a str>) -> Vec<u8> {
+pub fn encode_txt<'a>(texts: impl IntoIterator<Item = &'a str>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for text in texts {
         if let Ok(length) = u8::try_from(text.len()) {
@@ -319,7 +320,7 @@ mod tests {
 
     use super::*;
 
-    fn asked(name: &str, udp_bytes: Option<u16>) -> Vec<u8> {
+    fn encode_query(name: &str, udp_bytes: Option<u16>) -> Vec<u8> {
         let mut packet = Packet::new_query(7);
         packet.set_flags(PacketFlag::RECURSION_DESIRED);
         let question =
@@ -335,15 +336,15 @@ mod tests {
         for (udp_bytes, records, is_truncated) in
             [(None, 29, true), (Some(100), 29, true), (Some(4_096), 40, false)]
         {
-            let query = read(&asked("WeB.service.tenure", udp_bytes)).unwrap();
+            let query = parse_query(&encode_query("WeB.service.tenure", udp_bytes)).unwrap();
             assert_eq!(query.labels, ["web", "service", "tenure"]);
 
-            let mut response = Answer::over_udp(&query);
+            let mut response = Response::over_udp(&query);
             let written =
-                (0..40).map_while(|_| response.push(Section::Answers, Owner::Question, A, 5, &[10, 0, 0, 1]));
+                (0..40).map_while(|_| response.push(Section::Answers, Owner::Query, A, 5, &[10, 0, 0, 1]));
             assert_eq!(written.count(), records);
 
-            let bytes = response.finish(Code::Done, is_truncated);
+            let bytes = response.finish(Code::NoError, is_truncated);
             let decoded = Packet::parse(&bytes).unwrap();
             assert_eq!((decoded.id(), decoded.rcode(), decoded.answers.len()), (7, RCODE::NoError, records));
             assert_eq!(decoded.has_flags(PacketFlag::TRUNCATION), is_truncated);
@@ -361,21 +362,21 @@ mod tests {
         assert!(name([long.as_str(), "tenure"]).is_some());
         assert!(name([format!("{long}a").as_str()]).is_none() && name([""]).is_none());
         assert!(name(std::iter::repeat_n(long.as_str(), 4)).is_none());
-        assert_eq!(texts(["a=b", &"x".repeat(256)]), b"\x03a=b");
+        assert_eq!(encode_txt(["a=b", &"x".repeat(256)]), b"\x03a=b");
     }
 
     proptest! {
         #[test]
         fn arbitrary_packets_do_not_panic(mut packet in prop::collection::vec(any::<u8>(), 0..600), start in 0usize..40) {
-            let _ = read(&packet);
+            let _ = parse_query(&packet);
 
             // Repeat with the prefix of a valid query.
-            let valid = asked("web.service.tenure", Some(1_232));
+            let valid = encode_query("web.service.tenure", Some(1_232));
             packet.splice(..0, valid[..start.min(valid.len())].iter().copied());
-            if let Ok(query) = read(&packet) {
-                let mut response = Answer::over_udp(&query);
-                response.push(Section::Answers, Owner::Question, A, 5, &[10, 0, 0, 1]);
-                prop_assert!(response.finish(Code::Done, false).len() <= UDP_BYTES_MAX);
+            if let Ok(query) = parse_query(&packet) {
+                let mut response = Response::over_udp(&query);
+                response.push(Section::Answers, Owner::Query, A, 5, &[10, 0, 0, 1]);
+                prop_assert!(response.finish(Code::NoError, false).len() <= UDP_BYTES_MAX);
             }
         }
     }

@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The object that a name stands for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum Subject {
     /// The domain itself.
     Domain,
     Members,
@@ -22,7 +22,7 @@ pub enum Wanted {
     /// The leader of this election.
     Leader(String),
     Address(IpAddr),
-    Nothing,
+    Unknown,
 }
 
 /// Instances of a service.
@@ -36,21 +36,21 @@ pub struct Selection {
 }
 
 /// Parses a name. Returns `None` if it is not in the domain. Both are in lower case.
-pub fn wanted(labels: &[String], domain: &[String]) -> Option<Wanted> {
+pub fn parse(labels: &[String], domain: &[String]) -> Option<Subject> {
     let labels: Vec<&str> = labels.strip_suffix(domain)?.iter().map(String::as_str).collect();
     Some(match &labels[..] {
-        [] => Wanted::Domain,
-        ["ns"] => Wanted::Members,
-        [digits, "addr"] => address(digits).map_or(Wanted::Nothing, Wanted::Address),
-        [name @ .., "leader"] if !name.is_empty() => Wanted::Leader(reversed(name)),
+        [] => Subject::Domain,
+        ["ns"] => Subject::Members,
+        [digits, "addr"] => parse_address(digits).map_or(Subject::Unknown, Subject::Address),
+        [name @ .., "leader"] if !name.is_empty() => Subject::Leader(to_path(name)),
         [service, endpoint, "service"] | [service, endpoint]
             if service.starts_with('_') && endpoint.starts_with('_') =>
         {
             let endpoint = Some(endpoint[1..].to_owned());
-            Wanted::Service(vec![Selection { service: service[1..].to_owned(), tag: None, endpoint }])
+            Subject::Service(vec![Selection { service: service[1..].to_owned(), tag: None, endpoint }])
         }
-        [name @ .., "service"] if !name.is_empty() => Wanted::Service(selections(name)),
-        _ => Wanted::Nothing,
+        [name @ .., "service"] if !name.is_empty() => Subject::Service(selections(name)),
+        _ => Subject::Unknown,
     })
 }
 
@@ -64,26 +64,26 @@ fn selections(labels: &[&str]) -> Vec<Selection> {
             candidates.push(Selection { service: name.join("."), tag: tag.clone(), endpoint: None });
         }
         if name.len() > 1 {
-            candidates.push(Selection { service: reversed(name), tag, endpoint: None });
+            candidates.push(Selection { service: to_path(name), tag, endpoint: None });
         }
     }
     candidates
 }
 
 /// Joins labels with `/`, the most significant first.
-fn reversed(labels: &[&str]) -> String {
+fn to_path(labels: &[&str]) -> String {
     labels.iter().rev().copied().collect::<Vec<_>>().join("/")
 }
 
 /// Returns the label that stands for an address.
-pub fn digits(address: IpAddr) -> String {
+pub fn address_label(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("{:08x}", u32::from(address)),
         IpAddr::V6(address) => format!("{:032x}", u128::from(address)),
     }
 }
 
-fn address(digits: &str) -> Option<IpAddr> {
+fn parse_address(digits: &str) -> Option<IpAddr> {
     match digits.len() {
         8 => u32::from_str_radix(digits, 16).ok().map(|bits| Ipv4Addr::from(bits).into()),
         32 => u128::from_str_radix(digits, 16).ok().map(|bits| Ipv6Addr::from(bits).into()),
@@ -97,16 +97,18 @@ mod tests {
 
     use super::*;
 
-    fn ask(name: &str) -> Option<Wanted> {
+    fn parse_name(name: &str) -> Option<Subject> {
         let labels =
             |name: &str| name.split('.').filter(|label| !label.is_empty()).map(str::to_owned).collect();
         let name: Vec<String> = labels(name);
         let domain: Vec<String> = labels("tenure");
-        wanted(&name, &domain)
+        parse(&name, &domain)
     }
 
     fn services(name: &str) -> Vec<String> {
-        let Some(Wanted::Service(candidates)) = ask(name) else { panic!("{name} is not a service name") };
+        let Some(Subject::Service(candidates)) = parse_name(name) else {
+            panic!("{name} is not a service name")
+        };
         let text = |selection: &Selection| {
             [Some(selection.service.as_str()), selection.tag.as_deref(), selection.endpoint.as_deref()]
                 .map(Option::unwrap_or_default)
@@ -121,18 +123,18 @@ mod tests {
         assert_eq!(services("canary.web.service.tenure"), ["canary.web||", "web/canary||", "web|canary|"]);
         assert_eq!(services("_web._metrics.service.tenure"), ["web||metrics"]);
         assert_eq!(services("_web._tcp.tenure"), ["web||tcp"]);
-        assert_eq!(ask("main.db.leader.tenure"), Some(Wanted::Leader("db/main".to_owned())));
-        assert_eq!(ask("tenure"), Some(Wanted::Domain));
-        assert_eq!(ask("ns.tenure"), Some(Wanted::Members));
+        assert_eq!(parse_name("main.db.leader.tenure"), Some(Subject::Leader("db/main".to_owned())));
+        assert_eq!(parse_name("tenure"), Some(Subject::Domain));
+        assert_eq!(parse_name("ns.tenure"), Some(Subject::Members));
 
         for unknown in
             ["web.tenure", "service.tenure", "leader.tenure", "zz.addr.tenure", "0a0000zz.addr.tenure"]
         {
-            assert_eq!(ask(unknown), Some(Wanted::Nothing), "{unknown}");
+            assert_eq!(parse_name(unknown), Some(Subject::Unknown), "{unknown}");
         }
 
         for foreign in ["", "example.com", "tenure.com", "xtenure"] {
-            assert_eq!(ask(foreign), None, "{foreign}");
+            assert_eq!(parse_name(foreign), None, "{foreign}");
         }
     }
 
@@ -140,7 +142,10 @@ mod tests {
     fn address_labels_round_trip() {
         for address in ["10.0.0.7", "::1", "2001:db8::7"] {
             let address: IpAddr = address.parse().unwrap();
-            assert_eq!(ask(&format!("{}.addr.tenure", digits(address))), Some(Wanted::Address(address)));
+            assert_eq!(
+                parse_name(&format!("{}.addr.tenure", address_label(address))),
+                Some(Subject::Address(address))
+            );
         }
     }
 }

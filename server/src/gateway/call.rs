@@ -16,13 +16,13 @@ use super::json::Decoded;
 use super::routes::Route;
 use super::split::Splitter;
 use super::text::Text;
-use super::{GrpcRoutes, json, refusal, typed, unknown};
+use super::{GrpcRoutes, errors, json, typed_response, unknown};
 use crate::transport::{Paced, RequestOrigin};
 use crate::{bulk, simulation};
 
 /// HTTP headers that become metadata under the same name. Other metadata needs the prefix
 /// [`METADATA_PREFIX`].
-const PASSED_ON: [HeaderName; 3] =
+const FORWARDED_HEADERS: [HeaderName; 3] =
     [AUTHORIZATION, HeaderName::from_static("grpc-timeout"), HeaderName::from_static("tenure-guard")];
 const METADATA_PREFIX: &str = "grpc-metadata-";
 const JSON: &str = "application/json";
@@ -36,23 +36,23 @@ pub async fn call<S: GrpcRoutes>(
     body_bytes_max: usize,
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
-    let strict = unknown::are_refused(&head.headers);
-    if route.asks_many {
-        let messages = StreamBody::new(Box::pin(requests(route, body, body_bytes_max, strict)));
+    let strict = unknown::is_strict(&head.headers);
+    if route.client_streaming {
+        let messages = StreamBody::new(Box::pin(request_frames(route, body, body_bytes_max, strict)));
         return forward(route, service, &head, Body::new(Paced::new(messages))).await;
     }
 
-    let message = match one(route, body, body_bytes_max).await {
+    let message = match read_unary(route, body, body_bytes_max).await {
         Ok(message) => message,
-        Err(status) => return refused(&status),
+        Err(status) => return unary_error(&status),
     };
     if strict && !message.unknown.is_empty() {
-        return refused(&unknown::refusal(&message.unknown));
+        return unary_error(&unknown::to_status(&message.unknown));
     }
 
     let body = Body::new(Full::from(frame(&message.bytes)));
     let mut response = forward(route, service, &head, body).await;
-    if let Some(names) = unknown::named(&message.unknown) {
+    if let Some(names) = unknown::header_value(&message.unknown) {
         response.headers_mut().insert(unknown::UNKNOWN_FIELDS, names);
     }
     response
@@ -60,17 +60,17 @@ pub async fn call<S: GrpcRoutes>(
 
 /// Sends the call to the services, and converts their response to HTTP.
 async fn forward<S: GrpcRoutes>(route: &Route, service: S, head: &Parts, messages: Body) -> Response<Body> {
-    let response = ask(service, grpc_request(&route.method, head, messages)).await;
+    let response = send(service, grpc_request(&route.method, head, messages)).await;
     if let Some(status) = Status::from_header_map(response.headers())
         && status.code() != Code::Ok
     {
-        return if route.answers_many { ended(&status) } else { refused(&status) };
+        return if route.server_streaming { stream_error(&status) } else { unary_error(&status) };
     }
 
     convert(route, response.into_body()).await
 }
 
-pub async fn ask<S: GrpcRoutes>(mut service: S, request: Request<Body>) -> Response<Body> {
+pub async fn send<S: GrpcRoutes>(mut service: S, request: Request<Body>) -> Response<Body> {
     // `Service` requires `poll_ready` on each clone before a call, although the routes are always
     // ready.
     let Ok(()) = std::future::poll_fn(|context| service.poll_ready(context)).await;
@@ -92,7 +92,7 @@ pub fn grpc_request(method: &str, head: &Parts, messages: Body) -> Request<Body>
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(TE, HeaderValue::from_static("trailers"));
     for (name, value) in &head.headers {
-        if PASSED_ON.contains(name) {
+        if FORWARDED_HEADERS.contains(name) {
             headers.append(name.clone(), value.clone());
         } else if let Some(rest) = name.as_str().strip_prefix(METADATA_PREFIX)
             && let Ok(name) = HeaderName::try_from(rest)
@@ -105,7 +105,7 @@ pub fn grpc_request(method: &str, head: &Parts, messages: Body) -> Request<Body>
 }
 
 /// Reads the body of a unary request.
-async fn one(route: &Route, body: Body, bytes_max: usize) -> Result<Decoded, Status> {
+async fn read_unary(route: &Route, body: Body, bytes_max: usize) -> Result<Decoded, Status> {
     let body = Limited::new(body, bytes_max).collect().await.map_err(|error| {
         Status::invalid_argument(format!(
             "the request body is unreadable or exceeds the limit of {bytes_max} bytes: {error}"
@@ -136,7 +136,7 @@ type Frame = http_body::Frame<Bytes>;
 /// Converts the body of a streaming request. Returns a gRPC frame for each JSON object as soon as
 /// it has arrived. The stream ends with an error at invalid JSON, and with `strict` at an unknown
 /// field too.
-fn requests(
+fn request_frames(
     route: &Route,
     body: Body,
     bytes_max: usize,
@@ -153,7 +153,7 @@ fn requests(
                     Ok(Some(object)) => {
                         return Some(match read_streamed(object, descriptor).await {
                             Ok(message) if strict && !message.unknown.is_empty() => {
-                                (Err(unknown::refusal(&message.unknown)), None)
+                                (Err(unknown::to_status(&message.unknown)), None)
                             }
                             Ok(message) => (Ok(Frame::data(frame(&message.bytes))), Some((body, splitter))),
                             Err(text) => (Err(Status::invalid_argument(text)), None),
@@ -187,7 +187,7 @@ fn requests(
 ///
 /// # Errors
 /// The call failed.
-pub async fn message(response: Response<Body>) -> Result<Bytes, Status> {
+pub async fn read_message(response: Response<Body>) -> Result<Bytes, Status> {
     let error_status =
         |headers: &HeaderMap| Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
     if let Some(status) = error_status(response.headers()) {
@@ -210,16 +210,16 @@ pub async fn message(response: Response<Body>) -> Result<Bytes, Status> {
 async fn convert(route: &Route, body: Body) -> Response<Body> {
     let mut text = Text::new(route, body);
     let body = match text.next().await {
-        Err(status) if route.answers_many => return ended(&status),
-        Err(status) => return refused(&status),
+        Err(status) if route.server_streaming => return stream_error(&status),
+        Err(status) => return unary_error(&status),
         Ok(None) => Body::empty(),
-        Ok(Some(whole)) if !route.answers_many && !text.is_partial() => Body::new(Full::new(whole)),
-        Ok(Some(first)) => Body::new(StreamBody::new(text.after(first).map_ok(Frame::data))),
+        Ok(Some(whole)) if !route.server_streaming && !text.is_partial() => Body::new(Full::new(whole)),
+        Ok(Some(first)) => Body::new(StreamBody::new(text.into_stream(first).map_ok(Frame::data))),
     };
 
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
-    if route.answers_many {
+    if route.server_streaming {
         // By default, nginx holds lines back until its buffer is full.
         response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     }
@@ -227,11 +227,11 @@ async fn convert(route: &Route, body: Body) -> Response<Body> {
 }
 
 /// Returns the error response to a unary call.
-fn refused(status: &Status) -> Response<Body> {
-    typed(refusal::http_status(status.code()), JSON, refusal::unary(status))
+fn unary_error(status: &Status) -> Response<Body> {
+    typed_response(errors::http_status(status.code()), JSON, errors::unary(status))
 }
 
 /// Returns the error response for a stream that failed before its first message.
-fn ended(status: &Status) -> Response<Body> {
-    typed(refusal::http_status(status.code()), JSON, refusal::line(status))
+fn stream_error(status: &Status) -> Response<Body> {
+    typed_response(errors::http_status(status.code()), JSON, errors::line(status))
 }

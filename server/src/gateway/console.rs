@@ -23,7 +23,7 @@ use tonic::codegen::http::{HeaderMap, Method, Request, Response, StatusCode};
 use url::Url;
 
 use super::routes::Routes;
-use super::{Shared, json, plain, stored, typed};
+use super::{Shared, json, stored, text_response, typed_response};
 use crate::bulk;
 use crate::config::Console;
 
@@ -63,7 +63,7 @@ const FILES: &[(&str, &[u8])] = files![
 ];
 
 /// ETag of all files. They are loaded together, so they change together.
-static TAG: LazyLock<HeaderValue> = LazyLock::new(|| {
+static FILES_ETAG: LazyLock<HeaderValue> = LazyLock::new(|| {
     let mut hasher = DefaultHasher::new();
     FILES.hash(&mut hasher);
     HeaderValue::try_from(format!("\"{:016x}\"", hasher.finish()))
@@ -72,31 +72,31 @@ static TAG: LazyLock<HeaderValue> = LazyLock::new(|| {
 
 /// Returns whether a browser has opened the port's address without a path. Other clients get the
 /// same response as from etcd.
-pub fn is_visit(request: &Request<Body>) -> bool {
+pub fn is_browser_at_root(request: &Request<Body>) -> bool {
     let accepts = request.headers().get(ACCEPT).map(HeaderValue::as_bytes).unwrap_or_default();
     let is_browser = accepts.starts_with(b"text/html");
     request.method() == Method::GET && request.uri().path() == "/" && is_browser
 }
 
 pub fn redirect() -> Response<Body> {
-    let mut response = plain(StatusCode::FOUND, "");
+    let mut response = text_response(StatusCode::FOUND, "");
     response.headers_mut().insert(LOCATION, HeaderValue::from_static(PATH));
     response
 }
 
-pub async fn answer(shared: &Shared, request: Request<Body>) -> Response<Body> {
+pub async fn handle(shared: &Shared, request: Request<Body>) -> Response<Body> {
     let (head, body) = request.into_parts();
     let name = head.uri.path().strip_prefix(PATH).unwrap_or_default();
     match (name, &head.method) {
         ("decode", &Method::POST) => match decode(shared, body).await {
-            Ok(records) => typed(StatusCode::OK, "application/json", records),
-            Err(error) => plain(StatusCode::BAD_REQUEST, format!("{error}\n")),
+            Ok(records) => typed_response(StatusCode::OK, "application/json", records),
+            Err(error) => text_response(StatusCode::BAD_REQUEST, format!("{error}\n")),
         },
         (_, &Method::GET | &Method::HEAD) => match name {
-            "settings" => typed(StatusCode::OK, "application/json", settings(shared).to_string()),
-            _ => file(shared, if name.is_empty() { "index.html" } else { name }, &head.headers),
+            "settings" => typed_response(StatusCode::OK, "application/json", settings(shared).to_string()),
+            _ => serve_file(shared, if name.is_empty() { "index.html" } else { name }, &head.headers),
         },
-        _ => plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
+        _ => text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
     }
 }
 
@@ -105,16 +105,17 @@ async fn decode(shared: &Shared, body: Body) -> Result<String, String> {
         Limited::new(body, shared.body_bytes_max).collect().await.map_err(|error| error.to_string())?;
     let routes = shared.routes.get().await.clone();
 
-    let records = bulk::run(move || decoded(&body.to_bytes(), &routes).map(|records| records.to_string()));
+    let records =
+        bulk::run(move || decode_records(&body.to_bytes(), &routes).map(|records| records.to_string()));
     records.await.map_err(|error| error.to_string())?
 }
 
-fn file(shared: &Shared, path: &str, request_headers: &HeaderMap) -> Response<Body> {
+fn serve_file(shared: &Shared, path: &str, request_headers: &HeaderMap) -> Response<Body> {
     let Some((name, content)) = FILES.iter().find(|(name, _)| *name == path) else {
-        return plain(StatusCode::NOT_FOUND, "404 page not found\n");
+        return text_response(StatusCode::NOT_FOUND, "404 page not found\n");
     };
 
-    let is_cached = request_headers.get(IF_NONE_MATCH) == Some(&*TAG);
+    let is_cached = request_headers.get(IF_NONE_MATCH) == Some(&*FILES_ETAG);
     let mut response = Response::new(if is_cached {
         Body::empty()
     } else {
@@ -132,17 +133,17 @@ fn file(shared: &Shared, path: &str, request_headers: &HeaderMap) -> Response<Bo
     };
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    headers.insert(ETAG, TAG.clone());
+    headers.insert(ETAG, FILES_ETAG.clone());
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    headers.insert(CONTENT_SECURITY_POLICY, policy(&members(shared)));
+    headers.insert(CONTENT_SECURITY_POLICY, content_security_policy(&member_origins(shared)));
     response
 }
 
 /// Returns the policy by which a browser runs nothing but the console's own files, and sends
 /// requests only to the members.
-fn policy(members: &[String]) -> HeaderValue {
+fn content_security_policy(members: &[String]) -> HeaderValue {
     let text = format!(
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self' {}; base-uri 'none'; \
          form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
@@ -152,7 +153,7 @@ fn policy(members: &[String]) -> HeaderValue {
 }
 
 /// Returns the origins of all members' addresses for clients.
-fn members(shared: &Shared) -> Vec<String> {
+fn member_origins(shared: &Shared) -> Vec<String> {
     shared.pages.client_urls().iter().filter_map(|url| origin(url)).collect()
 }
 
@@ -164,7 +165,7 @@ fn origin(url: &str) -> Option<String> {
 
 /// Returns whether a page belongs to the console of another member of this cluster, which may go on
 /// here when its own member has failed. `host` is the host that the request is addressed to.
-pub fn is_of_member(shared: &Shared, page_origin: &str, host: &str) -> bool {
+pub fn is_member_origin(shared: &Shared, page_origin: &str, host: &str) -> bool {
     if !shared.has_console() || !shared.http.is_known(host) {
         return false;
     }
@@ -174,25 +175,25 @@ pub fn is_of_member(shared: &Shared, page_origin: &str, host: &str) -> bool {
         |host: &str| host.starts_with("localhost") || host.starts_with("127.") || host.starts_with("[::1]");
     let page_origin = page_origin.to_ascii_lowercase();
     let page_host = page_origin.split_once("://").map_or("", |(_, host)| host);
-    (!is_local(page_host) || is_local(host)) && members(shared).contains(&page_origin)
+    (!is_local(page_host) || is_local(host)) && member_origins(shared).contains(&page_origin)
 }
 
 fn settings(shared: &Shared) -> Value {
     let (actions, hint) = match shared.http.console {
         Some(Console::Full) => (true, ""),
-        None if shared.pages.asks_for_logins() => (true, ""),
+        None if shared.pages.auth_enabled() => (true, ""),
         None => (
             false,
             "This console is read-only because authentication is disabled. Start the members with --console=full to allow changes.",
         ),
         Some(Console::Read | Console::Off) => (false, "This console is read-only because of --console=read."),
     };
-    json!({ "actions": actions, "hint": hint, "members": members(shared) })
+    json!({ "actions": actions, "hint": hint, "members": member_origins(shared) })
 }
 
 /// Returns the values of `{"records": [{"key": ..., "value": ...}]}` as JSON, each with its type.
 /// Values of clients' own keys are omitted. The caller supplies the data, so needs no permission.
-fn decoded(body: &[u8], routes: &Routes) -> Result<Value, String> {
+fn decode_records(body: &[u8], routes: &Routes) -> Result<Value, String> {
     let body: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     let records = body["records"].as_array().ok_or("the records field is missing")?;
     let decode_base64 = |text: &Value| {
@@ -250,7 +251,7 @@ mod tests {
         assert_eq!(origin("https://[::1]:2379").unwrap(), "https://[::1]:2379");
         assert_eq!(origin("unix:///run/tenure.sock"), None);
 
-        let policy = policy(&["http://a:1".to_owned(), "http://b:1".to_owned()]);
+        let policy = content_security_policy(&["http://a:1".to_owned(), "http://b:1".to_owned()]);
         assert!(policy.to_str().unwrap().contains("connect-src 'self' http://a:1 http://b:1;"));
     }
 }

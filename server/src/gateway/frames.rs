@@ -4,10 +4,10 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-const HEAD: usize = 5;
+const PREFIX_BYTES: usize = 5;
 
 pub fn frame(message: &[u8]) -> Bytes {
-    let mut frame = BytesMut::with_capacity(HEAD + message.len());
+    let mut frame = BytesMut::with_capacity(PREFIX_BYTES + message.len());
     frame.put_u8(0);
     frame.put_u32(message.len() as u32);
     frame.put_slice(message);
@@ -25,12 +25,12 @@ impl Unframer {
 
     /// Returns the next message, or `None` if more bytes are needed.
     pub fn next(&mut self) -> Option<Bytes> {
-        let length = u32::from_be_bytes(self.0.get(1..HEAD)?.try_into().ok()?) as usize;
-        if self.0.len() - HEAD < length {
+        let length = u32::from_be_bytes(self.0.get(1..PREFIX_BYTES)?.try_into().ok()?) as usize;
+        if self.0.len() - PREFIX_BYTES < length {
             return None;
         }
 
-        self.0.advance(HEAD);
+        self.0.advance(PREFIX_BYTES);
         Some(self.0.split_to(length).freeze())
     }
 }

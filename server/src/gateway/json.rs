@@ -37,7 +37,7 @@ pub fn read(json: &[u8], descriptor: &MessageDescriptor) -> Result<Decoded, Stri
             // The library can ignore unknown fields only together with unknown enum names, which
             // must be refused.
             let mut value = serde_json::from_slice(json)?;
-            simplify(&mut value, descriptor, &mut unknown);
+            normalize(&mut value, descriptor, &mut unknown);
             DynamicMessage::deserialize(descriptor.clone(), value)
         })
         .map_err(|error| error.to_string())?;
@@ -47,7 +47,7 @@ pub fn read(json: &[u8], descriptor: &MessageDescriptor) -> Result<Decoded, Stri
 
 /// Removes what the library refuses and etcd accepts, in this message and nested ones: unknown
 /// fields, and line ends in base64, which `base64` and PEM tools insert after 76 or 64 characters.
-fn simplify(value: &mut Value, descriptor: &MessageDescriptor, unknown: &mut Vec<UnknownField>) {
+fn normalize(value: &mut Value, descriptor: &MessageDescriptor, unknown: &mut Vec<UnknownField>) {
     // These types have JSON formats of their own.
     if descriptor.package_name() == "google.protobuf" {
         return;
@@ -72,7 +72,7 @@ fn simplify(value: &mut Value, descriptor: &MessageDescriptor, unknown: &mut Vec
         };
         for value in values {
             match (field.kind(), value) {
-                (Kind::Message(descriptor), value) => simplify(value, &descriptor, unknown),
+                (Kind::Message(descriptor), value) => normalize(value, &descriptor, unknown),
                 (Kind::Bytes, Value::String(text)) => {
                     text.retain(|character| !matches!(character, '\r' | '\n'))
                 }
@@ -107,13 +107,13 @@ mod tests {
 
     use super::*;
 
-    fn kind(name: &str) -> MessageDescriptor {
+    fn descriptor(name: &str) -> MessageDescriptor {
         let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).unwrap();
         pool.get_message_by_name(&format!("etcdserverpb.{name}")).unwrap()
     }
 
-    fn round(name: &str, json: &str) -> Result<String, String> {
-        write(&read(json.as_bytes(), &kind(name))?.bytes, &kind(name))
+    fn round_trip(name: &str, json: &str) -> Result<String, String> {
+        write(&read(json.as_bytes(), &descriptor(name))?.bytes, &descriptor(name))
     }
 
     #[test]
@@ -153,7 +153,7 @@ mod tests {
                 r#"{"success":[{"request_put":{"key":"YWE="}}]}"#,
             ),
         ] {
-            assert_eq!(round(name, input).unwrap(), expected, "{input}");
+            assert_eq!(round_trip(name, input).unwrap(), expected, "{input}");
         }
     }
 
@@ -169,10 +169,10 @@ mod tests {
             r#"{"limit":"x"}"#,
             "{} {}",
         ] {
-            read(json.as_bytes(), &kind("RangeRequest")).unwrap_err();
+            read(json.as_bytes(), &descriptor("RangeRequest")).unwrap_err();
         }
 
         let deep = format!("{}{}", r#"{"success":[{"request_txn":"#.repeat(5_000), "}".repeat(5_000));
-        read(deep.as_bytes(), &kind("TxnRequest")).unwrap_err();
+        read(deep.as_bytes(), &descriptor("TxnRequest")).unwrap_err();
     }
 }

@@ -39,7 +39,7 @@ use tonic::codegen::http::{Method, Request, Response, StatusCode};
 use tonic::{Code, Status};
 
 use super::frames::{Unframer, frame};
-use super::{GrpcRoutes, call, plain, refusal};
+use super::{GrpcRoutes, call, errors, text_response};
 use crate::api;
 use crate::budget::Budget;
 
@@ -66,7 +66,7 @@ enum Tag {
 
 /// The parsed address and headers of a request.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Question {
+struct KeyRequest {
     key: Vec<u8>,
     ttl: Option<Duration>,
     wait: Option<Duration>,
@@ -75,38 +75,38 @@ struct Question {
 }
 
 /// Answers a request for one key.
-pub async fn answer<S: GrpcRoutes>(
+pub async fn handle<S: GrpcRoutes>(
     service: S,
     request: Request<Body>,
     budget: &Budget,
     value_bytes_max: usize,
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
-    let key_request = match Question::of(&head) {
+    let key_request = match KeyRequest::parse(&head) {
         Ok(key_request) => key_request,
-        Err(text) => return plain(StatusCode::BAD_REQUEST, text),
+        Err(text) => return text_response(StatusCode::BAD_REQUEST, text),
     };
 
-    let client = Calls { service, head: &head };
+    let client = KeyClient { service, head: &head };
     let result = match head.method {
         Method::GET | Method::HEAD => client.read(&key_request, budget).await,
-        Method::PUT => match value(&head, body, value_bytes_max).await {
+        Method::PUT => match read_value(&head, body, value_bytes_max).await {
             Ok(value) => client.write(&key_request, value).await,
-            Err((status, text)) => return plain(status, text),
+            Err((status, text)) => return text_response(status, text),
         },
         Method::DELETE => client.delete(&key_request).await,
         _ => {
-            let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "use GET, PUT or DELETE\n");
+            let mut response = text_response(StatusCode::METHOD_NOT_ALLOWED, "use GET, PUT or DELETE\n");
             response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD, PUT, DELETE"));
             return response;
         }
     };
-    result.unwrap_or_else(|status| refused(&status))
+    result.unwrap_or_else(|status| error_response(&status))
 }
 
 /// Reads the value to write. One that is too large is read as well and dropped, because many clients
 /// look at the response only when they have sent everything. Those that send `Expect` wait for it.
-async fn value(head: &Parts, mut body: Body, bytes_max: usize) -> Result<Bytes, (StatusCode, String)> {
+async fn read_value(head: &Parts, mut body: Body, bytes_max: usize) -> Result<Bytes, (StatusCode, String)> {
     let too_large = || {
         let text = format!("the value is larger than {bytes_max} bytes; see --max-request-bytes\n");
         (StatusCode::PAYLOAD_TOO_LARGE, text)
@@ -134,10 +134,10 @@ async fn value(head: &Parts, mut body: Body, bytes_max: usize) -> Result<Bytes, 
     if length > bytes_max { Err(too_large()) } else { Ok(value.freeze()) }
 }
 
-impl Question {
-    fn of(head: &Parts) -> Result<Question, String> {
+impl KeyRequest {
+    fn parse(head: &Parts) -> Result<KeyRequest, String> {
         let key = head.uri.path().strip_prefix(PATH).unwrap_or_default();
-        let mut request = Question { key: percent_decode_str(key).collect(), ..Question::default() };
+        let mut request = KeyRequest { key: percent_decode_str(key).collect(), ..KeyRequest::default() };
         if request.key.is_empty() {
             return Err(format!("missing key; use {PATH}KEY\n"));
         }
@@ -160,8 +160,8 @@ impl Question {
             return Err(format!("wait must be at most {} s\n", WAIT_MAX.as_secs()));
         }
 
-        request.if_match = tag(head, &IF_MATCH)?;
-        request.if_none_match = tag(head, &IF_NONE_MATCH)?;
+        request.if_match = parse_etag(head, &IF_MATCH)?;
+        request.if_none_match = parse_etag(head, &IF_NONE_MATCH)?;
         Ok(request)
     }
 
@@ -198,7 +198,7 @@ impl Question {
     }
 }
 
-fn tag(head: &Parts, name: &HeaderName) -> Result<Option<Tag>, String> {
+fn parse_etag(head: &Parts, name: &HeaderName) -> Result<Option<Tag>, String> {
     let Some(header) = head.headers.get(name) else { return Ok(None) };
     let text = header.to_str().unwrap_or_default().trim();
     if text == "*" {
@@ -213,22 +213,22 @@ fn tag(head: &Parts, name: &HeaderName) -> Result<Option<Tag>, String> {
 }
 
 /// gRPC calls on behalf of the caller.
-struct Calls<'a, S> {
+struct KeyClient<'a, S> {
     service: S,
     head: &'a Parts,
 }
 
-impl<S: GrpcRoutes> Calls<'_, S> {
+impl<S: GrpcRoutes> KeyClient<'_, S> {
     async fn unary<Q: Message, A: Message + Default>(&self, method: &str, request: &Q) -> Result<A, Status> {
         let message = Body::new(Full::from(frame(&request.encode_to_vec())));
-        let response = call::ask(self.service.clone(), call::grpc_request(method, self.head, message)).await;
-        A::decode(call::message(response).await?).map_err(|error| Status::internal(error.to_string()))
+        let response = call::send(self.service.clone(), call::grpc_request(method, self.head, message)).await;
+        A::decode(call::read_message(response).await?).map_err(|error| Status::internal(error.to_string()))
     }
 
-    async fn read(&self, request: &Question, budget: &Budget) -> Result<Response<Body>, Status> {
+    async fn read(&self, request: &KeyRequest, budget: &Budget) -> Result<Response<Body>, Status> {
         let mut range: RangeResponse = self.unary(RANGE, &request.range()).await?;
         if let Some(wait) = request.wait
-            && !is_news(request, &range)
+            && !is_modified(request, &range)
         {
             let next = range.header.as_ref().map_or(0, |header| header.revision) + 1;
             // The caller has this value, so it is not kept during the wait.
@@ -245,14 +245,17 @@ impl<S: GrpcRoutes> Calls<'_, S> {
             }
         }
 
-        let Some(record) = range.kvs.first() else { return Ok(missing()) };
+        let Some(record) = range.kvs.first() else { return Ok(not_found()) };
         if let Some(expected) = request.if_match
-            && !is_named(expected, record.mod_revision)
+            && !etag_matches(expected, record.mod_revision)
         {
-            return Ok(tagged(plain(StatusCode::PRECONDITION_FAILED, CHANGED), record.mod_revision));
+            return Ok(with_etag(
+                text_response(StatusCode::PRECONDITION_FAILED, PRECONDITION_FAILED),
+                record.mod_revision,
+            ));
         }
-        if !is_news(request, &range) {
-            return Ok(tagged(empty(StatusCode::NOT_MODIFIED), record.mod_revision));
+        if !is_modified(request, &range) {
+            return Ok(with_etag(empty_response(StatusCode::NOT_MODIFIED), record.mod_revision));
         }
 
         let mut response = Response::new(api::charged_body(record.value.clone(), budget));
@@ -261,11 +264,11 @@ impl<S: GrpcRoutes> Calls<'_, S> {
         // A browser must not run a value as a page or a script.
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
-        Ok(tagged(response, record.mod_revision))
+        Ok(with_etag(response, record.mod_revision))
     }
 
     /// Waits until the key is changed at this revision or later.
-    async fn next_change(&self, request: &Question, start_revision: i64) -> Result<(), Status> {
+    async fn next_change(&self, request: &KeyRequest, start_revision: i64) -> Result<(), Status> {
         let key = request.key.clone().into();
         let create = WatchCreateRequest { key, start_revision, ..WatchCreateRequest::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -274,7 +277,7 @@ impl<S: GrpcRoutes> Calls<'_, S> {
         let requests = stream::iter([Ok::<_, Status>(first)]).chain(stream::pending());
         let message = Body::new(StreamBody::new(Box::pin(requests)));
 
-        let response = call::ask(self.service.clone(), call::grpc_request(WATCH, self.head, message)).await;
+        let response = call::send(self.service.clone(), call::grpc_request(WATCH, self.head, message)).await;
         if let Some(status) =
             Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)
         {
@@ -299,7 +302,7 @@ impl<S: GrpcRoutes> Calls<'_, S> {
         Err(Status::unavailable("the member is stopping; retry"))
     }
 
-    async fn write(&self, request: &Question, value: Bytes) -> Result<Response<Body>, Status> {
+    async fn write(&self, request: &KeyRequest, value: Bytes) -> Result<Response<Body>, Status> {
         let lease = match request.ttl {
             Some(ttl) => {
                 // Round up to whole seconds.
@@ -311,7 +314,7 @@ impl<S: GrpcRoutes> Calls<'_, S> {
         };
 
         let put = PutRequest { key: request.key.clone().into(), value, lease, ..PutRequest::default() };
-        let written = self.change(request, Operation::RequestPut(put)).await;
+        let written = self.conditional_txn(request, Operation::RequestPut(put)).await;
         if lease != 0 && !written.as_ref().is_ok_and(|written| written.succeeded) {
             // If this fails, the lease expires.
             let revoke = LeaseRevokeRequest { id: lease };
@@ -324,12 +327,12 @@ impl<S: GrpcRoutes> Calls<'_, S> {
         }
 
         let revision = written.header.map_or(0, |header| header.revision);
-        Ok(tagged(empty(StatusCode::NO_CONTENT), revision))
+        Ok(with_etag(empty_response(StatusCode::NO_CONTENT), revision))
     }
 
-    async fn delete(&self, request: &Question) -> Result<Response<Body>, Status> {
+    async fn delete(&self, request: &KeyRequest) -> Result<Response<Body>, Status> {
         let delete = DeleteRangeRequest { key: request.key.clone().into(), ..DeleteRangeRequest::default() };
-        let deleted = self.change(request, Operation::RequestDeleteRange(delete)).await?;
+        let deleted = self.conditional_txn(request, Operation::RequestDeleteRange(delete)).await?;
         if !deleted.succeeded {
             return Ok(condition_failed(&deleted));
         }
@@ -337,11 +340,15 @@ impl<S: GrpcRoutes> Calls<'_, S> {
         let removed = deleted.responses.first().is_some_and(|outcome| {
             matches!(&outcome.response, Some(Outcome::ResponseDeleteRange(range)) if range.deleted > 0)
         });
-        Ok(if removed { empty(StatusCode::NO_CONTENT) } else { missing() })
+        Ok(if removed { empty_response(StatusCode::NO_CONTENT) } else { not_found() })
     }
 
     /// Makes a change if the conditions hold. Otherwise the response tells the key's revision.
-    async fn change(&self, request: &Question, operation: Operation) -> Result<TxnResponse, Status> {
+    async fn conditional_txn(
+        &self,
+        request: &KeyRequest,
+        operation: Operation,
+    ) -> Result<TxnResponse, Status> {
         let read_revision = Operation::RequestRange(RangeRequest { keys_only: true, ..request.range() });
         let success = vec![RequestOp { request: Some(operation) }];
         let failure = vec![RequestOp { request: Some(read_revision) }];
@@ -351,60 +358,60 @@ impl<S: GrpcRoutes> Calls<'_, S> {
 
 /// Returns whether the key differs from the caller's version. An absent key counts as modified
 /// only if the caller had a value.
-fn is_news(request: &Question, range: &RangeResponse) -> bool {
+fn is_modified(request: &KeyRequest, range: &RangeResponse) -> bool {
     match (request.if_none_match, range.kvs.first()) {
         (None, record) => record.is_some(),
         (Some(_), None) => true,
-        (Some(known), Some(record)) => !is_named(known, record.mod_revision),
+        (Some(known), Some(record)) => !etag_matches(known, record.mod_revision),
     }
 }
 
-fn is_named(tag: Tag, revision: i64) -> bool {
+fn etag_matches(tag: Tag, revision: i64) -> bool {
     tag == Tag::Any || tag == Tag::Revision(revision)
 }
 
-fn empty(status: StatusCode) -> Response<Body> {
+fn empty_response(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     response
 }
 
-fn missing() -> Response<Body> {
-    plain(StatusCode::NOT_FOUND, "there is no such key\n")
+fn not_found() -> Response<Body> {
+    text_response(StatusCode::NOT_FOUND, "there is no such key\n")
 }
 
 /// Adds the revision of a key's last change as the ETag.
-fn tagged(mut response: Response<Body>, revision: i64) -> Response<Body> {
+fn with_etag(mut response: Response<Body>, revision: i64) -> Response<Body> {
     if let Ok(tag) = HeaderValue::try_from(format!("\"{revision}\"")) {
         response.headers_mut().insert(ETAG, tag);
     }
     response
 }
 
-const CHANGED: &str = "the key does not satisfy If-Match or If-None-Match; nothing was changed\n";
+const PRECONDITION_FAILED: &str = "the key does not satisfy If-Match or If-None-Match; nothing was changed\n";
 
 fn condition_failed(txn: &TxnResponse) -> Response<Body> {
-    let response = plain(StatusCode::PRECONDITION_FAILED, CHANGED);
+    let response = text_response(StatusCode::PRECONDITION_FAILED, PRECONDITION_FAILED);
     let range = txn.responses.first().and_then(|outcome| outcome.response.as_ref());
     match range {
         Some(Outcome::ResponseRange(range)) if !range.kvs.is_empty() => {
-            tagged(response, range.kvs[0].mod_revision)
+            with_etag(response, range.kvs[0].mod_revision)
         }
         _ => response,
     }
 }
 
 /// Returns an error as plain text, with a Basic challenge if the caller is not authenticated.
-fn refused(status: &Status) -> Response<Body> {
+fn error_response(status: &Status) -> Response<Body> {
     let text = format!("{}\n", status.message());
     // etcd reports missing credentials with this code.
     let lacks_credentials =
         status.code() == Code::InvalidArgument && status.message().ends_with("user name is empty");
     if status.code() != Code::Unauthenticated && !lacks_credentials {
-        return plain(refusal::http_status(status.code()), text);
+        return text_response(errors::http_status(status.code()), text);
     }
 
-    let mut response = plain(StatusCode::UNAUTHORIZED, text);
+    let mut response = text_response(StatusCode::UNAUTHORIZED, text);
     response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"tenure\""));
     response
 }
@@ -415,25 +422,25 @@ mod tests {
 
     use super::*;
 
-    fn question(method: &str, uri: &str, headers: &[(&str, &str)]) -> Result<Question, String> {
+    fn parse_request(method: &str, uri: &str, headers: &[(&str, &str)]) -> Result<KeyRequest, String> {
         let mut request = Request::builder().method(method).uri(uri);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        Question::of(&request.body(()).unwrap().into_parts().0)
+        KeyRequest::parse(&request.body(()).unwrap().into_parts().0)
     }
 
     #[test]
     fn key_is_the_decoded_path_after_the_prefix() {
-        let key = |uri| question("GET", uri, &[]).unwrap().key;
+        let key = |uri| parse_request("GET", uri, &[]).unwrap().key;
         assert_eq!(key("/v1/keys/config/colour"), b"config/colour");
         assert_eq!(key("/v1/keys//registry/a%20b%FF+"), b"/registry/a b\xff+");
-        assert!(question("GET", "/v1/keys/", &[]).is_err());
+        assert!(parse_request("GET", "/v1/keys/", &[]).is_err());
     }
 
     #[test]
     fn invalid_parameters_and_etags_are_rejected() {
-        let ttl = question("PUT", "/v1/keys/a?ttl=1m", &[]).unwrap().ttl;
+        let ttl = parse_request("PUT", "/v1/keys/a?ttl=1m", &[]).unwrap().ttl;
         assert_eq!(ttl, Some(Duration::from_secs(60)));
 
         for (method, uri) in [
@@ -443,12 +450,12 @@ mod tests {
             ("GET", "/v1/keys/a?wiat=1s"),
             ("GET", "/v1/keys/a?wait=1h"),
         ] {
-            assert!(question(method, uri, &[]).is_err(), "{method} {uri}");
+            assert!(parse_request(method, uri, &[]).is_err(), "{method} {uri}");
         }
 
         let tags = [("If-Match", "\"17\""), ("If-None-Match", "*")];
-        let both = question("GET", "/v1/keys/a", &tags).unwrap();
+        let both = parse_request("GET", "/v1/keys/a", &tags).unwrap();
         assert_eq!((both.if_match, both.if_none_match), (Some(Tag::Revision(17)), Some(Tag::Any)));
-        assert!(question("GET", "/v1/keys/a", &[("If-Match", "17")]).is_err());
+        assert!(parse_request("GET", "/v1/keys/a", &[("If-Match", "17")]).is_err());
     }
 }

@@ -10,7 +10,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{Method, Response, StatusCode, Uri};
 
 use super::prometheus::{self, Discovery};
-use super::{plain, typed};
+use super::{text_response, typed_response};
 use crate::config::ETCD_COMPATIBILITY_VERSION;
 use crate::metrics::{CONTENT_TYPE, Counter, Registry};
 use crate::node::{Error, Node, Reader, View};
@@ -23,7 +23,7 @@ pub struct Pages {
     view: Arc<View>,
     leadership: tokio::sync::watch::Receiver<Leadership>,
     health: tokio::sync::watch::Receiver<Health>,
-    learning: Arc<AtomicBool>,
+    is_learner: Arc<AtomicBool>,
     serving: AtomicBool,
     discovery: Discovery,
     scrape: Scrape,
@@ -56,8 +56,8 @@ impl Check {
 
 /// Checks of `/livez`, which tell whether the process should be restarted, and of `/readyz`, which
 /// tell whether it should receive requests.
-const LIVE: &[Check] = &[Check::SerializableRead, Check::Disk];
-const READY: &[Check] = &[
+const LIVENESS_CHECKS: &[Check] = &[Check::SerializableRead, Check::Disk];
+const READINESS_CHECKS: &[Check] = &[
     Check::DataCorruption,
     Check::SerializableRead,
     Check::LinearizableRead,
@@ -79,7 +79,7 @@ impl Pages {
             view: node.view.clone(),
             leadership: node.consensus.leadership(),
             health: node.consensus.health(),
-            learning: node.members.learning(),
+            is_learner: node.members.learner_flag(),
             serving: AtomicBool::new(false),
             discovery: Discovery::new(node),
         }
@@ -96,44 +96,49 @@ impl Pages {
         machine.members().iter().flat_map(|member| member.client_urls.iter().cloned()).collect()
     }
 
-    pub fn asks_for_logins(&self) -> bool {
+    pub fn auth_enabled(&self) -> bool {
         self.view.auth_enabled()
     }
 
-    pub async fn answer(&self, method: &Method, uri: &Uri) -> Response<Body> {
+    pub async fn handle(&self, method: &Method, uri: &Uri) -> Response<Body> {
         let path = uri.path();
         let query = uri.query().unwrap_or_default();
         if !matches!(path, "/version" | "/health" | "/metrics" | prometheus::PATH)
             && !path.starts_with("/livez")
             && !path.starts_with("/readyz")
         {
-            return plain(StatusCode::NOT_FOUND, "404 page not found\n");
+            return text_response(StatusCode::NOT_FOUND, "404 page not found\n");
         }
         if method != Method::GET && method != Method::HEAD {
-            return plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+            return text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
         }
 
         match path {
             "/version" => version(),
             "/health" => self.health(query).await,
             prometheus::PATH => match self.alarm(&[AlarmType::Nospace.as_str_name()]) {
-                Some(alarm) => plain(StatusCode::SERVICE_UNAVAILABLE, format!("alarm activated: {alarm}\n")),
-                None => self.discovery.answer(query).await,
+                Some(alarm) => {
+                    text_response(StatusCode::SERVICE_UNAVAILABLE, format!("alarm activated: {alarm}\n"))
+                }
+                None => self.discovery.handle(query).await,
             },
             "/metrics" => match self.scrape.page().await {
-                Some(page) => typed(StatusCode::OK, CONTENT_TYPE, page),
-                None => plain(StatusCode::SERVICE_UNAVAILABLE, "this member is stopping\n"),
+                Some(page) => typed_response(StatusCode::OK, CONTENT_TYPE, page),
+                None => text_response(StatusCode::SERVICE_UNAVAILABLE, "this member is stopping\n"),
             },
             _ => match path.strip_prefix("/livez") {
-                Some(rest) => self.checks("livez", LIVE, rest, query).await,
-                None => self.checks("readyz", READY, path.trim_start_matches("/readyz"), query).await,
+                Some(rest) => self.run_checks("livez", LIVENESS_CHECKS, rest, query).await,
+                None => {
+                    self.run_checks("readyz", READINESS_CHECKS, path.trim_start_matches("/readyz"), query)
+                        .await
+                }
             },
         }
     }
 
     async fn health(&self, query: &str) -> Response<Body> {
-        let excluded = values(query, "exclude");
-        let serializable = values(query, "serializable").any(|value| value == "true");
+        let excluded = query_values(query, "exclude");
+        let serializable = query_values(query, "serializable").any(|value| value == "true");
         let reason = match self.alarm(&excluded.collect::<Vec<_>>()) {
             Some(alarm) => format!("ALARM {alarm}"),
             None if !serializable && self.problem() == Some(Problem::NoLeader) => "RAFT NO LEADER".to_owned(),
@@ -150,12 +155,12 @@ impl Pages {
 
         let status = if healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         let body = json!({ "health": if healthy { "true" } else { "false" }, "reason": reason });
-        plain(status, body.to_string())
+        text_response(status, body.to_string())
     }
 
     /// Runs the checks of `/health`. Its serializable form is used as a liveness probe.
     async fn first_failure(&self, serializable: bool) -> Option<String> {
-        let checks = if serializable { LIVE } else { &[Check::Serving, Check::LinearizableRead] };
+        let checks = if serializable { LIVENESS_CHECKS } else { &[Check::Serving, Check::LinearizableRead] };
         for check in checks {
             if let Err(error) = self.check(*check).await {
                 return Some(error);
@@ -198,9 +203,9 @@ impl Pages {
     }
 
     /// Runs the checks of a page. `rest` is empty, or `/` and the name of a single check.
-    async fn checks(&self, name: &str, checks: &[Check], rest: &str, query: &str) -> Response<Body> {
+    async fn run_checks(&self, name: &str, checks: &[Check], rest: &str, query: &str) -> Response<Body> {
         let requested = rest.trim_start_matches('/');
-        let excluded: Vec<&str> = values(query, "exclude").collect();
+        let excluded: Vec<&str> = query_values(query, "exclude").collect();
         let selected: Vec<Check> = checks
             .iter()
             .copied()
@@ -208,7 +213,7 @@ impl Pages {
             .filter(|check| !excluded.contains(&check.name()))
             .collect();
         if selected.is_empty() && !requested.is_empty() {
-            return plain(StatusCode::NOT_FOUND, "404 page not found\n");
+            return text_response(StatusCode::NOT_FOUND, "404 page not found\n");
         }
 
         let mut report = String::new();
@@ -224,11 +229,11 @@ impl Pages {
         }
 
         if failed {
-            return plain(StatusCode::SERVICE_UNAVAILABLE, format!("{report}{name} check failed\n"));
+            return text_response(StatusCode::SERVICE_UNAVAILABLE, format!("{report}{name} check failed\n"));
         }
 
         let verbose = query.split('&').any(|pair| pair == "verbose" || pair.starts_with("verbose="));
-        plain(
+        text_response(
             StatusCode::OK,
             if verbose { format!("{report}{name} check passed\n") } else { "ok\n".to_owned() },
         )
@@ -242,7 +247,7 @@ impl Pages {
             },
             Check::SerializableRead => self.read(true).await,
             Check::LinearizableRead => self.linearizable_read().await,
-            Check::NonLearner if self.learning.load(Ordering::Relaxed) => {
+            Check::NonLearner if self.is_learner.load(Ordering::Relaxed) => {
                 Err("not supported for learner".to_owned())
             }
             Check::Serving if !self.serving.load(Ordering::Relaxed) => Err(NOT_SERVING.to_owned()),
@@ -261,10 +266,10 @@ impl Pages {
 fn version() -> Response<Body> {
     let (minor, _) = ETCD_COMPATIBILITY_VERSION.rsplit_once('.').unwrap_or((ETCD_COMPATIBILITY_VERSION, ""));
     let body = format!(r#"{{"etcdserver":"{ETCD_COMPATIBILITY_VERSION}","etcdcluster":"{minor}.0"}}"#);
-    typed(StatusCode::OK, "application/json", body)
+    typed_response(StatusCode::OK, "application/json", body)
 }
 
-fn values<'q>(query: &'q str, name: &'q str) -> impl Iterator<Item = &'q str> {
+fn query_values<'q>(query: &'q str, name: &'q str) -> impl Iterator<Item = &'q str> {
     let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
     pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value)
 }

@@ -24,15 +24,15 @@ use tonic::codegen::http::{Response, StatusCode};
 use tonic::{Code, Status};
 
 use super::frames::frame;
-use super::{GrpcRoutes, call, plain, typed};
+use super::{GrpcRoutes, call, text_response, typed_response};
 use crate::node::{LocalStore, Node, registry};
 use crate::offload::{self, Lane};
 
 pub const PATH: &str = "/v1/prometheus/sd";
 /// Name of the endpoint that is used if the query names none. An instance without it is listed with
 /// its first endpoint.
-const METRICS: &str = "metrics";
-const META: &str = "__meta_tenure_";
+const DEFAULT_ENDPOINT: &str = "metrics";
+const LABEL_PREFIX: &str = "__meta_tenure_";
 /// The call that needs the same permission as the page.
 const LOOKUP: &str = "/tenure.v1.Registry/Lookup";
 
@@ -43,7 +43,7 @@ pub struct Discovery {
 
 /// The parsed query.
 #[derive(Debug, Default, PartialEq)]
-struct Question {
+struct Query {
     service: String,
     selector: InstanceSelector,
     endpoint: Option<String>,
@@ -51,39 +51,44 @@ struct Question {
 
 impl Discovery {
     pub fn new(node: &Node) -> Discovery {
-        Discovery { registry: registry::at(node.here()) }
+        Discovery { registry: registry::open(node.local_store()) }
     }
 
-    pub async fn answer(&self, query: &str) -> Response<Body> {
-        let query = match Question::parse(query) {
+    pub async fn handle(&self, query: &str) -> Response<Body> {
+        let query = match Query::parse(query) {
             Ok(query) => query,
-            Err(text) => return plain(StatusCode::BAD_REQUEST, text),
+            Err(text) => return text_response(StatusCode::BAD_REQUEST, text),
         };
 
         offload::run(Lane::Listing, self.clone().targets(query)).await
     }
 
-    async fn targets(self, query: Question) -> Response<Body> {
+    async fn targets(self, query: Query) -> Response<Body> {
         match self.instances(&query).await {
             Ok(Some(instances)) => {
                 let groups =
-                    instances.iter().filter_map(|instance| group(instance, query.endpoint.as_deref()));
+                    instances.iter().filter_map(|instance| target_group(instance, query.endpoint.as_deref()));
                 let groups: Vec<_> = groups.collect();
-                typed(StatusCode::OK, "application/json", serde_json::Value::Array(groups).to_string())
+                typed_response(
+                    StatusCode::OK,
+                    "application/json",
+                    serde_json::Value::Array(groups).to_string(),
+                )
             }
             Ok(None) => {
                 let text = format!("service {:?} has no instances and no policy\n", query.service);
-                plain(StatusCode::NOT_FOUND, text)
+                text_response(StatusCode::NOT_FOUND, text)
             }
-            Err(Error::Refused(refusal)) => plain(StatusCode::BAD_REQUEST, format!("{refusal}\n")),
-            Err(Error::Failed(failure)) => {
-                plain(StatusCode::SERVICE_UNAVAILABLE, format!("cannot read the registry: {failure}\n"))
-            }
+            Err(Error::Refused(refusal)) => text_response(StatusCode::BAD_REQUEST, format!("{refusal}\n")),
+            Err(Error::Failed(failure)) => text_response(
+                StatusCode::SERVICE_UNAVAILABLE,
+                format!("cannot read the registry: {failure}\n"),
+            ),
         }
     }
 
     /// Returns the selected instances that are not lost, or `None` if the service does not exist.
-    async fn instances(&self, query: &Question) -> Result<Option<Vec<Instance>>, Error> {
+    async fn instances(&self, query: &Query) -> Result<Option<Vec<Instance>>, Error> {
         let services =
             Some(ServiceRange { which: Some(service_range::Which::Service(query.service.clone())) });
         let selector = Some(query.selector.clone());
@@ -99,11 +104,11 @@ impl Discovery {
             }
         }
 
-        let exists = !instances.is_empty() || self.knows(&query.service).await?;
+        let exists = !instances.is_empty() || self.service_exists(&query.service).await?;
         Ok(exists.then_some(instances))
     }
 
-    async fn knows(&self, service: &str) -> Result<bool, Error> {
+    async fn service_exists(&self, service: &str) -> Result<bool, Error> {
         let list =
             ListServicesRequest { prefix: service.to_owned(), limit: 1, ..ListServicesRequest::default() };
         let first = self.registry.list_services(list).await?.services.into_iter().next();
@@ -112,22 +117,22 @@ impl Discovery {
 }
 
 /// Checks that the caller may look up the service, by a call with its credentials.
-pub async fn check<S: GrpcRoutes>(service: S, head: &Parts) -> Result<(), Status> {
+pub async fn authorize<S: GrpcRoutes>(service: S, head: &Parts) -> Result<(), Status> {
     // An invalid query is explained by the page itself, and reveals nothing.
-    let Ok(query) = Question::parse(head.uri.query().unwrap_or_default()) else { return Ok(()) };
+    let Ok(query) = Query::parse(head.uri.query().unwrap_or_default()) else { return Ok(()) };
 
     let services = Some(ServiceRange { which: Some(service_range::Which::Service(query.service)) });
     let lookup = LookupRequest { services, limit: 1, ..LookupRequest::default() };
     let message = Body::new(Full::from(frame(&lookup.encode_to_vec())));
-    let response = call::ask(service, call::grpc_request(LOOKUP, head, message)).await;
+    let response = call::send(service, call::grpc_request(LOOKUP, head, message)).await;
 
     match Status::from_header_map(response.headers()) {
-        Some(status) if is_about_the_caller(&status) => Err(status),
+        Some(status) if is_auth_failure(&status) => Err(status),
         _ => Ok(()),
     }
 }
 
-fn is_about_the_caller(status: &Status) -> bool {
+fn is_auth_failure(status: &Status) -> bool {
     match status.code() {
         Code::Unauthenticated | Code::PermissionDenied => true,
         // etcd's code for a missing login.
@@ -138,16 +143,16 @@ fn is_about_the_caller(status: &Status) -> bool {
 
 /// Returns the response for a caller who may not look up the service. Prometheus then keeps its
 /// targets.
-pub fn refused(status: &Status) -> Response<Body> {
+pub fn unauthorized(status: &Status) -> Response<Body> {
     let text = format!("{}; authenticate with basic_auth or a token\n", status.message());
-    let mut response = plain(StatusCode::UNAUTHORIZED, text);
+    let mut response = text_response(StatusCode::UNAUTHORIZED, text);
     response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"tenure\""));
     response
 }
 
-impl Question {
-    fn parse(query: &str) -> Result<Question, String> {
-        let mut parsed = Question::default();
+impl Query {
+    fn parse(query: &str) -> Result<Query, String> {
+        let mut parsed = Query::default();
         for (name, value) in url::form_urlencoded::parse(query.as_bytes()) {
             let selector = &mut parsed.selector;
             match (&*name, &*value) {
@@ -177,12 +182,12 @@ impl Question {
 
 /// Returns the target of an instance with its labels, or `None` if the instance does not have the
 /// endpoint.
-fn group(instance: &Instance, endpoint: Option<&str>) -> Option<serde_json::Value> {
+fn target_group(instance: &Instance, endpoint: Option<&str>) -> Option<serde_json::Value> {
     let registration = instance.registration.as_ref()?;
     let find_endpoint = |name: &str| registration.endpoints.iter().find(|endpoint| endpoint.name == name);
     let endpoint = match endpoint {
         Some(name) => find_endpoint(name)?,
-        None => find_endpoint(METRICS).or(registration.endpoints.first())?,
+        None => find_endpoint(DEFAULT_ENDPOINT).or(registration.endpoints.first())?,
     };
 
     let health = instance.health().as_str_name().trim_start_matches("HEALTH_").to_lowercase();
@@ -200,9 +205,12 @@ fn group(instance: &Instance, endpoint: Option<&str>) -> Option<serde_json::Valu
         ("stale", instance.stale.to_string()),
     ];
 
-    let attributes = attributes.into_iter().map(|(name, value)| (format!("{META}{name}"), value.into()));
+    let attributes =
+        attributes.into_iter().map(|(name, value)| (format!("{LABEL_PREFIX}{name}"), value.into()));
     let labels = registration.labels.iter();
-    let labels = labels.map(|(name, value)| (format!("{META}label_{}", word(name)), value.as_str().into()));
+    let labels = labels.map(|(name, value)| {
+        (format!("{LABEL_PREFIX}label_{}", sanitize_label(name)), value.as_str().into())
+    });
     let labels: serde_json::Map<String, serde_json::Value> = attributes.chain(labels).collect();
     Some(serde_json::json!({ "targets": [address(endpoint)], "labels": labels }))
 }
@@ -216,7 +224,7 @@ fn address(Endpoint { host, port, .. }: &Endpoint) -> String {
 }
 
 /// Replaces the characters that Prometheus does not allow in label names.
-fn word(name: &str) -> String {
+fn sanitize_label(name: &str) -> String {
     name.chars().map(|character| if character.is_ascii_alphanumeric() { character } else { '_' }).collect()
 }
 
@@ -227,13 +235,13 @@ mod tests {
     #[test]
     fn query_parser_rejects_any_invalid_parameter() {
         let parsed =
-            Question::parse("service=a%20b&label=tier:web:1&zone=x&health=passing&endpoint=admin").unwrap();
+            Query::parse("service=a%20b&label=tier:web:1&zone=x&health=passing&endpoint=admin").unwrap();
         assert_eq!((parsed.service.as_str(), parsed.endpoint.as_deref()), ("a b", Some("admin")));
         assert_eq!(parsed.selector.labels.get("tier").map(String::as_str), Some("web:1"));
         assert_eq!(parsed.selector.healths, [i32::from(Health::Passing)]);
 
         for query in ["", "service=", "service=a&label=x", "service=a&health=lost", "service=a&lable=x:y"] {
-            assert!(Question::parse(query).is_err(), "{query}");
+            assert!(Query::parse(query).is_err(), "{query}");
         }
     }
 
@@ -242,6 +250,6 @@ mod tests {
         let endpoint = |host: &str| Endpoint { host: host.into(), port: 80, ..Endpoint::default() };
         assert_eq!(address(&endpoint("::1")), "[::1]:80");
         assert_eq!(address(&endpoint("web-1")), "web-1:80");
-        assert_eq!(word("app.kubernetes.io/name"), "app_kubernetes_io_name");
+        assert_eq!(sanitize_label("app.kubernetes.io/name"), "app_kubernetes_io_name");
     }
 }

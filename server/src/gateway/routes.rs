@@ -16,8 +16,8 @@ pub struct Route {
     pub input: MessageDescriptor,
     pub output: Arc<Schema>,
     /// The request and the response, respectively, are streams of messages.
-    pub asks_many: bool,
-    pub answers_many: bool,
+    pub client_streaming: bool,
+    pub server_streaming: bool,
 }
 
 pub struct Routes {
@@ -30,11 +30,11 @@ pub struct Routes {
 const OLD_PREFIX: &str = "/v3beta/";
 const PREFIX: &str = "/v3/";
 /// Prefix of the paths of Tenure's own services.
-const OWN_PREFIX: &str = "/v1/";
+const TENURE_PREFIX: &str = "/v1/";
 
 /// Returns whether some route may have this path, without reading the routes.
 pub fn may_exist(path: &str) -> bool {
-    [PREFIX, OLD_PREFIX, OWN_PREFIX].iter().any(|prefix| path.starts_with(prefix))
+    [PREFIX, OLD_PREFIX, TENURE_PREFIX].iter().any(|prefix| path.starts_with(prefix))
 }
 
 impl Routes {
@@ -55,8 +55,8 @@ impl Routes {
                 method: format!("/{}/{}", method.parent_service().full_name(), method.name()),
                 input: method.input(),
                 output: Arc::new(Schema::new(&method.output())),
-                asks_many: method.is_client_streaming(),
-                answers_many: method.is_server_streaming(),
+                client_streaming: method.is_client_streaming(),
+                server_streaming: method.is_server_streaming(),
             });
             if let Value::Message(rule) = &*options.get_extension(&rule) {
                 table.add_paths(rule, index);
@@ -113,7 +113,7 @@ mod tests {
         assert_eq!(method("/v3/kv"), None);
 
         let watch = routes.find("/v3/watch").unwrap();
-        assert!(watch.asks_many && watch.answers_many);
+        assert!(watch.client_streaming && watch.server_streaming);
         assert!(routes.paths.keys().all(|path| may_exist(path)));
         assert!(!may_exist("/metrics"));
     }

@@ -9,7 +9,7 @@ pub struct Splitter {
     bytes: BytesMut,
     bytes_max: usize,
     /// Number of bytes that have been examined.
-    seen: usize,
+    scanned: usize,
     depth: usize,
     in_string: bool,
     escaped: bool,
@@ -20,7 +20,7 @@ pub struct Splitter {
 pub enum Malformed {
     NoObject(char),
     TooLarge,
-    CutShort,
+    Truncated,
 }
 
 impl std::fmt::Display for Malformed {
@@ -30,7 +30,7 @@ impl std::fmt::Display for Malformed {
                 write!(f, "invalid character {character:?} looking for beginning of value")
             }
             Malformed::TooLarge => f.write_str("the request exceeds the size limit; see --max-request-bytes"),
-            Malformed::CutShort => f.write_str("unexpected EOF"),
+            Malformed::Truncated => f.write_str("unexpected EOF"),
         }
     }
 }
@@ -39,7 +39,7 @@ impl Splitter {
     /// Creates a splitter that refuses an incomplete object of more than `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Splitter {
         let bytes = BytesMut::new();
-        Splitter { bytes, bytes_max, seen: 0, depth: 0, in_string: false, escaped: false }
+        Splitter { bytes, bytes_max, scanned: 0, depth: 0, in_string: false, escaped: false }
     }
 
     pub fn push(&mut self, chunk: &[u8]) {
@@ -58,11 +58,11 @@ impl Splitter {
             }
         }
 
-        while let Some(byte) = self.bytes.get(self.seen) {
-            self.seen += 1;
-            if self.look(*byte) {
-                let object = self.bytes.split_to(self.seen).freeze();
-                self.seen = 0;
+        while let Some(byte) = self.bytes.get(self.scanned) {
+            self.scanned += 1;
+            if self.scan_byte(*byte) {
+                let object = self.bytes.split_to(self.scanned).freeze();
+                self.scanned = 0;
                 return Ok(Some(object));
             }
         }
@@ -72,11 +72,11 @@ impl Splitter {
 
     /// Checks at the end of the body that no object is incomplete.
     pub fn end(&self) -> Result<(), Malformed> {
-        if self.bytes.iter().all(u8::is_ascii_whitespace) { Ok(()) } else { Err(Malformed::CutShort) }
+        if self.bytes.iter().all(u8::is_ascii_whitespace) { Ok(()) } else { Err(Malformed::Truncated) }
     }
 
     /// Examines one byte. Returns whether it ends the object.
-    fn look(&mut self, byte: u8) -> bool {
+    fn scan_byte(&mut self, byte: u8) -> bool {
         if self.in_string {
             match byte {
                 _ if self.escaped => self.escaped = false,
@@ -138,6 +138,6 @@ mod tests {
 
         let mut truncated = Splitter::new(10);
         truncated.push(b"{\"a\"");
-        assert_eq!((truncated.next(), truncated.end()), (Ok(None), Err(Malformed::CutShort)));
+        assert_eq!((truncated.next(), truncated.end()), (Ok(None), Err(Malformed::Truncated)));
     }
 }

@@ -6,7 +6,7 @@ use http_body_util::BodyExt;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::refusal;
+use super::errors;
 use super::routes::Route;
 use super::transcode::Transcoder;
 use crate::budget::FRAME_BYTES;
@@ -27,12 +27,12 @@ pub struct Text {
 }
 
 /// Text that keeps the frame from which it was made, and so its share of the budget for responses.
-struct Piece {
+struct Chunk {
     text: Vec<u8>,
     _frame: Bytes,
 }
 
-impl AsRef<[u8]> for Piece {
+impl AsRef<[u8]> for Chunk {
     fn as_ref(&self) -> &[u8] {
         &self.text
     }
@@ -41,7 +41,7 @@ impl AsRef<[u8]> for Piece {
 impl Text {
     pub fn new(route: &Route, body: Body) -> Text {
         let transcoder = Transcoder::new(route.output.clone());
-        Text { body, is_stream: route.answers_many, transcoder, unread: Bytes::new(), is_partial: false }
+        Text { body, is_stream: route.server_streaming, transcoder, unread: Bytes::new(), is_partial: false }
     }
 
     pub fn is_partial(&self) -> bool {
@@ -77,7 +77,7 @@ impl Text {
         if self.is_stream && !self.is_partial {
             text.extend_from_slice(b"}\n");
         }
-        Ok(Some(Bytes::from_owner(Piece { text, _frame: frame })))
+        Ok(Some(Bytes::from_owner(Chunk { text, _frame: frame })))
     }
 
     /// Returns the next bytes of the body, as many as may be converted in one turn.
@@ -102,14 +102,12 @@ impl Text {
 
     /// Returns `first` and the remaining chunks. A failure between two lines becomes the last line.
     /// Inside a message it aborts the body, so that the client cannot take it for complete.
-    pub fn after(self, first: Bytes) -> impl Stream<Item = Result<Bytes, Status>> + Send {
+    pub fn into_stream(self, first: Bytes) -> impl Stream<Item = Result<Bytes, Status>> + Send {
         let rest = stream::unfold(Some(self), |text| async move {
             let mut text = text?;
             Some(match text.next().await.transpose()? {
                 Ok(chunk) => (Ok(chunk), Some(text)),
-                Err(status) if text.is_stream && !text.is_partial => {
-                    (Ok(refusal::line(&status).into()), None)
-                }
+                Err(status) if text.is_stream && !text.is_partial => (Ok(errors::line(&status).into()), None),
                 Err(status) => (Err(status), None),
             })
         });

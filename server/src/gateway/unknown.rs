@@ -14,8 +14,8 @@ use tonic::codegen::http::header::HeaderValue;
 pub const UNKNOWN_FIELDS: &str = "tenure-unknown-fields";
 const PREFER: &str = "prefer";
 /// Maximum number of fields that are named, and of characters of each.
-const NAMED_MAX: usize = 8;
-const LETTERS_MAX: usize = 64;
+const REPORTED_FIELDS_MAX: usize = 8;
+const NAME_CHARS_MAX: usize = 64;
 /// Minimum similarity of a suggested field name, from 0 (nothing in common) to 1 (equal).
 const SIMILARITY_MIN: f64 = 0.8;
 
@@ -30,7 +30,7 @@ impl UnknownField {
     pub fn new(name: &str, message: &MessageDescriptor) -> UnknownField {
         let characters =
             name.chars().map(|character| if character.is_ascii_graphic() { character } else { '?' });
-        let name: String = characters.take(LETTERS_MAX).collect();
+        let name: String = characters.take(NAME_CHARS_MAX).collect();
 
         let candidates = message.fields().map(|field| (strsim::jaro_winkler(&name, field.name()), field));
         let nearest = candidates.max_by(|(left, _), (right, _)| left.total_cmp(right));
@@ -49,24 +49,24 @@ impl fmt::Display for UnknownField {
 }
 
 /// Returns whether the client wants a request with unknown fields to be refused.
-pub fn are_refused(headers: &HeaderMap) -> bool {
+pub fn is_strict(headers: &HeaderMap) -> bool {
     let preferences = headers.get_all(PREFER).iter().filter_map(|value| value.to_str().ok());
     let mut preferences = preferences.flat_map(|value| value.split([',', ';'])).map(str::trim);
     preferences.any(|preference| preference.replace('"', "").eq_ignore_ascii_case("handling=strict"))
 }
 
 /// Returns the value of [`UNKNOWN_FIELDS`], or `None` if all fields are known.
-pub fn named(fields: &[UnknownField]) -> Option<HeaderValue> {
+pub fn header_value(fields: &[UnknownField]) -> Option<HeaderValue> {
     if fields.is_empty() { None } else { HeaderValue::try_from(list(fields)).ok() }
 }
 
-pub fn refusal(fields: &[UnknownField]) -> Status {
+pub fn to_status(fields: &[UnknownField]) -> Status {
     Status::invalid_argument(format!("unknown fields: {}", list(fields)))
 }
 
 fn list(fields: &[UnknownField]) -> String {
-    let mut names: Vec<String> = fields.iter().take(NAMED_MAX).map(ToString::to_string).collect();
-    if let Some(more) = fields.len().checked_sub(NAMED_MAX).filter(|more| *more > 0) {
+    let mut names: Vec<String> = fields.iter().take(REPORTED_FIELDS_MAX).map(ToString::to_string).collect();
+    if let Some(more) = fields.len().checked_sub(REPORTED_FIELDS_MAX).filter(|more| *more > 0) {
         names.push(format!("{more} more"));
     }
     names.join(", ")
@@ -92,9 +92,9 @@ mod tests {
         assert_eq!(describe("a\r\nSet-Cookie: ü"), "a??Set-Cookie:??");
 
         let many = vec![UnknownField::new(&"x".repeat(1_000), &put); 1_000];
-        let value = named(&many).unwrap();
+        let value = header_value(&many).unwrap();
         assert!(value.len() < 1_000 && value.to_str().unwrap().ends_with("x, 992 more"), "{value:?}");
-        assert_eq!(named(&[]), None);
+        assert_eq!(header_value(&[]), None);
     }
 
     #[test]
@@ -102,14 +102,14 @@ mod tests {
         let parses_as_strict = |value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(PREFER, value.parse().unwrap());
-            are_refused(&headers)
+            is_strict(&headers)
         };
 
         assert!(parses_as_strict("handling=strict") && parses_as_strict("wait=5, Handling=\"strict\"; x=1"));
         assert!(
             !parses_as_strict("handling=lenient")
                 && !parses_as_strict("strict")
-                && !are_refused(&HeaderMap::new())
+                && !is_strict(&HeaderMap::new())
         );
     }
 }

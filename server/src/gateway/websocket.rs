@@ -24,7 +24,7 @@ use tonic::codegen::http::header::{AUTHORIZATION, HeaderValue, SEC_WEBSOCKET_PRO
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{HeaderMap, Request, Response, StatusCode};
 
-use super::{GrpcRoutes, Shared, call, plain};
+use super::{GrpcRoutes, Shared, call, text_response};
 use crate::transport::{self, Paced, RequestOrigin};
 
 /// Buffer size per socket and direction, in bytes. Most sockets carry few and short messages.
@@ -34,7 +34,7 @@ const BUFFER_BYTES: usize = 4 << 10;
 const BEARER: &str = "Bearer";
 
 /// Returns whether the client requests an upgrade to a WebSocket.
-pub fn is_asked_for(headers: &HeaderMap) -> bool {
+pub fn is_upgrade(headers: &HeaderMap) -> bool {
     headers.get(UPGRADE).is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
@@ -45,7 +45,7 @@ pub fn accept<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, mut request: Requ
     let response = match create_response(&Request::from_parts(head.clone(), ())) {
         Ok(response) => response,
         Err(error) => {
-            return plain(StatusCode::BAD_REQUEST, format!("invalid WebSocket handshake: {error}\n"));
+            return text_response(StatusCode::BAD_REQUEST, format!("invalid WebSocket handshake: {error}\n"));
         }
     };
 
@@ -56,7 +56,7 @@ pub fn accept<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, mut request: Requ
     }
 
     let origin = head.extensions.get::<RequestOrigin>().cloned();
-    tokio::spawn(transport::run(origin, Box::pin(converse(shared.clone(), service, head, upgrade))));
+    tokio::spawn(transport::run(origin, Box::pin(serve_socket(shared.clone(), service, head, upgrade))));
     response
 }
 
@@ -67,7 +67,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Carries the call's messages until the call ends or the client closes the socket.
-async fn converse<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Parts, upgrade: OnUpgrade) {
+async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Parts, upgrade: OnUpgrade) {
     // An error means that the client disconnected before the response was sent.
     let Ok(connection) = upgrade.await else { return };
     let Some(route) = shared.route(head.uri.path()).await else { return };
@@ -94,7 +94,7 @@ async fn converse<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Parts, u
                 // reason.
                 let _ = sender.send(message.into_data()).await;
             }
-            if !route.asks_many {
+            if !route.client_streaming {
                 requests = None;
             }
         }

@@ -58,11 +58,11 @@ impl<'a> Admission<'a> {
         let mut claim = Some(claim);
         let mut known = self.peers.incarnations().known();
         let mut delay = DELAY_MIN;
-        let grace_ends_ms = self.clock.now_ms() + self.peers.answer_timeout().as_millis() as u64;
+        let grace_ends_ms = self.clock.now_ms() + self.peers.response_timeout().as_millis() as u64;
         let mut next_log_ms = grace_ends_ms;
 
         loop {
-            let mut responses = self.ask().await?;
+            let mut responses = self.query_members().await?;
 
             // Members often start together, and the slowest may be the one that has data. So a mere
             // majority waits for one election timeout before it founds a cluster.
@@ -92,7 +92,7 @@ impl<'a> Admission<'a> {
     }
 
     /// Asks all members, including those that only the responses name.
-    async fn ask(&mut self) -> Result<Responses, Error> {
+    async fn query_members(&mut self) -> Result<Responses, Error> {
         loop {
             let queried = self.members.clone();
             let responses = self.send(DescribeRequest::default(), |_| true).await?;
@@ -148,7 +148,7 @@ impl<'a> Admission<'a> {
         let mut calls = Vec::new();
         for (&id, urls) in &self.members {
             if id != local_id.0 && selected(id) {
-                let call = describe(urls, request.clone(), self.net, self.peers.answer_timeout());
+                let call = describe(urls, request.clone(), self.net, self.peers.response_timeout());
                 calls.push(async move { Some((id, call.await?)) });
             }
         }
@@ -185,7 +185,7 @@ impl<'a> Admission<'a> {
 /// Returns the request that makes another member store the incarnations known here.
 pub fn introduction(peers: &Peers) -> DescribeRequest {
     let incarnations = peers.incarnations().shared();
-    DescribeRequest { cluster: peers.cluster().0, member: peers.own().0, incarnations }
+    DescribeRequest { cluster: peers.cluster().0, member: peers.local_id().0, incarnations }
 }
 
 fn is_earlier_version(response: &ClusterDescription) -> bool {

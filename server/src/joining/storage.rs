@@ -30,7 +30,7 @@ pub async fn open_incarnations(
     claimed: bool,
     random: u64,
 ) -> Result<impl Future<Output = ()> + use<>, Error> {
-    let local_id = peers.own();
+    let local_id = peers.local_id();
     let failed = |error: io::Error| Error::Storage { dir: dir.to_owned(), reason: error.to_string() };
     let mut table = incarnations::load(&*disk, dir, peers.cluster(), local_id).map_err(failed)?;
 
@@ -70,7 +70,7 @@ pub async fn open_incarnations(
 
 async fn save(peers: &Peers, disk: Arc<dyn Disk>, dir: PathBuf) -> io::Result<()> {
     let cluster = peers.cluster();
-    let local_id = peers.own();
+    let local_id = peers.local_id();
     let table = peers.incarnations().known().borrow().clone();
     let write = move || incarnations::save(&*disk, &dir, cluster, local_id, &table).map(|()| table);
 

@@ -11,7 +11,7 @@ use parking_lot::{Condvar, Mutex};
 /// Size of the unwritten lines of an output, in bytes, from which further lines are dropped.
 const BYTES_MAX: usize = 8 << 20;
 /// Maximum time that the end of the process waits for an output.
-const FLUSH_MAX: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 static QUEUES: Mutex<Vec<Arc<Queue>>> = Mutex::new(Vec::new());
 static DROPPED: AtomicU64 = AtomicU64::new(0);
@@ -99,7 +99,7 @@ impl Write for &Tee {
 pub fn flush() {
     let queues = QUEUES.lock().clone();
     for queue in queues {
-        queue.changed.wait_while_for(&mut queue.state.lock(), |state| state.bytes > 0, FLUSH_MAX);
+        queue.changed.wait_while_for(&mut queue.state.lock(), |state| state.bytes > 0, FLUSH_TIMEOUT);
     }
 }
 

@@ -7,11 +7,11 @@ use metrics::HistogramFn;
 
 /// Default bucket bounds in seconds: fine-grained where most responses are, with a bound at each
 /// limit that etcd's alerts use.
-const SECONDS: &[f64] =
+const DEFAULT_BOUNDS: &[f64] =
     &[0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.15, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 /// Bounds of histograms that do not count seconds, or need other ones.
-const OTHERS: &[(&str, &[f64])] = &[
+const CUSTOM_BOUNDS: &[(&str, &[f64])] = &[
     (super::consensus::BATCH_ENTRIES, &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0]),
     (super::disk::LOG_BATCH_ENTRIES, &[1.0, 4.0, 16.0, 64.0, 256.0, 1024.0, 4096.0]),
     (
@@ -30,18 +30,18 @@ pub struct Buckets {
 }
 
 /// Content of a histogram at one moment.
-pub struct Reading {
+pub struct Snapshot {
     /// Each bound with the number of values up to it.
-    pub up_to: Vec<(f64, u64)>,
+    pub cumulative: Vec<(f64, u64)>,
     pub count: u64,
     pub sum: f64,
 }
 
 impl Buckets {
     /// Creates a histogram with the bounds for this name.
-    pub fn named(name: &str) -> Buckets {
-        let custom = OTHERS.iter().find(|(metric, _)| *metric == name);
-        let bounds = custom.map_or(SECONDS, |(_, bounds)| bounds);
+    pub fn for_metric(name: &str) -> Buckets {
+        let custom = CUSTOM_BOUNDS.iter().find(|(metric, _)| *metric == name);
+        let bounds = custom.map_or(DEFAULT_BOUNDS, |(_, bounds)| bounds);
         Buckets {
             bounds,
             counts: (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect(),
@@ -49,7 +49,7 @@ impl Buckets {
         }
     }
 
-    pub fn read(&self) -> Reading {
+    pub fn read(&self) -> Snapshot {
         let mut count = 0;
         let mut counts = self.counts.iter().map(|bucket| {
             count += bucket.load(Ordering::Relaxed);
@@ -58,7 +58,7 @@ impl Buckets {
 
         let cumulative = self.bounds.iter().copied().zip(&mut counts).collect();
         let count = counts.next().unwrap_or_default();
-        Reading { up_to: cumulative, count, sum: f64::from_bits(self.sum.load(Ordering::Relaxed)) }
+        Snapshot { cumulative, count, sum: f64::from_bits(self.sum.load(Ordering::Relaxed)) }
     }
 }
 
@@ -79,20 +79,21 @@ mod tests {
 
     #[test]
     fn buckets_are_cumulative_and_inclusive() {
-        let buckets = Buckets::named("of_seconds");
+        let buckets = Buckets::for_metric("of_seconds");
         for value in [0.5, 0.500_1, 0.0, 11.0] {
             buckets.record(value);
         }
 
         let snapshot = buckets.read();
-        let up_to = |bound| snapshot.up_to.iter().find(|(other, _)| *other == bound).map(|(_, count)| *count);
+        let up_to =
+            |bound| snapshot.cumulative.iter().find(|(other, _)| *other == bound).map(|(_, count)| *count);
         assert_eq!((up_to(0.25), up_to(0.5), up_to(1.0), up_to(10.0)), (Some(1), Some(2), Some(3), Some(3)));
         assert_eq!((snapshot.count, snapshot.sum), (4, 12.000_1));
     }
 
     #[test]
     fn bucket_bounds_are_sorted() {
-        for (name, bounds) in OTHERS.iter().chain([&("seconds", SECONDS)]) {
+        for (name, bounds) in CUSTOM_BOUNDS.iter().chain([&("seconds", DEFAULT_BOUNDS)]) {
             assert!(bounds.is_sorted(), "{name}");
         }
     }

@@ -10,7 +10,7 @@ use tenure_state::{Change, Previous};
 use super::{Counter, Registry};
 
 /// Maximum number of events that are counted on the caller's thread.
-const IN_PLACE_MAX: usize = 4_096;
+const INLINE_EVENTS_MAX: usize = 4_096;
 
 #[derive(Clone)]
 pub struct Changes {
@@ -20,7 +20,7 @@ pub struct Changes {
     /// Events sent to watchers.
     pub delivered: Counter,
     /// Indexed like [`KeyEvent::ALL`].
-    deeds: [Counter; KeyEvent::ALL.len()],
+    key_events: [Counter; KeyEvent::ALL.len()],
 }
 
 impl Changes {
@@ -34,16 +34,16 @@ impl Changes {
                 "Keys deleted, including by lease expiry or revocation.",
             ),
             delivered: counter("etcd_debugging_mvcc_events_total", "Events sent to watchers of this member."),
-            deeds: KeyEvent::ALL.map(|key_event| {
-                let (name, help) = named(key_event);
+            key_events: KeyEvent::ALL.map(|key_event| {
+                let (name, help) = name_and_help(key_event);
                 counter(name, help)
             }),
         }
     }
 
     /// Counts the events of a change. Those of a large one are counted later, on a blocking thread.
-    pub fn follow(&self, change: &Arc<Change>) {
-        if change.events.len() <= IN_PLACE_MAX {
+    pub fn record(&self, change: &Arc<Change>) {
+        if change.events.len() <= INLINE_EVENTS_MAX {
             return self.count(change);
         }
 
@@ -55,14 +55,14 @@ impl Changes {
     fn count(&self, change: &Change) {
         let mut deletions = 0;
         for event in &change.events {
-            let is_put = !event.place.tombstone;
+            let is_put = !event.record_id.tombstone;
             deletions += u64::from(!is_put);
 
             // A new value of an existing key is not an event.
             if (!is_put || event.previous == Previous::Nothing)
                 && let Some(key_event) = KeyEvent::classify(&self.root, &event.key, is_put)
             {
-                self.deeds[key_event as usize].increment(1);
+                self.key_events[key_event as usize].increment(1);
             }
         }
 
@@ -76,7 +76,7 @@ impl Changes {
     }
 }
 
-fn named(key_event: KeyEvent) -> (&'static str, &'static str) {
+fn name_and_help(key_event: KeyEvent) -> (&'static str, &'static str) {
     match key_event {
         KeyEvent::SessionOpened => ("tenure_sessions_opened_total", "Sessions opened."),
         KeyEvent::SessionEnded => ("tenure_sessions_ended_total", "Sessions closed, killed or expired."),

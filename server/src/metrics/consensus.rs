@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Counter, Gauge, Histogram, Registry, Slow};
+use super::{Counter, Gauge, Histogram, Registry, SlowLog};
 
 pub const BATCH_ENTRIES: &str = "tenure_apply_batch_entries";
 
@@ -44,16 +44,16 @@ impl Leaders {
 
 /// Committed entries being applied.
 pub struct Apply {
-    took: Histogram,
+    duration: Histogram,
     entries: Histogram,
-    slow: Slow,
+    slow: SlowLog,
     slow_count: Counter,
 }
 
 impl Apply {
     pub fn new(registry: &Registry, slow_threshold: Duration) -> Apply {
         Apply {
-            took: registry.histogram(
+            duration: registry.histogram(
                 (
                     "tenure_apply_duration_seconds",
                     "Time to apply a batch of entries, including effects and responses.",
@@ -61,7 +61,7 @@ impl Apply {
                 &[],
             ),
             entries: registry.histogram((BATCH_ENTRIES, "Entries per applied batch."), &[]),
-            slow: Slow::new(slow_threshold),
+            slow: SlowLog::new(slow_threshold),
             slow_count: registry.counter(
                 (
                     "etcd_server_slow_apply_total",
@@ -73,18 +73,18 @@ impl Apply {
     }
 
     pub fn applied(&self, entries: usize, elapsed: Duration) {
-        self.took.record(elapsed);
+        self.duration.record(elapsed);
         self.entries.record(entries as f64);
         if !self.slow.is_slow(elapsed) {
             return;
         }
 
         self.slow_count.increment(1);
-        if let Some(suppressed) = self.slow.turn() {
+        if let Some(suppressed) = self.slow.try_log() {
             // Uses etcd's text, which people search for.
             tracing::warn!(
                 took = ?elapsed,
-                "expected-duration" = ?self.slow.bound(),
+                "expected-duration" = ?self.slow.threshold(),
                 entries,
                 passed_over = suppressed,
                 "apply request took too long"
@@ -96,15 +96,15 @@ impl Apply {
 /// Metrics per other member. Members become known over time.
 pub struct PeerFamily {
     registry: Arc<Registry>,
-    unsent_heartbeats: Counter,
+    total_failures: Counter,
 }
 
 /// Metrics of one other member.
 #[derive(Clone)]
 pub struct Peer {
     round_trip: Histogram,
-    unanswered: Counter,
-    unsent_heartbeats: Counter,
+    failures: Counter,
+    total_failures: Counter,
 }
 
 impl PeerFamily {
@@ -116,10 +116,10 @@ impl PeerFamily {
             ),
             &[],
         );
-        PeerFamily { registry, unsent_heartbeats: total_failures }
+        PeerFamily { registry, total_failures }
     }
 
-    pub fn of(&self, member: u64) -> Peer {
+    pub fn for_member(&self, member: u64) -> Peer {
         let name = format!("{member:x}");
         let labels = [("To", name.as_str())];
 
@@ -131,25 +131,25 @@ impl PeerFamily {
                 ),
                 &labels,
             ),
-            unanswered: self.registry.counter(
+            failures: self.registry.counter(
                 (
                     "etcd_network_peer_sent_failures_total",
                     "Heartbeats to the peer that received no response.",
                 ),
                 &labels,
             ),
-            unsent_heartbeats: self.unsent_heartbeats.clone(),
+            total_failures: self.total_failures.clone(),
         }
     }
 }
 
 impl Peer {
-    pub fn answered(&self, elapsed: Duration) {
+    pub fn record_response(&self, elapsed: Duration) {
         self.round_trip.record(elapsed);
     }
 
-    pub fn silent(&self) {
-        self.unanswered.increment(1);
-        self.unsent_heartbeats.increment(1);
+    pub fn record_failure(&self) {
+        self.failures.increment(1);
+        self.total_failures.increment(1);
     }
 }

@@ -10,32 +10,32 @@ use prost::Message;
 use prost_reflect::prost_types::{FileDescriptorSet, MethodDescriptorProto};
 use tenure_proto::GRPC_CODES;
 
-use super::{Counter, Histogram, Registry, Slow, Stopwatch};
+use super::{Counter, Histogram, Registry, SlowLog, Stopwatch};
 
 const OK: usize = 0;
 const CANCELED: usize = 1;
 const UNKNOWN: usize = 2;
 
 /// Package of services for members, which clients cannot call.
-const OWN_PACKAGE: &str = "tenure.internal";
+const INTERNAL_PACKAGE: &str = "tenure.internal";
 /// Package whose unary calls should be answered promptly. Others, such as acquiring a lock, may
 /// wait on purpose.
-const PROMPT_PACKAGE: &str = "etcdserverpb";
+const ETCD_PACKAGE: &str = "etcdserverpb";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Kind {
     /// True if the request, or the response, is a stream.
-    pub asks_many: bool,
-    pub answers_many: bool,
+    pub client_streaming: bool,
+    pub server_streaming: bool,
 }
 
 impl Kind {
     pub const fn is_unary(self) -> bool {
-        !self.asks_many && !self.answers_many
+        !self.client_streaming && !self.server_streaming
     }
 
-    fn word(self) -> &'static str {
-        match (self.asks_many, self.answers_many) {
+    fn label(self) -> &'static str {
+        match (self.client_streaming, self.server_streaming) {
             (false, false) => "unary",
             (false, true) => "server_stream",
             (true, false) => "client_stream",
@@ -53,14 +53,14 @@ pub struct Method {
     pub kind: Kind,
     path: String,
     /// Limits the warnings about slow calls; `None` for methods without such warnings.
-    slow: Option<Arc<Slow>>,
+    slow: Option<Arc<SlowLog>>,
     started: Counter,
     received: Counter,
     sent: Counter,
     handled: [Counter; GRPC_CODES.len()],
-    took: Histogram,
+    duration: Histogram,
     /// etcd's own counter for such calls, if it has one.
-    also: Counter,
+    etcd_counter: Counter,
 }
 
 impl Grpc {
@@ -68,10 +68,10 @@ impl Grpc {
     pub fn new(registry: &Registry, slow: Duration) -> Grpc {
         let files =
             FileDescriptorSet::decode(tenure_proto::DESCRIPTORS).expect("embedded descriptors are valid");
-        let slow = Arc::new(Slow::new(slow));
+        let slow = Arc::new(SlowLog::new(slow));
 
         let mut methods = HashMap::new();
-        for file in files.file.iter().filter(|file| file.package() != OWN_PACKAGE) {
+        for file in files.file.iter().filter(|file| file.package() != INTERNAL_PACKAGE) {
             for service in &file.service {
                 for method in &service.method {
                     let method = Method::new(registry, file.package(), service.name(), method, &slow);
@@ -94,18 +94,19 @@ impl Method {
         package: &str,
         service: &str,
         method: &MethodDescriptorProto,
-        slow: &Arc<Slow>,
+        slow: &Arc<SlowLog>,
     ) -> Method {
-        let kind = Kind { asks_many: method.client_streaming(), answers_many: method.server_streaming() };
+        let kind =
+            Kind { client_streaming: method.client_streaming(), server_streaming: method.server_streaming() };
         let service = format!("{package}.{service}");
         let labels =
-            [("grpc_type", kind.word()), ("grpc_service", service.as_str()), ("grpc_method", method.name())];
+            [("grpc_type", kind.label()), ("grpc_service", service.as_str()), ("grpc_method", method.name())];
         let counter = |name, help| registry.counter((name, help), &labels);
         let handled = |code| {
             let labels = [labels[0], labels[1], labels[2], ("grpc_code", code)];
             registry.counter(("grpc_server_handled_total", "RPCs completed, by status code."), &labels)
         };
-        let warns_if_slow = kind.is_unary() && package == PROMPT_PACKAGE;
+        let warns_if_slow = kind.is_unary() && package == ETCD_PACKAGE;
 
         Method {
             kind,
@@ -115,11 +116,11 @@ impl Method {
             received: counter("grpc_server_msg_received_total", "Messages received."),
             sent: counter("grpc_server_msg_sent_total", "Messages sent."),
             handled: GRPC_CODES.map(handled),
-            took: registry.histogram(
+            duration: registry.histogram(
                 ("grpc_server_handling_seconds", "Duration of RPCs; for streams, until the stream ends."),
                 &labels,
             ),
-            also: match (service.as_str(), method.name()) {
+            etcd_counter: match (service.as_str(), method.name()) {
                 ("etcdserverpb.KV", "Range") => registry.counter(
                     (
                         "etcd_mvcc_range_total",
@@ -146,14 +147,14 @@ impl Method {
     fn warn_if_slow(&self, elapsed: Duration, code: usize) {
         if let Some(slow) = &self.slow
             && slow.is_slow(elapsed)
-            && let Some(suppressed) = slow.turn()
+            && let Some(suppressed) = slow.try_log()
         {
             // Uses etcd's text, which people search for.
             tracing::warn!(
                 method = self.path,
                 code = GRPC_CODES[code],
                 "time spent" = ?elapsed,
-                "expected-duration" = ?slow.bound(),
+                "expected-duration" = ?slow.threshold(),
                 passed_over = suppressed,
                 "request stats"
             );
@@ -164,18 +165,18 @@ impl Method {
 /// A call in progress. If it is dropped without an end, the caller cancelled it.
 pub struct Call {
     method: Arc<Method>,
-    since: Stopwatch,
+    stopwatch: Stopwatch,
     ended: bool,
 }
 
 impl Call {
-    pub fn begin(method: &Arc<Method>) -> Call {
+    pub fn start(method: &Arc<Method>) -> Call {
         method.started.increment(1);
-        method.also.increment(1);
-        if !method.kind.asks_many {
+        method.etcd_counter.increment(1);
+        if !method.kind.client_streaming {
             method.received.increment(1);
         }
-        Call { method: method.clone(), since: Stopwatch::start(), ended: false }
+        Call { method: method.clone(), stopwatch: Stopwatch::start(), ended: false }
     }
 
     pub fn method(&self) -> &Arc<Method> {
@@ -192,11 +193,11 @@ impl Call {
         self.ended = true;
         self.method.handled[code].increment(1);
 
-        let elapsed = self.since.read();
-        self.method.took.record(elapsed);
+        let elapsed = self.stopwatch.elapsed();
+        self.method.duration.record(elapsed);
         self.method.warn_if_slow(elapsed, code);
 
-        if code == OK && !self.method.kind.answers_many {
+        if code == OK && !self.method.kind.server_streaming {
             self.method.sent.increment(1);
         }
     }
@@ -225,11 +226,11 @@ mod tests {
         assert!(grpc.method("/tenure.v1.Locks/Acquire").is_some());
         assert!(grpc.method("/tenure.internal.Forwarding/Propose").is_none() && grpc.method("/x").is_none());
 
-        Call::begin(put).end(0);
-        Call::begin(put).end(99);
-        drop(Call::begin(put));
+        Call::start(put).end(0);
+        Call::start(put).end(99);
+        drop(Call::start(put));
 
-        let page = registry.page();
+        let page = registry.render();
         let labels = "grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"";
         for line in [
             format!("grpc_server_started_total{{{labels}}} 3"),

@@ -12,9 +12,9 @@ pub const LATENESS: &str = "tenure_lease_expiry_lateness_seconds";
 pub struct Leases {
     granted: Counter,
     ttl: Histogram,
-    gone: Counter,
+    revoked: Counter,
     renewed: Counter,
-    renewals: Counter,
+    renewal_rounds: Counter,
     expired: Counter,
     lateness: Histogram,
 }
@@ -25,9 +25,9 @@ impl Leases {
         Leases {
             granted: counter("etcd_debugging_lease_granted_total", "Leases granted."),
             ttl: registry.histogram((TTL, "TTL of granted leases in seconds."), &[]),
-            gone: counter("etcd_debugging_lease_revoked_total", "Leases revoked or expired."),
+            revoked: counter("etcd_debugging_lease_revoked_total", "Leases revoked or expired."),
             renewed: counter("etcd_debugging_lease_renewed_total", "Leases renewed by this member as the leader."),
-            renewals: counter(
+            renewal_rounds: counter(
                 "tenure_lease_renewal_rounds_total",
                 "Batches of lease renewals processed by this member as the leader.",
             ),
@@ -47,14 +47,14 @@ impl Leases {
 
     /// Counts an effect of an applied command. `overdue` is for how long a removed lease had been
     /// expired, if this member leads and that was the reason.
-    pub fn follow(&self, effect: &Effect, overdue: Option<Duration>) {
+    pub fn record(&self, effect: &Effect, overdue: Option<Duration>) {
         match effect {
             Effect::LeaseGranted { ttl_s, .. } => {
                 self.granted.increment(1);
                 self.ttl.record(*ttl_s as f64);
             }
             Effect::LeaseGone { .. } => {
-                self.gone.increment(1);
+                self.revoked.increment(1);
                 if let Some(late) = overdue {
                     self.expired.increment(1);
                     self.lateness.record(late);
@@ -76,7 +76,7 @@ impl Leases {
 
     /// Counts renewals.
     pub fn renewed(&self, leases: usize) {
-        self.renewals.increment(1);
+        self.renewal_rounds.increment(1);
         self.renewed.increment(leases as u64);
     }
 }

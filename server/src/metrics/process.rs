@@ -9,8 +9,8 @@ use super::{Gauge, Registry};
 
 pub struct Process {
     cpu: Gauge,
-    resident: Gauge,
-    addresses: Gauge,
+    resident_memory: Gauge,
+    virtual_memory: Gauge,
     files: [Gauge; 2],
     files_max: [Gauge; 2],
 }
@@ -25,8 +25,8 @@ impl Process {
         Process {
             // By nature a counter, but counters here are integers.
             cpu: gauge("process_cpu_seconds_total", "User and system CPU time in seconds."),
-            resident: gauge("process_resident_memory_bytes", "Resident memory size in bytes."),
-            addresses: gauge("process_virtual_memory_bytes", "Virtual memory size in bytes."),
+            resident_memory: gauge("process_resident_memory_bytes", "Resident memory size in bytes."),
+            virtual_memory: gauge("process_virtual_memory_bytes", "Virtual memory size in bytes."),
             files: ["process_open_fds", "os_fd_used"]
                 .map(|name| gauge(name, "Number of open file descriptors.")),
             files_max: ["process_max_fds", "os_fd_limit"]
@@ -34,13 +34,13 @@ impl Process {
         }
     }
 
-    pub fn read(&self) {
+    pub fn update(&self) {
         let cpu_time = clock_gettime(ClockId::ProcessCPUTime);
         self.cpu.set(cpu_time.tv_sec as f64 + cpu_time.tv_nsec as f64 / 1e9);
 
         if let Some([virtual_bytes, resident_bytes]) = memory_bytes() {
-            self.addresses.set(virtual_bytes);
-            self.resident.set(resident_bytes);
+            self.virtual_memory.set(virtual_bytes);
+            self.resident_memory.set(resident_bytes);
         }
 
         // Reading the directory opens one more file, which must not be counted.

@@ -18,7 +18,7 @@ use super::buckets::Buckets;
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Name and help text.
-pub type Named = (&'static str, &'static str);
+pub type Descriptor = (&'static str, &'static str);
 /// In the order in which they are written.
 pub type Labels<'a> = &'a [(&'static str, &'a str)];
 
@@ -34,51 +34,58 @@ struct Family {
 
 struct Series {
     labels: LabelSet,
-    number: Number,
+    value: Value,
 }
 
 #[derive(Clone)]
-enum Number {
+enum Value {
     Counter(Arc<AtomicU64>),
     /// Bits of a floating-point number.
     Gauge(Arc<AtomicU64>),
     Histogram(Arc<Buckets>),
 }
 
-impl Number {
+impl Value {
     fn kind(&self) -> &'static str {
         match self {
-            Number::Counter(_) => "counter",
-            Number::Gauge(_) => "gauge",
-            Number::Histogram(_) => "histogram",
+            Value::Counter(_) => "counter",
+            Value::Gauge(_) => "gauge",
+            Value::Histogram(_) => "histogram",
         }
     }
 }
 
 impl Registry {
     /// Returns the counter with this name and labels, creating it on the first call.
-    pub fn counter(&self, descriptor: Named, labels: Labels<'_>) -> Counter {
-        match self.number(descriptor, labels, || Number::Counter(Arc::default())) {
-            Number::Counter(value) => Counter::from_arc(value),
+    pub fn counter(&self, descriptor: Descriptor, labels: Labels<'_>) -> Counter {
+        match self.get_or_create(descriptor, labels, || Value::Counter(Arc::default())) {
+            Value::Counter(value) => Counter::from_arc(value),
             other => panic!("{} is a {}, not a counter", descriptor.0, other.kind()),
         }
     }
 
-    pub fn gauge(&self, descriptor: Named, labels: Labels<'_>) -> Gauge {
-        match self.number(descriptor, labels, || Number::Gauge(Arc::default())) {
-            Number::Gauge(value) => Gauge::from_arc(value),
+    pub fn gauge(&self, descriptor: Descriptor, labels: Labels<'_>) -> Gauge {
+        match self.get_or_create(descriptor, labels, || Value::Gauge(Arc::default())) {
+            Value::Gauge(value) => Gauge::from_arc(value),
             other => panic!("{} is a {}, not a gauge", descriptor.0, other.kind()),
         }
     }
 
-    pub fn histogram(&self, descriptor: Named, labels: Labels<'_>) -> Histogram {
-        match self.number(descriptor, labels, || Number::Histogram(Arc::new(Buckets::named(descriptor.0)))) {
-            Number::Histogram(buckets) => Histogram::from_arc(buckets),
+    pub fn histogram(&self, descriptor: Descriptor, labels: Labels<'_>) -> Histogram {
+        match self.get_or_create(descriptor, labels, || {
+            Value::Histogram(Arc::new(Buckets::for_metric(descriptor.0)))
+        }) {
+            Value::Histogram(buckets) => Histogram::from_arc(buckets),
             other => panic!("{} is a {}, not a histogram", descriptor.0, other.kind()),
         }
     }
 
-    fn number(&self, (name, help): Named, labels: Labels<'_>, create: impl FnOnce() -> Number) -> Number {
+    fn get_or_create(
+        &self,
+        (name, help): Descriptor,
+        labels: Labels<'_>,
+        create: impl FnOnce() -> Value,
+    ) -> Value {
         let series_key = labels.iter().map(|(label, value)| (*label, (*value).to_owned())).collect();
         let mut families = self.families.lock();
         let family = families.entry(name).or_insert_with(|| Family { help, series: BTreeMap::new() });
@@ -86,18 +93,18 @@ impl Registry {
         let series = family.series.entry(series_key).or_insert_with(|| {
             let labels = labels.iter().map(|(label, value)| Label::new(*label, (*value).to_owned()));
             let key = Key::from_parts(name, labels.collect::<Vec<_>>());
-            Series { labels: LabelSet::from_key_and_global(&key, &Default::default()), number: create() }
+            Series { labels: LabelSet::from_key_and_global(&key, &Default::default()), value: create() }
         });
-        series.number.clone()
+        series.value.clone()
     }
 
     /// Returns the page, ordered by name. Takes milliseconds, so it must not run on a runtime
     /// thread.
-    pub fn page(&self) -> String {
+    pub fn render(&self) -> String {
         let mut page = String::new();
         for (name, family) in self.families.lock().iter() {
             write_help_line(&mut page, name, None, None, family.help);
-            let kind = family.series.values().next().map_or("untyped", |series| series.number.kind());
+            let kind = family.series.values().next().map_or("untyped", |series| series.value.kind());
             write_type_line(&mut page, name, None, None, kind);
             for Series { labels, number: value } in family.series.values() {
                 write_series(&mut page, name, labels, value);
@@ -107,19 +114,19 @@ impl Registry {
     }
 }
 
-fn write_series(page: &mut String, name: &str, labels: &LabelSet, value: &Number) {
+fn write_series(page: &mut String, name: &str, labels: &LabelSet, value: &Value) {
     const NO_EXTRA_LABEL: Option<(&str, &str)> = None;
     match value {
-        Number::Counter(value) => {
+        Value::Counter(value) => {
             write_metric_line(page, name, None, labels, NO_EXTRA_LABEL, value.load(Ordering::Relaxed), None);
         }
-        Number::Gauge(bits) => {
+        Value::Gauge(bits) => {
             let value = f64::from_bits(bits.load(Ordering::Relaxed));
             write_metric_line(page, name, None, labels, NO_EXTRA_LABEL, value, None);
         }
-        Number::Histogram(buckets) => {
+        Value::Histogram(buckets) => {
             let snapshot = buckets.read();
-            for (bound, count) in snapshot.up_to {
+            for (bound, count) in snapshot.cumulative {
                 write_metric_line(page, name, Some("bucket"), labels, Some(("le", bound)), count, None);
             }
 
@@ -146,7 +153,7 @@ mod tests {
         let histogram = registry.histogram(("tenure_test_seconds", "How long."), &[("to", "b")]);
         histogram.record(0.2);
 
-        let page = registry.page();
+        let page = registry.render();
         let expected = "\
             # HELP tenure_test_bytes How much.\n\
             # TYPE tenure_test_bytes gauge\n\

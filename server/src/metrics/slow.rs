@@ -7,47 +7,47 @@ use std::time::Duration;
 use super::Stopwatch;
 
 /// Minimum time between two lines.
-const PAUSE: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-pub struct Slow {
-    bound: Duration,
-    since: Stopwatch,
-    /// Milliseconds after `since` until which no line is written.
+pub struct SlowLog {
+    threshold: Duration,
+    stopwatch: Stopwatch,
+    /// Milliseconds after `stopwatch` until which no line is written.
     silent_until_ms: AtomicU64,
-    passed_over: AtomicU64,
+    suppressed: AtomicU64,
 }
 
-impl Slow {
-    pub fn new(threshold: Duration) -> Slow {
+impl SlowLog {
+    pub fn new(threshold: Duration) -> SlowLog {
         let silent_until_ms = AtomicU64::new(0);
         let suppressed = AtomicU64::new(0);
-        Slow { bound: threshold, since: Stopwatch::start(), silent_until_ms, passed_over: suppressed }
+        SlowLog { threshold, stopwatch: Stopwatch::start(), silent_until_ms, suppressed }
     }
 
-    pub fn bound(&self) -> Duration {
-        self.bound
+    pub fn threshold(&self) -> Duration {
+        self.threshold
     }
 
     pub fn is_slow(&self, elapsed: Duration) -> bool {
-        elapsed > self.bound
+        elapsed > self.threshold
     }
 
     /// Returns `None` if no line may be written now, otherwise the number of suppressed ones since
     /// the last.
-    pub fn turn(&self) -> Option<u64> {
-        self.turn_at(self.since.read())
+    pub fn try_log(&self) -> Option<u64> {
+        self.try_log_at(self.stopwatch.elapsed())
     }
 
-    fn turn_at(&self, now: Duration) -> Option<u64> {
+    fn try_log_at(&self, now: Duration) -> Option<u64> {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let now_ms = ms(now);
-        let next_ms = ms(now + PAUSE);
+        let next_ms = ms(now + LOG_INTERVAL);
 
         let advance_if_due = |until_ms| (now_ms >= until_ms).then_some(next_ms);
         match self.silent_until_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance_if_due) {
-            Ok(_) => Some(self.passed_over.swap(0, Ordering::Relaxed)),
+            Ok(_) => Some(self.suppressed.swap(0, Ordering::Relaxed)),
             Err(_) => {
-                self.passed_over.fetch_add(1, Ordering::Relaxed);
+                self.suppressed.fetch_add(1, Ordering::Relaxed);
                 None
             }
         }
@@ -60,10 +60,10 @@ mod tests {
 
     #[test]
     fn slow_log_is_rate_limited_and_counts_suppressed_lines() {
-        let slow = Slow::new(Duration::from_millis(100));
+        let slow = SlowLog::new(Duration::from_millis(100));
         assert!(!slow.is_slow(Duration::from_millis(100)) && slow.is_slow(Duration::from_millis(101)));
 
-        let results = [0, 1, 999, 1_000, 2_500].map(|ms| slow.turn_at(Duration::from_millis(ms)));
+        let results = [0, 1, 999, 1_000, 2_500].map(|ms| slow.try_log_at(Duration::from_millis(ms)));
         assert_eq!(results, [Some(0), None, None, Some(2), Some(0)]);
     }
 }

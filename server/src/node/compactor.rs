@@ -35,17 +35,17 @@ const TIME_PERIOD_MAX: Duration = Duration::from_secs(3_600);
 const SAMPLES: u32 = 10;
 
 /// Interval between two checks of the size of the server's own history.
-const INTERNAL_LOOK: Duration = Duration::from_secs(1);
+const INTERNAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of revisions remembered from these checks: one hour's.
-const INTERNAL_NOTES_MAX: usize = 3_600;
+const INTERNAL_SAMPLES_MAX: usize = 3_600;
 /// Maximum size of the server's own history in bytes, and the divisor of the quota that gives the
 /// limit if that is less.
 const INTERNAL_BYTES_MAX: u64 = 64 << 20;
-const INTERNAL_QUOTA_PART: u64 = 16;
+const INTERNAL_QUOTA_DIVISOR: u64 = 16;
 
 /// Returns the maximum size in bytes of the history of the server's own keys with this quota.
 pub fn internal_bytes_max(quota_bytes_max: Option<u64>) -> u64 {
-    quota_bytes_max.map_or(INTERNAL_BYTES_MAX, |quota| INTERNAL_BYTES_MAX.min(quota / INTERNAL_QUOTA_PART))
+    quota_bytes_max.map_or(INTERNAL_BYTES_MAX, |quota| INTERNAL_BYTES_MAX.min(quota / INTERNAL_QUOTA_DIVISOR))
 }
 
 #[derive(Clone)]
@@ -99,12 +99,12 @@ impl Compactor {
     /// Keeps the history of the server's own keys below `bytes_max`. If there is more, it compacts
     /// the older half of the time that the history spans, so that a client that has just lost its
     /// connection can resume its watch. Does nothing while no client uses these keys.
-    pub async fn bound_internal(self, bytes_max: u64) {
+    pub async fn limit_internal_history(self, bytes_max: u64) {
         let mut samples = VecDeque::new();
         loop {
             samples.push_back(self.view.machine().revision());
-            tokio::time::sleep(INTERNAL_LOOK).await;
-            if samples.len() > INTERNAL_NOTES_MAX {
+            tokio::time::sleep(INTERNAL_CHECK_INTERVAL).await;
+            if samples.len() > INTERNAL_SAMPLES_MAX {
                 samples.pop_front();
             }
 
@@ -112,7 +112,7 @@ impl Compactor {
                 let machine = self.view.machine();
                 (machine.index().internal_history_bytes(), machine.level())
             };
-            let is_leader = self.consensus.leadership().borrow().here;
+            let is_leader = self.consensus.leadership().borrow().is_leader;
             if !is_leader || level < INTERNAL_HISTORY || bytes <= bytes_max {
                 continue;
             }
@@ -124,7 +124,7 @@ impl Compactor {
             }
 
             let request = CompactInternal { revision: revision.0 };
-            match self.writer.write_own(command(Operation::CompactInternal(request))).await {
+            match self.writer.write_internal(command(Operation::CompactInternal(request))).await {
                 Ok(_) => tracing::debug!(%revision, bytes, "compacted the history of internal keys"),
                 Err(error) => {
                     tracing::debug!(?error, "cannot compact the history of internal keys; retrying")
@@ -134,13 +134,13 @@ impl Compactor {
     }
 
     async fn compact(&self, revision: Revision) {
-        let is_leader = self.consensus.leadership().borrow().here;
+        let is_leader = self.consensus.leadership().borrow().is_leader;
         if !is_leader || revision <= self.view.machine().compacted() {
             return;
         }
 
         let request = CompactionRequest { revision: revision.0, physical: false };
-        match self.writer.write_own(command(Operation::Compact(request))).await {
+        match self.writer.write_internal(command(Operation::Compact(request))).await {
             Ok(_) => tracing::info!(%revision, "compacted history"),
             // Another compaction was faster.
             Err(Error::Refused(Refusal::Compacted)) => {}

@@ -38,19 +38,19 @@ use crate::raft::{Consensus, View};
 
 /// A new leader's first check starts after this fraction of the interval, so that a difference
 /// revealed by the election is found early.
-const FIRST_PART: u32 = 10;
+const FIRST_DELAY_DIVISOR: u32 = 10;
 /// Number of rounds after which the whole history is compared again, because old data may have
 /// decayed on disk.
-const ROUNDS_UNTIL_ALL: u32 = 36;
+const ROUNDS_PER_FULL_CHECK: u32 = 36;
 /// Maximum number of attempts for a window when a compaction interferes or a member lags behind,
 /// and the delay between attempts with such a member.
-const TRIES: usize = 20;
-const PAUSE: Duration = Duration::from_millis(250);
+const ATTEMPTS_MAX: usize = 20;
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Maximum time that a member may take for a checksum of its whole history.
-const ANSWER_MAX: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Task that runs on every member, but works only on the leader.
-pub struct Audit {
+pub struct CorruptionCheck {
     pub view: Arc<View>,
     pub writer: Writer,
     pub consensus: Consensus,
@@ -58,9 +58,9 @@ pub struct Audit {
 }
 
 /// Revision up to which each member agreed with this one. Discarded when the leadership ends.
-type Agreed = BTreeMap<u64, Revision>;
+type VerifiedRevisions = BTreeMap<u64, Revision>;
 
-impl Audit {
+impl CorruptionCheck {
     /// Compares the members every `interval`. Zero disables the check.
     pub async fn run(self, interval: Duration) {
         if interval.is_zero() {
@@ -69,22 +69,22 @@ impl Audit {
 
         let mut leadership = self.consensus.leadership();
         loop {
-            if leadership.wait_for(|state| state.here).await.is_err() {
+            if leadership.wait_for(|state| state.is_leader).await.is_err() {
                 return;
             }
 
-            let mut verified = Agreed::new();
-            let mut delay = interval / FIRST_PART;
+            let mut verified = VerifiedRevisions::new();
+            let mut delay = interval / FIRST_DELAY_DIVISOR;
             for round in 0u32.. {
                 tokio::time::sleep(delay).await;
-                if !leadership.borrow().here {
+                if !leadership.borrow().is_leader {
                     break;
                 }
 
-                if round % ROUNDS_UNTIL_ALL == 0 {
+                if round % ROUNDS_PER_FULL_CHECK == 0 {
                     verified.clear();
                 }
-                if let Err(fatal) = self.round(&mut verified).await {
+                if let Err(fatal) = self.compare_members(&mut verified).await {
                     tracing::error!(%fatal, "cannot compute the checksum of the local history");
                 }
                 delay = interval;
@@ -93,7 +93,7 @@ impl Audit {
     }
 
     /// Compares this member with each of the others once.
-    async fn round(&self, verified: &mut Agreed) -> Result<(), Fatal> {
+    async fn compare_members(&self, verified: &mut VerifiedRevisions) -> Result<(), Fatal> {
         let (floor, internal_values, auth_revision, others) = {
             let machine = self.view.machine();
             // The alarm is raised already, and another comparison would add nothing.
@@ -101,7 +101,7 @@ impl Audit {
                 return Ok(());
             }
 
-            let local_id = self.peers.own().0;
+            let local_id = self.peers.local_id().0;
             let others: Vec<u64> =
                 machine.members().iter().map(|member| member.id).filter(|id| *id != local_id).collect();
             (machine.compacted(), machine.level() >= INTERNAL_HISTORY, auth_revision(&machine), others)
@@ -121,16 +121,16 @@ impl Audit {
             }
 
             let window = Window { after, upto, floor, internal_values, auth_revision };
-            match self.sums(&[member], window).await? {
+            match self.collect_checksums(&[member], window).await? {
                 Some(checksums) if checksums.len() < 2 => {
                     tracing::debug!(member = %MemberId(member), "member did not respond to the corruption check")
                 }
-                Some(checksums) if agree(&checksums) => {
+                Some(checksums) if all_equal(&checksums) => {
                     verified.insert(member, upto);
                     compared += 1;
                     reached = upto;
                 }
-                Some(_) => return self.judge(window).await,
+                Some(_) => return self.raise_alarms(window).await,
                 None => tracing::debug!("corruption check interrupted by a compaction; retrying later"),
             }
         }
@@ -146,8 +146,8 @@ impl Audit {
     }
 
     /// Asks all members after two of them differed, and raises the alarm for those that are wrong.
-    async fn judge(&self, window: Window) -> Result<(), Fatal> {
-        let local_id = self.peers.own().0;
+    async fn raise_alarms(&self, window: Window) -> Result<(), Fatal> {
+        let local_id = self.peers.local_id().0;
         let (others, window): (Vec<u64>, _) = {
             let machine = self.view.machine();
             let others =
@@ -159,13 +159,13 @@ impl Audit {
         };
 
         let _pin = self.view.pin(window.upto);
-        let Some(checksums) = self.sums(&others, window).await? else { return Ok(()) };
-        if agree(&checksums) {
+        let Some(checksums) = self.collect_checksums(&others, window).await? else { return Ok(()) };
+        if all_equal(&checksums) {
             tracing::warn!(sums = ?checksums, "history checksums differed between members, but matched on a second check");
             return Ok(());
         }
 
-        let verdict = Verdict::of(local_id, &checksums);
+        let verdict = Verdict::new(local_id, &checksums);
         let summaries: Vec<String> = checksums
             .iter()
             .map(|(member, sum)| {
@@ -178,7 +178,7 @@ impl Audit {
             "no majority; the leader is assumed to be correct"
         };
 
-        for member in verdict.wrong {
+        for member in verdict.corrupt {
             tracing::error!(
                 member = %MemberId(member), after = window.after.0, upto = window.upto.0, sums = summaries.join(", "),
                 "history differs between members ({basis}): raising the CORRUPT alarm; take a backup from a healthy member, \
@@ -190,7 +190,7 @@ impl Audit {
                 member_id: member,
                 alarm: AlarmType::Corrupt as i32,
             };
-            if let Err(error) = self.writer.write_own(command(Operation::Alarm(alarm))).await {
+            if let Err(error) = self.writer.write_internal(command(Operation::Alarm(alarm))).await {
                 tracing::error!(?error, "cannot raise the CORRUPT alarm; retrying at the next check");
             }
         }
@@ -200,15 +200,15 @@ impl Audit {
     /// Returns the checksums of this member and of those `members` that respond, all over the same
     /// window. The window's floor rises to the highest floor of any member. Returns `None` if a
     /// compaction went beyond the window.
-    async fn sums(
+    async fn collect_checksums(
         &self,
         members: &[u64],
         mut window: Window,
     ) -> Result<Option<BTreeMap<u64, HistorySum>>, Fatal> {
-        let local_id = self.peers.own().0;
+        let local_id = self.peers.local_id().0;
         let mut unresponsive = BTreeSet::new();
 
-        'window: for _ in 0..TRIES {
+        'window: for _ in 0..ATTEMPTS_MAX {
             let mut checksums = BTreeMap::new();
             for member in members.iter().copied().chain([local_id]) {
                 if unresponsive.contains(&member) {
@@ -216,9 +216,9 @@ impl Audit {
                 }
 
                 let outcome = if member == local_id {
-                    Some(sum::of(&self.view, window).await?)
+                    Some(sum::compute(&self.view, window).await?)
                 } else {
-                    self.ask(member, window).await
+                    self.request_checksum(member, window).await
                 };
                 match outcome {
                     Some(Outcome::Sum(sum)) => {
@@ -242,13 +242,13 @@ impl Audit {
     }
 
     /// Returns `None` if the member does not respond, or its response is invalid.
-    async fn ask(&self, member: u64, window: Window) -> Option<Outcome> {
+    async fn request_checksum(&self, member: u64, window: Window) -> Option<Outcome> {
         let mut client = AuditClient::new(self.peers.channel(member, Lane::Forwarding)?);
-        for _ in 0..TRIES {
-            let call = client.sum_history(self.peers.address(member, window.request()));
-            match tokio::time::timeout(ANSWER_MAX, call).await {
+        for _ in 0..ATTEMPTS_MAX {
+            let call = client.sum_history(self.peers.request_to(member, window.request()));
+            match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
                 Ok(Ok(response)) => match Outcome::from_response(response.into_inner())? {
-                    Outcome::Behind(_) => tokio::time::sleep(PAUSE).await,
+                    Outcome::Behind(_) => tokio::time::sleep(RETRY_DELAY).await,
                     outcome => return Some(outcome),
                 },
                 Ok(Err(status)) => {
@@ -267,7 +267,7 @@ fn auth_revision(machine: &Machine) -> u64 {
     if machine.level() < AUTH { 0 } else { machine.auth().revision() }
 }
 
-fn agree(checksums: &BTreeMap<u64, HistorySum>) -> bool {
+fn all_equal(checksums: &BTreeMap<u64, HistorySum>) -> bool {
     let mut values = checksums.values();
     let first = values.next();
     values.all(|sum| Some(sum) == first)
@@ -276,20 +276,20 @@ fn agree(checksums: &BTreeMap<u64, HistorySum>) -> bool {
 /// Result of comparing all members that responded.
 #[derive(Debug, PartialEq, Eq)]
 struct Verdict {
-    wrong: Vec<u64>,
+    corrupt: Vec<u64>,
     /// More than half of the members that responded agree. Otherwise the leader is assumed to be
     /// right.
     by_majority: bool,
 }
 
 impl Verdict {
-    fn of(leader: u64, checksums: &BTreeMap<u64, HistorySum>) -> Verdict {
+    fn new(leader: u64, checksums: &BTreeMap<u64, HistorySum>) -> Verdict {
         let votes = |sum: &HistorySum| checksums.values().filter(|other| *other == sum).count();
         let majority = checksums.values().find(|sum| 2 * votes(sum) > checksums.len());
         let reference = majority.or(checksums.get(&leader));
         let corrupt =
             checksums.iter().filter(|(_, sum)| Some(*sum) != reference).map(|(member, _)| *member).collect();
-        Verdict { wrong: corrupt, by_majority: majority.is_some() }
+        Verdict { corrupt, by_majority: majority.is_some() }
     }
 }
 
@@ -302,7 +302,7 @@ mod tests {
             .iter()
             .map(|(member, hash)| (*member, HistorySum { hash: *hash, records: 1 }))
             .collect();
-        let Verdict { wrong: corrupt, by_majority } = Verdict::of(1, &checksums);
+        let Verdict { wrong: corrupt, by_majority } = Verdict::new(1, &checksums);
         (corrupt, by_majority)
     }
 

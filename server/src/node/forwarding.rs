@@ -27,7 +27,7 @@ mod service;
 #[cfg(test)]
 mod tests;
 
-pub use leader_stream::ReadIndexes;
+pub use leader_stream::RemoteReadIndex;
 pub use leases::RemoteLeases;
 pub use pending::PendingProposals;
 pub use sender::Sender;

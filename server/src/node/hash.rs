@@ -12,7 +12,7 @@ use crate::raft::{Unavailable, View};
 use walk::{Users, Walk};
 
 /// Maximum number of attempts when compactions interfere.
-const TRIES: usize = 20;
+const ATTEMPTS_MAX: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryHash {
@@ -28,7 +28,7 @@ pub struct HistoryHash {
 /// need. It uses etcd's layout, so that etcd returns the same number for the same history. Reads
 /// the whole store, concurrently with other work.
 pub async fn history(view: Arc<View>, revision: Revision) -> Result<HistoryHash, Error> {
-    for _ in 0..TRIES {
+    for _ in 0..ATTEMPTS_MAX {
         let (current, compacted) = {
             let machine = view.machine();
             (machine.revision(), machine.compacted())
@@ -59,7 +59,7 @@ pub(super) async fn above(view: Arc<View>, floor: Revision, upto: Revision) -> R
     let internal = if newest == Internal::Values && pin.is_none() { Internal::Nothing } else { newest };
     let selection = Selection { floor, upto, internal };
 
-    let walk = Walk::open(view, Revision(0), selection, Checksum::begin()).await?;
+    let walk = Walk::open(view, Revision(0), selection, Checksum::start()).await?;
     let (hash, _) = walk.finish(Users::Omitted).await?;
     drop(pin);
     Ok(hash)

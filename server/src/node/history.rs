@@ -9,7 +9,7 @@ use bytes::Bytes;
 use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_state::internal::is_internal;
-use tenure_state::{Change, Event, Fatal, HistoryRequest, IndexedChange, Interval, Place, Revision};
+use tenure_state::{Change, Event, Fatal, HistoryRequest, IndexedChange, Interval, RecordId, Revision};
 
 use crate::bulk;
 use crate::offload::Large;
@@ -18,8 +18,8 @@ use large::LARGE_EVENTS;
 pub use large::LargeChanges;
 
 /// Maximum number of records and bytes per read: about a millisecond.
-const RECORDS_AT_ONCE: usize = 512;
-const BYTES_AT_ONCE: usize = 512 << 10;
+const RECORDS_PER_STEP: usize = 512;
+const BYTES_PER_STEP: usize = 512 << 10;
 
 /// Runs one step of a read of the store on a blocking thread.
 pub async fn step<T: Send + 'static>(
@@ -37,22 +37,22 @@ pub async fn read(
 ) -> Result<(Vec<IndexedChange>, Revision), Fatal> {
     let HistoryRequest { interval, from, upto, .. } = request.clone();
     let result = if large.contains(from) {
-        Found::Large(from)
+        ReadResult::Large(from)
     } else {
         let view = view.clone();
         step(move || read_small(&view, &interval, from, upto)).await?
     };
 
     match result {
-        Found::Small(changes, last_revision) => Ok((changes, last_revision)),
-        Found::Large(revision) => {
+        ReadResult::Small(changes, last_revision) => Ok((changes, last_revision)),
+        ReadResult::Large(revision) => {
             let change = large.get_or_load(revision, read_large(view.clone(), revision)).await?;
             Ok((vec![change], revision))
         }
     }
 }
 
-enum Found {
+enum ReadResult {
     Small(Vec<IndexedChange>, Revision),
     /// The first change is too large for one step.
     Large(Revision),
@@ -61,7 +61,7 @@ enum Found {
 /// Reads all events of a revision, whatever their keys, so that all watchers can share them.
 async fn read_large(view: Arc<View>, revision: Revision) -> Result<Arc<Change>, Fatal> {
     let store = view.store().clone();
-    let scan = step(move || store.scanner(Place::first_of(revision), Place::first_of(revision.next())));
+    let scan = step(move || store.scanner(RecordId::first_of(revision), RecordId::first_of(revision.next())));
     let mut state = Large::new((view, scan.await?, Vec::new()));
 
     let mut has_more = true;
@@ -69,7 +69,7 @@ async fn read_large(view: Arc<View>, revision: Revision) -> Result<Arc<Change>, 
         (state, has_more) = step(move || {
             let (view, scan, events) = state.get_mut();
             let all = Interval::From(Box::default());
-            let chunk = scan.chunk(LARGE_EVENTS, BYTES_AT_ONCE)?;
+            let chunk = scan.chunk(LARGE_EVENTS, BYTES_PER_STEP)?;
             for (record_id, record) in &chunk.records {
                 events.extend(event(view, &all, *record_id, record)?);
             }
@@ -85,21 +85,21 @@ async fn read_large(view: Arc<View>, revision: Revision) -> Result<Arc<Change>, 
     .await
 }
 
-fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) -> Result<Found, Fatal> {
-    let mut scan = view.store().scanner(Place::first_of(from), Place::first_of(upto.next()))?;
+fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) -> Result<ReadResult, Fatal> {
+    let mut scan = view.store().scanner(RecordId::first_of(from), RecordId::first_of(upto.next()))?;
     let mut records = Vec::new();
     let last_revision = loop {
-        let chunk = scan.chunk(RECORDS_AT_ONCE, BYTES_AT_ONCE)?;
+        let chunk = scan.chunk(RECORDS_PER_STEP, BYTES_PER_STEP)?;
         records.extend(chunk.records);
         let Some(next) = chunk.next else { break upto };
-        let first = records.first().map_or(next.main, |(record_id, _): &(Place, Bytes)| record_id.main);
+        let first = records.first().map_or(next.main, |(record_id, _): &(RecordId, Bytes)| record_id.main);
         if first < next.main {
             // Leave out the revision that continues in the next chunk.
             records.retain(|(record_id, _)| record_id.main < next.main);
             break Revision(next.main - 1);
         }
         if records.len() >= LARGE_EVENTS {
-            return Ok(Found::Large(Revision(first)));
+            return Ok(ReadResult::Large(Revision(first)));
         }
     };
 
@@ -114,10 +114,15 @@ fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) 
             changes.push(IndexedChange::new(Arc::new(Change { revision, events: events.into() })));
         }
     }
-    Ok(Found::Small(changes, last_revision))
+    Ok(ReadResult::Small(changes, last_revision))
 }
 
-fn event(view: &View, interval: &Interval, record_id: Place, record: &Bytes) -> Result<Option<Event>, Fatal> {
+fn event(
+    view: &View,
+    interval: &Interval,
+    record_id: RecordId,
+    record: &Bytes,
+) -> Result<Option<Event>, Fatal> {
     let kv = KeyValue::decode(record.clone()).map_err(|error| {
         Fatal(format!("cannot decode the record of revision {}: {error}", record_id.main))
     })?;
@@ -133,5 +138,5 @@ fn event(view: &View, interval: &Interval, record_id: Place, record: &Bytes) -> 
 
     let is_creation = !record_id.tombstone && kv.version == 1;
     let previous = view.machine().previous(&kv.key, record_id.main, is_creation);
-    Ok(Some(Event { place: record_id, key: (&kv.key[..]).into(), record: record.clone(), previous }))
+    Ok(Some(Event { record_id, key: (&kv.key[..]).into(), record: record.clone(), previous }))
 }

@@ -2,7 +2,7 @@
 //! leader, wherever it is, after it has proven its leadership and a majority has recorded them. A
 //! follower never answers from its own records how much time a lease has left.
 
-mod count;
+mod expiry;
 mod renewal;
 pub mod replication;
 mod stalls;
@@ -17,7 +17,7 @@ use tenure_proto::internal::{Author, Command, LeaseGrant, LeaseRevoke};
 use tenure_state::{LeaseId, Millis, RecordStatus, Refusal, Revision, TTL_MAX_S};
 use tokio::sync::watch;
 
-pub use count::{SharedLessor, count};
+pub use expiry::{SharedLessor, run_expiry};
 
 use super::error::Error;
 use super::forwarding::RemoteLeases;
@@ -31,9 +31,9 @@ use replication::broadcast::RenewalBroadcast;
 
 /// Maximum delay before the leader is asked again after a failure. A change of leader ends it
 /// early.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Number of leases or keys that a listing reads in one turn.
-const LISTED_AT_ONCE: usize = 8_192;
+const LIST_BATCH_SIZE: usize = 8_192;
 
 /// Remaining time of a lease.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -50,10 +50,10 @@ pub struct TimeToLive {
 #[derive(Debug)]
 pub struct Renewed {
     /// TTLs in seconds to report to the client; 0 if the lease does not exist or no longer exists.
-    pub known: Vec<(LeaseId, i64)>,
+    pub completed: Vec<(LeaseId, i64)>,
     /// Leases whose renewal has to wait for something. They are separate so that no other lease
     /// waits with them.
-    pub slow: Vec<LeaseId>,
+    pub delayed: Vec<LeaseId>,
 }
 
 #[derive(Clone)]
@@ -61,11 +61,11 @@ pub struct Leases {
     view: Arc<View>,
     writer: Writer,
     read_index: ReadIndex,
-    counting: Arc<SharedLessor>,
+    shared_lessor: Arc<SharedLessor>,
     broadcast: RenewalBroadcast,
     consensus: Consensus,
     peers: Peers,
-    elsewhere: RemoteLeases,
+    remote: RemoteLeases,
     ids: Arc<LeaseIds>,
     leadership: watch::Receiver<Leadership>,
     /// Maximum time that a renewal may wait.
@@ -79,7 +79,7 @@ pub struct Parts {
     pub view: Arc<View>,
     pub writer: Writer,
     pub read_index: ReadIndex,
-    pub counting: Arc<SharedLessor>,
+    pub shared_lessor: Arc<SharedLessor>,
     pub consensus: Consensus,
     pub peers: Peers,
     pub ids: Arc<LeaseIds>,
@@ -101,18 +101,18 @@ impl Leases {
             ttl_min_s,
         } = parts;
         let leadership = consensus.leadership();
-        let remote = RemoteLeases::new(peers.clone(), leadership.clone(), peers.answer_timeout(), timeout);
+        let remote = RemoteLeases::new(peers.clone(), leadership.clone(), peers.response_timeout(), timeout);
         let broadcast = RenewalBroadcast::new(shared_lessor.clone(), consensus.clone(), peers.clone());
 
         Leases {
             view,
             writer,
             read_index,
-            counting: shared_lessor,
+            shared_lessor,
             broadcast,
             consensus,
             peers,
-            elsewhere: remote,
+            remote,
             ids,
             leadership,
             timeout,
@@ -142,7 +142,7 @@ impl Leases {
     /// Returns the gRPC service with which this member, as a voter, serves leaders.
     pub fn replica_service(&self) -> WitnessServer<replication::Service> {
         replication::Service::server(
-            self.counting.clone(),
+            self.shared_lessor.clone(),
             self.consensus.clone(),
             self.read_index.clone(),
             self.peers.clone(),
@@ -151,16 +151,16 @@ impl Leases {
 
     /// Runs the task with which the leader sends renewals to the voters.
     pub async fn broadcast(self) {
-        tokio::join!(self.broadcast.clone().run(), self.broadcast.sync_own_records());
+        tokio::join!(self.broadcast.clone().run(), self.broadcast.sync_local_records());
     }
 
     /// Returns the quality of this member's records of renewals.
     pub fn record_status(&self) -> RecordStatus {
-        self.counting.lessor.lock().record_status()
+        self.shared_lessor.lessor.lock().record_status()
     }
 
     /// Returns an ID that no lease has or ever had.
-    pub fn unused(&self) -> LeaseId {
+    pub fn next_id(&self) -> LeaseId {
         self.ids.next()
     }
 
@@ -177,59 +177,59 @@ impl Leases {
             let leader = attempts.leader();
             let request = async {
                 match leader {
-                    Leader::Here => self.renew_here(ids).await,
-                    Leader::There(_) => self.elsewhere.renew(ids).await.map_err(Error::from),
-                    Leader::Nobody => Err(Unavailable::NoLeader.into()),
+                    Leader::Local => self.renew_as_leader(ids).await,
+                    Leader::Remote(_) => self.remote.renew(ids).await.map_err(Error::from),
+                    Leader::Unknown => Err(Unavailable::NoLeader.into()),
                 }
             };
-            if let Some(ttls) = attempts.settle(request).await? {
+            if let Some(ttls) = attempts.attempt(request).await? {
                 break ttls;
             }
         };
 
-        let mut renewed = Renewed { known: Vec::with_capacity(ids.len()), slow: Vec::new() };
+        let mut renewed = Renewed { completed: Vec::with_capacity(ids.len()), delayed: Vec::new() };
         for (id, ttl) in ids.iter().zip(ttls) {
             match ttl {
-                Some(ttl_s) => renewed.known.push((*id, ttl_s)),
-                None => renewed.slow.push(*id),
+                Some(ttl_s) => renewed.completed.push((*id, ttl_s)),
+                None => renewed.delayed.push(*id),
             }
         }
         Ok(renewed)
     }
 
     /// Renews leases and waits for whatever delays them. Returns the TTL to report for each.
-    pub async fn renew_patiently(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Error> {
+    pub async fn renew_waiting(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Error> {
         let mut attempts = self.attempts();
         loop {
             let leader = attempts.leader();
             let request = async {
                 match leader {
-                    Leader::Here => self.renew_patiently_here(ids).await,
-                    Leader::There(leader) => {
-                        self.elsewhere.renew_patiently(leader, ids).await.map_err(Error::from)
+                    Leader::Local => self.renew_waiting_as_leader(ids).await,
+                    Leader::Remote(leader) => {
+                        self.remote.renew_waiting(leader, ids).await.map_err(Error::from)
                     }
-                    Leader::Nobody => Err(Unavailable::NoLeader.into()),
+                    Leader::Unknown => Err(Unavailable::NoLeader.into()),
                 }
             };
-            if let Some(ttls) = attempts.settle(request).await? {
+            if let Some(ttls) = attempts.attempt(request).await? {
                 return Ok(ttls);
             }
         }
     }
 
     fn attempts(&self) -> Attempts {
-        let deadline = self.counting.now().plus(self.timeout.as_millis() as u64);
+        let deadline = self.shared_lessor.now().plus(self.timeout.as_millis() as u64);
         Attempts {
             leadership: self.leadership.clone(),
-            counting: self.counting.clone(),
-            until: deadline,
-            asked: None,
+            shared_lessor: self.shared_lessor.clone(),
+            deadline,
+            target: None,
         }
     }
 
     /// Waits until this member has applied `revision`, and every committed entry that revokes one
     /// of these leases or their grants.
-    pub(super) async fn reach_revocations(
+    pub(super) async fn wait_for_revocations(
         &self,
         ids: &[LeaseId],
         revision: Revision,
@@ -241,9 +241,11 @@ impl Leases {
         }
 
         let index = match self.attempts().leader() {
-            Leader::Here => replication::last_revocation_here(&self.consensus, &self.read_index, ids).await,
-            Leader::There(leader) => replication::last_revocation_at(&self.peers, leader.member, ids).await,
-            Leader::Nobody => Err(Unavailable::NoLeader),
+            Leader::Local => {
+                replication::last_revocation_as_leader(&self.consensus, &self.read_index, ids).await
+            }
+            Leader::Remote(leader) => replication::last_revocation_at(&self.peers, leader.member, ids).await,
+            Leader::Unknown => Err(Unavailable::NoLeader),
         }?;
 
         let mut applied = self.consensus.applied();
@@ -255,20 +257,20 @@ impl Leases {
 
     /// Proves that this member leads, with a proof that starts after this call. Waits until all
     /// entries committed by then are applied.
-    async fn confirm_here(&self) -> Result<(), Error> {
-        Ok(self.read_index.confirm_here().await?)
+    async fn confirm_as_leader(&self) -> Result<(), Error> {
+        Ok(self.read_index.confirm_as_leader().await?)
     }
 
     /// Waits until this member, as the leader, tracks lease deadlines. That takes one round of
     /// proof after an election.
-    pub async fn counted(&self) -> Result<(), Error> {
+    pub async fn wait_until_promoted(&self) -> Result<(), Error> {
         let promoted = async {
             loop {
-                let settled = self.counting.settled.notified();
-                if self.counting.lessor.lock().term().is_some() {
+                let settled = self.shared_lessor.settled.notified();
+                if self.shared_lessor.lessor.lock().term().is_some() {
                     return Ok(());
                 }
-                if !self.leadership.borrow().here {
+                if !self.leadership.borrow().is_leader {
                     return Err(Unavailable::LeaderChanged.into());
                 }
                 settled.await;
@@ -292,12 +294,12 @@ impl Leases {
             let leader = attempts.leader();
             let request = async {
                 match leader {
-                    Leader::Here => self.remaining_here(id).await,
-                    Leader::There(leader) => self.elsewhere.remaining(leader, id).await.map_err(Error::from),
-                    Leader::Nobody => Err(Unavailable::NoLeader.into()),
+                    Leader::Local => self.remaining_as_leader(id).await,
+                    Leader::Remote(leader) => self.remote.remaining(leader, id).await.map_err(Error::from),
+                    Leader::Unknown => Err(Unavailable::NoLeader.into()),
                 }
             };
-            if let Some(remaining) = attempts.settle(request).await? {
+            if let Some(remaining) = attempts.attempt(request).await? {
                 break remaining;
             }
         };
@@ -326,7 +328,7 @@ impl Leases {
 
         // A large entry detaches keys from their leases before its revision is visible.
         if let Some(_paused) = self.view.try_pause()
-            && self.view.machine().leases().get(id).is_none_or(|lease| lease.keys.len() <= LISTED_AT_ONCE)
+            && self.view.machine().leases().get(id).is_none_or(|lease| lease.keys.len() <= LIST_BATCH_SIZE)
         {
             return describe(&self.view);
         }
@@ -334,14 +336,14 @@ impl Leases {
     }
 
     /// Returns the remaining seconds of a lease as the leader, or `None` if it does not exist.
-    pub(super) async fn remaining_here(&self, id: LeaseId) -> Result<Option<i64>, Error> {
-        self.confirm_here().await?;
-        self.counted().await?;
+    pub(super) async fn remaining_as_leader(&self, id: LeaseId) -> Result<Option<i64>, Error> {
+        self.confirm_as_leader().await?;
+        self.wait_until_promoted().await?;
 
-        let lessor = self.counting.lessor.lock();
+        let lessor = self.shared_lessor.lessor.lock();
         // The clock returns whole milliseconds, rounded down. Counting the current one as passed
         // makes a lease that was just granted for 90 s show 89, as in etcd.
-        let remaining = lessor.remaining(id, self.counting.now().plus(1));
+        let remaining = lessor.remaining(id, self.shared_lessor.now().plus(1));
         if lessor.term().is_none() {
             return Err(Unavailable::LeaderChanged.into());
         }
@@ -357,13 +359,13 @@ impl Leases {
             let leader = attempts.leader();
             let request = async {
                 match leader {
-                    Leader::Here => self.order_here().await,
-                    Leader::There(leader) => self.elsewhere.order(leader).await.map_err(Error::from),
-                    Leader::Nobody => Err(Unavailable::NoLeader.into()),
+                    Leader::Local => self.list_as_leader().await,
+                    Leader::Remote(leader) => self.remote.list_by_deadline(leader).await.map_err(Error::from),
+                    Leader::Unknown => Err(Unavailable::NoLeader.into()),
                 }
             };
 
-            if let Some(ids) = attempts.settle(request).await? {
+            if let Some(ids) = attempts.attempt(request).await? {
                 let author = author.cloned();
                 let check = move |view: &View| {
                     let machine = view.machine();
@@ -376,17 +378,18 @@ impl Leases {
     }
 
     /// Returns all leases as the leader, the earliest deadline first.
-    pub(super) async fn order_here(&self) -> Result<Vec<LeaseId>, Error> {
-        self.confirm_here().await?;
-        self.counted().await?;
+    pub(super) async fn list_as_leader(&self) -> Result<Vec<LeaseId>, Error> {
+        self.confirm_as_leader().await?;
+        self.wait_until_promoted().await?;
 
-        let mut deadlines: Vec<(Millis, LeaseId)> = Vec::with_capacity(self.counting.lessor.lock().len());
+        let mut deadlines: Vec<(Millis, LeaseId)> =
+            Vec::with_capacity(self.shared_lessor.lessor.lock().len());
         loop {
             let after = deadlines.last().map(|(_, id)| *id);
-            let batch = self.counting.lessor.lock().deadlines(after, LISTED_AT_ONCE);
+            let batch = self.shared_lessor.lessor.lock().deadlines(after, LIST_BATCH_SIZE);
             let batch = batch.ok_or(Unavailable::LeaderChanged)?;
             deadlines.extend_from_slice(&batch);
-            if batch.len() < LISTED_AT_ONCE {
+            if batch.len() < LIST_BATCH_SIZE {
                 break;
             }
             bulk::turn().await;
@@ -402,38 +405,38 @@ impl Leases {
 
 /// The current leader, as seen from this member.
 enum Leader {
-    Here,
-    There(LeaderTerm),
-    Nobody,
+    Local,
+    Remote(LeaderTerm),
+    Unknown,
 }
 
 /// Retries until a leader responds or the deadline has passed.
 struct Attempts {
     leadership: watch::Receiver<Leadership>,
-    counting: Arc<SharedLessor>,
-    until: Millis,
+    shared_lessor: Arc<SharedLessor>,
+    deadline: Millis,
     /// The leadership to which the current attempt goes.
-    asked: Option<LeaderTerm>,
+    target: Option<LeaderTerm>,
 }
 
 impl Attempts {
     fn leader(&mut self) -> Leader {
         let state = *self.leadership.borrow_and_update();
-        self.asked = state.leader_term();
-        match self.asked {
-            Some(_) if state.here => Leader::Here,
-            Some(leader_term) => Leader::There(leader_term),
-            None => Leader::Nobody,
+        self.target = state.leader_term();
+        match self.target {
+            Some(_) if state.is_leader => Leader::Local,
+            Some(leader_term) => Leader::Remote(leader_term),
+            None => Leader::Unknown,
         }
     }
 
     /// Returns the result, or `None` if another attempt is worthwhile. An attempt ends with its
     /// leader's term, because a former leader whose disk hangs would never respond.
-    async fn settle<T>(
+    async fn attempt<T>(
         &mut self,
         request: impl Future<Output = Result<T, Error>>,
     ) -> Result<Option<T>, Error> {
-        let is_replaced = |state: &Leadership| state.leader.is_some() && state.leader_term() != self.asked;
+        let is_replaced = |state: &Leadership| state.leader.is_some() && state.leader_term() != self.target;
         let result = tokio::select! {
             biased;
             result = request => result,
@@ -442,11 +445,11 @@ impl Attempts {
 
         match result {
             Err(Error::Unavailable(unavailable)) if unavailable != Unavailable::Stopped => {
-                if self.counting.now() >= self.until {
+                if self.shared_lessor.now() >= self.deadline {
                     tracing::debug!(?unavailable, "lease request timed out waiting for a leader");
                     return Err(Unavailable::TimedOut.into());
                 }
-                match tokio::time::timeout(PAUSE, self.leadership.changed()).await {
+                match tokio::time::timeout(RETRY_DELAY, self.leadership.changed()).await {
                     // The sender is gone, so this member is stopping.
                     Ok(Err(_)) => Err(Unavailable::Stopped.into()),
                     // Retry, whether or not the leader has changed.

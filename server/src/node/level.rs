@@ -21,8 +21,8 @@ use crate::peers::{Lane, Peers};
 use crate::raft::{Consensus, View};
 
 /// The delay between two rounds of requests doubles from the first value to the second.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LAST_PAUSE: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The writer's check of commands against the cluster's level.
 pub struct Gate {
@@ -43,7 +43,7 @@ impl Gate {
         Box::pin(self.read_index.confirm()).await?;
         match required {
             _ if is_reached() => Ok(()),
-            AUTH => Err(Refusal::AuthNotKnownByAll.into()),
+            AUTH => Err(Refusal::AuthUnsupported.into()),
             _ => Err(Refusal::UnknownCommand.into()),
         }
     }
@@ -65,31 +65,31 @@ impl Raiser {
     /// Runs on every member and works on the leader.
     pub async fn run(self) {
         let mut leadership = self.consensus.leadership();
-        while leadership.wait_for(|state| state.here).await.is_ok() {
-            let mut backoff = FIRST_PAUSE;
+        while leadership.wait_for(|state| state.is_leader).await.is_ok() {
+            let mut backoff = BACKOFF_MIN;
             let mut logged = BTreeSet::new();
-            while leadership.borrow().here {
-                let reported = self.round().await;
+            while leadership.borrow().is_leader {
+                let reported = self.poll_members().await;
                 for (member, level) in &reported {
                     // A member that is silent in the first rounds is probably starting.
-                    let is_due = level.is_some() || backoff >= LAST_PAUSE;
+                    let is_due = level.is_some() || backoff >= BACKOFF_MAX;
                     if is_due && logged.insert((member.id, *level)) {
-                        self.log(member, *level);
+                        self.log_member_level(member, *level);
                     }
                 }
 
                 tokio::time::sleep(backoff).await;
-                backoff = (2 * backoff).min(LAST_PAUSE);
+                backoff = (2 * backoff).min(BACKOFF_MAX);
             }
         }
     }
 
     /// Asks the members for their levels and raises the cluster's if possible. At the latest level,
     /// it only asks those that have yet to join.
-    async fn round(&self) -> Vec<Reported> {
+    async fn poll_members(&self) -> Vec<Reported> {
         let is_latest = self.view.machine().level() >= LATEST;
         // A new leader may not have applied the entries that tell which members have started.
-        if !is_latest && self.read_index.confirm_here().await.is_err() {
+        if !is_latest && self.read_index.confirm_as_leader().await.is_err() {
             return Vec::new();
         }
 
@@ -97,7 +97,7 @@ impl Raiser {
         let mut members: Vec<Member> = self.view.machine().members().iter().cloned().collect();
         members.retain(|member| !is_latest || member.name.is_empty() || !voters.contains(&member.id));
         let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
-        let levels = join_all(ids.iter().map(|id| known_by(&self.peers, *id))).await;
+        let levels = join_all(ids.iter().map(|id| fetch_supported_level(&self.peers, *id))).await;
 
         let reported: Vec<Reported> = members.into_iter().zip(levels).collect();
         if let Some(level) = common_level(&reported, &voters) {
@@ -106,7 +106,7 @@ impl Raiser {
         reported
     }
 
-    fn log(&self, member: &Member, known: Option<u32>) {
+    fn log_member_level(&self, member: &Member, known: Option<u32>) {
         let current = self.view.machine().level();
         let has_started = !member.name.is_empty();
         let member = MemberId(member.id);
@@ -131,7 +131,8 @@ impl Raiser {
             return;
         }
 
-        match self.writer.write_own(command(Operation::LevelRaise(LevelRaise { level, members }))).await {
+        match self.writer.write_internal(command(Operation::LevelRaise(LevelRaise { level, members }))).await
+        {
             // The members have changed since they were asked.
             Ok(_) if self.view.machine().level() < level => {}
             Ok(_) => tracing::info!(
@@ -159,14 +160,14 @@ fn common_level(reported: &[Reported], voters: &[u64]) -> Option<u32> {
 
 /// Returns the highest level that both a member and this one know, or `None` if it does not
 /// respond.
-pub async fn known_by(peers: &Peers, member: u64) -> Option<u32> {
-    if member == peers.own().0 {
+pub async fn fetch_supported_level(peers: &Peers, member: u64) -> Option<u32> {
+    if member == peers.local_id().0 {
         return Some(LATEST);
     }
 
     let mut client = FeatureLevelClient::new(peers.channel(member, Lane::Forwarding)?);
-    let call = client.known_level(peers.address(member, KnownLevelRequest {}));
-    match tokio::time::timeout(peers.answer_timeout(), call).await.ok()? {
+    let call = client.known_level(peers.request_to(member, KnownLevelRequest {}));
+    match tokio::time::timeout(peers.response_timeout(), call).await.ok()? {
         Ok(response) => Some(response.into_inner().level.min(LATEST)),
         Err(status) => (status.code() == Code::Unimplemented).then_some(0),
     }

@@ -29,9 +29,9 @@ pub use rules::{Refused, Rules};
 pub use service::{joining, reconfiguration};
 
 /// Poll interval while waiting for another change, a response, or the log to be applied.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval between two checks for members that have caught up.
-const PROMOTION_LOOK: Duration = Duration::from_millis(250);
+const PROMOTION_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of entries that a member may lack when it becomes a voter: about a tenth of a
 /// second's at full load.
 const PROMOTION_LAG: u64 = 1_000;
@@ -40,18 +40,18 @@ const PROMOTION_LAG: u64 = 1_000;
 const TRANSFER_LAG: u64 = 100;
 /// Interval at which a member without a vote asks whether it has been removed. It takes part in no
 /// elections, which would tell it.
-const STANDING_LOOK: Duration = Duration::from_secs(5);
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time that a leader waits to hand over before it stops, after its removal or on request.
-const FAREWELL: Duration = Duration::from_secs(2);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub struct Members {
-    following: MembershipFollower,
+    membership: MembershipTracker,
     consensus: Consensus,
     clock: Arc<dyn Clock>,
-    terms: ChangeSettings,
+    settings: ChangeSettings,
     /// Held while this member makes a change, so that there is one at a time.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    change_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Settings for membership changes.
@@ -61,7 +61,7 @@ pub struct ChangeSettings {
     /// The cluster's token.
     pub token: String,
     /// A member that does not respond for this long counts as disconnected: one election timeout.
-    pub patience: Duration,
+    pub election_timeout: Duration,
     /// Timeout of a change.
     pub timeout: Duration,
 }
@@ -71,28 +71,28 @@ type ChangeResult = (u64, Vec<Member>);
 
 impl Members {
     pub fn new(
-        membership: MembershipFollower,
+        membership: MembershipTracker,
         consensus: Consensus,
         clock: Arc<dyn Clock>,
         settings: ChangeSettings,
     ) -> Members {
-        Members { following: membership, consensus, clock, terms: settings, turn: Arc::default() }
+        Members { membership, consensus, clock, settings, change_lock: Arc::default() }
     }
 
     /// Returns a flag that is set while this member is a learner as etcd defines it. Learners
     /// refuse most requests.
-    pub fn learning(&self) -> Arc<AtomicBool> {
-        self.following.is_learner.clone()
+    pub fn learner_flag(&self) -> Arc<AtomicBool> {
+        self.membership.is_learner.clone()
     }
 
     /// Returns the members that this member has applied, ordered by ID.
     pub fn list(&self) -> Vec<Member> {
-        self.following.view.machine().members().iter().cloned().collect()
+        self.membership.view.machine().members().iter().cloned().collect()
     }
 
     /// Adds a member under a new ID. Returns it, and all members.
     pub async fn add(&self, peer_urls: &[String], is_learner: bool) -> Result<(Member, Vec<Member>), Error> {
-        let peer_urls = checked(peer_urls)?;
+        let peer_urls = normalize_peer_urls(peer_urls)?;
         let id = self.unused_id(&peer_urls);
         let add = AddMember { id, peer_urls: peer_urls.clone(), is_learner };
         let members = self.change(Operation::Add(add)).await?;
@@ -104,7 +104,7 @@ impl Members {
     }
 
     pub async fn update(&self, id: u64, peer_urls: &[String]) -> Result<Vec<Member>, Error> {
-        let peer_urls = checked(peer_urls)?;
+        let peer_urls = normalize_peer_urls(peer_urls)?;
         self.change(Operation::Update(UpdateMember { id, peer_urls })).await
     }
 
@@ -117,10 +117,10 @@ impl Members {
     pub async fn transfer_leadership(&self, to: u64) -> Result<(), Error> {
         let Members { following: membership, consensus, .. } = self;
         let mut leadership = consensus.leadership();
-        if !leadership.borrow().here {
+        if !leadership.borrow().is_leader {
             return Err(Error::NotLeader);
         }
-        if to == membership.own.0 {
+        if to == membership.local_id.0 {
             return Ok(());
         }
         if !consensus.roster().voters().any(|voter| voter == to) {
@@ -128,22 +128,22 @@ impl Members {
         }
 
         let transfer = async {
-            self.wait_until_close(to).await?;
-            let has_new_leader = |state: &Leadership| state.leader.is_some() && !state.here;
+            self.wait_until_caught_up(to).await?;
+            let has_new_leader = |state: &Leadership| state.leader.is_some() && !state.is_leader;
             loop {
                 consensus.transfer(to).await?;
                 // The request can be lost, or arrive before the last entries are on the other
                 // member's disk. No one can write until a leader is elected, so the request is
                 // repeated. A member that has already started its election ignores it.
                 let elected = leadership.wait_for(has_new_leader);
-                if let Ok(state) = tokio::time::timeout(self.terms.patience / 2, elected).await {
+                if let Ok(state) = tokio::time::timeout(self.settings.election_timeout / 2, elected).await {
                     let state = *state.map_err(|_| Unavailable::Stopped)?;
                     return if state.leader == Some(to) { Ok(()) } else { Err(Error::TransferFailed) };
                 }
             }
         };
 
-        tokio::time::timeout(self.terms.timeout, transfer).await.unwrap_or(Err(Error::TransferFailed))
+        tokio::time::timeout(self.settings.timeout, transfer).await.unwrap_or(Err(Error::TransferFailed))
     }
 
     /// Transfers leadership, if this member has it, before it stops. Chooses the first voter found
@@ -157,10 +157,10 @@ impl Members {
             Ok::<(), Error>(())
         };
 
-        if !matches!(tokio::time::timeout(FAREWELL, transfer).await, Ok(Ok(()))) {
+        if !matches!(tokio::time::timeout(HANDOVER_TIMEOUT, transfer).await, Ok(Ok(()))) {
             tracing::warn!(
                 "cannot transfer leadership within {} s; the other members will hold an election",
-                FAREWELL.as_secs()
+                HANDOVER_TIMEOUT.as_secs()
             );
         }
     }
@@ -174,7 +174,7 @@ impl Members {
         loop {
             let mut followers = consensus.followers()?;
             let roster = consensus.roster();
-            let others: Vec<u64> = roster.voters().filter(|voter| *voter != membership.own.0).collect();
+            let others: Vec<u64> = roster.voters().filter(|voter| *voter != membership.local_id.0).collect();
             if others.is_empty() {
                 return None;
             }
@@ -189,19 +189,19 @@ impl Members {
                 return Some(*id);
             }
 
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Runs the task that gives new members their vote once they have caught up, while this member
     /// leads.
-    pub async fn promote_wanted(self) {
+    pub async fn promote_pending_voters(self) {
         let mut leadership = self.consensus.leadership();
-        while leadership.wait_for(|state| state.here).await.is_ok() {
-            tokio::time::sleep(PROMOTION_LOOK).await;
+        while leadership.wait_for(|state| state.is_leader).await.is_ok() {
+            tokio::time::sleep(PROMOTION_INTERVAL).await;
 
-            let _guard = self.turn.lock().await;
-            let Some(status) = self.situation(self.terms.patience / 2) else { continue };
+            let _guard = self.change_lock.lock().await;
+            let Some(status) = self.cluster_status(self.settings.election_timeout / 2) else { continue };
             let Some(id) = status.ready_to_vote(PROMOTION_LAG) else { continue };
             let roster = self.consensus.roster();
             if !self.supports_level(id).await {
@@ -223,23 +223,23 @@ impl Members {
     /// entries before it fails to apply them, so it can seem ready for a vote that it will never
     /// use.
     async fn supports_level(&self, member: u64) -> bool {
-        let supported = level::known_by(&self.following.peers, member).await;
-        supported.is_some_and(|supported| supported >= self.following.view.machine().level())
+        let supported = level::fetch_supported_level(&self.membership.peers, member).await;
+        supported.is_some_and(|supported| supported >= self.membership.view.machine().level())
     }
 
     /// Runs the task that regularly asks the other members whether this one has been removed, while
     /// it has no vote.
     pub async fn watch_for_removal(self) {
-        let Members { following: MembershipFollower { own: local_id, peers, .. }, consensus, .. } = &self;
+        let Members { membership: MembershipTracker { own: local_id, peers, .. }, consensus, .. } = &self;
         loop {
-            tokio::time::sleep(STANDING_LOOK).await;
+            tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
             if consensus.roster().voters().any(|voter| voter == local_id.0) {
                 continue;
             }
 
             for other in self.list() {
-                if other.id != local_id.0 && service::says_removed(peers, other.id, *local_id).await {
-                    peers.leave();
+                if other.id != local_id.0 && service::reports_removed(peers, other.id, *local_id).await {
+                    peers.mark_removed();
                 }
             }
         }
@@ -248,39 +248,41 @@ impl Members {
     /// Waits until this member is known to be removed from the cluster and has handed over its
     /// leadership, if it had it.
     pub async fn removed(&self) {
-        if self.following.peers.removal().wait_for(|removed| *removed).await.is_err() {
+        if self.membership.peers.removal().wait_for(|removed| *removed).await.is_err() {
             std::future::pending::<()>().await;
         }
 
         let mut leadership = self.consensus.leadership();
         // The member stops even if the transfer takes too long.
-        let _ = tokio::time::timeout(FAREWELL, leadership.wait_for(|state| !state.here)).await;
+        let _ = tokio::time::timeout(HANDOVER_TIMEOUT, leadership.wait_for(|state| !state.is_leader)).await;
     }
 
     async fn change(&self, operation: Operation) -> Result<Vec<Member>, Error> {
-        let removes_self = matches!(operation, Operation::Remove(id) if id == self.following.own.0);
+        let removes_self = matches!(operation, Operation::Remove(id) if id == self.membership.local_id.0);
         let change = MembershipChange { operation: Some(operation), repeated_wish: false };
 
         let applied = async {
-            let (index, members) = self.make_anywhere(change).await?;
+            let (index, members) = self.change_with_retry(change).await?;
             // A removed member does not receive the log after its removal.
             while !removes_self && self.consensus.progress().applied < index {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(members)
         };
 
-        tokio::time::timeout(self.terms.timeout, applied).await.unwrap_or(Err(Unavailable::TimedOut.into()))
+        tokio::time::timeout(self.settings.timeout, applied)
+            .await
+            .unwrap_or(Err(Unavailable::TimedOut.into()))
     }
 
     /// Makes the change here or forwards it to the leader, until its outcome is known.
-    async fn make_anywhere(&self, mut change: MembershipChange) -> Result<ChangeResult, Error> {
+    async fn change_with_retry(&self, mut change: MembershipChange) -> Result<ChangeResult, Error> {
         let mut leadership = self.consensus.leadership();
         loop {
             let state = *leadership.borrow_and_update();
             let result = match state.leader {
-                _ if state.here => self.make(&change).await,
-                Some(leader) if leader != self.following.own.0 => {
+                _ if state.is_leader => self.change_as_leader(&change).await,
+                Some(leader) if leader != self.membership.local_id.0 => {
                     self.forward(leader, change.clone(), &mut leadership).await
                 }
                 _ => Err(Unavailable::NoLeader.into()),
@@ -292,7 +294,9 @@ impl Members {
             }
 
             // Wait before the next attempt, but only until the leadership changes.
-            if let Ok(Err(_)) = tokio::time::timeout(self.terms.patience / 4, leadership.changed()).await {
+            if let Ok(Err(_)) =
+                tokio::time::timeout(self.settings.election_timeout / 4, leadership.changed()).await
+            {
                 return Err(Unavailable::Stopped.into());
             }
         }
@@ -304,20 +308,20 @@ impl Members {
         change: MembershipChange,
         leadership: &mut watch::Receiver<Leadership>,
     ) -> Result<ChangeResult, Error> {
-        let peers = &self.following.peers;
+        let peers = &self.membership.peers;
         let channel = peers.channel(leader, Lane::Forwarding).ok_or(Unavailable::NoLeader)?;
         let mut client = ReconfigurationClient::new(channel);
 
         let response = tokio::select! {
             biased;
-            response = client.change(peers.address(leader, change)) => response,
+            response = client.change(peers.request_to(leader, change)) => response,
             _ = leadership.changed() => return Err(Unavailable::LeaderChanged.into()),
         };
 
         match response {
-            Ok(outcome) => service::made(outcome.into_inner()),
+            Ok(outcome) => service::decode_outcome(outcome.into_inner()),
             Err(status) => {
-                peers.note_refusal(&status);
+                peers.detect_removal(&status);
                 tracing::debug!(%status, "cannot forward a membership change to the leader; retrying");
                 Err(Unavailable::LeaderChanged.into())
             }
@@ -325,12 +329,15 @@ impl Members {
     }
 
     /// Checks a change and makes it, as the leader.
-    async fn make(&self, change: &MembershipChange) -> Result<ChangeResult, Error> {
+    async fn change_as_leader(&self, change: &MembershipChange) -> Result<ChangeResult, Error> {
         let Some(operation) = &change.operation else { return Err(Refused::NotFound.into()) };
         let Members {
-            consensus, clock, terms: ChangeSettings { rules, patience: election_timeout, .. }, ..
+            consensus,
+            clock,
+            settings: ChangeSettings { rules, patience: election_timeout, .. },
+            ..
         } = self;
-        let _guard = self.turn.lock().await;
+        let _guard = self.change_lock.lock().await;
         let started_ms = clock.now_ms();
 
         loop {
@@ -338,10 +345,10 @@ impl Members {
             // Only responses since the request count. A member that has just died must not count
             // towards a quorum.
             let waited = Duration::from_millis(clock.now_ms() - started_ms);
-            let status = self.situation(waited).ok_or(Unavailable::NoLeader)?;
+            let status = self.cluster_status(waited).ok_or(Unavailable::NoLeader)?;
             let may_wait = waited < *election_timeout;
             if may_wait && !status.is_settled() {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
 
@@ -350,7 +357,7 @@ impl Members {
                 Ok(Step::First(step)) => (step, false),
                 Ok(Step::Done) => return Ok((roster.index(), self.list_at(roster.index()).await)),
                 Err(Refused::Unhealthy) if may_wait => {
-                    tokio::time::sleep(LOOK).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                     continue;
                 }
                 Err(refused) => return Err(refused.into()),
@@ -363,9 +370,9 @@ impl Members {
 
             match consensus.change(&roster, step).await {
                 Ok(index) if is_last => return Ok((index, self.list_at(index).await)),
-                Ok(_) | Err(ChangeError::Again) => {}
+                Ok(_) | Err(ChangeError::Retry) => {}
                 Err(ChangeError::Unavailable(unavailable)) => return Err(unavailable.into()),
-                Err(ChangeError::Impossible(reason)) => {
+                Err(ChangeError::Rejected(reason)) => {
                     tracing::warn!(why = reason, "Raft rejected the membership change");
                     return Err(Refused::NotEnoughStarted.into());
                 }
@@ -376,15 +383,15 @@ impl Members {
     /// Returns the members once this member has applied the log up to `index`.
     async fn list_at(&self, index: u64) -> Vec<Member> {
         while self.consensus.progress().applied < index {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.list()
     }
 
     /// Returns the state of the membership as the leader knows it, or `None` if this member does
     /// not lead. Members that have responded within `max_silence` count as connected.
-    fn situation(&self, max_silence: Duration) -> Option<ClusterStatus> {
-        let Members { following: MembershipFollower { own: local_id, view, .. }, consensus, .. } = self;
+    fn cluster_status(&self, max_silence: Duration) -> Option<ClusterStatus> {
+        let Members { membership: MembershipTracker { own: local_id, view, .. }, consensus, .. } = self;
         let followers = consensus.followers()?;
         let roster = consensus.roster();
         let decided_at = roster.index();
@@ -396,12 +403,12 @@ impl Members {
             let follower = followers.get(&id).copied().unwrap_or_default();
             MemberStatus {
                 id,
-                learner: !participant.votes && !participant.voter_wanted,
+                learner: !participant.is_voter && !participant.voter_wanted,
                 peer_urls: participant.peer_urls,
-                votes: participant.votes,
+                is_voter: participant.is_voter,
                 started: machine.members().get(id).is_some_and(|member| !member.name.is_empty()),
                 connected: is_local || is_connected(&follower, max_silence),
-                own: is_local,
+                is_local,
                 matched: if is_local { last_index } else { follower.matched },
             }
         };
@@ -410,12 +417,12 @@ impl Members {
         Some(ClusterStatus {
             members,
             removed: machine.members().removed().collect(),
-            decided_at,
-            last: last_index,
+            membership_index: decided_at,
+            last_index,
         })
     }
 
-    async fn wait_until_close(&self, to: u64) -> Result<(), Error> {
+    async fn wait_until_caught_up(&self, to: u64) -> Result<(), Error> {
         let Members { consensus, clock, .. } = self;
         let started_ms = clock.now_ms();
         loop {
@@ -427,14 +434,14 @@ impl Members {
                 return Ok(());
             }
 
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns the ID that etcd would give these URLs now, or in the next second for which it is
     /// unused.
     fn unused_id(&self, peer_urls: &[String]) -> u64 {
-        let machine = self.following.view.machine();
+        let machine = self.membership.view.machine();
         let is_used = |id: &u64| machine.members().get(*id).is_some() || machine.members().is_removed(*id);
         let mut ids = (self.clock.unix_seconds()..).map(|second| MemberId::at_addition(peer_urls, second).0);
         ids.find(|id| !is_used(id)).expect("the ID sequence is unbounded")
@@ -442,11 +449,11 @@ impl Members {
 }
 
 fn is_connected(follower: &Follower, max_silence: Duration) -> bool {
-    follower.heard.is_some_and(|ago| ago < max_silence)
+    follower.last_contact.is_some_and(|ago| ago < max_silence)
 }
 
 /// Checks peer URLs from a client. Returns them sorted and without duplicates.
-fn checked(peer_urls: &[String]) -> Result<Vec<String>, Refused> {
+fn normalize_peer_urls(peer_urls: &[String]) -> Result<Vec<String>, Refused> {
     let mut urls = peer_urls
         .iter()
         .map(|url| Url::peer(url).map(|url| url.to_string()))
@@ -460,24 +467,24 @@ fn checked(peer_urls: &[String]) -> Result<Vec<String>, Refused> {
 
 /// Keeps the peers' addresses, and this member's learner flag, up to date with the applied members.
 #[derive(Clone)]
-pub struct MembershipFollower {
-    pub own: MemberId,
+pub struct MembershipTracker {
+    pub local_id: MemberId,
     pub view: Arc<View>,
     pub peers: Peers,
     is_learner: Arc<AtomicBool>,
 }
 
-impl MembershipFollower {
-    pub fn new(local_id: MemberId, view: Arc<View>, peers: Peers) -> MembershipFollower {
-        let membership = MembershipFollower { own: local_id, view, peers, is_learner: Arc::default() };
-        membership.follow();
+impl MembershipTracker {
+    pub fn new(local_id: MemberId, view: Arc<View>, peers: Peers) -> MembershipTracker {
+        let membership = MembershipTracker { local_id, view, peers, is_learner: Arc::default() };
+        membership.refresh();
         membership
     }
 
     /// Applies the current members. Call it after every change of them.
-    pub fn follow(&self) {
+    pub fn refresh(&self) {
         let members = self.view.machine().members().clone();
-        let is_learner = members.get(self.own.0).is_some_and(|member| member.is_learner);
+        let is_learner = members.get(self.local_id.0).is_some_and(|member| member.is_learner);
         self.is_learner.store(is_learner, Ordering::Relaxed);
 
         for member in members.iter() {

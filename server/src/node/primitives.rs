@@ -19,9 +19,9 @@ use tenure_state::{
 };
 use tokio::sync::watch;
 
+use super::authorizer::Authorizer;
 use super::error::Error;
 use super::leases::{Leases, Renewed, TimeToLive};
-use super::permits::Permits;
 use super::quota::Quota;
 use super::reader::Reader;
 use super::watches::{Next, WatchStream, Watches};
@@ -42,7 +42,7 @@ const DELETED_KEYS_MAX: usize = 4_096;
 pub struct LocalStore {
     pub(super) node: Arc<Handles>,
     /// `None` for the cluster itself.
-    caller: Option<Arc<OnBehalf>>,
+    caller: Option<Arc<CallerContext>>,
     /// The state is recent enough for reports; see [`LocalStore::for_reports`].
     pub(super) has_caught_up: bool,
 }
@@ -57,11 +57,11 @@ pub(super) struct Handles {
     pub(super) quota: Quota,
     pub(super) leadership: watch::Receiver<Leadership>,
     pub(super) clock: Arc<dyn Clock>,
-    pub(super) permits: Permits,
+    pub(super) authorizer: Authorizer,
 }
 
 /// The caller for whom a recipe writes, and the permissions that this caller needs.
-pub struct OnBehalf {
+pub struct CallerContext {
     author: Author,
     claims: Claims,
     /// The caller owns the leases that are granted. Otherwise they belong to the cluster.
@@ -80,7 +80,7 @@ impl Primitives for LocalStore {
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Failure> {
-        check::range(&request).map_err(|refusal| self.refused(&refusal))?;
+        check::range(&request).map_err(|refusal| self.refusal_failure(&refusal))?;
         let result = self.node.reader.range(None, &request).await;
         let (mut response, revision) = result.map_err(|error| self.read_failure(error))?;
 
@@ -105,8 +105,8 @@ impl Primitives for LocalStore {
 
         Ok(LocalWatch {
             stream,
-            told: VecDeque::new(),
-            ended: None,
+            buffered: VecDeque::new(),
+            failure: None,
             reached: 0,
             leadership: self.node.leadership.clone(),
         })
@@ -128,9 +128,9 @@ impl Primitives for LocalStore {
     }
 
     async fn keep_alive_all(&self, leases: &[i64]) -> Result<Vec<Option<i64>>, Failure> {
-        let Renewed { known: mut completed, slow: delayed } = self.renew(leases).await?;
+        let Renewed { mut completed, slow: delayed } = self.renew(leases).await?;
         if !delayed.is_empty() {
-            let ttls = self.renew_patiently(&delayed).await?;
+            let ttls = self.renew_waiting(&delayed).await?;
             completed.extend(delayed.into_iter().zip(ttls));
         }
 
@@ -177,22 +177,22 @@ impl LocalStore {
         claims: Claims,
         owns_leases: bool,
     ) -> Result<Cow<'_, LocalStore>, Error> {
-        if !self.node.permits.is_enabled() {
+        if !self.node.authorizer.is_enabled() {
             return Ok(Cow::Borrowed(self));
         }
 
-        self.node.permits.claims(author, &claims).await?;
-        let caller = Some(Arc::new(OnBehalf { author: author.clone(), claims, owns_leases }));
-        Ok(Cow::Owned(LocalStore { caller, ..self.of_cluster() }))
+        self.node.authorizer.check_claims(author, &claims).await?;
+        let caller = Some(Arc::new(CallerContext { author: author.clone(), claims, owns_leases }));
+        Ok(Cow::Owned(LocalStore { caller, ..self.as_system() }))
     }
 
     /// Returns a store that acts as the cluster itself, whatever the caller's permissions are.
-    pub fn of_cluster(&self) -> LocalStore {
+    pub fn as_system(&self) -> LocalStore {
         LocalStore::new(self.node.clone())
     }
 
-    pub fn permits(&self) -> &Permits {
-        &self.node.permits
+    pub fn authorizer(&self) -> &Authorizer {
+        &self.node.authorizer
     }
 
     /// Returns a receiver that is notified of each change of users and roles.
@@ -203,14 +203,14 @@ impl LocalStore {
     /// Fails if the store's quota is used up. Call it before creating something new for a client,
     /// such as a session or a place in a queue. Later writes of recipes are never refused for lack
     /// of space.
-    pub async fn admit(&self, request: &impl Message) -> Result<(), Failure> {
+    pub async fn check_quota(&self, request: &impl Message) -> Result<(), Failure> {
         let bytes = LEASE_BYTES + request.encoded_len();
         self.node.quota.admit(bytes).await.map_err(|error| self.read_failure(error))
     }
 
     /// Returns an ID that no lease has or ever had.
-    pub fn unused_lease(&self) -> i64 {
-        self.node.leases.unused().0
+    pub fn next_lease_id(&self) -> i64 {
+        self.node.leases.next_id().0
     }
 
     /// Returns the wall clock's time. For display only; no decision may depend on it.
@@ -245,19 +245,19 @@ impl LocalStore {
 
     /// Renews leases and waits for whatever delays them. Returns each TTL, 0 if the lease does not
     /// exist.
-    pub async fn renew_patiently(&self, leases: &[LeaseId]) -> Result<Vec<i64>, Failure> {
-        self.node.leases.renew_patiently(leases).await.map_err(|error| self.read_failure(error))
+    pub async fn renew_waiting(&self, leases: &[LeaseId]) -> Result<Vec<i64>, Failure> {
+        self.node.leases.renew_waiting(leases).await.map_err(|error| self.read_failure(error))
     }
 
     async fn transact(&self, request: TxnRequest, deferrable: bool) -> Result<TxnResponse, Failure> {
-        check::txn(&request, OPERATIONS_MAX).map_err(|refusal| self.refused(&refusal))?;
+        check::txn(&request, OPERATIONS_MAX).map_err(|refusal| self.refusal_failure(&refusal))?;
 
         let (mut response, revision) = if txn::is_read_only(&request) {
             let read = self.node.reader.txn(None, None, &request).await;
             read.map(|read| (read.response, read.revision)).map_err(|error| self.read_failure(error))?
         } else {
             let (author, claims) = match self.caller.as_deref() {
-                Some(OnBehalf { author, claims, .. }) => (Some(author.clone()), Some(claims.clone())),
+                Some(CallerContext { author, claims, .. }) => (Some(author.clone()), Some(claims.clone())),
                 None => (None, None),
             };
             let operation = Some(Operation::Txn(request));
@@ -274,7 +274,7 @@ impl LocalStore {
                 self.node.reader.complete(None, written).await.map_err(|error| self.write_failure(error))?;
             match written.response {
                 Response::Txn(response) => (response, written.revision),
-                other => return Err(mismatched(&other)),
+                other => return Err(unexpected_response(&other)),
             }
         };
 
@@ -309,7 +309,7 @@ impl LocalStore {
     /// Converts the error of an operation that can always be repeated, such as a read.
     pub(super) fn read_failure(&self, error: Error) -> Failure {
         match error {
-            Error::Refused(refusal) => self.refused(&refusal),
+            Error::Refused(refusal) => self.refusal_failure(&refusal),
             Error::Unavailable(unavailable) => Failure::Unavailable(cause(unavailable).into()),
             Error::TooLarge => Failure::Invalid("the request is larger than --max-request-bytes".into()),
             Error::Budget(_) => Failure::Unavailable(Cause::Overloaded.into()),
@@ -320,7 +320,7 @@ impl LocalStore {
         }
     }
 
-    fn refused(&self, refusal: &Refusal) -> Failure {
+    fn refusal_failure(&self, refusal: &Refusal) -> Failure {
         match refusal {
             Refusal::Compacted => {
                 let Floors { all, internal } = self.node.view.machine().floors();
@@ -356,8 +356,8 @@ fn cause(unavailable: Unavailable) -> Cause {
 pub struct LocalWatch {
     stream: WatchStream,
     /// Received changes that were not returned yet, each a whole revision.
-    told: VecDeque<Change>,
-    ended: Option<Failure>,
+    buffered: VecDeque<Change>,
+    failure: Option<Failure>,
     /// Latest revision reported in response to [`Changes::ask_reached`].
     reached: i64,
     leadership: watch::Receiver<Leadership>,
@@ -366,35 +366,35 @@ pub struct LocalWatch {
 impl Changes for LocalWatch {
     async fn next(&mut self) -> Result<Change, Failure> {
         loop {
-            if let Some(change) = self.told.pop_front() {
+            if let Some(change) = self.buffered.pop_front() {
                 return Ok(change);
             }
-            if let Some(failure) = &self.ended {
+            if let Some(failure) = &self.failure {
                 return Err(failure.clone());
             }
 
             let next = tokio::select! {
                 biased;
                 next = self.stream.next() => next,
-                () = long_lost(&mut self.leadership) => {
-                    self.ended = Some(Failure::Unavailable(Cause::NoLeader.into()));
+                () = wait_for_long_outage(&mut self.leadership) => {
+                    self.failure = Some(Failure::Unavailable(Cause::NoLeader.into()));
                     continue;
                 }
             };
 
             match next {
-                Ok(Next::Events(delivery)) => self.take(&delivery),
+                Ok(Next::Events(delivery)) => self.buffer(&delivery),
                 Ok(Next::Canceled { compact_revision, .. }) => {
-                    self.ended = Some(Failure::Compacted { at: compact_revision.0 });
+                    self.failure = Some(Failure::Compacted { at: compact_revision.0 });
                 }
                 Ok(Next::Denied { refusal, .. }) => {
-                    self.ended = Some(Failure::Denied(format!("etcdserver: {}", refusal.text())));
+                    self.failure = Some(Failure::Denied(format!("etcdserver: {}", refusal.text())));
                 }
                 // All earlier changes have been returned, because the stream is read only when none
                 // is left.
                 Ok(Next::Progress { revision, .. }) => self.reached = revision.0,
                 Ok(Next::Stopping) | Err(_) => {
-                    self.ended = Some(Failure::Unavailable(Cause::Stopping.into()))
+                    self.failure = Some(Failure::Unavailable(Cause::Stopping.into()))
                 }
             }
         }
@@ -410,18 +410,18 @@ impl Changes for LocalWatch {
 }
 
 impl LocalWatch {
-    fn take(&mut self, delivery: &Delivery) {
+    fn buffer(&mut self, delivery: &Delivery) {
         let change = |piece: &Piece| Change {
             revision: piece.revision().0,
             events: piece.events().map(event).collect(),
         };
-        self.told.extend(delivery.pieces.iter().map(change));
+        self.buffered.extend(delivery.pieces.iter().map(change));
     }
 }
 
 /// Waits until there has been no leader for a long time. From then on, this member's state may be
 /// long outdated.
-async fn long_lost(leadership: &mut watch::Receiver<Leadership>) {
+async fn wait_for_long_outage(leadership: &mut watch::Receiver<Leadership>) {
     if leadership.wait_for(|state| state.long_lost).await.is_err() {
         // The member is stopping, which ends its watches anyway.
         std::future::pending().await
@@ -429,7 +429,7 @@ async fn long_lost(leadership: &mut watch::Receiver<Leadership>) {
 }
 
 fn event(event: &Event) -> mvccpb::Event {
-    let kind = if event.place.tombstone { EventType::Delete } else { EventType::Put };
+    let kind = if event.record_id.tombstone { EventType::Delete } else { EventType::Put };
     mvccpb::Event { r#type: kind.into(), kv: Some(event.key_value()), prev_kv: None }
 }
 
@@ -438,6 +438,6 @@ fn header(revision: Revision) -> Option<ResponseHeader> {
 }
 
 /// Reached only through a bug: the response does not match the request type.
-fn mismatched(outcome: &Response) -> Failure {
+fn unexpected_response(outcome: &Response) -> Failure {
     Failure::Unknown(Outage::new(Cause::NoQuorum, format!("unexpected response type: {outcome:?}")))
 }

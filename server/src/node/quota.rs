@@ -24,7 +24,7 @@ const PUT_OVERHEAD: u64 = 256;
 /// The alarm is cleared when less than this share of the quota is used, in tenths.
 const LOW_WATER_TENTHS: u64 = 9;
 /// Interval between checks while the alarm is raised.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Size reported for an empty store. Clients take a size of 0 for an unhealthy member.
 const EMPTY_DATABASE_BYTES: u64 = 4096;
 
@@ -86,19 +86,19 @@ impl Quota {
                 "out of space: raising the NOSPACE alarm; delete keys and compact"
             );
             // Boxed, to keep the future of every put small.
-            Box::pin(self.writer.write_own(self.alarm(AlarmAction::Activate))).await?;
+            Box::pin(self.writer.write_internal(self.alarm(AlarmAction::Activate))).await?;
         }
         Err(Refusal::NoSpace.into())
     }
 
     /// Runs the task that clears this member's alarm once space is available.
-    pub async fn watch_over(self) {
+    pub async fn auto_clear_alarm(self) {
         let Some(bytes_max) = self.bytes_max else { return };
 
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             if self.is_raised() && self.view.quota_bytes() < bytes_max / 10 * LOW_WATER_TENTHS {
-                match self.writer.write_own(self.alarm(AlarmAction::Deactivate)).await {
+                match self.writer.write_internal(self.alarm(AlarmAction::Deactivate)).await {
                     Ok(_) => tracing::info!("space is available again; cleared the NOSPACE alarm"),
                     Err(error) => tracing::warn!(?error, "cannot clear the NOSPACE alarm; retrying"),
                 }

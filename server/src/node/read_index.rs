@@ -12,12 +12,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use super::forwarding::ReadIndexes;
+use super::forwarding::RemoteReadIndex;
 use crate::clock::Clock;
 use crate::raft::{Consensus, Leadership, Unavailable};
 
 /// Maximum delay after a failed round. A change of leader ends it early.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 #[derive(Clone)]
 pub struct ReadIndex {
@@ -28,26 +28,26 @@ pub struct ReadIndex {
     /// Maximum time that a reader waits.
     timeout: Duration,
     /// Timeout of one round.
-    patience: Duration,
+    round_timeout: Duration,
     rounds: Arc<Mutex<Rounds>>,
     /// The period as the only voter in which a proof succeeded last.
-    proven_alone: Arc<AtomicU64>,
+    confirmed_sole_period: Arc<AtomicU64>,
 }
 
 struct Rounds {
     readers: Vec<Reader>,
     /// Requests of other members, which take this one for the leader.
     members: Vec<oneshot::Sender<Result<u64, Unavailable>>>,
-    under_way: bool,
+    in_flight: bool,
     /// Client for a leader on another member. The round in progress takes it out.
-    elsewhere: Option<ReadIndexes>,
+    remote: Option<RemoteReadIndex>,
 }
 
 type Reader = oneshot::Sender<Result<(), Unavailable>>;
 
 /// Readers that joined the same round, and their common deadline for retries.
-struct Party {
-    until: u64,
+struct ReaderBatch {
+    deadline_ms: u64,
     readers: Vec<Reader>,
 }
 
@@ -55,13 +55,13 @@ impl ReadIndex {
     /// Creates the handle. `round_timeout` is one election timeout.
     pub fn new(
         consensus: Consensus,
-        remote: ReadIndexes,
+        remote: RemoteReadIndex,
         clock: Arc<dyn Clock>,
         timeout: Duration,
         round_timeout: Duration,
     ) -> ReadIndex {
         let rounds =
-            Rounds { readers: Vec::new(), members: Vec::new(), under_way: false, elsewhere: Some(remote) };
+            Rounds { readers: Vec::new(), members: Vec::new(), in_flight: false, remote: Some(remote) };
         let leadership = consensus.leadership();
         let applied = consensus.applied();
         let rounds = Arc::new(Mutex::new(rounds));
@@ -73,16 +73,16 @@ impl ReadIndex {
             leadership,
             applied,
             timeout,
-            patience: round_timeout,
+            round_timeout,
             rounds,
-            proven_alone: confirmed_sole_period,
+            confirmed_sole_period,
         }
     }
 
     /// Waits for a proof of leadership that starts after this call, and until all entries committed
     /// by then are applied here. Waits for a leader if there is none.
     pub async fn confirm(&self) -> Result<(), Unavailable> {
-        if self.is_proven_alone() {
+        if self.is_confirmed_sole_voter() {
             return Ok(());
         }
 
@@ -94,7 +94,7 @@ impl ReadIndex {
     /// Proves for another member that this one leads, with a proof that starts after this call.
     /// Returns the index that the other member must have applied. Fails at once if this member does
     /// not lead.
-    pub async fn index_here(&self) -> Result<u64, Unavailable> {
+    pub async fn index_as_leader(&self) -> Result<u64, Unavailable> {
         let (sender, receiver) = oneshot::channel();
         self.join(|rounds| rounds.members.push(sender));
         receiver.await.unwrap_or(Err(Unavailable::Stopped))
@@ -102,17 +102,17 @@ impl ReadIndex {
 
     /// Proves that this member itself leads, with a proof that starts after this call, and waits
     /// until all entries committed by then are applied here. Fails at once if it does not lead.
-    pub async fn confirm_here(&self) -> Result<(), Unavailable> {
-        self.wait_applied(self.prove_here().await?).await
+    pub async fn confirm_as_leader(&self) -> Result<(), Unavailable> {
+        self.wait_applied(self.prove_leadership().await?).await
     }
 
     /// Does the same without waiting for apply. Returns the index that a read would have to wait
     /// for.
-    pub async fn prove_here(&self) -> Result<u64, Unavailable> {
-        if self.is_proven_alone() && self.leadership.borrow().here {
+    pub async fn prove_leadership(&self) -> Result<u64, Unavailable> {
+        if self.is_confirmed_sole_voter() && self.leadership.borrow().is_leader {
             return Ok(0);
         }
-        self.index_here().await
+        self.index_as_leader().await
     }
 
     /// Returns the index of the last entry whose effects this member has applied.
@@ -135,15 +135,17 @@ impl ReadIndex {
 
     /// Returns whether this member is the only voter, and has proven its leadership since it became
     /// so. Then everything that was acknowledged has been applied here.
-    fn is_proven_alone(&self) -> bool {
-        self.consensus.sole_voter().is_some_and(|period| period == self.proven_alone.load(Ordering::Acquire))
+    fn is_confirmed_sole_voter(&self) -> bool {
+        self.consensus
+            .sole_voter()
+            .is_some_and(|period| period == self.confirmed_sole_period.load(Ordering::Acquire))
     }
 
     fn join(&self, add: impl FnOnce(&mut Rounds)) {
         let was_idle = {
             let mut rounds = self.rounds.lock();
             add(&mut rounds);
-            !std::mem::replace(&mut rounds.under_way, true)
+            !std::mem::replace(&mut rounds.in_flight, true)
         };
 
         if was_idle {
@@ -153,22 +155,22 @@ impl ReadIndex {
 
     async fn run(mut self) {
         let mut batches = VecDeque::new();
-        let Some(mut remote) = self.rounds.lock().elsewhere.take() else { return };
+        let Some(mut remote) = self.rounds.lock().remote.take() else { return };
 
         loop {
             let (readers, members) = {
                 let mut rounds = self.rounds.lock();
-                rounds.under_way =
+                rounds.in_flight =
                     !(batches.is_empty() && rounds.readers.is_empty() && rounds.members.is_empty());
-                if !rounds.under_way {
-                    rounds.elsewhere = Some(remote);
+                if !rounds.in_flight {
+                    rounds.remote = Some(remote);
                     return;
                 }
                 (std::mem::take(&mut rounds.readers), std::mem::take(&mut rounds.members))
             };
             if !readers.is_empty() {
-                batches.push_back(Party {
-                    until: self.clock.now_ms() + self.timeout.as_millis() as u64,
+                batches.push_back(ReaderBatch {
+                    deadline_ms: self.clock.now_ms() + self.timeout.as_millis() as u64,
                     readers,
                 });
             }
@@ -177,13 +179,13 @@ impl ReadIndex {
             let sole_period = self.consensus.sole_voter();
             let outcome = self.round(current, &mut remote).await;
             if let (Ok(index), Some(period)) = (outcome, sole_period)
-                && current.here
+                && current.is_leader
                 && *self.applied.borrow() >= index
             {
-                self.proven_alone.store(period, Ordering::Release);
+                self.confirmed_sole_period.store(period, Ordering::Release);
             }
 
-            let for_members = if current.here { outcome } else { Err(Unavailable::NoLeader) };
+            let for_members = if current.is_leader { outcome } else { Err(Unavailable::NoLeader) };
             for sender in members {
                 // The receiver may be gone.
                 let _ = sender.send(for_members);
@@ -195,34 +197,36 @@ impl ReadIndex {
         }
     }
 
-    async fn round(&self, current: Leadership, remote: &mut ReadIndexes) -> Result<u64, Unavailable> {
+    async fn round(&self, current: Leadership, remote: &mut RemoteReadIndex) -> Result<u64, Unavailable> {
         let request = async {
             match current.leader_term() {
                 None => Err(Unavailable::NoLeader),
-                Some(leader_term) if leader_term.member == remote.own() => self.consensus.read_index().await,
+                Some(leader_term) if leader_term.member == remote.local_id() => {
+                    self.consensus.read_index().await
+                }
                 Some(leader_term) => {
                     let mut leadership = self.leadership.clone();
                     tokio::select! {
                         biased;
                         // The member that was asked no longer leads.
                         _ = leadership.wait_for(|other| other.leader_term() != Some(leader_term)) => Err(Unavailable::LeaderChanged),
-                        response = remote.ask(leader_term) => response,
+                        response = remote.fetch(leader_term) => response,
                     }
                 }
             }
         };
 
-        tokio::time::timeout(self.patience, request).await.unwrap_or(Err(Unavailable::TimedOut))
+        tokio::time::timeout(self.round_timeout, request).await.unwrap_or(Err(Unavailable::TimedOut))
     }
 
     /// Completes the readers once this member has applied the log up to `index`.
-    fn release(&self, index: u64, batches: VecDeque<Party>) {
+    fn release(&self, index: u64, batches: VecDeque<ReaderBatch>) {
         let Some(oldest) = batches.front() else { return };
         if *self.applied.borrow() >= index {
             return complete_all(batches, Ok(()));
         }
 
-        let remaining = Duration::from_millis(oldest.until.saturating_sub(self.clock.now_ms()));
+        let remaining = Duration::from_millis(oldest.deadline_ms.saturating_sub(self.clock.now_ms()));
         let mut applied = self.applied.clone();
         tokio::spawn(async move {
             let outcome = match tokio::time::timeout(
@@ -241,16 +245,16 @@ impl ReadIndex {
 
     /// Fails the readers whose deadline has passed. If others remain, waits a moment or for another
     /// leader.
-    async fn retry(&mut self, unavailable: Unavailable, batches: &mut VecDeque<Party>) {
+    async fn retry(&mut self, unavailable: Unavailable, batches: &mut VecDeque<ReaderBatch>) {
         let stopped = unavailable == Unavailable::Stopped;
         let now = self.clock.now_ms();
-        while let Some(batch) = batches.pop_front_if(|batch| stopped || batch.until <= now) {
+        while let Some(batch) = batches.pop_front_if(|batch| stopped || batch.deadline_ms <= now) {
             let failure = if stopped { Unavailable::Stopped } else { Unavailable::TimedOut };
             complete_all([batch], Err(failure));
         }
 
         if let Some(first) = batches.front() {
-            let delay = PAUSE.min(Duration::from_millis(first.until - now));
+            let delay = RETRY_DELAY.min(Duration::from_millis(first.deadline_ms - now));
             // Retry, whether or not the leader has changed. An error means that this member is
             // stopping.
             if let Ok(Err(_)) = tokio::time::timeout(delay, self.leadership.changed()).await {
@@ -260,7 +264,7 @@ impl ReadIndex {
     }
 }
 
-fn complete_all(batches: impl IntoIterator<Item = Party>, outcome: Result<(), Unavailable>) {
+fn complete_all(batches: impl IntoIterator<Item = ReaderBatch>, outcome: Result<(), Unavailable>) {
     for sender in batches.into_iter().flat_map(|batch| batch.readers) {
         // The reader may be gone.
         let _ = sender.send(outcome);

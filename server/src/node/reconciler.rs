@@ -25,7 +25,7 @@ pub struct Recipe {
     pub kind: &'static str,
     /// Returns the items to reconcile after a revision with these events, as strings that only
     /// `reconcile` interprets. Runs for every revision on the leader, so it must be fast.
-    /// [`names_with_losses`] suits most recipes.
+    /// [`names_with_deletions`] suits most recipes.
     pub affected: fn(&LocalStore, &[&Event]) -> BTreeSet<String>,
     /// Returns the item to reconcile for an existing key when a new leader takes over, or `None` if
     /// the key requires nothing.
@@ -39,7 +39,7 @@ pub type Recipes = &'static [Recipe];
 /// Prefix of the keys of the server's recipes.
 const PREFIX: &[u8] = b"/_tenure/";
 /// Maximum number of items reconciled at the same time.
-const UNDER_WAY_MAX: usize = 32;
+const IN_FLIGHT_MAX: usize = 32;
 /// Maximum number of events that are examined on the runtime thread between two turns, and the
 /// number of events that cost as much as an item.
 const EVENTS_PER_TURN: usize = 512;
@@ -47,13 +47,13 @@ const EVENTS_PER_ITEM: usize = 32;
 /// Maximum number of waiting sets of items. Beyond it, all keys are checked again.
 const BACKLOG_MAX: usize = 4_096;
 /// Keys per page when all keys are read.
-const PAGE: i64 = 1_000;
+const PAGE_SIZE: i64 = 1_000;
 /// Delay before a retry when the cluster did not respond.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 pub struct Reconciler {
-    pub here: LocalStore,
+    pub store: LocalStore,
     pub leadership: watch::Receiver<Leadership>,
     pub recipes: Recipes,
 }
@@ -63,7 +63,7 @@ type WorkItem = (&'static str, String);
 
 /// The items that wait to be reconciled.
 #[derive(Default)]
-struct Due {
+struct WorkQueue {
     /// From small changes. They go first, so that a lock's next waiter does not wait for the
     /// backlog.
     recent: BTreeSet<WorkItem>,
@@ -71,7 +71,7 @@ struct Due {
     backlog: VecDeque<BTreeSet<WorkItem>>,
 }
 
-impl Due {
+impl WorkQueue {
     /// Removes the next item that is not being reconciled.
     fn take(&mut self, running: &BTreeSet<WorkItem>) -> Option<WorkItem> {
         loop {
@@ -98,12 +98,12 @@ impl Reconciler {
         }
 
         let mut leadership = self.leadership.clone();
-        while leadership.wait_for(|state| state.here).await.is_ok() {
+        while leadership.wait_for(|state| state.is_leader).await.is_ok() {
             tokio::select! {
                 () = self.serve() => {}
-                _ = leadership.wait_for(|state| !state.here) => {}
+                _ = leadership.wait_for(|state| !state.is_leader) => {}
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -111,17 +111,17 @@ impl Reconciler {
     /// missed.
     async fn serve(&self) {
         let reconciler = self.clone();
-        let scan = offload::run(Lane::Urgent, async move { reconciler.begin().await });
+        let scan = offload::run(Lane::Urgent, async move { reconciler.scan_and_watch().await });
         let Some((stream, existing)) = scan.await else { return };
 
-        let mut queue = Large::new(Due { backlog: [existing].into(), ..Due::default() });
+        let mut queue = Large::new(WorkQueue { backlog: [existing].into(), ..WorkQueue::default() });
         let queue = queue.get_mut();
         let mut running = BTreeSet::new();
         let mut jobs = FuturesUnordered::new();
         let mut work = 0;
 
         while queue.backlog.len() <= BACKLOG_MAX {
-            while jobs.len() < UNDER_WAY_MAX
+            while jobs.len() < IN_FLIGHT_MAX
                 && let Some(item) = queue.take(&running)
             {
                 running.insert(item.clone());
@@ -162,7 +162,7 @@ impl Reconciler {
 
     /// Opens a watch on the recipes' keys. Returns it with the items for all keys that existed
     /// before.
-    async fn begin(&self) -> Option<(WatchStream, BTreeSet<WorkItem>)> {
+    async fn scan_and_watch(&self) -> Option<(WatchStream, BTreeSet<WorkItem>)> {
         let (mut key, end) = Root::server().below(&[]);
         let mut items = BTreeSet::new();
         let mut from = None;
@@ -170,23 +170,23 @@ impl Reconciler {
             let range = RangeRequest {
                 key: key.into(),
                 range_end: end.clone().into(),
-                limit: PAGE,
+                limit: PAGE_SIZE,
                 keys_only: true,
                 // Only the first page needs a linearizable read. Later pages can only be newer.
                 serializable: from.is_some(),
                 ..RangeRequest::default()
             };
-            let page = self.here.range(range).await.ok()?;
+            let page = self.store.range(range).await.ok()?;
 
             from = from.or(page.header.map(|header| header.revision));
-            items.extend(page.kvs.iter().filter_map(|kv| self.existing(&kv.key)));
+            items.extend(page.kvs.iter().filter_map(|kv| self.item_for_key(&kv.key)));
             match page.kvs.last() {
                 Some(last) if page.more => key = [&last.key[..], &[0]].concat(),
                 Some(_) | None => break,
             }
         }
 
-        let stream = self.here.node.watches.open(None);
+        let stream = self.store.node.watches.open(None);
         let (key, end) = Root::server().below(&[]);
         let spec = WatchSpec::new(Interval::new(&key, &end), Revision(from? + 1));
         stream.create(&spec).ok()?;
@@ -207,14 +207,14 @@ impl Reconciler {
                 .filter(|event| kind(&event.key) == Some(recipe.kind.as_bytes()))
                 .collect();
             if !recipe_events.is_empty() {
-                let names = (recipe.affected)(&self.here, &recipe_events);
+                let names = (recipe.affected)(&self.store, &recipe_events);
                 items.extend(names.into_iter().map(|name| (recipe.kind, name)));
             }
         }
         items
     }
 
-    fn existing(&self, key: &[u8]) -> Option<WorkItem> {
+    fn item_for_key(&self, key: &[u8]) -> Option<WorkItem> {
         let kind = kind(key)?;
         let recipe = self.recipes.iter().find(|recipe| recipe.kind.as_bytes() == kind)?;
         Some((recipe.kind, (recipe.item_of)(key)?))
@@ -223,7 +223,7 @@ impl Reconciler {
     fn reconcile(&self, item: WorkItem) -> impl Future<Output = (WorkItem, bool)> + Send + 'static + use<> {
         let reconcile =
             self.recipes.iter().find(|recipe| recipe.kind == item.0).map(|recipe| recipe.reconcile);
-        let store = self.here.clone();
+        let store = self.store.clone();
 
         async move {
             let Some(reconcile) = reconcile else { return (item, true) };
@@ -231,7 +231,7 @@ impl Reconciler {
                 Ok(()) => (item, true),
                 Err(failure) => {
                     tracing::debug!(kind = item.0, name = item.1, %failure, "reconciliation failed; retrying");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     (item, false)
                 }
             }
@@ -242,12 +242,12 @@ impl Reconciler {
 /// Returns the names that lost a key in a revision. Names that also got a key are skipped: the
 /// recipe itself made that transition and left nothing due. Names without any remaining keys have
 /// no waiters.
-pub fn names_with_losses(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
+pub fn names_with_deletions(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
     let mut deleted = BTreeSet::new();
     let mut put = BTreeSet::new();
     for event in events {
         let Some(prefix) = name_prefix(&event.key) else { continue };
-        if event.place.tombstone {
+        if event.record_id.tombstone {
             deleted.insert(prefix);
         } else {
             put.insert(prefix);
@@ -283,7 +283,7 @@ mod tests {
     fn recent_items_precede_the_backlog_and_running_ones_wait() {
         let items =
             |names: &str| names.chars().map(|name| ("lock", name.to_string())).collect::<BTreeSet<_>>();
-        let mut queue = Due { recent: items("z"), backlog: [items("ab"), items("ac")].into() };
+        let mut queue = WorkQueue { recent: items("z"), backlog: [items("ab"), items("ac")].into() };
         let mut drain = |running| {
             std::iter::from_fn(|| queue.take(&items(running))).map(|item| item.1).collect::<String>()
         };

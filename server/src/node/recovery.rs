@@ -57,7 +57,7 @@ impl Node {
         let Target { revision, from_clock } = raise::target(current, self.members.median_unix_ms().await);
         let completes_restore = recovery == Recovery::Restore;
         let raise = RevisionRaise { revision: revision.0, compact: true, completes_restore };
-        let written = self.writer.write_own(command(Operation::RevisionRaise(raise))).await?;
+        let written = self.writer.write_internal(command(Operation::RevisionRaise(raise))).await?;
 
         tracing::info!(revision = written.revision.0, "recovery is complete; earlier history is compacted");
         if !from_clock && written.revision == revision {
@@ -81,8 +81,8 @@ impl Node {
         }
 
         let mut supporting = 1;
-        for member in members.iter().filter(|member| **member != self.peers.own().0) {
-            match level::known_by(&self.peers, *member).await {
+        for member in members.iter().filter(|member| **member != self.peers.local_id().0) {
+            match level::fetch_supported_level(&self.peers, *member).await {
                 Some(level) if level >= REVISION_RAISE => supporting += 1,
                 Some(_) => return Ok(false),
                 None => {}
@@ -93,7 +93,7 @@ impl Node {
         }
 
         let raise = LevelRaise { level: REVISION_RAISE, members };
-        self.writer.write_own(command(Operation::LevelRaise(raise))).await?;
+        self.writer.write_internal(command(Operation::LevelRaise(raise))).await?;
         if self.view.machine().level() < REVISION_RAISE {
             // The membership changed meanwhile.
             return Err(Unavailable::Busy.into());

@@ -14,18 +14,18 @@ use tenure_state::Event;
 use super::primitives::LocalStore;
 use super::reconciler::{self, Recipe};
 
-pub const RECIPE: Recipe = Recipe { kind: "registry", affected, item_of: existing, reconcile };
+pub const RECIPE: Recipe = Recipe { kind: "registry", affected, item_of: item_for_key, reconcile };
 
 /// Characters for the kinds of check. An item for the reconciler is one of them, followed by the
 /// service's name.
-const LOOKS: [(char, ServiceCheck); 3] =
+const CHECK_TAGS: [(char, ServiceCheck); 3] =
     [('-', ServiceCheck::Emptied), ('+', ServiceCheck::Recovered), ('!', ServiceCheck::Ended)];
 
-pub fn at(store: LocalStore) -> Registry<LocalStore> {
+pub fn open(store: LocalStore) -> Registry<LocalStore> {
     let leases = store.clone();
     let clock = store.clone();
     let dependencies = Dependencies {
-        lease: Arc::new(move || leases.unused_lease()),
+        lease: Arc::new(move || leases.next_lease_id()),
         unix_ms: Arc::new(move || clock.unix_ms()),
     };
 
@@ -34,7 +34,7 @@ pub fn at(store: LocalStore) -> Registry<LocalStore> {
 
 fn affected(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
     let changes = events.iter().map(|event| {
-        let change = if event.place.tombstone { KeyChange::Deleted } else { KeyChange::Put };
+        let change = if event.record_id.tombstone { KeyChange::Deleted } else { KeyChange::Put };
         (&event.key[..], change)
     });
     let root = Root::server();
@@ -45,14 +45,15 @@ fn affected(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
 
     let mut items = BTreeSet::new();
     for (service, checks) in affected_services(&root, changes) {
-        let needed = LOOKS.iter().filter(|(_, check)| checks.contains(check) && is_needed(&service, *check));
+        let needed =
+            CHECK_TAGS.iter().filter(|(_, check)| checks.contains(check) && is_needed(&service, *check));
         items.extend(needed.map(|(tag, _)| format!("{tag}{service}")));
     }
     items
 }
 
 /// Returns a check of the whole service, which finds what became due while there was no leader.
-fn existing(key: &[u8]) -> Option<String> {
+fn item_for_key(key: &[u8]) -> Option<String> {
     reconciler::name(key).map(|service| format!("!{service}"))
 }
 
@@ -60,11 +61,11 @@ fn reconcile(store: LocalStore, item: String) -> BoxFuture<'static, Result<(), F
     Box::pin(async move {
         let mut chars = item.chars();
         let first_char = chars.next();
-        let check = LOOKS
+        let check = CHECK_TAGS
             .iter()
             .find(|(tag, _)| Some(*tag) == first_char)
             .map_or(ServiceCheck::Ended, |(_, check)| *check);
 
-        at(store).run_check(chars.as_str(), check).await
+        open(store).run_check(chars.as_str(), check).await
     })
 }

@@ -13,15 +13,15 @@ use crate::peers::incarnations::Stage;
 use crate::transport::net::Net;
 
 /// Interval between two checks whether this member can serve.
-const READY_LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time that a member waits for the cluster's feature level before it serves.
-const LEVEL_PATIENCE: Duration = Duration::from_secs(1);
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Waits until a member with an unused log is admitted, then lets it take part in Raft. Peers
     /// must be served meanwhile. `claim` stores the identity; it is not called if the log is in
     /// use.
-    pub async fn enter<E: From<joining::Error>>(
+    pub async fn join_cluster<E: From<joining::Error>>(
         &self,
         identity: &Identity,
         net: &Arc<dyn Net>,
@@ -34,7 +34,7 @@ impl Node {
 
         // Before any call is accepted: after a vote, openraft refuses the founding entry.
         if identity.origin == Origin::Founded {
-            let founded = self.consensus.found(identity.first_members.clone()).await;
+            let founded = self.consensus.bootstrap(identity.first_members.clone()).await;
             founded.map_err(|error| joining::Error::Founding(error.to_string()))?;
         }
         self.peers.incarnations().set_stage(Stage::Admitted);
@@ -64,9 +64,9 @@ impl Node {
             let state = *leadership.borrow();
             let published =
                 self.view.machine().members().get(member.0).is_some_and(|local| !local.name.is_empty());
-            let leases_ready = !state.here || self.leases.counted().await.is_ok();
+            let leases_ready = !state.is_leader || self.leases.wait_until_promoted().await.is_ok();
             let level_ready =
-                self.view.machine().level() >= LATEST || waited_ms >= self.level_patience().as_millis();
+                self.view.machine().level() >= LATEST || waited_ms >= self.level_timeout().as_millis();
             if state.leader.is_some() && published && leases_ready && level_ready {
                 return Ok(());
             }
@@ -74,8 +74,8 @@ impl Node {
                 return Err(StartError::new(failure));
             }
 
-            tokio::time::sleep(READY_LOOK).await;
-            waited_ms += READY_LOOK.as_millis();
+            tokio::time::sleep(POLL_INTERVAL).await;
+            waited_ms += POLL_INTERVAL.as_millis();
             if waited_ms % 5_000 == 0 {
                 tracing::warn!(
                     leader = state.leader,
@@ -89,8 +89,8 @@ impl Node {
 
     /// Returns how long to wait for the feature level. If a member has never started, the leader's
     /// request to it may have to time out first.
-    fn level_patience(&self) -> Duration {
+    fn level_timeout(&self) -> Duration {
         let all_started = self.view.machine().members().iter().all(|member| !member.name.is_empty());
-        if all_started { LEVEL_PATIENCE } else { LEVEL_PATIENCE + 2 * self.peers.answer_timeout() }
+        if all_started { LEVEL_TIMEOUT } else { LEVEL_TIMEOUT + 2 * self.peers.response_timeout() }
     }
 }

@@ -26,21 +26,21 @@ const HASHES_MAX: usize = 10;
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
     /// Maximum number of keys per step, during which the state's lock is held.
-    pub keys_at_once: usize,
+    pub keys_per_step: usize,
     /// Pause after a step that removed something.
-    pub rest: Duration,
+    pub step_delay: Duration,
 }
 
 /// Revisions up to which history is to be removed, and the latest compaction for which a hash must
 /// be computed first.
 #[derive(Clone, Copy, Debug)]
-struct Wanted {
+struct SweepTarget {
     floors: Floors,
-    hash: Option<HashWanted>,
+    hash: Option<HashRequest>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct HashWanted {
+struct HashRequest {
     /// Compaction floor before this compaction.
     above: Revision,
     at: Revision,
@@ -50,7 +50,7 @@ struct HashWanted {
 #[derive(Clone)]
 pub struct Sweeper {
     view: Arc<View>,
-    wanted: Arc<watch::Sender<Wanted>>,
+    target: Arc<watch::Sender<SweepTarget>>,
     swept: watch::Receiver<Revision>,
     hashes: Hashes,
 }
@@ -61,33 +61,33 @@ type Hashes = Arc<Mutex<VecDeque<HistoryHash>>>;
 impl Sweeper {
     /// Returns the handle, and the task to run.
     pub fn new(view: Arc<View>, pace: Pace) -> (Sweeper, impl Future<Output = ()>) {
-        let (target, targets) = watch::channel(Wanted { floors: view.machine().floors(), hash: None });
+        let (target, targets) = watch::channel(SweepTarget { floors: view.machine().floors(), hash: None });
         let (progress, swept) = watch::channel(Revision(0));
         let hashes = Hashes::default();
 
-        let sweeper = Sweeper { view: view.clone(), wanted: Arc::new(target), swept, hashes: hashes.clone() };
+        let sweeper = Sweeper { view: view.clone(), target: Arc::new(target), swept, hashes: hashes.clone() };
         (sweeper, run(view, pace, targets, progress, hashes))
     }
 
-    pub fn follow(&self, effect: &Effect) {
+    pub fn on_effect(&self, effect: &Effect) {
         match *effect {
-            Effect::Compacted { revision, physical } => self.wanted.send_modify(|target| {
+            Effect::Compacted { revision, physical } => self.target.send_modify(|target| {
                 if physical {
-                    target.hash = Some(HashWanted { above: target.floors.all, at: revision });
+                    target.hash = Some(HashRequest { above: target.floors.all, at: revision });
                 }
                 target.floors.all = revision;
             }),
             Effect::InternalCompacted { revision } => {
-                self.wanted.send_modify(|target| target.floors.internal = revision);
+                self.target.send_modify(|target| target.floors.internal = revision);
             }
             _ => {}
         }
     }
 
     /// Takes over the compaction floors after a snapshot has replaced the state.
-    pub fn restored(&self) {
-        self.view.restored();
-        self.wanted.send_replace(Wanted { floors: self.view.machine().floors(), hash: None });
+    pub fn on_restored(&self) {
+        self.view.on_restored();
+        self.target.send_replace(SweepTarget { floors: self.view.machine().floors(), hash: None });
     }
 
     /// Waits until all records that a compaction at `revision` made unreadable are removed from the
@@ -101,7 +101,7 @@ impl Sweeper {
     /// Returns the hash computed for the physical compaction at `revision`, or `None` if there was
     /// none recently. Waits if that compaction is in progress.
     pub async fn hash(&self, revision: Revision) -> Result<Option<HistoryHash>, Error> {
-        let due = self.wanted.borrow().hash.is_some_and(|hash| hash.at == revision);
+        let due = self.target.borrow().hash.is_some_and(|hash| hash.at == revision);
         if due {
             self.swept(revision).await?;
         }
@@ -115,14 +115,14 @@ impl Sweeper {
 async fn run(
     view: Arc<View>,
     pace: Pace,
-    mut targets: watch::Receiver<Wanted>,
+    mut targets: watch::Receiver<SweepTarget>,
     progress: watch::Sender<Revision>,
     hashes: Hashes,
 ) {
     let mut hashed = Revision(0);
     let mut swept = None;
     loop {
-        let Wanted { floors, hash } = *targets.borrow_and_update();
+        let SweepTarget { floors, hash } = *targets.borrow_and_update();
         let hash = hash.filter(|hash| hash.at > hashed);
         hashed = hash.map_or(hashed, |hash| hash.at);
 
@@ -146,10 +146,10 @@ async fn compact(
     pace: Pace,
     floors: Floors,
     all_keys: bool,
-    hash: Option<HashWanted>,
+    hash: Option<HashRequest>,
     hashes: &Hashes,
 ) -> Result<(), Fatal> {
-    if let Some(HashWanted { above, at }) = hash {
+    if let Some(HashRequest { above, at }) = hash {
         let hash = hash::above(view.clone(), above, at).await?;
         let mut hashes = hashes.lock();
         hashes.push_back(HistoryHash { hash, at, compacted: above, current: at });
@@ -167,7 +167,7 @@ async fn sweep(view: &View, floors: Floors, interval: &Interval, pace: Pace) -> 
 
     let mut after = None;
     loop {
-        let (dropped, last) = view.sweep(floors, interval, after, pace.keys_at_once).await?;
+        let (dropped, last) = view.sweep(floors, interval, after, pace.keys_per_step).await?;
         after = last;
         if after.is_none() {
             return view.store().settled().await;
@@ -175,7 +175,7 @@ async fn sweep(view: &View, floors: Floors, interval: &Interval, pace: Pace) -> 
 
         match dropped {
             0 => bulk::turn().await,
-            _ => tokio::time::sleep(pace.rest).await,
+            _ => tokio::time::sleep(pace.step_delay).await,
         }
     }
 }

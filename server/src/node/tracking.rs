@@ -17,7 +17,7 @@ use super::reconciler::{self, Recipe};
 use crate::raft::Unavailable;
 
 /// Number of keys that are read before other tasks get a turn.
-const KEYS_AT_ONCE: usize = 256;
+const KEYS_PER_YIELD: usize = 256;
 /// Time that a renewal's report waits for all of apply, before it settles for what it needs.
 const CATCH_UP_WAIT: Duration = Duration::from_millis(20);
 
@@ -25,7 +25,7 @@ const CATCH_UP_WAIT: Duration = Duration::from_millis(20);
 pub const RECIPE: Recipe = Recipe {
     kind: revocation::KIND,
     affected: |_, events| {
-        let written = events.iter().filter(|event| !event.place.tombstone);
+        let written = events.iter().filter(|event| !event.record_id.tombstone);
         written.filter_map(|event| reconciler::name(&event.key)).collect()
     },
     item_of: reconciler::name,
@@ -49,7 +49,7 @@ impl LocalStore {
             return Ok(());
         }
 
-        self.permits().catch_up().await.map_err(|error| self.read_failure(error))?;
+        self.authorizer().catch_up().await.map_err(|error| self.read_failure(error))?;
         if self.tracks_acquisitions() {
             return Ok(());
         }
@@ -69,8 +69,8 @@ impl LocalStore {
     ) -> Result<LocalStore, Failure> {
         tokio::select! {
             biased;
-            caught_up = self.permits().catch_up() => caught_up.map_err(|error| self.read_failure(error))?,
-            Ok(()) = self.reach_revocations(sessions, known_revision), if known_revision > 0 => {}
+            caught_up = self.authorizer().catch_up() => caught_up.map_err(|error| self.read_failure(error))?,
+            Ok(()) = self.wait_for_revocations(sessions, known_revision), if known_revision > 0 => {}
         }
 
         let mut store = self.clone();
@@ -78,9 +78,9 @@ impl LocalStore {
         Ok(store)
     }
 
-    async fn reach_revocations(&self, sessions: &[LeaseId], revision: i64) -> Result<(), Unavailable> {
+    async fn wait_for_revocations(&self, sessions: &[LeaseId], revision: i64) -> Result<(), Unavailable> {
         tokio::time::sleep(CATCH_UP_WAIT).await;
-        self.node.leases.reach_revocations(sessions, Revision(revision)).await
+        self.node.leases.wait_for_revocations(sessions, Revision(revision)).await
     }
 }
 
@@ -92,7 +92,7 @@ impl LeaseKeys for LocalStore {
     ) -> Result<Option<(Vec<KeyValue>, i64)>, Failure> {
         // Only a member that has caught up may report a lease as missing.
         if !self.has_caught_up || self.node.view.machine().leases().get(LeaseId(lease)).is_none() {
-            self.permits().catch_up().await.map_err(|error| self.read_failure(error))?;
+            self.authorizer().catch_up().await.map_err(|error| self.read_failure(error))?;
         }
 
         let (keys, revision) = {
@@ -110,7 +110,7 @@ impl LeaseKeys for LocalStore {
             let key = Bytes::from_owner(key);
             let range = RangeRequest { key, revision, serializable: true, ..RangeRequest::default() };
             found.extend(self.range(range).await?.kvs);
-            if found.len() % KEYS_AT_ONCE == 0 {
+            if found.len() % KEYS_PER_YIELD == 0 {
                 tokio::task::yield_now().await;
             }
         }

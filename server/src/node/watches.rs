@@ -30,7 +30,7 @@ const WORK_PER_STEP: usize = 8_192;
 const WAKES_PER_STEP: usize = 256;
 /// Number of watchers that are removed per step.
 const REMOVALS_PER_STEP: usize = 512;
-/// Number of changes that may wait to be matched before [`Watches::room`] waits.
+/// Number of changes that may wait to be matched before [`Watches::wait_for_capacity`] waits.
 const BACKLOG_MAX: usize = 256;
 
 #[derive(Clone)]
@@ -145,7 +145,7 @@ impl Watches {
     }
 
     /// Applies the effects of commands, in log order.
-    pub fn follow(&self, effect: Effect) {
+    pub fn on_effect(&self, effect: Effect) {
         match effect {
             Effect::Changed(change) => {
                 let drop_events = planted::is(Bug::DropEvents) && change.revision.0 % 100 == 0;
@@ -176,7 +176,7 @@ impl Watches {
     }
 
     /// Waits until few changes wait to be matched. Nothing else bounds their number.
-    pub async fn room(&self) {
+    pub async fn wait_for_capacity(&self) {
         while self.hub.lock().watchers.backlog() > BACKLOG_MAX {
             // The task does not run yet while the log is replayed.
             self.hub.lock().step();
@@ -199,7 +199,7 @@ impl Watches {
 
     /// Continues after a snapshot has replaced the state. Watchers read the changes in between from
     /// the store.
-    pub fn restored(&self) {
+    pub fn on_restored(&self) {
         self.auth_changed();
         let (current, compacted) = {
             let machine = self.view.machine();

@@ -18,7 +18,7 @@ use super::admission::{Admission, Admitted, Class};
 use super::error::Error;
 use super::forwarding::PendingProposals;
 use super::level::Gate;
-use crate::raft::{Consensus, Deferred, Held, Leadership, Reply, Unavailable};
+use crate::raft::{Consensus, Deferred, Leadership, Reply, Reservation, Unavailable};
 
 /// Maximum delay of a deferrable command while no other arrives. It covers the time in which a
 /// contended lock passes from one holder to the next, if the members are close to each other.
@@ -31,9 +31,9 @@ pub struct Limits {
     pub request_bytes_max: usize,
     /// Maximum number of proposed commands without a response. More are refused as too many
     /// requests, as in etcd.
-    pub under_way_max: usize,
+    pub in_flight_max: usize,
     /// Maximum total bytes of those commands.
-    pub under_way_bytes_max: usize,
+    pub in_flight_bytes_max: usize,
     /// Timeout of a proposal: etcd's 5 s plus two election timeouts.
     pub timeout: Duration,
 }
@@ -67,7 +67,7 @@ impl Writer {
         gate: Gate,
     ) -> Writer {
         let leadership = consensus.leadership();
-        let admission = Arc::new(Admission::new(limits.under_way_max, limits.under_way_bytes_max));
+        let admission = Arc::new(Admission::new(limits.in_flight_max, limits.in_flight_bytes_max));
         Writer {
             consensus,
             leadership,
@@ -92,7 +92,7 @@ impl Writer {
             if admitted.is_large() {
                 let entered =
                     tokio::time::timeout(self.limits.timeout, self.admission.enter_window(&mut admitted));
-                Box::pin(entered).await.map_err(|_| self.failed(Unavailable::TimedOut))?;
+                Box::pin(entered).await.map_err(|_| self.record_failure(Unavailable::TimedOut))?;
             }
 
             self.propose(proposal, admitted).await
@@ -103,7 +103,7 @@ impl Writer {
     /// delays the command until another one is proposed, so that both share an fsync. If each
     /// command answers the previous one, this halves the number of consecutive disk writes.
     pub async fn write_deferrable(&self, command: Command) -> Result<Written, Error> {
-        if self.leadership.borrow().here {
+        if self.leadership.borrow().is_leader {
             self.linger().await;
             return self.write(command).await;
         }
@@ -111,7 +111,7 @@ impl Writer {
         self.gate.check(level::required(&command)).await?;
         let (proposal, admitted) = self.prepare(command)?;
         let outcome = self.pending.add_deferrable(proposal, Box::new(admitted));
-        self.written(outcome.await.unwrap_or(Err(Unavailable::Stopped)))
+        self.finish(outcome.await.unwrap_or(Err(Unavailable::Stopped)))
     }
 
     /// Waits until another command is proposed on this member, for at most [`LINGER`].
@@ -132,7 +132,7 @@ impl Writer {
 
     /// Writes a command of the cluster itself. The limits do not apply: such commands are few,
     /// their callers bound their number, and they matter most when clients overload the cluster.
-    pub async fn write_own(&self, command: Command) -> Result<Written, Error> {
+    pub async fn write_internal(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, ProposalTrailer::ID_BYTES);
         let reservation = self.admission.count(proposal.len());
@@ -145,7 +145,7 @@ impl Writer {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, 0);
         let reservation = self.admission.count(proposal.len());
-        self.written(self.propose_here(Proposal(proposal.into()), reservation).await)
+        self.finish(self.propose_locally(Proposal(proposal.into()), reservation).await)
     }
 
     /// Like [`Writer::write_as_leader`], but returns the entry's position as soon as it is
@@ -156,12 +156,12 @@ impl Writer {
     }
 
     async fn propose(&self, proposal: Vec<u8>, admitted: Admitted) -> Result<Written, Error> {
-        if !self.leadership.borrow().here {
-            return self.written(self.forward(proposal, admitted).await);
+        if !self.leadership.borrow().is_leader {
+            return self.finish(self.forward(proposal, admitted).await);
         }
 
         let proposal = Proposal(proposal.into());
-        let outcome = match self.propose_here(proposal.clone(), admitted).await {
+        let outcome = match self.propose_locally(proposal.clone(), admitted).await {
             // The command was not proposed, so another leader may propose it.
             Err(Unavailable::NoLeader) => {
                 let reservation = self.admission.count(proposal.0.len());
@@ -169,10 +169,10 @@ impl Writer {
             }
             outcome => outcome,
         };
-        self.written(outcome)
+        self.finish(outcome)
     }
 
-    async fn propose_here(&self, proposal: Proposal, admitted: Admitted) -> Result<Reply, Unavailable> {
+    async fn propose_locally(&self, proposal: Proposal, admitted: Admitted) -> Result<Reply, Unavailable> {
         let proposed = self.consensus.propose(proposal, Box::new(admitted));
         tokio::time::timeout(self.limits.timeout, proposed).await.unwrap_or(Err(Unavailable::TimedOut))
     }
@@ -184,13 +184,13 @@ impl Writer {
         receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
-    fn written(&self, outcome: Result<Reply, Unavailable>) -> Result<Written, Error> {
-        let reply = outcome.map_err(|unavailable| self.failed(unavailable))?;
-        Ok(Written { response: reply.answer?, revision: reply.revision, deferred: reply.deferred })
+    fn finish(&self, outcome: Result<Reply, Unavailable>) -> Result<Written, Error> {
+        let reply = outcome.map_err(|unavailable| self.record_failure(unavailable))?;
+        Ok(Written { response: reply.result?, revision: reply.revision, deferred: reply.deferred })
     }
 
     /// Reserves capacity for another member's proposal. Fails if the limits are reached.
-    pub(super) fn hold(&self, proposal: Proposal) -> Result<Held, Unavailable> {
+    pub(super) fn reserve(&self, proposal: Proposal) -> Result<Reservation, Unavailable> {
         let bytes = proposal.0.len();
         let class = || proposal.command(0).map_or(Class::Data, |(command, _)| Class::of(&command));
         Ok(Box::new(self.admission.admit(bytes, class)?))
@@ -201,7 +201,7 @@ impl Writer {
     }
 
     /// Returns the number of proposals without a response.
-    pub fn under_way(&self) -> usize {
+    pub fn in_flight(&self) -> usize {
         self.admission.in_flight()
     }
 
@@ -210,7 +210,7 @@ impl Writer {
         self.failures.load(Ordering::Relaxed)
     }
 
-    fn failed(&self, unavailable: Unavailable) -> Error {
+    fn record_failure(&self, unavailable: Unavailable) -> Error {
         self.failures.fetch_add(1, Ordering::Relaxed);
         let state = *self.leadership.borrow();
         match unavailable {

@@ -47,7 +47,7 @@ pub enum Stage {
 /// The incarnations that this member knows. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Incarnations {
-    own: MemberId,
+    local_id: MemberId,
     stage: watch::Sender<Stage>,
     known: watch::Sender<Table>,
     durable: watch::Sender<Table>,
@@ -59,7 +59,7 @@ impl Incarnations {
     /// Creates an empty table that refuses nothing until [`Incarnations::restore`] is called.
     pub fn new(local_id: MemberId) -> Incarnations {
         Incarnations {
-            own: local_id,
+            local_id,
             stage: watch::Sender::new(Stage::Admitted),
             known: watch::Sender::default(),
             durable: watch::Sender::default(),
@@ -101,7 +101,7 @@ impl Incarnations {
     pub fn shared(&self) -> Table {
         let mut table = self.known.borrow().clone();
         if matches!(self.stage(), Stage::Asking | Stage::Refused) {
-            table.remove(&self.own.0);
+            table.remove(&self.local_id.0);
         }
         table
     }
@@ -119,7 +119,7 @@ impl Incarnations {
         match self.stage() {
             Stage::Admitted => Ok(()),
             Stage::Asking | Stage::Registering => Err(Refusal::Waiting),
-            Stage::Refused => Err(Refusal::Conflict(self.own)),
+            Stage::Refused => Err(Refusal::Conflict(self.local_id)),
         }
     }
 
@@ -137,9 +137,9 @@ impl Incarnations {
             known.len() > before
         });
 
-        if conflicts.contains(&self.own.0) {
+        if conflicts.contains(&self.local_id.0) {
             self.set_stage(Stage::Refused);
-            return Err(Refusal::Conflict(self.own));
+            return Err(Refusal::Conflict(self.local_id));
         }
 
         let Some(&member) = conflicts.first() else { return Ok(()) };
@@ -159,7 +159,7 @@ impl Incarnations {
         self.known.send_if_modified(|known| {
             let before = known.len();
             if before > ENTRIES_KEPT {
-                known.retain(|member, _| *member == self.own.0 || !is_removed(*member));
+                known.retain(|member, _| *member == self.local_id.0 || !is_removed(*member));
             }
             known.len() < before
         });

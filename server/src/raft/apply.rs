@@ -26,31 +26,31 @@ use crate::metrics::{Meters, Stopwatch};
 use crate::simulation;
 
 /// Maximum number of entries that are taken from the log at a time.
-const ENTRIES_AT_ONCE: usize = 256;
+const ENTRIES_PER_CHUNK: usize = 256;
 
 /// Listener for applied entries. Its methods are called in the log's order, before the proposers
 /// get their responses, and must not block.
 pub trait ApplyListener: Send + Sync + 'static {
-    fn follow(&self, at: Position, effects: Vec<Effect>);
+    fn on_applied(&self, at: Position, effects: Vec<Effect>);
 
     /// Waits until the listener has capacity for further effects.
-    fn room(&self) -> BoxFuture<'_, ()> {
+    fn wait_for_capacity(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 
     /// The whole state was replaced by a later one. The effects in between were not reported.
-    fn restored(&self);
+    fn on_restored(&self);
 
     /// All further entries belong to this leadership. A proposal that an earlier leader accepted
     /// and that is not applied by now never will be.
-    fn leader_term_began(&self, leader_term: LeaderTerm);
+    fn on_new_term(&self, leader_term: LeaderTerm);
 
     /// Reports the outcome of a proposal that another member made for this one. `number` is that of
     /// its trailer.
-    fn answer(&self, number: u64, reply: Reply);
+    fn on_reply(&self, number: u64, reply: Reply);
 
     /// Reports that an entry with this member's proposal `number` was skipped.
-    fn skipped(&self, number: u64, reason: SkipReason);
+    fn on_skipped(&self, number: u64, reason: SkipReason);
 }
 
 /// Reason why a proposal was not applied at its position in the log.
@@ -80,7 +80,7 @@ pub struct StateMachine {
     /// Index of the last applied entry, published after its effects.
     applied_index: watch::Sender<u64>,
     /// The work that is left before the apply task yields.
-    turn: Effort,
+    budget: Effort,
     outgoing: OutgoingSnapshots,
     durable: Durable,
     meters: Arc<Meters>,
@@ -116,7 +116,7 @@ impl StateMachine {
             membership,
             record_bytes_max,
             unsaved_bytes: 0,
-            turn: entries::TURN,
+            budget: entries::YIELD_BUDGET,
             snapshot_due: Arc::new(Notify::new()),
             outgoing,
             durable,
@@ -141,7 +141,7 @@ impl StateMachine {
         let leader_term = leader_term(log_id);
         if leader_term > self.leader_term {
             self.leader_term = leader_term;
-            self.listener.leader_term_began(leader_term);
+            self.listener.on_new_term(leader_term);
         }
     }
 
@@ -181,11 +181,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
-        let mut chunks = entries.ready_chunks(ENTRIES_AT_ONCE);
+        let mut chunks = entries.ready_chunks(ENTRIES_PER_CHUNK);
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.into_iter().collect::<io::Result<Vec<_>>>()?;
-            self.view.store().room().await.map_err(io::Error::other)?;
-            self.listener.room().await;
+            self.view.store().capacity().await.map_err(io::Error::other)?;
+            self.listener.wait_for_capacity().await;
 
             if let Some((last, _)) = chunk.last() {
                 if self.sole_voter.leads_others(leader_term(&last.log_id).member) {
@@ -199,7 +199,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let stopwatch = Stopwatch::start();
             let count = chunk.len();
             self.apply_entries(chunk).await?;
-            self.meters.apply.applied(count, stopwatch.read());
+            self.meters.apply.applied(count, stopwatch.elapsed());
         }
         Ok(())
     }
@@ -224,7 +224,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // after the snapshot was installed, the member could not start.
         self.durable.truncated().await?;
 
-        let _guard = self.view.changes.clone().lock_owned().await;
+        let _guard = self.view.write_lock.clone().lock_owned().await;
         let view = self.view.clone();
         let record_bytes_max = self.record_bytes_max;
         simulation::blocking(move || snapshot::install(&view, data, record_bytes_max))
@@ -234,7 +234,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.unsaved_bytes = 0;
-        self.listener.restored();
+        self.listener.on_restored();
         self.publish_applied();
         Ok(())
     }

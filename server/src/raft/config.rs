@@ -8,7 +8,7 @@ use openraft::SnapshotPolicy;
 use super::{Options, StartError};
 
 /// Minimum number of entries purged at a time. Purging one by one would write a record for each.
-const PURGE_AT_ONCE: u64 = 1_024;
+const PURGE_BATCH_SIZE: u64 = 1_024;
 /// Maximum number of entries in one message to a peer. Their bytes are bounded too, in `log.rs`.
 const MESSAGE_ENTRIES_MAX: u64 = 4_096;
 /// Maximum time for installing a snapshot on a follower that has received all of it. openraft asks
@@ -49,7 +49,7 @@ pub fn config(options: &Options) -> Result<Arc<openraft::Config>, StartError> {
         max_payload_entries: MESSAGE_ENTRIES_MAX,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(options.snapshot_entries),
         max_in_snapshot_log_to_keep: options.kept_entries,
-        purge_batch_size: PURGE_AT_ONCE,
+        purge_batch_size: PURGE_BATCH_SIZE,
         install_snapshot_timeout: SNAPSHOT_TIMEOUT.as_millis() as u64,
         ..openraft::Config::default()
     };

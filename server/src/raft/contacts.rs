@@ -24,9 +24,9 @@ pub struct ContactTable {
     /// Time since a message from the leader. On the leader: since a response from a quorum.
     pub silent_ms: u64,
     /// The last term in which this member asked another one to lead.
-    pub transferred: u64,
+    pub transferred_term: u64,
     /// The term whose heartbeats are suspended, so that the followers can elect another leader.
-    pub muted: Option<u64>,
+    pub muted_term: Option<u64>,
     pub members: BTreeMap<u64, Contact>,
 }
 
@@ -73,7 +73,7 @@ impl ContactTable {
         self.members.entry(member).or_default()
     }
 
-    pub fn heard_from(&mut self, leader: LeaderTerm, committed: u64) {
+    pub fn record_leader_contact(&mut self, leader: LeaderTerm, committed: u64) {
         if leader >= self.leader {
             self.leader = leader;
             self.leader_committed = self.leader_committed.max(committed);

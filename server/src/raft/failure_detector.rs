@@ -28,13 +28,13 @@ use crate::peers::Peers;
 /// Number of attempts to connect. The kernel may close a process's port some time after its
 /// connections.
 const ATTEMPTS: u32 = 5;
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Time in which the voters learn that the leader has ended, as a fraction of the election timeout.
-const SETTLED_AFTER: u32 = 100;
+const SETTLE_DIVISOR: u32 = 100;
 /// The voters ask for votes one after another, so that they do not split them. This is the pause
 /// between two of them, as a fraction of the election timeout: one round trip, if the timeout is
 /// ten of them, as etcd advises.
-const TURN: u32 = 10;
+const STAGGER_DIVISOR: u32 = 10;
 
 /// Handle to the task, which ends with the last handle or with consensus.
 #[derive(Clone)]
@@ -63,10 +63,10 @@ impl FailureDetector {
                 let leader_vote = tokio::select! {
                     biased;
                     vote = resignations.recv() => vote,
-                    vote = ended_leader(&raft, &peers, &mut streams) => vote,
+                    vote = wait_for_leader_exit(&raft, &peers, &mut streams) => vote,
                 };
                 let Some(leader_vote) = leader_vote else { return };
-                if replace(&raft, &peers, leader_vote, inbound.is_stalled()).await.is_err() {
+                if replace_leader(&raft, &peers, leader_vote, inbound.is_stalled()).await.is_err() {
                     return;
                 }
             }
@@ -90,13 +90,13 @@ impl FailureDetector {
 /// after their turns, because voters of earlier versions do not.
 pub async fn announce_restart(raft: Raft, peers: Peers, vote: Vote) -> Result<(), Fatal<TypeConfig>> {
     let stored = raft.with_raft_state(|state| state.membership_state.effective().clone()).await?;
-    let voters: Vec<u64> = stored.membership().voter_ids().filter(|id| *id != peers.own().0).collect();
+    let voters: Vec<u64> = stored.membership().voter_ids().filter(|id| *id != peers.local_id().0).collect();
     for (id, peer) in stored.membership().nodes().filter(|(id, _)| voters.contains(id)) {
         peers.set_addresses(*id, &peer.peer_urls);
     }
     join_all(voters.iter().map(|voter| network::resign(&peers, *voter, vote))).await;
 
-    sleep(peers.answer_timeout() / TURN * voters.len() as u32).await;
+    sleep(peers.response_timeout() / STAGGER_DIVISOR * voters.len() as u32).await;
     let current = raft.with_raft_state(|state| state.vote_ref().leader_id).await?;
     if !voters.is_empty() && current == vote.leader_id {
         raft.trigger().elect(true).await?;
@@ -106,22 +106,26 @@ pub async fn announce_restart(raft: Raft, peers: Peers, vote: Vote) -> Result<()
 
 /// Checks the leader each time a stream has ended, and returns its vote once it refuses
 /// connections.
-async fn ended_leader(raft: &Raft, peers: &Peers, stream_ended: &mut mpsc::Receiver<()>) -> Option<Vote> {
+async fn wait_for_leader_exit(
+    raft: &Raft,
+    peers: &Peers,
+    stream_ended: &mut mpsc::Receiver<()>,
+) -> Option<Vote> {
     loop {
         stream_ended.recv().await?;
         let vote = raft.metrics().borrow_watched().vote;
         let leader = vote.leader_id.node_id;
-        if vote.committed && leader != peers.own().0 && has_ended(peers, leader).await {
+        if vote.committed && leader != peers.local_id().0 && has_exited(peers, leader).await {
             return Some(vote);
         }
     }
 }
 
-async fn has_ended(peers: &Peers, leader: u64) -> bool {
+async fn has_exited(peers: &Peers, leader: u64) -> bool {
     for _ in 0..ATTEMPTS {
-        match timeout(peers.answer_timeout(), peers.refuses_connections(leader)).await {
+        match timeout(peers.response_timeout(), peers.refuses_connections(leader)).await {
             Ok(true) => return true,
-            Ok(false) => sleep(PAUSE).await,
+            Ok(false) => sleep(RETRY_DELAY).await,
             // Its machine is gone or cut off. The next attempt would tell no more.
             Err(_) => return false,
         }
@@ -131,7 +135,7 @@ async fn has_ended(peers: &Peers, leader: u64) -> bool {
 
 /// Allows this member to vote for another leader, and asks for votes when its turn comes. Gives up
 /// after one election timeout, because an ordinary election begins then.
-async fn replace(
+async fn replace_leader(
     raft: &Raft,
     peers: &Peers,
     leader_vote: Vote,
@@ -154,14 +158,16 @@ async fn replace(
     let _ = raft.handle_transfer_leader(resignation).await?;
 
     let voters: Vec<u64> = raft.voter_ids().filter(|id| *id != leader).collect();
-    let Some(rank) = voters.iter().position(|id| *id == peers.own().0 && !stalled) else { return Ok(()) };
-    let election_timeout = peers.answer_timeout();
-    let mut delay = election_timeout / SETTLED_AFTER + election_timeout / TURN * rank as u32;
+    let Some(rank) = voters.iter().position(|id| *id == peers.local_id().0 && !stalled) else {
+        return Ok(());
+    };
+    let election_timeout = peers.response_timeout();
+    let mut delay = election_timeout / SETTLE_DIVISOR + election_timeout / STAGGER_DIVISOR * rank as u32;
 
     let campaign = async {
         while !is_replaced(raft, leader_vote, delay).await {
             raft.trigger().elect(true).await?;
-            delay = election_timeout / TURN * voters.len() as u32;
+            delay = election_timeout / STAGGER_DIVISOR * voters.len() as u32;
         }
         Ok(())
     };

@@ -7,10 +7,10 @@ use tenure_proto::internal::DiskReport;
 use super::disks::Disk;
 
 /// A follower's disk is better if its recent waits are shorter than the leader's by this factor.
-const BETTER_BY: u64 = 4;
+const SPEEDUP_MIN: u64 = 4;
 /// Followers of earlier versions do not report on their disks. They count as better once the leader
 /// has waited for this multiple of the limit.
-const UNREPORTED_AFTER: u64 = 2;
+const UNREPORTED_STALL_FACTOR: u64 = 2;
 
 /// Another voter that responds to heartbeats.
 #[derive(Clone, Copy, Debug)]
@@ -37,11 +37,11 @@ impl Cluster {
     pub fn successor_for_disk(&self, disk: Disk) -> Option<u64> {
         let wait_ms = disk.wait_ms(&self.disks);
         let is_better = |voter: &&Voter| match (voter.disks, disk) {
-            (None, _) => wait_ms >= UNREPORTED_AFTER * disk.limit_ms(self.election_ms),
-            (Some(follower), Disk::Log) => follower.log_peak_ms <= wait_ms / BETTER_BY,
+            (None, _) => wait_ms >= UNREPORTED_STALL_FACTOR * disk.limit_ms(self.election_ms),
+            (Some(follower), Disk::Log) => follower.log_peak_ms <= wait_ms / SPEEDUP_MIN,
             // A follower that has not reached the write yet may take just as long for it.
             (Some(follower), Disk::Store) => {
-                follower.store_peak_ms <= wait_ms / BETTER_BY && follower.stored >= self.storing
+                follower.store_peak_ms <= wait_ms / SPEEDUP_MIN && follower.stored >= self.storing
             }
         };
 

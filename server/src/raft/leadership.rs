@@ -17,9 +17,9 @@ use crate::peers::Peers;
 
 /// Number of election timeouts without a leader after which streams that require one end. The same
 /// value as in etcd.
-const PATIENCE: u32 = 3;
+const LONG_LOSS_TIMEOUTS: u32 = 3;
 /// Number of checks per election timeout.
-const LOOKS: u32 = 4;
+const CHECKS_PER_TIMEOUT: u32 = 4;
 
 /// This member's knowledge about the cluster's leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct Leadership {
     /// `None` if no leader is known.
     pub leader: Option<u64>,
     /// This member leads, elected by a quorum in this term.
-    pub here: bool,
+    pub is_leader: bool,
     /// No leader is known, or it has been silent too long. On the leader: no quorum has responded
     /// for that long. Also set if this member cannot connect to the leader, or cannot follow it
     /// because its disk hangs.
@@ -39,7 +39,7 @@ pub struct Leadership {
 
 impl Default for Leadership {
     fn default() -> Leadership {
-        Leadership { term: 0, leader: None, here: false, lost: true, long_lost: false }
+        Leadership { term: 0, leader: None, is_leader: false, lost: true, long_lost: false }
     }
 }
 
@@ -54,7 +54,7 @@ impl Leadership {
 /// ends. Also adds the addresses of all members in the log to the peer table, because this member
 /// may have to call a leader before it first hears from it. `view` supplies members' names for log
 /// messages and may be dropped earlier.
-pub fn follow(
+pub fn track(
     raft: Raft,
     peers: Peers,
     view: Weak<View>,
@@ -62,7 +62,7 @@ pub fn follow(
     leaders: Leaders,
 ) -> watch::Receiver<Leadership> {
     let (sender, leadership) = watch::channel(Leadership::default());
-    let election_timeout = peers.answer_timeout();
+    let election_timeout = peers.response_timeout();
     let mut reporter = Reporter::default();
 
     tokio::spawn(async move {
@@ -89,9 +89,9 @@ pub fn follow(
             let current = Leadership {
                 term: unsaved.unwrap_or(saved).term,
                 leader,
-                here: metrics.state == ServerState::Leader && leader == Some(metrics.id),
+                is_leader: metrics.state == ServerState::Leader && leader == Some(metrics.id),
                 lost,
-                long_lost: lost && checks_without_leader >= PATIENCE * LOOKS,
+                long_lost: lost && checks_without_leader >= LONG_LOSS_TIMEOUTS * CHECKS_PER_TIMEOUT,
             };
 
             if current.leader.is_some() && current.leader_term() != last_seen {
@@ -105,7 +105,7 @@ pub fn follow(
 
             // The monitor logs why a member is left behind.
             let is_overdue = checks_without_leader >= reporter.checks_before_warning();
-            if let Some(event) = reporter.news(Leadership { lost: missing, ..current }, is_overdue) {
+            if let Some(event) = reporter.next_event(Leadership { lost: missing, ..current }, is_overdue) {
                 event.log(&view);
             }
 
@@ -117,7 +117,7 @@ pub fn follow(
                     Err(_) => return,
                 },
                 Ok(()) = health.changed() => {}
-                () = tokio::time::sleep(election_timeout / LOOKS) => checks_without_leader += 1,
+                () = tokio::time::sleep(election_timeout / CHECKS_PER_TIMEOUT) => checks_without_leader += 1,
             }
         }
     });
@@ -129,7 +129,7 @@ pub fn follow(
 enum LeadershipEvent {
     Elected(LeaderTerm),
     /// The known leader, or its quorum, can be reached again after an interruption.
-    Back(LeaderTerm),
+    Reconnected(LeaderTerm),
     /// The leader is lost. Holds the last known one.
     Lost(Option<LeaderTerm>),
 }
@@ -145,12 +145,12 @@ impl Reporter {
     /// Returns the number of checks without a leader after which the loss is logged. An ordinary
     /// election is over earlier, and members that start together have time to find one another.
     fn checks_before_warning(&self) -> u32 {
-        if self.last.is_some() { LOOKS } else { PATIENCE * LOOKS }
+        if self.last.is_some() { CHECKS_PER_TIMEOUT } else { LONG_LOSS_TIMEOUTS * CHECKS_PER_TIMEOUT }
     }
 
     /// Returns the event to log, if any. `is_overdue` says whether the leader has been missing long
     /// enough to report it.
-    fn news(&mut self, current: Leadership, is_overdue: bool) -> Option<LeadershipEvent> {
+    fn next_event(&mut self, current: Leadership, is_overdue: bool) -> Option<LeadershipEvent> {
         if current.lost {
             let is_new_loss = is_overdue && !std::mem::replace(&mut self.lost, true);
             return is_new_loss.then_some(LeadershipEvent::Lost(self.last));
@@ -161,7 +161,7 @@ impl Reporter {
         if self.last.replace(leader_term) != Some(leader_term) {
             return Some(LeadershipEvent::Elected(leader_term));
         }
-        was_lost.then_some(LeadershipEvent::Back(leader_term))
+        was_lost.then_some(LeadershipEvent::Reconnected(leader_term))
     }
 }
 
@@ -181,7 +181,7 @@ impl LeadershipEvent {
                 let term = leader.term;
                 tracing::info!(leader = %member, name, term, "a leader was elected");
             }
-            LeadershipEvent::Back(leader) => {
+            LeadershipEvent::Reconnected(leader) => {
                 let member = MemberId(leader.member);
                 let name = name(leader);
                 let term = leader.term;
@@ -231,14 +231,14 @@ mod tests {
             (3, Some(2), false, false),
             (3, Some(2), false, false),
         ] {
-            events.extend(reporter.news(leadership(term, leader, lost), is_overdue));
+            events.extend(reporter.next_event(leadership(term, leader, lost), is_overdue));
         }
 
         let expected = [
             LeadershipEvent::Elected(first),
             LeadershipEvent::Elected(second),
             LeadershipEvent::Lost(Some(second)),
-            LeadershipEvent::Back(second),
+            LeadershipEvent::Reconnected(second),
         ];
         assert_eq!(events, expected);
     }
@@ -247,8 +247,8 @@ mod tests {
     fn missing_initial_leader_is_reported_once() {
         let mut reporter = Reporter::default();
         let leaderless = leadership(1, None, true);
-        assert_eq!(reporter.news(leaderless, false), None);
-        assert_eq!(reporter.news(leaderless, true), Some(LeadershipEvent::Lost(None)));
-        assert_eq!(reporter.news(leaderless, true), None);
+        assert_eq!(reporter.next_event(leaderless, false), None);
+        assert_eq!(reporter.next_event(leaderless, true), Some(LeadershipEvent::Lost(None)));
+        assert_eq!(reporter.next_event(leaderless, true), None);
     }
 }

@@ -177,7 +177,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     {
         let encode = |entry: Entry| {
             if let EntryPayload::Membership(membership) = &entry.payload {
-                self.sole_voter.follow(entry.log_id.committed_leader_id().node_id, membership);
+                self.sole_voter.on_membership(entry.log_id.committed_leader_id().node_id, membership);
             }
             self.revocations.record(&entry);
             (codec::disk_id(&entry.log_id), codec::entry_bytes(&entry))
@@ -186,7 +186,7 @@ impl RaftLogStorage<TypeConfig> for Log {
 
         let leads_others = entries.last().is_some_and(|(last, _)| self.sole_voter.leads_others(last.node));
         let on_durable = entries.last().map(|(last, _)| self.recorder.appended(last.index));
-        let writer_idle = self.wal.append_quietly(entries, move |outcome| {
+        let writer_idle = self.wal.append_without_wake(entries, move |outcome| {
             if let Some(on_durable) = on_durable {
                 on_durable(outcome.is_ok());
             }

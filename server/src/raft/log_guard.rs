@@ -11,7 +11,7 @@ use tenure_disk::wal::Inspector;
 use super::codec;
 use super::types::{LogId, TypeConfig, Vote};
 
-const REPLACE: &str = "remove this member (tenure member remove), add it again (tenure member add), and \
+const REPLACE_ADVICE: &str = "remove this member (tenure member remove), add it again (tenure member add), and \
                        start it with an empty --data-dir";
 
 /// Checks a leader's requests against this member's log. Clones share the first failure.
@@ -52,7 +52,7 @@ impl LogGuard {
 
         Err(self.fail(format!(
             "the log has lost entry {}, which this member had acknowledged (it now ends at {}); the data \
-             directory was emptied or replaced by an older copy, or the disk lost writes; {REPLACE}",
+             directory was emptied or replaced by an older copy, or the disk lost writes; {REPLACE_ADVICE}",
             entry.index,
             last.unwrap_or(0),
         )))
@@ -90,7 +90,7 @@ impl LogGuard {
             "the leader would overwrite entry {index}, which is committed on this member; it was probably \
              elected by a member that had lost its data; this member may have the only copy of \
              acknowledged writes, so save them (tenure snapshot save --data-dir); then restore the \
-             cluster from that file, or {REPLACE}"
+             cluster from that file, or {REPLACE_ADVICE}"
         ))
     }
 

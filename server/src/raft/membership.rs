@@ -22,7 +22,7 @@ use super::{Consensus, Disk, Unavailable};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Participant {
     pub peer_urls: Vec<String>,
-    pub votes: bool,
+    pub is_voter: bool,
     /// The member is a voter, or becomes one once it has caught up.
     pub voter_wanted: bool,
 }
@@ -31,17 +31,17 @@ pub struct Participant {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
     pub participants: BTreeMap<u64, Participant>,
-    at: Option<LogId>,
+    log_id: Option<LogId>,
 }
 
 impl Roster {
     /// Returns the index of the membership entry.
     pub fn index(&self) -> u64 {
-        self.at.map_or(0, |id| id.index)
+        self.log_id.map_or(0, |id| id.index)
     }
 
     pub fn voters(&self) -> impl Iterator<Item = u64> {
-        self.participants.iter().filter(|(_, participant)| participant.votes).map(|(id, _)| *id)
+        self.participants.iter().filter(|(_, participant)| participant.is_voter).map(|(id, _)| *id)
     }
 }
 
@@ -52,7 +52,7 @@ pub struct Follower {
     pub matched: u64,
     /// Time since the last message that the member has acknowledged was sent. `None` if it never
     /// answered this leader. A member whose disk is stalled counts as silent since the stall began.
-    pub heard: Option<Duration>,
+    pub last_contact: Option<Duration>,
 }
 
 /// A change to the roster with which it is passed.
@@ -82,10 +82,10 @@ pub enum Change {
 pub enum ChangeError {
     /// Another change was made first or is in progress, or the leader is new. Callers should read
     /// the roster again.
-    Again,
+    Retry,
     Unavailable(Unavailable),
     /// openraft rejects the change, and a retry would not help. Holds openraft's message.
-    Impossible(String),
+    Rejected(String),
 }
 
 impl Consensus {
@@ -94,10 +94,13 @@ impl Consensus {
         let voters: BTreeSet<u64> = stored.membership().voter_ids().collect();
         let participant = |(id, peer): (&u64, &Peer)| {
             let Peer { peer_urls, voter_wanted } = peer.clone();
-            (*id, Participant { peer_urls, votes: voters.contains(id), voter_wanted })
+            (*id, Participant { peer_urls, is_voter: voters.contains(id), voter_wanted })
         };
 
-        Roster { participants: stored.membership().nodes().map(participant).collect(), at: *stored.log_id() }
+        Roster {
+            participants: stored.membership().nodes().map(participant).collect(),
+            log_id: *stored.log_id(),
+        }
     }
 
     /// Returns all other members as the leader sees them, or `None` if this member does not lead.
@@ -105,7 +108,7 @@ impl Consensus {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let matched = metrics.replication?;
         let heartbeats = metrics.heartbeat?;
-        let election_ms = self.peers.answer_timeout().as_millis() as u64;
+        let election_ms = self.peers.response_timeout().as_millis() as u64;
 
         let follower = |(id, matched): (u64, Option<LogId>)| {
             let disks = self
@@ -119,7 +122,7 @@ impl Consensus {
             let last_contact = heartbeats.get(&id).copied().flatten();
             let last_contact =
                 last_contact.map(|sent_at| sent_at.elapsed().max(Duration::from_millis(stalled_ms)));
-            (id, Follower { matched: matched.map_or(0, |id| id.index), heard: last_contact })
+            (id, Follower { matched: matched.map_or(0, |id| id.index), last_contact })
         };
         Some(matched.into_iter().filter(|(id, _)| *id != metrics.id).map(follower).collect())
     }
@@ -127,7 +130,7 @@ impl Consensus {
     /// Makes one change to the roster and returns the index of its entry, once the entry is applied
     /// here. Only the leader can do this.
     pub async fn change(&self, roster: &Roster, change: Change) -> Result<u64, ChangeError> {
-        let precondition = [Precondition::LastMembershipLogId { last_membership_log_id: roster.at }];
+        let precondition = [Precondition::LastMembershipLogId { last_membership_log_id: roster.log_id }];
         let written = match change {
             // openraft accepts new addresses of a known member only in this way. It does not change
             // the set of voters.
@@ -138,17 +141,17 @@ impl Consensus {
                 self.raft.change_membership_if(update, true, precondition).boxed().await
             }
             change => {
-                let membership = next(roster, change).map_err(ChangeError::Impossible)?;
+                let membership = next_membership(roster, change).map_err(ChangeError::Rejected)?;
                 self.raft.append_membership(membership, EntryPayload::Blank, precondition).boxed().await
             }
         };
 
-        written.map(|written| written.log_id.index).map_err(refused)
+        written.map(|written| written.log_id.index).map_err(to_change_error)
     }
 }
 
 /// Returns the membership after the change, or an error that says why the change is impossible.
-fn next(roster: &Roster, change: Change) -> Result<Membership, String> {
+fn next_membership(roster: &Roster, change: Change) -> Result<Membership, String> {
     let mut voters: BTreeSet<u64> = roster.voters().collect();
     let mut peers: BTreeMap<u64, Peer> = BTreeMap::new();
     for (id, Participant { peer_urls, voter_wanted, .. }) in roster.participants.clone() {
@@ -172,7 +175,7 @@ fn next(roster: &Roster, change: Change) -> Result<Membership, String> {
     Membership::new(vec![voters], peers).map_err(|error| error.to_string())
 }
 
-fn refused(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ChangeError {
+fn to_change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ChangeError {
     match error {
         RaftError::Fatal(_) => ChangeError::Unavailable(Unavailable::Stopped),
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => {
@@ -186,9 +189,9 @@ fn refused(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Change
             | ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
             ),
-        ) => ChangeError::Again,
+        ) => ChangeError::Retry,
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
-            ChangeError::Impossible(error.to_string())
+            ChangeError::Rejected(error.to_string())
         }
     }
 }

@@ -50,7 +50,7 @@ const UNREACHABLE_TICKS: u64 = 20;
 /// Pause after a handover for network reasons that produced no other leader.
 const RETRY_TICKS: u64 = 600;
 /// A stall is long after this multiple of the disk's limit.
-const LONG_AFTER: u64 = 3;
+const LONG_STALL_FACTOR: u64 = 3;
 
 #[derive(Clone)]
 pub struct Parts {
@@ -80,7 +80,7 @@ struct Monitor {
 
 /// Starts the task, which ends with consensus.
 pub fn start(parts: Parts, wal: Inspector, view: Weak<View>) -> watch::Receiver<Health> {
-    let election_ms = parts.peers.answer_timeout().as_millis() as u64;
+    let election_ms = parts.peers.response_timeout().as_millis() as u64;
     let (health, receiver) = watch::channel(Health::default());
     let mut metrics = parts.raft.server_metrics();
     let monitor = Monitor {
@@ -143,11 +143,14 @@ impl Monitor {
         let silent_ticks = table.silent_ms / self.tick_ms;
         let overdue = silent_ticks.checked_sub(SILENT_TICKS);
         let muted = is_leader && overdue.is_some_and(|ticks| (ticks / MUTED_TICKS).is_multiple_of(2));
-        table.muted = muted.then_some(local.term);
+        table.muted_term = muted.then_some(local.term);
         self.parts.raft.runtime_config().elect(self.stalled.is_none() || silent_ticks >= LAST_RESORT_TICKS);
 
-        let cluster_problem =
-            if is_leader { self.lead(&mut table, &metrics) } else { self.follow(&mut table) };
+        let cluster_problem = if is_leader {
+            self.check_as_leader(&mut table, &metrics)
+        } else {
+            self.check_as_follower(&mut table)
+        };
         let unreachable = cluster_problem == Some(Problem::LeaderUnreachable);
         self.parts.meters.unreachable.set(u8::from(unreachable));
 
@@ -155,7 +158,7 @@ impl Monitor {
         let committed = table.leader_committed.max(metrics.cluster_committed.map_or(0, |id| id.index));
         let behind = committed > applied;
         let hung_disk = Disk::hung(&disks, self.election_ms);
-        let disk_problem = Disk::stalled(&disks, LONG_AFTER * self.election_ms)
+        let disk_problem = Disk::stalled(&disks, LONG_STALL_FACTOR * self.election_ms)
             .or(self.stalled.filter(|disk| *disk == Disk::Log && behind))
             .map(Problem::DiskStalled);
         let health = Health {
@@ -210,7 +213,7 @@ impl Monitor {
     }
 
     /// Checks that this member can connect to the leader whose heartbeats it receives.
-    fn follow(&mut self, table: &mut ContactTable) -> Option<Problem> {
+    fn check_as_follower(&mut self, table: &mut ContactTable) -> Option<Problem> {
         let leader = table.leader.member;
         let has_contact = leader != 0 && table.silent_ms <= FRESH_TICKS * self.tick_ms;
         if has_contact {
@@ -235,7 +238,7 @@ impl Monitor {
     }
 
     /// Hands over if another member would be a better leader.
-    fn lead(&mut self, table: &mut ContactTable, metrics: &Metrics) -> Option<Problem> {
+    fn check_as_leader(&mut self, table: &mut ContactTable, metrics: &Metrics) -> Option<Problem> {
         let membership = metrics.membership_config.membership();
         let others = membership.voter_ids().filter(|id| *id != metrics.id);
         let cluster = Cluster {
@@ -243,20 +246,20 @@ impl Monitor {
             quorum: membership.voter_ids().count() / 2 + 1,
             storing: self.sampler.storing(),
             disks: table.disks,
-            voters: others.filter_map(|id| self.voter(table, metrics, id)).collect(),
+            voters: others.filter_map(|id| self.check_voter(table, metrics, id)).collect(),
         };
 
-        if table.transferred != metrics.current_term
+        if table.transferred_term != metrics.current_term
             && let Some((successor, cause)) = self.successor(&cluster)
         {
             tracing::warn!(to = %MemberId(successor), "handing over the leadership: {cause}");
             self.parts.meters.handovers.increment(1);
-            table.transferred = metrics.current_term;
-            let timeout = 2 * self.parts.peers.answer_timeout();
+            table.transferred_term = metrics.current_term;
+            let timeout = 2 * self.parts.peers.response_timeout();
             tokio::spawn(hand_over(self.parts.raft.clone(), metrics.current_term, successor, timeout));
         }
 
-        let writing = cluster.writing_within(LONG_AFTER * self.election_ms);
+        let writing = cluster.writing_within(LONG_STALL_FACTOR * self.election_ms);
         (writing < cluster.voters.len() && writing + 1 < cluster.quorum).then_some(Problem::QuorumStalled)
     }
 
@@ -271,7 +274,7 @@ impl Monitor {
     }
 
     /// Checks a voter's link to this leader. Returns `None` if it does not respond to heartbeats.
-    fn voter(&mut self, table: &mut ContactTable, metrics: &Metrics, id: u64) -> Option<Voter> {
+    fn check_voter(&mut self, table: &mut ContactTable, metrics: &Metrics, id: u64) -> Option<Voter> {
         let contact = table.member(id);
         let Some(response) = contact.response.filter(|last| last.age_ms <= FRESH_TICKS * self.tick_ms) else {
             contact.unlinked_ms = 0;

@@ -6,11 +6,11 @@
 //! message. If a peer falls silent, the connection itself fails (`peers.rs`), which ends its
 //! streams.
 
-mod exchange;
+mod chunks;
 mod heartbeat;
+mod heartbeat_stream;
 mod inbound;
 mod message;
-mod pieces;
 mod service;
 #[cfg(test)]
 mod tests;
@@ -45,30 +45,30 @@ use tonic::transport::Channel;
 pub use inbound::Inbound;
 pub use service::{Service, SnapshotReceiver};
 
-use super::answers::{EntriesInFlight, FollowerAnswers};
+use super::acks::{EntriesInFlight, FollowerAcks};
 use super::contacts::Contacts;
 use super::snapshot::{Data, OutgoingSnapshots, Snapshot};
 use super::types::{Peer, TypeConfig, Vote};
 use crate::background::Background;
 use crate::metrics::{self, Meters};
 use crate::peers::{Lane, Peers};
-use exchange::Exchange;
-use pieces::SnapshotSplitter;
+use chunks::SnapshotSplitter;
+use heartbeat_stream::HeartbeatStream;
 
 /// Metadata that marks a stream of heartbeats.
 const HEARTBEATS: &str = "tenure-heartbeats";
 /// First pause after a peer could not be reached. Each further pause is twice as long, up to one
 /// election timeout.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// Pause between two chunks of a snapshot, as a multiple of the time that the last chunk took.
-const RESTS: u32 = 1;
+const THROTTLE_FACTOR: u32 = 1;
 /// Maximum pause between two chunks of a snapshot.
-const REST_MAX: Duration = Duration::from_millis(100);
+const THROTTLE_MAX: Duration = Duration::from_millis(100);
 /// Number of a snapshot's chunks that are read ahead.
-const PIECES_MAX: usize = 2;
+const READ_AHEAD_CHUNKS: usize = 2;
 /// Maximum time that a follower may take for one chunk of a snapshot. Its disk may be busy with the
 /// last one.
-const STALL: Duration = Duration::from_secs(60);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates connections to peers.
 pub struct Network {
@@ -83,7 +83,7 @@ pub struct Network {
 pub struct Heartbeats {
     pub interval: Duration,
     pub contacts: Contacts,
-    pub answers: FollowerAnswers,
+    pub acks: FollowerAcks,
 }
 
 impl Network {
@@ -103,10 +103,10 @@ impl Network {
             target,
             purpose,
             heartbeats: self.heartbeats.clone(),
-            exchange: None,
+            heartbeat_stream: None,
             silence: Silence::default(),
             outgoing: self.outgoing.clone(),
-            meter: self.meters.peers.of(target),
+            meter: self.meters.peers.for_member(target),
         }
     }
 }
@@ -124,7 +124,7 @@ pub struct Connection {
     purpose: Purpose,
     heartbeats: Heartbeats,
     /// The stream of heartbeats, as long as it works.
-    exchange: Option<Exchange>,
+    heartbeat_stream: Option<HeartbeatStream>,
     silence: Silence,
     outgoing: OutgoingSnapshots,
     meter: metrics::Peer,
@@ -154,13 +154,13 @@ impl Connection {
 
     /// Converts an error status from the peer or from the connection, which may also say that this
     /// member was removed.
-    fn refused(&self, status: &tonic::Status) -> Unreachable<TypeConfig> {
-        self.peers.note_refusal(status);
+    fn status_error(&self, status: &tonic::Status) -> Unreachable<TypeConfig> {
+        self.peers.detect_removal(status);
         self.unreachable(status.message())
     }
 
     /// Makes a call with one response, which may take up to one election timeout.
-    async fn ask<T, R>(
+    async fn unary_call<T, R>(
         &self,
         message: T,
         call: impl AsyncFnOnce(
@@ -168,15 +168,15 @@ impl Connection {
             tonic::Request<T>,
         ) -> Result<tonic::Response<R>, tonic::Status>,
     ) -> Result<R, RPCError<TypeConfig>> {
-        let pending = call(self.client(Lane::Control)?, self.peers.address(self.target, message));
-        match tokio::time::timeout(self.peers.answer_timeout(), pending).await {
+        let pending = call(self.client(Lane::Control)?, self.peers.request_to(self.target, message));
+        match tokio::time::timeout(self.peers.response_timeout(), pending).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(self.refused(&status).into()),
+            Ok(Err(status)) => Err(self.status_error(&status).into()),
             Err(_) => Err(self.unreachable("the request timed out").into()),
         }
     }
 
-    async fn replicate<S>(&self, mut input: S) -> Result<Answers<'static>, RPCError<TypeConfig>>
+    async fn replicate<S>(&self, mut input: S) -> Result<AppendResponses<'static>, RPCError<TypeConfig>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -185,7 +185,7 @@ impl Connection {
         let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
         let term = first.vote.leader_id.term;
 
-        let in_flight = Arc::new(EntriesInFlight::new(self.heartbeats.answers.clone(), self.target));
+        let in_flight = Arc::new(EntriesInFlight::new(self.heartbeats.acks.clone(), self.target));
         let track = {
             let in_flight = in_flight.clone();
             move |request: AppendEntriesRequest<TypeConfig>| {
@@ -201,14 +201,14 @@ impl Connection {
         // openraft shares state between this stream and the next one. So when the responses are
         // dropped, the stream of requests must end, even if the connection still holds it.
         let (requests, abort) = stream::abortable(first.chain(rest));
-        let abort = EndOnDrop(abort);
+        let abort = AbortOnDrop(abort);
 
-        let requests = self.peers.address(self.target, requests);
+        let requests = self.peers.request_to(self.target, requests);
         let mut client = self.client(Lane::Entries)?;
-        let call = tokio::time::timeout(self.peers.answer_timeout(), client.append(requests));
+        let call = tokio::time::timeout(self.peers.response_timeout(), client.append(requests));
         let responses = match call.await {
             Ok(Ok(responses)) => responses.into_inner(),
-            Ok(Err(status)) => return Err(self.refused(&status).into()),
+            Ok(Err(status)) => return Err(self.status_error(&status).into()),
             Err(_) => return Err(self.unreachable("the request timed out").into()),
         };
 
@@ -216,8 +216,9 @@ impl Connection {
         let contacts = self.heartbeats.contacts.clone();
         let responses = responses.map(move |response| {
             let _guard = &abort;
-            let response = response.map_err(|status| lost(target, status.message()))?;
-            let response = message::take_append_response(response).map_err(|error| lost(target, error))?;
+            let response = response.map_err(|status| stream_error(target, status.message()))?;
+            let response =
+                message::decode_append_response(response).map_err(|error| stream_error(target, error))?;
             match &response {
                 Ok(Some(durable)) => {
                     in_flight.durable(durable.index);
@@ -227,7 +228,7 @@ impl Connection {
                 Err(StreamAppendError::Conflict(log_id))
                     if contacts.lock().has_acknowledged(target, term, log_id.index) =>
                 {
-                    return Err(lost(target, "it has lost acknowledged entries"));
+                    return Err(stream_error(target, "it has lost acknowledged entries"));
                 }
                 _ => {}
             }
@@ -240,7 +241,7 @@ impl Connection {
 impl Connection {
     /// Logs once that heartbeats have not been answered for an election timeout, and once that they
     /// are answered again.
-    fn note(&mut self, failure: Option<&RPCError<TypeConfig>>) {
+    fn log_connectivity(&mut self, failure: Option<&RPCError<TypeConfig>>) {
         let Some(error) = failure else {
             if std::mem::take(&mut self.silence).logged {
                 tracing::info!(member = %MemberId(self.target), "the connection to a member is restored");
@@ -248,9 +249,9 @@ impl Connection {
             return;
         };
 
-        self.meter.silent();
+        self.meter.record_failure();
         let since = *self.silence.since.get_or_insert_with(Instant::now);
-        if !self.silence.logged && since.elapsed() >= self.peers.answer_timeout() {
+        if !self.silence.logged && since.elapsed() >= self.peers.response_timeout() {
             self.silence.logged = true;
             let address = self.peers.urls(self.target);
             tracing::warn!(member = %MemberId(self.target), address, why = %error, "lost the connection to a member");
@@ -261,24 +262,24 @@ impl Connection {
 /// Tells a voter that this member no longer leads with `vote`: a transfer without a successor.
 pub async fn resign(peers: &Peers, voter: u64, vote: Vote) {
     let Some(channel) = peers.channel(voter, Lane::Control) else { return };
-    let request = message::transfer_request(&TransferLeaderRequest::new(vote, peers.own().0, None));
+    let request = message::transfer_request(&TransferLeaderRequest::new(vote, peers.local_id().0, None));
     let mut client = ReplicationClient::new(channel);
 
     // After a failure, the voter's election timeout applies.
-    let _ =
-        tokio::time::timeout(peers.answer_timeout(), client.transfer(peers.address(voter, request))).await;
+    let _ = tokio::time::timeout(peers.response_timeout(), client.transfer(peers.request_to(voter, request)))
+        .await;
 }
 
 /// Returns the error for a stream of entries that worked and then broke.
-fn lost(target: u64, reason: impl std::fmt::Display) -> RPCError<TypeConfig> {
+fn stream_error(target: u64, reason: impl std::fmt::Display) -> RPCError<TypeConfig> {
     Unreachable::from_string(format!("the stream of entries to member {target:x} ended: {reason}")).into()
 }
 
-type Answers<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+type AppendResponses<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
-struct EndOnDrop(AbortHandle);
+struct AbortOnDrop(AbortHandle);
 
-impl Drop for EndOnDrop {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -301,14 +302,14 @@ impl NetStreamAppend<TypeConfig> for Connection {
         &'s mut self,
         input: S,
         _: RPCOption,
-    ) -> BoxFuture<'s, Result<Answers<'s>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<'s, Result<AppendResponses<'s>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
             match self.purpose {
                 Purpose::Entries => self.replicate(input).await,
-                Purpose::Heartbeats => self.beat(input).await,
+                Purpose::Heartbeats => self.send_heartbeat(input).await,
             }
         })
     }
@@ -320,7 +321,7 @@ impl NetVote<TypeConfig> for Connection {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ballot(&request, false).await
+        self.request_vote(&request, false).await
     }
 
     async fn pre_vote(
@@ -328,19 +329,20 @@ impl NetVote<TypeConfig> for Connection {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ballot(&request, true).await
+        self.request_vote(&request, true).await
     }
 }
 
 impl Connection {
-    async fn ballot(
+    async fn request_vote(
         &self,
         request: &VoteRequest<TypeConfig>,
         is_pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let message = message::ballot_request(request, is_pre_vote);
-        let response = self.ask(message, async |mut client, request| client.ballot(request).await).await?;
-        message::take_ballot_response(response).map_err(|error| self.unreachable(error).into())
+        let response =
+            self.unary_call(message, async |mut client, request| client.ballot(request).await).await?;
+        message::decode_ballot_response(response).map_err(|error| self.unreachable(error).into())
     }
 }
 
@@ -351,15 +353,17 @@ impl NetTransferLeader<TypeConfig> for Connection {
         _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let message = message::transfer_request(&request);
-        let response = self.ask(message, async |mut client, request| client.transfer(request).await).await?;
-        message::take_transfer_response(response, &request).map_err(|error| self.unreachable(error).into())
+        let response =
+            self.unary_call(message, async |mut client, request| client.transfer(request).await).await?;
+        message::decode_transfer_response(response, &request).map_err(|error| self.unreachable(error).into())
     }
 }
 
 impl NetBackoff<TypeConfig> for Connection {
     fn backoff(&self) -> Option<Backoff> {
-        let backoff_max = self.peers.answer_timeout().max(PAUSE_MIN);
-        let delays = std::iter::successors(Some(PAUSE_MIN), move |delay| Some((*delay * 2).min(backoff_max)));
+        let backoff_max = self.peers.response_timeout().max(BACKOFF_MIN);
+        let delays =
+            std::iter::successors(Some(BACKOFF_MIN), move |delay| Some((*delay * 2).min(backoff_max)));
         Some(Backoff::new(delays))
     }
 }
@@ -374,7 +378,7 @@ impl NetSnapshot<TypeConfig> for Connection {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let Data::Kept(local) = snapshot.snapshot else {
+        let Data::Local(local) = snapshot.snapshot else {
             return Err(self.unreachable("a received snapshot cannot be forwarded").into());
         };
 
@@ -382,7 +386,7 @@ impl NetSnapshot<TypeConfig> for Connection {
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
-            sent = self.send(vote, local, option.soft_ttl()) => Ok(sent?),
+            sent = self.send_snapshot(vote, local, option.soft_ttl()) => Ok(sent?),
         }
     }
 }
@@ -390,7 +394,7 @@ impl NetSnapshot<TypeConfig> for Connection {
 impl Connection {
     /// Sends a snapshot. `install_timeout` is the time that the peer may take once it has received
     /// all of it.
-    async fn send(
+    async fn send_snapshot(
         &self,
         vote: Vote,
         snapshot: StoreSnapshot,
@@ -399,15 +403,16 @@ impl Connection {
         let splitter = SnapshotSplitter::new(&snapshot, message::vote_message(&vote))
             .map_err(|error| self.unreachable(error))?;
         let background = Background::start("snapshot-send").map_err(|error| self.unreachable(error))?;
-        let (chunks, receiver) = mpsc::channel(PIECES_MAX);
+        let (chunks, receiver) = mpsc::channel(READ_AHEAD_CHUNKS);
 
         let mut client = self.client(Lane::Snapshot)?;
-        let mut call = pin!(client.install(self.peers.address(self.target, ReceiverStream::new(receiver))));
+        let mut call =
+            pin!(client.install(self.peers.request_to(self.target, ReceiverStream::new(receiver))));
         // The peer may respond before it has received everything, for example with a later vote.
         let early_response = tokio::select! {
             biased;
             response = &mut call => Some(response),
-            result = feed(splitter, chunks, background) => {
+            result = send_chunks(splitter, chunks, background) => {
                 result.map_err(|error| self.unreachable(error))?;
                 None
             }
@@ -419,7 +424,7 @@ impl Connection {
                 .map_err(|_| self.unreachable("the snapshot installation timed out"))?,
         };
 
-        let receipt = response.map_err(|status| self.refused(&status))?.into_inner();
+        let receipt = response.map_err(|status| self.status_error(&status))?.into_inner();
         let vote = message::vote(receipt.vote).map_err(|error| self.unreachable(error))?;
         Ok(SnapshotResponse::new(vote))
     }
@@ -428,28 +433,28 @@ impl Connection {
 /// Reads a snapshot chunk by chunk in a background thread and pauses after each. Reads and pauses
 /// both take longer when the member is busy, so that sending a snapshot hardly slows down other
 /// requests.
-async fn feed(
+async fn send_chunks(
     mut splitter: SnapshotSplitter,
     chunks: mpsc::Sender<SnapshotPiece>,
     background: Background,
 ) -> io::Result<()> {
     loop {
         let started = Instant::now();
-        let read = background.work(move || {
-            let chunk = splitter.piece();
+        let read = background.run(move || {
+            let chunk = splitter.next_chunk();
             (splitter, chunk)
         });
         let chunk;
         (splitter, chunk) = read.await.map_err(io::Error::other)?;
         let Some(chunk) = chunk? else { return Ok(()) };
 
-        match tokio::time::timeout(STALL, chunks.send(chunk)).await {
+        match tokio::time::timeout(CHUNK_TIMEOUT, chunks.send(chunk)).await {
             Ok(Ok(())) => {}
             // The call has ended, and its result says why.
             Ok(Err(_)) => return Ok(()),
             Err(_) => return Err(io::Error::other("timed out sending a snapshot chunk")),
         }
 
-        tokio::time::sleep((started.elapsed() * RESTS).min(REST_MAX)).await;
+        tokio::time::sleep((started.elapsed() * THROTTLE_FACTOR).min(THROTTLE_MAX)).await;
     }
 }

@@ -8,7 +8,7 @@ use openraft::OptionalSend;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::impls::TokioRuntime;
 
-use crate::ids::ThreadDice;
+use crate::ids::ThreadRng;
 
 /// openraft would end a heartbeat after one heartbeat interval and a vote request after a part of
 /// the election timeout, which is too early if members are far apart. `network.rs` limits each call
@@ -26,7 +26,7 @@ impl AsyncRuntime for Runtime {
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = ThreadDice;
+    type ThreadLocalRng = ThreadRng;
 
     fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
     where
@@ -62,8 +62,8 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::is_panic(join_error)
     }
 
-    fn thread_rng() -> ThreadDice {
-        ThreadDice
+    fn thread_rng() -> ThreadRng {
+        ThreadRng
     }
 
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;

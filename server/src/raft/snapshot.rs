@@ -12,7 +12,7 @@ use openraft::storage::RaftSnapshotBuilder;
 use prost::Message;
 use tenure_disk::store::{Installer, Sealed, Snapshot as StoreSnapshot};
 use tenure_proto::internal;
-use tenure_state::{Fatal, Load, Machine, Place, Revision};
+use tenure_state::{Fatal, Load, Machine, RecordId, Revision};
 
 use super::codec;
 use super::types::{LogId, StoredMembership, TypeConfig};
@@ -25,7 +25,7 @@ pub type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, Data>;
 /// The location of a snapshot's contents.
 pub enum Data {
     /// In this member's store, ready to be read.
-    Kept(StoreSnapshot),
+    Local(StoreSnapshot),
     /// Beside this member's store, ready to replace it.
     Received(Box<ReceivedState>),
 }
@@ -72,7 +72,7 @@ impl SnapshotBuilder {
     /// Returns the snapshot without making it durable here. This suffices for a peer, which
     /// receives all of it.
     pub fn current(self) -> io::Result<Snapshot> {
-        Ok(Snapshot { meta: self.meta, snapshot: Data::Kept(self.snapshot.map_err(io::Error::other)?) })
+        Ok(Snapshot { meta: self.meta, snapshot: Data::Local(self.snapshot.map_err(io::Error::other)?) })
     }
 }
 
@@ -88,7 +88,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             .map_err(io::Error::other)?;
 
         let snapshot = self.snapshot.clone().map_err(io::Error::other)?;
-        Ok(Snapshot { meta: self.meta.clone(), snapshot: Data::Kept(snapshot) })
+        Ok(Snapshot { meta: self.meta.clone(), snapshot: Data::Local(snapshot) })
     }
 }
 
@@ -127,7 +127,7 @@ impl StateLoader {
         Ok(StateLoader { installer, load, applied: applied.encode_to_vec().into() })
     }
 
-    pub fn record(&mut self, record_id: Place, bytes: Bytes) -> io::Result<()> {
+    pub fn record(&mut self, record_id: RecordId, bytes: Bytes) -> io::Result<()> {
         // Copied, because the bytes are part of a larger chunk, which would otherwise stay in
         // memory.
         self.load.record(record_id, Bytes::copy_from_slice(&bytes)).map_err(io::Error::other)?;
@@ -167,7 +167,7 @@ impl StateLoader {
 pub fn install(view: &View, data: Data, record_bytes_max: usize) -> io::Result<()> {
     let received = match data {
         Data::Received(received) => *received,
-        Data::Kept(snapshot) => StateLoader::copy(view, &snapshot, record_bytes_max)?,
+        Data::Local(snapshot) => StateLoader::copy(view, &snapshot, record_bytes_max)?,
     };
 
     // The lock ensures that readers find the machine and the store of the same state.

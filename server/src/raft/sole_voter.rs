@@ -38,7 +38,7 @@ impl SoleVoter {
     /// Follows a membership that is about to be written to the log. If this member made itself the
     /// only voter, the others can no longer elect anyone. If another leader did, that leader may
     /// still have writes that this member lacks.
-    pub fn follow(&self, leader: u64, membership: &Membership) {
+    pub fn on_membership(&self, leader: u64, membership: &Membership) {
         self.set(leader == self.member && membership.voter_ids().eq([self.member]));
     }
 
@@ -76,16 +76,16 @@ mod tests {
         let sole_voter = SoleVoter::new(1);
         assert_eq!(sole_voter.period(), None);
 
-        sole_voter.follow(1, &membership(&[1]));
+        sole_voter.on_membership(1, &membership(&[1]));
         let first = sole_voter.period();
         assert!(first.is_some());
-        sole_voter.follow(1, &membership(&[1]));
+        sole_voter.on_membership(1, &membership(&[1]));
         assert_eq!(sole_voter.period(), first);
 
-        sole_voter.follow(1, &membership(&[1, 2]));
+        sole_voter.on_membership(1, &membership(&[1, 2]));
         assert_eq!(sole_voter.period(), None);
 
-        sole_voter.follow(1, &membership(&[1]));
+        sole_voter.on_membership(1, &membership(&[1]));
         assert!(sole_voter.period() > first);
 
         sole_voter.end();
@@ -95,10 +95,10 @@ mod tests {
     #[test]
     fn membership_from_another_leader_starts_no_period() {
         let sole_voter = SoleVoter::new(1);
-        sole_voter.follow(2, &membership(&[1]));
+        sole_voter.on_membership(2, &membership(&[1]));
         assert_eq!(sole_voter.period(), None);
 
-        sole_voter.follow(1, &membership(&[2]));
+        sole_voter.on_membership(1, &membership(&[2]));
         assert_eq!(sole_voter.period(), None);
     }
 }

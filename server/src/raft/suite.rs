@@ -21,15 +21,15 @@ use crate::metrics::Meters;
 pub struct NoListener;
 
 impl ApplyListener for NoListener {
-    fn follow(&self, _at: Position, _effects: Vec<Effect>) {}
+    fn on_applied(&self, _at: Position, _effects: Vec<Effect>) {}
 
-    fn restored(&self) {}
+    fn on_restored(&self) {}
 
-    fn leader_term_began(&self, _term: LeaderTerm) {}
+    fn on_new_term(&self, _term: LeaderTerm) {}
 
-    fn answer(&self, _number: u64, _reply: Reply) {}
+    fn on_reply(&self, _number: u64, _reply: Reply) {}
 
-    fn skipped(&self, _number: u64, _reason: SkipReason) {}
+    fn on_skipped(&self, _number: u64, _reason: SkipReason) {}
 }
 
 struct Builder;
@@ -50,7 +50,7 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, tempfile::TempDir> for Builder 
         let all_durable = DurabilityRecorder::new(u64::MAX, LeaderTerm::default()).durable();
         let listener = Arc::new(NoListener);
         let outgoing = OutgoingSnapshots::default();
-        let meters = Meters::unread();
+        let meters = Meters::unregistered();
         let sole_voter = SoleVoter::new(1);
         let machine =
             StateMachine::new(sole_voter.clone(), view, listener, 1 << 20, outgoing, all_durable, meters)

@@ -22,7 +22,7 @@ pub struct LeaderTerm {
 /// Result of an applied proposal.
 #[derive(Debug)]
 pub struct Reply {
-    pub answer: Result<Response, Refusal>,
+    pub result: Result<Response, Refusal>,
     /// The store's revision right after the proposal was applied.
     pub revision: Revision,
     pub index: u64,
@@ -62,7 +62,7 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Entry = openraft::Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>;
     type AsyncRuntime = super::runtime::Runtime;
     type Responder<T>
-        = Waiting<T>
+        = ProposalResponder<T>
     where
         T: OptionalSend + 'static;
     type Batch<T>
@@ -74,29 +74,29 @@ impl openraft::RaftTypeConfig for TypeConfig {
 
 /// Resources that a proposal holds while it is in progress, even if its proposer no longer waits:
 /// its share of the limit on concurrent proposals.
-pub type Held = Box<dyn Send>;
+pub type Reservation = Box<dyn Send>;
 
 /// Receiver of a proposal's outcome.
-pub enum Waiting<T> {
+pub enum ProposalResponder<T> {
     /// A proposer on this member, which may have gone away.
-    Here { sender: oneshot::Sender<T>, reservation: Held },
+    Local { sender: oneshot::Sender<T>, reservation: Reservation },
     /// A proposer on this member that waits only for the commit.
     Commit(Option<oneshot::Sender<Position>>),
     /// Another member. It is notified only if its proposal was refused. Otherwise it sees the
     /// outcome when it applies the entry.
-    Elsewhere { number: u64, is_refusal: fn(&T) -> bool, refused: mpsc::Sender<u64>, reservation: Held },
+    Remote { number: u64, is_refusal: fn(&T) -> bool, refused: mpsc::Sender<u64>, reservation: Reservation },
 }
 
-impl<T> Waiting<T> {
-    pub fn new(reservation: Held) -> (Waiting<T>, oneshot::Receiver<T>) {
+impl<T> ProposalResponder<T> {
+    pub fn new(reservation: Reservation) -> (ProposalResponder<T>, oneshot::Receiver<T>) {
         let (sender, receiver) = oneshot::channel();
-        (Waiting::Here { sender, reservation }, receiver)
+        (ProposalResponder::Local { sender, reservation }, receiver)
     }
 }
 
-impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for Waiting<T> {
+impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for ProposalResponder<T> {
     fn on_commit(&mut self, log_id: LogId) {
-        if let Waiting::Commit(proposer) = self
+        if let ProposalResponder::Commit(proposer) = self
             && let Some(proposer) = proposer.take()
         {
             // Fails if the proposer has gone away, which is harmless.
@@ -106,13 +106,13 @@ impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for Waiting<T> {
 
     fn on_complete(self, outcome: T) {
         match self {
-            Waiting::Commit(_) => {}
-            Waiting::Here { sender, reservation } => {
+            ProposalResponder::Commit(_) => {}
+            ProposalResponder::Local { sender, reservation } => {
                 drop(reservation);
                 // Fails if the proposer has gone away, which is harmless.
                 let _ = sender.send(outcome);
             }
-            Waiting::Elsewhere { number, is_refusal, refused, reservation } => {
+            ProposalResponder::Remote { number, is_refusal, refused, reservation } => {
                 drop(reservation);
                 if is_refusal(&outcome) {
                     // Fails if the other member's call has ended, which is harmless too.

@@ -28,7 +28,7 @@ pub struct View {
     /// Lock order: `pins` before `machine`.
     pins: Mutex<Pins>,
     /// Held by whichever task changes the machine, also between the steps of a large entry.
-    pub(super) changes: Arc<tokio::sync::Mutex<()>>,
+    pub(super) write_lock: Arc<tokio::sync::Mutex<()>>,
     /// Each long read that began since the last sweep did has a receiver.
     long_reads: Mutex<watch::Sender<()>>,
     /// Number of times that a snapshot has replaced the state.
@@ -65,7 +65,7 @@ impl View {
             store,
             published,
             pins: Mutex::new(pins),
-            changes: Arc::default(),
+            write_lock: Arc::default(),
             long_reads: Mutex::default(),
             generation: AtomicU64::new(0),
         }
@@ -84,7 +84,7 @@ impl View {
         // In a task, because a caller that is no longer polled must not hold up apply.
         let view = self.clone();
         let task = tokio::spawn(async move {
-            let _guard = view.changes.clone().lock_owned().await;
+            let _guard = view.write_lock.clone().lock_owned().await;
             simulation::blocking(move || work(&view)).await
         });
 
@@ -93,12 +93,12 @@ impl View {
 
     /// Pauses apply briefly. Returns `None` if the state is being changed.
     pub fn try_pause(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        self.changes.try_lock().ok()
+        self.write_lock.try_lock().ok()
     }
 
     /// Returns whether a new entry would wait behind long work or a full store.
     pub fn is_apply_delayed(&self) -> bool {
-        self.try_pause().is_none() || self.store.room().now_or_never().is_none()
+        self.try_pause().is_none() || self.store.capacity().now_or_never().is_none()
     }
 
     /// Keeps the history that is readable now from being swept, even if it is compacted. Call it
@@ -175,7 +175,7 @@ impl View {
 
     /// Adjusts the pins after the state was replaced. The new state may lack everything below its
     /// floors.
-    pub fn restored(&self) {
+    pub fn on_restored(&self) {
         let mut pins = self.pins.lock();
         pins.swept = self.machine().floors().internal;
     }
@@ -190,8 +190,8 @@ impl View {
         from: Option<Key>,
         keys_max: usize,
     ) -> Result<(usize, Option<Key>), Fatal> {
-        self.store.room().await?;
-        let _guard = self.changes.lock().await;
+        self.store.capacity().await?;
+        let _guard = self.write_lock.lock().await;
 
         // Keep the history that pinned reads still need.
         let mut pins = self.pins.lock();

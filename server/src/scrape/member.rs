@@ -35,12 +35,12 @@ pub struct MemberMetrics {
 
 impl MemberMetrics {
     pub fn new(node: &Node, cluster: ClusterId, member: MemberId, registry: &Registry) -> MemberMetrics {
-        name(cluster, member, registry);
+        register_info_metrics(cluster, member, registry);
 
         let gauge = |name, help| registry.gauge((name, help), &[]);
         MemberMetrics {
             leadership: node.consensus.leadership(),
-            learning: node.members.learning(),
+            learning: node.members.learner_flag(),
             consensus: node.consensus.clone(),
             writer: node.writer.clone(),
             leases: node.leases.clone(),
@@ -73,12 +73,12 @@ impl MemberMetrics {
         }
     }
 
-    pub fn read(&self) {
+    pub fn update(&self) {
         let leadership = *self.leadership.borrow();
         let progress = self.consensus.progress();
 
         self.has_leader.set(f64::from(!leadership.lost));
-        self.is_leader.set(f64::from(leadership.here));
+        self.is_leader.set(f64::from(leadership.is_leader));
         self.is_learner.set(f64::from(self.learning.load(Ordering::Relaxed)));
         self.term.set(leadership.term as f64);
         self.last.set(progress.last as f64);
@@ -90,7 +90,7 @@ impl MemberMetrics {
         self.behind.set((committed - progress.applied) as f64);
         self.purged.set(progress.purged as f64);
 
-        self.pending.set(self.writer.under_way() as f64);
+        self.pending.set(self.writer.in_flight() as f64);
         self.lease_time_known.set(f64::from(self.leases.record_status().complete));
         self.failed.absolute(self.writer.failures());
         self.dropped_log_lines.absolute(crate::logging::dropped_lines());
@@ -98,7 +98,7 @@ impl MemberMetrics {
 }
 
 /// Sets the metrics that identify this member and never change.
-fn name(cluster: ClusterId, member: MemberId, registry: &Registry) {
+fn register_info_metrics(cluster: ClusterId, member: MemberId, registry: &Registry) {
     let set_info = |name, help, label, value: &str| registry.gauge((name, help), &[(label, value)]).set(1.0);
     let (minor, _) = ETCD_COMPATIBILITY_VERSION.rsplit_once('.').unwrap_or((ETCD_COMPATIBILITY_VERSION, ""));
 

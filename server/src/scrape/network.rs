@@ -9,10 +9,10 @@ use crate::node::{Node, View};
 use crate::peers::Peers;
 use crate::transport::traffic::Traffic;
 
-pub struct Network {
+pub struct NetworkMetrics {
     view: Arc<View>,
     peers: Peers,
-    own: String,
+    local_id: String,
     meters: Arc<Meters>,
     registry: Arc<Registry>,
     clients: Arc<Traffic>,
@@ -22,13 +22,18 @@ pub struct Network {
     refused: Counter,
 }
 
-impl Network {
-    pub fn new(node: &Node, local_id: MemberId, registry: Arc<Registry>, clients: Arc<Traffic>) -> Network {
+impl NetworkMetrics {
+    pub fn new(
+        node: &Node,
+        local_id: MemberId,
+        registry: Arc<Registry>,
+        clients: Arc<Traffic>,
+    ) -> NetworkMetrics {
         let counter = |name, help| registry.counter((name, help), &[]);
-        Network {
+        NetworkMetrics {
             view: node.view.clone(),
             peers: node.peers.clone(),
-            own: local_id.to_string(),
+            local_id: local_id.to_string(),
             meters: node.meters.clone(),
             received: counter(
                 "etcd_network_client_grpc_received_bytes_total",
@@ -48,7 +53,7 @@ impl Network {
         }
     }
 
-    pub fn read(&self) {
+    pub fn update(&self) {
         self.received.absolute(self.clients.received());
         self.sent.absolute(self.clients.sent());
         self.connections.set(self.clients.open() as f64);
@@ -60,25 +65,26 @@ impl Network {
         };
         let traffic = self.peers.traffic();
         let no_traffic = Arc::<Traffic>::default();
-        for member in members.iter().copied().filter(|member| MemberId(*member).to_string() != self.own) {
+        for member in members.iter().copied().filter(|member| MemberId(*member).to_string() != self.local_id)
+        {
             // Creates the member's metrics, even if this member never leads.
-            self.meters.peers.of(member);
+            self.meters.peers.for_member(member);
             let entry = traffic.iter().find(|(other, _)| *other == member);
-            self.read_peer(member, entry.map_or(&no_traffic, |(_, traffic)| traffic), true);
+            self.update_peer(member, entry.map_or(&no_traffic, |(_, traffic)| traffic), true);
         }
 
         // Report removed members too.
         for (member, traffic) in traffic.iter().filter(|(member, _)| !members.contains(member)) {
-            self.read_peer(*member, traffic, false);
+            self.update_peer(*member, traffic, false);
         }
     }
 
     /// Updates the metrics of one peer, which may have left the cluster.
-    fn read_peer(&self, member: u64, traffic: &Traffic, is_member: bool) {
+    fn update_peer(&self, member: u64, traffic: &Traffic, is_member: bool) {
         let name = MemberId(member).to_string();
         let to = [("To", name.as_str())];
         let from = [("From", name.as_str())];
-        let local = ("Local", self.own.as_str());
+        let local = ("Local", self.local_id.as_str());
         let remote = ("Remote", name.as_str());
         let counter = |name, help, labels| self.registry.counter((name, help), labels);
         let gauge = |name, help| self.registry.gauge((name, help), &[local, remote]);

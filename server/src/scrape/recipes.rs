@@ -9,26 +9,26 @@ use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_recipes::Root;
 use tenure_recipes::census::{Census, CensusBuilder, State};
-use tenure_state::{Interval, Key, Place, Records};
+use tenure_state::{Interval, Key, RecordId, Records};
 
 use crate::metrics::{Gauge, Registry, Stopwatch};
 use crate::node::{Node, View};
 
 /// Number of keys to read while holding the lock.
-const KEYS_AT_ONCE: usize = 512;
+const KEYS_PER_STEP: usize = 512;
 /// A count stays valid for this multiple of the time it took.
-const REST: u32 = 30;
+const CACHE_FACTOR: u32 = 30;
 
-pub struct Recipes {
+pub struct RecipeMetrics {
     view: Arc<View>,
-    last: Option<Last>,
+    last: Option<LastCount>,
     gauges: Gauges,
 }
 
 #[derive(Clone, Copy)]
-struct Last {
-    since: Stopwatch,
-    took: std::time::Duration,
+struct LastCount {
+    age: Stopwatch,
+    duration: std::time::Duration,
 }
 
 struct Gauges {
@@ -40,26 +40,26 @@ struct Gauges {
     instances: [Gauge; State::ALL.len()],
 }
 
-impl Recipes {
-    pub fn new(node: &Node, registry: &Registry) -> Recipes {
-        Recipes { view: node.view.clone(), last: None, gauges: Gauges::new(registry) }
+impl RecipeMetrics {
+    pub fn new(node: &Node, registry: &Registry) -> RecipeMetrics {
+        RecipeMetrics { view: node.view.clone(), last: None, gauges: Gauges::new(registry) }
     }
 
-    pub fn read(&mut self) {
-        if self.last.is_some_and(|last| last.since.read() < last.took * REST) {
+    pub fn update(&mut self) {
+        if self.last.is_some_and(|last| last.age.elapsed() < last.duration * CACHE_FACTOR) {
             return;
         }
 
         let stopwatch = Stopwatch::start();
-        self.gauges.show(&census(&self.view));
-        self.last = Some(Last { since: stopwatch, took: stopwatch.read() });
+        self.gauges.set(&count_keys(&self.view));
+        self.last = Some(LastCount { age: stopwatch, duration: stopwatch.elapsed() });
     }
 }
 
 /// A key and the position of its record.
-type Found = (Key, Place, Option<Bytes>);
+type KeyRecord = (Key, RecordId, Option<Bytes>);
 
-fn census(view: &View) -> Census {
+fn count_keys(view: &View) -> Census {
     let root = Root::server();
     let (start, end) = root.below(&[]);
     let interval = Interval::new(&start, &end);
@@ -67,9 +67,9 @@ fn census(view: &View) -> Census {
     let mut builder = CensusBuilder::new(root);
     let mut after: Option<Key> = None;
     loop {
-        let (records, last) = step(view, &interval, after.as_ref());
+        let (records, last) = read_batch(view, &interval, after.as_ref());
         for (key, record_id, record) in records {
-            builder.take(&key, || {
+            builder.add_key(&key, || {
                 // A record that has been removed meanwhile counts as empty.
                 let record = record.or_else(|| view.store().record(record_id).ok().flatten())?;
                 Some(KeyValue::decode(record).ok()?.value)
@@ -84,21 +84,21 @@ fn census(view: &View) -> Census {
 }
 
 /// Returns some existing keys, and the key to continue after if there may be more.
-fn step(view: &View, interval: &Interval, after: Option<&Key>) -> (Vec<Found>, Option<Key>) {
+fn read_batch(view: &View, interval: &Interval, after: Option<&Key>) -> (Vec<KeyRecord>, Option<Key>) {
     let machine = view.machine();
     let mut records = Vec::new();
     let mut last = None;
     let mut scanned = 0;
 
-    for (key, history) in machine.index().range_after(interval, after).take(KEYS_AT_ONCE) {
+    for (key, history) in machine.index().range_after(interval, after).take(KEYS_PER_STEP) {
         scanned += 1;
         last = Some(key);
         let Some(record_id) = history.at(machine.revision()) else { continue };
-        let newest = Some(history.newest()).filter(|newest| newest.place() == record_id);
+        let newest = Some(history.newest()).filter(|newest| newest.record_id() == record_id);
         records.push((key.clone(), record_id, newest.and_then(|newest| newest.record.get().cloned())));
     }
 
-    (records, last.filter(|_| scanned == KEYS_AT_ONCE).cloned())
+    (records, last.filter(|_| scanned == KEYS_PER_STEP).cloned())
 }
 
 impl Gauges {
@@ -107,7 +107,7 @@ impl Gauges {
         let state = |state: State| {
             let help = "Registered instances by state: the first that applies of lost, stale, maintenance \
                         and draining, or else the reported health.";
-            registry.gauge(("tenure_registry_instances", help), &[("state", state.word())])
+            registry.gauge(("tenure_registry_instances", help), &[("state", state.as_str())])
         };
 
         Gauges {
@@ -135,7 +135,7 @@ impl Gauges {
         }
     }
 
-    fn show(&self, census: &Census) {
+    fn set(&self, census: &Census) {
         let Census { sessions, locks, elections, registry } = census;
         let locks = [locks.known, locks.holders, locks.waiters, locks.contended, locks.longest_queue];
         let elections = [elections.known, elections.led, elections.candidates];

@@ -17,15 +17,15 @@ use tenure_state::{AuthRefusal, Refusal, Revision};
 use super::Error;
 use crate::config::{Auth, InitialAuth};
 use crate::credentials::Passwords;
-use crate::ids::Dice;
+use crate::ids::Rng;
 use crate::node::{self, Node};
 
 /// Delay before the next attempt while the cluster is not ready for a change.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Auth revision of a new cluster once it has the user `root`, its role, and authentication.
 const REVISION_ENABLED: u64 = 4;
 /// Number of attempts between two log lines.
-const ATTEMPTS_PER_LINE: u32 = 50;
+const ATTEMPTS_PER_WARNING: u32 = 50;
 
 /// Waits until this member can serve, and the cluster has the administrator that the flags ask for.
 pub async fn ready(auth: &Auth, node: &Node, identity: &Identity) -> Result<(), Error> {
@@ -38,9 +38,9 @@ pub async fn ready(auth: &Auth, node: &Node, identity: &Identity) -> Result<(), 
         machine.auth().revision() < REVISION_ENABLED && machine.revision() == Revision(1)
     };
     if auth.initial == Some(InitialAuth::RootCertificate) && identity.origin == Origin::Founded && is_new {
-        let signing_key = Bytes::copy_from_slice(&Dice::from_system().bytes::<32>());
+        let signing_key = Bytes::copy_from_slice(&Rng::from_system().bytes::<32>());
         let root = UserAdd { name: ROOT.to_owned(), no_password: true, ..UserAdd::default() };
-        for change in [Change::UserAdd(root), grant(), Change::Enable(AuthEnable { signing_key })] {
+        for change in [Change::UserAdd(root), grant_root_role(), Change::Enable(AuthEnable { signing_key })] {
             propose(node, change).await?;
         }
         tracing::info!(
@@ -72,13 +72,13 @@ async fn recover(path: &Path, bcrypt_cost: u32, node: &Node) -> Result<(), Error
         return Err(file_error("the file is empty; write the new root password into it".to_owned()));
     }
 
-    let passwords = Passwords::new(bcrypt_cost, &mut Dice::from_system());
+    let passwords = Passwords::new(bcrypt_cost, &mut Rng::from_system());
     let hash = passwords.hash(password).await;
     let password_hash = hash.map_err(|_| file_error("the password is longer than 72 bytes".to_owned()))?;
 
     let root = UserAdd { name: ROOT.to_owned(), no_password: true, ..UserAdd::default() };
     let change = PasswordChange { name: ROOT.to_owned(), password_hash, recovery: true };
-    for change in [Change::UserAdd(root), grant(), Change::PasswordChange(change)] {
+    for change in [Change::UserAdd(root), grant_root_role(), Change::PasswordChange(change)] {
         propose(node, change).await?;
     }
 
@@ -87,7 +87,7 @@ async fn recover(path: &Path, bcrypt_cost: u32, node: &Node) -> Result<(), Error
     Ok(())
 }
 
-fn grant() -> Change {
+fn grant_root_role() -> Change {
     Change::UserGrantRole(AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() })
 }
 
@@ -97,17 +97,17 @@ async fn propose(node: &Node, change: Change) -> Result<(), Error> {
     let command = Command { operation, ..Command::default() };
 
     for attempt in 0_u32.. {
-        match node.writer.write_own(command.clone()).await {
+        match node.writer.write_internal(command.clone()).await {
             Ok(_) | Err(node::Error::Refused(Refusal::Auth(AuthRefusal::UserExists))) => return Ok(()),
-            Err(node::Error::Refused(refusal)) if refusal != Refusal::AuthNotKnownByAll => {
+            Err(node::Error::Refused(refusal)) if refusal != Refusal::AuthUnsupported => {
                 return Err(Error::Recovery(format!("the cluster rejected the change: {refusal:?}")));
             }
-            Err(error) if attempt % ATTEMPTS_PER_LINE == ATTEMPTS_PER_LINE - 1 => {
+            Err(error) if attempt % ATTEMPTS_PER_WARNING == ATTEMPTS_PER_WARNING - 1 => {
                 tracing::warn!(?error, "still waiting to set up the user root before serving clients");
             }
             Err(_) => {}
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     Ok(())
 }

@@ -9,14 +9,14 @@ use super::addresses::socket_addresses;
 use super::listeners::Servers;
 use super::{Error, stopped};
 use crate::config::Config;
-use crate::dns::{Dns, Door};
+use crate::dns::{Dns, DnsListener};
 use crate::metrics::Registry;
 use crate::node::Node;
 
-pub async fn open(addresses: &[SocketAddr]) -> Result<Vec<Door>, Error> {
+pub async fn open(addresses: &[SocketAddr]) -> Result<Vec<DnsListener>, Error> {
     let mut listeners = Vec::new();
     for address in socket_addresses(addresses) {
-        let listener = Door::open(address).await;
+        let listener = DnsListener::bind(address).await;
         listeners.push(listener.map_err(|source| Error::Listen { address, flag: "listen-dns", source })?);
     }
     Ok(listeners)
@@ -28,7 +28,7 @@ pub fn serve(
     config: &Config,
     node: &Node,
     registry: &Registry,
-    listeners: Vec<Door>,
+    listeners: Vec<DnsListener>,
     stopping: &watch::Receiver<bool>,
     servers: &mut Servers,
 ) -> watch::Sender<bool> {

@@ -15,14 +15,14 @@ use crate::api;
 use crate::checks::CheckResults;
 use crate::config::{Config, Listen, ListenAddress, ListenUrl};
 use crate::credentials::{Passwords, Tokens};
-use crate::gateway::{GatewayLayer, Pages, PagesAloneLayer};
-use crate::ids::Dice;
+use crate::gateway::{GatewayLayer, MonitoringLayer, Pages};
+use crate::ids::Rng;
 use crate::metrics::Grpc;
 use crate::node::Node;
 use crate::transport::authority::AuthorityFix;
 use crate::transport::net::listener;
 use crate::transport::tls::{Acceptor, Schemes, TlsSocket};
-use crate::transport::traffic::{Counted, Share, Traffic};
+use crate::transport::traffic::{ConnectionTraffic, Counted, Traffic};
 use crate::transport::{
     self, AcceptFailures, Admission, ClientListener, ClientSocket, ConnectionInfo, DeadlineLayer, HttpLimits,
     ServingThreads,
@@ -39,7 +39,7 @@ type ClientConnection = AuthorityFix<CoalescedWrites<TlsSocket<Counted<ClientSoc
 pub type Servers = tokio::task::JoinSet<()>;
 
 /// State of the layers in front of the services.
-pub struct Front {
+pub struct Frontend {
     pub pages: Arc<Pages>,
     pub grpc: Arc<Grpc>,
     pub clients: Arc<Traffic>,
@@ -53,12 +53,12 @@ pub struct Front {
 pub fn serve_pages(
     config: &Config,
     pages: &Arc<Pages>,
-    listeners: Vec<Door>,
+    listeners: Vec<BoundListener>,
     stopping: &watch::Receiver<bool>,
     servers: &mut Servers,
 ) {
     for bound in listeners {
-        let pages = PagesAloneLayer::new(pages.clone()).layer(());
+        let pages = MonitoringLayer::new(pages.clone()).layer(());
         let connections = incoming(bound, Arc::default());
         let limits = limits(config);
         let stopping = stopped(stopping.clone());
@@ -72,8 +72,8 @@ pub fn serve_clients(
     config: &Config,
     node: &Node,
     identity: &Identity,
-    frontend: Front,
-    listeners: Vec<Door>,
+    frontend: Frontend,
+    listeners: Vec<BoundListener>,
     stopping: &watch::Receiver<bool>,
     servers: &mut Servers,
 ) {
@@ -86,10 +86,10 @@ pub fn serve_clients(
         request_bytes_max: config.limits.request_bytes_max,
         txn_operations_max: config.limits.txn_ops_max,
     };
-    let passwords = Passwords::new(config.auth.bcrypt_cost, &mut Dice::from_system());
+    let passwords = Passwords::new(config.auth.bcrypt_cost, &mut Rng::from_system());
     let credentials = api::Credentials::new(node, passwords, frontend.tokens);
 
-    let identities = api::IdentityLayer::new(node, credentials.clone());
+    let identities = api::AuthenticationLayer::new(node, credentials.clone());
     let Identity { cluster, member, .. } = *identity;
     let services = api::services(node, cluster, member, &api_limits, credentials, frontend.checks, stopping);
 
@@ -109,7 +109,7 @@ pub fn serve_clients(
 }
 
 /// A listener for clients, with TLS if its address has an `https` URL.
-pub struct Door {
+pub struct BoundListener {
     listener: ClientListener,
     acceptor: Option<Arc<Acceptor>>,
     schemes: Schemes,
@@ -120,11 +120,11 @@ pub fn listen(
     urls: &[ListenUrl],
     tls: &Option<Arc<Acceptor>>,
     flag: &'static str,
-) -> Result<Vec<Door>, Error> {
+) -> Result<Vec<BoundListener>, Error> {
     let mut listeners = Vec::new();
     for (address, schemes) in addresses(urls) {
         let listener = match address {
-            ListenAddress::Tcp(address) => listener(*address, config.ports_shared)
+            ListenAddress::Tcp(address) => listener(*address, config.reuse_port)
                 .map(ClientListener::Tcp)
                 .map_err(|source| Error::Listen { address: *address, flag, source }),
             ListenAddress::Unix(path) => ClientListener::unix(path).map_err(|source| Error::ListenUnix {
@@ -135,7 +135,7 @@ pub fn listen(
         };
 
         let acceptor = tls.clone().filter(|_| schemes.tls);
-        listeners.push(Door { listener: listener?, acceptor, schemes });
+        listeners.push(BoundListener { listener: listener?, acceptor, schemes });
     }
     Ok(listeners)
 }
@@ -153,7 +153,7 @@ fn limits(config: &Config) -> HttpLimits {
 }
 
 /// Returns a stream that accepts clients' connections as long as it is polled.
-fn incoming(bound: Door, traffic: Arc<Traffic>) -> impl Stream<Item = impl OpensConnection> + Send {
+fn incoming(bound: BoundListener, traffic: Arc<Traffic>) -> impl Stream<Item = impl OpensConnection> + Send {
     let state = (bound, AcceptFailures::new("a client's"), Admission::new(traffic.clone()));
     futures::stream::unfold(state, move |(bound, mut failures, mut admission)| {
         let traffic = traffic.clone();
@@ -164,18 +164,18 @@ fn incoming(bound: Door, traffic: Arc<Traffic>) -> impl Stream<Item = impl Opens
                         let address = socket.address();
                         match socket.release() {
                             Ok(socket) => break (socket, address),
-                            Err(error) => failures.pause(&error).await,
+                            Err(error) => failures.back_off(&error).await,
                         }
                     }
                     Ok(refused) => drop(refused),
-                    Err(error) => failures.pause(&error).await,
+                    Err(error) => failures.back_off(&error).await,
                 }
             };
 
             let acceptor = bound.acceptor.clone();
             let schemes = bound.schemes;
             let open = move || {
-                let socket = Counted::new(socket.adopt()?, Share::of(traffic));
+                let socket = Counted::new(socket.adopt()?, ConnectionTraffic::for_peer(traffic));
                 let socket = match &acceptor {
                     Some(acceptor) => acceptor.accept(socket, address, schemes),
                     None => TlsSocket::plain(socket, ConnectionInfo::new(address)),

@@ -11,7 +11,7 @@ use crate::metrics::Responses;
 pub fn response_budget(limits: &Limits, meters: Responses) -> Budget {
     let memory = available(|path| std::fs::read_to_string(path).ok()).unwrap_or(u64::MAX);
     let shared = limits.response_budget_bytes.unwrap_or((memory / 8).min(256 << 20));
-    let single = limits.response_bytes_max.unwrap_or((memory / 4).min(Limits::RESPONSE_BYTES_MOST));
+    let single = limits.response_bytes_max.unwrap_or((memory / 4).min(Limits::RESPONSE_BYTES_LIMIT));
 
     let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
     Budget::new(size(shared), size(single), meters)

@@ -39,7 +39,7 @@ pub fn force(
     let has_data = wal.state().last.is_some() || store.applied().is_some();
     data_dir.set(disk, Marker::RaiseAfterForce, has_data)?;
 
-    match stopped::keep_only(identity.member.0, wal, store)? {
+    match stopped::make_sole_member(identity.member.0, wal, store)? {
         None => {
             tracing::warn!("--force-new-cluster found no other member to remove; remove the flag")
         }

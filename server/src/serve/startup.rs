@@ -14,7 +14,7 @@ use super::memory::CacheSizes;
 use super::{Error, administrator, new_cluster};
 use crate::clock::Clock;
 use crate::config::{AutoCompaction, Config};
-use crate::ids::Dice;
+use crate::ids::Rng;
 use crate::joining;
 use crate::metrics::{Disk, Meters};
 use crate::node::{Node, Pace, Retention, Rules, Settings};
@@ -63,7 +63,7 @@ pub async fn start(
     let store = open_store(&data_dir.state_dir(), &wal, store_options)?;
 
     let peers = Peers::new(identity.cluster, identity.member, net, config.raft.election_timeout);
-    let random = Dice::from_system().number();
+    let random = Rng::from_system().next_u64();
     let claimed = data_dir.was_claimed();
     let opened =
         joining::open_incarnations(&peers, Arc::new(Files), &config.data_dir, &wal, &store, claimed, random);
@@ -99,7 +99,7 @@ pub async fn ready(
     identity: &Identity,
     net: &Arc<dyn Net>,
 ) -> Result<(), Error> {
-    node.enter(identity, net, || claim(data_dir, identity)).await?;
+    node.join_cluster(identity, net, || claim(data_dir, identity)).await?;
 
     let recovered = async {
         node.complete_recovery().await;
@@ -150,8 +150,8 @@ fn settings(
             learners_max: config.membership.learners_max,
         },
         sweep: Pace {
-            keys_at_once: config.compaction.batch_limit as usize,
-            rest: config.compaction.sleep_interval,
+            keys_per_step: config.compaction.batch_limit as usize,
+            step_delay: config.compaction.sleep_interval,
         },
         record_bytes_max: caches.values,
         recent_change_bytes_max: caches.changes,
@@ -163,8 +163,8 @@ fn settings(
             AutoCompaction::Revision(kept) => Retention::Revisions(kept),
         },
         watch_progress_interval: config.watch_progress_notify_interval,
-        audit_interval: config.corrupt_check_time,
-        first_ticket: Dice::from_system().number(),
+        corruption_check_interval: config.corrupt_check_time,
+        first_proposal_number: Rng::from_system().next_u64(),
         recovery,
         meters,
     }
@@ -173,14 +173,14 @@ fn settings(
 /// Writes the write-ahead log's events to the server's log and counts them.
 fn report_log_event(event: wal::WalEvent<'_>, meters: &Disk) {
     match event {
-        wal::WalEvent::Trouble(message) => tracing::warn!("write-ahead log warning: {message}"),
+        wal::WalEvent::Warning(message) => tracing::warn!("write-ahead log warning: {message}"),
         wal::WalEvent::Broken(message) => {
             tracing::error!("the write-ahead log failed; stopping this member: {message}")
         }
         wal::WalEvent::Synced { entries, bytes, write, sync } => {
             meters.log_synced(entries, bytes, write, sync)
         }
-        wal::WalEvent::SegmentBegun { .. } | wal::WalEvent::SegmentRemoved { .. } => {}
+        wal::WalEvent::SegmentStarted { .. } | wal::WalEvent::SegmentRemoved { .. } => {}
     }
 }
 

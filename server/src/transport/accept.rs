@@ -4,26 +4,26 @@ use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 /// Delay before the next attempt.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of failures for each warning: those of one minute.
 const FAILURES_PER_WARNING: u32 = 600;
 
 /// Failures of one listener.
 #[derive(Debug)]
 pub struct AcceptFailures {
-    whose: &'static str,
+    peer_kind: &'static str,
     count: u32,
 }
 
 impl AcceptFailures {
     /// `peer_kind` names the kind of connection in warnings: "a client's".
     pub fn new(peer_kind: &'static str) -> AcceptFailures {
-        AcceptFailures { whose: peer_kind, count: 0 }
+        AcceptFailures { peer_kind, count: 0 }
     }
 
     /// Waits until another attempt makes sense. New connections stay in the kernel's queue
     /// meanwhile.
-    pub async fn pause(&mut self, error: &io::Error) {
+    pub async fn back_off(&mut self, error: &io::Error) {
         // The client disconnected before it was accepted. The next connection may be there already.
         if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset) {
             return;
@@ -32,11 +32,11 @@ impl AcceptFailures {
         if self.count.is_multiple_of(FAILURES_PER_WARNING) {
             tracing::warn!(
                 "cannot accept {} connection: {error}; raise the limit of open files (ulimit -n)",
-                self.whose
+                self.peer_kind
             );
         }
 
         self.count = self.count.wrapping_add(1);
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

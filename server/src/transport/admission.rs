@@ -14,13 +14,13 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Decides which connections a listener keeps.
 pub struct Admission {
     traffic: Arc<Traffic>,
-    warned: Option<Stopwatch>,
+    last_warning: Option<Stopwatch>,
 }
 
 impl Admission {
     /// Creates the check for one listener. `traffic` counts the refused connections.
     pub fn new(traffic: Arc<Traffic>) -> Admission {
-        Admission { traffic, warned: None }
+        Admission { traffic, last_warning: None }
     }
 
     /// Returns whether the connection may stay. The caller must close a refused one at once. Its
@@ -36,8 +36,8 @@ impl Admission {
         }
 
         self.traffic.count_refused();
-        if self.warned.is_none_or(|last_warning| last_warning.read() >= WARNING_INTERVAL) {
-            self.warned = Some(Stopwatch::start());
+        if self.last_warning.is_none_or(|last_warning| last_warning.elapsed() >= WARNING_INTERVAL) {
+            self.last_warning = Some(Stopwatch::start());
             tracing::warn!(
                 open = first_reserved,
                 limit,

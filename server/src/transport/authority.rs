@@ -23,27 +23,27 @@ use tonic::transport::server::Connected;
 pub struct AuthorityFix<S> {
     connection: S,
     /// `None` after the filter has switched itself off.
-    mender: Option<Box<HeaderRewriter>>,
-    /// Repaired bytes that the reader had no room for, starting at `taken`.
-    ready: Vec<u8>,
-    taken: usize,
+    rewriter: Option<Box<HeaderRewriter>>,
+    /// Repaired bytes that the reader had no room for, starting at `output_offset`.
+    output: Vec<u8>,
+    output_offset: usize,
 }
 
 impl<S> AuthorityFix<S> {
     pub fn new(connection: S) -> AuthorityFix<S> {
-        AuthorityFix { connection, mender: Some(Box::default()), ready: Vec::new(), taken: 0 }
+        AuthorityFix { connection, rewriter: Some(Box::default()), output: Vec::new(), output_offset: 0 }
     }
 
-    fn hand_out(&mut self, buffer: &mut ReadBuf<'_>) {
-        let count = buffer.remaining().min(self.ready.len() - self.taken);
-        buffer.put_slice(&self.ready[self.taken..self.taken + count]);
-        self.taken += count;
+    fn copy_output(&mut self, buffer: &mut ReadBuf<'_>) {
+        let count = buffer.remaining().min(self.output.len() - self.output_offset);
+        buffer.put_slice(&self.output[self.output_offset..self.output_offset + count]);
+        self.output_offset += count;
 
-        if self.taken == self.ready.len() {
-            self.taken = 0;
-            match self.mender {
-                Some(_) => self.ready.clear(),
-                None => self.ready = Vec::new(),
+        if self.output_offset == self.output.len() {
+            self.output_offset = 0;
+            match self.rewriter {
+                Some(_) => self.output.clear(),
+                None => self.output = Vec::new(),
             }
         }
     }
@@ -57,11 +57,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFix<S> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         loop {
-            if !this.ready.is_empty() {
-                this.hand_out(buffer);
+            if !this.output.is_empty() {
+                this.copy_output(buffer);
                 return Poll::Ready(Ok(()));
             }
-            let Some(rewriter) = &mut this.mender else {
+            let Some(rewriter) = &mut this.rewriter else {
                 return Pin::new(&mut this.connection).poll_read(context, buffer);
             };
 
@@ -70,13 +70,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFix<S> {
             std::task::ready!(Pin::new(&mut this.connection).poll_read(context, &mut read))?;
 
             let done = if read.filled().is_empty() {
-                rewriter.give_up(&mut this.ready);
+                rewriter.flush(&mut this.output);
                 true
             } else {
-                rewriter.pass(read.filled(), &mut this.ready)
+                rewriter.process(read.filled(), &mut this.output)
             };
             if done {
-                this.mender = None;
+                this.rewriter = None;
             }
         }
     }
@@ -122,7 +122,7 @@ const BLOCK_BYTES_MAX: usize = 64 << 10;
 /// Maximum frame payload that every peer must accept (RFC 9113, section 4.2).
 const FRAME_BYTES_MAX: usize = 16 << 10;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const FRAME_HEAD: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const END_STREAM: u8 = 0x1;
@@ -133,34 +133,34 @@ const PRIORITY: u8 = 0x20;
 /// Processes the client's side of a connection frame by frame.
 #[derive(Default)]
 struct HeaderRewriter {
-    place: Place,
+    state: ParserState,
     /// Number of bytes of the preface seen so far.
-    preface: usize,
+    preface_offset: usize,
     /// Original frames of a header block, or the start of any frame, until it is decided how to
     /// handle them.
-    held: Vec<u8>,
-    /// Start of the current frame in `held`.
-    frame: usize,
-    /// Header block fragments contained in `held`.
+    buffered: Vec<u8>,
+    /// Start of the current frame in `buffered`.
+    frame_start: usize,
+    /// Header block fragments contained in `buffered`.
     block: Vec<u8>,
     /// This connection has sent an invalid authority.
-    needed: bool,
+    saw_invalid_authority: bool,
 }
 
 #[derive(Default)]
-enum Place {
+enum ParserState {
     #[default]
     Preface,
-    Head,
+    FrameHeader,
     /// In an irrelevant frame with this many bytes left.
-    Passing(usize),
+    OtherPayload(usize),
     /// In a frame of a header block with a payload of this length.
-    Block(usize),
+    HeaderPayload(usize),
 }
 
 /// Number of input bytes processed, and what follows.
 enum Step {
-    Took(usize),
+    Consumed(usize),
     /// The rest of the connection needs no processing.
     Done(usize),
 }
@@ -168,19 +168,19 @@ enum Step {
 impl HeaderRewriter {
     /// Processes input and appends what the library should read. Returns true if later input can
     /// bypass the filter.
-    fn pass(&mut self, mut input: &[u8], out: &mut Vec<u8>) -> bool {
+    fn process(&mut self, mut input: &[u8], out: &mut Vec<u8>) -> bool {
         while !input.is_empty() {
-            let step = match self.place {
-                Place::Preface => self.read_preface(input, out),
-                Place::Head => self.head(input, out),
-                Place::Passing(remaining) => self.passing(remaining, input, out),
-                Place::Block(length) => self.read_header_payload(length, input, out),
+            let step = match self.state {
+                ParserState::Preface => self.read_preface(input, out),
+                ParserState::FrameHeader => self.read_frame_header(input, out),
+                ParserState::OtherPayload(remaining) => self.copy_payload(remaining, input, out),
+                ParserState::HeaderPayload(length) => self.read_header_payload(length, input, out),
             };
 
             match step {
-                Step::Took(consumed) => input = &input[consumed..],
+                Step::Consumed(consumed) => input = &input[consumed..],
                 Step::Done(consumed) => {
-                    self.give_up(out);
+                    self.flush(out);
                     out.extend_from_slice(&input[consumed..]);
                     return true;
                 }
@@ -190,12 +190,12 @@ impl HeaderRewriter {
     }
 
     /// Passes on everything still held, unchanged.
-    fn give_up(&mut self, out: &mut Vec<u8>) {
-        out.append(&mut self.held);
+    fn flush(&mut self, out: &mut Vec<u8>) {
+        out.append(&mut self.buffered);
     }
 
     fn read_preface(&mut self, input: &[u8], out: &mut Vec<u8>) -> Step {
-        let rest = &PREFACE[self.preface..];
+        let rest = &PREFACE[self.preface_offset..];
         let consumed = rest.len().min(input.len());
         if input[..consumed] != rest[..consumed] {
             // The client does not speak HTTP/2.
@@ -203,41 +203,46 @@ impl HeaderRewriter {
         }
 
         out.extend_from_slice(&input[..consumed]);
-        self.preface += consumed;
-        if self.preface == PREFACE.len() {
-            self.place = Place::Head;
+        self.preface_offset += consumed;
+        if self.preface_offset == PREFACE.len() {
+            self.state = ParserState::FrameHeader;
         }
-        Step::Took(consumed)
+        Step::Consumed(consumed)
     }
 
-    fn passing(&mut self, remaining: usize, input: &[u8], out: &mut Vec<u8>) -> Step {
+    fn copy_payload(&mut self, remaining: usize, input: &[u8], out: &mut Vec<u8>) -> Step {
         let consumed = remaining.min(input.len());
         out.extend_from_slice(&input[..consumed]);
-        self.place = if consumed == remaining { Place::Head } else { Place::Passing(remaining - consumed) };
-        Step::Took(consumed)
+        self.state = if consumed == remaining {
+            ParserState::FrameHeader
+        } else {
+            ParserState::OtherPayload(remaining - consumed)
+        };
+        Step::Consumed(consumed)
     }
 
     /// Reads a frame's header.
-    fn head(&mut self, input: &[u8], out: &mut Vec<u8>) -> Step {
-        let consumed = (self.frame + FRAME_HEAD - self.held.len()).min(input.len());
-        self.held.extend_from_slice(&input[..consumed]);
-        let &[high, middle, low, kind, _, _, _, _, _] = &self.held[self.frame..] else {
-            return Step::Took(consumed);
+    fn read_frame_header(&mut self, input: &[u8], out: &mut Vec<u8>) -> Step {
+        let consumed = (self.frame_start + FRAME_HEADER_BYTES - self.buffered.len()).min(input.len());
+        self.buffered.extend_from_slice(&input[..consumed]);
+        let &[high, middle, low, kind, _, _, _, _, _] = &self.buffered[self.frame_start..] else {
+            return Step::Consumed(consumed);
         };
 
         let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
-        let expected = if self.frame == 0 { HEADERS } else { CONTINUATION };
+        let expected = if self.frame_start == 0 { HEADERS } else { CONTINUATION };
         if kind == expected {
-            if self.held.len() + length > BLOCK_BYTES_MAX {
+            if self.buffered.len() + length > BLOCK_BYTES_MAX {
                 return Step::Done(consumed);
             }
-            self.place = Place::Block(length);
+            self.state = ParserState::HeaderPayload(length);
             // An empty frame has no more input to wait for.
-            if length == 0 { self.block_frame(consumed, out) } else { Step::Took(consumed) }
-        } else if self.frame == 0 {
-            out.append(&mut self.held);
-            self.place = if length == 0 { Place::Head } else { Place::Passing(length) };
-            Step::Took(consumed)
+            if length == 0 { self.finish_frame(consumed, out) } else { Step::Consumed(consumed) }
+        } else if self.frame_start == 0 {
+            out.append(&mut self.buffered);
+            self.state =
+                if length == 0 { ParserState::FrameHeader } else { ParserState::OtherPayload(length) };
+            Step::Consumed(consumed)
         } else {
             // No other frame may occur between the frames of a block.
             Step::Done(consumed)
@@ -245,39 +250,43 @@ impl HeaderRewriter {
     }
 
     fn read_header_payload(&mut self, length: usize, input: &[u8], out: &mut Vec<u8>) -> Step {
-        let frame_end = self.frame + FRAME_HEAD + length;
-        let consumed = (frame_end - self.held.len()).min(input.len());
-        self.held.extend_from_slice(&input[..consumed]);
-        if self.held.len() == frame_end { self.block_frame(consumed, out) } else { Step::Took(consumed) }
+        let frame_end = self.frame_start + FRAME_HEADER_BYTES + length;
+        let consumed = (frame_end - self.buffered.len()).min(input.len());
+        self.buffered.extend_from_slice(&input[..consumed]);
+        if self.buffered.len() == frame_end {
+            self.finish_frame(consumed, out)
+        } else {
+            Step::Consumed(consumed)
+        }
     }
 
     /// Handles a complete frame of a header block, of which `consumed` bytes are from this input.
-    fn block_frame(&mut self, consumed: usize, out: &mut Vec<u8>) -> Step {
-        let frame = &self.held[self.frame..];
+    fn finish_frame(&mut self, consumed: usize, out: &mut Vec<u8>) -> Step {
+        let frame = &self.buffered[self.frame_start..];
         let Some(fragment) = fragment(frame) else { return Step::Done(consumed) };
         self.block.extend_from_slice(fragment);
 
         let is_last = frame[4] & END_HEADERS != 0;
-        self.place = Place::Head;
+        self.state = ParserState::FrameHeader;
         if !is_last {
-            self.frame = self.held.len();
-            return Step::Took(consumed);
+            self.frame_start = self.buffered.len();
+            return Step::Consumed(consumed);
         }
 
-        self.frame = 0;
+        self.frame_start = 0;
         let block = std::mem::take(&mut self.block);
         match hpack::fix_authority(&block) {
-            hpack::Verdict::Bad(rewritten) => {
-                self.needed = true;
-                put_block(&self.held, &rewritten, out);
-                self.held.clear();
-                Step::Took(consumed)
+            hpack::AuthorityCheck::Rewritten(rewritten) => {
+                self.saw_invalid_authority = true;
+                write_block(&self.buffered, &rewritten, out);
+                self.buffered.clear();
+                Step::Consumed(consumed)
             }
-            hpack::Verdict::Sound if self.needed => {
-                out.append(&mut self.held);
-                Step::Took(consumed)
+            hpack::AuthorityCheck::Valid if self.saw_invalid_authority => {
+                out.append(&mut self.buffered);
+                Step::Consumed(consumed)
             }
-            hpack::Verdict::Sound | hpack::Verdict::Unclear => Step::Done(consumed),
+            hpack::AuthorityCheck::Valid | hpack::AuthorityCheck::Undecodable => Step::Done(consumed),
         }
     }
 }
@@ -286,7 +295,7 @@ impl HeaderRewriter {
 fn fragment(frame: &[u8]) -> Option<&[u8]> {
     let kind = frame[3];
     let flags = frame[4];
-    let mut payload = &frame[FRAME_HEAD..];
+    let mut payload = &frame[FRAME_HEADER_BYTES..];
     if kind != HEADERS {
         return Some(payload);
     }
@@ -306,8 +315,8 @@ fn fragment(frame: &[u8]) -> Option<&[u8]> {
 
 /// Writes a block in new frames with the original stream id and end flag, taken from `original`.
 /// Padding and priority are dropped.
-fn put_block(original: &[u8], block: &[u8], out: &mut Vec<u8>) {
-    let stream = &original[5..FRAME_HEAD];
+fn write_block(original: &[u8], block: &[u8], out: &mut Vec<u8>) {
+    let stream = &original[5..FRAME_HEADER_BYTES];
     let mut kind = HEADERS;
     let mut flags = original[4] & END_STREAM;
 

@@ -40,37 +40,37 @@ where
 {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answer<S::Future>;
+    type Future = ResponseFuture<S::Future>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.service.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Answer<S::Future> {
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture<S::Future> {
         let deadline = timeout(request.headers()).map(|duration| Box::pin(tokio::time::sleep(duration)));
-        Answer { answer: self.service.call(request), end: deadline }
+        ResponseFuture { response: self.service.call(request), deadline }
     }
 }
 
 /// A response that is awaited until the deadline.
-pub struct Answer<F> {
-    answer: F,
+pub struct ResponseFuture<F> {
+    response: F,
     /// `None` if the client set no deadline.
-    end: Option<Pin<Box<Sleep>>>,
+    deadline: Option<Pin<Box<Sleep>>>,
 }
 
-impl<F> Future for Answer<F>
+impl<F> Future for ResponseFuture<F>
 where
     F: Future<Output = Result<Response<Body>, Infallible>> + Unpin,
 {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        if let ready @ Poll::Ready(_) = Pin::new(&mut self.answer).poll(context) {
+        if let ready @ Poll::Ready(_) = Pin::new(&mut self.response).poll(context) {
             return ready;
         }
 
-        let Some(deadline) = &mut self.end else { return Poll::Pending };
+        let Some(deadline) = &mut self.deadline else { return Poll::Pending };
         ready!(deadline.as_mut().poll(context));
         Poll::Ready(Ok(Status::deadline_exceeded("context deadline exceeded").into_http()))
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioTimer;
 use hyper_util::server::conn::auto::Builder;
 
-use super::requests::Requests;
+use super::requests::RequestExecutor;
 
 /// Maximum number of requests that were cancelled before the server had read them. Everything that
 /// arrives during a pause of this process is read at once afterwards. A full socket buffer (6 MiB)
@@ -53,7 +53,7 @@ impl HttpLimits {
     /// The smallest frame size that HTTP/2 allows, and the one that clients expect.
     pub const FRAME_BYTES_DEFAULT: u32 = 16 << 10;
 
-    pub(super) fn builder(&self, requests: Requests) -> Builder<Requests> {
+    pub(super) fn builder(&self, requests: RequestExecutor) -> Builder<RequestExecutor> {
         let mut builder = Builder::new(requests);
         builder
             .http2()

@@ -21,7 +21,7 @@ use super::tls::{Acceptor, Connector, Schemes};
 /// Maximum number of connections that wait to be accepted. The kernel has a limit of its own.
 const BACKLOG: u32 = 1024;
 /// Time after which the next address is tried in parallel.
-const NEXT_ADDRESS: Duration = Duration::from_millis(300);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(300);
 
 /// A connection, made by either side.
 pub trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -96,13 +96,13 @@ impl Net for Tcp {
         Box::pin(async move {
             let listener = listener(address, ports_shared)?;
             let acceptor = tls.filter(|_| schemes.tls).map(|tls| tls.acceptor);
-            Ok(Box::new(TcpDoor { listener, acceptor, schemes }) as Box<dyn PeerListener>)
+            Ok(Box::new(TcpPeerListener { listener, acceptor, schemes }) as Box<dyn PeerListener>)
         })
     }
 }
 
 /// Returns the first connection that any of the attempts makes, and drops the others. An attempt
-/// begins when the one before it has failed or has taken [`NEXT_ADDRESS`], so an address that does
+/// begins when the one before it has failed or has taken [`ATTEMPT_DELAY`], so an address that does
 /// not answer causes no longer delay.
 ///
 /// # Errors
@@ -122,7 +122,7 @@ pub async fn first_connected<T>(
         let outcome = if is_last {
             in_flight.next().await
         } else {
-            match tokio::time::timeout(NEXT_ADDRESS, in_flight.next()).await {
+            match tokio::time::timeout(ATTEMPT_DELAY, in_flight.next()).await {
                 Ok(outcome) => outcome,
                 Err(_) => continue,
             }
@@ -189,7 +189,7 @@ fn bind_tcp(address: SocketAddr, ports_shared: bool) -> io::Result<TcpListener> 
     socket.set_reuseaddr(true)?;
     socket.set_reuseport(ports_shared)?;
     // Accepted connections inherit this.
-    SockRef::from(&socket).set_tcp_keepalive(&probes())?;
+    SockRef::from(&socket).set_tcp_keepalive(&keepalive_settings())?;
 
     socket.bind(address)?;
     socket.listen(BACKLOG)
@@ -199,20 +199,20 @@ fn bind_tcp(address: SocketAddr, ports_shared: bool) -> io::Result<TcpListener> 
 /// idle connection has vanished. They are Go's defaults, which etcd uses. While data is in flight,
 /// the kernel's retransmissions detect it in about 15 minutes. (A shorter limit for those,
 /// `TCP_USER_TIMEOUT`, would also disconnect clients that only read slowly.)
-fn probes() -> TcpKeepalive {
-    const SILENCE: Duration = Duration::from_secs(15);
-    TcpKeepalive::new().with_time(SILENCE).with_interval(SILENCE).with_retries(9)
+fn keepalive_settings() -> TcpKeepalive {
+    const IDLE_TIME: Duration = Duration::from_secs(15);
+    TcpKeepalive::new().with_time(IDLE_TIME).with_interval(IDLE_TIME).with_retries(9)
 }
 
 /// A listener for peers on TCP.
-struct TcpDoor {
+struct TcpPeerListener {
     listener: TcpListener,
     /// `None` if only plain connections are served here.
     acceptor: Option<Arc<Acceptor>>,
     schemes: Schemes,
 }
 
-impl PeerListener for TcpDoor {
+impl PeerListener for TcpPeerListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn PeerStream>>> {
         Box::pin(async move {
             let (connection, address) = self.listener.accept().await?;
@@ -259,7 +259,7 @@ mod tests {
         let started = Instant::now();
         let attempts = [Either::Left(pending()), Either::Left(pending()), Either::Right(ready(Ok(3)))];
         assert_eq!(first_connected(attempts).await.ok(), Some(3));
-        assert_eq!(started.elapsed(), 2 * NEXT_ADDRESS);
+        assert_eq!(started.elapsed(), 2 * ATTEMPT_DELAY);
     }
 
     #[tokio::test(start_paused = true)]
@@ -279,7 +279,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_attempt_succeeds_after_later_ones_fail() {
         let slow = async {
-            tokio::time::sleep(3 * NEXT_ADDRESS).await;
+            tokio::time::sleep(3 * ATTEMPT_DELAY).await;
             Ok(1)
         };
         let attempts = [Either::Left(slow), Either::Right(ready(Err(refused())))];

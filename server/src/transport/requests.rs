@@ -2,7 +2,7 @@
 //! each request would cost as much as reading and answering a small one.
 //!
 //! The requests run without tokio's cooperative budget. Time bounds a connection's turn instead:
-//! once [`turns::is_over`] (after a millisecond), the loop in [`Requests::drive`] stops at the next
+//! once [`turns::is_over`] (after a millisecond), the loop in [`RequestExecutor::drive`] stops at the next
 //! request that completes, and pending requests wake themselves, which makes `FuturesUnordered`
 //! yield. Sockets and bodies pause too ([`turns::Paced`]). A turn therefore lasts a millisecond plus
 //! a few polls of requests. Nothing interrupts a single poll, so a handler must split long work into
@@ -38,17 +38,17 @@ impl Future for Request {
 
 /// Takes the requests of one connection from the HTTP/2 library.
 #[derive(Clone, Default)]
-pub struct Requests {
-    arrived: Arc<Mutex<Vec<Request>>>,
+pub struct RequestExecutor {
+    incoming: Arc<Mutex<Vec<Request>>>,
 }
 
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Requests {
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for RequestExecutor {
     fn execute(&self, request: F) {
-        self.arrived.lock().push(Request(Box::pin(request)));
+        self.incoming.lock().push(Request(Box::pin(request)));
     }
 }
 
-impl Requests {
+impl RequestExecutor {
     /// Drives a connection that gives its requests to this executor, until it has closed and all
     /// requests have ended.
     pub async fn drive(self, connection: impl Future) {
@@ -58,7 +58,7 @@ impl Requests {
         // Tokio's budget counts all requests of the task together, and would suspend each of them once
         // it is used up.
         let mut requests = pin!(unconstrained(poll_fn(|context| {
-            running.extend(std::mem::take(&mut *self.arrived.lock()));
+            running.extend(std::mem::take(&mut *self.incoming.lock()));
             while let Poll::Ready(Some(())) = running.poll_next_unpin(context) {
                 if turns::is_over() {
                     context.waker().wake_by_ref();
@@ -74,7 +74,7 @@ impl Requests {
             let mut requests_done = requests.as_mut().poll(context);
             if is_open {
                 is_open = connection.as_mut().poll(context).is_pending();
-                if !self.arrived.lock().is_empty() {
+                if !self.incoming.lock().is_empty() {
                     requests_done = requests.as_mut().poll(context);
                 }
             }

@@ -13,16 +13,16 @@ use tonic::server::NamedService;
 use crate::on_demand::OnDemand;
 
 /// A gRPC service under its name.
-pub struct Named {
+pub struct ServiceEntry {
     name: &'static str,
-    call: Box<Call>,
+    call: Box<Handler>,
 }
 
-type Call = dyn Fn(Request<Body>) -> BoxFuture<Response<Body>, Infallible> + Send + Sync;
+type Handler = dyn Fn(Request<Body>) -> BoxFuture<Response<Body>, Infallible> + Send + Sync;
 
-impl Named {
+impl ServiceEntry {
     /// `service` is one that tonic generated, which is always ready.
-    pub fn new<S>(service: S) -> Named
+    pub fn new<S>(service: S) -> ServiceEntry
     where
         S: Service<
                 Request<Body>,
@@ -35,26 +35,26 @@ impl Named {
             + Sync
             + 'static,
     {
-        Named { name: S::NAME, call: Box::new(move |request| service.clone().call(request)) }
+        ServiceEntry { name: S::NAME, call: Box::new(move |request| service.clone().call(request)) }
     }
 
     /// Wraps a service that few clients call. It is created at the first call.
-    pub fn rare(name: &'static str, create: fn() -> Named) -> Named {
+    pub fn lazy(name: &'static str, create: fn() -> ServiceEntry) -> ServiceEntry {
         let service = Arc::new(OnDemand::new(create));
         let call = move |request| -> BoxFuture<Response<Body>, Infallible> {
             let service = service.clone();
             Box::pin(async move { (service.get().await.call)(request).await })
         };
-        Named { name, call: Box::new(call) }
+        ServiceEntry { name, call: Box::new(call) }
     }
 }
 
 /// All services of a port. A plain list, since a port has few; the busiest should be first.
 #[derive(Clone)]
-pub struct Services(Arc<[Named]>);
+pub struct Services(Arc<[ServiceEntry]>);
 
 impl Services {
-    pub fn new(services: impl IntoIterator<Item = Named>) -> Services {
+    pub fn new(services: impl IntoIterator<Item = ServiceEntry>) -> Services {
         Services(services.into_iter().collect())
     }
 }

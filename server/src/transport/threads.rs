@@ -45,7 +45,7 @@ impl ServingThreads {
 
         let count_guard = thread.connections.clone();
         thread.runtime.spawn(async move {
-            CollectedWakeUps::of(connection).await;
+            CollectedWakeUps::new(connection).await;
             drop(count_guard);
         });
     }
@@ -60,8 +60,8 @@ impl ServingThread {
         let thread = std::thread::Builder::new().name("serving".to_owned()).spawn(move || {
             let wake_ups = Arc::new(WakeUps::default());
             HERE.set(Some(wake_ups.clone()));
-            runtime.spawn(poll_fn(move |context| wake_ups.poll_pass_on(context)));
-            runtime.spawn(keep_a_timer());
+            runtime.spawn(poll_fn(move |context| wake_ups.poll_forward(context)));
+            runtime.spawn(keep_timer_running());
             // An error means that the owner is gone, which is also a reason to stop.
             let _ = runtime.block_on(stopped);
         })?;
@@ -72,7 +72,7 @@ impl ServingThread {
 
 /// Keeps a timer running that ends before those of requests. If a runtime sleeps without any timer,
 /// the first ones after that each cost a system call and wake it once more.
-async fn keep_a_timer() {
+async fn keep_timer_running() {
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
@@ -98,7 +98,7 @@ thread_local! {
 struct WakeUps {
     tasks: Mutex<Vec<Waker>>,
     /// The task that passes them on.
-    reader: AtomicWaker,
+    forwarder: AtomicWaker,
 }
 
 impl WakeUps {
@@ -110,13 +110,13 @@ impl WakeUps {
         };
 
         if is_first {
-            self.reader.wake();
+            self.forwarder.wake();
         }
     }
 
     /// Wakes the tasks, on their own thread. Never ends.
-    fn poll_pass_on(&self, context: &mut Context<'_>) -> Poll<()> {
-        self.reader.register(context.waker());
+    fn poll_forward(&self, context: &mut Context<'_>) -> Poll<()> {
+        self.forwarder.register(context.waker());
         let tasks = std::mem::take(&mut *self.tasks.lock());
         for task in tasks {
             task.wake();
@@ -133,7 +133,7 @@ struct CollectedWakeUps<F> {
 }
 
 impl<F: Future> CollectedWakeUps<F> {
-    fn of(future: F) -> CollectedWakeUps<F> {
+    fn new(future: F) -> CollectedWakeUps<F> {
         CollectedWakeUps { future: Box::pin(future), waker: None }
     }
 }

@@ -43,12 +43,12 @@ impl Error {
 
 /// Returns the pair of files for this port. Creates a self-signed one below `data_dir` if the
 /// settings ask for it.
-fn pair(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<KeyPair, Error> {
+fn key_pair(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<KeyPair, Error> {
     match &tls.identity {
         Identity::Files(pair) => Ok(pair.clone()),
         Identity::SelfSigned { years } => {
             let port = if tls.prefix.is_empty() { "client" } else { "peer" };
-            self_signed::pair(&data_dir.join("fixtures").join(port), hosts, *years)
+            self_signed::load_or_create(&data_dir.join("fixtures").join(port), hosts, *years)
         }
     }
 }

@@ -47,37 +47,37 @@ impl Traffic {
 
 /// One connection's share of a peer's traffic.
 #[derive(Debug, Default)]
-pub struct Share {
+pub struct ConnectionTraffic {
     /// Traffic before the peer was known.
-    early: Traffic,
-    whose: OnceLock<Arc<Traffic>>,
+    unassigned: Traffic,
+    peer: OnceLock<Arc<Traffic>>,
 }
 
-impl Share {
+impl ConnectionTraffic {
     /// Creates a share for a known peer.
-    pub fn of(peer: Arc<Traffic>) -> Share {
-        let counters = Share::default();
-        counters.belongs_to(&peer);
+    pub fn for_peer(peer: Arc<Traffic>) -> ConnectionTraffic {
+        let counters = ConnectionTraffic::default();
+        counters.assign_to(&peer);
         counters
     }
 
     /// Assigns the connection to a peer; only the first call has an effect.
-    pub fn belongs_to(&self, peer: &Arc<Traffic>) {
-        if self.whose.set(peer.clone()).is_ok() {
+    pub fn assign_to(&self, peer: &Arc<Traffic>) {
+        if self.peer.set(peer.clone()).is_ok() {
             peer.open.fetch_add(1, Ordering::Relaxed);
-            peer.sent.fetch_add(self.early.sent(), Ordering::Relaxed);
-            peer.received.fetch_add(self.early.received(), Ordering::Relaxed);
+            peer.sent.fetch_add(self.unassigned.sent(), Ordering::Relaxed);
+            peer.received.fetch_add(self.unassigned.received(), Ordering::Relaxed);
         }
     }
 
     fn traffic(&self) -> &Traffic {
-        self.whose.get().map_or(&self.early, |peer| peer)
+        self.peer.get().map_or(&self.unassigned, |peer| peer)
     }
 }
 
-impl Drop for Share {
+impl Drop for ConnectionTraffic {
     fn drop(&mut self) {
-        if let Some(peer) = self.whose.get() {
+        if let Some(peer) = self.peer.get() {
             peer.open.fetch_sub(1, Ordering::Relaxed);
         }
     }
@@ -86,17 +86,17 @@ impl Drop for Share {
 /// A connection whose bytes are counted.
 pub struct Counted<S> {
     connection: S,
-    share: Arc<Share>,
+    counters: Arc<ConnectionTraffic>,
 }
 
 impl<S> Counted<S> {
-    pub fn new(connection: S, counters: Share) -> Counted<S> {
-        Counted { connection, share: Arc::new(counters) }
+    pub fn new(connection: S, counters: ConnectionTraffic) -> Counted<S> {
+        Counted { connection, counters: Arc::new(counters) }
     }
 
-    fn written(&self, outcome: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn count_written(&self, outcome: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if let Poll::Ready(Ok(bytes)) = outcome {
-            self.share.traffic().sent.fetch_add(bytes as u64, Ordering::Relaxed);
+            self.counters.traffic().sent.fetch_add(bytes as u64, Ordering::Relaxed);
         }
         outcome
     }
@@ -111,7 +111,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Counted<S> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.connection).poll_read(context, buffer))?;
         let bytes = (buffer.filled().len() - before) as u64;
-        self.share.traffic().received.fetch_add(bytes, Ordering::Relaxed);
+        self.counters.traffic().received.fetch_add(bytes, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 }
@@ -123,7 +123,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Counted<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let outcome = Pin::new(&mut self.connection).poll_write(context, bytes);
-        self.written(outcome)
+        self.count_written(outcome)
     }
 
     fn poll_write_vectored(
@@ -132,7 +132,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Counted<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let outcome = Pin::new(&mut self.connection).poll_write_vectored(context, slices);
-        self.written(outcome)
+        self.count_written(outcome)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -150,10 +150,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Counted<S> {
 
 /// Lets a request identify the peer of its connection.
 impl<S> Connected for Counted<S> {
-    type ConnectInfo = Arc<Share>;
+    type ConnectInfo = Arc<ConnectionTraffic>;
 
-    fn connect_info(&self) -> Arc<Share> {
-        self.share.clone()
+    fn connect_info(&self) -> Arc<ConnectionTraffic> {
+        self.counters.clone()
     }
 }
 
@@ -166,14 +166,14 @@ mod tests {
     #[tokio::test]
     async fn early_traffic_counts_toward_the_first_assigned_peer() -> io::Result<()> {
         let (local, mut remote) = tokio::io::duplex(100);
-        let mut counted = Counted::new(local, Share::default());
+        let mut counted = Counted::new(local, ConnectionTraffic::default());
         counted.write_all(b"hello").await?;
         remote.write_all(b"hi").await?;
         counted.read_exact(&mut [0; 2]).await?;
 
         let traffic = Arc::new(Traffic::default());
-        counted.connect_info().belongs_to(&traffic);
-        counted.connect_info().belongs_to(&Arc::default());
+        counted.connect_info().assign_to(&traffic);
+        counted.connect_info().assign_to(&Arc::default());
         counted.write_all(b"!").await?;
         assert_eq!((traffic.sent(), traffic.received(), traffic.open()), (6, 2, 1));
 

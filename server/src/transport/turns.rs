@@ -44,7 +44,7 @@ pub enum Remote {
 
 /// Returns whether the current connection has used up its turn.
 pub fn is_over() -> bool {
-    START.get().is_some_and(|start| start.read() >= TURN)
+    START.get().is_some_and(|start| start.elapsed() >= TURN)
 }
 
 /// Runs a connection in turns.
@@ -53,7 +53,7 @@ pub async fn in_turns(remote: Remote, mut connection: Pin<&mut impl Future>) {
     loop {
         let has_ended = poll_fn(|context| {
             // A simulation must not depend on the machine's speed.
-            START.set((!simulation::here()).then(Stopwatch::start));
+            START.set((!simulation::is_active()).then(Stopwatch::start));
             NUMBER.set(NUMBER.get() + 1);
             let has_ended = connection.as_mut().poll(context).is_ready();
             full_turns = if is_over() { full_turns + 1 } else { 0 };
@@ -179,7 +179,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::transport::requests::Requests;
+    use crate::transport::requests::RequestExecutor;
 
     thread_local! {
         static STEPS: Cell<usize> = const { Cell::new(0) };
@@ -205,7 +205,7 @@ mod tests {
     #[tokio::test]
     async fn connection_with_many_requests_yields() {
         for (remote, requests_end) in [(Remote::Client, true), (Remote::Member, false)] {
-            let requests = Requests::default();
+            let requests = RequestExecutor::default();
             for _ in 0..50 {
                 requests.execute(async move {
                     use_up_turn();

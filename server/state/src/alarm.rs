@@ -8,8 +8,8 @@ use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{AlarmMember, AlarmType, TxnRequest};
 use tenure_proto::internal::command::Operation;
 
-use crate::answer::Refusal;
 use crate::change::{Effect, Write};
+use crate::outcome::Refusal;
 use crate::stored;
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -40,14 +40,14 @@ impl Alarms {
     /// Checks whether the raised alarms allow a command. `NOSPACE` refuses commands that make the
     /// store larger, unless `is_exempt`, as for the entry that hands over a released lock.
     /// `CORRUPT` refuses all commands that read or write keys or leases.
-    pub(crate) fn permit(&self, operation: &Operation, is_exempt: bool) -> Result<(), Refusal> {
+    pub(crate) fn check(&self, operation: &Operation, is_exempt: bool) -> Result<(), Refusal> {
         if self.raised.is_empty() {
             return Ok(());
         }
 
         let (grows, accesses_data) = match operation {
             Operation::Put(_) => (true, true),
-            Operation::Txn(txn) => (puts(txn), true),
+            Operation::Txn(txn) => (has_put(txn), true),
             Operation::LeaseGrant(_) => (true, true),
             Operation::DeleteRange(_)
             | Operation::Compact(_)
@@ -105,10 +105,10 @@ impl Alarms {
     }
 }
 
-fn puts(txn: &TxnRequest) -> bool {
+fn has_put(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Request::RequestPut(_)) => true,
-        Some(Request::RequestTxn(nested)) => puts(nested),
+        Some(Request::RequestTxn(nested)) => has_put(nested),
         _ => false,
     })
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tenure_proto::etcdserverpb::AlarmMember;
 use tenure_proto::mvccpb;
 
-use crate::revision::{Place, Revision};
+use crate::revision::{RecordId, Revision};
 
 /// A key, shared between index, leases and events.
 pub type Key = Arc<[u8]>;
@@ -19,7 +19,7 @@ pub struct LeaseId(pub i64);
 /// One key written or deleted, as stored in history.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Event {
-    pub place: Place,
+    pub record_id: RecordId,
     pub key: Key,
     /// The encoded `mvccpb.KeyValue`. For a deletion it contains only the key.
     pub record: Bytes,
@@ -33,7 +33,7 @@ pub enum Previous {
     Nothing,
     Record(Bytes),
     /// The key existed, but its record is not in memory. Read it from the store.
-    At(Place),
+    At(RecordId),
 }
 
 impl Event {
@@ -42,9 +42,9 @@ impl Event {
     pub fn key_value(&self) -> mvccpb::KeyValue {
         use prost::Message;
 
-        if self.place.tombstone {
+        if self.record_id.tombstone {
             let key = Bytes::copy_from_slice(&self.key);
-            return mvccpb::KeyValue { key, mod_revision: self.place.main, ..Default::default() };
+            return mvccpb::KeyValue { key, mod_revision: self.record_id.main, ..Default::default() };
         }
         mvccpb::KeyValue::decode(self.record.clone()).expect("the machine encoded this record")
     }
@@ -108,12 +108,12 @@ pub enum Effect {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Write {
     Record {
-        at: Place,
+        at: RecordId,
         bytes: Bytes,
     },
     /// Removes a superseded record after a compaction.
     DropRecord {
-        at: Place,
+        at: RecordId,
     },
     /// Writes state other than clients' keys, or deletes it if `value` is `None`. [`crate::stored`]
     /// defines the keys.

@@ -8,11 +8,11 @@ use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
-use crate::answer::Refusal;
+use crate::outcome::Refusal;
 
-type Checked = Result<(), Refusal>;
+type CheckResult = Result<(), Refusal>;
 
-pub fn range(request: &RangeRequest) -> Checked {
+pub fn range(request: &RangeRequest) -> CheckResult {
     if request.key.is_empty() {
         return Err(Refusal::KeyNotProvided);
     }
@@ -23,7 +23,7 @@ pub fn range(request: &RangeRequest) -> Checked {
     Ok(())
 }
 
-pub fn put(request: &PutRequest) -> Checked {
+pub fn put(request: &PutRequest) -> CheckResult {
     if request.key.is_empty() {
         return Err(Refusal::KeyNotProvided);
     }
@@ -36,7 +36,7 @@ pub fn put(request: &PutRequest) -> Checked {
     Ok(())
 }
 
-pub fn delete_range(request: &DeleteRangeRequest) -> Checked {
+pub fn delete_range(request: &DeleteRangeRequest) -> CheckResult {
     if request.key.is_empty() { Err(Refusal::KeyNotProvided) } else { Ok(()) }
 }
 
@@ -47,14 +47,14 @@ pub const TXN_DEPTH_MAX: usize = 32;
 
 /// Validates a transaction. `operations_max` limits the compares and each branch; nested
 /// transactions share the rest.
-pub fn txn(request: &TxnRequest, operations_max: usize) -> Checked {
+pub fn txn(request: &TxnRequest, operations_max: usize) -> CheckResult {
     operations(request, operations_max, TXN_DEPTH_MAX)?;
-    Touched::by(&request.success)?;
-    Touched::by(&request.failure)?;
+    WriteSet::of_branch(&request.success)?;
+    WriteSet::of_branch(&request.failure)?;
     Ok(())
 }
 
-fn operations(request: &TxnRequest, operations_max: usize, depth_max: usize) -> Checked {
+fn operations(request: &TxnRequest, operations_max: usize, depth_max: usize) -> CheckResult {
     let count = request.compare.len().max(request.success.len()).max(request.failure.len());
     if count > operations_max || depth_max == 0 {
         return Err(Refusal::TooManyOperations);
@@ -78,17 +78,17 @@ fn operations(request: &TxnRequest, operations_max: usize, depth_max: usize) -> 
 /// Keys that one branch may write, to enforce that a transaction does not put a key twice, or put
 /// and delete it.
 #[derive(Default)]
-struct Touched<'a> {
+struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
     deletes: Deletes<'a>,
 }
 
-impl<'a> Touched<'a> {
+impl<'a> WriteSet<'a> {
     /// Follows etcd's order: first this level's deletions, then the nested transactions one by one,
     /// then this level's puts. The two branches of a nested transaction may put the same key,
     /// because only one of them runs.
-    fn by(branch: &'a [RequestOp]) -> Result<Touched<'a>, Refusal> {
-        let mut writes = Touched::default();
+    fn of_branch(branch: &'a [RequestOp]) -> Result<WriteSet<'a>, Refusal> {
+        let mut writes = WriteSet::default();
         for op in branch {
             if let Some(Request::RequestDeleteRange(delete)) = &op.request {
                 writes.deletes.add(&delete.key, &delete.range_end);
@@ -97,8 +97,8 @@ impl<'a> Touched<'a> {
 
         for op in branch {
             if let Some(Request::RequestTxn(nested)) = &op.request {
-                let success = Touched::by(&nested.success)?;
-                let failure = Touched::by(&nested.failure)?;
+                let success = WriteSet::of_branch(&nested.success)?;
+                let failure = WriteSet::of_branch(&nested.failure)?;
                 let puts: BTreeSet<&[u8]> = success.puts.union(&failure.puts).copied().collect();
                 for key in puts {
                     writes.put(key)?;
@@ -116,8 +116,8 @@ impl<'a> Touched<'a> {
         Ok(writes)
     }
 
-    fn put(&mut self, key: &'a [u8]) -> Checked {
-        if self.deletes.cover(key) || !self.puts.insert(key) {
+    fn put(&mut self, key: &'a [u8]) -> CheckResult {
+        if self.deletes.covers(key) || !self.puts.insert(key) {
             return Err(Refusal::DuplicateKey);
         }
         Ok(())
@@ -163,7 +163,7 @@ impl<'a> Deletes<'a> {
         self.ranges.insert(start, end);
     }
 
-    fn cover(&self, key: &[u8]) -> bool {
+    fn covers(&self, key: &[u8]) -> bool {
         let before = || self.ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
         self.keys.contains(key) || before().is_some_and(|(_, end)| key < *end)
     }

@@ -10,16 +10,16 @@ use crate::change::Key;
 use crate::effort::{self, Effort};
 use crate::index::{History, Index};
 use crate::interval::Interval;
-use crate::records::{Fatal, Records, must_have};
-use crate::revision::{Place, Revision};
+use crate::records::{Fatal, Records, require_record};
+use crate::revision::{RecordId, Revision};
 use crate::scan::decode;
 
 /// Progress through a list of compares, all evaluated at one revision.
 #[derive(Debug)]
 pub struct Comparison {
-    until: Place,
+    until: RecordId,
     /// Number of compares that are known to hold.
-    held: usize,
+    passed: usize,
     /// The last key examined for the current compare, and whether any of its keys existed.
     after: Option<Key>,
     found: bool,
@@ -27,7 +27,7 @@ pub struct Comparison {
 
 impl Comparison {
     pub fn at(revision: Revision) -> Comparison {
-        Comparison { until: Place::first_of(revision.next()), held: 0, after: None, found: false }
+        Comparison { until: RecordId::first_of(revision.next()), passed: 0, after: None, found: false }
     }
 
     /// Returns whether all compares hold, or `None` if the effort was spent first.
@@ -38,7 +38,7 @@ impl Comparison {
         records: &dyn Records,
         effort: &mut Effort,
     ) -> Result<Option<bool>, Fatal> {
-        while let Some(compare) = compares.get(self.held) {
+        while let Some(compare) = compares.get(self.passed) {
             if effort.is_spent() {
                 return Ok(None);
             }
@@ -55,7 +55,7 @@ impl Comparison {
                 return Ok(holds);
             }
 
-            self.held += 1;
+            self.passed += 1;
             self.found = false;
         }
         Ok(Some(true))
@@ -104,13 +104,14 @@ impl Comparison {
         let Some((record_id, size)) = history.value_before(self.until) else { return Ok(None) };
 
         let newest = history.newest();
-        let is_newest = newest.place() == record_id;
+        let is_newest = newest.record_id() == record_id;
         if is_newest && compare.target() != CompareTarget::Value {
             return Ok(Some(newest.without_value(&[])));
         }
 
         effort.spend(effort::of_record(size as usize, is_newest && newest.record.get().is_some()));
-        let record = if is_newest { index.record(history, records)? } else { must_have(records, record_id)? };
+        let record =
+            if is_newest { index.record(history, records)? } else { require_record(records, record_id)? };
         decode(record).map(Some)
     }
 }

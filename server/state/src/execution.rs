@@ -16,11 +16,11 @@ mod response;
 use tenure_proto::internal::Command;
 use tenure_proto::internal::command::Operation;
 
-use crate::answer::{Applied, Refusal};
 use crate::compare::Comparison;
 use crate::effort::{self, Effort};
 use crate::level;
 use crate::machine::{Machine, Position};
+use crate::outcome::{Applied, Refusal};
 use crate::records::{Fatal, Records};
 use actions::Actions;
 pub use draft::Commit;
@@ -29,7 +29,7 @@ pub use response::DeferredReads;
 
 /// A command being applied.
 pub struct Execution {
-    at: Position,
+    position: Position,
     command: Command,
     phase: Phase,
 }
@@ -53,7 +53,7 @@ pub struct Finished {
 
 impl Execution {
     pub fn new(position: Position, command: Command) -> Execution {
-        Execution { at: position, command, phase: Phase::Start }
+        Execution { position, command, phase: Phase::Start }
     }
 
     /// Continues until the effort is spent. Returns true when the command is ready to be finished.
@@ -116,7 +116,7 @@ impl Execution {
         let author = self.command.author.as_ref();
         let is_internal = author.is_none() || self.command.claims.is_some();
         let is_exempt = is_internal && machine.level() >= level::INTERNAL_HISTORY;
-        if let Err(refusal) = machine.alarms().permit(&operation, is_exempt) {
+        if let Err(refusal) = machine.alarms().check(&operation, is_exempt) {
             return Ok(Phase::Done(machine.refused(refusal)));
         }
 
@@ -128,10 +128,10 @@ impl Execution {
             Operation::LeaseExpire(expire) => {
                 // An expiry is not attributed to any user.
                 self.command.author = None;
-                Ok(Plan::expire(&expire, self.at, machine))
+                Ok(Plan::expire(&expire, self.position, machine))
             }
             Operation::Txn(txn) => return Ok(Phase::Compares(Planner::new(txn, machine))),
-            other => return machine.apply_keyless(self.at, &other, author).map(Phase::Done),
+            other => return machine.apply_keyless(self.position, &other, author).map(Phase::Done),
         };
         Ok(self.begin(plan, machine, *effort))
     }

@@ -21,22 +21,22 @@ use crate::interval::{Interval, Span};
 use crate::key_counts::KeyCounts;
 use crate::key_map::KeyMap;
 use crate::record_cache::{CachedRecord, RecordCache};
-use crate::records::{Fatal, Records, must_have};
-use crate::revision::{Place, Revision};
+use crate::records::{Fatal, Records, require_record};
+use crate::revision::{RecordId, Revision};
 use crate::scan::Fetched;
 
 /// A superseded change of a key. Compact, as histories can be long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Past {
+struct OlderChange {
     main: i64,
     /// The lowest bit marks a deletion.
     sub_and_tombstone: u32,
     size: u32,
 }
 
-impl Past {
-    fn place(self) -> Place {
-        Place {
+impl OlderChange {
+    fn record_id(self) -> RecordId {
+        RecordId {
             main: self.main,
             sub: self.sub_and_tombstone >> 1,
             tombstone: self.sub_and_tombstone & 1 == 1,
@@ -58,8 +58,8 @@ pub struct Newest {
 }
 
 impl Newest {
-    pub fn place(&self) -> Place {
-        Place { main: self.main, sub: self.sub, tombstone: self.is_tombstone() }
+    pub fn record_id(&self) -> RecordId {
+        RecordId { main: self.main, sub: self.sub, tombstone: self.is_tombstone() }
     }
 
     pub fn is_tombstone(&self) -> bool {
@@ -81,7 +81,7 @@ impl Newest {
 /// History of one key, oldest change first.
 #[derive(Clone, Debug, PartialEq)]
 pub struct History {
-    older: Vec<Past>,
+    older: Vec<OlderChange>,
     newest: Newest,
 }
 
@@ -98,32 +98,32 @@ impl History {
     }
 
     /// Returns the place of the key's record at `revision`, or `None` if the key did not exist.
-    pub fn at(&self, revision: Revision) -> Option<Place> {
+    pub fn at(&self, revision: Revision) -> Option<RecordId> {
         self.change_at(revision).filter(|place| !place.tombstone)
     }
 
     /// Returns the place of the key's last change up to `revision`, which may be a deletion.
-    pub fn change_at(&self, revision: Revision) -> Option<Place> {
+    pub fn change_at(&self, revision: Revision) -> Option<RecordId> {
         self.last_change(|place| place.main <= revision.0).map(|(place, _)| place)
     }
 
     /// Returns place and size of the key's record just before `until`, or `None` if the key did not
     /// exist.
-    pub(crate) fn value_before(&self, until: Place) -> Option<(Place, u32)> {
+    pub(crate) fn value_before(&self, until: RecordId) -> Option<(RecordId, u32)> {
         self.last_change(|place| place < until).filter(|(place, _)| !place.tombstone)
     }
 
-    fn last_change(&self, is_visible: impl Fn(Place) -> bool) -> Option<(Place, u32)> {
-        if is_visible(self.newest.place()) {
-            return Some((self.newest.place(), self.newest.size));
+    fn last_change(&self, is_visible: impl Fn(RecordId) -> bool) -> Option<(RecordId, u32)> {
+        if is_visible(self.newest.record_id()) {
+            return Some((self.newest.record_id(), self.newest.size));
         }
 
-        let visible = self.older.partition_point(|past| is_visible(past.place()));
-        self.older[..visible].last().map(|past| (past.place(), past.size))
+        let visible = self.older.partition_point(|past| is_visible(past.record_id()));
+        self.older[..visible].last().map(|past| (past.record_id(), past.size))
     }
 
     /// Returns whether a read at `compacted` or later may need the record at `place`.
-    fn keeps(&self, place: Place, compacted: Revision) -> bool {
+    fn keeps(&self, place: RecordId, compacted: Revision) -> bool {
         if place.main >= compacted.0 {
             return true;
         }
@@ -145,7 +145,7 @@ pub struct Index {
 }
 
 /// Size of a record's key in the store.
-const PLACE_BYTES: u64 = Place::ENCODED_LEN as u64;
+const RECORD_ID_BYTES: u64 = RecordId::ENCODED_LEN as u64;
 /// Average number of records that a step of a sweep may remove per key. One key may have millions.
 const SWEPT_RECORDS_PER_KEY: usize = 8;
 
@@ -171,7 +171,7 @@ impl Index {
         }
 
         let newest = self.get(&fetched.key).map(History::newest);
-        if let Some(newest) = newest.filter(|newest| newest.place() == fetched.place) {
+        if let Some(newest) = newest.filter(|newest| newest.record_id() == fetched.record_id) {
             self.cache.keep(&newest.record, &fetched.record);
         }
     }
@@ -181,7 +181,7 @@ impl Index {
     }
 
     /// See [`KeyCounts::count`].
-    pub(crate) fn count(&self, span: &Span, until: Place, effort: &mut Effort) -> (usize, Option<Span>) {
+    pub(crate) fn count(&self, span: &Span, until: RecordId, effort: &mut Effort) -> (usize, Option<Span>) {
         self.counts.count(&self.keys, span, until, effort)
     }
 
@@ -193,7 +193,7 @@ impl Index {
             return Ok(record.clone());
         }
 
-        let record = must_have(records, newest.place())?;
+        let record = require_record(records, newest.record_id())?;
         if !newest.is_tombstone() {
             self.cache.keep(&newest.record, &record);
         }
@@ -218,9 +218,9 @@ impl Index {
 
     /// Appends a change to the key's history. Returns the shared key and the previous change.
     pub fn push(&mut self, key: &[u8], mut newest: Newest, record: Bytes) -> (Key, Option<Newest>) {
-        let place = newest.place();
+        let place = newest.record_id();
         let tombstone = place.tombstone;
-        let size = u64::from(newest.size) + PLACE_BYTES;
+        let size = u64::from(newest.size) + RECORD_ID_BYTES;
         self.record_bytes += size;
         let internal = is_internal(key);
         if !tombstone {
@@ -252,7 +252,7 @@ impl Index {
         }
         if !previous.is_tombstone() {
             self.live_keys -= 1;
-            let size = u64::from(previous.size) + PLACE_BYTES;
+            let size = u64::from(previous.size) + RECORD_ID_BYTES;
             self.live_bytes -= size;
             if internal {
                 self.internal_history_bytes += size;
@@ -260,7 +260,7 @@ impl Index {
         }
 
         let sub_and_tombstone = previous.sub << 1 | u32::from(previous.is_tombstone());
-        history.older.push(Past { main: previous.main, sub_and_tombstone, size: previous.size });
+        history.older.push(OlderChange { main: previous.main, sub_and_tombstone, size: previous.size });
         (shared.clone(), Some(previous))
     }
 
@@ -272,7 +272,7 @@ impl Index {
         interval: &Interval,
         from: Option<&Key>,
         keys_max: usize,
-    ) -> (Vec<Place>, Option<Key>) {
+    ) -> (Vec<RecordId>, Option<Key>) {
         let (start, end) = interval.bounds();
         let start = from.map_or(start, |key| Bound::Included(&**key));
         let dropped_max = keys_max.saturating_mul(SWEPT_RECORDS_PER_KEY);
@@ -292,7 +292,7 @@ impl Index {
             let is_swept = sweep_key(history, compacted, &mut dropped, dropped_max);
             let newest = &history.newest;
             if is_swept && newest.is_tombstone() && newest.main < compacted.0 {
-                dropped.push((newest.place(), newest.size));
+                dropped.push((newest.record_id(), newest.size));
                 removed_keys.push(key.clone());
             }
             if is_internal(key) {
@@ -311,7 +311,7 @@ impl Index {
     }
 
     /// Returns whether history from `compacted` on still includes the record at `place`.
-    pub fn keeps(&self, key: &[u8], place: Place, compacted: Revision) -> bool {
+    pub fn keeps(&self, key: &[u8], place: RecordId, compacted: Revision) -> bool {
         self.get(key).is_some_and(|history| history.keeps(place, compacted))
     }
 
@@ -335,8 +335,8 @@ impl Index {
     }
 }
 
-fn bytes(records: &[(Place, u32)]) -> u64 {
-    records.iter().map(|(_, size)| u64::from(*size) + PLACE_BYTES).sum()
+fn bytes(records: &[(RecordId, u32)]) -> u64 {
+    records.iter().map(|(_, size)| u64::from(*size) + RECORD_ID_BYTES).sum()
 }
 
 /// Removes a key's superseded changes before `compacted`, except the one that was its value then.
@@ -345,15 +345,15 @@ fn bytes(records: &[(Place, u32)]) -> u64 {
 fn sweep_key(
     history: &mut History,
     compacted: Revision,
-    dropped: &mut Vec<(Place, u32)>,
+    dropped: &mut Vec<(RecordId, u32)>,
     dropped_max: usize,
 ) -> bool {
     let value_then = history.at(compacted);
     let obsolete =
-        history.older.partition_point(|past| past.main < compacted.0 && Some(past.place()) != value_then);
+        history.older.partition_point(|past| past.main < compacted.0 && Some(past.record_id()) != value_then);
 
     let count = obsolete.min(dropped_max.saturating_sub(dropped.len()));
-    dropped.extend(history.older.drain(..count).map(|past| (past.place(), past.size)));
+    dropped.extend(history.older.drain(..count).map(|past| (past.record_id(), past.size)));
     if history.older.is_empty() {
         history.older = Vec::new();
     }

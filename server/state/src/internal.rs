@@ -8,10 +8,10 @@
 
 use bytes::Bytes;
 
-use crate::answer::{Applied, Refusal, Response};
 use crate::change::{Effect, Key, Write};
 use crate::interval::{Interval, Span};
 use crate::machine::Machine;
+use crate::outcome::{Applied, Refusal, Response};
 use crate::records::Fatal;
 use crate::revision::Revision;
 use crate::stored;
@@ -67,7 +67,7 @@ pub(crate) fn outside(span: &Span) -> Vec<Span> {
 }
 
 /// Returns true if the interval contains internal keys and no others.
-fn within(interval: &Interval) -> bool {
+fn is_all_internal(interval: &Interval) -> bool {
     match interval {
         Interval::Key(key) => is_internal(key),
         Interval::Range(start, end) => is_internal(start) && **end <= *END,
@@ -76,7 +76,7 @@ fn within(interval: &Interval) -> bool {
 }
 
 /// Returns true if the interval can contain internal keys.
-fn meets(interval: &Interval) -> bool {
+fn overlaps_internal(interval: &Interval) -> bool {
     match interval {
         Interval::Key(key) => is_internal(key),
         Interval::Range(start, end) => **start < *END && **end > *PREFIX,
@@ -99,13 +99,13 @@ impl Machine {
     /// Returns the first revision from which the interval can be read and watched.
     pub fn floor(&self, interval: &Interval) -> Revision {
         let Floors { all, internal } = self.floors();
-        if within(interval) { all.max(internal) } else { all }
+        if is_all_internal(interval) { all.max(internal) } else { all }
     }
 
     /// Returns true if a read at this revision must omit internal keys, because their history was
     /// removed.
     pub fn lacks_internal(&self, interval: &Interval, at: Revision) -> bool {
-        at < self.floors().internal && meets(interval)
+        at < self.floors().internal && overlaps_internal(interval)
     }
 
     /// Removes compacted records: examines up to `keys_max` keys from `from` on. Returns the writes
@@ -142,7 +142,7 @@ impl Machine {
 
         self.set_internal_floor(revision);
         let effects = vec![Effect::InternalCompacted { revision }];
-        self.granted(Response::Compacted { physical: false }, effects, vec![floor_write(revision)])
+        self.succeeded(Response::Compacted { physical: false }, effects, vec![floor_write(revision)])
     }
 }
 
@@ -157,7 +157,7 @@ mod tests {
 
         let classify = |key: &[u8], end: &[u8]| {
             let interval = Interval::new(key, end);
-            (within(&interval), meets(&interval))
+            (is_all_internal(&interval), overlaps_internal(&interval))
         };
 
         assert_eq!(classify(b"/_tenure/lock/a", b""), (true, true));

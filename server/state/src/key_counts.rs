@@ -15,7 +15,7 @@ use crate::effort::{self, Effort};
 use crate::index::History;
 use crate::interval::Span;
 use crate::key_map::KeyMap;
-use crate::revision::{Place, Revision};
+use crate::revision::{RecordId, Revision};
 
 /// Number of keys at which a block is split.
 const BLOCK_KEYS_MAX: usize = 512;
@@ -32,21 +32,21 @@ struct Block {
     keys: usize,
     live: usize,
     /// No key of the block was created or deleted after this change.
-    changed: Place,
+    changed: RecordId,
     /// Numbers of live keys before earlier record ids, as counted by recent reads.
-    earlier: Mutex<Vec<(Place, usize)>>,
+    earlier: Mutex<Vec<(RecordId, usize)>>,
 }
 
 impl KeyCounts {
     /// Records that the change at `record_id` created or deleted a key of the index.
-    pub fn toggled(&mut self, key: &[u8], record_id: Place) {
+    pub fn toggled(&mut self, key: &[u8], record_id: RecordId) {
         let (_, block) = self.block_of(key);
         block.changed = record_id;
         block.live = if record_id.tombstone { block.live - 1 } else { block.live + 1 };
     }
 
     /// Records that the change at `record_id` added a key to `keys`.
-    pub fn added(&mut self, key: &[u8], record_id: Place, keys: &KeyMap<History>) {
+    pub fn added(&mut self, key: &[u8], record_id: RecordId, keys: &KeyMap<History>) {
         let (start, block) = self.block_of(key);
         block.changed = record_id;
         block.keys += 1;
@@ -88,7 +88,7 @@ impl KeyCounts {
         &self,
         keys: &KeyMap<History>,
         span: &Span,
-        record_id: Place,
+        record_id: RecordId,
         effort: &mut Effort,
     ) -> (usize, Option<Span>) {
         let walk = |start: &[u8], end: Option<&[u8]>, effort: &mut Effort| {
@@ -124,11 +124,11 @@ impl KeyCounts {
 }
 
 impl Block {
-    fn new(keys: usize, live: usize, changed: Place) -> Block {
+    fn new(keys: usize, live: usize, changed: RecordId) -> Block {
         Block { keys, live, changed, earlier: Mutex::default() }
     }
 
-    fn live_before(&self, record_id: Place, walk: impl FnOnce() -> usize) -> usize {
+    fn live_before(&self, record_id: RecordId, walk: impl FnOnce() -> usize) -> usize {
         if self.changed < record_id {
             return self.live;
         }
@@ -153,7 +153,7 @@ impl Clone for Block {
 
 impl Default for KeyCounts {
     fn default() -> KeyCounts {
-        KeyCounts(BTreeMap::from([(Key::default(), Block::new(0, 0, Place::first_of(Revision(0))))]))
+        KeyCounts(BTreeMap::from([(Key::default(), Block::new(0, 0, RecordId::first_of(Revision(0))))]))
     }
 }
 

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use prost::Message;
 use tenure_proto::internal::StoredLease;
 
-use crate::answer::Refusal;
 use crate::change::{Key, LeaseId, Write};
+use crate::outcome::Refusal;
 use crate::stored;
 
 /// Maximum TTL in seconds, as in etcd.
@@ -38,7 +38,7 @@ pub enum LeaseOwner {
 
 impl Lease {
     /// Returns the maximum remaining time according to the log, in seconds.
-    pub fn remembered_s(&self) -> i64 {
+    pub fn logged_remaining_s(&self) -> i64 {
         if 0 < self.remaining_s && self.remaining_s < self.ttl_s { self.remaining_s } else { self.ttl_s }
     }
 }

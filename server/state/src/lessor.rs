@@ -21,7 +21,7 @@
 //!   may still be applied. Nothing is lost, because its time had run out.
 //! - **A checkpoint never undercuts a promise.** A checkpoint tells the next leader to count less
 //!   than the full TTL. Once one has been returned, a renewal is confirmed only after the log has
-//!   recorded the full TTL again ([`Renewal::ForgetCheckpoint`]). Conversely, a checkpoint that
+//!   recorded the full TTL again ([`Renewal::ResetCheckpoint`]). Conversely, a checkpoint that
 //!   still stands proves that the lease was not renewed since.
 //!
 //! # An abandoned lease ends in time
@@ -42,7 +42,7 @@
 //!   elected, and no more than since the last checkpoint. Checkpoints are written when a lease has
 //!   not been renewed for two fifths of its TTL ([`Countdown::checkpoint_due`]), which never
 //!   happens to clients that renew every third, and again each time half of the rest has passed.
-//! - When very many leases end together, they are spread out ([`Pace`]).
+//! - When very many leases end together, they are spread out ([`LessorLimits`]).
 //!
 //! The caller must ensure two things. A member accepts renewals, times and report requests only
 //! from the leader of its persisted vote, so that it rejects an earlier leader's messages once it
@@ -60,20 +60,20 @@ use std::ops::Bound;
 use crate::change::{Effect, LeaseId};
 use crate::lease::Lease;
 
-mod count;
 mod countdown;
 mod queue;
 mod quorum_report;
 mod renewal;
 mod replica;
 mod spread;
+mod timers;
 
-pub use count::Count;
 pub use quorum_report::QuorumReport;
+pub use timers::LeaseTimers;
 
-use count::{LOOKS_MAX, queue_checkpoint};
 use countdown::Countdown;
 use replica::LeaseReplica;
+use timers::{VISITS_MAX, queue_checkpoint};
 
 /// Milliseconds of a monotonic clock with an arbitrary origin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -92,7 +92,7 @@ impl Millis {
 
 /// Limits on the log entries that the lessor causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pace {
+pub struct LessorLimits {
     /// Maximum number of expiries per second after a change of leader. All leases with one TTL
     /// would otherwise end together and crowd out clients.
     pub expiries_per_second: u32,
@@ -104,16 +104,20 @@ pub struct Pace {
     pub checkpoint_interval_ms: Option<u64>,
 }
 
-impl Pace {
+impl LessorLimits {
     fn checkpoint_interval_s(&self) -> Option<i64> {
         let interval_ms = self.checkpoint_interval_ms?;
         Some(i64::try_from(interval_ms / 1_000).unwrap_or(i64::MAX).max(1))
     }
 }
 
-impl Default for Pace {
-    fn default() -> Pace {
-        Pace { expiries_per_second: 2_000, spread_ms_max: 10_000, checkpoint_interval_ms: Some(300_000) }
+impl Default for LessorLimits {
+    fn default() -> LessorLimits {
+        LessorLimits {
+            expiries_per_second: 2_000,
+            spread_ms_max: 10_000,
+            checkpoint_interval_ms: Some(300_000),
+        }
     }
 }
 
@@ -126,10 +130,10 @@ pub enum Renewal {
     Unknown,
     /// The lease has expired. Wait for [`Effect::LeaseGone`] and report a TTL of 0, or retry at the
     /// next leader if the leadership is lost.
-    Leaving,
+    Expiring,
     /// Propose a `LeaseCheckpoint` with this epoch and the full TTL, and call again with the same
     /// `received_at` once it is applied. Happens about once per checkpoint of the lease.
-    ForgetCheckpoint { epoch: u64, ttl_s: i64 },
+    ResetCheckpoint { epoch: u64, ttl_s: i64 },
     /// Send the renewal to the leader.
     NotLeader,
 }
@@ -171,24 +175,24 @@ pub struct RecordStatus {
 /// to it.
 #[derive(Debug)]
 pub struct Lessor {
-    pace: Pace,
-    witness: LeaseReplica,
-    count: Option<Count>,
+    limits: LessorLimits,
+    replica: LeaseReplica,
+    timers: Option<LeaseTimers>,
 }
 
 impl Lessor {
-    pub fn new(limits: Pace) -> Lessor {
-        Lessor { pace: limits, witness: LeaseReplica::default(), count: None }
+    pub fn new(limits: LessorLimits) -> Lessor {
+        Lessor { limits, replica: LeaseReplica::default(), timers: None }
     }
 
     /// Returns the term for which this member counts leases, if it leads.
     pub fn term(&self) -> Option<u64> {
-        self.count.as_ref().map(|timers| timers.term)
+        self.timers.as_ref().map(|timers| timers.term)
     }
 
     /// Returns the number of leases being counted; 0 unless leading.
     pub fn len(&self) -> usize {
-        self.count.as_ref().map_or(0, |timers| timers.leases.len())
+        self.timers.as_ref().map_or(0, |timers| timers.leases.len())
     }
 
     pub fn is_empty(&self) -> bool {
@@ -198,13 +202,13 @@ impl Lessor {
     /// Takes over leases that did not arrive as effects: from this member's store at start, or with
     /// a snapshot. Call it before any later effect.
     pub fn restored<'a>(&mut self, now: Millis, leases: impl IntoIterator<Item = (LeaseId, &'a Lease)>) {
-        self.witness.restored(now, leases);
+        self.replica.restored(now, leases);
     }
 
     /// Starts counting as the leader. Each lease gets the remaining time that the log knows, plus
     /// `extension_ms` (one election timeout) for the time without a leader. Call it once an entry
     /// of this `term` has been applied, with the leases at that point. All later effects must go to
-    /// [`Lessor::follow`], as must have all earlier ones up to the index `applied_index`.
+    /// [`Lessor::apply_effect`], as must have all earlier ones up to the index `applied_index`.
     pub fn promote<'a>(
         &mut self,
         term: u64,
@@ -213,12 +217,12 @@ impl Lessor {
         leases: impl IntoIterator<Item = (LeaseId, &'a Lease)>,
         extension_ms: u64,
     ) {
-        self.begin(Count::new(term, applied_index, now, leases, extension_ms, &self.pace));
+        self.promote_with(LeaseTimers::new(term, applied_index, now, leases, extension_ms, &self.limits));
     }
 
     /// Does the same as [`Lessor::promote`] with timers that were built elsewhere.
-    pub fn begin(&mut self, timers: Count) {
-        self.count = Some(timers);
+    pub fn promote_with(&mut self, timers: LeaseTimers) {
+        self.timers = Some(timers);
     }
 
     /// Shortens provisional deadlines to what a majority knows, for up to `limit` leases after
@@ -232,53 +236,53 @@ impl Lessor {
         limit: usize,
         now: Millis,
     ) -> Option<LeaseId> {
-        let timers = self.count.as_mut().filter(|timers| timers.term == term && !timers.recalled)?;
+        let timers = self.timers.as_mut().filter(|timers| timers.term == term && !timers.has_report)?;
 
         let ids: Vec<LeaseId> = leases_after(&timers.leases, after).take(limit).map(|(id, _)| *id).collect();
         for id in &ids {
-            if let Some(deadline) = report.until(*id, self.witness.until(*id)) {
+            if let Some(deadline) = report.deadline(*id, self.replica.deadline(*id)) {
                 timers.apply_report(*id, deadline, now);
             }
         }
 
         let next = ids.last().filter(|_| ids.len() == limit).copied();
-        timers.recalled = next.is_none();
+        timers.has_report = next.is_none();
         next
     }
 
     /// Returns whether a majority has been asked. Only then may this member send its times to
     /// others.
     pub fn has_report(&self) -> bool {
-        self.count.as_ref().is_some_and(|timers| timers.recalled)
+        self.timers.as_ref().is_some_and(|timers| timers.has_report)
     }
 
     /// Records that the leader, possibly this member, is about to renew these leases. Whatever
     /// happens, they may last for their TTL from now.
     pub fn renewal_announced(&mut self, ids: impl IntoIterator<Item = LeaseId>, now: Millis) {
         for id in ids {
-            self.witness.renewal_announced(id, now);
-            if let Some(lease) = self.count.as_mut().and_then(|timers| timers.leases.get_mut(&id)) {
+            self.replica.renewal_announced(id, now);
+            if let Some(lease) = self.timers.as_mut().and_then(|timers| timers.leases.get_mut(&id)) {
                 lease.renewal_announced(now);
             }
         }
     }
 
     pub fn record_status(&self) -> RecordStatus {
-        self.witness.status()
+        self.replica.status()
     }
 
     /// Returns this member's records for a new leader: up to `limit` leases after `after`, ordered
     /// by id.
     pub fn report(&self, after: Option<LeaseId>, limit: usize, now: Millis) -> Vec<MaxRemaining> {
-        self.witness.report(after, limit, now)
+        self.replica.report(after, limit, now)
     }
 
     /// Returns the leader's own times in the same form, or `None` before it has asked a majority.
     pub fn lease_sync(&self, after: Option<LeaseId>, limit: usize, now: Millis) -> Option<Vec<MaxRemaining>> {
-        let timers = self.count.as_ref().filter(|timers| timers.recalled)?;
+        let timers = self.timers.as_ref().filter(|timers| timers.has_report)?;
         let max_remaining = |(id, lease): (&LeaseId, &Countdown)| MaxRemaining {
             id: *id,
-            left_ms: lease.owed.max(lease.told).since(now),
+            left_ms: lease.base_deadline.max(lease.announced_deadline).since(now),
         };
         Some(leases_after(&timers.leases, after).take(limit).map(max_remaining).collect())
     }
@@ -296,26 +300,26 @@ impl Lessor {
         is_last: bool,
         now: Millis,
     ) {
-        self.witness.apply_sync(resets, applied, times, is_last, now);
+        self.replica.apply_sync(resets, applied, times, is_last, now);
     }
 
     /// Stops counting after the loss of the leadership. Waiting renewals must be sent to the new
     /// leader. Returns the timers, which take long to drop if there are many.
-    pub fn demote(&mut self) -> Option<Count> {
-        self.count.take()
+    pub fn demote(&mut self) -> Option<LeaseTimers> {
+        self.timers.take()
     }
 
     /// Applies the effects of commands, in order, also while another member leads.
-    pub fn follow(&mut self, effect: &Effect, now: Millis) {
-        let replica = &mut self.witness;
-        let timers = self.count.as_mut();
+    pub fn apply_effect(&mut self, effect: &Effect, now: Millis) {
+        let replica = &mut self.replica;
+        let timers = self.timers.as_mut();
 
         match *effect {
             Effect::LeaseGranted { id, ttl_s, epoch } => {
                 replica.granted(id, ttl_s, epoch, now);
                 if let Some(timers) = timers {
                     timers.remove(id);
-                    timers.insert(id, Countdown::granted(ttl_s, epoch, now, &self.pace));
+                    timers.insert(id, Countdown::granted(ttl_s, epoch, now, &self.limits));
                 }
             }
             Effect::LeaseCheckpointed { id, remaining_s, epoch } => {
@@ -323,18 +327,18 @@ impl Lessor {
                 if let Some(lease) = timers.and_then(|timers| timers.leases.get_mut(&id)) {
                     lease.epoch = epoch;
                     lease.checkpoint_pending = false;
-                    lease.undercut = remaining_s < lease.ttl_s;
+                    lease.checkpointed = remaining_s < lease.ttl_s;
                 }
             }
             Effect::LeaseGone { id } => {
-                replica.gone(id);
+                replica.remove(id);
                 if let Some(timers) = timers {
                     timers.remove(id);
                 }
             }
             Effect::ExpiryDropped { id } => {
                 if let Some(timers) = timers {
-                    timers.propose_again(id, now);
+                    timers.retry_expiry(id, now);
                 }
             }
             Effect::MembersChanged { voters: true } => replica.voters_changed(now),
@@ -355,9 +359,9 @@ impl Lessor {
     /// [`Lessor::expiry_failed`] or [`Effect::ExpiryDropped`] requires another attempt.
     pub fn expired(&mut self, now: Millis, limit: usize) -> Vec<(LeaseId, u64)> {
         let mut expired = Vec::new();
-        let Some(timers) = &mut self.count else { return expired };
+        let Some(timers) = &mut self.timers else { return expired };
 
-        for _ in 0..LOOKS_MAX.max(limit) {
+        for _ in 0..VISITS_MAX.max(limit) {
             if expired.len() == limit {
                 break;
             }
@@ -372,7 +376,7 @@ impl Lessor {
             }
 
             lease.queued = None;
-            lease.leaving = true;
+            lease.expiring = true;
             expired.push((id, lease.epoch));
         }
 
@@ -382,17 +386,17 @@ impl Lessor {
     /// Returns for how long an expiring lease has been overdue, in milliseconds; `None` for other
     /// leases.
     pub fn overdue_ms(&self, id: LeaseId, now: Millis) -> Option<u64> {
-        let lease = self.count.as_ref()?.leases.get(&id)?;
-        lease.leaving.then(|| now.since(lease.deadline))
+        let lease = self.timers.as_ref()?.leases.get(&id)?;
+        lease.expiring.then(|| now.since(lease.deadline))
     }
 
     /// Makes these leases due again after their removal was refused or has an unknown result.
     /// Proposing a removal twice is harmless, because it applies only to the epoch that it names.
     /// The leases still cannot be renewed.
     pub fn expiry_failed(&mut self, ids: impl IntoIterator<Item = LeaseId>, now: Millis) {
-        let Some(timers) = &mut self.count else { return };
+        let Some(timers) = &mut self.timers else { return };
         for id in ids {
-            timers.propose_again(id, now);
+            timers.retry_expiry(id, now);
         }
     }
 
@@ -400,9 +404,9 @@ impl Lessor {
     /// checkpoint is replaced by the next one, and the lease is treated as if it had been written.
     pub fn checkpoints_due(&mut self, now: Millis, limit: usize) -> Vec<Checkpoint> {
         let mut due = Vec::new();
-        let Some(timers) = &mut self.count else { return due };
+        let Some(timers) = &mut self.timers else { return due };
 
-        for _ in 0..LOOKS_MAX.max(limit) {
+        for _ in 0..VISITS_MAX.max(limit) {
             if due.len() == limit {
                 break;
             }
@@ -411,7 +415,7 @@ impl Lessor {
             let lease = timers.leases.get_mut(&id).expect("a queued lease has a timer");
             lease.checkpoint_queued = None;
             if lease.checkpoint_due().is_some_and(|due| due <= now) {
-                let remaining_s = lease.checkpoint(now, &self.pace);
+                let remaining_s = lease.checkpoint(now, &self.limits);
                 due.extend(remaining_s.map(|remaining_s| Checkpoint { id, epoch: lease.epoch, remaining_s }));
             }
             queue_checkpoint(&mut timers.checkpoints, id, lease);
@@ -424,7 +428,7 @@ impl Lessor {
     /// to return. May be too early, never too late. Call it again after each effect, because a new
     /// lease can be due sooner.
     pub fn next_due(&mut self) -> Option<Millis> {
-        let timers = self.count.as_mut()?;
+        let timers = self.timers.as_mut()?;
         timers.settle_deadlines();
         timers.settle_checkpoints();
         [timers.deadlines.first_due(), timers.checkpoints.first_due()].into_iter().flatten().min()
@@ -433,7 +437,7 @@ impl Lessor {
     /// Returns the remaining time of a lease, or `None` if it is unknown or this member does not
     /// lead (see [`Lessor::term`]).
     pub fn remaining(&self, id: LeaseId, now: Millis) -> Option<Remaining> {
-        let lease = self.count.as_ref()?.leases.get(&id)?;
+        let lease = self.timers.as_ref()?.leases.get(&id)?;
         let remaining_s = (lease.deadline.since(now) / 1_000) as i64;
         Some(Remaining { granted_s: lease.ttl_s, remaining_s })
     }
@@ -441,7 +445,7 @@ impl Lessor {
     /// Returns the deadlines of up to `limit` leases after `after`, ordered by id, or `None` if
     /// this member does not lead.
     pub fn deadlines(&self, after: Option<LeaseId>, limit: usize) -> Option<Vec<(Millis, LeaseId)>> {
-        let leases = leases_after(&self.count.as_ref()?.leases, after);
+        let leases = leases_after(&self.timers.as_ref()?.leases, after);
         Some(leases.take(limit).map(|(id, lease)| (lease.deadline, *id)).collect())
     }
 

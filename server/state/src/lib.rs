@@ -4,7 +4,6 @@
 //! same state everywhere, and tests need no waiting.
 
 mod alarm;
-mod answer;
 pub mod auth;
 mod change;
 pub mod changed_by;
@@ -23,6 +22,7 @@ pub mod level;
 mod load;
 mod machine;
 mod member;
+mod outcome;
 mod proposals;
 pub mod raise;
 mod record_cache;
@@ -36,7 +36,6 @@ pub mod txn;
 mod watchers;
 
 pub use alarm::Alarms;
-pub use answer::{Applied, Refusal, Response};
 pub use auth::{Access, Auth, AuthRefusal};
 pub use change::{Change, Effect, Event, Key, LeaseId, Previous, Write};
 pub use compare::Comparison;
@@ -46,14 +45,16 @@ pub use index::{History, Index, Newest};
 pub use interval::{Interval, prefix_end};
 pub use lease::{Lease, LeaseOwner, Leases, TTL_MAX_S};
 pub use lessor::{
-    Checkpoint, Count, Lessor, MaxRemaining, Millis, Pace, QuorumReport, RecordStatus, Remaining, Renewal,
+    Checkpoint, LeaseTimers, Lessor, LessorLimits, MaxRemaining, Millis, QuorumReport, RecordStatus,
+    Remaining, Renewal,
 };
 pub use load::Load;
 pub use machine::{Machine, Position};
 pub use member::{Member, Members};
+pub use outcome::{Applied, Refusal, Response};
 pub use proposals::{Admission, AdmissionUndo, ProposalId};
 pub use records::{Fatal, Records};
-pub use revision::{Place, Revision};
+pub use revision::{RecordId, Revision};
 pub use scan::{Fetched, Scan};
 pub use watchers::{
     CreateError, Created, Delivery, HistoryRequest, IndexedChange, Limits, Piece, Pull, StreamId, WatchId,

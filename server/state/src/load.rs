@@ -17,7 +17,7 @@ use crate::level;
 use crate::machine::Machine;
 use crate::record_cache::CachedRecord;
 use crate::records::Fatal;
-use crate::revision::{Place, Revision};
+use crate::revision::{RecordId, Revision};
 use crate::stored;
 
 /// A machine being loaded.
@@ -37,7 +37,7 @@ impl Load {
     }
 
     /// Adds the next record, in ascending order of ids.
-    pub fn record(&mut self, record_id: Place, record: Bytes) -> Result<(), Fatal> {
+    pub fn record(&mut self, record_id: RecordId, record: Bytes) -> Result<(), Fatal> {
         let kv = KeyValue::decode(record.clone()).map_err(|error| {
             Fatal(format!(
                 "cannot decode the record of revision {}.{}: {error}",
@@ -107,7 +107,7 @@ impl Load {
     /// Attaches keys to their leases and returns the machine. The caller must sweep it, as after a
     /// compaction.
     pub fn finish(mut self) -> Machine {
-        self.machine.auth.restored();
+        self.machine.auth.finish_restore();
 
         for (key, lease) in self.leased {
             let newest = self.machine.index().get(&key).and_then(History::live);

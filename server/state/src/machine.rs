@@ -8,7 +8,6 @@ use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{AuthChange, Author, LeaseCheckpoint, LeaseGrant, LevelRaise, MemberPublish};
 
 use crate::alarm::Alarms;
-use crate::answer::{Applied, Refusal, Response};
 use crate::auth::{Access, Auth, AuthRefusal};
 use crate::change::{Effect, LeaseId, Previous, Write};
 use crate::index::Index;
@@ -16,9 +15,10 @@ use crate::internal::Floors;
 use crate::lease::{LeaseOwner, Leases};
 use crate::level;
 use crate::member::{Member, Members};
+use crate::outcome::{Applied, Refusal, Response};
 use crate::proposals::{Admission, AdmissionUndo, ProposalId, Proposals};
 use crate::records::{Fatal, Records};
-use crate::revision::{Place, Revision};
+use crate::revision::{RecordId, Revision};
 use crate::scan::Scan;
 
 /// Position of a command in the Raft log.
@@ -130,7 +130,7 @@ impl Machine {
 
     /// Returns true if a read at the compaction floor or later may need this record. Other records
     /// may still be in the store until they are swept.
-    pub fn keeps(&self, key: &[u8], record_id: Place) -> bool {
+    pub fn keeps(&self, key: &[u8], record_id: RecordId) -> bool {
         self.index.keeps(key, record_id, self.floors().of(key))
     }
 
@@ -222,7 +222,7 @@ impl Machine {
         }
 
         self.compacted = revision;
-        self.granted(
+        self.succeeded(
             Response::Compacted { physical },
             vec![Effect::Compacted { revision, physical }],
             Vec::new(),
@@ -239,7 +239,7 @@ impl Machine {
         };
 
         match self.leases.grant(id, ttl_s, epoch, owner) {
-            Ok(write) => self.granted(
+            Ok(write) => self.succeeded(
                 Response::LeaseGranted { id: id.0, ttl_s },
                 vec![Effect::LeaseGranted { id, ttl_s, epoch }],
                 vec![write],
@@ -267,7 +267,7 @@ impl Machine {
             }
         }
 
-        self.granted(Response::LeasesCheckpointed, effects, writes)
+        self.succeeded(Response::LeasesCheckpointed, effects, writes)
     }
 
     fn alarm(&mut self, request: &AlarmRequest) -> Applied {
@@ -279,14 +279,14 @@ impl Machine {
                 (self.alarms.list(request.member_id, alarm), Vec::new(), Vec::new())
             }
         };
-        self.granted(Response::Alarm(members), effects, writes)
+        self.succeeded(Response::Alarm(members), effects, writes)
     }
 
     fn publish(&mut self, publish: &MemberPublish) -> Applied {
         match self.members.publish(publish) {
             Some(write) => {
                 let effects = vec![Effect::MemberPublished { id: publish.id }];
-                self.granted(Response::MemberPublished, effects, vec![write])
+                self.succeeded(Response::MemberPublished, effects, vec![write])
             }
             None => self.refused(Refusal::MemberNotFound),
         }
@@ -295,11 +295,11 @@ impl Machine {
     fn change_auth(&mut self, change: &AuthChange) -> Applied {
         let Some(change) = &change.change else { return self.refused(Refusal::UnknownCommand) };
         if self.level < level::AUTH {
-            return self.refused(Refusal::AuthNotKnownByAll);
+            return self.refused(Refusal::AuthUnsupported);
         }
 
         match self.auth.change(change) {
-            Ok(writes) => self.granted(Response::AuthChanged, vec![Effect::AuthChanged], writes),
+            Ok(writes) => self.succeeded(Response::AuthChanged, vec![Effect::AuthChanged], writes),
             Err(refusal) => self.refused(refusal.into()),
         }
     }
@@ -314,14 +314,14 @@ impl Machine {
             writes.push(level::write(self.level));
         }
 
-        Ok(self.granted(Response::Level(self.level), Vec::new(), writes))
+        Ok(self.succeeded(Response::Level(self.level), Vec::new(), writes))
     }
 
-    pub(crate) fn granted(&self, response: Response, effects: Vec<Effect>, writes: Vec<Write>) -> Applied {
-        Applied { answer: Ok(response), revision: self.revision, effects, writes }
+    pub(crate) fn succeeded(&self, response: Response, effects: Vec<Effect>, writes: Vec<Write>) -> Applied {
+        Applied { result: Ok(response), revision: self.revision, effects, writes }
     }
 
     pub(crate) fn refused(&self, refusal: Refusal) -> Applied {
-        Applied { answer: Err(refusal), revision: self.revision, effects: Vec::new(), writes: Vec::new() }
+        Applied { result: Err(refusal), revision: self.revision, effects: Vec::new(), writes: Vec::new() }
     }
 }

@@ -86,7 +86,7 @@ impl Proposals {
             return Admission::Repeated;
         }
         if applied.run != id.run {
-            applied.begin(id.run, id.floor);
+            applied.start_run(id.run, id.floor);
         }
 
         applied.raise_floor(id.floor);
@@ -119,7 +119,7 @@ impl Proposals {
 }
 
 impl Applied {
-    fn begin(&mut self, run: u64, floor: u64) {
+    fn start_run(&mut self, run: u64, floor: u64) {
         let mut earlier_runs = std::mem::take(&mut self.earlier_runs);
         if self.run != 0 {
             earlier_runs.push(self.run);
@@ -138,7 +138,7 @@ impl Applied {
         self.floor = floor;
         let below = self.ranges.partition_point(|(_, end)| *end < floor);
         self.ranges.drain(..below);
-        self.close_up();
+        self.merge_into_floor();
     }
 
     /// Adds a number. Returns false if it was applied before.
@@ -165,12 +165,12 @@ impl Applied {
         if self.ranges.len() > RANGES_MAX {
             self.floor = self.ranges[0].0;
         }
-        self.close_up();
+        self.merge_into_floor();
         true
     }
 
     /// Merges the first range into the floor if they touch.
-    fn close_up(&mut self) {
+    fn merge_into_floor(&mut self) {
         if let Some((start, end)) = self.ranges.first().copied()
             && start <= self.floor
         {
@@ -220,7 +220,7 @@ mod tests {
         ProposalId { member: MEMBER, run, number, floor }
     }
 
-    fn stored_and_read(proposals: &Proposals) -> Proposals {
+    fn round_trip(proposals: &Proposals) -> Proposals {
         let mut restored = Proposals::default();
         for member in proposals.members.keys() {
             let Some(Write::Meta { value: Some(value), .. }) = proposals.write(*member) else {
@@ -247,7 +247,7 @@ mod tests {
             let expected = if seen.insert(number) { Admission::First } else { Admission::Repeated };
             assert_eq!(proposals.admit(id(1_000, number, floor)), expected, "{number}");
             if step % 1_000 == 0 {
-                assert_eq!(stored_and_read(&proposals), proposals);
+                assert_eq!(round_trip(&proposals), proposals);
             }
         }
     }
@@ -282,7 +282,7 @@ mod tests {
             assert_eq!(proposals.admit(id(run, run + 1, run)), Admission::Repeated);
         }
         assert_eq!(proposals.admit(id(70, 71, 70)), Admission::First);
-        assert_eq!(stored_and_read(&proposals), proposals);
+        assert_eq!(round_trip(&proposals), proposals);
     }
 
     #[test]

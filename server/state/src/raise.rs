@@ -7,9 +7,9 @@
 use bytes::Bytes;
 use tenure_proto::internal::RevisionRaise;
 
-use crate::answer::{Applied, Refusal, Response};
 use crate::change::{Effect, Write};
 use crate::machine::Machine;
+use crate::outcome::{Applied, Refusal, Response};
 use crate::revision::Revision;
 use crate::{level, stored};
 
@@ -52,7 +52,7 @@ impl Machine {
         let mut writes = Vec::new();
         if raise.completes_restore {
             if self.restore_completed {
-                return self.granted(Response::RevisionRaised, effects, writes);
+                return self.succeeded(Response::RevisionRaised, effects, writes);
             }
             self.restore_completed = true;
             let key = Bytes::from_static(stored::RESTORE_COMPLETED);
@@ -67,6 +67,6 @@ impl Machine {
         if raise.compact {
             effects.extend(self.compact(revision, false).effects);
         }
-        self.granted(Response::RevisionRaised, effects, writes)
+        self.succeeded(Response::RevisionRaised, effects, writes)
     }
 }

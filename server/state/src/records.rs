@@ -5,18 +5,18 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::revision::Place;
+use crate::revision::RecordId;
 
 /// Read access to every record that was written and not dropped, including those of commands just
 /// applied.
 pub trait Records {
     /// Returns the encoded `mvccpb.KeyValue` at `record_id`, or `None` if it was never written or
     /// has been compacted.
-    fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal>;
+    fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal>;
 }
 
 /// Reads a record that the index refers to, which must exist.
-pub(crate) fn must_have(records: &dyn Records, record_id: Place) -> Result<Bytes, Fatal> {
+pub(crate) fn require_record(records: &dyn Records, record_id: RecordId) -> Result<Bytes, Fatal> {
     records.record(record_id)?.ok_or_else(|| {
         Fatal(format!(
             "the record of revision {}.{} is in the index but missing from the store",

@@ -26,13 +26,13 @@ impl fmt::Display for Revision {
 /// Ids sort in the order of events, as values and as bytes; the bytes are the record's key in
 /// the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place {
+pub struct RecordId {
     pub main: i64,
     pub sub: u32,
     pub tombstone: bool,
 }
 
-impl Place {
+impl RecordId {
     pub const ENCODED_LEN: usize = 13;
 
     pub fn revision(self) -> Revision {
@@ -47,16 +47,16 @@ impl Place {
         bytes
     }
 
-    /// Decodes an id; `None` if [`Place::encode`] did not write the bytes.
-    pub fn decode(bytes: &[u8]) -> Option<Place> {
+    /// Decodes an id; `None` if [`RecordId::encode`] did not write the bytes.
+    pub fn decode(bytes: &[u8]) -> Option<RecordId> {
         let bytes: &[u8; Self::ENCODED_LEN] = bytes.try_into().ok()?;
         let main = i64::from_be_bytes(bytes[..8].try_into().ok()?);
         let sub = u32::from_be_bytes(bytes[8..12].try_into().ok()?);
-        (main > 0 && bytes[12] <= 1).then_some(Place { main, sub, tombstone: bytes[12] == 1 })
+        (main > 0 && bytes[12] <= 1).then_some(RecordId { main, sub, tombstone: bytes[12] == 1 })
     }
 
     /// Returns the first id of a revision.
-    pub fn first_of(revision: Revision) -> Place {
-        Place { main: revision.0, sub: 0, tombstone: false }
+    pub fn first_of(revision: Revision) -> RecordId {
+        RecordId { main: revision.0, sub: 0, tombstone: false }
     }
 }

@@ -14,15 +14,15 @@ use prost::Message;
 use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use tenure_proto::mvccpb::KeyValue;
 
-use crate::answer::Refusal;
 use crate::change::Key;
 use crate::effort::{self, Effort};
 use crate::index::{History, Index};
 use crate::internal;
 use crate::interval::{Interval, Span};
 use crate::machine::Machine;
-use crate::records::{Fatal, Records, must_have};
-use crate::revision::{Place, Revision};
+use crate::outcome::Refusal;
+use crate::records::{Fatal, Records, require_record};
+use crate::revision::{RecordId, Revision};
 use order::{Order, Ranking};
 
 /// Memory per key of a response besides its record.
@@ -36,7 +36,7 @@ pub struct Scan {
     request: RangeRequest,
     order: Order,
     /// The scan sees the changes before this place.
-    until: Place,
+    until: RecordId,
     /// Leaves out internal keys, because their history at this revision was compacted.
     without_internal: bool,
     is_admitted: bool,
@@ -67,7 +67,7 @@ struct Selection {
 /// A record that may be part of the response.
 #[derive(Debug)]
 struct Candidate {
-    place: Place,
+    record_id: RecordId,
     size: u32,
     /// Position in the requested order; [`i64::MIN`] if the index does not know it.
     rank: i64,
@@ -78,7 +78,7 @@ struct Candidate {
 /// A record that was read from the store, for [`Index::cache`].
 pub struct Fetched {
     pub(crate) key: Bytes,
-    pub(crate) place: Place,
+    pub(crate) record_id: RecordId,
     pub(crate) record: Bytes,
 }
 
@@ -88,19 +88,19 @@ impl Scan {
         if request.revision > 0 {
             check_revision(request, machine)?;
         }
-        Ok(Scan::until(request.clone(), Place::first_of(machine.revision().next()), machine))
+        Ok(Scan::until(request.clone(), RecordId::first_of(machine.revision().next()), machine))
     }
 
     /// Starts a read whose revision is known to be available. Without a revision, it sees the changes
     /// before `latest`.
-    pub(crate) fn until(request: RangeRequest, latest: Place, machine: &Machine) -> Scan {
+    pub(crate) fn until(request: RangeRequest, latest: RecordId, machine: &Machine) -> Scan {
         let revision = (request.revision > 0).then_some(Revision(request.revision));
         let lacks_internal =
             |revision| machine.lacks_internal(&Interval::new(&request.key, &request.range_end), revision);
 
         Scan {
             order: Order::of(&request),
-            until: revision.map_or(latest, |revision| Place::first_of(revision.next())),
+            until: revision.map_or(latest, |revision| RecordId::first_of(revision.next())),
             without_internal: revision.is_some_and(lacks_internal),
             is_admitted: false,
             selection: Selection::default(),
@@ -208,7 +208,7 @@ impl Scan {
         self.selection.count += 1;
 
         // For an earlier value, the index knows only the revision of the change.
-        let newest = Some(history.newest()).filter(|newest| newest.place() == place);
+        let newest = Some(history.newest()).filter(|newest| newest.record_id() == place);
         let passes = order::passes(&self.request, place.main, newest.map(|newest| newest.create));
         if self.request.count_only || passes == Some(false) {
             return;
@@ -238,7 +238,12 @@ impl Scan {
             true => newest.record.get().cloned(),
             false => Some(newest.without_value(key).encode_to_vec().into()),
         });
-        selection.candidates.push_back(Candidate { place, size, rank: rank.unwrap_or(i64::MIN), record });
+        selection.candidates.push_back(Candidate {
+            record_id: place,
+            size,
+            rank: rank.unwrap_or(i64::MIN),
+            record,
+        });
     }
 
     /// Returns the memory that the records selected so far will need, in bytes.
@@ -291,16 +296,16 @@ impl Scan {
             let candidate = &mut self.selection.candidates[index as usize];
             effort.spend(candidate.cost());
 
-            let record = must_have(records, candidate.place)?;
+            let record = require_record(records, candidate.record_id)?;
             candidate.record = Some(record.clone());
-            on_fetch(Fetched { key: decode(record.clone())?.key, place: candidate.place, record });
+            on_fetch(Fetched { key: decode(record.clone())?.key, record_id: candidate.record_id, record });
         }
 
         while let Some(candidate) = self.selection.candidates.pop_front_if(|_| !effort.is_spent()) {
             effort.spend(candidate.cost());
             let kv = match candidate.record {
                 Some(record) => decode(record)?,
-                None => self.fetch(candidate.place, records, on_fetch)?,
+                None => self.fetch(candidate.record_id, records, on_fetch)?,
             };
 
             if order::passes(&self.request, kv.mod_revision, Some(kv.create_revision)) == Some(true) {
@@ -325,23 +330,23 @@ impl Scan {
 
         let missing = (0..).zip(candidates).filter(|(_, candidate)| candidate.record.is_none());
         self.read_ahead = missing.map(|(index, _)| index).collect();
-        self.read_ahead.sort_unstable_by_key(|index| Reverse(candidates[*index as usize].place));
+        self.read_ahead.sort_unstable_by_key(|index| Reverse(candidates[*index as usize].record_id));
     }
 
     fn fetch(
         &self,
-        place: Place,
+        place: RecordId,
         records: &dyn Records,
         on_fetch: &mut dyn FnMut(Fetched),
     ) -> Result<KeyValue, Fatal> {
-        let record = must_have(records, place)?;
+        let record = require_record(records, place)?;
         let kv = decode(record.clone())?;
         if !self.order.needs_values {
             // The decoded key would keep the whole record in memory.
             return Ok(KeyValue { key: kv.key.to_vec().into(), value: Bytes::new(), ..kv });
         }
 
-        on_fetch(Fetched { key: kv.key.clone(), place, record });
+        on_fetch(Fetched { key: kv.key.clone(), record_id: place, record });
         Ok(kv)
     }
 

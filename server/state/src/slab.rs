@@ -10,7 +10,7 @@ const CHUNK_SLOTS: usize = 1 << 10;
 pub(crate) struct Slab<T> {
     chunks: Vec<Chunk<T>>,
     /// Chunks with free slots. New values go to the first, so that the last ones become empty.
-    with_room: BTreeSet<usize>,
+    non_full: BTreeSet<usize>,
     len: usize,
 }
 
@@ -22,7 +22,7 @@ struct Chunk<T> {
 
 impl<T> Default for Slab<T> {
     fn default() -> Slab<T> {
-        Slab { chunks: Vec::new(), with_room: BTreeSet::new(), len: 0 }
+        Slab { chunks: Vec::new(), non_full: BTreeSet::new(), len: 0 }
     }
 }
 
@@ -38,9 +38,9 @@ impl<T> Slab<T> {
     }
 
     pub fn insert_with(&mut self, make: impl FnOnce(u32) -> T) -> u32 {
-        let chunk_index = self.with_room.first().copied().unwrap_or_else(|| {
+        let chunk_index = self.non_full.first().copied().unwrap_or_else(|| {
             self.chunks.push(Chunk::new());
-            self.with_room.insert(self.chunks.len() - 1);
+            self.non_full.insert(self.chunks.len() - 1);
             self.chunks.len() - 1
         });
         let chunk = &mut self.chunks[chunk_index];
@@ -53,7 +53,7 @@ impl<T> Slab<T> {
             u32::try_from(chunk_index * CHUNK_SLOTS + offset).expect("a slab has fewer than 2^32 slots");
         chunk.slots[offset] = Some(make(slot));
         if chunk.free.is_empty() && chunk.slots.len() == CHUNK_SLOTS {
-            self.with_room.remove(&chunk_index);
+            self.non_full.remove(&chunk_index);
         }
         self.len += 1;
         slot
@@ -78,7 +78,7 @@ impl<T> Slab<T> {
         if chunk.free.len() == chunk.slots.len() {
             *chunk = Chunk::new();
         }
-        self.with_room.insert(chunk_index);
+        self.non_full.insert(chunk_index);
         self.len -= 1;
         Some(value)
     }

@@ -16,11 +16,11 @@ use tenure_proto::internal::{
     Command, ExpiredLease, LeaseCheckpoint, LeaseExpire, LeaseGrant, LeaseRemaining, LeaseRevoke,
 };
 
-use crate::answer::{Applied, Refusal, Response};
 use crate::change::{Key, LeaseId};
 use crate::check;
-use crate::lessor::{Lessor, Millis, Pace, QuorumReport, Renewal};
+use crate::lessor::{Lessor, LessorLimits, Millis, QuorumReport, Renewal};
 use crate::machine::{Machine, Position};
+use crate::outcome::{Applied, Refusal, Response};
 use crate::revision::Revision;
 use crate::txn;
 use crate::watchers::{Limits, StreamId};
@@ -43,7 +43,7 @@ pub struct Settings {
     pub ttl_min_s: i64,
     /// Time in milliseconds that a change of leader adds to each lease.
     pub election_timeout_ms: u64,
-    pub pace: Pace,
+    pub lessor: LessorLimits,
     pub watch: Limits,
 }
 
@@ -55,7 +55,7 @@ impl Default for Settings {
             operations_max: 128,
             ttl_min_s: 2,
             election_timeout_ms: 1_000,
-            pace: Pace::default(),
+            lessor: LessorLimits::default(),
             watch: Limits::default(),
         }
     }
@@ -71,7 +71,7 @@ pub struct Solo {
     streams: Streams,
     position: Position,
     now: Millis,
-    leases_chosen: i64,
+    generated_lease_ids: i64,
 }
 
 impl Default for Solo {
@@ -89,7 +89,7 @@ impl Solo {
     /// term.
     pub fn restore(settings: Settings, mut memory: Memory, now: Millis) -> Solo {
         let mut machine = memory.load(settings.record_bytes_max).expect("the stored state is valid");
-        memory.take(machine.sweep(None, usize::MAX).0);
+        memory.write(machine.sweep(None, usize::MAX).0);
 
         let mut solo = Solo::start(settings, machine, memory);
         solo.now = now;
@@ -105,10 +105,10 @@ impl Solo {
             streams: Streams::new(settings.watch, &machine),
             machine,
             memory,
-            lessor: Lessor::new(settings.pace),
+            lessor: Lessor::new(settings.lessor),
             position,
             now: Millis(0),
-            leases_chosen: 0,
+            generated_lease_ids: 0,
         };
 
         solo.change_leader();
@@ -120,12 +120,12 @@ impl Solo {
         self.position.index += 1;
         let applied =
             self.machine.apply(self.position, command, &self.memory).expect("in-memory reads cannot fail");
-        self.memory.take(applied.writes.iter().cloned());
+        self.memory.write(applied.writes.iter().cloned());
         self.memory.set_applied(self.position, self.machine.revision(), self.machine.compacted());
 
         for effect in &applied.effects {
-            self.lessor.follow(effect, self.now);
-            self.streams.follow(effect);
+            self.lessor.apply_effect(effect, self.now);
+            self.streams.apply_effect(effect);
         }
         applied
     }
@@ -138,17 +138,17 @@ impl Solo {
 
     pub fn put(&mut self, request: &PutRequest) -> Result<PutResponse, Refusal> {
         check::put(request)?;
-        match self.operation(Operation::Put(request.clone()))? {
+        match self.execute(Operation::Put(request.clone()))? {
             Response::Put(response) => Ok(PutResponse { header: self.header(), ..response }),
-            other => answered_amiss(&other),
+            other => unexpected_response(&other),
         }
     }
 
     pub fn delete_range(&mut self, request: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Refusal> {
         check::delete_range(request)?;
-        match self.operation(Operation::DeleteRange(request.clone()))? {
+        match self.execute(Operation::DeleteRange(request.clone()))? {
             Response::DeleteRange(response) => Ok(DeleteRangeResponse { header: self.header(), ..response }),
-            other => answered_amiss(&other),
+            other => unexpected_response(&other),
         }
     }
 
@@ -160,35 +160,35 @@ impl Solo {
             return Ok(TxnResponse { header: self.header(), ..response });
         }
 
-        match self.operation(Operation::Txn(request.clone()))? {
+        match self.execute(Operation::Txn(request.clone()))? {
             Response::Txn(response) => Ok(TxnResponse { header: self.header(), ..response }),
-            other => answered_amiss(&other),
+            other => unexpected_response(&other),
         }
     }
 
     pub fn compact(&mut self, request: &CompactionRequest) -> Result<CompactionResponse, Refusal> {
-        match self.operation(Operation::Compact(*request))? {
+        match self.execute(Operation::Compact(*request))? {
             Response::Compacted { .. } => Ok(CompactionResponse { header: self.header() }),
-            other => answered_amiss(&other),
+            other => unexpected_response(&other),
         }
     }
 
     pub fn lease_grant(&mut self, request: &LeaseGrantRequest) -> Result<LeaseGrantResponse, Refusal> {
-        let id = if request.id == 0 { self.choose_lease() } else { request.id };
+        let id = if request.id == 0 { self.generate_lease_id() } else { request.id };
         let ttl = request.ttl.max(self.settings.ttl_min_s);
 
-        match self.operation(Operation::LeaseGrant(LeaseGrant { id, ttl }))? {
+        match self.execute(Operation::LeaseGrant(LeaseGrant { id, ttl }))? {
             Response::LeaseGranted { id, ttl_s } => {
                 Ok(LeaseGrantResponse { header: self.header(), id, ttl: ttl_s, error: String::new() })
             }
-            other => answered_amiss(&other),
+            other => unexpected_response(&other),
         }
     }
 
     pub fn lease_revoke(&mut self, request: &LeaseRevokeRequest) -> Result<LeaseRevokeResponse, Refusal> {
-        match self.operation(Operation::LeaseRevoke(LeaseRevoke { id: request.id }))? {
+        match self.execute(Operation::LeaseRevoke(LeaseRevoke { id: request.id }))? {
             Response::LeaseRevoked => Ok(LeaseRevokeResponse { header: self.header() }),
-            other => answered_amiss(&other),
+            other => unexpected_response(&other),
         }
     }
 
@@ -203,11 +203,11 @@ impl Solo {
                 Renewal::Renewed { ttl_s } => break ttl_s,
                 Renewal::Unknown => break 0,
                 // Time does not advance by itself here, and the lease was due.
-                Renewal::Leaving => {
+                Renewal::Expiring => {
                     let _refused_while_corrupt = self.expire();
                     break 0;
                 }
-                Renewal::ForgetCheckpoint { epoch, ttl_s } => {
+                Renewal::ResetCheckpoint { epoch, ttl_s } => {
                     self.checkpoint(vec![LeaseRemaining { id: id.0, epoch, remaining_ttl: ttl_s }]);
                 }
                 Renewal::NotLeader => unreachable!("a single member is always the leader"),
@@ -241,9 +241,9 @@ impl Solo {
     }
 
     pub fn alarm(&mut self, request: &AlarmRequest) -> Result<AlarmResponse, Refusal> {
-        match self.operation(Operation::Alarm(*request))? {
+        match self.execute(Operation::Alarm(*request))? {
             Response::Alarm(alarms) => Ok(AlarmResponse { header: self.header(), alarms }),
-            other => answered_amiss(&other),
+            other => unexpected_response(&other),
         }
     }
 
@@ -257,7 +257,7 @@ impl Solo {
 
     /// Handles a client's request on a watch stream. [`Solo::pull`] returns the responses.
     pub fn watch(&mut self, stream: StreamId, request: &WatchRequest) {
-        self.streams.take(stream, request);
+        self.streams.handle_request(stream, request);
     }
 
     /// Returns all responses that are due on this stream.
@@ -307,7 +307,7 @@ impl Solo {
     /// Removes compacted records of up to `keys_max` keys after `after`. Returns where to continue.
     pub fn sweep(&mut self, after: Option<&Key>, keys_max: usize) -> Option<Key> {
         let (writes, next) = self.machine.sweep(after, keys_max);
-        self.memory.take(writes);
+        self.memory.write(writes);
         next
     }
 
@@ -337,16 +337,16 @@ impl Solo {
         Some(ResponseHeader { revision, raft_term: self.position.term, ..Default::default() })
     }
 
-    fn operation(&mut self, operation: Operation) -> Result<Response, Refusal> {
-        self.apply(&Command { operation: Some(operation), ..Default::default() }).answer
+    fn execute(&mut self, operation: Operation) -> Result<Response, Refusal> {
+        self.apply(&Command { operation: Some(operation), ..Default::default() }).result
     }
 
-    fn choose_lease(&mut self) -> i64 {
+    fn generate_lease_id(&mut self) -> i64 {
         // Far from the small ids that tests choose.
         const FIRST: i64 = 1 << 40;
         loop {
-            self.leases_chosen += 1;
-            let id = FIRST + self.leases_chosen;
+            self.generated_lease_ids += 1;
+            let id = FIRST + self.generated_lease_ids;
             if self.machine.leases().get(LeaseId(id)).is_none() {
                 return id;
             }
@@ -362,7 +362,7 @@ impl Solo {
 
         let leases = expired.iter().map(|(id, epoch)| ExpiredLease { id: id.0, epoch: *epoch }).collect();
         let expire = LeaseExpire { term: self.position.term, leases };
-        let result = self.operation(Operation::LeaseExpire(expire));
+        let result = self.execute(Operation::LeaseExpire(expire));
         if result.is_err() {
             self.lessor.expiry_failed(expired.into_iter().map(|(id, _)| id), self.now);
         }
@@ -372,12 +372,12 @@ impl Solo {
     fn checkpoint(&mut self, leases: Vec<LeaseRemaining>) {
         if !leases.is_empty() {
             let checkpoint = LeaseCheckpoint { term: self.position.term, leases };
-            self.operation(Operation::LeaseCheckpoint(checkpoint)).expect("a checkpoint is never refused");
+            self.execute(Operation::LeaseCheckpoint(checkpoint)).expect("a checkpoint is never refused");
         }
     }
 }
 
 /// Panics because the machine returned a response of another kind.
-fn answered_amiss<T>(response: &Response) -> T {
+fn unexpected_response<T>(response: &Response) -> T {
     panic!("unexpected response type: {response:?}")
 }

@@ -7,12 +7,12 @@ use tenure_proto::etcdserverpb::{
     DeleteRangeRequest, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 
-use crate::answer::Refusal;
 use crate::compare::Comparison;
 use crate::effort::Effort;
 use crate::machine::Machine;
+use crate::outcome::Refusal;
 use crate::records::{Fatal, Records};
-use crate::revision::{Place, Revision};
+use crate::revision::{RecordId, Revision};
 use crate::scan::{self, Scan};
 
 /// Returns whether a transaction changes nothing and so needs no log entry. As in etcd, one with
@@ -78,7 +78,7 @@ pub fn scans(
             return Err(Refusal::FutureRevision);
         }
         scan::check_revision(range, machine)?;
-        scans.push(Scan::until(range.clone(), Place::first_of(revision.next()), machine));
+        scans.push(Scan::until(range.clone(), RecordId::first_of(revision.next()), machine));
     }
     Ok(scans)
 }

@@ -93,7 +93,7 @@ impl WatchId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId {
     slot: u32,
-    opened: u64,
+    generation: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,7 +108,7 @@ pub struct Limits {
     pub batch_revisions: usize,
     pub batch_bytes: usize,
     /// Maximum number of events or watchers that are examined in one step.
-    pub looks: usize,
+    pub step_cost: usize,
     /// Size at which responses are split for clients that accept fragments.
     pub fragment_bytes: usize,
     /// Maximum number of watchers on this member.
@@ -123,7 +123,7 @@ impl Default for Limits {
             pending: 64,
             batch_revisions: 1_000,
             batch_bytes: 1 << 20,
-            looks: 4_096,
+            step_cost: 4_096,
             fragment_bytes: 3 << 19,
             watchers: 4_000_000,
         }
@@ -163,9 +163,9 @@ pub struct Watchers {
     watchers: Slab<Watcher>,
     streams: Slab<Stream>,
     /// Number of streams opened so far; makes each [`StreamId`] unique.
-    opened: u64,
+    streams_opened: u64,
     /// Number of requests for history so far.
-    asked: u64,
+    history_requests: u64,
     woken: Vec<StreamId>,
 }
 
@@ -187,7 +187,7 @@ struct Stream {
     /// Number of watchers waiting for history.
     reading: u32,
     /// Requests for progress to answer once everything up to `progress_from` has been sent.
-    progress_owed: u32,
+    progress_requests: u32,
     progress_from: Revision,
 }
 
@@ -213,8 +213,8 @@ impl Watchers {
             index: Index::default(),
             watchers: Slab::default(),
             streams: Slab::default(),
-            opened: 0,
-            asked: 0,
+            streams_opened: 0,
+            history_requests: 0,
             woken: Vec::new(),
         }
     }
@@ -224,10 +224,10 @@ impl Watchers {
     }
 
     pub fn open_stream(&mut self) -> StreamId {
-        self.opened += 1;
-        let generation = self.opened;
-        let slot = self.streams.insert_with(|slot| Stream::new(StreamId { slot, opened: generation }));
-        StreamId { slot, opened: generation }
+        self.streams_opened += 1;
+        let generation = self.streams_opened;
+        let slot = self.streams.insert_with(|slot| Stream::new(StreamId { slot, generation }));
+        StreamId { slot, generation }
     }
 
     /// Removes a stream and its watchers. Closing it twice has no effect.
@@ -244,7 +244,7 @@ impl Watchers {
                 self.streams.remove(id.slot);
                 return true;
             };
-            self.forget(slot);
+            self.remove_watcher(slot);
         }
         false
     }
@@ -254,7 +254,7 @@ impl Watchers {
         let Some(stream) = self.stream(id) else { return false };
         let Some(slot) = stream.watchers.remove(&watch_id) else { return false };
         stream.outbox.retain(|delivery| delivery.watch_id != watch_id);
-        let watcher = self.forget(slot);
+        let watcher = self.remove_watcher(slot);
 
         let stream = self.streams.get_mut(id.slot).expect("the stream is open");
         if watcher.queued
@@ -370,17 +370,17 @@ impl Watchers {
     }
 
     /// Removes a watcher from everything except its stream.
-    fn forget(&mut self, slot: u32) -> Watcher {
+    fn remove_watcher(&mut self, slot: u32) -> Watcher {
         let watcher = self.watchers.remove(slot).expect("a stream's watcher exists");
         if watcher.state != State::Ended {
-            self.leave_index(watcher.group, watcher.seat);
+            self.remove_from_index(watcher.group, watcher.group_index);
         }
         watcher
     }
 
-    fn leave_index(&mut self, group: Group, group_index: u32) {
+    fn remove_from_index(&mut self, group: Group, group_index: u32) {
         if let Some(moved) = self.index.remove(group, group_index) {
-            self.watchers.get_mut(moved).expect("an indexed watcher exists").seat = group_index;
+            self.watchers.get_mut(moved).expect("an indexed watcher exists").group_index = group_index;
         }
     }
 }
@@ -396,7 +396,7 @@ impl Stream {
             outbox: VecDeque::new(),
             awake: false,
             reading: 0,
-            progress_owed: 0,
+            progress_requests: 0,
             progress_from: Revision(0),
         }
     }

@@ -25,10 +25,10 @@ async fn connect(server: &Server) -> Channel {
 }
 
 /// Starts a server with [`KEYS`] keys, most of whose values are on disk only.
-async fn filled() -> (Server, KvClient<Channel>) {
+async fn start_filled_server() -> (Server, KvClient<Channel>) {
     let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    launch.extra.push("--value-cache-bytes=1MiB".into());
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    launch.extra_flags.push("--value-cache-bytes=1MiB".into());
     let server = Server::start_as(launch, home);
 
     let mut kv = KvClient::new(connect(&server).await);
@@ -92,7 +92,7 @@ async fn assert_receives_deletion(mut responses: Streaming<WatchResponse>, prev_
 #[tokio::test]
 async fn large_revision_is_delivered_despite_stalled_clients() {
     const OPTIONS: [(bool, bool); 4] = [(false, false), (false, true), (true, false), (true, true)];
-    let (mut server, mut kv) = filled().await;
+    let (mut server, mut kv) = start_filled_server().await;
     let mut streams = Vec::new();
     for (prev_kv, fragment) in OPTIONS.repeat(4) {
         streams.push(watch(&server, vec![all_keys(prev_kv, fragment, 0)]).await);
@@ -113,7 +113,7 @@ async fn large_revision_is_delivered_despite_stalled_clients() {
 
 #[tokio::test]
 async fn large_revision_is_split_among_many_watchers() {
-    let (server, mut kv) = filled().await;
+    let (server, mut kv) = start_filled_server().await;
     let watcher = |number| WatchCreateRequest { key: key(number).into(), ..Default::default() };
     let responses = watch(&server, (0..KEYS).map(watcher).collect()).await;
 

@@ -6,13 +6,13 @@ use tenure_harness::http::Request;
 use tenure_harness::{Cluster, Server};
 
 /// Sends a request, and returns the status and the body.
-fn ask(port: u16, method: &str, path: &str, body: &str) -> (u16, String) {
+fn send(port: u16, method: &str, path: &str, body: &str) -> (u16, String) {
     let response = Request { method, ..Request::post(path, body) }.send(port);
     (response.status, response.body)
 }
 
 fn targets(port: u16, query: &str) -> Value {
-    let (status, body) = ask(port, "GET", &format!("/v1/prometheus/sd?{query}"), "");
+    let (status, body) = send(port, "GET", &format!("/v1/prometheus/sd?{query}"), "");
     assert_eq!(status, 200, "{query}: {body}");
     serde_json::from_str(&body).unwrap()
 }
@@ -22,7 +22,7 @@ fn addresses(groups: &Value) -> Vec<&str> {
 }
 
 fn post(port: u16, path: &str, body: &Value) -> Value {
-    let (status, response) = ask(port, "POST", path, &body.to_string());
+    let (status, response) = send(port, "POST", path, &body.to_string());
     assert_eq!(status, 200, "{path}: {response}");
     serde_json::from_str(response.lines().next().unwrap_or_default()).unwrap_or_default()
 }
@@ -39,7 +39,7 @@ fn register(port: u16, id: &str, health: &str, labels: &Value) {
 fn instances_become_targets_and_unknown_service_is_404() {
     let server = Server::start();
     let port = server.launch.client_port;
-    let status = |query: &str| ask(port, "GET", &format!("/v1/prometheus/sd{query}"), "").0;
+    let status = |query: &str| send(port, "GET", &format!("/v1/prometheus/sd{query}"), "").0;
     assert_eq!((status("?service=web"), status(""), status("?service=web&lable=a:b")), (404, 400, 400));
 
     register(port, "web-1", "HEALTH_PASSING", &json!({ "tier": "gold", "app.kubernetes.io/name": "shop" }));
@@ -81,7 +81,7 @@ fn instances_become_targets_and_unknown_service_is_404() {
     }
     assert_eq!(targets(port, "service=web"), json!([]));
 
-    assert_eq!(ask(port, "POST", "/v1/prometheus/sd?service=web", "").0, 405);
+    assert_eq!(send(port, "POST", "/v1/prometheus/sd?service=web", "").0, 405);
 }
 
 #[test]
@@ -93,6 +93,6 @@ fn discovery_returns_503_without_quorum() {
     cluster.members[1].kill();
     cluster.members[2].kill();
 
-    let (status, body) = ask(port, "GET", "/v1/prometheus/sd?service=web", "");
+    let (status, body) = send(port, "GET", "/v1/prometheus/sd?service=web", "");
     assert_eq!(status, 503, "{body}");
 }

@@ -10,9 +10,9 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, TYPE};
 use tempfile::TempDir;
 use tenure_harness::{Cluster, Deadline, Launch, Server, free_port};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn question(name: &str, kind: TYPE, udp_bytes: Option<u16>) -> Vec<u8> {
+fn build_query(name: &str, kind: TYPE, udp_bytes: Option<u16>) -> Vec<u8> {
     let mut packet = Packet::new_query(4711);
     packet.questions.push(Question::new(
         Name::new(name).unwrap(),
@@ -25,19 +25,19 @@ fn question(name: &str, kind: TYPE, udp_bytes: Option<u16>) -> Vec<u8> {
     packet.build_bytes_vec().unwrap()
 }
 
-fn over_udp(port: u16, query: &[u8]) -> Packet<'static> {
+fn query_udp(port: u16, query: &[u8]) -> Packet<'static> {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.send_to(query, ("127.0.0.1", port)).unwrap();
 
     let mut response = vec![0; 65_536];
     let length = socket.recv(&mut response).unwrap();
-    parsed(response[..length].to_vec())
+    parse_response(response[..length].to_vec())
 }
 
-fn over_tcp(port: u16, query: &[u8]) -> Packet<'static> {
+fn query_tcp(port: u16, query: &[u8]) -> Packet<'static> {
     let mut connection = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    connection.set_read_timeout(Some(PATIENCE)).unwrap();
+    connection.set_read_timeout(Some(TIMEOUT)).unwrap();
 
     let length = u16::try_from(query.len()).unwrap().to_be_bytes();
     connection.write_all(&[&length, query].concat()).unwrap();
@@ -46,19 +46,19 @@ fn over_tcp(port: u16, query: &[u8]) -> Packet<'static> {
     connection.read_exact(&mut length).unwrap();
     let mut response = vec![0; usize::from(u16::from_be_bytes(length))];
     connection.read_exact(&mut response).unwrap();
-    parsed(response)
+    parse_response(response)
 }
 
-fn parsed(response: Vec<u8>) -> Packet<'static> {
+fn parse_response(response: Vec<u8>) -> Packet<'static> {
     Packet::parse(response.leak()).unwrap()
 }
 
-fn ask(port: u16, name: &str, kind: TYPE) -> Packet<'static> {
-    over_udp(port, &question(name, kind, Some(4_096)))
+fn resolve(port: u16, name: &str, kind: TYPE) -> Packet<'static> {
+    query_udp(port, &build_query(name, kind, Some(4_096)))
 }
 
 /// Returns the answers as texts, sorted.
-fn told(packet: &Packet<'_>) -> Vec<String> {
+fn answer_records(packet: &Packet<'_>) -> Vec<String> {
     let text = |data: &RData<'_>| match data {
         RData::A(a) => Ipv4Addr::from(a.address).to_string(),
         RData::SRV(srv) => format!("{} {} {}", srv.weight, srv.port, srv.target),
@@ -75,8 +75,8 @@ fn told(packet: &Packet<'_>) -> Vec<String> {
 fn start() -> (Server, u16) {
     let home = TempDir::new().unwrap();
     let port = free_port();
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    launch.extra.push(format!("--listen-dns=127.0.0.1:{port}"));
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    launch.extra_flags.push(format!("--listen-dns=127.0.0.1:{port}"));
     (Server::start_as(launch, home), port)
 }
 
@@ -98,20 +98,20 @@ fn register(port: u16, id: &str, host: &str, extra_fields: &Value) {
 fn services_resolve_under_consul_style_names() {
     let (server, dns_port) = start();
     let client_port = server.launch.client_port;
-    assert_eq!(ask(dns_port, "web.service.tenure", TYPE::A).rcode(), RCODE::NameError);
+    assert_eq!(resolve(dns_port, "web.service.tenure", TYPE::A).rcode(), RCODE::NameError);
 
     register(client_port, "web-1", "10.0.0.1", &json!({ "zone": "a", "weight": 10 }));
     register(client_port, "web-2", "10.0.0.2", &json!({ "labels": { "canary": "true" } }));
     post(client_port, "/v1/registry/set-instance", &json!({ "service": "web", "id": "web-2", "weight": 7 }));
 
     // The server caches lookups for a second.
-    let deadline = Deadline::after(PATIENCE);
-    while told(&ask(dns_port, "web.service.tenure", TYPE::A)).len() < 2 {
+    let deadline = Deadline::after(TIMEOUT);
+    while answer_records(&resolve(dns_port, "web.service.tenure", TYPE::A)).len() < 2 {
         assert!(deadline.pause());
     }
 
-    let mixed_case = ask(dns_port, "WEB.Service.Tenure", TYPE::A);
-    assert_eq!(told(&mixed_case), ["10.0.0.1", "10.0.0.2"]);
+    let mixed_case = resolve(dns_port, "WEB.Service.Tenure", TYPE::A);
+    assert_eq!(answer_records(&mixed_case), ["10.0.0.1", "10.0.0.2"]);
     assert_eq!(
         mixed_case.questions[0].qname.to_string(),
         "WEB.Service.Tenure",
@@ -122,19 +122,19 @@ fn services_resolve_under_consul_style_names() {
             && !mixed_case.has_flags(PacketFlag::RECURSION_AVAILABLE)
     );
 
-    assert_eq!(told(&ask(dns_port, "canary.web.service.tenure", TYPE::A)), ["10.0.0.2"]);
-    assert_eq!(told(&ask(dns_port, "a.web.service.tenure", TYPE::A)), ["10.0.0.1"]);
+    assert_eq!(answer_records(&resolve(dns_port, "canary.web.service.tenure", TYPE::A)), ["10.0.0.2"]);
+    assert_eq!(answer_records(&resolve(dns_port, "a.web.service.tenure", TYPE::A)), ["10.0.0.1"]);
 
-    let services = ask(dns_port, "_web._metrics.service.tenure", TYPE::SRV);
-    assert_eq!(told(&services), ["10 9100 0a000001.addr.tenure", "7 9100 0a000002.addr.tenure"]);
+    let services = resolve(dns_port, "_web._metrics.service.tenure", TYPE::SRV);
+    assert_eq!(answer_records(&services), ["10 9100 0a000001.addr.tenure", "7 9100 0a000002.addr.tenure"]);
     assert_eq!(services.additional_records.len(), 2, "with the targets' addresses");
-    assert_eq!(told(&ask(dns_port, "0a000002.addr.tenure", TYPE::A)), ["10.0.0.2"]);
+    assert_eq!(answer_records(&resolve(dns_port, "0a000002.addr.tenure", TYPE::A)), ["10.0.0.2"]);
 
-    let empty = ask(dns_port, "web.service.tenure", TYPE::AAAA);
+    let empty = resolve(dns_port, "web.service.tenure", TYPE::AAAA);
     assert_eq!((empty.rcode(), empty.answers.len()), (RCODE::NoError, 0));
     assert!(matches!(empty.name_servers[0].rdata, RData::SOA(_)));
-    assert_eq!(ask(dns_port, "example.com", TYPE::A).rcode(), RCODE::Refused);
-    assert_eq!(ask(dns_port, "nothing.service.tenure", TYPE::A).rcode(), RCODE::NameError);
+    assert_eq!(resolve(dns_port, "example.com", TYPE::A).rcode(), RCODE::Refused);
+    assert_eq!(resolve(dns_port, "nothing.service.tenure", TYPE::A).rcode(), RCODE::NameError);
 }
 
 #[test]
@@ -145,9 +145,9 @@ fn leader_resolves_to_its_published_address() {
     let stand = json!({ "name": "db/main", "session_id": session, "candidate_id": "n1", "value": "postgres://10.0.0.5:5432/" });
     let token = post(client_port, "/v1/elections/stand", &stand)["term"]["token"].clone();
 
-    let response = ask(dns_port, "main.db.leader.tenure", TYPE::SRV);
+    let response = resolve(dns_port, "main.db.leader.tenure", TYPE::SRV);
     assert_eq!(
-        (told(&response), response.answers[0].ttl),
+        (answer_records(&response), response.answers[0].ttl),
         (vec!["1 5432 0a000005.addr.tenure".to_owned()], 1)
     );
 
@@ -156,10 +156,10 @@ fn leader_resolves_to_its_published_address() {
         "/v1/elections/proclaim",
         &json!({ "name": "db/main", "token": token, "seq": "1", "value": "db-6.example.com:5432" }),
     );
-    assert_eq!(told(&ask(dns_port, "main.db.leader.tenure", TYPE::A)), ["db-6.example.com"]);
+    assert_eq!(answer_records(&resolve(dns_port, "main.db.leader.tenure", TYPE::A)), ["db-6.example.com"]);
 
     post(client_port, "/v1/elections/resign", &json!({ "name": "db/main", "token": token }));
-    let vacant = ask(dns_port, "main.db.leader.tenure", TYPE::A);
+    let vacant = resolve(dns_port, "main.db.leader.tenure", TYPE::A);
     assert_eq!((vacant.rcode(), vacant.answers.len()), (RCODE::NoError, 0));
 }
 
@@ -178,13 +178,13 @@ fn long_response_is_complete_over_tcp_and_truncated_over_udp() {
     std::thread::scope(|scope| {
         for (udp_bytes, max_bytes) in [(None, 512), (Some(1_232), 1_232), (Some(65_000), 1_232)] {
             scope.spawn(move || {
-                let query = question("web.service.tenure", TYPE::A, udp_bytes);
-                let deadline = Deadline::after(PATIENCE);
-                while over_tcp(dns_port, &query).answers.len() < 300 {
+                let query = build_query("web.service.tenure", TYPE::A, udp_bytes);
+                let deadline = Deadline::after(TIMEOUT);
+                while query_tcp(dns_port, &query).answers.len() < 300 {
                     assert!(deadline.pause());
                 }
 
-                let truncated = over_udp(dns_port, &query);
+                let truncated = query_udp(dns_port, &query);
                 assert!(truncated.has_flags(PacketFlag::TRUNCATION) && !truncated.answers.is_empty());
                 assert!(truncated.build_bytes_vec_compressed().unwrap().len() <= max_bytes);
             });
@@ -196,9 +196,9 @@ fn long_response_is_complete_over_tcp_and_truncated_over_udp() {
 fn member_without_quorum_responds_and_reports_staleness() {
     let mut cluster = Cluster::prepared(3, &[]);
     let dns_port = free_port();
-    cluster.members[0].launch.extra.push(format!("--listen-dns=127.0.0.1:{dns_port}"));
+    cluster.members[0].launch.extra_flags.push(format!("--listen-dns=127.0.0.1:{dns_port}"));
     for member in &mut cluster.members {
-        member.begin();
+        member.spawn();
     }
     for member in &mut cluster.members {
         member.wait_until_ready();
@@ -212,11 +212,11 @@ fn member_without_quorum_responds_and_reports_staleness() {
         RData::TXT(txt) => txt.attributes()["age_s"].clone().unwrap().parse::<u64>().unwrap(),
         other => panic!("{other:?}"),
     };
-    let deadline = Deadline::after(PATIENCE);
-    while age(&ask(dns_port, "tenure", TYPE::TXT)) == 0 {
+    let deadline = Deadline::after(TIMEOUT);
+    while age(&resolve(dns_port, "tenure", TYPE::TXT)) == 0 {
         assert!(deadline.pause());
     }
-    assert_eq!(told(&ask(dns_port, "web.service.tenure", TYPE::A)), ["10.0.0.1"]);
+    assert_eq!(answer_records(&resolve(dns_port, "web.service.tenure", TYPE::A)), ["10.0.0.1"]);
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn server_survives_malformed_queries() {
         socket.send_to(&vec![0xc0; length], ("127.0.0.1", dns_port)).unwrap();
         socket
             .send_to(
-                &question("web.service.tenure", TYPE::A, None)[..length.min(30)],
+                &build_query("web.service.tenure", TYPE::A, None)[..length.min(30)],
                 ("127.0.0.1", dns_port),
             )
             .unwrap();
@@ -235,5 +235,5 @@ fn server_survives_malformed_queries() {
 
     // An idle connection does not block others.
     let _idle = TcpStream::connect(("127.0.0.1", dns_port)).unwrap();
-    assert_eq!(over_tcp(dns_port, &question("tenure", TYPE::SOA, None)).answers.len(), 1);
+    assert_eq!(query_tcp(dns_port, &build_query("tenure", TYPE::SOA, None)).answers.len(), 1);
 }

@@ -21,7 +21,7 @@ use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt;
 
 /// Time limit for anything that a healthy cluster does within a few elections.
-const BOUND: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const NAME: &str = "db/main";
 const TTL_S: i64 = 10;
 
@@ -33,13 +33,13 @@ struct Members {
 }
 
 impl Members {
-    fn of(endpoints: Vec<String>, first: usize) -> Members {
+    fn new(endpoints: Vec<String>, first: usize) -> Members {
         Members { endpoints: Arc::new(endpoints), first }
     }
 
     fn channel(&self, attempt: usize) -> Channel {
         let endpoint = &self.endpoints[(self.first + attempt) % self.endpoints.len()];
-        Endpoint::from_shared(endpoint.clone()).unwrap().timeout(BOUND).connect_lazy()
+        Endpoint::from_shared(endpoint.clone()).unwrap().timeout(TIMEOUT).connect_lazy()
     }
 
     fn elections(&self, attempt: usize) -> ElectionsClient<Channel> {
@@ -47,7 +47,10 @@ impl Members {
     }
 
     /// Calls one member after the other until one responds.
-    async fn insist<T>(&self, call: impl AsyncFn(ElectionsClient<Channel>) -> Result<T, Status>) -> T {
+    async fn call_with_retry<T>(
+        &self,
+        call: impl AsyncFn(ElectionsClient<Channel>) -> Result<T, Status>,
+    ) -> T {
         for attempt in 0..200 {
             match call(self.elections(attempt)).await {
                 Ok(response) => return response,
@@ -61,13 +64,13 @@ impl Members {
     }
 
     /// Opens a session.
-    async fn open(&self) -> i64 {
+    async fn open_session(&self) -> i64 {
         let request = LeaseGrantRequest { ttl: TTL_S, id: 0 };
         LeaseClient::new(self.channel(0)).lease_grant(request).await.unwrap().into_inner().id
     }
 
     /// Renews a session every second, through any member that responds, until the task is aborted.
-    fn renewing(&self, session: i64) -> JoinHandle<()> {
+    fn spawn_renewal(&self, session: i64) -> JoinHandle<()> {
         let members = self.clone();
         tokio::spawn(async move {
             for attempt in 0.. {
@@ -89,25 +92,26 @@ impl Members {
     }
 
     async fn stand(&self, id: &str, session: i64) -> StandResponse {
-        self.insist(async |mut client| Ok(client.stand(campaign(id, session)).await?.into_inner())).await
+        self.call_with_retry(async |mut client| Ok(client.stand(campaign(id, session)).await?.into_inner()))
+            .await
     }
 
     async fn leader(&self) -> ElectionLeaderResponse {
         let request = ElectionLeaderRequest { name: NAME.into(), detail: true };
-        self.insist(async |mut client| Ok(client.leader(request.clone()).await?.into_inner())).await
+        self.call_with_retry(async |mut client| Ok(client.leader(request.clone()).await?.into_inner())).await
     }
 
     async fn history(&self) -> Vec<ElectionTerm> {
         let request = ElectionHistoryRequest { name: NAME.into(), before_epoch: 0, limit: 1_000 };
         let newest_first: Vec<ElectionTerm> = self
-            .insist(async |mut client| Ok(client.history(request.clone()).await?.into_inner().terms))
+            .call_with_retry(async |mut client| Ok(client.history(request.clone()).await?.into_inner().terms))
             .await;
         newest_first.into_iter().rev().collect()
     }
 
     /// Records all events from the first epoch on. If the stream ends, it continues at the next
     /// member with the last epoch that started.
-    fn observing(&self) -> (Arc<Mutex<Vec<Event>>>, JoinHandle<()>) {
+    fn spawn_observer(&self) -> (Arc<Mutex<Vec<Event>>>, JoinHandle<()>) {
         let events: Arc<Mutex<Vec<Event>>> = Arc::default();
         let members = self.clone();
         let recorded = events.clone();
@@ -117,7 +121,7 @@ impl Members {
                 let from_epoch = next_epoch(&recorded.lock().unwrap());
                 let request = ElectionObserveRequest { name: NAME.into(), from_epoch };
                 if let Ok(response) = members.elections(attempt).observe(request).await {
-                    note(response.into_inner(), &recorded).await;
+                    record_events(response.into_inner(), &recorded).await;
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
@@ -127,7 +131,7 @@ impl Members {
 
     /// Runs a candidate forever: it leads when elected, hands over when requested, and then stands
     /// again.
-    fn candidate(&self, id: &'static str, session: i64) -> JoinHandle<()> {
+    fn spawn_candidate(&self, id: &'static str, session: i64) -> JoinHandle<()> {
         let members = self.clone();
         tokio::spawn(async move {
             for attempt in 0.. {
@@ -187,7 +191,7 @@ fn transfer(id: &str, to: &str) -> TransferRequest {
 
 /// Records events until the stream ends. A new stream repeats events of the epoch that it starts
 /// with, which are recorded only once. A single stream must not repeat any.
-async fn note(mut stream: Streaming<ElectionEvent>, recorded: &Mutex<Vec<Event>>) {
+async fn record_events(mut stream: Streaming<ElectionEvent>, recorded: &Mutex<Vec<Event>>) {
     let mut in_stream = Vec::new();
     while let Ok(Some(ElectionEvent { event: Some(event), .. })) = stream.message().await {
         if matches!(event, Event::Progress(_)) {
@@ -212,7 +216,7 @@ fn next_epoch(events: &[Event]) -> i64 {
 }
 
 /// Describes each event in a few words: who led, how the term ended, and vacancies.
-fn words(events: &[Event]) -> Vec<String> {
+fn describe(events: &[Event]) -> Vec<String> {
     let leader_id =
         |term: &ElectionTerm| term.leader.as_ref().map_or(String::new(), |leader| leader.id.clone());
     let describe_event = |event: &Event| match event {
@@ -225,8 +229,8 @@ fn words(events: &[Event]) -> Vec<String> {
     events.iter().map(describe_event).collect()
 }
 
-async fn until(description: &str, condition: impl AsyncFn() -> bool) {
-    let result = tokio::time::timeout(BOUND, async {
+async fn wait_until(description: &str, condition: impl AsyncFn() -> bool) {
+    let result = tokio::time::timeout(TIMEOUT, async {
         while !condition().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -234,25 +238,27 @@ async fn until(description: &str, condition: impl AsyncFn() -> bool) {
     assert!(result.await.is_ok(), "timed out waiting until {description}");
 }
 
-async fn next(stream: &mut Streaming<CampaignEvent>) -> Option<Campaign> {
-    tokio::time::timeout(BOUND, stream.message()).await.unwrap().unwrap().and_then(|event| event.event)
+async fn next_event(stream: &mut Streaming<CampaignEvent>) -> Option<Campaign> {
+    tokio::time::timeout(TIMEOUT, stream.message()).await.unwrap().unwrap().and_then(|event| event.event)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn campaign_proclaim_and_resign_reach_observers() {
     let server = Server::start();
-    let members = Members::of(vec![server.endpoint()], 0);
-    let a = members.open().await;
-    let b = members.open().await;
-    let renewals = [members.renewing(a), members.renewing(b)];
-    let (observed, observer) = members.observing();
-    until("the observer has subscribed", async || !observed.lock().unwrap().is_empty()).await;
+    let members = Members::new(vec![server.endpoint()], 0);
+    let a = members.open_session().await;
+    let b = members.open_session().await;
+    let renewals = [members.spawn_renewal(a), members.spawn_renewal(b)];
+    let (observed, observer) = members.spawn_observer();
+    wait_until("the observer has subscribed", async || !observed.lock().unwrap().is_empty()).await;
 
     let mut first = members.elections(0).campaign(campaign("a", a)).await.unwrap().into_inner();
-    let Some(Campaign::Elected(elected)) = next(&mut first).await else { panic!("expected a to be elected") };
+    let Some(Campaign::Elected(elected)) = next_event(&mut first).await else {
+        panic!("expected a to be elected")
+    };
     assert_eq!((elected.epoch, elected.guard.unwrap().token), (1, elected.token));
     let mut second = members.elections(0).campaign(campaign("b", b)).await.unwrap().into_inner();
-    assert!(matches!(next(&mut second).await, Some(Campaign::Waiting(waiting)) if waiting.ahead == 0));
+    assert!(matches!(next_event(&mut second).await, Some(Campaign::Waiting(waiting)) if waiting.ahead == 0));
 
     let request =
         ElectionProclaimRequest { name: NAME.into(), token: elected.token, seq: 1, value: "here".into() };
@@ -268,15 +274,15 @@ async fn campaign_proclaim_and_resign_reach_observers() {
         Resigned::Resigned
     );
 
-    let Some(Campaign::Ended(ended)) = next(&mut first).await else {
+    let Some(Campaign::Ended(ended)) = next_event(&mut first).await else {
         panic!("expected the term of a to end")
     };
     assert_eq!((ended.reason(), ended.end()), (ended::Reason::TermEnded, End::Resigned));
-    assert_eq!(next(&mut first).await, None);
-    assert!(matches!(next(&mut second).await, Some(Campaign::Elected(elected)) if elected.epoch == 2));
+    assert_eq!(next_event(&mut first).await, None);
+    assert!(matches!(next_event(&mut second).await, Some(Campaign::Elected(elected)) if elected.epoch == 2));
 
     members.revoke(b).await;
-    let Some(Campaign::Ended(ended)) = next(&mut second).await else {
+    let Some(Campaign::Ended(ended)) = next_event(&mut second).await else {
         panic!("expected the term of b to end")
     };
     assert_eq!(ended.reason(), ended::Reason::SessionLost);
@@ -290,7 +296,7 @@ async fn campaign_proclaim_and_resign_reach_observers() {
         "2 b SESSION_EXPIRED",
         "2 vacant",
     ];
-    until("the observer has all events", async || words(&observed.lock().unwrap()) == expected).await;
+    wait_until("the observer has all events", async || describe(&observed.lock().unwrap()) == expected).await;
 
     let error = members.elections(0).stand(campaign("b", b)).await.unwrap_err();
     assert_eq!(error.code(), Code::NotFound);
@@ -302,16 +308,16 @@ async fn campaign_proclaim_and_resign_reach_observers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_leader_is_replaced_without_open_calls() {
     let server = Server::start();
-    let members = Members::of(vec![server.endpoint()], 0);
-    let a = members.open().await;
-    let b = members.open().await;
-    let renewals = members.renewing(b);
+    let members = Members::new(vec![server.endpoint()], 0);
+    let a = members.open_session().await;
+    let b = members.open_session().await;
+    let renewals = members.spawn_renewal(b);
 
     members.stand("a", a).await;
     members.stand("b", b).await;
 
     // The session of `a` is not renewed, and no stream is open.
-    until("b leads", async || members.leader().await.term.unwrap().epoch == 2).await;
+    wait_until("b leads", async || members.leader().await.term.unwrap().epoch == 2).await;
     assert_eq!(members.history().await[0].end(), End::SessionExpired);
     renewals.abort();
 }
@@ -319,18 +325,18 @@ async fn expired_leader_is_replaced_without_open_calls() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn withdraw_on_disconnect_resigns_when_stream_closes() {
     let server = Server::start();
-    let members = Members::of(vec![server.endpoint()], 0);
-    let a = members.open().await;
-    let b = members.open().await;
-    let renewals = [members.renewing(a), members.renewing(b)];
+    let members = Members::new(vec![server.endpoint()], 0);
+    let a = members.open_session().await;
+    let b = members.open_session().await;
+    let renewals = [members.spawn_renewal(a), members.spawn_renewal(b)];
 
     let request = CampaignRequest { withdraw_on_disconnect: true, ..campaign("a", a) };
     let mut stream = members.elections(0).campaign(request).await.unwrap().into_inner();
-    assert!(matches!(next(&mut stream).await, Some(Campaign::Elected(_))));
+    assert!(matches!(next_event(&mut stream).await, Some(Campaign::Elected(_))));
     members.stand("b", b).await;
 
     drop(stream);
-    until("b leads", async || members.leader().await.term.unwrap().epoch == 2).await;
+    wait_until("b leads", async || members.leader().await.term.unwrap().epoch == 2).await;
     assert_eq!(members.history().await[0].end(), End::Resigned);
     renewals.iter().for_each(JoinHandle::abort);
 }
@@ -339,15 +345,16 @@ async fn withdraw_on_disconnect_resigns_when_stream_closes() {
 async fn repeated_transfers_elect_only_the_target_without_vacancy() {
     let transfers = if tenure_harness::long() { 1_000 } else { 100 };
     let server = Server::start();
-    let members = Members::of(vec![server.endpoint()], 0);
-    let sessions = join_all((0..3).map(|_| members.open())).await;
-    let mut tasks: Vec<JoinHandle<()>> = sessions.iter().map(|session| members.renewing(*session)).collect();
+    let members = Members::new(vec![server.endpoint()], 0);
+    let sessions = join_all((0..3).map(|_| members.open_session())).await;
+    let mut tasks: Vec<JoinHandle<()>> =
+        sessions.iter().map(|session| members.spawn_renewal(*session)).collect();
 
     members.stand("a", sessions[0]).await;
-    let observers: Vec<_> = (0..3).map(|_| members.observing()).collect();
+    let observers: Vec<_> = (0..3).map(|_| members.spawn_observer()).collect();
     for (id, session) in ["a", "b", "c"].into_iter().zip(&sessions) {
         members.stand(id, *session).await;
-        tasks.push(members.candidate(id, *session));
+        tasks.push(members.spawn_candidate(id, *session));
     }
 
     let mut expected = vec!["1 a starts".to_owned()];
@@ -359,7 +366,7 @@ async fn repeated_transfers_elect_only_the_target_without_vacancy() {
         let mut events =
             members.elections(0).transfer(transfer(&format!("t{number}"), to)).await.unwrap().into_inner();
         let mut last = TransferEvent::default();
-        while let Some(event) = tokio::time::timeout(BOUND, events.message()).await.unwrap().unwrap() {
+        while let Some(event) = tokio::time::timeout(TIMEOUT, events.message()).await.unwrap().unwrap() {
             last = event;
         }
         assert_eq!((last.phase(), last.reason()), (Phase::Committed, Reason::None), "{number} to {to}");
@@ -371,8 +378,9 @@ async fn repeated_transfers_elect_only_the_target_without_vacancy() {
     }
 
     for (observed, task) in observers {
-        until("an observer has all events", async || observed.lock().unwrap().len() >= expected.len()).await;
-        assert_eq!(words(&observed.lock().unwrap()), expected);
+        wait_until("an observer has all events", async || observed.lock().unwrap().len() >= expected.len())
+            .await;
+        assert_eq!(describe(&observed.lock().unwrap()), expected);
         task.abort();
     }
     tasks.iter().for_each(JoinHandle::abort);
@@ -384,19 +392,22 @@ async fn election_term_survives_raft_leader_failure() {
     let old_leader = cluster.leader().await;
     let endpoints = cluster.endpoints();
     // Each client starts with a different member.
-    let client_at = |number: usize| Members::of(endpoints.clone(), number);
+    let client_at = |number: usize| Members::new(endpoints.clone(), number);
     let members = client_at(old_leader);
 
-    let sessions = join_all((0..3).map(|_| members.open())).await;
-    let mut tasks: Vec<JoinHandle<()>> =
-        sessions.iter().enumerate().map(|(number, session)| client_at(number).renewing(*session)).collect();
+    let sessions = join_all((0..3).map(|_| members.open_session())).await;
+    let mut tasks: Vec<JoinHandle<()>> = sessions
+        .iter()
+        .enumerate()
+        .map(|(number, session)| client_at(number).spawn_renewal(*session))
+        .collect();
     for (id, session) in ["a", "b", "c"].into_iter().zip(&sessions) {
         members.stand(id, *session).await;
     }
 
-    let observers: Vec<_> = (0..3).map(|number| client_at(number).observing()).collect();
+    let observers: Vec<_> = (0..3).map(|number| client_at(number).spawn_observer()).collect();
     for (number, (id, session)) in ["a", "b", "c"].into_iter().zip(&sessions).enumerate() {
-        tasks.push(client_at(number).candidate(id, *session));
+        tasks.push(client_at(number).spawn_candidate(id, *session));
     }
 
     cluster.members[old_leader].kill();
@@ -407,18 +418,21 @@ async fn election_term_survives_raft_leader_failure() {
     // Transfers the leadership to `b`, and then lets its session expire.
     let mut events =
         client_at(new_leader).elections(0).transfer(transfer("t", "b")).await.unwrap().into_inner();
-    while let Some(event) = tokio::time::timeout(BOUND, events.message()).await.unwrap().unwrap() {
+    while let Some(event) = tokio::time::timeout(TIMEOUT, events.message()).await.unwrap().unwrap() {
         assert!(matches!(event.phase(), Phase::Requested | Phase::Committed | Phase::Progress), "{event:?}");
     }
     tasks[1].abort();
-    until("the session of b expires", async || client_at(new_leader).leader().await.term.unwrap().epoch == 3)
-        .await;
+    wait_until("the session of b expires", async || {
+        client_at(new_leader).leader().await.term.unwrap().epoch == 3
+    })
+    .await;
 
     let expected =
         ["1 a starts", "1 a TRANSFERRED", "2 b starts", "2 b SESSION_EXPIRED", "2 vacant", "3 c starts"];
     for (observed, task) in observers {
-        until("an observer has all events", async || observed.lock().unwrap().len() >= expected.len()).await;
-        assert_eq!(words(&observed.lock().unwrap()), expected);
+        wait_until("an observer has all events", async || observed.lock().unwrap().len() >= expected.len())
+            .await;
+        assert_eq!(describe(&observed.lock().unwrap()), expected);
         task.abort();
     }
     tasks.iter().for_each(JoinHandle::abort);
@@ -429,10 +443,10 @@ async fn election_term_survives_raft_leader_failure() {
 async fn many_observers_receive_each_event_once() {
     let (connections, streams_per_connection) = if tenure_harness::long() { (100, 100) } else { (10, 50) };
     let server = Server::start();
-    let members = Members::of(vec![server.endpoint()], 0);
-    let a = members.open().await;
-    let b = members.open().await;
-    let renewals = [members.renewing(a), members.renewing(b)];
+    let members = Members::new(vec![server.endpoint()], 0);
+    let a = members.open_session().await;
+    let b = members.open_session().await;
+    let renewals = [members.spawn_renewal(a), members.spawn_renewal(b)];
     members.stand("a", a).await;
     members.stand("b", b).await;
 
@@ -446,7 +460,7 @@ async fn many_observers_receive_each_event_once() {
         streams
     };
     let mut observers: Vec<_> = join_all((0..connections).map(connect)).await.into_iter().flatten().collect();
-    assert_eq!(told_next(&mut observers).await, ["1 a starts"]);
+    assert_eq!(next_of_all(&mut observers).await, ["1 a starts"]);
 
     let mut token = members.leader().await.term.unwrap().token;
     let steps: [(&str, &[&str]); 2] =
@@ -460,7 +474,7 @@ async fn many_observers_receive_each_event_once() {
         token = resigned.next.map_or(0, |next| next.token);
 
         for event in expected {
-            assert_eq!(told_next(&mut observers).await, [*event]);
+            assert_eq!(next_of_all(&mut observers).await, [*event]);
         }
         eprintln!("{} observers received {expected:?} within {:?}", observers.len(), started.elapsed());
     }
@@ -468,17 +482,17 @@ async fn many_observers_receive_each_event_once() {
 }
 
 /// Returns the next event of all streams, without repetitions. There must be only one.
-async fn told_next(observers: &mut [Streaming<ElectionEvent>]) -> Vec<String> {
+async fn next_of_all(observers: &mut [Streaming<ElectionEvent>]) -> Vec<String> {
     let next = observers.iter_mut().map(|stream| async {
         loop {
             let event = stream.message().await.unwrap().unwrap().event.unwrap();
             if !matches!(event, Event::Progress(_)) {
-                return words(&[event]).remove(0);
+                return describe(&[event]).remove(0);
             }
         }
     });
 
-    let mut observed = tokio::time::timeout(BOUND, join_all(next)).await.unwrap();
+    let mut observed = tokio::time::timeout(TIMEOUT, join_all(next)).await.unwrap();
     observed.dedup();
     observed
 }

@@ -16,14 +16,14 @@ use tenure_proto::tenure::v1::*;
 use tonic::Code;
 use tonic::transport::Channel;
 
-const BOUND: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const SERVICE: &str = "db";
-const CHECK: &str = "--check-networks=127.0.0.0/8";
+const ALLOW_LOOPBACK: &str = "--check-networks=127.0.0.0/8";
 
 /// Behaviour of a target towards each new connection.
 #[derive(Clone, Copy, PartialEq)]
-enum Manner {
-    Answer(&'static str),
+enum Behavior {
+    Respond(&'static str),
     /// Accept, and never answer.
     Hang,
     /// Send one byte a second.
@@ -32,19 +32,19 @@ enum Manner {
     Flap,
 }
 
-const FINE: Manner = Manner::Answer("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n");
-const BROKEN: Manner = Manner::Answer("HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n");
-const BUSY: Manner = Manner::Answer("HTTP/1.1 429 Too Many Requests\r\ncontent-length: 0\r\n\r\n");
+const HEALTHY: Behavior = Behavior::Respond("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n");
+const BROKEN: Behavior = Behavior::Respond("HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n");
+const BUSY: Behavior = Behavior::Respond("HTTP/1.1 429 Too Many Requests\r\ncontent-length: 0\r\n\r\n");
 
 /// An HTTP server for checks.
 struct Target {
     address: SocketAddr,
-    manner: Arc<Mutex<Manner>>,
+    behavior: Arc<Mutex<Behavior>>,
     requests: Arc<AtomicUsize>,
 }
 
 impl Target {
-    fn start(behavior: Manner) -> Target {
+    fn start(behavior: Behavior) -> Target {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let behavior = Arc::new(Mutex::new(behavior));
@@ -60,26 +60,26 @@ impl Target {
             }
         });
 
-        Target { address, manner: behavior, requests }
+        Target { address, behavior, requests }
     }
 
-    fn set(&self, behavior: Manner) {
-        *self.manner.lock() = behavior;
+    fn set(&self, behavior: Behavior) {
+        *self.behavior.lock() = behavior;
     }
 }
 
-fn serve(mut connection: TcpStream, behavior: Manner, number: usize) {
+fn serve(mut connection: TcpStream, behavior: Behavior, number: usize) {
     let mut lines = BufReader::new(connection.try_clone().unwrap()).lines();
     while lines.next().is_some_and(|line| line.is_ok_and(|line| !line.is_empty())) {}
 
-    let Manner::Answer(healthy) = FINE else { return };
+    let Behavior::Respond(healthy) = HEALTHY else { return };
     // The member may have closed the connection.
     let _ = match behavior {
-        Manner::Answer(response) => connection.write_all(response.as_bytes()),
-        Manner::Flap if number.is_multiple_of(2) => connection.write_all(healthy.as_bytes()),
-        Manner::Flap => Ok(()),
-        Manner::Hang => lines.next().map_or(Ok(()), |line| line.map(|_| ())),
-        Manner::Trickle => healthy.bytes().try_for_each(|byte| {
+        Behavior::Respond(response) => connection.write_all(response.as_bytes()),
+        Behavior::Flap if number.is_multiple_of(2) => connection.write_all(healthy.as_bytes()),
+        Behavior::Flap => Ok(()),
+        Behavior::Hang => lines.next().map_or(Ok(()), |line| line.map(|_| ())),
+        Behavior::Trickle => healthy.bytes().try_for_each(|byte| {
             std::thread::sleep(Duration::from_secs(1));
             connection.write_all(&[byte])
         }),
@@ -112,7 +112,7 @@ fn remote(id: &str, address: SocketAddr) -> RegisterRequest {
     RegisterRequest { registration: Some(registration), ..RegisterRequest::default() }
 }
 
-async fn healths(client: &mut RegistryClient<Channel>) -> BTreeMap<String, (Health, String)> {
+async fn health_by_id(client: &mut RegistryClient<Channel>) -> BTreeMap<String, (Health, String)> {
     let request = LookupRequest { serializable: true, ..LookupRequest::default() };
     let instances = client.lookup(request).await.unwrap().into_inner().instances;
     let to_entry =
@@ -125,9 +125,9 @@ async fn wait_for(
     client: &mut RegistryClient<Channel>,
     expected: &[(&str, Health)],
 ) -> BTreeMap<String, String> {
-    let deadline = Deadline::after(BOUND);
+    let deadline = Deadline::after(TIMEOUT);
     loop {
-        let actual = healths(client).await;
+        let actual = health_by_id(client).await;
         if expected.iter().all(|(id, health)| actual.get(*id).is_some_and(|(actual, _)| actual == health)) {
             return actual.into_iter().map(|(id, (_, note))| (id, note)).collect();
         }
@@ -136,16 +136,16 @@ async fn wait_for(
 }
 
 /// Waits until each target has received `times` more checks.
-fn wait_until_asked<'a>(targets: impl Iterator<Item = &'a Target> + Clone, times: usize) {
+fn wait_for_checks<'a>(targets: impl Iterator<Item = &'a Target> + Clone, times: usize) {
     let request_counts = || targets.clone().map(|target| target.requests.load(Ordering::Relaxed));
     let before: Vec<usize> = request_counts().collect();
-    let deadline = Deadline::after(BOUND);
+    let deadline = Deadline::after(TIMEOUT);
     while request_counts().zip(&before).any(|(now, before)| now < before + times) {
         assert!(deadline.pause(), "a target is not checked any more");
     }
 }
 
-async fn are_shown_by_every_member(cluster: &Cluster) {
+async fn assert_every_member_reports_checks(cluster: &Cluster) {
     for member in 0..3 {
         let mut client = client(cluster, member).await;
         let request =
@@ -164,21 +164,21 @@ async fn are_shown_by_every_member(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_check_health_of_remote_instances() {
-    let mut cluster = Cluster::start_with(3, &[CHECK]);
+    let mut cluster = Cluster::start_with(3, &[ALLOW_LOOPBACK]);
     let leader = cluster.leader().await;
     let mut client = client(&cluster, (leader + 1) % 3).await;
 
-    let redirect_target = Target::start(FINE);
+    let redirect_target = Target::start(HEALTHY);
     let redirect =
         format!("HTTP/1.1 302 Found\r\nlocation: http://{}/\r\n\r\n", redirect_target.address).leak();
     let behaviors = [
-        ("fine", FINE),
+        ("fine", HEALTHY),
         ("broken", BROKEN),
         ("busy", BUSY),
-        ("hanging", Manner::Hang),
-        ("redirecting", Manner::Answer(redirect)),
-        ("trickling", Manner::Trickle),
-        ("flapping", Manner::Flap),
+        ("hanging", Behavior::Hang),
+        ("redirecting", Behavior::Respond(redirect)),
+        ("trickling", Behavior::Trickle),
+        ("flapping", Behavior::Flap),
     ];
 
     let error = client.register(remote("early", redirect_target.address)).await.unwrap_err();
@@ -210,7 +210,7 @@ async fn members_check_health_of_remote_instances() {
     assert_eq!(notes["hanging"], "no answer in 500 ms");
     assert_eq!(redirect_target.requests.load(Ordering::Relaxed), 0, "redirects are not followed");
 
-    are_shown_by_every_member(&cluster).await;
+    assert_every_member_reports_checks(&cluster).await;
 
     // Watchers receive no event until a health changes, even if the leader is replaced.
     let updates = client.watch(WatchInstancesRequest::default()).await;
@@ -219,7 +219,7 @@ async fn members_check_health_of_remote_instances() {
 
     cluster.members[leader].kill();
     cluster.leader_other_than(Some(leader)).await;
-    wait_until_asked(targets.iter().map(|(_, target)| target), 5);
+    wait_for_checks(targets.iter().map(|(_, target)| target), 5);
 
     targets[0].1.set(BROKEN);
     let change = loop {
@@ -240,14 +240,14 @@ async fn members_check_health_of_remote_instances() {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_that_reaches_no_target_does_not_fail_checks() {
     // The first member may connect to nothing here, as if it were cut off.
-    let mut cluster = Cluster::prepared(3, &[CHECK]);
-    cluster.members[0].launch.extra = vec!["--check-networks=192.0.2.0/24".into()];
-    cluster.members.iter_mut().for_each(tenure_harness::Server::begin);
+    let mut cluster = Cluster::prepared(3, &[ALLOW_LOOPBACK]);
+    cluster.members[0].launch.extra_flags = vec!["--check-networks=192.0.2.0/24".into()];
+    cluster.members.iter_mut().for_each(tenure_harness::Server::spawn);
     cluster.members.iter_mut().for_each(tenure_harness::Server::wait_until_ready);
 
     let mut client = client(&cluster, 1).await;
     set_check(&mut client, 1).await;
-    let targets: Vec<Target> = (0..12).map(|_| Target::start(FINE)).collect();
+    let targets: Vec<Target> = (0..12).map(|_| Target::start(HEALTHY)).collect();
     let ids: Vec<String> = (0..12).map(|number| number.to_string()).collect();
     for (id, target) in ids.iter().zip(&targets) {
         client.register(remote(id, target.address)).await.unwrap();
@@ -257,13 +257,13 @@ async fn member_that_reaches_no_target_does_not_fail_checks() {
     wait_for(&mut client, &all).await;
 
     let before: Vec<usize> = targets.iter().map(|target| target.requests.load(Ordering::Relaxed)).collect();
-    let deadline = Deadline::after(BOUND);
+    let deadline = Deadline::after(TIMEOUT);
     while targets
         .iter()
         .zip(&before)
         .any(|(target, before)| target.requests.load(Ordering::Relaxed) < before + 4)
     {
-        let actual = healths(&mut client).await;
+        let actual = health_by_id(&mut client).await;
         assert!(actual.values().all(|(health, _)| *health == Health::Passing), "{actual:?}");
         assert!(deadline.pause());
     }
@@ -277,7 +277,7 @@ async fn loopback_is_not_checked_by_default() {
     let cluster = Cluster::start(1);
     let mut client = client(&cluster, 0).await;
     set_check(&mut client, 1).await;
-    let target = Target::start(FINE);
+    let target = Target::start(HEALTHY);
 
     client.register(remote("local", target.address)).await.unwrap();
     let notes = wait_for(&mut client, &[("local", Health::Critical)]).await;

@@ -120,7 +120,7 @@ async fn locks_work_during_upgrade_from_earlier_release() {
     let current = cluster.members[0].launch.program.clone();
     for member in &mut cluster.members {
         member.launch.program = earlier.clone().into();
-        member.begin();
+        member.spawn();
     }
     cluster.members.iter_mut().for_each(Server::wait_until_ready);
 
@@ -138,8 +138,8 @@ async fn locks_work_during_upgrade_from_earlier_release() {
 #[tokio::test]
 async fn full_store_allows_renewal_release_and_close() {
     let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    launch.extra = FLAGS.map(str::to_owned).to_vec();
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    launch.extra_flags = FLAGS.map(str::to_owned).to_vec();
     let server = Server::start_as(launch, home);
 
     let holder = Client::connect(server.endpoint()).await;

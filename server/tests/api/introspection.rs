@@ -14,7 +14,7 @@ use tenure_proto::health::health_check_response::ServingStatus;
 use tonic::transport::Channel;
 use tonic_reflection::pb::{v1, v1alpha};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn channel(server: &Server) -> Channel {
     Channel::from_shared(server.endpoint()).unwrap().connect().await.unwrap()
@@ -39,7 +39,7 @@ async fn health_service_reports_serving_until_shutdown() {
     assert_eq!(updates.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
 
     let stopped = tokio::task::spawn_blocking(move || server.stop());
-    let last = tokio::time::timeout(PATIENCE, updates.message()).await.unwrap().unwrap().unwrap();
+    let last = tokio::time::timeout(TIMEOUT, updates.message()).await.unwrap().unwrap().unwrap();
     assert_eq!(last.status(), ServingStatus::NotServing);
     stopped.await.unwrap();
 }
@@ -58,12 +58,12 @@ async fn services_are_found_by_reflection() {
 
     // Loads the file of a service and all its imports, as grpcurl does.
     let mut pool = DescriptorPool::new();
-    let mut files = vec![file(channel.clone(), Wanted::Symbol("etcdserverpb.KV")).await.unwrap()];
+    let mut files = vec![file(channel.clone(), FileQuery::Symbol("etcdserverpb.KV")).await.unwrap()];
     let mut index = 0;
     while index < files.len() {
         for import in files[index].dependency.clone() {
             if !files.iter().any(|file| file.name() == import) {
-                files.push(file(channel.clone(), Wanted::File(&import)).await.unwrap());
+                files.push(file(channel.clone(), FileQuery::File(&import)).await.unwrap());
             }
         }
         index += 1;
@@ -74,7 +74,7 @@ async fn services_are_found_by_reflection() {
     let put = kv.methods().find(|method| method.name() == "Put").unwrap();
     assert_eq!(put.input().full_name(), "etcdserverpb.PutRequest");
 
-    let hidden = file(channel, Wanted::Symbol("tenure.internal.Command")).await.unwrap_err();
+    let hidden = file(channel, FileQuery::Symbol("tenure.internal.Command")).await.unwrap_err();
     assert_eq!(hidden.code(), tonic::Code::NotFound);
 }
 
@@ -105,9 +105,9 @@ fn systemd_is_notified_of_readiness() {
     let home = tempfile::tempdir().unwrap();
     let socket = home.path().join("notify");
     let systemd = UnixDatagram::bind(&socket).unwrap();
-    systemd.set_read_timeout(Some(PATIENCE)).unwrap();
+    systemd.set_read_timeout(Some(TIMEOUT)).unwrap();
 
-    let launch = Launch::alone(Launch::program_under_test(), home.path());
+    let launch = Launch::single_member(Launch::program_under_test(), home.path());
     let mut child = Command::new(&launch.program)
         .args(launch.arguments())
         .env("NOTIFY_SOCKET", &socket)
@@ -123,7 +123,7 @@ fn systemd_is_notified_of_readiness() {
     assert_eq!(&message[..received.unwrap()], b"READY=1");
 }
 
-enum Wanted<'a> {
+enum FileQuery<'a> {
     Symbol(&'a str),
     File(&'a str),
 }
@@ -131,21 +131,21 @@ enum Wanted<'a> {
 async fn services(channel: Channel) -> Vec<String> {
     use v1::server_reflection_request::MessageRequest::ListServices;
     use v1::server_reflection_response::MessageResponse::ListServicesResponse;
-    match ask(channel, ListServices(String::new())).await.unwrap() {
+    match reflect(channel, ListServices(String::new())).await.unwrap() {
         ListServicesResponse(list) => list.service.into_iter().map(|service| service.name).collect(),
         other => panic!("{other:?}"),
     }
 }
 
-async fn file(channel: Channel, query: Wanted<'_>) -> Result<FileDescriptorProto, tonic::Status> {
+async fn file(channel: Channel, query: FileQuery<'_>) -> Result<FileDescriptorProto, tonic::Status> {
     use v1::server_reflection_request::MessageRequest::{FileByFilename, FileContainingSymbol};
     use v1::server_reflection_response::MessageResponse::FileDescriptorResponse;
 
     let request = match query {
-        Wanted::Symbol(name) => FileContainingSymbol(name.to_owned()),
-        Wanted::File(name) => FileByFilename(name.to_owned()),
+        FileQuery::Symbol(name) => FileContainingSymbol(name.to_owned()),
+        FileQuery::File(name) => FileByFilename(name.to_owned()),
     };
-    match ask(channel, request).await? {
+    match reflect(channel, request).await? {
         FileDescriptorResponse(files) => {
             Ok(FileDescriptorProto::decode(&*files.file_descriptor_proto[0]).unwrap())
         }
@@ -153,7 +153,7 @@ async fn file(channel: Channel, query: Wanted<'_>) -> Result<FileDescriptorProto
     }
 }
 
-async fn ask(
+async fn reflect(
     channel: Channel,
     message: v1::server_reflection_request::MessageRequest,
 ) -> Result<v1::server_reflection_response::MessageResponse, tonic::Status> {

@@ -21,8 +21,8 @@ use tonic::{Code, Request, Status};
 
 fn start_with(flags: &[&str]) -> Server {
     let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    launch.extra = flags.iter().map(ToString::to_string).collect();
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    launch.extra_flags = flags.iter().map(ToString::to_string).collect();
     Server::start_as(launch, home)
 }
 
@@ -44,7 +44,7 @@ async fn revision(kv: &mut KvClient<Channel>) -> i64 {
     kv.range(range).await.unwrap().into_inner().header.unwrap().revision
 }
 
-fn said(status: &Status) -> (Code, &str) {
+fn code_and_message(status: &Status) -> (Code, &str) {
     (status.code(), status.message())
 }
 
@@ -55,7 +55,7 @@ async fn oversized_request_is_rejected_without_effect() {
     let before = revision(&mut kv).await;
 
     let error = kv.put(put("large", 1_572_864)).await.unwrap_err();
-    assert_eq!(said(&error), (Code::InvalidArgument, "etcdserver: request is too large"));
+    assert_eq!(code_and_message(&error), (Code::InvalidArgument, "etcdserver: request is too large"));
     assert_eq!(revision(&mut kv).await, before);
     kv.put(put("large", 1_500_000)).await.unwrap();
 
@@ -75,7 +75,10 @@ async fn txn_operation_limit_defaults_to_128_and_is_configurable() {
     let mut kv = connect(&server).await;
     kv.txn(txn(128)).await.unwrap();
     let error = kv.txn(txn(129)).await.unwrap_err();
-    assert_eq!(said(&error), (Code::InvalidArgument, "etcdserver: too many operations in txn request"));
+    assert_eq!(
+        code_and_message(&error),
+        (Code::InvalidArgument, "etcdserver: too many operations in txn request")
+    );
 
     let server = start_with(&["--max-txn-ops=200"]);
     connect(&server).await.txn(txn(200)).await.unwrap();
@@ -94,18 +97,18 @@ async fn full_store_rejects_growth_and_recovers_after_compaction() {
             break error;
         }
     };
-    assert_eq!(said(&error), NO_SPACE);
+    assert_eq!(code_and_message(&error), NO_SPACE);
 
     let alarms = maintenance.alarm(AlarmRequest::default()).await.unwrap().into_inner().alarms;
     assert_eq!(alarms.len(), 1, "the alarm is raised: {alarms:?}");
     let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     assert!(status.errors[0].ends_with("alarm:NOSPACE "), "{:?}", status.errors);
 
-    assert_eq!(said(&kv.put(put("small", 1)).await.unwrap_err()), NO_SPACE);
+    assert_eq!(code_and_message(&kv.put(put("small", 1)).await.unwrap_err()), NO_SPACE);
     let grant = LeaseGrantRequest { ttl: 60, id: 0 };
-    assert_eq!(said(&lease.lease_grant(grant).await.unwrap_err()), NO_SPACE);
+    assert_eq!(code_and_message(&lease.lease_grant(grant).await.unwrap_err()), NO_SPACE);
     let writing = TxnRequest { success: operations(1), ..Default::default() };
-    assert_eq!(said(&kv.txn(writing).await.unwrap_err()), NO_SPACE);
+    assert_eq!(code_and_message(&kv.txn(writing).await.unwrap_err()), NO_SPACE);
 
     let delete = DeleteRangeRequest { key: "same key".into(), ..Default::default() };
     assert_eq!(kv.delete_range(delete).await.unwrap().into_inner().deleted, 1);
@@ -149,7 +152,7 @@ async fn mass_cancellation_does_not_affect_other_requests() {
         }
         assert!(cancellations.join_all().await.into_iter().all(|cancelled| cancelled));
 
-        server.go_on();
+        server.resume();
         assert_eq!(code(pending.await.unwrap()), expected);
     }
 }
@@ -218,14 +221,14 @@ fn data_on_finished_streams_does_not_close_the_connection() {
 }
 
 /// Starts a server with a limit for open files and connections.
-fn start_with_files(files_max: u32) -> Server {
+fn start_with_file_limit(files_max: u32) -> Server {
     let home = tempfile::tempdir().unwrap();
     // A shell sets the limit and then replaces itself with the server.
     let program = home.path().join("limited");
     let server = Launch::program_under_test();
     let script = format!("#!/bin/sh\nulimit -n {files_max}\nexec '{}' \"$@\"\n", server.display());
     tenure_harness::write_script(&program, &script);
-    let launch = Launch::alone(program, home.path());
+    let launch = Launch::single_member(program, home.path());
     Server::start_as(launch, home)
 }
 
@@ -237,7 +240,7 @@ fn is_closed(connection: &mut TcpStream) -> bool {
 
 #[tokio::test]
 async fn client_connections_leave_file_descriptors_for_storage() {
-    let server = start_with_files(256);
+    let server = start_with_file_limit(256);
     let mut kv = connect(&server).await;
     let port = server.launch.client_port;
 
@@ -293,9 +296,9 @@ fn idle_connections_have_tcp_keepalive() {
 async fn clients_can_connect_over_unix_socket() {
     let home = tempfile::tempdir().unwrap();
     let socket = home.path().join("clients.sock");
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
     let url = format!("unix://{}", socket.display());
-    launch.extra = vec![format!("--listen-client-urls={},{url}", launch.endpoint())];
+    launch.extra_flags = vec![format!("--listen-client-urls={},{url}", launch.endpoint())];
     let mut server = Server::start_as(launch, home);
 
     for _ in 0..2 {

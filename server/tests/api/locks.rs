@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt;
 
-const BOUND: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 struct Client {
@@ -38,7 +38,7 @@ impl Client {
         Client { locks, kv, lease: LeaseClient::new(channel) }
     }
 
-    async fn session(&mut self, id: i64) {
+    async fn open_session(&mut self, id: i64) {
         let request = LeaseGrantRequest { id, ttl: 60 };
         self.lease.lease_grant(request).await.unwrap();
     }
@@ -53,7 +53,7 @@ impl Client {
         response.grants[0].clone()
     }
 
-    fn acquiring(&self, request: AcquireLockRequest) -> tokio::task::JoinHandle<LockGrant> {
+    fn spawn_acquire(&self, request: AcquireLockRequest) -> tokio::task::JoinHandle<LockGrant> {
         let mut client = self.clone();
         tokio::spawn(async move { client.hold(request).await })
     }
@@ -68,13 +68,13 @@ impl Client {
         self.locks.inspect(request).await.unwrap().into_inner()
     }
 
-    async fn until_waiting(&mut self, name: &str, count: i64) {
+    async fn wait_for_waiters(&mut self, name: &str, count: i64) {
         let waiting = async {
             while self.inspect(name).await.lock.unwrap().waiter_count != count {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(BOUND, waiting).await.expect("the queue did not reach the expected length");
+        tokio::time::timeout(TIMEOUT, waiting).await.expect("the queue did not reach the expected length");
     }
 }
 
@@ -82,14 +82,14 @@ impl Client {
 async fn release_grants_next_waiter_and_invalidates_guard() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
-    client.session(1).await;
+    client.open_session(1).await;
 
     let first = client.hold(exclusive("jobs/nightly", 1, "a")).await;
     let again = client.hold(exclusive("jobs/nightly", 1, "a")).await;
     assert_eq!(first, again, "acquire is idempotent");
 
-    let waiting = client.acquiring(exclusive("jobs/nightly", 1, "b"));
-    client.until_waiting("jobs/nightly", 1).await;
+    let waiting = client.spawn_acquire(exclusive("jobs/nightly", 1, "b"));
+    client.wait_for_waiters("jobs/nightly", 1).await;
 
     let put = |guard: &Guard| {
         let mut request = Request::new(PutRequest { key: "set".into(), ..PutRequest::default() });
@@ -102,7 +102,7 @@ async fn release_grants_next_waiter_and_invalidates_guard() {
     let late = put(&guard);
 
     assert_eq!(client.release("jobs/nightly", first.token).await, Released::Released);
-    let second = tokio::time::timeout(BOUND, waiting).await.unwrap().unwrap();
+    let second = tokio::time::timeout(TIMEOUT, waiting).await.unwrap().unwrap();
     assert!(second.token > first.token);
     assert_eq!(late.await.unwrap_err().code(), Code::FailedPrecondition);
     assert_eq!(client.release("jobs/nightly", first.token).await, Released::NotCurrent);
@@ -113,7 +113,7 @@ async fn release_grants_next_waiter_and_invalidates_guard() {
 async fn unsuccessful_acquire_reports_the_holder() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
-    client.session(1).await;
+    client.open_session(1).await;
     let held = client.hold(exclusive("x", 1, "a")).await;
 
     for (wait_ms, keep_place, outcome) in
@@ -136,13 +136,13 @@ async fn unsuccessful_acquire_reports_the_holder() {
 async fn cancelled_acquire_leaves_the_queue() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
-    client.session(1).await;
+    client.open_session(1).await;
     let held = client.hold(exclusive("x", 1, "a")).await;
-    let waiting = client.acquiring(exclusive("x", 1, "b"));
-    client.until_waiting("x", 1).await;
+    let waiting = client.spawn_acquire(exclusive("x", 1, "b"));
+    client.wait_for_waiters("x", 1).await;
 
     waiting.abort();
-    client.until_waiting("x", 0).await;
+    client.wait_for_waiters("x", 0).await;
 
     client.release("x", held.token).await;
     assert_eq!(client.inspect("x").await.lock.unwrap().holder_count, 0);
@@ -158,8 +158,8 @@ async fn cancelled_acquire_leaves_the_queue() {
 async fn expired_holder_is_replaced_without_open_calls() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
-    client.session(1).await;
-    client.session(2).await;
+    client.open_session(1).await;
+    client.open_session(2).await;
     client.hold(exclusive("x", 1, "a")).await;
     let queued_request = AcquireLockRequest { wait_ms: Some(1), keep_place: true, ..exclusive("x", 2, "b") };
     assert_eq!(client.acquire(queued_request).await.unwrap().outcome(), Outcome::Queued);
@@ -184,14 +184,14 @@ async fn expired_holder_is_replaced_without_open_calls() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(BOUND, granted).await.expect("the waiter was not granted the lock");
+    tokio::time::timeout(TIMEOUT, granted).await.expect("the waiter was not granted the lock");
 }
 
 #[tokio::test]
 async fn watch_and_token_floor_report_every_change() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
-    client.session(1).await;
+    client.open_session(1).await;
     let watch = WatchLocksRequest { name: String::new(), prefix: true };
     let mut updates = client.locks.watch(watch).await.unwrap().into_inner();
     assert!(updates.message().await.unwrap().unwrap().complete);
@@ -217,7 +217,7 @@ async fn queue_order_survives_leader_failure() {
     for server in &cluster.members {
         clients.push(Client::connect(server).await);
     }
-    clients[0].session(1).await;
+    clients[0].open_session(1).await;
     let mut held = clients[0].hold(exclusive("x", 1, "holder")).await;
 
     let leader = cluster.leader().await;
@@ -226,8 +226,8 @@ async fn queue_order_survives_leader_failure() {
     let mut waiting = Vec::new();
     for number in 0..6 {
         let client = &mut clients[survivors[number % 2]];
-        waiting.push(client.acquiring(exclusive("x", 1, &format!("w{number}"))));
-        client.until_waiting("x", number as i64 + 1).await;
+        waiting.push(client.spawn_acquire(exclusive("x", 1, &format!("w{number}"))));
+        client.wait_for_waiters("x", number as i64 + 1).await;
     }
 
     cluster.members[leader].kill();
@@ -243,9 +243,9 @@ async fn queue_order_survives_leader_failure() {
                 }
             }
         };
-        tokio::time::timeout(BOUND, release).await.unwrap();
+        tokio::time::timeout(TIMEOUT, release).await.unwrap();
 
-        let granted = tokio::time::timeout(BOUND, next)
+        let granted = tokio::time::timeout(TIMEOUT, next)
             .await
             .expect("the next waiter was not granted the lock")
             .unwrap();
@@ -265,7 +265,7 @@ async fn each_release_grants_exactly_one_of_many_waiters() {
         clients.push(Client::connect(&server).await);
     }
 
-    clients[0].session(1).await;
+    clients[0].open_session(1).await;
     let mut held = clients[0].hold(exclusive("x", 1, "holder")).await;
     let (sender, mut grants) = tokio::sync::mpsc::channel(count);
     for number in 0..count {
@@ -276,14 +276,14 @@ async fn each_release_grants_exactly_one_of_many_waiters() {
             sender.send((std::time::Instant::now(), grant)).await.unwrap();
         });
     }
-    clients[0].until_waiting("x", count as i64).await;
+    clients[0].wait_for_waiters("x", count as i64).await;
 
     let mut latencies = Vec::with_capacity(count);
     for _ in 0..count {
         let released_at = std::time::Instant::now();
         assert_eq!(clients[0].release("x", held.token).await, Released::Released);
         let (granted_at, grant) =
-            tokio::time::timeout(BOUND, grants.recv()).await.expect("a step granted nothing").unwrap();
+            tokio::time::timeout(TIMEOUT, grants.recv()).await.expect("a step granted nothing").unwrap();
         assert!(grant.token > held.token);
         assert!(grants.try_recv().is_err(), "a step granted the lock twice");
         latencies.push(granted_at - released_at);

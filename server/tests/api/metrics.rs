@@ -19,11 +19,11 @@ use tenure_proto::tenure::v1::{
 };
 
 /// Time limit for background work.
-const BOUND: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Metrics that every member has, even alone. They are used by the alerts and the dashboard of
 /// etcd-mixin, by test suites and by tools.
-const ALWAYS: &[&str] = &[
+const MEMBER_METRICS: &[&str] = &[
     "etcd_cluster_version",
     "etcd_debugging_lease_granted_total",
     "etcd_debugging_lease_renewed_total",
@@ -99,7 +99,7 @@ const ALWAYS: &[&str] = &[
 ];
 
 /// Metrics about other members.
-const OF_PEERS: &[&str] = &[
+const PEER_METRICS: &[&str] = &[
     "etcd_network_active_peers",
     "etcd_network_known_peers",
     "etcd_network_peer_received_bytes_total",
@@ -115,15 +115,15 @@ struct Page {
 }
 
 impl Page {
-    fn of(port: u16) -> Page {
+    fn fetch(port: u16) -> Page {
         let (head, body) = get(port, "/metrics");
         assert!(head.starts_with("HTTP/1.1 200"), "{head}");
         assert!(head.contains("content-type: text/plain; version=0.0.4; charset=utf-8"), "{head}");
-        Page::read(&body)
+        Page::parse(&body)
     }
 
     /// Parses the page. Panics if a line does not have Prometheus' text format.
-    fn read(body: &str) -> Page {
+    fn parse(body: &str) -> Page {
         let mut series = BTreeMap::new();
         let mut kinds = BTreeMap::new();
         let mut documented = BTreeSet::new();
@@ -171,9 +171,9 @@ impl Page {
 #[test]
 fn all_metrics_exist_at_startup() {
     let server = Server::start();
-    let page = Page::of(server.launch.client_port);
+    let page = Page::fetch(server.launch.client_port);
 
-    let missing: Vec<_> = ALWAYS.iter().filter(|name| !page.kinds.contains_key(**name)).collect();
+    let missing: Vec<_> = MEMBER_METRICS.iter().filter(|name| !page.kinds.contains_key(**name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 
     let put = "grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"";
@@ -195,7 +195,7 @@ async fn kv_requests_are_counted() {
     let server = Server::start();
     let port = server.launch.client_port;
     let endpoint = server.endpoint();
-    let before = Page::of(port);
+    let before = Page::fetch(port);
 
     let mut kv = KvClient::connect(endpoint.clone()).await.unwrap();
     for number in 0..10 {
@@ -207,7 +207,7 @@ async fn kv_requests_are_counted() {
     let (status, _) = http_put(port);
     assert!(status.starts_with("HTTP/1.1 200"), "{status}");
 
-    let page = Page::of(port);
+    let page = Page::fetch(port);
     let put = ["grpc_method=\"Put\"", "etcdserverpb.KV"];
     assert_eq!(page.sum("grpc_server_started_total", &put), 11.0);
     assert_eq!(page.sum("grpc_server_handled_total", &[&put[..], &["grpc_code=\"OK\""]].concat()), 11.0);
@@ -249,9 +249,9 @@ fn http_put(port: u16) -> (String, String) {
 #[tokio::test]
 async fn slow_requests_are_logged() {
     let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
     let thresholds = ["--warning-apply-duration", "0s", "--warning-unary-request-duration", "0s"];
-    launch.extra.extend(thresholds.map(str::to_owned));
+    launch.extra_flags.extend(thresholds.map(str::to_owned));
     let server = Server::start_as(launch, home);
 
     let mut kv = KvClient::connect(server.endpoint()).await.unwrap();
@@ -260,9 +260,9 @@ async fn slow_requests_are_logged() {
     for expected in
         ["\"msg\":\"apply request took too long\"", "\"method\":\"/etcdserverpb.KV/Put\",\"code\":\"OK\""]
     {
-        eventually(expected, BOUND, || server.log().contains(expected).then_some(()));
+        eventually(expected, TIMEOUT, || server.log().contains(expected).then_some(()));
     }
-    assert!(Page::of(server.launch.client_port).value("etcd_server_slow_apply_total") >= 1.0);
+    assert!(Page::fetch(server.launch.client_port).value("etcd_server_slow_apply_total") >= 1.0);
 }
 
 #[tokio::test]
@@ -310,7 +310,7 @@ async fn sessions_locks_and_instances_are_counted() {
     let mut leases = LeaseClient::connect(endpoint).await.unwrap();
     leases.lease_grant(LeaseGrantRequest { ttl: 1, id: 77 }).await.unwrap();
 
-    let page = Page::of(port);
+    let page = Page::fetch(port);
     for (name, expected) in [
         ("tenure_sessions", 2.0),
         ("tenure_sessions_opened_total", 2.0),
@@ -334,10 +334,10 @@ async fn sessions_locks_and_instances_are_counted() {
     );
 
     let expired = || {
-        let page = Page::of(port);
+        let page = Page::fetch(port);
         (page.value("etcd_debugging_server_lease_expired_total") == 1.0).then_some(page)
     };
-    let page = eventually("the expired lease is counted", BOUND, expired);
+    let page = eventually("the expired lease is counted", TIMEOUT, expired);
     assert_eq!(page.value("tenure_lease_expiry_lateness_seconds_count"), 1.0);
     assert!(page.value("tenure_lease_expiry_lateness_seconds_sum") >= 0.2);
 }
@@ -349,15 +349,15 @@ async fn peer_metrics_are_exported() {
 
     for (number, member) in cluster.members.iter().enumerate() {
         let page_with_traffic = || {
-            let page = Page::of(member.launch.client_port);
+            let page = Page::fetch(member.launch.client_port);
             let is_positive = |name| page.sum(name, &["{"]) > 0.0;
             let has_traffic = is_positive("etcd_network_peer_sent_bytes_total")
                 && is_positive("etcd_network_peer_received_bytes_total");
             has_traffic.then_some(page)
         };
-        let page = eventually("the member has peer traffic", BOUND, page_with_traffic);
+        let page = eventually("the member has peer traffic", TIMEOUT, page_with_traffic);
 
-        let missing: Vec<_> = OF_PEERS.iter().filter(|name| !page.kinds.contains_key(**name)).collect();
+        let missing: Vec<_> = PEER_METRICS.iter().filter(|name| !page.kinds.contains_key(**name)).collect();
         assert!(missing.is_empty(), "{missing:?}");
         let is_leader = if number == leader { 1.0 } else { 0.0 };
         assert_eq!(page.value("etcd_server_is_leader"), is_leader);
@@ -371,16 +371,16 @@ async fn peer_metrics_are_exported() {
 #[test]
 fn metrics_can_be_served_on_a_separate_address() {
     let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
     let port = tenure_harness::free_port();
-    launch.extra = vec![format!("--listen-metrics-urls=http://127.0.0.1:{port}")];
+    launch.extra_flags = vec![format!("--listen-metrics-urls=http://127.0.0.1:{port}")];
     let server = Server::start_as(launch, home);
 
     assert!(!server.log().contains("listen-metrics-urls"), "the flag causes no warning");
-    assert_eq!(Page::of(port).value("etcd_server_has_leader"), 1.0);
+    assert_eq!(Page::fetch(port).value("etcd_server_has_leader"), 1.0);
     for path in ["/health", "/livez", "/readyz"] {
         assert!(get(port, path).0.starts_with("HTTP/1.1 200"), "{path}");
     }
     assert!(get(port, "/v3/kv/range").0.starts_with("HTTP/1.1 404"));
-    assert_eq!(Page::of(port).value("etcd_server_health_success"), 1.0);
+    assert_eq!(Page::fetch(port).value("etcd_server_health_success"), 1.0);
 }

@@ -17,7 +17,7 @@ use tenured::node::{Node, Pace, Retention, Rules, Settings};
 use tenured::peers::Peers;
 use tenured::transport::net::Tcp;
 
-const ELECTION: Duration = Duration::from_millis(500);
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn settings(member: MemberId) -> Settings {
     Settings {
@@ -26,23 +26,23 @@ fn settings(member: MemberId) -> Settings {
         name: "m".into(),
         client_urls: vec!["http://127.0.0.1:1".into()],
         founders: [(member.0, vec!["http://127.0.0.1:2".to_owned()])].into(),
-        heartbeat: ELECTION / 10,
-        election: ELECTION,
+        heartbeat: ELECTION_TIMEOUT / 10,
+        election: ELECTION_TIMEOUT,
         snapshot_entries: 1_000,
         kept_entries: 100,
         pre_vote: true,
         membership: Rules { strict: true, learners_max: 1 },
-        sweep: Pace { keys_at_once: 16, rest: Duration::from_millis(10) },
+        sweep: Pace { keys_per_step: 16, step_delay: Duration::from_millis(10) },
         record_bytes_max: usize::MAX,
         recent_change_bytes_max: 16 << 20,
         request_bytes_max: 1 << 20,
         quota_bytes_max: None,
         retention: Retention::Everything,
         watch_progress_interval: Duration::from_secs(2),
-        audit_interval: Duration::ZERO,
-        first_ticket: 1,
+        corruption_check_interval: Duration::ZERO,
+        first_proposal_number: 1,
         recovery: None,
-        meters: Meters::unread(),
+        meters: Meters::unregistered(),
     }
 }
 
@@ -52,7 +52,7 @@ async fn node_passes_store_conformance_suite() {
     let member = MemberId(0xa1);
     let wal = Wal::open(Arc::new(Files), &home.path().join("wal"), WalOptions::default()).unwrap();
     let store = Store::in_memory(&Memory::default(), StoreOptions::default());
-    let peers = Peers::new(ClusterId::of(&[member]), member, Arc::new(Tcp::default()), ELECTION);
+    let peers = Peers::new(ClusterId::of(&[member]), member, Arc::new(Tcp::default()), ELECTION_TIMEOUT);
     let clock = Arc::new(SystemClock::start());
     let node = Node::start(settings(member), clock, peers, wal, store).await.unwrap();
     node.ready(member).await.unwrap();
@@ -63,6 +63,6 @@ async fn node_passes_store_conformance_suite() {
         writer.write(Command { operation: Some(operation), ..Command::default() }).await.unwrap();
     };
 
-    conformance::conforms(node.here(), compact).await;
+    conformance::check_conformance(node.local_store(), compact).await;
     node.stop().await;
 }

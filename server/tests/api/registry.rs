@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Streaming};
 
 /// Time limit for background work that does not have to wait for a TTL.
-const BOUND: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const SERVICE: &str = "web";
 
 fn client(endpoint: String) -> RegistryClient<Channel> {
@@ -44,13 +44,13 @@ fn heartbeats(ids: &[&str]) -> HeartbeatRequest {
     HeartbeatRequest { heartbeats: ids.iter().map(beat).collect() }
 }
 
-fn of_service() -> Option<ServiceRange> {
+fn web_service() -> Option<ServiceRange> {
     Some(ServiceRange { which: Some(service_range::Which::Service(SERVICE.into())) })
 }
 
 async fn lookup(client: &mut RegistryClient<Channel>, routable: bool) -> Vec<String> {
     let selector = Some(InstanceSelector { routable, ..Default::default() });
-    let request = LookupRequest { services: of_service(), selector, ..Default::default() };
+    let request = LookupRequest { services: web_service(), selector, ..Default::default() };
     ids(&client.lookup(request).await.unwrap().into_inner().instances)
 }
 
@@ -68,25 +68,25 @@ struct Mirror {
 
 impl Mirror {
     async fn open(mut client: RegistryClient<Channel>, after_revision: i64) -> Mirror {
-        let request = WatchInstancesRequest { services: of_service(), after_revision, ..Default::default() };
+        let request = WatchInstancesRequest { services: web_service(), after_revision, ..Default::default() };
         let stream = client.watch(request).await.unwrap().into_inner();
         Mirror { stream, instances: BTreeMap::new(), removals: Vec::new(), revision: after_revision }
     }
 
     /// Applies events until the condition holds.
-    async fn until(&mut self, description: &str, condition: impl Fn(&Mirror) -> bool) {
+    async fn wait_until(&mut self, description: &str, condition: impl Fn(&Mirror) -> bool) {
         let apply_events = async {
             while !condition(self) {
                 let response = self.stream.message().await.unwrap().expect("the stream ended");
-                self.take(response.event.unwrap());
+                self.apply(response.event.unwrap());
             }
         };
 
-        let result = tokio::time::timeout(BOUND, apply_events).await;
+        let result = tokio::time::timeout(TIMEOUT, apply_events).await;
         assert!(result.is_ok(), "{description}: {:?} {:?}", self.instances, self.removals);
     }
 
-    fn take(&mut self, event: Event) {
+    fn apply(&mut self, event: Event) {
         match event {
             Event::SnapshotPart(part) => self.upsert(part.instances),
             Event::SnapshotEnd(end) => self.revision = end.revision,
@@ -135,7 +135,7 @@ async fn instance_is_drained_lost_and_removed() {
         assert_eq!((reply.outcome(), reply.ttl_s), (register_response::Outcome::Registered, 600));
         assert!(reply.header.unwrap().member_id != 0);
     }
-    mirror.until("both are registered", |mirror| mirror.instances.len() == 2).await;
+    mirror.wait_until("both are registered", |mirror| mirror.instances.len() == 2).await;
 
     // The instance is drained, and returns when the drain's deadline has passed.
     let drain = Drain { deadline_s: 5, end: drain::End::Return.into(), ..Default::default() };
@@ -150,16 +150,16 @@ async fn instance_is_drained_lost_and_removed() {
     let other = SetInstanceRequest { id: "1".into(), ..request };
     let rejected = client.set_instance(other).await.unwrap().into_inner();
     assert_eq!(rejected.outcome(), set_instance_response::Outcome::MinAvailable);
-    mirror.until("it drains", |mirror| !mirror.instances["2"].routable).await;
-    mirror.until("it is back", |mirror| mirror.instances["2"].routable).await;
+    mirror.wait_until("it drains", |mirror| !mirror.instances["2"].routable).await;
+    mirror.wait_until("it is back", |mirror| mirror.instances["2"].routable).await;
 
     // The first instance reduces its TTL and sends no heartbeats: it becomes lost and is then
     // removed.
     let update = Registration { sequence: 1, ..registration("1", 3) };
     assert_eq!(register(&mut client, update).await.outcome(), register_response::Outcome::Registered);
-    mirror.until("it is lost", |mirror| mirror.health("1") == Some(Health::Lost)).await;
+    mirror.wait_until("it is lost", |mirror| mirror.health("1") == Some(Health::Lost)).await;
     assert_eq!(lookup(&mut client, true).await, ["2"]);
-    mirror.until("it is removed", |mirror| mirror.health("1").is_none()).await;
+    mirror.wait_until("it is removed", |mirror| mirror.health("1").is_none()).await;
 
     let deregistered =
         client.deregister(DeregisterRequest { service: SERVICE.into(), id: "2".into(), incarnation: 1 });
@@ -167,7 +167,7 @@ async fn instance_is_drained_lost_and_removed() {
         deregistered.await.unwrap().into_inner().outcome(),
         deregister_response::Outcome::Deregistered
     );
-    mirror.until("nothing is left", |mirror| mirror.instances.is_empty()).await;
+    mirror.wait_until("nothing is left", |mirror| mirror.instances.is_empty()).await;
     assert_eq!(mirror.removals, [("1".to_owned(), Reason::Expired), ("2".to_owned(), Reason::Deregistered)]);
 }
 
@@ -215,7 +215,7 @@ async fn watch_resumes_or_resends_snapshot_after_compaction() {
     let mut client = client(server.endpoint());
     register(&mut client, registration("1", 600)).await;
     let mut mirror = Mirror::open(client.clone(), 0).await;
-    mirror.until("the snapshot", |mirror| mirror.revision > 0 && mirror.instances.len() == 1).await;
+    mirror.wait_until("the snapshot", |mirror| mirror.revision > 0 && mirror.instances.len() == 1).await;
     let revision = mirror.revision;
     let known = mirror.instances.clone();
     drop(mirror);
@@ -223,14 +223,14 @@ async fn watch_resumes_or_resends_snapshot_after_compaction() {
     let last = register(&mut client, registration("2", 600)).await;
     let mut resumed = Mirror::open(client.clone(), revision).await;
     resumed.instances = known;
-    resumed.until("the missed registration", |mirror| mirror.instances.len() == 2).await;
+    resumed.wait_until("the missed registration", |mirror| mirror.instances.len() == 2).await;
 
     let mut kv = KvClient::connect(server.endpoint()).await.unwrap();
     let compacted = last.header.unwrap().revision;
     kv.compact(CompactionRequest { revision: compacted, physical: true }).await.unwrap();
     let mut late = Mirror::open(client, revision).await;
     late.revision = 0;
-    late.until("a new snapshot", |mirror| mirror.revision >= compacted).await;
+    late.wait_until("a new snapshot", |mirror| mirror.revision >= compacted).await;
     assert_eq!(late.instances, resumed.instances);
 }
 
@@ -240,12 +240,12 @@ async fn idle_watch_receives_bookmarks() {
     let mut client = client(server.endpoint());
     register(&mut client, registration("1", 600)).await;
     let mut mirror = Mirror::open(client, 0).await;
-    mirror.until("the snapshot", |mirror| mirror.revision > 0).await;
+    mirror.wait_until("the snapshot", |mirror| mirror.revision > 0).await;
 
     let mut kv = KvClient::connect(server.endpoint()).await.unwrap();
     let put = PutRequest { key: "elsewhere".into(), ..Default::default() };
     let revision = kv.put(put).await.unwrap().into_inner().header.unwrap().revision;
-    mirror.until("a bookmark after the put", |mirror| mirror.revision >= revision).await;
+    mirror.wait_until("a bookmark after the put", |mirror| mirror.revision >= revision).await;
     assert_eq!(mirror.instances.len(), 1);
 }
 
@@ -265,7 +265,7 @@ async fn instances_survive_leader_failure() {
     }))
     .await;
     let mut mirror = Mirror::open(client.clone(), 0).await;
-    mirror.until("all are registered", |mirror| mirror.instances.len() == 50).await;
+    mirror.wait_until("all are registered", |mirror| mirror.instances.len() == 50).await;
 
     let last_heartbeat = std::time::Instant::now();
     client.beat(heartbeats(&names)).await.unwrap();
@@ -274,14 +274,16 @@ async fn instances_survive_leader_failure() {
 
     // No heartbeats are sent any more. No instance may be stale before its TTL has passed,
     // whichever member leads. As all become stale together, none is marked as lost.
-    mirror.until("one is stale", |mirror| mirror.instances.values().any(|instance| instance.stale)).await;
+    mirror
+        .wait_until("one is stale", |mirror| mirror.instances.values().any(|instance| instance.stale))
+        .await;
     assert!(
         last_heartbeat.elapsed() >= Duration::from_secs(TTL_S as u64),
         "stale {:?} after its heartbeat",
         last_heartbeat.elapsed()
     );
     mirror
-        .until("all are stale", |mirror| {
+        .wait_until("all are stale", |mirror| {
             mirror.instances.values().filter(|instance| instance.stale).count() == 50
         })
         .await;
@@ -290,7 +292,9 @@ async fn instances_survive_leader_failure() {
     // A heartbeat makes an instance healthy again.
     let results = client.beat(heartbeats(&names)).await.unwrap().into_inner().results;
     assert!(results.iter().all(|result| result.outcome() == heartbeat_result::Outcome::Alive));
-    mirror.until("none is stale", |mirror| mirror.instances.values().all(|instance| !instance.stale)).await;
+    mirror
+        .wait_until("none is stale", |mirror| mirror.instances.values().all(|instance| !instance.stale))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -302,12 +306,12 @@ async fn member_without_quorum_serves_only_serializable_lookups() {
     cluster.members[1].kill();
     cluster.members[2].kill();
 
-    let request = LookupRequest { services: of_service(), serializable: true, ..Default::default() };
+    let request = LookupRequest { services: web_service(), serializable: true, ..Default::default() };
     let reply = client.lookup(request).await.unwrap().into_inner();
     assert_eq!(ids(&reply.instances), ["1"]);
 
     // A linearizable lookup must fail instead of returning an empty list.
-    let linearizable = LookupRequest { services: of_service(), ..Default::default() };
+    let linearizable = LookupRequest { services: web_service(), ..Default::default() };
     assert!(matches!(
         client.lookup(linearizable).await.unwrap_err().code(),
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded
@@ -315,7 +319,7 @@ async fn member_without_quorum_serves_only_serializable_lookups() {
 }
 
 /// Returns the keys with a prefix and their values, read from one member.
-async fn below(endpoint: String, prefix: &str) -> Vec<(String, String)> {
+async fn read_prefix(endpoint: String, prefix: &str) -> Vec<(String, String)> {
     let key = prefix.as_bytes().to_vec();
     let mut range_end = prefix.as_bytes().to_vec();
     *range_end.last_mut().unwrap() += 1;
@@ -360,10 +364,10 @@ async fn projections_track_instances_across_leader_failure() {
 
     register(&mut client_b, with_endpoint("2", 600)).await;
     register(&mut client_b, with_endpoint("3", 600)).await;
-    let naming = below(endpoint_b.clone(), "services/").await;
+    let naming = read_prefix(endpoint_b.clone(), "services/").await;
     let address = |id: &str| (format!("services/web/{id}"), format!(r#"{{"Op":0,"Addr":"10.0.0.{id}:80"}}"#));
     assert_eq!(naming, ["1", "2", "3"].map(address));
-    let skydns = below(endpoint_a.clone(), "/skydns/").await;
+    let skydns = read_prefix(endpoint_a.clone(), "/skydns/").await;
     let first = r#"{"host":"10.0.0.1","port":80,"weight":100,"ttl":30}"#;
     assert_eq!(skydns[0], ("/skydns/local/services/web/1".to_owned(), first.to_owned()));
     assert_eq!(skydns.len(), 3);
@@ -381,20 +385,20 @@ async fn projections_track_instances_across_leader_failure() {
         ..Default::default()
     };
     client_a.set_instance(maintenance).await.unwrap();
-    assert_eq!(below(endpoint_b.clone(), "services/web/2").await, []);
+    assert_eq!(read_prefix(endpoint_b.clone(), "services/web/2").await, []);
 
     // The third shortens its TTL just before the leader dies, and the next leader marks it as lost.
     register(&mut client_b, Registration { sequence: 1, ..with_endpoint("3", 3) }).await;
     cluster.members[leader].kill();
     cluster.leader_other_than(Some(leader)).await;
     let mut mirror = Mirror::open(client_a.clone(), 0).await;
-    mirror.until("the third is lost", |mirror| mirror.health("3") == Some(Health::Lost)).await;
-    assert_eq!(below(endpoint_a.clone(), "services/").await, [address("1")]);
-    assert_eq!(below(endpoint_b, "/skydns/").await.len(), 1);
+    mirror.wait_until("the third is lost", |mirror| mirror.health("3") == Some(Health::Lost)).await;
+    assert_eq!(read_prefix(endpoint_a.clone(), "services/").await, [address("1")]);
+    assert_eq!(read_prefix(endpoint_b, "/skydns/").await.len(), 1);
     assert_eq!(lookup(&mut client_b, true).await, ["1"]);
 
     let deregistered =
         client_b.deregister(DeregisterRequest { service: SERVICE.into(), id: "1".into(), incarnation: 0 });
     deregistered.await.unwrap();
-    assert_eq!(below(endpoint_a, "services/").await, []);
+    assert_eq!(read_prefix(endpoint_a, "services/").await, []);
 }

@@ -31,8 +31,8 @@ fn value(key: u8) -> Bytes {
 
 async fn start(flag: &str) -> Server {
     let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    launch.extra.push(flag.to_owned());
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    launch.extra_flags.push(flag.to_owned());
     let server = Server::start_as(launch, home);
 
     let mut kv = connect(&server).await;

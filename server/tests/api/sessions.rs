@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt;
 
-const BOUND: std::time::Duration = std::time::Duration::from_secs(60);
+const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 struct Client {
     kv: KvClient<Channel>,
@@ -87,7 +87,7 @@ fn guarded<T>(message: T, guards: &str) -> Request<T> {
 }
 
 #[track_caller]
-fn because(status: &Status) -> (Code, String) {
+fn code_and_reason(status: &Status) -> (Code, String) {
     let details = status.get_error_details();
     (status.code(), details.error_info().unwrap_or_else(|| panic!("{status:?}")).reason.clone())
 }
@@ -192,19 +192,19 @@ async fn killing_session_notifies_holder_and_grants_next_waiter() {
     assert!(client.sessions.kill(kill).await.unwrap().into_inner().killed);
 
     let ended = loop {
-        let event = tokio::time::timeout(BOUND, events.message()).await.unwrap().unwrap().unwrap();
+        let event = tokio::time::timeout(TIMEOUT, events.message()).await.unwrap().unwrap().unwrap();
         if let Some(lock_event::Event::Ended(ended)) = event.event {
             break ended;
         }
     };
     assert_eq!((ended.how(), &*ended.reason, &*ended.by), (lock_event::End::Killed, "host is dead", "ops"));
     let error = client.kv.put(guarded(put("work"), &guard)).await.unwrap_err();
-    assert_eq!(because(&error), (Code::FailedPrecondition, "STALE_TOKEN".into()));
+    assert_eq!(code_and_reason(&error), (Code::FailedPrecondition, "STALE_TOKEN".into()));
 
     // Reads the keys directly, because a call to the lock service could itself trigger the grant.
     let waiter_key = format!("/_tenure/lock/jobs/holder/{waiter:016x}/cron");
     let range = RangeRequest { key: waiter_key.clone().into(), ..RangeRequest::default() };
-    let token = tokio::time::timeout(BOUND, async {
+    let token = tokio::time::timeout(TIMEOUT, async {
         loop {
             let found = client.kv.range(range.clone()).await.unwrap().into_inner().kvs;
             if let Some(kv) = found.first() {
@@ -268,18 +268,18 @@ async fn session_is_served_by_every_member() {
     let mut responses = clients[2].sessions.keep_alive(beats).await.unwrap().into_inner();
     for _ in 0..3 {
         sender.send(BeatRequest { sessions: vec![session.id], ..Default::default() }).await.unwrap();
-        let response = tokio::time::timeout(BOUND, responses.message()).await.unwrap().unwrap().unwrap();
+        let response = tokio::time::timeout(TIMEOUT, responses.message()).await.unwrap().unwrap().unwrap();
         assert_eq!((response.beats[0].session, response.beats[0].ttl), (session.id, 60));
     }
 
     let close = CloseSessionRequest { session: session.id };
     assert!(clients[1].sessions.close(close).await.unwrap().into_inner().closed);
     sender.send(BeatRequest { sessions: vec![session.id], ..Default::default() }).await.unwrap();
-    let response = tokio::time::timeout(BOUND, responses.message()).await.unwrap().unwrap().unwrap();
+    let response = tokio::time::timeout(TIMEOUT, responses.message()).await.unwrap().unwrap().unwrap();
     assert_eq!((response.beats[0].ttl, response.beats[0].ended.as_ref().unwrap().how()), (0, How::Closed));
 
     drop(sender);
-    assert!(tokio::time::timeout(BOUND, responses.message()).await.unwrap().unwrap().is_none());
+    assert!(tokio::time::timeout(TIMEOUT, responses.message()).await.unwrap().unwrap().is_none());
 }
 
 #[tokio::test]
@@ -289,14 +289,14 @@ async fn invalid_session_requests_fail_with_a_reason() {
 
     let open = OpenSessionRequest { ttl: 0, ..OpenSessionRequest::default() };
     let error = client.sessions.open(open).await.unwrap_err();
-    assert_eq!(because(&error), (Code::InvalidArgument, "TTL_OUT_OF_RANGE".into()));
+    assert_eq!(code_and_reason(&error), (Code::InvalidArgument, "TTL_OUT_OF_RANGE".into()));
 
     let error = client
         .sessions
         .beat(BeatRequest { sessions: vec![1; 10_001], ..Default::default() })
         .await
         .unwrap_err();
-    assert_eq!(because(&error), (Code::InvalidArgument, "INVALID".into()));
+    assert_eq!(code_and_reason(&error), (Code::InvalidArgument, "INVALID".into()));
 }
 
 #[tokio::test]
@@ -311,14 +311,14 @@ async fn stale_guard_rejects_the_whole_request() {
     client.kv.put(guarded(put("a"), &valid)).await.unwrap();
     for guards in [stale.clone(), format!("{valid},{stale}"), guard::text(b"nobody", 5)] {
         let error = client.kv.put(guarded(put("b"), &guards)).await.unwrap_err();
-        assert_eq!(because(&error), stale_token, "{guards}");
+        assert_eq!(code_and_reason(&error), stale_token, "{guards}");
     }
 
     let mut twice = guarded(put("b"), &valid);
     twice.metadata_mut().append("tenure-guard", stale.parse().unwrap());
-    assert_eq!(because(&client.kv.put(twice).await.unwrap_err()), stale_token);
+    assert_eq!(code_and_reason(&client.kv.put(twice).await.unwrap_err()), stale_token);
     let error = client.kv.delete_range(guarded(delete("a", ""), &stale)).await.unwrap_err();
-    assert_eq!(because(&error), stale_token);
+    assert_eq!(code_and_reason(&error), stale_token);
 
     // The comparison fails, but the stale guard must also prevent the `failure` branch.
     let txn = TxnRequest {
@@ -327,20 +327,20 @@ async fn stale_guard_rejects_the_whole_request() {
         failure: vec![op(Operation::RequestPut(put("b")))],
     };
     let error = client.kv.txn(guarded(txn.clone(), &stale)).await.unwrap_err();
-    assert_eq!(because(&error), stale_token);
+    assert_eq!(code_and_reason(&error), stale_token);
 
     let read_only = TxnRequest {
         success: vec![op(Operation::RequestRange(RangeRequest { key: "a".into(), ..Default::default() }))],
         ..TxnRequest::default()
     };
-    assert_eq!(because(&client.kv.txn(guarded(read_only, &stale)).await.unwrap_err()), stale_token);
+    assert_eq!(code_and_reason(&client.kv.txn(guarded(read_only, &stale)).await.unwrap_err()), stale_token);
 
     assert_eq!(client.keys("a", "c").await, ["a"], "no rejected request took effect");
     client.kv.txn(guarded(txn, &valid)).await.unwrap();
     assert_eq!(client.keys("a", "c").await, ["a", "b"]);
 
     let error = client.kv.put(guarded(put("c"), "nonsense")).await.unwrap_err();
-    assert_eq!(because(&error), (Code::InvalidArgument, "INVALID".into()));
+    assert_eq!(code_and_reason(&error), (Code::InvalidArgument, "INVALID".into()));
 }
 
 #[tokio::test]
@@ -353,24 +353,24 @@ async fn reserved_keys_are_read_only_for_clients() {
     let reserved = (Code::PermissionDenied, "RESERVED".to_owned());
 
     let error = client.kv.put(put("/_tenure/session/x")).await.unwrap_err();
-    assert_eq!(because(&error), reserved);
+    assert_eq!(code_and_reason(&error), reserved);
     for (key, range_end) in
         [("/_tenure/opened/key", ""), ("/_tenure/", "/_tenure0"), ("/_tenure/a", "/_tenure/z")]
     {
         let error = client.kv.delete_range(delete(key, range_end)).await.unwrap_err();
-        assert_eq!(because(&error), reserved);
+        assert_eq!(code_and_reason(&error), reserved);
     }
 
     let nested =
         TxnRequest { failure: vec![op(Operation::RequestPut(put("/_tenure/x")))], ..Default::default() };
     let txn = TxnRequest { success: vec![op(Operation::RequestTxn(nested))], ..Default::default() };
-    assert_eq!(because(&client.kv.txn(txn).await.unwrap_err()), reserved);
+    assert_eq!(code_and_reason(&client.kv.txn(txn).await.unwrap_err()), reserved);
 
     let finished = Program::start(
         &NEW.etcdctl(),
         &[&format!("--endpoints={}", server.endpoint()), "put", "/_tenure/x", "y"],
     )
-    .finish(BOUND);
+    .finish(TIMEOUT);
     assert!(finished.code() != 0 && finished.stderr.contains("server's own services"), "{}", finished.stderr);
 
     // Deleting a whole range skips the reserved keys, and the response counts only the client's

@@ -15,61 +15,63 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_harness::http::Request;
-use tenure_harness::{Authority, Cluster, Launch, NEW, OLD, Program, Server, eventually, free_port};
+use tenure_harness::{
+    CertificateAuthority, Cluster, Launch, NEW, OLD, Program, Server, eventually, free_port,
+};
 use tenure_proto::etcdserverpb::{MemberListRequest, MemberUpdateRequest, PutRequest};
 
-const BOUND: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn text(path: &Path) -> String {
+fn path_string(path: &Path) -> String {
     path.to_str().unwrap().to_owned()
 }
 
 /// Makes a server require client certificates. Returns its URL.
-fn use_tls(launch: &mut Launch, [cert, key, ca_file]: [&Path; 3]) -> String {
+fn require_mtls(launch: &mut Launch, [cert, key, ca_file]: [&Path; 3]) -> String {
     let url = launch.endpoint().replace("http:", "https:");
     for (flag, value) in [
         ("--listen-client-urls", url.clone()),
         ("--advertise-client-urls", url.clone()),
-        ("--cert-file", text(cert)),
-        ("--key-file", text(key)),
-        ("--trusted-ca-file", text(ca_file)),
+        ("--cert-file", path_string(cert)),
+        ("--key-file", path_string(key)),
+        ("--trusted-ca-file", path_string(ca_file)),
     ] {
-        launch.extra.extend([flag.to_owned(), value]);
+        launch.extra_flags.extend([flag.to_owned(), value]);
     }
     url
 }
 
 /// Runs a program and returns whether it succeeded.
 fn succeeds(program: &Path, arguments: &[&str]) -> bool {
-    Program::start(program, arguments).finish(BOUND).code() == 0
+    Program::start(program, arguments).finish(TIMEOUT).code() == 0
 }
 
 #[test]
 fn mtls_requires_client_certificate_and_reloads_ca() {
     let home = tempfile::tempdir().unwrap();
     let files = tempfile::tempdir().unwrap();
-    let first = Authority::new(files.path(), "first");
-    let second = Authority::new(files.path(), "second");
+    let first = CertificateAuthority::new(files.path(), "first");
+    let second = CertificateAuthority::new(files.path(), "second");
 
     // The files that the server reads, which are replaced later.
     let [cert, key, ca_file] = ["server.crt", "server.key", "ca.pem"].map(|name| files.path().join(name));
-    let install = |ca: &Authority| {
-        let pair = ca.pair("127.0.0.1", 1);
+    let install = |ca: &CertificateAuthority| {
+        let pair = ca.issue("127.0.0.1", 1);
         fs::copy(&ca.file, &ca_file).unwrap();
         fs::copy(pair.0, &cert).unwrap();
         fs::copy(pair.1, &key).unwrap();
     };
     install(&first);
 
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    let url = use_tls(&mut launch, [&cert, &key, &ca_file]);
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    let url = require_mtls(&mut launch, [&cert, &key, &ca_file]);
     let server = Server::start_as(launch, home);
 
-    let start_put = |program: &Path, ca: &Authority, with_certificate| {
-        let (cert, key) = ca.pair("client", 2);
-        let cacert = text(&ca.file);
-        let cert = text(&cert);
-        let key = text(&key);
+    let start_put = |program: &Path, ca: &CertificateAuthority, with_certificate| {
+        let (cert, key) = ca.issue("client", 2);
+        let cacert = path_string(&ca.file);
+        let cert = path_string(&cert);
+        let key = path_string(&key);
         let mut arguments = vec!["--endpoints", url.as_str(), "--dial-timeout=2s", "--cacert", &cacert];
         if with_certificate {
             arguments.extend(["--cert", &cert, "--key", &key]);
@@ -77,7 +79,8 @@ fn mtls_requires_client_certificate_and_reloads_ca() {
         arguments.extend(["put", "a", "b"]);
         Program::start(program, &arguments)
     };
-    let put = |program: &Path, ca: &Authority| start_put(program, ca, true).finish(BOUND).code() == 0;
+    let put =
+        |program: &Path, ca: &CertificateAuthority| start_put(program, ca, true).finish(TIMEOUT).code() == 0;
 
     for etcd in [OLD, NEW] {
         assert!(put(&etcd.etcdctl(), &first));
@@ -86,12 +89,12 @@ fn mtls_requires_client_certificate_and_reloads_ca() {
     // Both attempts wait for etcdctl's timeout, so they run in parallel.
     let rejected = [start_put(&NEW.etcdctl(), &first, false), start_put(&NEW.etcdctl(), &second, true)];
     for attempt in rejected {
-        assert_ne!(attempt.finish(BOUND).code(), 0);
+        assert_ne!(attempt.finish(TIMEOUT).code(), 0);
     }
     assert!(server.log().contains("rejected connection on client endpoint"), "{}", server.log());
 
     install(&second);
-    eventually("the new CA is trusted", BOUND, || put(&NEW.etcdctl(), &second).then_some(()));
+    eventually("the new CA is trusted", TIMEOUT, || put(&NEW.etcdctl(), &second).then_some(()));
     assert!(!put(&NEW.etcdctl(), &first));
 }
 
@@ -100,25 +103,25 @@ fn mtls_requires_client_certificate_and_reloads_ca() {
 #[test]
 fn certificate_common_name_selects_the_user() {
     for etcd in [OLD, NEW] {
-        grants_by_common_name(&etcd.etcdctl());
+        assert_authenticates_by_common_name(&etcd.etcdctl());
     }
 }
 
-fn grants_by_common_name(program: &Path) {
+fn assert_authenticates_by_common_name(program: &Path) {
     let home = tempfile::tempdir().unwrap();
     let files = tempfile::tempdir().unwrap();
-    let ca = Authority::new(files.path(), "ca");
-    let (cert, key) = ca.pair("127.0.0.1", 1);
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    let url = use_tls(&mut launch, [&cert, &key, &ca.file]);
-    launch.extra.push("--client-cert-auth".to_owned());
+    let ca = CertificateAuthority::new(files.path(), "ca");
+    let (cert, key) = ca.issue("127.0.0.1", 1);
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    let url = require_mtls(&mut launch, [&cert, &key, &ca.file]);
+    launch.extra_flags.push("--client-cert-auth".to_owned());
     let server = Server::start_as(launch, home);
 
     let etcdctl = |user: &str, arguments: &[&str]| {
-        let (cert, key) = ca.pair(user, 2);
-        let cacert = text(&ca.file);
-        let cert = text(&cert);
-        let key = text(&key);
+        let (cert, key) = ca.issue(user, 2);
+        let cacert = path_string(&ca.file);
+        let cert = path_string(&cert);
+        let key = path_string(&key);
         let tls_flags = ["--endpoints", &url, "--cacert", &cacert, "--cert", &cert, "--key", &key];
         succeeds(program, &[&tls_flags[..], arguments].concat())
     };
@@ -139,7 +142,8 @@ fn grants_by_common_name(program: &Path) {
     assert!(!etcdctl("app", &["put", "other", "1"]));
     assert!(!etcdctl("stranger", &["put", "/app/a", "1"]));
 
-    let range = |key: &str| post(server.launch.client_port, &ca, "app", &format!(r#"{{"key":"{key}"}}"#));
+    let range =
+        |key: &str| post_range(server.launch.client_port, &ca, "app", &format!(r#"{{"key":"{key}"}}"#));
     let granted = range("L2FwcC9h");
     let denied = range("b3RoZXI=");
     assert!(granted.starts_with("HTTP/1.1 200 "), "{granted}");
@@ -147,13 +151,18 @@ fn grants_by_common_name(program: &Path) {
 }
 
 /// Requests a range over HTTPS, with the certificate of a user.
-fn post(port: u16, ca: &Authority, user: &str, body: &str) -> String {
+fn post_range(port: u16, ca: &CertificateAuthority, user: &str, body: &str) -> String {
     let request = Request { host: "127.0.0.1", ..Request::post("/v3/kv/range", body) }.to_string();
-    ask(port, ca, Some(ca.pair(user, 3)), &request)
+    send_https(port, ca, Some(ca.issue(user, 3)), &request)
 }
 
 /// Sends an HTTP request over TLS and returns the response.
-fn ask(port: u16, ca: &Authority, pair: Option<(PathBuf, PathBuf)>, request: &str) -> String {
+fn send_https(
+    port: u16,
+    ca: &CertificateAuthority,
+    pair: Option<(PathBuf, PathBuf)>,
+    request: &str,
+) -> String {
     let mut stream = connect(port, ca, pair);
     stream.write_all(request.as_bytes()).unwrap();
 
@@ -165,7 +174,7 @@ fn ask(port: u16, ca: &Authority, pair: Option<(PathBuf, PathBuf)>, request: &st
 
 fn connect(
     port: u16,
-    ca: &Authority,
+    ca: &CertificateAuthority,
     pair: Option<(PathBuf, PathBuf)>,
 ) -> StreamOwned<ClientConnection, TcpStream> {
     let mut roots = RootCertStore::empty();
@@ -193,42 +202,42 @@ fn connect(
 fn revoked_certificate_is_rejected_on_every_listener() {
     let home = tempfile::tempdir().unwrap();
     let files = tempfile::tempdir().unwrap();
-    let ca = Authority::new(files.path(), "ca");
-    let (cert, key) = ca.pair("127.0.0.1", 1);
-    let valid = ca.pair("127.0.0.1", 2);
-    let revoked = ca.pair("127.0.0.1", 3);
+    let ca = CertificateAuthority::new(files.path(), "ca");
+    let (cert, key) = ca.issue("127.0.0.1", 1);
+    let valid = ca.issue("127.0.0.1", 2);
+    let revoked = ca.issue("127.0.0.1", 3);
 
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    use_tls(&mut launch, [&cert, &key, &ca.file]);
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    require_mtls(&mut launch, [&cert, &key, &ca.file]);
     let http = free_port();
     let metrics = free_port();
     let url = |port: u16| format!("https://127.0.0.1:{port}");
     let peers = url(launch.peer_port);
-    let crl = text(&ca.revoke(&[3]));
+    let crl = path_string(&ca.revoke(&[3]));
     for (flag, value) in [
         ("--listen-client-http-urls", url(http)),
         ("--listen-metrics-urls", url(metrics)),
         ("--listen-peer-urls", peers.clone()),
         ("--initial-advertise-peer-urls", peers.clone()),
         ("--initial-cluster", format!("default={peers}")),
-        ("--peer-cert-file", text(&cert)),
-        ("--peer-key-file", text(&key)),
-        ("--peer-trusted-ca-file", text(&ca.file)),
+        ("--peer-cert-file", path_string(&cert)),
+        ("--peer-key-file", path_string(&key)),
+        ("--peer-trusted-ca-file", path_string(&ca.file)),
         ("--client-crl-file", crl.clone()),
         ("--peer-crl-file", crl),
     ] {
-        launch.extra.extend([flag.to_owned(), value]);
+        launch.extra_flags.extend([flag.to_owned(), value]);
     }
     let server = Server::start_as(launch, home);
 
     for port in [server.launch.client_port, http, metrics, server.launch.peer_port] {
-        assert!(greets(port, &ca, valid.clone()), "port {port}");
-        assert!(!greets(port, &ca, revoked.clone()), "port {port}");
+        assert!(accepts_certificate(port, &ca, valid.clone()), "port {port}");
+        assert!(!accepts_certificate(port, &ca, revoked.clone()), "port {port}");
     }
 }
 
 /// Returns whether a server begins to speak HTTP/2 with the owner of a certificate.
-fn greets(port: u16, ca: &Authority, pair: (PathBuf, PathBuf)) -> bool {
+fn accepts_certificate(port: u16, ca: &CertificateAuthority, pair: (PathBuf, PathBuf)) -> bool {
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let preface = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &settings[..]].concat();
     let mut stream = connect(port, ca, Some(pair));
@@ -240,18 +249,18 @@ fn greets(port: u16, ca: &Authority, pair: (PathBuf, PathBuf)) -> bool {
 fn server_certificate_does_not_authenticate_gateway_calls() {
     let home = tempfile::tempdir().unwrap();
     let files = tempfile::tempdir().unwrap();
-    let ca = Authority::new(files.path(), "ca");
-    let (cert, key) = ca.pair("127.0.0.1", 1);
+    let ca = CertificateAuthority::new(files.path(), "ca");
+    let (cert, key) = ca.issue("127.0.0.1", 1);
 
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
     let http = launch.endpoint();
     let https = free_port();
     for (flag, value) in [
         ("--listen-client-urls", format!("{http},https://127.0.0.1:{https}")),
-        ("--cert-file", text(&cert)),
-        ("--key-file", text(&key)),
+        ("--cert-file", path_string(&cert)),
+        ("--key-file", path_string(&key)),
     ] {
-        launch.extra.extend([flag.to_owned(), value]);
+        launch.extra_flags.extend([flag.to_owned(), value]);
     }
     let server = Server::start_as(launch, home);
 
@@ -264,12 +273,12 @@ fn server_certificate_does_not_authenticate_gateway_calls() {
 
     let body = r#"{"key":"YQ=="}"#;
     let request = Request { host: "127.0.0.1", ..Request::post("/v3/kv/range", body) }.to_string();
-    let response = ask(https, &ca, None, &request);
+    let response = send_https(https, &ca, None, &request);
     assert!(response.contains("user name is empty"), "{response}");
 }
 
 /// Each member writes through the leader, so each has a connection in one direction at least.
-async fn all_write(cluster: &Cluster) {
+async fn write_through_each_member(cluster: &Cluster) {
     for endpoint in cluster.endpoints() {
         let mut client = KvClient::connect(endpoint.clone()).await.unwrap();
         let put = PutRequest { key: "a".into(), value: endpoint.into(), ..PutRequest::default() };
@@ -281,10 +290,10 @@ async fn all_write(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_migrates_to_peer_tls_without_downtime() {
     let files = tempfile::tempdir().unwrap();
-    let ca = Authority::new(files.path(), "ca");
-    let (cert, key) = ca.pair("127.0.0.1", 1);
+    let ca = CertificateAuthority::new(files.path(), "ca");
+    let (cert, key) = ca.issue("127.0.0.1", 1);
     let mut cluster = Cluster::start(3);
-    all_write(&cluster).await;
+    write_through_each_member(&cluster).await;
 
     // Listen for peers with and without TLS.
     for member in 0..3 {
@@ -294,15 +303,15 @@ async fn cluster_migrates_to_peer_tls_without_downtime() {
         let both = format!("{http},{}", http.replace("http:", "https:"));
         for (flag, value) in [
             ("--listen-peer-urls", both),
-            ("--peer-cert-file", text(&cert)),
-            ("--peer-key-file", text(&key)),
-            ("--peer-trusted-ca-file", text(&ca.file)),
+            ("--peer-cert-file", path_string(&cert)),
+            ("--peer-key-file", path_string(&key)),
+            ("--peer-trusted-ca-file", path_string(&ca.file)),
         ] {
-            server.launch.extra.extend([flag.to_owned(), value]);
+            server.launch.extra_flags.extend([flag.to_owned(), value]);
         }
         server.restart();
-        cluster.caught_up(member).await;
-        all_write(&cluster).await;
+        cluster.wait_until_caught_up(member).await;
+        write_through_each_member(&cluster).await;
     }
 
     // Advertise the TLS addresses.
@@ -312,7 +321,7 @@ async fn cluster_migrates_to_peer_tls_without_downtime() {
         let urls = member.peer_urls.iter().map(|url| url.replace("http:", "https:")).collect();
         let update = MemberUpdateRequest { id: member.id, peer_urls: urls };
         client.member_update(update).await.unwrap();
-        all_write(&cluster).await;
+        write_through_each_member(&cluster).await;
     }
 
     // Stop listening without TLS.
@@ -320,9 +329,9 @@ async fn cluster_migrates_to_peer_tls_without_downtime() {
         let server = &mut cluster.members[member];
         server.stop();
         let https = server.launch.peer_url().replace("http:", "https:");
-        server.launch.extra.extend(["--listen-peer-urls".to_owned(), https]);
+        server.launch.extra_flags.extend(["--listen-peer-urls".to_owned(), https]);
         server.restart();
-        cluster.caught_up(member).await;
-        all_write(&cluster).await;
+        cluster.wait_until_caught_up(member).await;
+        write_through_each_member(&cluster).await;
     }
 }

@@ -2,7 +2,7 @@
 //! open calls and streams. `server/tests/gateway/users.rs` compares the responses with etcd's.
 
 mod callers;
-mod holes;
+mod etcd_regressions;
 mod records;
 mod revocations;
 
@@ -33,9 +33,9 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use callers::{Change, User, set_up, started};
+use callers::{Change, User, enable_auth, start_server};
 
-const BOUND: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Time after which a stream without a message counts as silent.
 const SILENCE: Duration = Duration::from_millis(300);
 
@@ -53,14 +53,14 @@ fn methods() -> Vec<String> {
 }
 
 /// Calls a method with an empty message. Returns true if it answers with a message in time.
-async fn answers(user: &User, method: &str, timeout: Duration) -> bool {
+async fn responds(user: &User, method: &str, timeout: Duration) -> bool {
     let mut client = Grpc::new(user.channel.clone());
     client.ready().await.unwrap();
     let path: PathAndQuery = method.parse().unwrap();
 
     let call = async {
         let codec = ProstCodec::<(), ()>::default();
-        let mut response = client.server_streaming(user.says(()), path, codec).await?.into_inner();
+        let mut response = client.server_streaming(user.request(()), path, codec).await?.into_inner();
         Ok::<_, Status>(response.message().await?.is_some())
     };
     matches!(tokio::time::timeout(timeout, call).await, Ok(Ok(true)))
@@ -68,9 +68,9 @@ async fn answers(user: &User, method: &str, timeout: Duration) -> bool {
 
 /// Methods that accept an empty message without authentication: the public ones, and a transaction
 /// that touches no key.
-const FOR_ALL: &[&str] = &["Auth/AuthStatus", "Health/Check", "Health/List", "Health/Watch", "KV/Txn"];
+const PUBLIC_METHODS: &[&str] = &["Auth/AuthStatus", "Health/Check", "Health/List", "Health/Watch", "KV/Txn"];
 /// Methods that answer an empty message of a user without any role.
-const FOR_USERS: &[&str] = &[
+const AUTHENTICATED_METHODS: &[&str] = &[
     "Cluster/MemberList",
     "Lease/LeaseGrant",
     "Lease/LeaseKeepAlive",
@@ -86,21 +86,21 @@ const FOR_USERS: &[&str] = &[
 
 #[tokio::test]
 async fn grpc_methods_reject_unauthorized_callers() {
-    let server = started(&[]);
-    let anonymous = User::nobody(&server).await;
+    let server = start_server(&[]);
+    let anonymous = User::anonymous(&server).await;
     anonymous.put("secret").await.unwrap();
     let mut leases = LeaseClient::new(anonymous.channel.clone());
     leases.lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
     let put = PutRequest { key: "secret".into(), lease: 7, ..PutRequest::default() };
     KvClient::new(anonymous.channel.clone()).put(put).await.unwrap();
-    set_up(&server).await;
+    enable_auth(&server).await;
 
     let methods = methods();
     assert!(methods.len() > 80, "{methods:?}");
     let limited = User::login(&server, "nobody").await;
-    let public: BTreeSet<&str> = FOR_ALL.iter().copied().collect();
-    let authenticated = FOR_ALL.iter().chain(FOR_USERS).copied().collect();
-    let health = FOR_ALL.iter().copied().filter(|method| method.starts_with("Health")).collect();
+    let public: BTreeSet<&str> = PUBLIC_METHODS.iter().copied().collect();
+    let authenticated = PUBLIC_METHODS.iter().chain(AUTHENTICATED_METHODS).copied().collect();
+    let health = PUBLIC_METHODS.iter().copied().filter(|method| method.starts_with("Health")).collect();
 
     for (user, caller, allowed) in [
         (&anonymous, "anonymous", public),
@@ -110,8 +110,8 @@ async fn grpc_methods_reject_unauthorized_callers() {
         let mut responding = BTreeSet::new();
         for method in &methods {
             let name = method.rsplit_once('.').map_or(method.as_str(), |(_, name)| name);
-            let timeout = if allowed.contains(name) { BOUND } else { SILENCE };
-            if answers(user, method, timeout).await {
+            let timeout = if allowed.contains(name) { TIMEOUT } else { SILENCE };
+            if responds(user, method, timeout).await {
                 responding.insert(name);
             }
         }
@@ -120,10 +120,10 @@ async fn grpc_methods_reject_unauthorized_callers() {
 }
 
 /// A watch stream whose requests can be sent one by one.
-async fn watching(user: &User) -> (mpsc::Sender<WatchRequest>, Streaming<WatchResponse>) {
+async fn open_watch_stream(user: &User) -> (mpsc::Sender<WatchRequest>, Streaming<WatchResponse>) {
     let (sender, requests) = mpsc::channel(4);
     let mut client = WatchClient::new(user.channel.clone());
-    let stream = client.watch(user.says(ReceiverStream::new(requests))).await.unwrap();
+    let stream = client.watch(user.request(ReceiverStream::new(requests))).await.unwrap();
     (sender, stream.into_inner())
 }
 
@@ -133,25 +133,25 @@ fn watch(key: &str) -> WatchRequest {
 }
 
 async fn next(stream: &mut Streaming<WatchResponse>) -> WatchResponse {
-    tokio::time::timeout(BOUND, stream.message()).await.unwrap().unwrap().unwrap()
+    tokio::time::timeout(TIMEOUT, stream.message()).await.unwrap().unwrap().unwrap()
 }
 
 /// etcd keeps watches open in each of these cases.
 #[tokio::test]
 async fn watch_is_cancelled_before_first_unauthorized_event() {
-    let server = started(&[]);
-    let (anonymous_requests, mut anonymous) = watching(&User::nobody(&server).await).await;
+    let server = start_server(&[]);
+    let (anonymous_requests, mut anonymous) = open_watch_stream(&User::anonymous(&server).await).await;
     anonymous_requests.send(watch("/app/a")).await.unwrap();
     assert!(next(&mut anonymous).await.created);
 
-    set_up(&server).await;
+    enable_auth(&server).await;
     let ended = next(&mut anonymous).await;
     let reason = "rpc error: code = InvalidArgument desc = etcdserver: user name is empty";
     assert_eq!((ended.canceled, &*ended.cancel_reason), (true, reason), "it has no user");
 
     let root = User::login(&server, "root").await;
     let app = User::login(&server, "app").await;
-    let (requests, mut stream) = watching(&app).await;
+    let (requests, mut stream) = open_watch_stream(&app).await;
     requests.send(watch("/app/a")).await.unwrap();
     assert!(next(&mut stream).await.created);
     root.put("/app/a").await.unwrap();
@@ -175,18 +175,18 @@ async fn watch_is_cancelled_before_first_unauthorized_event() {
 
 #[tokio::test]
 async fn lease_renewal_requires_write_permission_on_its_keys() {
-    let server = started(&[]);
-    set_up(&server).await;
+    let server = start_server(&[]);
+    enable_auth(&server).await;
     let root = User::login(&server, "root").await;
     let app = User::login(&server, "app").await;
     let mut leases = LeaseClient::new(app.channel.clone());
-    leases.lease_grant(app.says(LeaseGrantRequest { id: 7, ttl: 600 })).await.unwrap();
+    leases.lease_grant(app.request(LeaseGrantRequest { id: 7, ttl: 600 })).await.unwrap();
     let put = PutRequest { key: "/app/a".into(), lease: 7, ..PutRequest::default() };
-    KvClient::new(app.channel.clone()).put(app.says(put)).await.unwrap();
+    KvClient::new(app.channel.clone()).put(app.request(put)).await.unwrap();
 
     let renewal = LeaseKeepAliveRequest { id: 7 };
     let (sender, requests) = mpsc::channel(4);
-    let requests = app.says(ReceiverStream::new(requests));
+    let requests = app.request(ReceiverStream::new(requests));
     let mut renewals = leases.lease_keep_alive(requests).await.unwrap().into_inner();
     sender.send(renewal).await.unwrap();
     assert_eq!(renewals.message().await.unwrap().unwrap().ttl, 600);
@@ -194,45 +194,48 @@ async fn lease_renewal_requires_write_permission_on_its_keys() {
     root.change(Change::Forbid("app", "/app/", "/app0")).await;
     sender.send(renewal).await.unwrap();
     assert_eq!(renewals.message().await.unwrap_err().code(), Code::PermissionDenied);
-    let new_stream = leases.lease_keep_alive(app.says(stream::iter([renewal]))).await.unwrap();
+    let new_stream = leases.lease_keep_alive(app.request(stream::iter([renewal]))).await.unwrap();
     assert_eq!(new_stream.into_inner().message().await.unwrap_err().code(), Code::PermissionDenied);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn token_is_valid_on_every_member_and_across_restarts() {
     let mut cluster = Cluster::start_with(3, &["--bcrypt-cost=4"]);
-    set_up(&cluster.members[0]).await;
+    enable_auth(&cluster.members[0]).await;
     let root = User::login(&cluster.members[0], "root").await;
     let app = User::login(&cluster.members[0], "app").await;
     for member in 0..3 {
-        app.at(&cluster.members[member]).await.put("/app/a").await.unwrap();
+        app.connect_to(&cluster.members[member]).await.put("/app/a").await.unwrap();
     }
 
     for member in 0..3 {
         cluster.members[member].stop();
-        let other = root.at(&cluster.members[(member + 1) % 3]).await;
+        let other = root.connect_to(&cluster.members[(member + 1) % 3]).await;
         // A change of other users and roles while the member is away.
         let role = ["x", "y", "z"][member];
         other.change(Change::Role(role)).await;
         other.change(Change::Grant("nobody", role)).await;
         cluster.members[member].restart();
-        app.at(&cluster.members[member]).await.put("/app/a").await.unwrap();
-        root.at(&cluster.members[member]).await.put("other").await.unwrap();
+        app.connect_to(&cluster.members[member]).await.put("/app/a").await.unwrap();
+        root.connect_to(&cluster.members[member]).await.put("other").await.unwrap();
     }
 
-    root.at(&cluster.members[1]).await.change(Change::Password("app", "new")).await;
+    root.connect_to(&cluster.members[1]).await.change(Change::Password("app", "new")).await;
     for server in &cluster.members {
         // The write is authorized when it is applied, so no member accepts it.
-        assert_eq!(app.at(server).await.put("/app/a").await.unwrap_err().code(), Code::Unauthenticated);
+        assert_eq!(
+            app.connect_to(server).await.put("/app/a").await.unwrap_err().code(),
+            Code::Unauthenticated
+        );
     }
 }
 
 /// Returns whether a file below the directory contains the text.
-fn holds(dir: &Path, text: &str) -> bool {
+fn dir_contains(dir: &Path, text: &str) -> bool {
     std::fs::read_dir(dir).unwrap().any(|entry| {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            return holds(&path, text);
+            return dir_contains(&path, text);
         }
 
         let content = std::fs::read(&path).unwrap_or_default();
@@ -243,8 +246,8 @@ fn holds(dir: &Path, text: &str) -> bool {
 #[tokio::test]
 async fn passwords_and_tokens_are_never_stored_or_logged() {
     const PASSWORD: &str = "correct-horse-battery-staple";
-    let mut server = started(&["--log-level=debug"]);
-    set_up(&server).await;
+    let mut server = start_server(&["--log-level=debug"]);
+    enable_auth(&server).await;
     let root = User::login(&server, "root").await;
     root.change(Change::Password("app", PASSWORD)).await;
 
@@ -257,7 +260,7 @@ async fn passwords_and_tokens_are_never_stored_or_logged() {
     assert!(root.with_token(&format!("{token}x")).put("/app/a").await.is_err());
 
     let mut maintenance = MaintenanceClient::new(root.channel.clone());
-    let mut backup = maintenance.snapshot(root.says(SnapshotRequest {})).await.unwrap().into_inner();
+    let mut backup = maintenance.snapshot(root.request(SnapshotRequest {})).await.unwrap().into_inner();
     let mut bytes = Vec::new();
     while let Some(chunk) = backup.message().await.unwrap() {
         bytes.extend_from_slice(&chunk.blob);
@@ -274,19 +277,19 @@ async fn passwords_and_tokens_are_never_stored_or_logged() {
             !bytes.windows(secret.len()).any(|window| window == secret.as_bytes()),
             "the backup has {secret}"
         );
-        assert!(!holds(&server.launch.data_dir, secret), "the data directory has {secret}");
+        assert!(!dir_contains(&server.launch.data_dir, secret), "the data directory has {secret}");
     }
 }
 
 #[tokio::test]
 async fn locks_and_sessions_enforce_permissions() {
-    let server = started(&[]);
-    set_up(&server).await;
+    let server = start_server(&[]);
+    enable_auth(&server).await;
     let root = User::login(&server, "root").await;
     let app = User::login(&server, "app").await;
 
     let open = |user: &User| {
-        let request = user.says(OpenSessionRequest { ttl: 600, ..OpenSessionRequest::default() });
+        let request = user.request(OpenSessionRequest { ttl: 600, ..OpenSessionRequest::default() });
         let mut sessions = SessionsClient::new(user.channel.clone());
         async move { sessions.open(request).await.unwrap().into_inner().session.unwrap().id }
     };
@@ -302,7 +305,7 @@ async fn locks_and_sessions_enforce_permissions() {
             wait_ms: Some(0),
             ..AcquireLockRequest::default()
         };
-        let request = user.says(request);
+        let request = user.request(request);
         let mut locks = LocksClient::new(user.channel.clone());
         async move { locks.acquire(request).await.map(tonic::Response::into_inner) }
     };
@@ -321,16 +324,16 @@ async fn locks_and_sessions_enforce_permissions() {
     // Knowing another user's token is not enough to end its grant or its session.
     let mut locks = LocksClient::new(app.channel.clone());
     let release = ReleaseLockRequest { name: "jobs/nightly".into(), token, ..ReleaseLockRequest::default() };
-    let error = locks.release(app.says(release.clone())).await.unwrap_err();
+    let error = locks.release(app.request(release.clone())).await.unwrap_err();
     assert_eq!(error.code(), Code::PermissionDenied);
     let break_request =
         BreakLockRequest { name: "jobs/nightly".into(), token, ..BreakLockRequest::default() };
-    assert_eq!(locks.r#break(app.says(break_request)).await.unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(locks.r#break(app.request(break_request)).await.unwrap_err().code(), Code::PermissionDenied);
     let mut sessions = SessionsClient::new(app.channel.clone());
-    let close = |session| app.says(CloseSessionRequest { session });
+    let close = |session| app.request(CloseSessionRequest { session });
     assert_eq!(sessions.close(close(root_session)).await.unwrap_err().code(), Code::PermissionDenied);
 
-    let released = locks.release(root.says(release)).await.unwrap().into_inner();
+    let released = locks.release(root.request(release)).await.unwrap().into_inner();
     assert_eq!(released.outcome(), release_lock_response::Outcome::Released);
     let granted = acquire(&app, app_session).await.unwrap();
     assert_eq!(granted.outcome(), acquire_lock_response::Outcome::Granted);
@@ -339,20 +342,20 @@ async fn locks_and_sessions_enforce_permissions() {
 
 #[tokio::test]
 async fn recover_root_replaces_the_root_password() {
-    let mut server = started(&[]);
-    set_up(&server).await;
+    let mut server = start_server(&[]);
+    enable_auth(&server).await;
     let old_root = User::login(&server, "root").await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "a new one\r\n").unwrap();
 
     server.stop();
-    server.launch.extra.push(format!("--recover-root={}", file.path().display()));
+    server.launch.extra_flags.push(format!("--recover-root={}", file.path().display()));
     server.restart();
 
     assert!(!file.path().exists(), "the password is not left behind");
-    assert_eq!(old_root.at(&server).await.put("a").await.unwrap_err().code(), Code::Unauthenticated);
+    assert_eq!(old_root.connect_to(&server).await.put("a").await.unwrap_err().code(), Code::Unauthenticated);
     let login = AuthenticateRequest { name: "root".into(), password: "a new one".into() };
-    let anonymous = User::nobody(&server).await;
+    let anonymous = User::anonymous(&server).await;
     let token =
         AuthClient::new(anonymous.channel.clone()).authenticate(login).await.unwrap().into_inner().token;
     anonymous.with_token(&token).put("a").await.unwrap();
@@ -364,19 +367,19 @@ async fn recover_root_replaces_the_root_password() {
 
 #[tokio::test]
 async fn initial_auth_is_ignored_by_existing_cluster() {
-    let mut server = started(&[]);
-    User::nobody(&server).await.put("a").await.unwrap();
+    let mut server = start_server(&[]);
+    User::anonymous(&server).await.put("a").await.unwrap();
 
     server.stop();
-    server.launch.extra.push("--initial-auth=root-certificate".to_owned());
+    server.launch.extra_flags.push("--initial-auth=root-certificate".to_owned());
     server.restart();
-    User::nobody(&server).await.put("a").await.unwrap();
+    User::anonymous(&server).await.put("a").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changes_to_other_users_do_not_fail_requests() {
-    let server = started(&[]);
-    set_up(&server).await;
+    let server = start_server(&[]);
+    enable_auth(&server).await;
     let root = User::login(&server, "root").await;
     let app = User::login(&server, "app").await;
 
@@ -437,21 +440,21 @@ fn send(port: u16, method: &str, path: &str, token: Option<&str>, timeout: Durat
 
 #[tokio::test(flavor = "multi_thread")]
 async fn http_routes_reject_unauthorized_callers() {
-    let server = started(&[]);
-    User::nobody(&server).await.put("secret").await.unwrap();
-    set_up(&server).await;
+    let server = start_server(&[]);
+    User::anonymous(&server).await.put("secret").await.unwrap();
+    enable_auth(&server).await;
     let limited = User::login(&server, "nobody").await.token.unwrap();
     let root = User::login(&server, "root").await.token.unwrap();
     let port = server.launch.client_port;
 
     let is_success = |response: &str| response.starts_with("HTTP/1.1 200") && response.contains("revision");
     let paths = paths();
-    assert!(is_success(&send(port, "POST", "/v3/auth/user/list", Some(root.to_str().unwrap()), BOUND)));
+    assert!(is_success(&send(port, "POST", "/v3/auth/user/list", Some(root.to_str().unwrap()), TIMEOUT)));
     assert!(paths.len() > 80, "{paths:?}");
 
     for token in [None, Some("wrong.1"), Some(limited.to_str().unwrap())] {
         for (method, status) in [("GET", "200"), ("PUT", "204"), ("DELETE", "204")] {
-            let response = send(port, method, "/v1/keys/secret", token, BOUND);
+            let response = send(port, method, "/v1/keys/secret", token, TIMEOUT);
             assert!(
                 !response.starts_with(&format!("HTTP/1.1 {status}")),
                 "{method} of {token:?}: {response}"
@@ -474,9 +477,9 @@ async fn http_routes_reject_unauthorized_callers() {
 #[tokio::test]
 async fn revoked_permission_cancels_all_of_many_watchers() {
     const WATCHERS: i64 = 300;
-    let server = started(&[]);
-    set_up(&server).await;
-    let (requests, mut stream) = watching(&User::login(&server, "app").await).await;
+    let server = start_server(&[]);
+    enable_auth(&server).await;
+    let (requests, mut stream) = open_watch_stream(&User::login(&server, "app").await).await;
     for _ in 0..WATCHERS {
         requests.send(watch("/app/a")).await.unwrap();
         assert!(next(&mut stream).await.created);

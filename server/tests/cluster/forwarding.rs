@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
 /// Time limit for anything that a healthy cluster does within a few elections.
-const BOUND: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const TTL_S: i64 = 20;
 
 /// A client of one member.
@@ -49,7 +49,7 @@ impl Client {
         Ok((response.kvs.pop(), response.header.unwrap().revision))
     }
 
-    async fn all(&mut self) -> Vec<KeyValue> {
+    async fn get_all(&mut self) -> Vec<KeyValue> {
         let request = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
         self.kv.range(request).await.unwrap().into_inner().kvs
     }
@@ -179,14 +179,19 @@ async fn lease_is_consistent_across_members() {
 
 /// Results of one writer.
 #[derive(Default)]
-struct Told {
+struct WriterStats {
     acknowledged: Vec<String>,
     failed: usize,
-    longest: Duration,
+    max_latency: Duration,
 }
 
-async fn write(mut client: Client, name: String, stop: Arc<AtomicBool>, count: Arc<AtomicU64>) -> Told {
-    let mut stats = Told::default();
+async fn write(
+    mut client: Client,
+    name: String,
+    stop: Arc<AtomicBool>,
+    count: Arc<AtomicU64>,
+) -> WriterStats {
+    let mut stats = WriterStats::default();
     for number in 0.. {
         if stop.load(Ordering::SeqCst) {
             break;
@@ -204,7 +209,7 @@ async fn write(mut client: Client, name: String, stop: Arc<AtomicBool>, count: A
                 stats.failed += 1;
             }
         }
-        stats.longest = stats.longest.max(started.elapsed());
+        stats.max_latency = stats.max_latency.max(started.elapsed());
     }
     stats
 }
@@ -216,13 +221,13 @@ async fn renew(mut client: Client, id: i64, stop: Arc<AtomicBool>) {
     }
 }
 
-async fn reaches(count: &AtomicU64, goal: u64) {
+async fn wait_for_count(count: &AtomicU64, goal: u64) {
     let reached = async {
         while count.load(Ordering::SeqCst) < goal {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(BOUND, reached).await.expect("writes have stalled");
+    tokio::time::timeout(TIMEOUT, reached).await.expect("writes have stalled");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -245,10 +250,10 @@ async fn leader_failure_under_load_loses_no_write_or_lease() {
         }
     }
 
-    reaches(&count, 200).await;
+    wait_for_count(&count, 200).await;
     cluster.members[leader].kill();
     let before = count.load(Ordering::SeqCst);
-    reaches(&count, before + 400).await;
+    wait_for_count(&count, before + 400).await;
     stop.store(true, Ordering::SeqCst);
 
     let mut acknowledged = Vec::new();
@@ -258,7 +263,7 @@ async fn leader_failure_under_load_loses_no_write_or_lease() {
             "{} acknowledged, {} unknown, longest {:?}",
             stats.acknowledged.len(),
             stats.failed,
-            stats.longest
+            stats.max_latency
         );
         acknowledged.extend(stats.acknowledged);
     }
@@ -267,7 +272,7 @@ async fn leader_failure_under_load_loses_no_write_or_lease() {
     }
 
     for &member in &survivors {
-        let kvs = Client::connect(&cluster, member).await.all().await;
+        let kvs = Client::connect(&cluster, member).await.get_all().await;
         let missing = acknowledged
             .iter()
             .filter(|key| kvs.binary_search_by(|kv| kv.key.as_ref().cmp(key.as_bytes())).is_err());
@@ -278,7 +283,7 @@ async fn leader_failure_under_load_loses_no_write_or_lease() {
 }
 
 /// Checks which requests a member without a quorum refuses, and which it still serves.
-async fn alone(client: &mut Client, watch: &mut Streaming<WatchResponse>) {
+async fn assert_serves_without_quorum(client: &mut Client, watch: &mut Streaming<WatchResponse>) {
     let started = Instant::now();
     let mut other = client.clone();
     let (put, get) = tokio::join!(client.put("alone", 0), other.get("before", false));
@@ -314,10 +319,10 @@ async fn lose_and_regain_quorum(cluster: &mut Cluster, survivor: usize) {
     for member in others {
         cluster.members[member].kill();
     }
-    alone(&mut client, &mut watch).await;
+    assert_serves_without_quorum(&mut client, &mut watch).await;
 
     for member in others {
-        cluster.members[member].begin();
+        cluster.members[member].spawn();
     }
     for member in others {
         cluster.members[member].wait_until_ready();

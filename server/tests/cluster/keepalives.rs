@@ -21,25 +21,25 @@ use tonic::{Code, Status};
 const TTL: i64 = 120;
 /// Time after which a caller gives up. A frozen member never responds, and a member without a
 /// leader responds after 7 s.
-const PATIENCE: Duration = Duration::from_secs(15);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(2);
 /// Number of renewals to wait for after each fault.
-const ANSWERS: usize = 200;
+const RENEWALS_PER_PHASE: usize = 200;
 
 /// Result of a keepalive.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Answer {
+enum Outcome {
     Ttl(i64),
-    Refused(String, String),
+    Error(String, String),
     /// No response: the connection broke, or the time limit passed.
-    Silence,
+    NoResponse,
     /// The stream ended normally but without a response. Over HTTP that is an empty body, which is
     /// not valid JSON.
-    Nothing,
+    EmptyStream,
 }
 
-impl From<Status> for Answer {
-    fn from(status: Status) -> Answer {
+impl From<Status> for Outcome {
+    fn from(status: Status) -> Outcome {
         // Errors that the client's library produces for a broken connection are not responses of a
         // server. A stream reset by the server is one.
         const TRANSPORT_ERRORS: [&str; 4] =
@@ -49,20 +49,20 @@ impl From<Status> for Answer {
         let is_transport_error = std::error::Error::source(&status).is_some()
             || TRANSPORT_ERRORS.iter().any(|error| text.contains(error));
         if is_transport_error && !text.contains("stream error received") {
-            return Answer::Silence;
+            return Outcome::NoResponse;
         }
-        Answer::Refused(format!("{:?}", status.code()), text)
+        Outcome::Error(format!("{:?}", status.code()), text)
     }
 }
 
 /// Number of results by service and result.
-type Tally = BTreeMap<(&'static str, Answer), usize>;
+type OutcomeCounts = BTreeMap<(&'static str, Outcome), usize>;
 
 struct Callers {
-    tasks: JoinSet<Tally>,
+    tasks: JoinSet<OutcomeCounts>,
     stop: Arc<AtomicBool>,
-    answers: Arc<AtomicUsize>,
-    refusals: Arc<AtomicUsize>,
+    renewals: Arc<AtomicUsize>,
+    errors: Arc<AtomicUsize>,
 }
 
 impl Callers {
@@ -71,28 +71,27 @@ impl Callers {
         let mut callers = Callers {
             tasks: JoinSet::new(),
             stop: Arc::default(),
-            answers: Arc::default(),
-            refusals: Arc::default(),
+            renewals: Arc::default(),
+            errors: Arc::default(),
         };
 
         for endpoint in cluster.endpoints() {
             for service in ["Lease", "Sessions"] {
                 let stop = callers.stop.clone();
-                let renewals = callers.answers.clone();
-                let errors = callers.refusals.clone();
+                let renewals = callers.renewals.clone();
+                let errors = callers.errors.clone();
                 let channel = Endpoint::from_shared(endpoint.clone()).unwrap().connect_lazy();
 
                 callers.tasks.spawn(async move {
-                    let mut counts = Tally::new();
+                    let mut counts = OutcomeCounts::new();
                     while !stop.load(Ordering::Relaxed) {
-                        let call = ask(channel.clone(), service, lease);
-                        let outcome = tokio::time::timeout(PATIENCE, call).await.unwrap_or(Answer::Silence);
+                        let call = renew(channel.clone(), service, lease);
+                        let outcome =
+                            tokio::time::timeout(CALL_TIMEOUT, call).await.unwrap_or(Outcome::NoResponse);
 
-                        renewals.fetch_add(usize::from(outcome == Answer::Ttl(TTL)), Ordering::Relaxed);
-                        errors.fetch_add(
-                            usize::from(matches!(outcome, Answer::Refused(..))),
-                            Ordering::Relaxed,
-                        );
+                        renewals.fetch_add(usize::from(outcome == Outcome::Ttl(TTL)), Ordering::Relaxed);
+                        errors
+                            .fetch_add(usize::from(matches!(outcome, Outcome::Error(..))), Ordering::Relaxed);
                         *counts.entry((service, outcome)).or_default() += 1;
                         tokio::time::sleep(PAUSE).await;
                     }
@@ -104,10 +103,10 @@ impl Callers {
     }
 
     /// Waits for further renewals through any member.
-    async fn go_on(&self) {
-        let goal = self.answers.load(Ordering::Relaxed) + ANSWERS;
+    async fn wait_for_renewals(&self) {
+        let goal = self.renewals.load(Ordering::Relaxed) + RENEWALS_PER_PHASE;
         let waiting = async {
-            while self.answers.load(Ordering::Relaxed) < goal {
+            while self.renewals.load(Ordering::Relaxed) < goal {
                 tokio::time::sleep(PAUSE).await;
             }
         };
@@ -115,10 +114,10 @@ impl Callers {
     }
 
     /// Waits until servers have refused two renewals.
-    async fn refused(&self) {
-        let goal = self.refusals.load(Ordering::Relaxed) + 2;
+    async fn wait_for_errors(&self) {
+        let goal = self.errors.load(Ordering::Relaxed) + 2;
         let waiting = async {
-            while self.refusals.load(Ordering::Relaxed) < goal {
+            while self.errors.load(Ordering::Relaxed) < goal {
                 tokio::time::sleep(PAUSE).await;
             }
         };
@@ -127,10 +126,10 @@ impl Callers {
             .expect("no renewal failed with an error");
     }
 
-    async fn finish(mut self) -> Tally {
+    async fn finish(mut self) -> OutcomeCounts {
         self.stop.store(true, Ordering::Relaxed);
 
-        let mut total = Tally::new();
+        let mut total = OutcomeCounts::new();
         while let Some(counts) = self.tasks.join_next().await {
             for (outcome, count) in counts.unwrap() {
                 *total.entry(outcome).or_default() += count;
@@ -140,20 +139,20 @@ impl Callers {
     }
 }
 
-async fn ask(channel: Channel, service: &str, lease: i64) -> Answer {
+async fn renew(channel: Channel, service: &str, lease: i64) -> Outcome {
     let call = async {
         if service == "Lease" {
             let request = tokio_stream::once(LeaseKeepAliveRequest { id: lease });
             let mut stream = LeaseClient::new(channel).lease_keep_alive(request).await?.into_inner();
             let response = stream.message().await?;
-            return Ok(response.map_or(Answer::Nothing, |response| Answer::Ttl(response.ttl)));
+            return Ok(response.map_or(Outcome::EmptyStream, |response| Outcome::Ttl(response.ttl)));
         }
 
         let request = BeatRequest { sessions: vec![lease], ..Default::default() };
         let response = SessionsClient::new(channel).beat(request).await?.into_inner();
-        Ok::<_, Status>(Answer::Ttl(response.beats[0].ttl))
+        Ok::<_, Status>(Outcome::Ttl(response.beats[0].ttl))
     };
-    call.await.unwrap_or_else(Answer::from)
+    call.await.unwrap_or_else(Outcome::from)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -162,46 +161,46 @@ async fn keepalive_returns_ttl_or_unavailable_during_leader_faults() {
     let mut client = LeaseClient::connect(cluster.members[0].endpoint()).await.unwrap();
     let lease = client.lease_grant(LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().into_inner().id;
     let callers = Callers::start(&cluster, lease);
-    callers.go_on().await;
+    callers.wait_for_renewals().await;
 
     let killed = cluster.leader().await;
     cluster.members[killed].kill();
     cluster.leader_other_than(Some(killed)).await;
-    callers.go_on().await;
+    callers.wait_for_renewals().await;
     cluster.members[killed].restart();
 
     let frozen = cluster.leader().await;
     cluster.members[frozen].freeze();
     cluster.leader_other_than(Some(frozen)).await;
-    callers.go_on().await;
-    cluster.members[frozen].go_on();
-    callers.go_on().await;
+    callers.wait_for_renewals().await;
+    cluster.members[frozen].resume();
+    callers.wait_for_renewals().await;
 
     // With two members down there is no leader. Wait until the third member reports that.
     let first = (frozen + 1) % 3;
     let second = (frozen + 2) % 3;
     cluster.members[first].kill();
     cluster.members[second].kill();
-    callers.refused().await;
-    cluster.members[first].begin();
-    cluster.members[second].begin();
+    callers.wait_for_errors().await;
+    cluster.members[first].spawn();
+    cluster.members[second].spawn();
     cluster.members[first].wait_until_ready();
     cluster.members[second].wait_until_ready();
-    callers.go_on().await;
+    callers.wait_for_renewals().await;
 
     for member in 0..3 {
         cluster.members[member].stop();
         cluster.members[member].restart();
-        callers.go_on().await;
+        callers.wait_for_renewals().await;
     }
 
     let counts = callers.finish().await;
     eprintln!("{counts:#?}");
-    let allowed = |outcome: &Answer| match outcome {
-        Answer::Ttl(ttl) => *ttl == TTL,
-        Answer::Refused(code, _) => *code == format!("{:?}", Code::Unavailable),
-        Answer::Silence => true,
-        Answer::Nothing => false,
+    let allowed = |outcome: &Outcome| match outcome {
+        Outcome::Ttl(ttl) => *ttl == TTL,
+        Outcome::Error(code, _) => *code == format!("{:?}", Code::Unavailable),
+        Outcome::NoResponse => true,
+        Outcome::EmptyStream => false,
     };
     let unexpected: Vec<_> = counts.keys().filter(|(_, outcome)| !allowed(outcome)).collect();
     assert!(unexpected.is_empty(), "{unexpected:#?}");
@@ -212,7 +211,7 @@ async fn keepalive_returns_ttl_or_unavailable_during_leader_faults() {
     for endpoint in cluster.endpoints() {
         for service in ["Lease", "Sessions"] {
             let channel = Endpoint::from_shared(endpoint.clone()).unwrap().connect_lazy();
-            assert_eq!(ask(channel, service, lease).await, Answer::Ttl(0));
+            assert_eq!(renew(channel, service, lease).await, Outcome::Ttl(0));
         }
     }
 }

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod audit;
+mod corruption_check;
 mod forwarding;
 mod keepalives;
 mod members;

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tonic::Code;
 
 /// Time limit for anything that takes one or two elections, even on a slow machine.
-const BOUND: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_millis(50);
 /// Flags that truncate the log early, so that a new member has to receive a snapshot.
 const SHORT_LOG: [&str; 4] = ["--snapshot-count", "200", "--snapshot-catchup-entries", "50"];
@@ -29,7 +29,7 @@ fn etcdctl(etcd: Etcd, cluster: &Cluster, member: usize, args: &[&str]) -> (i32,
     let endpoint = cluster.members[member].endpoint();
     let mut full_args = vec!["--endpoints", &endpoint, "--command-timeout=60s"];
     full_args.extend(args);
-    let finished = Program::start(&etcd.etcdctl(), &full_args).finish(BOUND);
+    let finished = Program::start(&etcd.etcdctl(), &full_args).finish(TIMEOUT);
 
     let output = format!("{}{}", finished.stdout, finished.stderr);
     let output = output.lines().filter(|line| !line.starts_with('{')).collect::<Vec<_>>().join("\n");
@@ -37,7 +37,7 @@ fn etcdctl(etcd: Etcd, cluster: &Cluster, member: usize, args: &[&str]) -> (i32,
 }
 
 /// Runs [`etcdctl`], which must succeed, and returns its output.
-fn ctl(etcd: Etcd, cluster: &Cluster, member: usize, args: &[&str]) -> String {
+fn etcdctl_ok(etcd: Etcd, cluster: &Cluster, member: usize, args: &[&str]) -> String {
     let (code, output) = etcdctl(etcd, cluster, member, args);
     assert_eq!(code, 0, "etcdctl {} {args:?}: {output}", etcd.version);
     output
@@ -45,17 +45,17 @@ fn ctl(etcd: Etcd, cluster: &Cluster, member: usize, args: &[&str]) -> String {
 
 /// Repeats [`etcdctl`] until it succeeds, because some requests are refused for a moment after a
 /// change.
-fn ctl_eventually(etcd: Etcd, cluster: &Cluster, member: usize, args: &[&str]) -> String {
-    tenure_harness::eventually(&format!("etcdctl {args:?}"), BOUND, || {
+fn etcdctl_with_retry(etcd: Etcd, cluster: &Cluster, member: usize, args: &[&str]) -> String {
+    tenure_harness::eventually(&format!("etcdctl {args:?}"), TIMEOUT, || {
         let (code, output) = etcdctl(etcd, cluster, member, args);
         (code == 0).then_some(output)
     })
 }
 
 /// Returns a member's ID in hex, as etcdctl prints and accepts it.
-fn id_of(etcd: Etcd, cluster: &Cluster, via: usize, member: usize) -> String {
+fn hex_id(etcd: Etcd, cluster: &Cluster, via: usize, member: usize) -> String {
     let url = cluster.members[member].launch.peer_url();
-    let listed = ctl(etcd, cluster, via, &["member", "list"]);
+    let listed = etcdctl_ok(etcd, cluster, via, &["member", "list"]);
     let line = listed.lines().find(|line| line.contains(&url)).unwrap_or_else(|| panic!("{url}: {listed}"));
     line.split(',').next().unwrap().to_owned()
 }
@@ -65,19 +65,19 @@ async fn members(cluster: &Cluster, via: usize) -> Vec<Member> {
     client.member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner().members
 }
 
-async fn id(cluster: &Cluster, via: usize, member: usize) -> u64 {
+async fn member_id(cluster: &Cluster, via: usize, member: usize) -> u64 {
     let url = cluster.members[member].launch.peer_url();
     members(cluster, via).await.into_iter().find(|member| member.peer_urls.contains(&url)).unwrap().id
 }
 
 /// Adds a member without starting it. `existing` are the members that it will join.
 async fn add(cluster: &mut Cluster, via: usize, existing: &[usize]) -> usize {
-    let number = cluster.newcomer(existing, &SHORT_LOG);
+    let number = cluster.prepare_member(existing, &SHORT_LOG);
     let peer_urls = vec![cluster.members[number].launch.peer_url()];
     let endpoint = cluster.members[via].endpoint();
     let request = MemberAddRequest { peer_urls, is_learner: false };
 
-    repeat("a member is added", async || {
+    retry("a member is added", async || {
         let mut client = ClusterClient::connect(endpoint.clone()).await.ok()?;
         client.member_add(request.clone()).await.ok()
     })
@@ -88,7 +88,7 @@ async fn add(cluster: &mut Cluster, via: usize, existing: &[usize]) -> usize {
 async fn remove(cluster: &Cluster, via: usize, member: u64) {
     let endpoint = cluster.members[via].endpoint();
     let mut attempts = 0;
-    repeat("a member is removed", async || {
+    retry("a member is removed", async || {
         attempts += 1;
         let mut client = ClusterClient::connect(endpoint.clone()).await.ok()?;
         match client.member_remove(MemberRemoveRequest { id: member }).await {
@@ -101,7 +101,7 @@ async fn remove(cluster: &Cluster, via: usize, member: u64) {
     .await;
 }
 
-async fn repeat<T>(description: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+async fn retry<T>(description: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
     let retries = async {
         loop {
             match attempt().await {
@@ -110,7 +110,7 @@ async fn repeat<T>(description: &str, mut attempt: impl AsyncFnMut() -> Option<T
             }
         }
     };
-    tokio::time::timeout(BOUND, retries)
+    tokio::time::timeout(TIMEOUT, retries)
         .await
         .unwrap_or_else(|_| panic!("timed out waiting until {description}"))
 }
@@ -138,7 +138,7 @@ impl Load {
     }
 
     /// Stops the writers. Returns the number of acknowledged writes of each.
-    async fn end(self) -> Vec<(usize, u32)> {
+    async fn finish(self) -> Vec<(usize, u32)> {
         self.stop.store(true, Ordering::Relaxed);
         self.writers.join_all().await
     }
@@ -180,7 +180,7 @@ fn key(writer: usize, number: u32) -> String {
     format!("load/{writer}/{number:08}")
 }
 
-async fn check_nothing_lost(cluster: &Cluster, via: usize, acknowledged: &[(usize, u32)]) {
+async fn assert_no_write_lost(cluster: &Cluster, via: usize, acknowledged: &[(usize, u32)]) {
     let mut client = KvClient::connect(cluster.members[via].endpoint()).await.unwrap();
     for (writer, count) in acknowledged {
         let range_end = key(*writer, *count).into();
@@ -196,21 +196,21 @@ async fn check_nothing_lost(cluster: &Cluster, via: usize, acknowledged: &[(usiz
 fn etcdctl_queries_members_and_moves_leader() {
     let cluster = Cluster::start(3);
     for etcd in [OLD, NEW] {
-        let listed = ctl(etcd, &cluster, 0, &["member", "list"]);
+        let listed = etcdctl_ok(etcd, &cluster, 0, &["member", "list"]);
         assert_eq!(listed.lines().count(), 3, "{listed}");
         assert!(listed.lines().all(|line| line.contains("started") && line.ends_with("false")), "{listed}");
 
         for command in ["status", "health", "hashkv"] {
-            let output = ctl_eventually(etcd, &cluster, 1, &["endpoint", command, "--cluster"]);
+            let output = etcdctl_with_retry(etcd, &cluster, 1, &["endpoint", command, "--cluster"]);
             let endpoint_count = output.lines().filter(|line| line.starts_with("http://127.0.0.1:")).count();
             assert_eq!(endpoint_count, 3, "{output}");
         }
 
         let home = tempfile::tempdir().unwrap();
         let file = home.path().join("backup");
-        ctl(etcd, &cluster, 2, &["snapshot", "save", file.to_str().unwrap()]);
+        etcdctl_ok(etcd, &cluster, 2, &["snapshot", "save", file.to_str().unwrap()]);
 
-        let status = ctl(etcd, &cluster, 0, &["endpoint", "status", "--cluster"]);
+        let status = etcdctl_ok(etcd, &cluster, 0, &["endpoint", "status", "--cluster"]);
         let is_leader = |line: &&str| line.split(", ").nth(4) == Some("true");
         let leader = status.lines().find(is_leader).expect("no member is the leader");
         let follower = status.lines().find(|line| !is_leader(line)).unwrap().split(", ").nth(1).unwrap();
@@ -222,14 +222,14 @@ fn etcdctl_queries_members_and_moves_leader() {
         let (code, output) = etcdctl(etcd, &cluster, leader_index, &["move-leader", "1234"]);
         assert!(code != 0 && output.contains("etcdserver: bad leader transferee"), "{output}");
 
-        let output = ctl(etcd, &cluster, leader_index, &["move-leader", follower]);
+        let output = etcdctl_ok(etcd, &cluster, leader_index, &["move-leader", follower]);
         assert!(output.starts_with("Leadership transferred from"), "{output}");
     }
 }
 
 /// Checks the refusals of a cluster that has the learner `id`, which was added with `url` and is
 /// not started.
-fn check_refusals(etcd: Etcd, cluster: &Cluster, via: usize, url: &str, id: &str) {
+fn assert_invalid_changes_fail(etcd: Etcd, cluster: &Cluster, via: usize, url: &str, id: &str) {
     let assert_fails = |args: &[&str], expected: &str| {
         let (code, output) = etcdctl(etcd, cluster, via, args);
         assert!(code != 0 && output.contains(expected), "{args:?}: {output}");
@@ -254,7 +254,7 @@ fn check_refusals(etcd: Etcd, cluster: &Cluster, via: usize, url: &str, id: &str
         &["member", "update", "1234", "--peer-urls=http://10.0.0.1:1"],
         "etcdserver: member not found",
     );
-    assert_fails(&["member", "promote", &id_of(etcd, cluster, via, 0)], "can only promote a learner member");
+    assert_fails(&["member", "promote", &hex_id(etcd, cluster, via, 0)], "can only promote a learner member");
 }
 
 #[test]
@@ -262,50 +262,50 @@ fn etcdctl_adds_updates_promotes_and_removes_members() {
     let mut cluster = Cluster::start(3);
     let mut existing = vec![0, 1, 2];
     for (etcd, via) in [(OLD, 0), (NEW, 1)] {
-        let learner = cluster.newcomer(&existing, &[]);
+        let learner = cluster.prepare_member(&existing, &[]);
         let url = cluster.members[learner].launch.peer_url();
         let name = cluster.members[learner].launch.name.clone();
         let add = ["member", "add", &name, &format!("--peer-urls={url}"), "--learner"];
-        let output = ctl_eventually(etcd, &cluster, via, &add);
+        let output = etcdctl_with_retry(etcd, &cluster, via, &add);
         assert!(
             output.contains("added to cluster") && output.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""),
             "{output}"
         );
 
-        let id = id_of(etcd, &cluster, via, learner);
-        let listed = ctl(etcd, &cluster, via, &["member", "list"]);
+        let id = hex_id(etcd, &cluster, via, learner);
+        let listed = etcdctl_ok(etcd, &cluster, via, &["member", "list"]);
         assert!(listed.contains(&format!("{id}, unstarted, , {url}, , true")), "{listed}");
-        check_refusals(etcd, &cluster, via, &url, &id);
+        assert_invalid_changes_fail(etcd, &cluster, via, &url, &id);
 
         cluster.members[learner].restart();
         let on_learner = |args: &[&str]| etcdctl(etcd, &cluster, learner, args);
         assert_eq!(on_learner(&["get", "k", "--consistency=s"]).0, 0);
         let (code, output) = on_learner(&["put", "k", "v"]);
         assert!(code != 0 && output.contains("etcdserver: rpc not supported for learner"), "{output}");
-        let status = ctl(etcd, &cluster, learner, &["endpoint", "status"]);
+        let status = etcdctl_ok(etcd, &cluster, learner, &["endpoint", "status"]);
         assert_eq!(status.split(", ").nth(5), Some("true"), "{status}");
 
-        ctl_eventually(etcd, &cluster, via, &["member", "promote", &id]);
-        tenure_harness::eventually("the new voter serves", BOUND, || {
+        etcdctl_with_retry(etcd, &cluster, via, &["member", "promote", &id]);
+        tenure_harness::eventually("the new voter serves", TIMEOUT, || {
             (etcdctl(etcd, &cluster, learner, &["put", "k", "v"]).0 == 0).then_some(())
         });
 
         let both = format!("--peer-urls={url},http://localhost:1");
-        ctl(etcd, &cluster, learner, &["member", "update", &id, &both]);
-        let listed = ctl(etcd, &cluster, learner, &["member", "list"]);
+        etcdctl_ok(etcd, &cluster, learner, &["member", "update", &id, &both]);
+        let listed = etcdctl_ok(etcd, &cluster, learner, &["member", "list"]);
         assert!(
             listed.contains(&format!("{url};http://localhost:1"))
                 || listed.contains(&format!("{url},http://localhost:1")),
             "{listed}"
         );
-        ctl(etcd, &cluster, via, &["member", "update", &id, &format!("--peer-urls={url}")]);
+        etcdctl_ok(etcd, &cluster, via, &["member", "update", &id, &format!("--peer-urls={url}")]);
 
         // Removes one of the original members, so that the quorum depends on the new one.
         let oldest = existing.remove(existing.len() - 1);
-        let leaving = id_of(etcd, &cluster, via, oldest);
-        let output = ctl_eventually(etcd, &cluster, via, &["member", "remove", &leaving]);
+        let leaving = hex_id(etcd, &cluster, via, oldest);
+        let output = etcdctl_with_retry(etcd, &cluster, via, &["member", "remove", &leaving]);
         assert!(output.contains("removed from cluster"), "{output}");
-        assert!(cluster.members[oldest].wait_until_ended().is_some());
+        assert!(cluster.members[oldest].wait_for_exit().is_some());
         existing.push(learner);
     }
 }
@@ -325,17 +325,17 @@ async fn cluster_grows_to_five_and_shrinks_to_one_under_load() {
     assert_eq!(members(&cluster, 2).await.len(), 5);
 
     for removed in 0..4 {
-        let id = id(&cluster, 4, removed).await;
+        let id = member_id(&cluster, 4, removed).await;
         load.use_endpoints(cluster.endpoints()[removed + 1..].to_vec());
         // A member that is asked to remove itself still responds.
         remove(&cluster, if removed % 2 == 0 { removed } else { 4 }, id).await;
-        assert_eq!(cluster.members[removed].wait_until_ended(), Some(1));
+        assert_eq!(cluster.members[removed].wait_for_exit(), Some(1));
         assert!(cluster.members[removed].latest_log().contains("was removed from the cluster"));
     }
 
-    let acknowledged = load.end().await;
+    let acknowledged = load.finish().await;
     assert_eq!(members(&cluster, 4).await.len(), 1);
-    check_nothing_lost(&cluster, 4, &acknowledged).await;
+    assert_no_write_lost(&cluster, 4, &acknowledged).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -344,14 +344,14 @@ async fn dead_member_can_be_replaced() {
     let leader = cluster.leader().await;
     let dead = (leader + 1) % 3;
     let other = (leader + 2) % 3;
-    let dead_id = id(&cluster, leader, dead).await;
+    let dead_id = member_id(&cluster, leader, dead).await;
     let load = Load::start(vec![cluster.members[leader].endpoint(), cluster.members[other].endpoint()], 2);
     cluster.members[dead].kill();
 
     // While one of three members is down, neither of the others may be removed.
     let error = {
         let mut client = ClusterClient::connect(cluster.members[other].endpoint()).await.unwrap();
-        let id = id(&cluster, other, leader).await;
+        let id = member_id(&cluster, other, leader).await;
         client.member_remove(MemberRemoveRequest { id }).await.unwrap_err()
     };
     assert_eq!(error.message(), "etcdserver: unhealthy cluster");
@@ -359,13 +359,13 @@ async fn dead_member_can_be_replaced() {
     remove(&cluster, other, dead_id).await;
     let number = add(&mut cluster, other, &[leader, other]).await;
     cluster.members[number].restart();
-    cluster.caught_up(number).await;
-    let acknowledged = load.end().await;
-    check_nothing_lost(&cluster, number, &acknowledged).await;
+    cluster.wait_until_caught_up(number).await;
+    let acknowledged = load.finish().await;
+    assert_no_write_lost(&cluster, number, &acknowledged).await;
 
     // The removed member starts again on its old disk, and must be refused.
-    cluster.members[dead].begin();
-    assert_eq!(cluster.members[dead].wait_until_ended(), Some(1));
+    cluster.members[dead].spawn();
+    assert_eq!(cluster.members[dead].wait_for_exit(), Some(1));
     assert!(cluster.members[dead].latest_log().contains("was removed from the cluster"));
     assert_eq!(members(&cluster, number).await.len(), 3);
 }
@@ -374,15 +374,16 @@ async fn dead_member_can_be_replaced() {
 async fn member_that_lost_its_data_cannot_rejoin() {
     let mut cluster = Cluster::start(3);
     let wiped = (cluster.leader().await + 1) % 3;
-    let original_id = id(&cluster, wiped, wiped).await;
+    let original_id = member_id(&cluster, wiped, wiped).await;
     let expected = format!("member {original_id:x} has already been bootstrapped");
     cluster.members[wiped].kill();
     std::fs::remove_dir_all(&cluster.members[wiped].launch.data_dir).unwrap();
 
     for state in ["new", "existing"] {
-        cluster.members[wiped].launch.extra = vec!["--initial-cluster-state".to_owned(), state.to_owned()];
-        cluster.members[wiped].begin();
-        assert_eq!(cluster.members[wiped].wait_until_ended(), Some(1));
+        cluster.members[wiped].launch.extra_flags =
+            vec!["--initial-cluster-state".to_owned(), state.to_owned()];
+        cluster.members[wiped].spawn();
+        assert_eq!(cluster.members[wiped].wait_for_exit(), Some(1));
         let log = cluster.members[wiped].latest_log();
         assert!(log.contains(&expected), "{state}: {log}");
     }
@@ -393,8 +394,8 @@ async fn member_that_lost_its_data_cannot_rejoin() {
     for lost in ["wal", "state"] {
         std::fs::remove_dir_all(cluster.members[other].launch.data_dir.join(lost)).unwrap();
     }
-    cluster.members[other].begin();
-    assert_eq!(cluster.members[other].wait_until_ended(), Some(1));
+    cluster.members[other].spawn();
+    assert_eq!(cluster.members[other].wait_for_exit(), Some(1));
     let log = cluster.members[other].latest_log();
     assert!(log.contains("has already been bootstrapped"), "{log}");
 }
@@ -405,14 +406,14 @@ async fn interrupted_join_resumes_after_restart() {
     let number = add(&mut cluster, 0, &[0]).await;
     let identity = cluster.members[number].launch.data_dir.join("IDENTITY");
 
-    cluster.members[number].begin();
-    repeat("the identity file is written", async || identity.exists().then_some(())).await;
+    cluster.members[number].spawn();
+    retry("the identity file is written", async || identity.exists().then_some(())).await;
     cluster.members[number].kill();
 
     // From here on the data directory counts, not the flags.
-    cluster.members[number].launch.extra.clear();
+    cluster.members[number].launch.extra_flags.clear();
     cluster.members[number].restart();
-    cluster.caught_up(number).await;
+    cluster.wait_until_caught_up(number).await;
     assert_eq!(members(&cluster, number).await.len(), 2);
 }
 
@@ -421,7 +422,7 @@ async fn member_can_change_its_peer_url() {
     let mut cluster = Cluster::start(3);
     let moving = (cluster.leader().await + 1) % 3;
     let via = (moving + 1) % 3;
-    let original_id = id(&cluster, via, moving).await;
+    let original_id = member_id(&cluster, via, moving).await;
 
     cluster.members[moving].stop();
     cluster.members[moving].launch.peer_port = free_port();
@@ -430,22 +431,22 @@ async fn member_can_change_its_peer_url() {
     client.member_update(MemberUpdateRequest { id: original_id, peer_urls }).await.unwrap();
 
     cluster.members[moving].restart();
-    cluster.caught_up(moving).await;
-    assert_eq!(id(&cluster, moving, moving).await, original_id);
+    cluster.wait_until_caught_up(moving).await;
+    assert_eq!(member_id(&cluster, moving, moving).await, original_id);
 }
 
 /// A learner never campaigns, so it cannot learn of its removal from an election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_learner_stops() {
     let mut cluster = Cluster::start(1);
-    let number = cluster.newcomer(&[0], &[]);
+    let number = cluster.prepare_member(&[0], &[]);
     let peer_urls = vec![cluster.members[number].launch.peer_url()];
     let mut client = ClusterClient::connect(cluster.members[0].endpoint()).await.unwrap();
     client.member_add(MemberAddRequest { peer_urls, is_learner: true }).await.unwrap();
     cluster.members[number].restart();
 
-    let id = id(&cluster, 0, number).await;
+    let id = member_id(&cluster, 0, number).await;
     remove(&cluster, 0, id).await;
-    assert_eq!(cluster.members[number].wait_until_ended(), Some(1));
+    assert_eq!(cluster.members[number].wait_for_exit(), Some(1));
     assert!(cluster.members[number].latest_log().contains("was removed from the cluster"));
 }

@@ -11,7 +11,7 @@ use tenure_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, PutRequest, RangeRequest, RangeResponse,
 };
 
-const BOUND: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const KEYS: usize = 200;
 const FLAG: &str = "--force-new-cluster";
 
@@ -20,7 +20,7 @@ async fn put(endpoint: &str, key: &str) {
     KvClient::connect(endpoint.to_owned()).await.unwrap().put(put).await.unwrap();
 }
 
-async fn everything(endpoint: &str) -> RangeResponse {
+async fn get_all(endpoint: &str) -> RangeResponse {
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
     KvClient::connect(endpoint.to_owned()).await.unwrap().range(all).await.unwrap().into_inner()
 }
@@ -31,8 +31,8 @@ async fn members(endpoint: &str) -> Vec<Member> {
 }
 
 /// Adds a member to the survivor's cluster and starts it.
-async fn grow(cluster: &mut Cluster, survivor: usize) -> usize {
-    let number = cluster.newcomer(&[survivor], &[]);
+async fn add_member(cluster: &mut Cluster, survivor: usize) -> usize {
+    let number = cluster.prepare_member(&[survivor], &[]);
     let peer_urls = vec![cluster.members[number].launch.peer_url()];
     let mut client = ClusterClient::connect(cluster.members[survivor].endpoint()).await.unwrap();
     client.member_add(MemberAddRequest { peer_urls, is_learner: false }).await.unwrap();
@@ -41,7 +41,7 @@ async fn grow(cluster: &mut Cluster, survivor: usize) -> usize {
 }
 
 /// Creates a cluster of three with keys, stops one member with `stop`, and destroys the other two.
-async fn disaster(stop: fn(&mut tenure_harness::Server)) -> (Cluster, usize) {
+async fn destroy_all_but_one(stop: fn(&mut tenure_harness::Server)) -> (Cluster, usize) {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
     for number in 0..KEYS {
@@ -49,7 +49,7 @@ async fn disaster(stop: fn(&mut tenure_harness::Server)) -> (Cluster, usize) {
     }
 
     let survivor = (leader + 1) % 3;
-    cluster.caught_up(survivor).await;
+    cluster.wait_until_caught_up(survivor).await;
     stop(&mut cluster.members[survivor]);
     for lost in (0..3).filter(|member| *member != survivor) {
         cluster.members[lost].kill();
@@ -60,20 +60,20 @@ async fn disaster(stop: fn(&mut tenure_harness::Server)) -> (Cluster, usize) {
 
 #[tokio::test]
 async fn forced_cluster_keeps_data_and_accepts_new_members() {
-    let (mut cluster, survivor) = disaster(tenure_harness::Server::kill).await;
+    let (mut cluster, survivor) = destroy_all_but_one(tenure_harness::Server::kill).await;
     let endpoint = cluster.members[survivor].endpoint();
-    cluster.members[survivor].launch.extra.push(FLAG.to_owned());
+    cluster.members[survivor].launch.extra_flags.push(FLAG.to_owned());
     cluster.members[survivor].restart();
 
     let log = cluster.members[survivor].latest_log();
     assert!(log.contains("made this member the only one of its cluster"), "{log}");
-    assert_eq!(everything(&endpoint).await.count, KEYS as i64, "all keys are kept");
+    assert_eq!(get_all(&endpoint).await.count, KEYS as i64, "all keys are kept");
     assert_eq!(members(&endpoint).await.len(), 1);
     put(&endpoint, "afterwards").await;
 
-    let newcomer = grow(&mut cluster, survivor).await;
-    let copied = tokio::time::timeout(BOUND, async {
-        while everything(&cluster.members[newcomer].endpoint()).await.count != KEYS as i64 + 1 {
+    let newcomer = add_member(&mut cluster, survivor).await;
+    let copied = tokio::time::timeout(TIMEOUT, async {
+        while get_all(&cluster.members[newcomer].endpoint()).await.count != KEYS as i64 + 1 {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
@@ -89,15 +89,15 @@ async fn forced_cluster_keeps_data_and_accepts_new_members() {
 
 #[tokio::test]
 async fn force_new_cluster_works_after_graceful_stop() {
-    let (mut cluster, survivor) = disaster(tenure_harness::Server::stop).await;
+    let (mut cluster, survivor) = destroy_all_but_one(tenure_harness::Server::stop).await;
     let endpoint = cluster.members[survivor].endpoint();
-    cluster.members[survivor].launch.extra.push(FLAG.to_owned());
+    cluster.members[survivor].launch.extra_flags.push(FLAG.to_owned());
     cluster.members[survivor].restart();
-    assert_eq!(everything(&endpoint).await.count, KEYS as i64);
+    assert_eq!(get_all(&endpoint).await.count, KEYS as i64);
 
     // Without the flag, the member remains a cluster of one.
     cluster.members[survivor].stop();
-    cluster.members[survivor].launch.extra.clear();
+    cluster.members[survivor].launch.extra_flags.clear();
     cluster.members[survivor].restart();
     put(&endpoint, "afterwards").await;
     assert_eq!(members(&endpoint).await.len(), 1);
@@ -106,8 +106,8 @@ async fn force_new_cluster_works_after_graceful_stop() {
 #[test]
 fn force_new_cluster_fails_without_data() {
     let mut cluster = Cluster::prepared(3, &[FLAG]);
-    cluster.members[0].begin();
-    assert_eq!(cluster.members[0].wait_until_ended(), Some(1));
+    cluster.members[0].spawn();
+    assert_eq!(cluster.members[0].wait_for_exit(), Some(1));
 
     let log = cluster.members[0].latest_log();
     let last: serde_json::Value =

@@ -13,17 +13,17 @@ use tenure_proto::etcdserverpb::{PutRequest, RangeRequest};
 use tonic::transport::{Channel, Endpoint};
 
 /// Time limit for anything that a healthy cluster does within one or two elections.
-const BOUND: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of concurrent requests.
 const WRITERS: u32 = 32;
 /// Low enough that the log soon no longer covers what a stopped member missed.
 const FREQUENT_SNAPSHOTS: [&str; 4] = ["--snapshot-count", "500", "--snapshot-catchup-entries", "100"];
 /// Number of writes that no log retains. The log is truncated in steps of 1,024 entries, in
 /// addition to the flags above.
-const BEYOND_THE_LOG: u32 = 4_000;
+const WRITES_BEYOND_LOG: u32 = 4_000;
 
 /// Logged by a member that receives a snapshot.
-const COMING: &str = "receiving a snapshot";
+const RECEIVING_SNAPSHOT: &str = "receiving a snapshot";
 
 /// Returns a client of a member. It connects with its first request.
 fn client(cluster: &Cluster, member: usize) -> KvClient<Channel> {
@@ -75,13 +75,13 @@ async fn acknowledged_writes_survive_successive_leader_failures() {
     put_up_to(&client(&cluster, second), &next, 1_000).await;
 
     // With the third member gone, writes are acknowledged only once the first one has caught up.
-    cluster.members[first].begin();
+    cluster.members[first].spawn();
     cluster.members[other_than([first, second])].kill();
     put_up_to(&client(&cluster, second), &next, 1_500).await;
 
     // With the second member gone and the third one behind, only the first can become the leader.
     cluster.members[second].kill();
-    cluster.members[other_than([first, second])].begin();
+    cluster.members[other_than([first, second])].spawn();
     assert_eq!(cluster.leader().await, first);
     assert_eq!(count(&client(&cluster, first)).await, 1_500);
 }
@@ -94,14 +94,14 @@ async fn lagging_member_receives_snapshot_during_writes() {
     let lagging = other_than([leader, leader]);
     let client = client(&cluster, leader);
     put_up_to(&client, &next, 100).await;
-    cluster.caught_up(lagging).await;
+    cluster.wait_until_caught_up(lagging).await;
 
-    while !cluster.members[lagging].log().contains(COMING) {
+    while !cluster.members[lagging].log().contains(RECEIVING_SNAPSHOT) {
         cluster.members[lagging].stop();
         // The leader keeps the entries that it is about to send until it notices that the member is
         // gone.
         for _ in 0..4 {
-            let end = next.load(Ordering::Relaxed) + BEYOND_THE_LOG / 4;
+            let end = next.load(Ordering::Relaxed) + WRITES_BEYOND_LOG / 4;
             put_up_to(&client, &next, end).await;
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
@@ -110,14 +110,14 @@ async fn lagging_member_receives_snapshot_during_writes() {
             let client = client.clone();
             let next = Arc::clone(&next);
             async move {
-                let end = next.load(Ordering::Relaxed) + BEYOND_THE_LOG;
+                let end = next.load(Ordering::Relaxed) + WRITES_BEYOND_LOG;
                 put_up_to(&client, &next, end).await
             }
         });
 
-        cluster.members[lagging].begin();
+        cluster.members[lagging].spawn();
         let deadline = Deadline::after(Duration::from_secs(5));
-        while !cluster.members[lagging].log().contains(COMING)
+        while !cluster.members[lagging].log().contains(RECEIVING_SNAPSHOT)
             && tokio::task::block_in_place(|| deadline.pause())
         {}
         writer.await.unwrap();
@@ -133,14 +133,14 @@ async fn lagging_member_receives_snapshot_during_writes() {
 
     // The installed snapshot and the log entries after it must survive a crash.
     cluster.members[lagging].kill();
-    cluster.members[lagging].begin();
-    cluster.members[other].begin();
+    cluster.members[lagging].spawn();
+    cluster.members[other].spawn();
     assert_eq!(cluster.leader().await, lagging);
     assert_eq!(count(&self::client(&cluster, lagging)).await, written + 100);
 }
 
 /// Puts one key through one member, and retries until it succeeds.
-async fn put_at_last(client: &KvClient<Channel>, key: u32) {
+async fn put_with_retry(client: &KvClient<Channel>, key: u32) {
     let retries = async {
         while !tokio::time::timeout(Duration::from_secs(1), put(client, key))
             .await
@@ -149,7 +149,7 @@ async fn put_at_last(client: &KvClient<Channel>, key: u32) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(BOUND, retries).await.expect("writes have stalled");
+    tokio::time::timeout(TIMEOUT, retries).await.expect("writes have stalled");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -162,7 +162,7 @@ async fn failed_leader_is_replaced_and_rejoins_without_election() {
         let leader = cluster.leader().await;
         let detections_before = [0, 1, 2].map(|member| exit_detections(&cluster, member));
         let client = client(&cluster, other_than([leader, leader]));
-        put_at_last(&client, round).await;
+        put_with_retry(&client, round).await;
 
         let failed_at = Instant::now();
         if round % 2 == 0 {
@@ -170,7 +170,7 @@ async fn failed_leader_is_replaced_and_rejoins_without_election() {
         } else {
             cluster.members[leader].freeze();
         }
-        put_at_last(&client, round).await;
+        put_with_retry(&client, round).await;
         eprintln!("round {round}: writes resumed after {:?}", failed_at.elapsed());
 
         let new_leader = cluster.leader_other_than(Some(leader)).await;
@@ -186,9 +186,9 @@ async fn failed_leader_is_replaced_and_rejoins_without_election() {
         if round % 2 == 0 {
             cluster.members[leader].restart();
         } else {
-            cluster.members[leader].go_on();
+            cluster.members[leader].resume();
         }
-        cluster.caught_up(leader).await;
+        cluster.wait_until_caught_up(leader).await;
         let after = cluster.status(new_leader).await.unwrap();
         assert_eq!(
             (after.leader, after.raft_term),
@@ -203,9 +203,9 @@ async fn stopping_leader_transfers_leadership() {
     // The leader must keep its term, however busy the machine is.
     let mut cluster = Cluster::start_with(5, &["--election-timeout=5000"]);
     let first = cluster.leader().await;
-    put_at_last(&client(&cluster, first), 1).await;
+    put_with_retry(&client(&cluster, first), 1).await;
     for member in 0..5 {
-        cluster.caught_up(member).await;
+        cluster.wait_until_caught_up(member).await;
     }
     let term = cluster.status(first).await.unwrap().raft_term;
 
@@ -237,8 +237,8 @@ async fn frozen_follower_does_not_block_writes_and_catches_up() {
         client.clone().put(request).await.unwrap();
     }
 
-    cluster.members[frozen].go_on();
-    cluster.caught_up(frozen).await;
+    cluster.members[frozen].resume();
+    cluster.wait_until_caught_up(frozen).await;
     let after = cluster.status(leader).await.unwrap();
     assert_eq!(
         (after.leader, after.raft_term),

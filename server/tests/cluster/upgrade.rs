@@ -12,7 +12,7 @@ use tenure_proto::etcdserverpb::{HashKvRequest, PutRequest};
 use tenure_state::level::LATEST;
 use tonic::transport::{Channel, Endpoint};
 
-const BOUND: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of puts through each member in each phase.
 const PUTS: usize = 100;
 /// Logged by the leader when it raises the level.
@@ -40,7 +40,7 @@ async fn write_through_all(cluster: &Cluster, phase: &str) {
 async fn assert_equal_hashes(cluster: &Cluster) {
     let mut hashes = Vec::new();
     for member in 0..cluster.members.len() {
-        cluster.caught_up(member).await;
+        cluster.wait_until_caught_up(member).await;
         let mut client = MaintenanceClient::new(channel(cluster, member));
         let response = client.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner();
         hashes.push((response.header.unwrap().revision, response.hash, response.compact_revision));
@@ -50,15 +50,15 @@ async fn assert_equal_hashes(cluster: &Cluster) {
 }
 
 /// Returns whether the cluster has the level of this version.
-fn raised(cluster: &Cluster) -> bool {
+fn is_level_raised(cluster: &Cluster) -> bool {
     let line = format!(r#""{RAISED}","level":{LATEST}"#);
     cluster.members.iter().any(|member| member.log().contains(&line))
 }
 
 fn wait_until_raised(cluster: &Cluster) {
-    let deadline = Deadline::after(BOUND);
-    while !raised(cluster) {
-        assert!(deadline.pause(), "the feature level was not raised within {BOUND:?}");
+    let deadline = Deadline::after(TIMEOUT);
+    while !is_level_raised(cluster) {
+        assert!(deadline.pause(), "the feature level was not raised within {TIMEOUT:?}");
     }
 }
 
@@ -71,13 +71,13 @@ async fn rolling_upgrade_from_earlier_release_keeps_state_equal() {
     let current = cluster.members[0].launch.program.clone();
     for member in &mut cluster.members {
         member.launch.program = earlier.clone();
-        member.begin();
+        member.spawn();
     }
     cluster.members.iter_mut().for_each(tenure_harness::Server::wait_until_ready);
     write_through_all(&cluster, "before").await;
 
     for member in 0..3 {
-        assert!(!raised(&cluster), "raised while a member was of the earlier release");
+        assert!(!is_level_raised(&cluster), "raised while a member was of the earlier release");
         cluster.members[member].stop();
         cluster.members[member].launch.program = current.clone();
         cluster.members[member].restart();
@@ -100,8 +100,8 @@ async fn rolling_upgrade_from_earlier_release_keeps_state_equal() {
     // An earlier server can no longer join, and says what to do.
     cluster.members[0].stop();
     cluster.members[0].launch.program = earlier;
-    cluster.members[0].begin();
-    assert_ne!(cluster.members[0].wait_until_ended(), Some(0));
+    cluster.members[0].spawn();
+    assert_ne!(cluster.members[0].wait_for_exit(), Some(0));
     let log = cluster.members[0].latest_log();
     assert!(log.contains("upgrade this member") || log.contains("this version does not know"), "{log}");
 }

@@ -29,7 +29,7 @@ async fn delete(kv: &mut KvClient<Channel>, key: &str) -> i64 {
 }
 
 /// Reads a range as a stream, and joins its chunks like etcd's client.
-async fn streamed(kv: &mut KvClient<Channel>, request: RangeRequest) -> Result<RangeResponse, Status> {
+async fn stream_range(kv: &mut KvClient<Channel>, request: RangeRequest) -> Result<RangeResponse, Status> {
     let stream = kv.range_stream(request).await?.into_inner();
     let chunks: Vec<_> = stream.try_collect().await?;
 
@@ -66,7 +66,7 @@ async fn range_stream_supports_the_same_orders_as_etcd() {
                     sort_target: target.into(),
                     ..Default::default()
                 };
-                let actual = streamed(&mut kv, request.clone()).await;
+                let actual = stream_range(&mut kv, request.clone()).await;
 
                 let is_supported =
                     order == SortOrder::None || (order, target) == (SortOrder::Ascend, SortTarget::Key);
@@ -124,7 +124,7 @@ async fn hash_is_unchanged_by_physical_compaction() {
         for (number, member) in cluster.members.iter().enumerate() {
             // Other members may not have applied the compaction yet. Their hash is the same before
             // and after it.
-            cluster.caught_up(number).await;
+            cluster.wait_until_caught_up(number).await;
             let after = hash(member, revision).await;
             assert_eq!(after.hash, before.hash, "member {number} at revision {revision}");
             assert_eq!(after.compact_revision, before.compact_revision);

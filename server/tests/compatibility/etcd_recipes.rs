@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-const BOUND: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Clone)]
@@ -55,7 +55,7 @@ impl Client {
     }
 
     /// Calls `lock` in a separate task. Aborting the task cancels the call.
-    fn locking(&self, name: &'static str, lease: i64) -> JoinHandle<Result<LockResponse, Status>> {
+    fn spawn_lock(&self, name: &'static str, lease: i64) -> JoinHandle<Result<LockResponse, Status>> {
         let client = self.clone();
         tokio::spawn(async move { client.lock(name, lease).await })
     }
@@ -74,7 +74,7 @@ impl Client {
     }
 
     /// Returns the keys of a queue in order.
-    async fn line(&self, name: &str) -> Vec<KeyValue> {
+    async fn queue(&self, name: &str) -> Vec<KeyValue> {
         let key = format!("{name}/").into();
         let range_end = format!("{name}0").into();
         let request = RangeRequest { key, range_end, ..RangeRequest::default() };
@@ -84,24 +84,24 @@ impl Client {
     }
 
     /// Waits until the queue has `length` entries.
-    async fn line_of(&self, name: &str, length: usize) -> Vec<KeyValue> {
+    async fn wait_for_queue(&self, name: &str, length: usize) -> Vec<KeyValue> {
         let waiting = async {
             loop {
-                let queue = self.line(name).await;
+                let queue = self.queue(name).await;
                 if queue.len() == length {
                     return queue;
                 }
                 tokio::time::sleep(PAUSE).await;
             }
         };
-        tokio::time::timeout(BOUND, waiting)
+        tokio::time::timeout(TIMEOUT, waiting)
             .await
             .unwrap_or_else(|_| panic!("the queue did not reach length {length}"))
     }
 }
 
-async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(BOUND, future).await.expect("timed out")
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, future).await.expect("timed out")
 }
 
 fn etcdctl(server: &Server, arguments: &[&str]) -> Program {
@@ -115,25 +115,25 @@ async fn etcdctl_and_lock_service_share_one_queue() {
     let client = Client::connect(&server).await;
 
     let mut holder = etcdctl(&server, &["lock", "l"]);
-    assert!(holder.wait_for_lines(1, BOUND), "etcdctl has the lock");
+    assert!(holder.wait_for_lines(1, TIMEOUT), "etcdctl has the lock");
     let lease = client.grant(0).await;
-    let waiting = client.locking("l", lease);
-    let queue = client.line_of("l", 2).await;
+    let waiting = client.spawn_lock("l", lease);
+    let queue = client.wait_for_queue("l", 2).await;
     assert!(!waiting.is_finished());
 
-    holder.interrupt(BOUND);
-    let held = within(waiting).await.unwrap().unwrap();
+    holder.terminate(TIMEOUT);
+    let held = with_timeout(waiting).await.unwrap().unwrap();
     assert_eq!(held.key, queue[1].key);
     assert_eq!(held.key, format!("l/{lease:x}").as_bytes());
 
     let mut second = etcdctl(&server, &["lock", "l", "echo", "got it"]);
-    client.line_of("l", 2).await;
+    client.wait_for_queue("l", 2).await;
     assert!(!second.wait_for_lines(1, Duration::from_millis(300)), "it must wait");
     client.unlock(held.key).await.unwrap();
-    assert!(second.wait_for_lines(1, BOUND));
-    let finished = second.finish(BOUND);
+    assert!(second.wait_for_lines(1, TIMEOUT));
+    let finished = second.finish(TIMEOUT);
     assert_eq!((finished.code(), &*finished.stdout), (0, "got it\n"), "{}", finished.stderr);
-    client.line_of("l", 0).await;
+    client.wait_for_queue("l", 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -149,7 +149,7 @@ async fn etcdctl_and_election_service_share_one_queue() {
     let leader = elected.leader.unwrap();
     assert_eq!((leader.key.clone(), leader.lease), (format!("e/{lease:x}").into(), lease));
     let candidate = etcdctl(&server, &["elect", "e", "theirs"]);
-    let queue = client.line_of("e", 2).await;
+    let queue = client.wait_for_queue("e", 2).await;
     assert_eq!((leader.rev, queue[0].key.clone()), (queue[0].create_revision, leader.key.clone()));
 
     let proclaim = ProclaimRequest { leader: Some(leader.clone()), value: "ours still".into() };
@@ -160,23 +160,23 @@ async fn etcdctl_and_election_service_share_one_queue() {
 
     let mut values = Vec::new();
     while values.len() < 3 {
-        let update = within(updates.message()).await.unwrap().unwrap();
+        let update = with_timeout(updates.message()).await.unwrap().unwrap();
         values.push(String::from_utf8(update.kv.unwrap().value.to_vec()).unwrap());
     }
     assert_eq!(values, ["ours", "ours still", "theirs"]);
     let current =
         client.election.clone().leader(LeaderRequest { name: "e".into() }).await.unwrap().into_inner();
     assert_eq!(current.kv.unwrap().value, "theirs");
-    assert!(listener.wait_for_lines(2, BOUND), "etcdctl observes as well");
+    assert!(listener.wait_for_lines(2, TIMEOUT), "etcdctl observes as well");
 
     let next = {
         let client = client.clone();
         tokio::spawn(async move { client.campaign(lease, "ours again").await })
     };
-    client.line_of("e", 2).await;
+    client.wait_for_queue("e", 2).await;
     assert!(!next.is_finished());
-    candidate.interrupt(BOUND);
-    within(next).await.unwrap().unwrap();
+    candidate.terminate(TIMEOUT);
+    with_timeout(next).await.unwrap().unwrap();
     drop(listener);
 }
 
@@ -191,18 +191,18 @@ async fn waiter_fails_immediately_when_its_lease_is_revoked() {
     let third = client.grant(0).await;
 
     let held = client.lock("l", first).await.unwrap();
-    let waiting = client.locking("l", second);
-    client.line_of("l", 2).await;
-    let last_waiter = client.locking("l", third);
-    client.line_of("l", 3).await;
+    let waiting = client.spawn_lock("l", second);
+    client.wait_for_queue("l", 2).await;
+    let last_waiter = client.spawn_lock("l", third);
+    client.wait_for_queue("l", 3).await;
 
     client.revoke(second).await;
-    let error = within(waiting).await.unwrap().unwrap_err();
+    let error = with_timeout(waiting).await.unwrap().unwrap_err();
     assert_eq!((error.code(), error.message()), (Code::Unknown, "mutex: session is expired"));
     assert!(!last_waiter.is_finished());
 
     client.unlock(held.key).await.unwrap();
-    within(last_waiter).await.unwrap().unwrap();
+    with_timeout(last_waiter).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -214,26 +214,26 @@ async fn cancelled_lock_call_leaves_the_queue() {
     client.lock("l", first).await.unwrap();
 
     for lease in [second, 0] {
-        let waiting = client.locking("l", lease);
-        client.line_of("l", 2).await;
+        let waiting = client.spawn_lock("l", lease);
+        client.wait_for_queue("l", 2).await;
         waiting.abort();
-        client.line_of("l", 1).await;
+        client.wait_for_queue("l", 1).await;
     }
 
     // Cancelling a repeated call must not remove the entry of the first one.
-    let original = client.locking("l", second);
-    let queue = client.line_of("l", 2).await;
-    let duplicate = client.locking("l", second);
+    let original = client.spawn_lock("l", second);
+    let queue = client.wait_for_queue("l", 2).await;
+    let duplicate = client.spawn_lock("l", second);
     // An entry that joins and leaves after the repeated call shows that the server has handled both
     // cancellations.
-    let last_waiter = client.locking("l", client.grant(0).await);
-    client.line_of("l", 3).await;
+    let last_waiter = client.spawn_lock("l", client.grant(0).await);
+    client.wait_for_queue("l", 3).await;
     duplicate.abort();
     last_waiter.abort();
-    assert_eq!(client.line_of("l", 2).await, queue);
+    assert_eq!(client.wait_for_queue("l", 2).await, queue);
 
     original.abort();
-    client.line_of("l", 1).await;
+    client.wait_for_queue("l", 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -250,7 +250,7 @@ async fn lock_without_lease_gets_a_60_second_lease() {
 }
 
 /// Returns the errors for calls that a server must refuse.
-async fn refusals(client: &Client) -> Vec<(&'static str, Code, String)> {
+async fn collect_errors(client: &Client) -> Vec<(&'static str, Code, String)> {
     let describe = |case, status: Result<(), Status>| {
         let status = status.unwrap_err();
         (case, status.code(), status.message().to_owned())
@@ -277,8 +277,8 @@ async fn refusals(client: &Client) -> Vec<(&'static str, Code, String)> {
 async fn lock_and_election_errors_match_etcd() {
     let etcd = Server::start_program(NEW.server());
     let tenure = Server::start();
-    let theirs = refusals(&Client::connect(&etcd).await).await;
-    let ours = refusals(&Client::connect(&tenure).await).await;
+    let theirs = collect_errors(&Client::connect(&etcd).await).await;
+    let ours = collect_errors(&Client::connect(&tenure).await).await;
     assert_eq!(ours, theirs);
 }
 
@@ -312,16 +312,16 @@ async fn queue_of_256_waiters_drains() {
             held
         }));
     }
-    let queue = client.line_of("l", WAITERS).await;
+    let queue = client.wait_for_queue("l", WAITERS).await;
 
     let started = Instant::now();
     client.unlock(held.key).await.unwrap();
     for waiting in waiting {
-        let held = within(waiting).await.unwrap();
+        let held = with_timeout(waiting).await.unwrap();
         assert!(queue.iter().any(|kv| kv.key == held.key));
     }
 
     let rate = (WAITERS - 1) as f64 / started.elapsed().as_secs_f64();
     eprintln!("a queue of {WAITERS} drained in {:?}: {rate:.0} per second", started.elapsed());
-    assert!(client.line("l").await.is_empty());
+    assert!(client.queue("l").await.is_empty());
 }

@@ -4,7 +4,7 @@
 //! fails if a listed difference no longer exists.
 
 mod differences;
-mod normal;
+mod normalise;
 mod player;
 mod script;
 
@@ -12,8 +12,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use differences::Differences;
-use normal::MISSING;
-use player::{Heard, play};
+use normalise::TIMED_OUT;
+use player::{StepOutput, play};
 use script::Script;
 use tenure_harness::{Etcd, NEW, OLD, Program, Server};
 
@@ -56,7 +56,7 @@ fn etcdctl_check_perf_ends_without_errors() {
 /// files.
 fn compare(client: Etcd, name: &str, text: &str) {
     let script = Script::parse(text);
-    let differences = Differences::of(client);
+    let differences = Differences::for_client(client);
 
     // The sessions mostly wait, so they run in parallel.
     let etcdctl = client.etcdctl();
@@ -66,23 +66,23 @@ fn compare(client: Etcd, name: &str, text: &str) {
         let actual = play(&script, &etcdctl, &Server::start());
         (oracle.join().unwrap(), actual)
     });
-    keep(&expected, &format!("{name}-{}-etcd.txt", client.version));
-    keep(&actual, &format!("{name}-{}-tenure.txt", client.version));
+    save_transcript(&expected, &format!("{name}-{}-etcd.txt", client.version));
+    save_transcript(&actual, &format!("{name}-{}-tenure.txt", client.version));
 
     for step in &expected {
         assert!(
-            !step.said.contains(MISSING),
+            !step.text.contains(TIMED_OUT),
             "line {} timed out against etcd: {}\n{}",
             step.line,
             step.command,
-            step.said
+            step.text
         );
     }
 
     let mismatches: Vec<String> = expected
         .iter()
         .zip(&actual)
-        .filter_map(|(etcd, tenure)| complain(&differences, etcd, tenure))
+        .filter_map(|(etcd, tenure)| check_step(&differences, etcd, tenure))
         .collect();
     eprintln!("{} steps compared with etcdctl {}", expected.len(), client.version);
     assert!(
@@ -95,17 +95,17 @@ fn compare(client: Etcd, name: &str, text: &str) {
     );
 }
 
-fn keep(outputs: &[Heard], name: &str) {
-    let steps = outputs.iter().map(|step| format!("> {}\n{}\n", step.command, step.said));
+fn save_transcript(outputs: &[StepOutput], name: &str) {
+    let steps = outputs.iter().map(|step| format!("> {}\n{}\n", step.command, step.text));
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     std::fs::write(path, steps.collect::<String>()).expect("cargo made this directory");
 }
 
-fn complain(differences: &Differences, etcd: &Heard, tenure: &Heard) -> Option<String> {
-    let same = etcd.said == tenure.said;
-    match (same, differences.reason(&etcd.command)) {
+fn check_step(differences: &Differences, etcd: &StepOutput, tenure: &StepOutput) -> Option<String> {
+    let same = etcd.text == tenure.text;
+    match (same, differences.find(&etcd.command)) {
         (true, None) => None,
-        (false, Some(difference)) if tenure.said.contains(&difference.says) => None,
+        (false, Some(difference)) if tenure.text.contains(&difference.expected_text) => None,
         (true, Some(_)) => Some(format!(
             "line {}: {}\n  no longer differs: remove it from differences.txt\n",
             etcd.line, etcd.command
@@ -114,8 +114,8 @@ fn complain(differences: &Differences, etcd: &Heard, tenure: &Heard) -> Option<S
             "line {}: {}\n{}{}",
             etcd.line,
             etcd.command,
-            indented("etcd:   ", &etcd.said),
-            indented("tenure: ", &tenure.said)
+            indented("etcd:   ", &etcd.text),
+            indented("tenure: ", &tenure.text)
         )),
     }
 }

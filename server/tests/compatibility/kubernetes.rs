@@ -29,7 +29,7 @@ use tonic::{Code, Request, Status, Streaming};
 
 const PODS: &str = "/registry/pods/";
 const COMPACT_REV_KEY: &str = "compact_rev_key";
-const ANSWER_BOUND: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Client of the API server. It connects to all members and uses another one if one is gone.
 #[derive(Clone)]
@@ -72,13 +72,14 @@ impl ApiServer {
     /// Reads one page of a list. `from` is the prefix, or the key at which the next page starts.
     async fn list(&self, from: &[u8], limit: i64, revision: i64) -> Result<RangeResponse, Status> {
         let key = Bytes::copy_from_slice(from);
-        let request = RangeRequest { key, range_end: end(PODS), limit, revision, ..Default::default() };
+        let request =
+            RangeRequest { key, range_end: prefix_end(PODS), limit, revision, ..Default::default() };
         Ok(self.kv().range(request).await?.into_inner())
     }
 
     async fn count(&self) -> i64 {
         let key = PODS.into();
-        let range_end = end(PODS);
+        let range_end = prefix_end(PODS);
         let request = RangeRequest { key, range_end, count_only: true, ..Default::default() };
         self.kv().range(request).await.unwrap().into_inner().count
     }
@@ -88,7 +89,7 @@ impl ApiServer {
         let (requests, receiver) = mpsc::unbounded_channel();
         let create = WatchCreateRequest {
             key: PODS.into(),
-            range_end: end(PODS),
+            range_end: prefix_end(PODS),
             start_revision: after + 1,
             prev_kv: true,
             progress_notify: true,
@@ -116,7 +117,7 @@ impl ApiServer {
         let response = self.txn(unchanged, Op::RequestPut(put), COMPACT_REV_KEY).await.unwrap();
         let current = response.header.unwrap().revision;
         if !response.succeeded {
-            return (found(&response).unwrap().version, current);
+            return (current_object(&response).unwrap().version, current);
         }
 
         if revision != 0 {
@@ -133,7 +134,7 @@ struct Watch {
 
 impl Watch {
     async fn next(&mut self) -> WatchResponse {
-        let next = tokio::time::timeout(ANSWER_BOUND, self.responses.message());
+        let next = tokio::time::timeout(RESPONSE_TIMEOUT, self.responses.message());
         next.await.expect("the watch timed out").unwrap().expect("the watch has ended")
     }
 
@@ -167,14 +168,14 @@ fn mod_revision(key: &str, expected: i64) -> Compare {
 }
 
 /// Returns the object that the transaction's else branch read.
-fn found(response: &TxnResponse) -> Option<&KeyValue> {
+fn current_object(response: &TxnResponse) -> Option<&KeyValue> {
     match response.responses[0].response.as_ref().unwrap() {
         OpResponse::ResponseRange(range) => range.kvs.first(),
         other => panic!("expected a range response, got {other:?}"),
     }
 }
 
-fn end(prefix: &str) -> Bytes {
+fn prefix_end(prefix: &str) -> Bytes {
     tenure_state::prefix_end(prefix.as_bytes()).into()
 }
 
@@ -200,7 +201,7 @@ async fn optimistic_writes_require_the_current_revision() {
 
     let again = api.put(&pod(1), "another", 0, 0).await.unwrap();
     assert!(!again.succeeded, "it exists");
-    assert_eq!(found(&again).unwrap().value, "new");
+    assert_eq!(current_object(&again).unwrap().value, "new");
 
     let leader = cluster.leader().await;
     cluster.members[leader].kill();
@@ -210,7 +211,7 @@ async fn optimistic_writes_require_the_current_revision() {
         match api.put(&pod(1), "updated", created, 0).await {
             Ok(response) if response.succeeded => break response.header.unwrap().revision,
             Ok(response) => {
-                let kv = found(&response).unwrap();
+                let kv = current_object(&response).unwrap();
                 assert_eq!(kv.value, "updated", "there is no other writer");
                 break kv.mod_revision;
             }
@@ -221,10 +222,10 @@ async fn optimistic_writes_require_the_current_revision() {
 
     let api = ApiServer::connect(&cluster);
     let stale = api.delete(&pod(1), created).await.unwrap();
-    assert_eq!((stale.succeeded, found(&stale).unwrap().mod_revision), (false, updated));
+    assert_eq!((stale.succeeded, current_object(&stale).unwrap().mod_revision), (false, updated));
     assert!(api.delete(&pod(1), updated).await.unwrap().succeeded);
     let absent = api.delete(&pod(1), updated).await.unwrap();
-    assert_eq!((absent.succeeded, found(&absent)), (false, None));
+    assert_eq!((absent.succeeded, current_object(&absent)), (false, None));
 }
 
 #[tokio::test]
@@ -252,7 +253,8 @@ async fn lists_are_paged_at_one_revision_counted_and_streamed() {
     assert_eq!(keys, (0..25).map(pod).collect::<Vec<_>>());
     assert_eq!(api.count().await, 24);
 
-    let request = RangeRequest { key: PODS.into(), range_end: end(PODS), revision, ..Default::default() };
+    let request =
+        RangeRequest { key: PODS.into(), range_end: prefix_end(PODS), revision, ..Default::default() };
     let stream = api.kv().range_stream(request).await.unwrap().into_inner();
     let chunks: Vec<_> = stream.try_collect().await.unwrap();
     let streamed = chunks.into_iter().flat_map(|chunk| chunk.range_response.unwrap().kvs);
@@ -317,7 +319,7 @@ async fn api_servers_coordinate_compaction_by_key_version() {
     assert_eq!(first.list(PODS.as_bytes(), 2, newest).await.unwrap().count, 5);
 
     for member in 0..3 {
-        cluster.caught_up(member).await;
+        cluster.wait_until_caught_up(member).await;
     }
     let mut late = first.watch(revision).await;
     let response = loop {

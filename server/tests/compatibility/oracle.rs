@@ -29,35 +29,38 @@ use tenure_harness::{Launch, NEW, Server};
 const IN_MEMORY_ONLY: [&str; 6] = ["advance", "restart", "change_leader", "tick", "sweep", "remaining"];
 /// Number of scripts that run at once. Each has its own server, because revisions only increase.
 /// They spend most of their time waiting.
-const AT_ONCE: usize = 6;
+const PARALLELISM: usize = 6;
 /// Time limit for one response. Scripts send few requests, so a server that needs longer is stuck.
-const ANSWER_BOUND: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn etcd_matches_golden_scripts() {
     let differences = Differences::read(&root().join("differences.md"));
-    put_to(&NEW.server(), differences);
+    check_scripts(&NEW.server(), differences);
 }
 
 #[test]
 fn tenure_matches_golden_scripts() {
-    put_to(&Launch::program_under_test(), Differences::default());
+    check_scripts(&Launch::program_under_test(), Differences::default());
 }
 
-fn put_to(program: &Path, mut differences: Differences) {
-    let is_runnable = |(name, text): &(String, String)| !turns_by_hand(text) && differences.can_ask(name);
+fn check_scripts(program: &Path, mut differences: Differences) {
+    let is_runnable =
+        |(name, text): &(String, String)| !is_in_memory_only(text) && differences.is_runnable(name);
     let runnable: Vec<_> = scripts(&root()).into_iter().filter(is_runnable).collect();
     assert!(runnable.len() > 200, "only {} scripts can run against {}", runnable.len(), program.display());
 
     let mut failures = Vec::new();
-    for ((name, golden), output) in at_once(&runnable, |runtime, (_, golden)| ask(runtime, program, golden)) {
+    for ((name, golden), output) in
+        map_parallel(&runnable, |runtime, (_, golden)| run_script(runtime, program, golden))
+    {
         match output {
-            Ok(output) => failures.extend(differences.judge(name, golden, &output)),
+            Ok(output) => failures.extend(differences.check(name, golden, &output)),
             Err(error) => failures.push(format!("{name} failed to run: {error}")),
         }
     }
 
-    failures.extend(differences.unasked());
+    failures.extend(differences.unused_entries());
     failures.sort();
     assert!(failures.is_empty(), "of {} scripts:\n\n{}", runnable.len(), failures.join("\n\n"));
 }
@@ -66,32 +69,32 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("state/tests/scripts")
 }
 
-fn turns_by_hand(script: &str) -> bool {
+fn is_in_memory_only(script: &str) -> bool {
     script.lines().any(|line| line.split(' ').next().is_some_and(|word| IN_MEMORY_ONLY.contains(&word)))
 }
 
 /// Starts a new server.
 fn start(program: &Path) -> Server {
     let home = tempfile::tempdir().unwrap();
-    let launch = Launch::alone(program.to_path_buf(), home.path());
+    let launch = Launch::single_member(program.to_path_buf(), home.path());
     Server::start_as(launch, home)
 }
 
 /// Returns the output of the script when run against a new server.
-fn ask(runtime: &Runtime, program: &Path, golden: &str) -> std::io::Result<String> {
+fn run_script(runtime: &Runtime, program: &Path, golden: &str) -> std::io::Result<String> {
     let server = start(program);
-    let remote = runtime.block_on(Remote::connect(server.endpoint(), ANSWER_BOUND));
+    let remote = runtime.block_on(Remote::connect(server.endpoint(), RESPONSE_TIMEOUT));
     goldenscript::generate(&mut Script::new(remote), golden)
 }
 
 /// Calls `work` for each item, several at once.
-fn at_once<T: Sync, A: Send>(items: &[T], work: impl Fn(&Runtime, &T) -> A + Sync) -> Vec<(&T, A)> {
+fn map_parallel<T: Sync, A: Send>(items: &[T], work: impl Fn(&Runtime, &T) -> A + Sync) -> Vec<(&T, A)> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let pending = Mutex::new(items.iter());
     let results = Mutex::new(Vec::new());
 
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..PARALLELISM {
             scope.spawn(|| {
                 loop {
                     // A separate statement, so that the lock is not held during the work.

@@ -2,7 +2,7 @@
 
 use tenured::config::ClusterState;
 
-use crate::{run, run_in, texts};
+use crate::{run, run_with_env, strings};
 
 #[test]
 fn initial_cluster_maps_names_to_peer_urls() {
@@ -12,11 +12,11 @@ fn initial_cluster_maps_names_to_peer_urls() {
     let bootstrap = config.bootstrap().unwrap();
     assert_eq!((config.initial_cluster_state(), bootstrap.token.as_str()), (ClusterState::Existing, "t"));
     assert_eq!(bootstrap.members.keys().collect::<Vec<_>>(), ["a", "b", "c"]);
-    assert_eq!(texts(&bootstrap.members["c"]), ["http://h3:1", "http://h3:2"]);
+    assert_eq!(strings(&bootstrap.members["c"]), ["http://h3:1", "http://h3:2"]);
     assert_eq!(bootstrap.member_ids().len(), 3);
 
     let single = run("--name x --initial-advertise-peer-urls http://h1:1").bootstrap().unwrap();
-    assert_eq!(texts(&single.members["x"]), ["http://h1:1"]);
+    assert_eq!(strings(&single.members["x"]), ["http://h1:1"]);
 
     let equivalent_url = run("--initial-cluster default=http://127.0.0.1:2380");
     assert!(equivalent_url.bootstrap().is_ok());
@@ -65,7 +65,7 @@ fn inconsistent_initial_cluster_fails_at_bootstrap() {
 
 #[test]
 fn unreachable_advertised_urls_cause_warnings() {
-    let warnings = |line| run_in(line, &[]).1;
+    let warnings = |line| run_with_env(line, &[]).1;
     let unspecified = warnings("--advertise-client-urls http://0.0.0.0:2379");
     assert!(unspecified[0].contains("wildcard address http://0.0.0.0:2379"), "{unspecified:?}");
 

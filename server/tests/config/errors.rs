@@ -9,32 +9,32 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tenure_harness::{Finished, Launch, Program, Server};
 
-const BOUND: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns settings that work, for the test to break.
-fn sound() -> (TempDir, Launch) {
+fn valid_launch() -> (TempDir, Launch) {
     let home = tempfile::tempdir().unwrap();
-    let launch = Launch::alone(Launch::program_under_test(), home.path());
+    let launch = Launch::single_member(Launch::program_under_test(), home.path());
     (home, launch)
 }
 
 fn run(launch: &Launch) -> Finished {
-    Program::start(&launch.program, &launch.arguments()).finish(BOUND)
+    Program::start(&launch.program, &launch.arguments()).finish(TIMEOUT)
 }
 
 /// Runs the server with one more flag.
 fn run_with(launch: &Launch, flag: &str, value: &str) -> Finished {
     let mut launch = launch.clone();
-    launch.extra.extend([flag.to_owned(), value.to_owned()]);
+    launch.extra_flags.extend([flag.to_owned(), value.to_owned()]);
     run(&launch)
 }
 
 /// Checks that the server ended with an error and that its last line has the message. Log lines may
 /// come before it, but no panic.
 #[track_caller]
-fn refused(finished: &Finished, mentions: &[&str]) {
+fn assert_fails_with(finished: &Finished, mentions: &[&str]) {
     let stderr = &finished.stderr;
-    assert!(!finished.endless, "the server did not exit:\n{stderr}");
+    assert!(!finished.timed_out, "the server did not exit:\n{stderr}");
     assert!(
         finished.status.code().is_some_and(|code| code != 0),
         "ended with {}:\n{stderr}",
@@ -50,26 +50,32 @@ fn refused(finished: &Finished, mentions: &[&str]) {
 
 #[test]
 fn unknown_flag_is_rejected() {
-    let (_home, launch) = sound();
+    let (_home, launch) = valid_launch();
     let finished = run_with(&launch, "--no-such-flag", "1");
-    refused(&finished, &["--no-such-flag", "--help"]);
+    assert_fails_with(&finished, &["--no-such-flag", "--help"]);
     assert!(finished.stderr.lines().count() == 1, "more than one line:\n{}", finished.stderr);
 }
 
 #[test]
 fn invalid_flag_value_is_rejected() {
-    let (_home, launch) = sound();
+    let (_home, launch) = valid_launch();
     let finished = run_with(&launch, "--heartbeat-interval", "soon");
-    refused(&finished, &["heartbeat-interval", "soon"]);
+    assert_fails_with(&finished, &["heartbeat-interval", "soon"]);
     assert!(finished.stderr.lines().count() == 1, "more than one line:\n{}", finished.stderr);
 }
 
 #[test]
 fn invalid_listen_url_is_rejected() {
-    let (_home, launch) = sound();
-    refused(&run_with(&launch, "--listen-client-urls", "127.0.0.1"), &["listen-client-urls", "127.0.0.1"]);
-    refused(&run_with(&launch, "--listen-peer-urls", "ftp://127.0.0.1:1"), &["listen-peer-urls", "ftp"]);
-    refused(
+    let (_home, launch) = valid_launch();
+    assert_fails_with(
+        &run_with(&launch, "--listen-client-urls", "127.0.0.1"),
+        &["listen-client-urls", "127.0.0.1"],
+    );
+    assert_fails_with(
+        &run_with(&launch, "--listen-peer-urls", "ftp://127.0.0.1:1"),
+        &["listen-peer-urls", "ftp"],
+    );
+    assert_fails_with(
         &run_with(&launch, "--listen-client-urls", "http://name.example:1"),
         &["listen-client-urls", "name.example"],
     );
@@ -77,44 +83,47 @@ fn invalid_listen_url_is_rejected() {
 
 #[test]
 fn name_missing_from_initial_cluster_is_rejected() {
-    let (_home, launch) = sound();
-    refused(&run_with(&launch, "--name", "stranger"), &["stranger", "initial-cluster"]);
+    let (_home, launch) = valid_launch();
+    assert_fails_with(&run_with(&launch, "--name", "stranger"), &["stranger", "initial-cluster"]);
 }
 
 #[test]
 fn joining_a_nonexistent_cluster_fails() {
-    let (_home, launch) = sound();
-    refused(&run_with(&launch, "--initial-cluster-state", "existing"), &["cluster info from peer urls"]);
+    let (_home, launch) = valid_launch();
+    assert_fails_with(
+        &run_with(&launch, "--initial-cluster-state", "existing"),
+        &["cluster info from peer urls"],
+    );
 }
 
 #[test]
 fn election_timeout_below_five_heartbeats_is_rejected() {
-    let (_home, launch) = sound();
-    refused(&run_with(&launch, "--election-timeout", "400"), &["election-timeout", "400"]);
+    let (_home, launch) = valid_launch();
+    assert_fails_with(&run_with(&launch, "--election-timeout", "400"), &["election-timeout", "400"]);
 }
 
 #[test]
 fn client_port_in_use_is_reported() {
-    let (_home, launch) = sound();
+    let (_home, launch) = valid_launch();
     let _taken = TcpListener::bind(("127.0.0.1", launch.client_port)).unwrap();
-    refused(&run(&launch), &["listen-client-urls", &format!("127.0.0.1:{}", launch.client_port)]);
+    assert_fails_with(&run(&launch), &["listen-client-urls", &format!("127.0.0.1:{}", launch.client_port)]);
 }
 
 #[test]
 fn peer_port_in_use_is_reported() {
-    let (_home, launch) = sound();
+    let (_home, launch) = valid_launch();
     let _taken = TcpListener::bind(("127.0.0.1", launch.peer_port)).unwrap();
-    refused(&run(&launch), &["listen-peer-urls", &format!("127.0.0.1:{}", launch.peer_port)]);
+    assert_fails_with(&run(&launch), &["listen-peer-urls", &format!("127.0.0.1:{}", launch.peer_port)]);
 }
 
 /// etcd waits forever for the lock. Tenure says that another process has it.
 #[test]
 fn locked_data_dir_is_rejected() {
     let mut first = Server::start();
-    let (_home, mut second) = sound();
+    let (_home, mut second) = valid_launch();
     second.data_dir = first.launch.data_dir.clone();
 
-    refused(&run(&second), &[second.data_dir.to_str().unwrap(), "another process"]);
+    assert_fails_with(&run(&second), &[second.data_dir.to_str().unwrap(), "another process"]);
     assert!(first.is_running(), "the refused server disturbed the first one");
     first.stop();
     first.restart();
@@ -122,32 +131,32 @@ fn locked_data_dir_is_rejected() {
 
 #[test]
 fn file_as_data_dir_is_rejected() {
-    let (_home, launch) = sound();
+    let (_home, launch) = valid_launch();
     std::fs::write(&launch.data_dir, "not a directory").unwrap();
-    refused(&run(&launch), &[launch.data_dir.to_str().unwrap()]);
+    assert_fails_with(&run(&launch), &[launch.data_dir.to_str().unwrap()]);
     assert_eq!(std::fs::read_to_string(&launch.data_dir).unwrap(), "not a directory");
 }
 
 #[test]
 fn failure_to_create_data_dir_is_reported() {
-    let (home, mut launch) = sound();
+    let (home, mut launch) = valid_launch();
     let file = home.path().join("file");
     std::fs::write(&file, "").unwrap();
     launch.data_dir = file.join("data");
-    refused(&run(&launch), &[launch.data_dir.to_str().unwrap()]);
+    assert_fails_with(&run(&launch), &[launch.data_dir.to_str().unwrap()]);
 }
 
 /// The storage library needs a working directory, even if the data directory is elsewhere.
 #[test]
 fn deleted_working_directory_is_reported() {
-    let (home, launch) = sound();
+    let (home, launch) = valid_launch();
     let deleted_dir = home.path().join("gone");
     let script = format!("mkdir {0} && cd {0} && rmdir {0} && exec \"$@\"", deleted_dir.display());
     let mut arguments = vec!["-c".to_owned(), script, "sh".to_owned(), launch.program.display().to_string()];
     arguments.extend(launch.arguments());
 
-    refused(
-        &Program::start(Path::new("sh"), &arguments).finish(BOUND),
+    assert_fails_with(
+        &Program::start(Path::new("sh"), &arguments).finish(TIMEOUT),
         &["cannot access the working directory"],
     );
 }
@@ -155,12 +164,12 @@ fn deleted_working_directory_is_reported() {
 /// A data directory of etcd must neither be treated as empty nor be changed, because it holds data.
 #[test]
 fn etcd_data_dir_is_rejected_and_left_unchanged() {
-    let (_home, launch) = sound();
+    let (_home, launch) = valid_launch();
     let snapshots = launch.data_dir.join("member/snap");
     std::fs::create_dir_all(&snapshots).unwrap();
     std::fs::write(snapshots.join("db"), "somebody's data").unwrap();
 
-    refused(&run(&launch), &[launch.data_dir.to_str().unwrap(), "etcd"]);
+    assert_fails_with(&run(&launch), &[launch.data_dir.to_str().unwrap(), "etcd"]);
     assert_eq!(entries(&launch.data_dir), ["member"]);
     assert_eq!(std::fs::read_to_string(snapshots.join("db")).unwrap(), "somebody's data");
 }
@@ -168,7 +177,7 @@ fn etcd_data_dir_is_rejected_and_left_unchanged() {
 /// Other files in the directory, such as `lost+found` or an operator's notes, stay unchanged.
 #[test]
 fn unrelated_files_in_data_dir_are_preserved() {
-    let (home, launch) = sound();
+    let (home, launch) = valid_launch();
     let note = launch.data_dir.join("note.txt");
     std::fs::create_dir_all(&launch.data_dir).unwrap();
     std::fs::write(&note, "disk replaced in May").unwrap();
@@ -186,15 +195,15 @@ fn data_dir_of_another_cluster_is_rejected() {
     let mut first = Server::start();
     first.stop();
     let mut launch = first.launch.clone();
-    launch.extra.extend(["--initial-cluster-token", "another"].map(str::to_owned));
+    launch.extra_flags.extend(["--initial-cluster-token", "another"].map(str::to_owned));
 
-    refused(&run(&launch), &[launch.data_dir.to_str().unwrap(), "another"]);
+    assert_fails_with(&run(&launch), &[launch.data_dir.to_str().unwrap(), "another"]);
     first.restart();
 }
 
 #[test]
 fn unreadable_certificate_is_reported() {
-    let (home, mut launch) = sound();
+    let (home, mut launch) = valid_launch();
     let missing = home.path().join("missing.pem");
     let url = format!("https://127.0.0.1:{}", launch.client_port);
     let missing = missing.to_str().unwrap();
@@ -204,18 +213,18 @@ fn unreadable_certificate_is_reported() {
         ("--cert-file", missing),
         ("--key-file", missing),
     ] {
-        launch.extra.extend([flag.to_owned(), value.to_owned()]);
+        launch.extra_flags.extend([flag.to_owned(), value.to_owned()]);
     }
 
-    refused(&run(&launch), &[missing]);
+    assert_fails_with(&run(&launch), &[missing]);
 }
 
 #[test]
 fn missing_config_file_is_reported() {
-    let (home, launch) = sound();
+    let (home, launch) = valid_launch();
     let missing = home.path().join("missing.yaml");
     let missing = missing.to_str().unwrap();
-    refused(&run_with(&launch, "--config-file", missing), &[missing]);
+    assert_fails_with(&run_with(&launch, "--config-file", missing), &[missing]);
 }
 
 fn entries(directory: &Path) -> Vec<String> {

@@ -8,7 +8,7 @@ use tenured::config::{self, AutoCompaction, Config, Invocation, Report};
 use tenured::logging::Output;
 
 /// A file in the format of etcd's sample, with an operator's changes.
-const ETCDS: &str = "\
+const ETCD_SAMPLE: &str = "\
 name: 'infra1'
 data-dir: /var/lib/etcd
 wal-dir:
@@ -68,7 +68,7 @@ fn read(line: &str, environment: &[(&str, &str)], file: &str) -> Result<Invocati
     })
 }
 
-fn run_beside(line: &str, environment: &[(&str, &str)], file: &str) -> (Config, Vec<String>) {
+fn run_with(line: &str, environment: &[(&str, &str)], file: &str) -> (Config, Vec<String>) {
     match read(line, environment, file) {
         Ok(Invocation::Run { config, warnings }) => (*config, warnings),
         other => panic!("{line}: {other:?}"),
@@ -76,10 +76,10 @@ fn run_beside(line: &str, environment: &[(&str, &str)], file: &str) -> (Config, 
 }
 
 fn run(file: &str) -> (Config, Vec<String>) {
-    run_beside("--config-file t.yml", &[], file)
+    run_with("--config-file t.yml", &[], file)
 }
 
-fn refusal(file: &str) -> (u8, String) {
+fn error_of(file: &str) -> (u8, String) {
     let error = read("--config-file=t.yml", &[], file).err().unwrap_or_else(|| panic!("accepted: {file}"));
     (error.exit_code(), error.to_string().trim_end_matches("; see 'tenured --help'").to_owned())
 }
@@ -93,7 +93,7 @@ fn check(line: &str, file: &str) -> Report {
 
 #[test]
 fn etcd_sample_file_is_parsed() {
-    let (config, warnings) = run(ETCDS);
+    let (config, warnings) = run(ETCD_SAMPLE);
 
     assert_eq!((config.name.as_str(), config.data_dir.as_path()), ("infra1", Path::new("/var/lib/etcd")));
     assert_eq!(config.wal_dir, None);
@@ -103,7 +103,7 @@ fn etcd_sample_file_is_parsed() {
     assert_eq!(config.limits.quota_bytes, Some(8 << 30));
     assert_eq!(config.limits.request_bytes_max, 2 << 20);
     assert_eq!(config.listen.client.len(), 2);
-    assert!(config.listen.ports_shared && !config.membership.strict_reconfig_check);
+    assert!(config.listen.reuse_port && !config.membership.strict_reconfig_check);
     assert_eq!(config.bootstrap().unwrap().members.len(), 2);
     assert_eq!(config.compaction.auto, AutoCompaction::Periodic(Duration::from_secs(3600)));
     assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(5));
@@ -121,7 +121,7 @@ fn etcd_sample_file_is_parsed() {
 fn config_file_overrides_flags_and_env_with_a_warning() {
     let environment = [("ETCD_DATA_DIR", "d"), ("TENURE_NAME", ""), ("ETCD_VERSION", "v3")];
     let (config, warnings) =
-        run_beside("--name f --config-file t.yml --pre-vote=false", &environment, "log-level: warn");
+        run_with("--name f --config-file t.yml --pre-vote=false", &environment, "log-level: warn");
 
     assert_eq!((config.name.as_str(), config.raft.pre_vote), ("default", true));
     assert_eq!(config.data_dir, Path::new("default.etcd"));
@@ -133,13 +133,13 @@ fn config_file_overrides_flags_and_env_with_a_warning() {
 #[test]
 fn config_file_can_be_set_by_environment() {
     for variable in ["ETCD_CONFIG_FILE", "TENURE_CONFIG_FILE"] {
-        let (config, warnings) = run_beside("", &[(variable, "t.yml")], "name: y");
+        let (config, warnings) = run_with("", &[(variable, "t.yml")], "name: y");
         assert_eq!(config.name, "y");
         assert!(warnings.is_empty(), "{warnings:?}");
     }
 
     let both = [("ETCD_CONFIG_FILE", "other.yml")];
-    assert_eq!(run_beside("--config-file t.yml", &both, "name: y").0.name, "y");
+    assert_eq!(run_with("--config-file t.yml", &both, "name: y").0.name, "y");
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn errors_name_file_line_and_key() {
     ];
 
     for (file, code, expected) in cases {
-        assert_eq!(refusal(file), (code, expected.to_owned()), "{file}");
+        assert_eq!(error_of(file), (code, expected.to_owned()), "{file}");
     }
 }
 
@@ -251,15 +251,15 @@ fn yaml_number_and_boolean_notations_are_accepted() {
     assert_eq!(config.compaction.auto, AutoCompaction::Periodic(Duration::from_secs(3600)));
     assert!(!config.raft.pre_vote && !config.membership.strict_reconfig_check);
 
-    let error = refusal("max-txn-ops: 256.5\n");
+    let error = error_of("max-txn-ops: 256.5\n");
     assert!(error.0 == 2 && error.1.contains("whole number"), "{error:?}");
 }
 
 #[test]
 fn config_check_prints_values_and_their_sources() {
-    let report = check("config check t.yml", ETCDS);
+    let report = check("config check t.yml", ETCD_SAMPLE);
     assert_eq!(report.exit_code, 0, "{report:?}");
-    assert!(report.remarks.iter().all(|remark| remark.starts_with("warning: ")), "{report:?}");
+    assert!(report.diagnostics.iter().all(|remark| remark.starts_with("warning: ")), "{report:?}");
 
     let line = |key: &str| {
         let found = report.settings.lines().find(|line| line.starts_with(&format!("{key}: ")));
@@ -277,10 +277,10 @@ fn config_check_prints_values_and_their_sources() {
 
 #[test]
 fn config_check_output_is_an_equivalent_config_file() {
-    let first = check("config check t.yml", ETCDS).settings;
+    let first = check("config check t.yml", ETCD_SAMPLE).settings;
     let (config, warnings) = run(&first);
     assert!(warnings.is_empty(), "{warnings:?}");
-    assert_eq!(format!("{config:?}"), format!("{:?}", run(ETCDS).0));
+    assert_eq!(format!("{config:?}"), format!("{:?}", run(ETCD_SAMPLE).0));
 
     let values = |text: &str| -> Vec<String> {
         text.lines().map(|line| line.split(" # ").next().unwrap().trim_end().to_owned()).collect()
@@ -291,7 +291,7 @@ fn config_check_output_is_an_equivalent_config_file() {
 #[test]
 fn config_check_accepts_flags() {
     let report = check("config check --name x --quota-backend-bytes=2GiB -pre-vote=false", "");
-    assert_eq!((report.exit_code, report.remarks.as_slice()), (0, &[] as &[String]));
+    assert_eq!((report.exit_code, report.diagnostics.as_slice()), (0, &[] as &[String]));
 
     for (key, value, origin) in [
         ("name", "x", "--name"),
@@ -319,16 +319,16 @@ fn config_check_reports_all_errors() {
         "error: unknown auto-compaction-mode \"never\"",
         "error: --logger=capnslog is removed",
     ];
-    assert_eq!(report.remarks.len(), expected.len(), "{report:?}");
-    for (remark, expected) in report.remarks.iter().zip(expected) {
+    assert_eq!(report.diagnostics.len(), expected.len(), "{report:?}");
+    for (remark, expected) in report.diagnostics.iter().zip(expected) {
         assert!(remark.starts_with(expected), "{remark}");
     }
 
     let several = check("config check --name= --logger foo --auto-compaction-mode never --log-level x", "");
-    assert_eq!((several.exit_code, several.remarks.len()), (1, 4), "{several:?}");
+    assert_eq!((several.exit_code, several.diagnostics.len()), (1, 4), "{several:?}");
 
     let contradiction = check("config check --initial-cluster b=http://localhost:2380", "");
-    assert!(contradiction.remarks[0].starts_with("error: the first start of this member would fail: "));
+    assert!(contradiction.diagnostics[0].starts_with("error: the first start of this member would fail: "));
     assert_eq!(contradiction.exit_code, 1);
 }
 

@@ -123,7 +123,7 @@ const ETCD_FLAGS: &[(&str, &str)] = &[
 ];
 
 /// Flags of etcd 3.4 to 3.6 that are still found in unit files.
-const FORMER_FLAGS: &[(&str, &str)] = &[
+const DEPRECATED_FLAGS: &[(&str, &str)] = &[
     ("experimental-initial-corrupt-check", "=true"),
     ("experimental-corrupt-check-time", "1h"),
     ("experimental-compact-hash-check-enabled", "=true"),
@@ -182,7 +182,7 @@ fn as_arguments(name: &str, text: &str) -> Vec<String> {
 
 /// Checks that the flag is accepted, together with any flag that etcd requires beside it. Returns
 /// the warnings.
-fn accepted(name: &str, text: &str) -> Vec<String> {
+fn assert_accepted(name: &str, text: &str) -> Vec<String> {
     let mut arguments = as_arguments(name, text);
     if name == "listen-client-urls" {
         arguments.extend(as_arguments("advertise-client-urls", text));
@@ -202,7 +202,7 @@ fn help() -> String {
 fn every_etcd_flag_is_implemented_or_causes_a_warning() {
     let help = help();
     for (name, text) in ETCD_FLAGS {
-        let warnings = accepted(name, text);
+        let warnings = assert_accepted(name, text);
         let implemented = help.contains(&format!("--{name} <"));
         let is_neutral = ["", "*", "=true", "=false", "basic"].contains(text);
         assert!(
@@ -214,15 +214,15 @@ fn every_etcd_flag_is_implemented_or_causes_a_warning() {
 
 #[test]
 fn deprecated_flags_are_accepted_with_a_warning() {
-    for (name, text) in FORMER_FLAGS {
-        let warnings = accepted(name, text);
+    for (name, text) in DEPRECATED_FLAGS {
+        let warnings = assert_accepted(name, text);
         assert!(warnings[0].contains(&format!("--{name}")), "{name}: {warnings:?}");
     }
 }
 
 #[test]
 fn every_flag_has_an_etcd_environment_variable() {
-    for (name, text) in ETCD_FLAGS.iter().chain(FORMER_FLAGS) {
+    for (name, text) in ETCD_FLAGS.iter().chain(DEPRECATED_FLAGS) {
         let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
         let value = text.trim_start_matches('=');
         let mut environment = vec![(variable.as_str(), value)];

@@ -22,7 +22,7 @@ fn read(line: &str, environment: &[(&str, &str)]) -> Result<Invocation, config::
     config::read(arguments, environment)
 }
 
-fn run_in(line: &str, environment: &[(&str, &str)]) -> (Config, Vec<String>) {
+fn run_with_env(line: &str, environment: &[(&str, &str)]) -> (Config, Vec<String>) {
     match read(line, environment) {
         Ok(Invocation::Run { config, warnings }) => (*config, warnings),
         other => panic!("{line} {environment:?}: {other:?}"),
@@ -30,11 +30,11 @@ fn run_in(line: &str, environment: &[(&str, &str)]) -> (Config, Vec<String>) {
 }
 
 fn run(line: &str) -> Config {
-    run_in(line, &[]).0
+    run_with_env(line, &[]).0
 }
 
 /// Returns the exit code and the error line that an operator sees.
-fn refusal_in(line: &str, environment: &[(&str, &str)]) -> (u8, String) {
+fn error_with_env(line: &str, environment: &[(&str, &str)]) -> (u8, String) {
     let error = read(line, environment).err().unwrap_or_else(|| panic!("accepted: {line} {environment:?}"));
     let text = error.to_string();
     assert!(!text.contains('\n'), "{text}");
@@ -43,8 +43,8 @@ fn refusal_in(line: &str, environment: &[(&str, &str)]) -> (u8, String) {
     (error.exit_code(), message.to_owned())
 }
 
-fn refusal(line: &str) -> (u8, String) {
-    refusal_in(line, &[])
+fn error_of(line: &str) -> (u8, String) {
+    error_with_env(line, &[])
 }
 
 fn printed(line: &str) -> String {
@@ -54,23 +54,23 @@ fn printed(line: &str) -> String {
     }
 }
 
-fn texts<T: ToString>(urls: &[T]) -> Vec<String> {
+fn strings<T: ToString>(urls: &[T]) -> Vec<String> {
     urls.iter().map(ToString::to_string).collect()
 }
 
 #[test]
 fn defaults_match_etcd() {
-    let (config, warnings) = run_in("", &[]);
+    let (config, warnings) = run_with_env("", &[]);
     assert_eq!(warnings, Vec::<String>::new());
     assert_eq!((config.name.as_str(), config.data_dir.as_path()), ("default", Path::new("default.etcd")));
     assert_eq!(config.wal_dir, None);
 
-    assert_eq!(texts(&config.listen.client), ["http://localhost:2379"]);
+    assert_eq!(strings(&config.listen.client), ["http://localhost:2379"]);
     assert_eq!(config.listen.client[0].address().to_string(), "127.0.0.1:2379");
-    assert_eq!(texts(&config.listen.peer), ["http://localhost:2380"]);
+    assert_eq!(strings(&config.listen.peer), ["http://localhost:2380"]);
     assert!(config.listen.metrics.is_empty());
-    assert_eq!(texts(&config.advertise_client_urls), ["http://localhost:2379"]);
-    assert_eq!(texts(config.initial_advertise_peer_urls()), ["http://localhost:2380"]);
+    assert_eq!(strings(&config.advertise_client_urls), ["http://localhost:2379"]);
+    assert_eq!(strings(config.initial_advertise_peer_urls()), ["http://localhost:2380"]);
 
     assert_eq!(config.raft.heartbeat_interval, Duration::from_millis(100));
     assert_eq!(config.raft.election_timeout, Duration::from_secs(1));
@@ -87,15 +87,15 @@ fn defaults_match_etcd() {
 
     assert_eq!(config.compaction.auto, AutoCompaction::Off);
     assert_eq!((config.compaction.batch_limit, config.compaction.sleep_interval.as_millis()), (1000, 10));
-    let tokens = TokenKind::Own { lifetime: Duration::from_secs(86_400) };
+    let tokens = TokenKind::Simple { lifetime: Duration::from_secs(86_400) };
     assert_eq!((config.auth.bcrypt_cost, config.auth.tokens), (10, tokens));
 
     assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(600));
     assert_eq!(config.warning_apply_duration, Duration::from_millis(100));
     assert_eq!(config.warning_unary_request_duration, Duration::from_millis(300));
     assert_eq!((config.value_cache_bytes, config.runtime_threads), (128 << 20, None));
-    assert!(!config.memory_locked && !config.listen.ports_shared && config.http.gateway);
-    assert_eq!((config.http.origins, config.http.hosts), (Origins::Own, Hosts::Any));
+    assert!(!config.memory_locked && !config.listen.reuse_port && config.http.gateway);
+    assert_eq!((config.http.origins, config.http.hosts), (Origins::SameOrigin, Hosts::Any));
     assert_eq!((config.log.format, &config.log.outputs), (Format::Json, &vec![Output::Stderr]));
 }
 
@@ -114,8 +114,8 @@ fn typical_single_member_flags_are_accepted() {
                       --advertise-client-urls http://127.0.0.1:1 --listen-peer-urls http://127.0.0.1:2 \
                       --initial-advertise-peer-urls http://127.0.0.1:2 --initial-cluster default=http://127.0.0.1:2");
     assert_eq!(config.data_dir, PathBuf::from("D"));
-    assert_eq!(texts(&config.listen.client), ["http://127.0.0.1:1"]);
-    assert_eq!(texts(&config.bootstrap().unwrap().members["default"]), ["http://127.0.0.1:2"]);
+    assert_eq!(strings(&config.listen.client), ["http://127.0.0.1:1"]);
+    assert_eq!(strings(&config.bootstrap().unwrap().members["default"]), ["http://127.0.0.1:2"]);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn go_flag_syntax_is_accepted() {
 
 #[test]
 fn flag_without_effect_causes_a_warning() {
-    let (_, warnings) = run_in("--unsafe-no-fsync", &[]);
+    let (_, warnings) = run_with_env("--unsafe-no-fsync", &[]);
     assert!(warnings.iter().any(|warning| warning.contains("has no effect")), "{warnings:?}");
 }
 
@@ -154,17 +154,17 @@ fn cors_and_host_whitelist_are_parsed_and_validated() {
     let config = run("--cors https://a.example.com,http://b:3000 --host-whitelist Db.example.com,127.0.0.1 \
                       --enable-grpc-gateway=false --socket-reuse-port --experimental-memory-mlock");
     let origins = ["https://a.example.com", "http://b:3000"].map(str::to_owned).to_vec();
-    assert_eq!(config.http.origins, Origins::These(origins));
+    assert_eq!(config.http.origins, Origins::Listed(origins));
     assert!(config.http.hosts.allow("db.example.com:2379") && !config.http.hosts.allow("localhost"));
-    assert!(!config.http.gateway && config.listen.ports_shared && config.memory_locked);
+    assert!(!config.http.gateway && config.listen.reuse_port && config.memory_locked);
 
     let expected = "invalid value \"example.com\" for --cors: URL scheme must be http or https: example.com; \
                     expected an origin such as http://example.com";
-    assert_eq!(refusal("--cors example.com"), (2, expected.to_owned()));
+    assert_eq!(error_of("--cors example.com"), (2, expected.to_owned()));
 
     let expected = "invalid value \"http://a\" for --host-whitelist: invalid host \"http://a\"; \
                     expected a name or address such as db.example.com";
-    assert_eq!(refusal("--host-whitelist http://a"), (2, expected.to_owned()));
+    assert_eq!(error_of("--host-whitelist http://a"), (2, expected.to_owned()));
 }
 
 #[test]
@@ -211,13 +211,13 @@ fn variables_set_by_tenure_lock_are_ignored() {
         ("TENURE_ENDPOINTS", "127.0.0.1:2379"),
     ];
 
-    let (config, warnings) = run_in("", &lock_variables);
+    let (config, warnings) = run_with_env("", &lock_variables);
     assert_eq!((config.name.as_str(), config.data_dir), ("default", PathBuf::from("default.etcd")));
     assert!(warnings.len() == 1 && warnings[0].contains("this server runs under"), "{warnings:?}");
 
     let with_member_name =
         [("TENURE_NAME", "m1"), ("TENURE_GUARD", guard), ("TENURE_ENDPOINTS", "127.0.0.1:2379")];
-    let (config, warnings) = run_in("", &with_member_name);
+    let (config, warnings) = run_with_env("", &with_member_name);
     assert!(config.name == "m1" && warnings.is_empty(), "{warnings:?}");
 }
 
@@ -229,7 +229,7 @@ fn quotes_and_whitespace_in_env_values_are_never_kept() {
         ("/volume\r", "Windows to Unix line endings"),
         ("/volume ", "surrounded by whitespace"),
     ] {
-        let (code, message) = refusal_in("", &[("ETCD_DATA_DIR", value)]);
+        let (code, message) = error_with_env("", &[("ETCD_DATA_DIR", value)]);
         assert!(code == 2 && message.contains(cause), "{message}");
     }
 
@@ -239,8 +239,8 @@ fn quotes_and_whitespace_in_env_values_are_never_kept() {
         ("ETCD_QUOTA_BACKEND_BYTES", "\"8.589934592e+09\""),
         ("ETCD_WAL_DIR", "\"\""),
     ];
-    let (config, _) = run_in("", &quoted);
-    assert_eq!(texts(&config.listen.client), ["http://127.0.0.1:1"]);
+    let (config, _) = run_with_env("", &quoted);
+    assert_eq!(strings(&config.listen.client), ["http://127.0.0.1:1"]);
     assert_eq!((config.limits.quota_bytes, config.wal_dir), (Some(8 << 30), None));
 }
 
@@ -274,22 +274,23 @@ fn fatal_error_is_json_in_a_json_log() {
 
 #[test]
 fn tenure_variables_override_etcd_variables() {
-    let (config, warnings) = run_in("", &[("ETCD_NAME", "e"), ("ETCD_PRE_VOTE", "false"), ("PATH", "/bin")]);
+    let (config, warnings) =
+        run_with_env("", &[("ETCD_NAME", "e"), ("ETCD_PRE_VOTE", "false"), ("PATH", "/bin")]);
     assert_eq!((config.name.as_str(), config.raft.pre_vote), ("e", false));
     assert!(warnings.is_empty(), "{warnings:?}");
 
-    let (config, warnings) = run_in("", &[("ETCD_NAME", "e"), ("TENURE_NAME", "t")]);
+    let (config, warnings) = run_with_env("", &[("ETCD_NAME", "e"), ("TENURE_NAME", "t")]);
     assert_eq!(config.name, "t");
     assert_eq!(warnings, ["ETCD_NAME is not used: TENURE_NAME takes precedence"]);
 
-    let (config, warnings) = run_in("--name f", &[("TENURE_NAME", "t"), ("ETCD_NAME", "")]);
+    let (config, warnings) = run_with_env("--name f", &[("TENURE_NAME", "t"), ("ETCD_NAME", "")]);
     assert_eq!(config.name, "f");
     assert_eq!(warnings, ["TENURE_NAME is not used: --name takes precedence"]);
 }
 
 #[test]
 fn flag_conflicts_with_its_etcd_variable() {
-    let (code, text) = refusal_in("--name f", &[("ETCD_NAME", "f")]);
+    let (code, text) = error_with_env("--name f", &[("ETCD_NAME", "f")]);
     assert_eq!(code, 1);
     let expected =
         "conflicting environment variable ETCD_NAME is shadowed by the flag --name; remove one of the two";
@@ -300,7 +301,7 @@ fn flag_conflicts_with_its_etcd_variable() {
 fn unknown_variables_cause_a_warning() {
     let environment =
         [("ETCD_VERSION", "v3"), ("ETCD_PORT", "tcp://x"), ("TENURE_NAEM", "x"), ("TENURE_HELP", "true")];
-    let (config, warnings) = run_in("", &environment);
+    let (config, warnings) = run_with_env("", &environment);
     assert_eq!(config.name, "default");
     assert_eq!(warnings, ["ignoring unknown environment variables: TENURE_HELP, TENURE_NAEM, ETCD_PORT"]);
 }
@@ -365,10 +366,10 @@ fn unparsable_flags_exit_with_code_2() {
     ];
 
     for (line, expected) in cases {
-        assert_eq!(refusal(line), (2, expected.to_owned()), "{line}");
+        assert_eq!(error_of(line), (2, expected.to_owned()), "{line}");
     }
 
-    let (code, text) = refusal_in("", &[("ETCD_HEARTBEAT_INTERVAL", "y")]);
+    let (code, text) = error_with_env("", &[("ETCD_HEARTBEAT_INTERVAL", "y")]);
     assert_eq!(code, 2);
     assert!(text.starts_with("invalid value \"y\" for ETCD_HEARTBEAT_INTERVAL: "), "{text}");
 }
@@ -427,7 +428,7 @@ fn invalid_settings_exit_with_code_1() {
     ];
 
     for (line, expected) in cases {
-        assert_eq!(refusal(line), (1, expected.to_owned()), "{line}");
+        assert_eq!(error_of(line), (1, expected.to_owned()), "{line}");
     }
 }
 
@@ -435,9 +436,9 @@ fn invalid_settings_exit_with_code_1() {
 fn http_listen_urls_are_added_to_client_urls() {
     let line = "--listen-client-urls http://127.0.0.1:1 --advertise-client-urls http://127.0.0.1:1 \
                 --listen-client-http-urls http://127.0.0.1:3 --listen-metrics-urls http://127.0.0.1:4";
-    let (config, warnings) = run_in(line, &[]);
-    assert_eq!(texts(&config.listen.client), ["http://127.0.0.1:1", "http://127.0.0.1:3"]);
-    assert_eq!(texts(&config.listen.metrics), ["http://127.0.0.1:4"]);
+    let (config, warnings) = run_with_env(line, &[]);
+    assert_eq!(strings(&config.listen.client), ["http://127.0.0.1:1", "http://127.0.0.1:3"]);
+    assert_eq!(strings(&config.listen.metrics), ["http://127.0.0.1:4"]);
     assert_eq!(warnings.len(), 1, "{warnings:?}");
 }
 

@@ -1,11 +1,11 @@
 //! Tests the flags for TLS, which depend on one another and on the URLs.
 
-use crate::{refusal, run_in};
+use crate::{error_of, run_with_env};
 
 #[test]
 fn tls_needs_both_files_and_an_https_url() {
     const HTTPS: &str = "--advertise-client-urls https://a:2379 --listen-client-urls https://127.0.0.1:2379";
-    assert_eq!(run_in(&format!("{HTTPS} --cert-file c --key-file k"), &[]).1, [""; 0]);
+    assert_eq!(run_with_env(&format!("{HTTPS} --cert-file c --key-file k"), &[]).1, [""; 0]);
 
     for (line, expected) in [
         (
@@ -33,7 +33,7 @@ fn tls_needs_both_files_and_an_https_url() {
             "--peer-cert-allowed-cn and --peer-cert-allowed-hostname cannot both be given; choose one",
         ),
     ] {
-        assert_eq!(refusal(line), (1, expected.to_owned()));
+        assert_eq!(error_of(line), (1, expected.to_owned()));
     }
 
     for (line, expected) in [
@@ -53,7 +53,7 @@ fn tls_needs_both_files_and_an_https_url() {
             "--peer-cert-allowed-cn has no effect without --peer-cert-file",
         ),
     ] {
-        let warnings = run_in(line, &[]).1;
+        let warnings = run_with_env(line, &[]).1;
         assert!(warnings.iter().any(|warning| warning.starts_with(expected)), "{line}: {warnings:?}");
     }
 }

@@ -36,17 +36,17 @@ fn settings() -> Settings {
         kept_entries: 100,
         pre_vote: true,
         membership: Rules { strict: true, learners_max: 1 },
-        sweep: Pace { keys_at_once: 1_000, rest: Duration::from_millis(1) },
+        sweep: Pace { keys_per_step: 1_000, step_delay: Duration::from_millis(1) },
         record_bytes_max: 1 << 20,
         recent_change_bytes_max: 16 << 20,
         request_bytes_max: 1 << 20,
         quota_bytes_max: None,
         retention: Retention::Everything,
         watch_progress_interval: Duration::from_secs(600),
-        audit_interval: Duration::ZERO,
-        first_ticket: 1,
+        corruption_check_interval: Duration::ZERO,
+        first_proposal_number: 1,
         recovery: None,
-        meters: Meters::unread(),
+        meters: Meters::unregistered(),
     }
 }
 
@@ -92,7 +92,7 @@ async fn write_until_failure(node: &Node) -> (Vec<i64>, Error) {
     }
 }
 
-async fn fails_and_recovers(break_disk: impl Fn(&FakeDisk), loss: Loss) {
+async fn assert_stops_and_recovers(break_disk: impl Fn(&FakeDisk), loss: Loss) {
     let disk = FakeDisk::default();
     let dir = tempfile::tempdir().unwrap();
     let node = start(&disk, dir.path()).await;
@@ -119,17 +119,17 @@ async fn fails_and_recovers(break_disk: impl Fn(&FakeDisk), loss: Loss) {
 
 #[tokio::test]
 async fn failed_sync_stops_member_without_data_loss() {
-    fails_and_recovers(|disk| disk.fail_sync_after(20), Loss::Everything).await;
+    assert_stops_and_recovers(|disk| disk.fail_sync_after(20), Loss::Everything).await;
 }
 
 #[tokio::test]
 async fn full_disk_stops_member_without_data_loss() {
-    fails_and_recovers(|disk| disk.limit_space(Some(100_000)), Loss::Everything).await;
+    assert_stops_and_recovers(|disk| disk.limit_space(Some(100_000)), Loss::Everything).await;
 }
 
 #[tokio::test]
 async fn dead_disk_stops_member_without_data_loss() {
-    fails_and_recovers(|disk| disk.die_after(50), Loss::Everything).await;
+    assert_stops_and_recovers(|disk| disk.fail_after(50), Loss::Everything).await;
 }
 
 #[tokio::test]

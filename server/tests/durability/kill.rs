@@ -32,7 +32,7 @@ use watcher::Watcher;
 
 const WORKERS: usize = 8;
 /// Time limit for anything that a running server does at once.
-pub const BOUND: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_repeated_kills() {
@@ -41,7 +41,7 @@ async fn acknowledged_writes_survive_repeated_kills() {
     eprintln!("TENURE_SEED={seed} TENURE_ROUNDS={rounds}");
 
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut server = tokio::task::block_in_place(with_frequent_snapshots);
+    let mut server = tokio::task::block_in_place(start_with_frequent_snapshots);
     let mut workers: Vec<Worker> = (0..WORKERS).map(|number| Worker::new(number, rng.random())).collect();
     let mut watchers = [Watcher::new(b"\0", b"\0"), Watcher::new(b"shared/", b"shared0")];
     let mut audit = Audit::new();
@@ -49,27 +49,27 @@ async fn acknowledged_writes_survive_repeated_kills() {
     for round in 1..=rounds {
         let journal = Arc::new(Journal::default());
         for watcher in &mut watchers {
-            watcher.follow(&server.endpoint()).await;
+            watcher.resume(&server.endpoint()).await;
         }
         let load: Vec<_> = workers
             .drain(..)
-            .map(|worker| tokio::spawn(worker.work(server.endpoint(), journal.clone())))
+            .map(|worker| tokio::spawn(worker.run(server.endpoint(), journal.clone())))
             .collect();
 
         let delay = Duration::from_millis(rng.random_range(0..1500));
         tokio::time::sleep(delay).await;
-        tokio::task::block_in_place(|| end(&mut server, &mut rng));
+        tokio::task::block_in_place(|| kill_or_stop(&mut server, &mut rng));
         for worker in load {
-            let result = tokio::time::timeout(BOUND, worker).await.expect("a request outlived its server");
+            let result = tokio::time::timeout(TIMEOUT, worker).await.expect("a request outlived its server");
             workers.push(result.expect("a worker found a fault; see above"));
         }
         for watcher in &mut watchers {
-            watcher.lost().await;
+            watcher.wait_for_disconnect().await;
         }
 
-        tokio::task::block_in_place(|| start(&mut server, &mut rng));
+        tokio::task::block_in_place(|| restart(&mut server, &mut rng));
         for watcher in &mut watchers {
-            watcher.follow(&server.endpoint()).await;
+            watcher.resume(&server.endpoint()).await;
         }
 
         let stats = audit.run(&server.endpoint(), &journal, &mut watchers).await;
@@ -90,16 +90,16 @@ fn rounds() -> usize {
 
 /// Starts a server that takes snapshots so often that the log is truncated constantly, and some
 /// kills interrupt that.
-fn with_frequent_snapshots() -> Server {
+fn start_with_frequent_snapshots() -> Server {
     let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    launch.extra.extend(["--snapshot-count", "500"].map(str::to_owned));
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    launch.extra_flags.extend(["--snapshot-count", "500"].map(str::to_owned));
     Server::start_as(launch, home)
 }
 
 /// Kills the server, or in about one of ten rounds stops it with SIGTERM, which must keep the same
 /// guarantees.
-fn end(server: &mut Server, rng: &mut StdRng) {
+fn kill_or_stop(server: &mut Server, rng: &mut StdRng) {
     if rng.random_bool(0.1) {
         server.stop();
     } else {
@@ -108,9 +108,9 @@ fn end(server: &mut Server, rng: &mut StdRng) {
 }
 
 /// Restarts the server. In some rounds it is first killed during recovery, possibly several times.
-fn start(server: &mut Server, rng: &mut StdRng) {
+fn restart(server: &mut Server, rng: &mut StdRng) {
     while rng.random_bool(0.2) {
-        server.begin();
+        server.spawn();
         std::thread::sleep(Duration::from_millis(rng.random_range(0..400)));
         server.kill();
     }

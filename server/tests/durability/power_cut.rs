@@ -24,7 +24,7 @@ use tenure_disk::Loss;
 use tenure_harness::{Launch, Server};
 use tokio::task::{JoinHandle, block_in_place};
 
-use crate::kill::BOUND;
+use crate::kill::TIMEOUT;
 use crate::kill::audit::Audit;
 use crate::kill::journal::Journal;
 use crate::kill::load::Worker;
@@ -32,7 +32,7 @@ use crate::kill::watcher::Watcher;
 
 const WORKERS: usize = 6;
 /// Rounds before a new member replaces the old one, so that first starts are tested repeatedly.
-const ROUNDS_OF_A_MEMBER: usize = 20;
+const ROUNDS_PER_MEMBER: usize = 20;
 
 /// A server under the recorder.
 struct Member {
@@ -63,9 +63,9 @@ impl Member {
         );
         tenure_harness::write_script(&program, &script);
 
-        let mut launch = Launch::alone(program, home.path());
+        let mut launch = Launch::single_member(program, home.path());
         let flags = ["--snapshot-count=300", "--snapshot-catchup-entries=20", "--log-segment-bytes=4MiB"];
-        launch.extra.extend(flags.map(str::to_owned));
+        launch.extra_flags.extend(flags.map(str::to_owned));
         let files = RecordedFiles::new(&launch.data_dir, &record);
         Member { server: Server::prepared(launch, home), files, trigger: record.with_extension("fail") }
     }
@@ -73,17 +73,17 @@ impl Member {
     /// Cuts the power. In some rounds this happens again while the server is recovering.
     fn cut_power(&mut self, rng: &mut StdRng) {
         self.server.kill();
-        self.lose(rng);
+        self.drop_unsynced_data(rng);
 
         while rng.random_bool(0.2) {
-            self.server.begin();
+            self.server.spawn();
             std::thread::sleep(Duration::from_millis(rng.random_range(0..400)));
             self.server.kill();
-            self.lose(rng);
+            self.drop_unsynced_data(rng);
         }
     }
 
-    fn lose(&mut self, rng: &mut StdRng) {
+    fn drop_unsynced_data(&mut self, rng: &mut StdRng) {
         let loss = match rng.random_range(0..10) {
             0 => Loss::Everything,
             1 => Loss::Nothing,
@@ -91,7 +91,7 @@ impl Member {
             _ => Loss::Pages(rng.random()),
         };
 
-        self.files.follow();
+        self.files.replay();
         self.files.cut_power(loss);
     }
 }
@@ -101,19 +101,19 @@ impl Drop for Member {
         if std::thread::panicking() {
             let saved_dir =
                 Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("power-cut-{}", std::process::id()));
-            self.files.put(&saved_dir);
+            self.files.write_to(&saved_dir);
             eprintln!("the data directory as the last power cut left it is in {}", saved_dir.display());
         }
     }
 }
 
-fn begin_load(workers: &mut Vec<Worker>, endpoint: &str, journal: &Arc<Journal>) -> Vec<JoinHandle<Worker>> {
-    workers.drain(..).map(|worker| tokio::spawn(worker.work(endpoint.to_owned(), journal.clone()))).collect()
+fn start_load(workers: &mut Vec<Worker>, endpoint: &str, journal: &Arc<Journal>) -> Vec<JoinHandle<Worker>> {
+    workers.drain(..).map(|worker| tokio::spawn(worker.run(endpoint.to_owned(), journal.clone()))).collect()
 }
 
-async fn end_load(load: Vec<JoinHandle<Worker>>, workers: &mut Vec<Worker>) {
+async fn join_load(load: Vec<JoinHandle<Worker>>, workers: &mut Vec<Worker>) {
     for worker in load {
-        let result = tokio::time::timeout(BOUND, worker).await.expect("a request outlived its server");
+        let result = tokio::time::timeout(TIMEOUT, worker).await.expect("a request outlived its server");
         workers.push(result.expect("a worker found a fault; see above"));
     }
 }
@@ -130,39 +130,39 @@ async fn acknowledged_writes_survive_power_cuts() {
 
     let mut rng = StdRng::seed_from_u64(seed);
     let mut repaired = 0;
-    for first in (0..rounds).step_by(ROUNDS_OF_A_MEMBER) {
+    for first in (0..rounds).step_by(ROUNDS_PER_MEMBER) {
         let mut member = block_in_place(Member::new);
         let mut workers = new_workers(&mut rng);
         let mut watchers = [Watcher::new(b"\0", b"\0"), Watcher::new(b"shared/", b"shared0")];
         let mut audit = Audit::new();
 
         // Half of the members lose power during their first start.
-        block_in_place(|| member.server.begin());
+        block_in_place(|| member.server.spawn());
         if rng.random_bool(0.5) {
             std::thread::sleep(Duration::from_millis(rng.random_range(0..500)));
             block_in_place(|| member.cut_power(&mut rng));
-            block_in_place(|| member.server.begin());
+            block_in_place(|| member.server.spawn());
         }
         block_in_place(|| member.server.wait_until_ready());
 
-        for round in first + 1..=rounds.min(first + ROUNDS_OF_A_MEMBER) {
+        for round in first + 1..=rounds.min(first + ROUNDS_PER_MEMBER) {
             let endpoint = member.server.endpoint();
             let journal = Arc::new(Journal::default());
             for watcher in &mut watchers {
-                watcher.follow(&endpoint).await;
+                watcher.resume(&endpoint).await;
             }
-            let load = begin_load(&mut workers, &endpoint, &journal);
+            let load = start_load(&mut workers, &endpoint, &journal);
 
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..1000))).await;
             block_in_place(|| member.cut_power(&mut rng));
-            end_load(load, &mut workers).await;
+            join_load(load, &mut workers).await;
             for watcher in &mut watchers {
-                watcher.lost().await;
+                watcher.wait_for_disconnect().await;
             }
 
             block_in_place(|| member.server.restart());
             for watcher in &mut watchers {
-                watcher.follow(&endpoint).await;
+                watcher.resume(&endpoint).await;
             }
 
             let stats = audit.run(&endpoint, &journal, &mut watchers).await;
@@ -197,29 +197,29 @@ async fn pages_of_failed_sync_are_not_trusted_after_restart() {
     let journal = Arc::new(Journal::default());
     block_in_place(|| member.server.restart());
 
-    let load = begin_load(&mut workers, &endpoint, &journal);
+    let load = start_load(&mut workers, &endpoint, &journal);
     while journal.entries().acknowledged.len() < 200 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
     std::fs::write(&member.trigger, ".jnl").unwrap();
-    let code = block_in_place(|| member.server.wait_until_ended());
+    let code = block_in_place(|| member.server.wait_for_exit());
     assert_ne!(code, Some(0), "a server whose store failed exits with an error");
     assert!(!member.trigger.exists(), "it ended for another reason");
-    end_load(load, &mut workers).await;
-    member.files.follow();
+    join_load(load, &mut workers).await;
+    member.files.replay();
 
     block_in_place(|| member.server.restart());
     let before = journal.entries().acknowledged.len();
-    let load = begin_load(&mut workers, &endpoint, &journal);
+    let load = start_load(&mut workers, &endpoint, &journal);
     // The log is purged in steps of 1000 entries.
     while journal.entries().acknowledged.len() < before + 4000 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
     member.server.kill();
-    end_load(load, &mut workers).await;
-    member.files.follow();
+    join_load(load, &mut workers).await;
+    member.files.replay();
     member.files.cut_power(Loss::Everything);
 
     block_in_place(|| member.server.restart());
@@ -236,12 +236,12 @@ async fn recorder_captures_every_write() {
 
     for _ in 0..2 {
         block_in_place(|| member.server.restart());
-        let load = begin_load(&mut workers, &member.server.endpoint(), &journal);
+        let load = start_load(&mut workers, &member.server.endpoint(), &journal);
         tokio::time::sleep(Duration::from_secs(2)).await;
         block_in_place(|| member.server.stop());
-        end_load(load, &mut workers).await;
+        join_load(load, &mut workers).await;
 
-        member.files.follow();
+        member.files.replay();
         assert_eq!(member.files.differences(), Vec::<PathBuf>::new());
     }
 }

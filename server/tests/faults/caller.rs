@@ -14,11 +14,11 @@ use tenure_proto::etcdserverpb::{
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::history::{Action, Answer, Header, Operation, Outcome, Recorder};
+use crate::history::{Action, Header, Operation, Outcome, Recorder, Response};
 
-const CONNECT_BOUND: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longer than an election, shorter than an episode.
-const ANSWER_BOUND: Duration = Duration::from_secs(4);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Pause before the next attempt, after a failed one.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -26,7 +26,7 @@ pub struct Caller {
     number: usize,
     member: usize,
     /// Stays with its member, even while that member is unreachable.
-    faithful: bool,
+    pinned: bool,
     endpoints: Arc<Vec<String>>,
     recorder: Arc<Recorder>,
     channel: Option<Channel>,
@@ -36,20 +36,20 @@ impl Caller {
     /// Creates a caller. Every second one always uses the same member.
     pub fn new(number: usize, endpoints: Arc<Vec<String>>, recorder: Arc<Recorder>) -> Caller {
         let member = number / 2 % endpoints.len();
-        Caller { number, member, faithful: number.is_multiple_of(2), endpoints, recorder, channel: None }
+        Caller { number, member, pinned: number.is_multiple_of(2), endpoints, recorder, channel: None }
     }
 
     /// Sends a request and returns its response. Returns `None` if the member cannot be reached,
     /// refuses the request, or leaves the outcome unknown.
-    pub async fn ask(&mut self, action: Action) -> Option<(Header, Answer)> {
+    pub async fn call(&mut self, action: Action) -> Option<(Header, Response)> {
         let channel = self.channel().await?;
         let invoked_at = self.recorder.now();
-        let result = tokio::time::timeout(ANSWER_BOUND, perform(channel, &action)).await;
+        let result = tokio::time::timeout(RESPONSE_TIMEOUT, perform(channel, &action)).await;
         let completed_at = self.recorder.now();
 
         let outcome = match result {
             Ok(Ok((header, response))) => Outcome::Done(header, response),
-            Ok(Err(status)) if refuses(&status) => Outcome::Refused(status.message().to_owned()),
+            Ok(Err(status)) if had_no_effect(&status) => Outcome::Refused(status.message().to_owned()),
             Ok(Err(status)) => Outcome::Unknown(status.message().to_owned()),
             Err(_) => Outcome::Unknown("timed out".to_owned()),
         };
@@ -57,17 +57,17 @@ impl Caller {
             Outcome::Done(header, response) => Some((*header, response.clone())),
             Outcome::Refused(_) => None,
             Outcome::Unknown(_) => {
-                self.lost().await;
+                self.disconnect().await;
                 None
             }
         };
 
         let Caller { number: client, member, .. } = *self;
-        self.recorder.operation(Operation {
+        self.recorder.record_operation(Operation {
             client,
             member,
-            asked: invoked_at,
-            answered: completed_at,
+            invoked_at,
+            completed_at,
             action,
             outcome,
         });
@@ -78,16 +78,16 @@ impl Caller {
         if self.channel.is_none() {
             self.channel = connect(&self.endpoints[self.member]).await;
             if self.channel.is_none() {
-                self.lost().await;
+                self.disconnect().await;
             }
         }
         self.channel.clone()
     }
 
     /// Drops the connection, and moves to the next member unless the caller is bound to its own.
-    async fn lost(&mut self) {
+    async fn disconnect(&mut self) {
         self.channel = None;
-        if !self.faithful {
+        if !self.pinned {
             self.member = (self.member + 1) % self.endpoints.len();
         }
         tokio::time::sleep(PAUSE).await;
@@ -96,12 +96,12 @@ impl Caller {
 
 pub async fn connect(endpoint: &str) -> Option<Channel> {
     let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("the endpoint is a valid URL");
-    endpoint.connect_timeout(CONNECT_BOUND).tcp_nodelay(true).connect().await.ok()
+    endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true).connect().await.ok()
 }
 
 /// Returns true for errors that prove that the request had no effect: they are returned before
 /// anything is proposed, or by every member alike when the entry is applied.
-fn refuses(status: &Status) -> bool {
+fn had_no_effect(status: &Status) -> bool {
     match status.code() {
         Code::InvalidArgument | Code::NotFound => true,
         Code::ResourceExhausted => status.message().starts_with("etcdserver: "),
@@ -109,31 +109,31 @@ fn refuses(status: &Status) -> bool {
     }
 }
 
-async fn perform(channel: Channel, action: &Action) -> Result<(Header, Answer), Status> {
+async fn perform(channel: Channel, action: &Action) -> Result<(Header, Response), Status> {
     match action {
         Action::Grant { .. } | Action::Renew { .. } | Action::Revoke { .. } | Action::TimeToLive { .. } => {
-            of_lease(LeaseClient::new(channel), action).await
+            call_lease(LeaseClient::new(channel), action).await
         }
         Action::Put { .. } | Action::Delete { .. } | Action::Swap { .. } | Action::Get { .. } => {
-            of_keys(KvClient::new(channel), action).await
+            call_kv(KvClient::new(channel), action).await
         }
     }
 }
 
-async fn of_keys(mut kv: KvClient<Channel>, action: &Action) -> Result<(Header, Answer), Status> {
+async fn call_kv(mut kv: KvClient<Channel>, action: &Action) -> Result<(Header, Response), Status> {
     Ok(match action {
         Action::Put { key, value, lease } => {
             let response = kv.put(put(key, value, *lease)).await?.into_inner();
-            (response.header.into(), Answer::Put)
+            (response.header.into(), Response::Put)
         }
         Action::Delete { key } => {
             let request = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
             let response = kv.delete_range(request).await?.into_inner();
-            (response.header.into(), Answer::Deleted(response.deleted == 1))
+            (response.header.into(), Response::Deleted(response.deleted == 1))
         }
         Action::Get { key, serializable } => {
             let response = kv.range(get(key, *serializable)).await?.into_inner();
-            (response.header.into(), Answer::Got(response.kvs.into_iter().next()))
+            (response.header.into(), Response::Got(response.kvs.into_iter().next()))
         }
         Action::Swap { key, unchanged_since, value, .. } => {
             let unchanged = Compare {
@@ -155,7 +155,10 @@ async fn of_keys(mut kv: KvClient<Channel>, action: &Action) -> Result<(Header, 
                 Some(OpResponse::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
                 _ => None,
             });
-            (header, if response.succeeded { Answer::Swapped } else { Answer::NotSwapped(read.flatten()) })
+            (
+                header,
+                if response.succeeded { Response::Swapped } else { Response::NotSwapped(read.flatten()) },
+            )
         }
         Action::Grant { .. } | Action::Renew { .. } | Action::Revoke { .. } | Action::TimeToLive { .. } => {
             unreachable!("not a KV action")
@@ -163,12 +166,12 @@ async fn of_keys(mut kv: KvClient<Channel>, action: &Action) -> Result<(Header, 
     })
 }
 
-async fn of_lease(mut leases: LeaseClient<Channel>, action: &Action) -> Result<(Header, Answer), Status> {
+async fn call_lease(mut leases: LeaseClient<Channel>, action: &Action) -> Result<(Header, Response), Status> {
     Ok(match action {
         Action::Grant { lease, ttl_s } => {
             let request = LeaseGrantRequest { id: *lease, ttl: *ttl_s };
             let response = leases.lease_grant(request).await?.into_inner();
-            (response.header.into(), Answer::Granted(response.ttl))
+            (response.header.into(), Response::Granted(response.ttl))
         }
         Action::Renew { lease } => {
             // The request stream stays open until the response arrives, as with every real client.
@@ -176,18 +179,18 @@ async fn of_lease(mut leases: LeaseClient<Channel>, action: &Action) -> Result<(
             let request = tokio_stream::StreamExt::chain(request, tokio_stream::pending());
             let mut responses = leases.lease_keep_alive(request).await?.into_inner();
             let response = responses.message().await?.ok_or_else(|| Status::unknown("the stream ended"))?;
-            (response.header.into(), Answer::Renewed(response.ttl))
+            (response.header.into(), Response::Renewed(response.ttl))
         }
         Action::Revoke { lease } => {
             let response = leases.lease_revoke(LeaseRevokeRequest { id: *lease }).await?.into_inner();
-            (response.header.into(), Answer::Revoked)
+            (response.header.into(), Response::Revoked)
         }
         Action::TimeToLive { lease } => {
             let request = LeaseTimeToLiveRequest { id: *lease, keys: false };
             let response = leases.lease_time_to_live(request).await?.into_inner();
             // 0 means less than a second, and can also be a lease that has expired but is not
             // removed yet. Only -1 says that the lease is gone.
-            (response.header.into(), Answer::Left(response.ttl))
+            (response.header.into(), Response::RemainingTtl(response.ttl))
         }
         Action::Put { .. } | Action::Delete { .. } | Action::Swap { .. } | Action::Get { .. } => {
             unreachable!("not a lease action")

@@ -12,44 +12,44 @@ use tenure_proto::etcdserverpb::HashKvRequest;
 use tokio::time::{Instant, timeout};
 
 use crate::caller::connect;
-use crate::check::{self, Finding, Law, Verdict};
-use crate::chronicle::{Change, Chronicle};
-use crate::cluster::{Cluster, Design};
+use crate::check::{self, Finding, Guarantee, Verdict};
+use crate::cluster::{Cluster, ClusterConfig};
 use crate::fault::{Fault, facilities};
+use crate::final_history::{Change, FinalHistory};
 use crate::history::Recorder;
 use crate::load::{Load, open};
-use crate::probe::{all_serve, leader};
+use crate::probe::{leader, wait_until_all_serve};
 
 /// Pause between two faults.
-const CALM: Duration = Duration::from_millis(700);
+const PAUSE_BETWEEN_FAULTS: Duration = Duration::from_millis(700);
 /// Time limit for reading a member's whole history.
-const HISTORY_BOUND: Duration = Duration::from_secs(60);
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Parameters of a campaign.
 pub struct Plan {
-    pub design: Design,
+    pub config: ClusterConfig,
     pub seed: u64,
     pub faults: Vec<Fault>,
     /// Duration of each fault: longer than an election and than the shortest lease. Without faults,
     /// the load runs for this long.
-    pub lasting: Duration,
+    pub fault_duration: Duration,
 }
 
 /// Result of a campaign.
 pub struct Report {
     pub verdict: Verdict,
-    pub done: usize,
+    pub faults_injected: usize,
 }
 
 pub async fn run(plan: &Plan) -> Report {
     let mut rng = StdRng::seed_from_u64(plan.seed);
-    let mut cluster = Cluster::start(&plan.design, &facilities(&plan.faults));
+    let mut cluster = Cluster::start(&plan.config, &facilities(&plan.faults));
     let size = cluster.members.len();
     let recorder = Arc::new(Recorder::start());
     let mut findings = Vec::new();
-    let mut report = Report { verdict: Verdict::default(), done: 0 };
+    let mut report = Report { verdict: Verdict::default(), faults_injected: 0 };
 
-    if let Err(finding) = all_serve(&mut cluster).await {
+    if let Err(finding) = wait_until_all_serve(&mut cluster).await {
         cluster.keep_logs(plan.seed);
         report.verdict.findings.push(finding);
         return report;
@@ -58,25 +58,25 @@ pub async fn run(plan: &Plan) -> Report {
     let endpoints = Arc::new(cluster.endpoints());
     let mut load = Load::start(&endpoints, &recorder, plan.seed);
     if plan.faults.is_empty() {
-        tokio::time::sleep(plan.lasting).await;
+        tokio::time::sleep(plan.fault_duration).await;
     }
 
     for fault in &plan.faults {
         assert!(fault.applies_to(size), "{fault:?} needs more than one member");
-        tokio::time::sleep(CALM).await;
+        tokio::time::sleep(PAUSE_BETWEEN_FAULTS).await;
 
         let started = Instant::now();
-        let before = recorder.operations();
+        let before = recorder.operation_count();
         let leader = leader(&endpoints).await.unwrap_or(0);
-        let description = fault.inflict(&mut cluster, leader, plan.lasting, &mut rng).await;
+        let description = fault.inject(&mut cluster, leader, plan.fault_duration, &mut rng).await;
         let fault_time = started.elapsed();
 
-        let restarted = cluster.revive();
-        let recovery = all_serve(&mut cluster).await;
+        let restarted = cluster.restart_stopped();
+        let recovery = wait_until_all_serve(&mut cluster).await;
         let recovery_time = started.elapsed() - fault_time;
 
-        report.done += 1;
-        let operations = recorder.operations() - before;
+        report.faults_injected += 1;
+        let operations = recorder.operation_count() - before;
         eprintln!(
             "  {fault:?} on {size}: {description}; {:.1} s, all members served {:.1} s later, {operations} operations{}",
             fault_time.as_secs_f32(),
@@ -85,13 +85,13 @@ pub async fn run(plan: &Plan) -> Report {
         );
 
         if let Err(finding) = recovery {
-            findings.push(Finding { what: format!("after {fault:?}: {}", finding.what), ..finding });
+            findings.push(Finding { message: format!("after {fault:?}: {}", finding.message), ..finding });
             break;
         }
     }
 
     load.stop().await;
-    report.verdict = judge(&mut cluster, &endpoints, &recorder, load, findings).await;
+    report.verdict = check_run(&mut cluster, &endpoints, &recorder, load, findings).await;
     if !report.verdict.findings.is_empty() {
         cluster.keep_logs(plan.seed);
     }
@@ -99,43 +99,43 @@ pub async fn run(plan: &Plan) -> Report {
 }
 
 /// Waits until the cluster serves and the watchers have caught up, then runs all checks.
-async fn judge(
+async fn check_run(
     cluster: &mut Cluster,
     endpoints: &[String],
     recorder: &Recorder,
     load: Load,
     mut findings: Vec<Finding>,
 ) -> Verdict {
-    let histories = match all_serve(cluster).await {
+    let histories = match wait_until_all_serve(cluster).await {
         Ok(revision) => {
-            load.told_up_to(revision).await;
-            all_histories(endpoints, revision, &mut findings).await
+            load.wait_for_delivery(revision).await;
+            compare_histories(endpoints, revision, &mut findings).await
         }
         Err(finding) => {
             findings.push(finding);
             Vec::new()
         }
     };
-    load.hang_up().await;
+    load.stop_watchers().await;
     let recording = recorder.take();
 
     let Some(changes) = histories.into_iter().next() else {
         return Verdict { findings, ..Verdict::default() };
     };
 
-    let (history, inconsistencies) = Chronicle::new(changes);
+    let (history, inconsistencies) = FinalHistory::new(changes);
     findings.extend(inconsistencies);
-    findings.extend(check::left_over(&recording, &history));
+    findings.extend(check::unfinished(&recording, &history));
     let mut verdict = check::all(&recording, &history);
     findings.append(&mut verdict.findings);
 
-    let unknown = recording.operations.iter().filter(|operation| operation.done().is_none()).count();
+    let unknown = recording.operations.iter().filter(|operation| operation.response().is_none()).count();
     eprintln!(
         "  {} operations, {unknown} of them of unknown outcome or refused ({} of those happened); {} revisions; {}; {} keys too \
          hard for the search; {} findings",
         recording.operations.len(),
-        verdict.unknown_happened,
-        history.last(),
+        verdict.unknown_applied,
+        history.last_revision(),
         verdict.leases,
         verdict.undecided,
         findings.len(),
@@ -144,15 +144,19 @@ async fn judge(
 }
 
 /// Reads every member's whole history, and reports differences in histories and hashes.
-async fn all_histories(endpoints: &[String], revision: i64, findings: &mut Vec<Finding>) -> Vec<Vec<Change>> {
+async fn compare_histories(
+    endpoints: &[String],
+    revision: i64,
+    findings: &mut Vec<Finding>,
+) -> Vec<Vec<Change>> {
     let mut histories: Vec<Vec<Change>> = Vec::new();
     for (number, endpoint) in endpoints.iter().enumerate() {
-        match timeout(HISTORY_BOUND, history(endpoint, revision)).await {
+        match timeout(HISTORY_TIMEOUT, read_history(endpoint, revision)).await {
             Ok(Some(history)) => histories.push(history),
             _ => findings.push(Finding {
-                law: Law::Recovery,
-                what: format!(
-                    "member {number} did not return its history up to {revision} in {HISTORY_BOUND:?}"
+                guarantee: Guarantee::Recovery,
+                message: format!(
+                    "member {number} did not return its history up to {revision} in {HISTORY_TIMEOUT:?}"
                 ),
             }),
         }
@@ -161,10 +165,10 @@ async fn all_histories(endpoints: &[String], revision: i64, findings: &mut Vec<F
     for (first, second) in histories.iter().zip(histories.iter().skip(1)) {
         if let Some((left, right)) = first.iter().zip(second).find(|(left, right)| left != right) {
             let message = format!("two members report different histories: {left:?} and {right:?}");
-            findings.push(Finding { law: Law::Agreement, what: message });
+            findings.push(Finding { guarantee: Guarantee::Agreement, message });
         } else if first.len() != second.len() {
             let message = format!("two members report {} and {} changes", first.len(), second.len());
-            findings.push(Finding { law: Law::Agreement, what: message });
+            findings.push(Finding { guarantee: Guarantee::Agreement, message });
         }
     }
 
@@ -174,18 +178,18 @@ async fn all_histories(endpoints: &[String], revision: i64, findings: &mut Vec<F
     }
     if hashes.iter().any(|hash| hash.is_none() || *hash != hashes[0]) {
         let message = format!("the members' hashes at {revision} are {hashes:?}");
-        findings.push(Finding { law: Law::Agreement, what: message });
+        findings.push(Finding { guarantee: Guarantee::Agreement, message });
     }
     histories
 }
 
 async fn hash(endpoint: &str, revision: i64) -> Option<u32> {
     let mut client = MaintenanceClient::new(connect(endpoint).await?);
-    let result = timeout(HISTORY_BOUND, client.hash_kv(HashKvRequest { revision })).await;
+    let result = timeout(HISTORY_TIMEOUT, client.hash_kv(HashKvRequest { revision })).await;
     Some(result.ok()?.ok()?.into_inner().hash)
 }
 
-async fn history(endpoint: &str, revision: i64) -> Option<Vec<Change>> {
+async fn read_history(endpoint: &str, revision: i64) -> Option<Vec<Change>> {
     let mut changes: Vec<Change> = Vec::new();
     let all_keys = Bytes::from_static(b"\0");
     let mut stream = open(endpoint, &all_keys, &all_keys, 1).await?;

@@ -6,7 +6,7 @@ mod header;
 mod lease;
 mod linear;
 #[cfg(test)]
-mod made_up;
+mod scenario;
 mod search;
 mod watch;
 
@@ -14,12 +14,12 @@ use std::fmt;
 
 pub use lease::LeaseReport;
 
-use crate::chronicle::Chronicle;
+use crate::final_history::FinalHistory;
 use crate::history::Recording;
 
 /// Guarantees that are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Law {
+pub enum Guarantee {
     /// Responses match a single copy that executes one operation at a time, each between its
     /// request and its response.
     Linearizability,
@@ -41,13 +41,13 @@ pub enum Law {
 /// A violation of a guarantee.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    pub law: Law,
-    pub what: String,
+    pub guarantee: Guarantee,
+    pub message: String,
 }
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.law, self.what)
+        write!(f, "{:?}: {}", self.guarantee, self.message)
     }
 }
 
@@ -56,25 +56,25 @@ impl fmt::Display for Finding {
 pub struct Verdict {
     pub findings: Vec<Finding>,
     /// Number of writes that happened although their outcome was unknown.
-    pub unknown_happened: usize,
+    pub unknown_applied: usize,
     /// Number of keys that the search could not decide.
     pub undecided: usize,
     pub leases: LeaseReport,
 }
 
 impl Verdict {
-    pub fn breaks(&self, guarantee: Law) -> bool {
-        self.findings.iter().any(|finding| finding.law == guarantee)
+    pub fn violates(&self, guarantee: Guarantee) -> bool {
+        self.findings.iter().any(|finding| finding.guarantee == guarantee)
     }
 }
 
 /// Runs all checks that apply to any recording.
-pub fn all(recording: &Recording, history: &Chronicle) -> Verdict {
+pub fn all(recording: &Recording, history: &FinalHistory) -> Verdict {
     let mut verdict = Verdict::default();
 
     let (findings, unknown_applied) = linear::check(recording, history);
     verdict.findings.extend(findings);
-    verdict.unknown_happened = unknown_applied;
+    verdict.unknown_applied = unknown_applied;
 
     let (findings, undecided) = search::check(&recording.operations);
     verdict.findings.extend(findings);
@@ -93,20 +93,20 @@ pub fn all(recording: &Recording, history: &Chronicle) -> Verdict {
 /// Reports what should have ended but did not: watches that never received the last events, and
 /// abandoned leases that still have keys. Valid only once all faults are over and the cluster had
 /// time to finish.
-pub fn left_over(recording: &Recording, history: &Chronicle) -> Vec<Finding> {
+pub fn unfinished(recording: &Recording, history: &FinalHistory) -> Vec<Finding> {
     let lagging_watches = recording.watches.iter().filter_map(|watch| {
-        let missed = watch::left_out(watch, history)?;
+        let missed = watch::first_missed(watch, history)?;
         let message = format!(
             "{} never received revision {missed}; the history ends at {}",
             watch.name,
-            history.last()
+            history.last_revision()
         );
-        Some(Finding { law: Law::Watch, what: message })
+        Some(Finding { guarantee: Guarantee::Watch, message })
     });
 
-    let leases = lease::left(recording, history).into_iter().map(|lease| {
+    let leases = lease::with_remaining_keys(recording, history).into_iter().map(|lease| {
         let message = format!("lease {lease:x} still has keys long after its last renewal");
-        Finding { law: Law::Lease, what: message }
+        Finding { guarantee: Guarantee::Lease, message }
     });
     lagging_watches.chain(leases).collect()
 }

@@ -31,11 +31,11 @@ pub enum Facility {
 
 /// Parameters of a cluster.
 #[derive(Clone)]
-pub struct Design {
+pub struct ClusterConfig {
     pub program: PathBuf,
     pub members: usize,
     /// Number of further addresses in the network, numbered after the members'.
-    pub guests: usize,
+    pub extra_hosts: usize,
     /// Additional environment variables of the members.
     pub environment: Vec<(String, String)>,
 }
@@ -53,11 +53,11 @@ pub struct Member {
     program: PathBuf,
     arguments: Vec<String>,
     environment: Vec<(String, String)>,
-    space: Option<String>,
+    namespace: Option<String>,
     clock: PathBuf,
     log: PathBuf,
     /// The member may end by itself before its next start, because of a fault.
-    pub may_end: bool,
+    pub may_exit: bool,
     child: Option<Child>,
 }
 
@@ -66,9 +66,9 @@ impl Cluster {
     ///
     /// # Panics
     /// Panics if this machine lacks one of `facilities`, so that no fault is silently left out.
-    pub fn start(config: &Design, facilities: &[Facility]) -> Cluster {
+    pub fn start(config: &ClusterConfig, facilities: &[Facility]) -> Cluster {
         let home = tempfile::tempdir().expect("a temporary directory");
-        let hosts = config.members + config.guests;
+        let hosts = config.members + config.extra_hosts;
         let network = facilities.contains(&Facility::Network).then(|| require(Network::new(hosts)));
         let clocks = facilities.contains(&Facility::Clocks);
         if clocks {
@@ -82,7 +82,7 @@ impl Cluster {
                     (format!("http://{address}:{CLIENT_PORT}"), format!("http://{address}:{PEER_PORT}"))
                 }
                 None => {
-                    let ports = Launch::alone(config.program.clone(), home.path());
+                    let ports = Launch::single_member(config.program.clone(), home.path());
                     (ports.endpoint(), ports.peer_url())
                 }
             })
@@ -110,16 +110,16 @@ impl Cluster {
                 program: config.program.clone(),
                 arguments: arguments(&config.program, number, &data, client, peer, &initial_cluster),
                 environment,
-                space: network.as_ref().map(|network| network.space(number)),
+                namespace: network.as_ref().map(|network| network.namespace(number)),
                 clock,
                 log: member_dir.join("log"),
-                may_end: false,
+                may_exit: false,
                 child: None,
             });
         }
 
         let mut cluster = Cluster { members, network, _home: home };
-        cluster.members.iter_mut().for_each(Member::begin);
+        cluster.members.iter_mut().for_each(Member::spawn);
         cluster
     }
 
@@ -128,12 +128,12 @@ impl Cluster {
     }
 
     /// Starts all members that are not running, and returns their number.
-    pub fn revive(&mut self) -> usize {
+    pub fn restart_stopped(&mut self) -> usize {
         let mut restarted = 0;
         for member in &mut self.members {
             if !member.is_running() {
                 restarted += 1;
-                member.begin();
+                member.spawn();
             }
         }
         restarted
@@ -151,7 +151,7 @@ impl Cluster {
 }
 
 impl Member {
-    pub fn begin(&mut self) {
+    pub fn spawn(&mut self) {
         assert!(self.child.is_none(), "the member is already running");
         let log = File::options()
             .create(true)
@@ -162,7 +162,7 @@ impl Member {
 
         // Each of these programs replaces itself with the next, so that the child's process ID is
         // the member's.
-        let mut command = match &self.space {
+        let mut command = match &self.namespace {
             Some(namespace) => {
                 let mut command = Command::new("ip");
                 command.args(["netns", "exec", namespace, "env"]);
@@ -178,7 +178,7 @@ impl Member {
 
         let child = command.stdin(Stdio::null()).stdout(log).stderr(stderr).spawn();
         self.child = Some(child.expect("ip and env are installed"));
-        self.may_end = false;
+        self.may_exit = false;
     }
 
     pub fn is_running(&mut self) -> bool {

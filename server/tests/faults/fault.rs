@@ -8,8 +8,8 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
 use crate::cluster::{Cluster, Facility};
-use crate::network::{Network, Way};
-use crate::probe::comes_back;
+use crate::network::{LinkFault, Network};
+use crate::probe::recovers;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
@@ -108,7 +108,7 @@ impl Fault {
 
     /// Injects the fault, waits, and undoes it. `leader` is a member's number. Returns a
     /// description for the output.
-    pub async fn inflict(
+    pub async fn inject(
         self,
         cluster: &mut Cluster,
         leader: usize,
@@ -130,12 +130,12 @@ impl Fault {
             Fault::KillMajority => kill_majorities(cluster, leader, duration, rng).await,
             Fault::PauseLeader => pause(cluster, leader, duration).await,
             Fault::PauseFollower => pause(cluster, follower, duration).await,
-            Fault::StallDisk => stall(cluster, leader, duration, rng).await,
-            Fault::FullDisk => fill(cluster, follower, duration).await,
-            Fault::ClockAhead => shift(cluster, leader, 100_000, duration).await,
-            Fault::ClockBack => shift(cluster, leader, -100_000, duration).await,
-            Fault::Rolling => rolling(cluster).await,
-            Fault::Several => several(cluster, leader, follower, duration).await,
+            Fault::StallDisk => stall_disk(cluster, leader, duration, rng).await,
+            Fault::FullDisk => fill_disk(cluster, follower, duration).await,
+            Fault::ClockAhead => shift_clock(cluster, leader, 100_000, duration).await,
+            Fault::ClockBack => shift_clock(cluster, leader, -100_000, duration).await,
+            Fault::Rolling => rolling_restart(cluster).await,
+            Fault::Several => inject_several(cluster, leader, follower, duration).await,
             Fault::CutLeader
             | Fault::CutFollower
             | Fault::CutMinority
@@ -143,12 +143,12 @@ impl Fault {
             | Fault::DeafLeader
             | Fault::Bridge
             | Fault::Loss
-            | Fault::Slow => self.disturb(cluster, leader, &followers, duration).await,
+            | Fault::Slow => self.inject_network_fault(cluster, leader, &followers, duration).await,
         }
     }
 
     /// Injects a fault that affects only the network.
-    async fn disturb(
+    async fn inject_network_fault(
         self,
         cluster: &mut Cluster,
         leader: usize,
@@ -158,12 +158,12 @@ impl Fault {
         let network = network_of(cluster);
         let description = match self {
             Fault::CutLeader => {
-                part(network, &[leader], followers);
+                partition(network, &[leader], followers);
                 format!("leader {leader} cut off")
             }
             Fault::CutFollower => {
                 let isolated = followers[0];
-                part(network, &[isolated], &followers[1..]);
+                partition(network, &[isolated], &followers[1..]);
                 network.cut(isolated, leader);
                 format!("follower {isolated} cut off")
             }
@@ -171,18 +171,18 @@ impl Fault {
                 let minority = [&[leader], &followers[..followers.len().div_ceil(2) - 1]].concat();
                 let majority: Vec<usize> =
                     followers.iter().copied().filter(|to| !minority.contains(to)).collect();
-                part(network, &minority, &majority);
+                partition(network, &minority, &majority);
                 format!("{minority:?} with the leader {leader} cut off from {majority:?}")
             }
             Fault::MuteLeader => {
                 for &follower in followers {
-                    network.set(leader, follower, Way::Cut);
+                    network.set(leader, follower, LinkFault::Cut);
                 }
                 format!("packets from leader {leader} dropped")
             }
             Fault::DeafLeader => {
                 for &follower in followers {
-                    network.set(follower, leader, Way::Cut);
+                    network.set(follower, leader, LinkFault::Cut);
                 }
                 format!("packets to leader {leader} dropped")
             }
@@ -190,21 +190,24 @@ impl Fault {
                 let (bridge, others) = followers.split_last().expect("there are at least two followers");
                 let (near, far) = others.split_at(others.len() / 2);
                 let near = [&[leader], near].concat();
-                part(network, &near, far);
+                partition(network, &near, far);
                 format!("{near:?} and {far:?} connected only through {bridge}")
             }
             Fault::Loss => {
                 for from in followers.iter().chain([&leader]) {
                     for to in followers.iter().chain([&leader]).filter(|to| *to != from) {
-                        network.set(*from, *to, Way::Lossy(25));
+                        network.set(*from, *to, LinkFault::Lossy(25));
                     }
                 }
                 "every fourth packet between members lost".to_owned()
             }
             _ => {
                 network.slow(leader);
-                let effect =
-                    if network.delays { "delayed by 60 ms" } else { "on a link of 1 Mbit/s (no netem here)" };
+                let effect = if network.has_netem {
+                    "delayed by 60 ms"
+                } else {
+                    "on a link of 1 Mbit/s (no netem here)"
+                };
                 format!("packets from leader {leader} {effect}")
             }
         };
@@ -219,7 +222,7 @@ fn network_of(cluster: &mut Cluster) -> &mut Network {
     cluster.network.as_mut().expect("the cluster was started with a network")
 }
 
-fn part(network: &mut Network, left: &[usize], right: &[usize]) {
+fn partition(network: &mut Network, left: &[usize], right: &[usize]) {
     for from in left {
         for to in right {
             network.cut(*from, *to);
@@ -234,7 +237,7 @@ async fn kill(cluster: &mut Cluster, victims: &[usize], duration: Duration) -> S
     tokio::time::sleep(duration).await;
 
     for &victim in victims {
-        cluster.members[victim].begin();
+        cluster.members[victim].spawn();
     }
     format!("{victims:?} killed")
 }
@@ -261,7 +264,7 @@ async fn kill_majorities(
         tokio::time::sleep(Duration::from_millis(rng.random_range(100..1_000))).await;
 
         for victim in victims {
-            cluster.members[victim].begin();
+            cluster.members[victim].spawn();
             tokio::time::sleep(Duration::from_millis(rng.random_range(0..100))).await;
         }
 
@@ -281,7 +284,7 @@ async fn pause(cluster: &mut Cluster, victim: usize, duration: Duration) -> Stri
 }
 
 /// Stalls the disk for short times, and finally for longer than an election takes.
-async fn stall(cluster: &mut Cluster, victim: usize, duration: Duration, rng: &mut StdRng) -> String {
+async fn stall_disk(cluster: &mut Cluster, victim: usize, duration: Duration, rng: &mut StdRng) -> String {
     let volume = cluster.members[victim].volume.as_ref().expect("the cluster was started with volumes");
     let deadline = tokio::time::Instant::now() + duration / 2;
     while tokio::time::Instant::now() < deadline {
@@ -297,44 +300,44 @@ async fn stall(cluster: &mut Cluster, victim: usize, duration: Duration, rng: &m
     format!("disk of {victim} slow, then stalled")
 }
 
-async fn fill(cluster: &mut Cluster, victim: usize, duration: Duration) -> String {
+async fn fill_disk(cluster: &mut Cluster, victim: usize, duration: Duration) -> String {
     let volume = cluster.members[victim].volume.as_ref().expect("the cluster was started with volumes");
     volume.fill();
     tokio::time::sleep(duration).await;
     volume.free();
 
     // A write that failed while the disk was full may end the member now or later.
-    cluster.members[victim].may_end = true;
+    cluster.members[victim].may_exit = true;
     let state = if cluster.members[victim].is_running() { "still running" } else { "exited" };
     format!("disk of {victim} full: {state}")
 }
 
-async fn shift(cluster: &mut Cluster, victim: usize, seconds: i64, duration: Duration) -> String {
+async fn shift_clock(cluster: &mut Cluster, victim: usize, seconds: i64, duration: Duration) -> String {
     cluster.members[victim].shift_clock(seconds);
     tokio::time::sleep(duration).await;
     cluster.members[victim].shift_clock(0);
     format!("clock of {victim} off by {seconds} s")
 }
 
-async fn rolling(cluster: &mut Cluster) -> String {
+async fn rolling_restart(cluster: &mut Cluster) -> String {
     let mut graceful = 0;
     for number in 0..cluster.members.len() {
         graceful += usize::from(cluster.members[number].stop());
-        cluster.members[number].begin();
+        cluster.members[number].spawn();
         // The result is ignored: the check of all members after the fault reports a member that
         // does not serve.
-        comes_back(&mut cluster.members[number]).await;
+        recovers(&mut cluster.members[number]).await;
     }
     format!("restarted one by one, {graceful} of {} gracefully", cluster.members.len())
 }
 
-async fn several(cluster: &mut Cluster, leader: usize, follower: usize, duration: Duration) -> String {
+async fn inject_several(cluster: &mut Cluster, leader: usize, follower: usize, duration: Duration) -> String {
     let members = cluster.members.len();
     cluster.members[leader].shift_clock(-3_600);
     let network = network_of(cluster);
     for from in 0..members {
         for to in (0..members).filter(|to| *to != from) {
-            network.set(from, to, Way::Lossy(10));
+            network.set(from, to, LinkFault::Lossy(10));
         }
     }
 
@@ -345,7 +348,7 @@ async fn several(cluster: &mut Cluster, leader: usize, follower: usize, duration
     tokio::time::sleep(duration / 3).await;
 
     cluster.members[leader].resume();
-    cluster.members[follower].begin();
+    cluster.members[follower].spawn();
     network_of(cluster).heal();
     cluster.members[leader].shift_clock(0);
     format!(

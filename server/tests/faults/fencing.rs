@@ -27,12 +27,12 @@ use tenure_proto::etcdserverpb::{CompactionRequest, RangeRequest};
 use tokio::time::{sleep, timeout};
 
 use crate::caller::connect;
-use crate::cluster::{Cluster, Design, Facility};
+use crate::cluster::{Cluster, ClusterConfig, Facility};
 use crate::fault::Fault;
-use crate::probe::{all_serve, leader};
+use crate::probe::{leader, wait_until_all_serve};
 use crate::{ONE_AT_A_TIME, fault};
-use checker::{Verdict, judge};
-use holders::Company;
+use checker::{Verdict, check_sets};
+use holders::Holders;
 use tenure_harness::Launch;
 
 const MEMBERS: usize = 3;
@@ -41,17 +41,17 @@ const HOLDERS: usize = 6;
 /// holder of one lock is stopped.
 const SETS: usize = 3;
 /// Pause between two faults.
-const CALM: Duration = Duration::from_millis(700);
+const PAUSE_BETWEEN_FAULTS: Duration = Duration::from_millis(700);
 /// Duration of a fault. It is longer than a session, so that a holder that is cut off loses its
 /// session.
-const LASTING: Duration = Duration::from_millis(3_500);
+const FAULT_DURATION: Duration = Duration::from_millis(3_500);
 /// Time limit for a single request to a cluster without faults.
-const ANSWER_BOUND: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_element_is_lost_with_the_guard() {
     // The holders are child processes that run this test again.
-    match std::env::var(holder::ORDERS) {
+    match std::env::var(holder::CONFIG_VARIABLE) {
         Ok(config) => holder::run(&config).await,
         Err(_) => assert_guard_protects(&[]).await,
     }
@@ -67,9 +67,9 @@ async fn assert_guard_protects(facilities: &[Facility]) {
     let _exclusive = ONE_AT_A_TIME.lock().await;
     // Repeats the run until the guard has refused at least one write.
     for _ in 0..3 {
-        let verdict = run(true, time(), facilities).await;
+        let verdict = run(true, test_duration(), facilities).await;
         assert!(verdict.lost.is_empty(), "acknowledged elements are missing: {:?}", verdict.lost);
-        assert!(verdict.wrong.is_empty(), "{:#?}", verdict.wrong);
+        assert!(verdict.violations.is_empty(), "{:#?}", verdict.violations);
         if verdict.acknowledged > 0 && verdict.refused > 0 {
             return;
         }
@@ -89,7 +89,7 @@ async fn elements_are_lost_without_the_guard() {
     panic!("no element was lost without the guard, so the guarded test proves nothing");
 }
 
-fn time() -> Duration {
+fn test_duration() -> Duration {
     let seconds = std::env::var("TENURE_SECONDS").ok().and_then(|text| text.parse().ok());
     Duration::from_secs(seconds.unwrap_or(if tenure_harness::long() { 1_800 } else { 25 }))
 }
@@ -102,11 +102,11 @@ async fn run(guarded: bool, duration: Duration, facilities: &[Facility]) -> Verd
 
     let mut rng = StdRng::seed_from_u64(seed);
     let program = Launch::program_under_test();
-    let config = Design { program, members: MEMBERS, guests: HOLDERS, environment: Vec::new() };
+    let config = ClusterConfig { program, members: MEMBERS, extra_hosts: HOLDERS, environment: Vec::new() };
     let mut cluster = Cluster::start(&config, facilities);
-    all_serve(&mut cluster).await.unwrap_or_else(|finding| panic!("before any fault: {finding}"));
+    wait_until_all_serve(&mut cluster).await.unwrap_or_else(|finding| panic!("before any fault: {finding}"));
 
-    let holders = Company::start(&cluster, guarded, seed);
+    let holders = Holders::start(&cluster, guarded, seed);
     let stop = Arc::new(AtomicBool::new(false));
     let disturber = tokio::spawn(holders.disturb(stop.clone(), StdRng::seed_from_u64(!seed)));
     disturb_members(&mut cluster, facilities, &mut rng, seed, Instant::now() + duration).await;
@@ -116,11 +116,11 @@ async fn run(guarded: bool, duration: Duration, facilities: &[Facility]) -> Verd
 
     let mut sets = Vec::new();
     for set in 0..SETS {
-        sets.push(read(&cluster, set).await);
+        sets.push(read_set(&cluster, set).await);
     }
-    let verdict = judge(&entries, &sets, guarded);
+    let verdict = check_sets(&entries, &sets, guarded);
     eprintln!("  {verdict}");
-    if guarded && !(verdict.lost.is_empty() && verdict.wrong.is_empty()) {
+    if guarded && !(verdict.lost.is_empty() && verdict.violations.is_empty()) {
         cluster.keep_logs(seed);
     }
     verdict
@@ -151,19 +151,19 @@ async fn disturb_members(
         }
         let fault = remaining.pop().expect("kill faults need no facility");
 
-        sleep(CALM).await;
+        sleep(PAUSE_BETWEEN_FAULTS).await;
         let leader = leader(&endpoints).await.unwrap_or(0);
         let cut = cut_holders(cluster, leader, rng);
-        let description = fault.inflict(cluster, leader, LASTING, rng).await;
+        let description = fault.inject(cluster, leader, FAULT_DURATION, rng).await;
 
         if let Some(network) = &mut cluster.network {
             network.heal();
         }
-        cluster.revive();
+        cluster.restart_stopped();
         injected += 1;
         eprintln!("  {injected}: {fault:?}: {description}{cut}");
 
-        if let Err(finding) = all_serve(cluster).await {
+        if let Err(finding) = wait_until_all_serve(cluster).await {
             cluster.keep_logs(seed);
             panic!("after {fault:?} {finding}");
         }
@@ -193,18 +193,19 @@ async fn compact(endpoint: &str) {
     let Some(channel) = connect(endpoint).await else { return };
     let mut kv = KvClient::new(channel);
     let request = RangeRequest { key: holder::key(0).into(), count_only: true, ..RangeRequest::default() };
-    let Ok(Ok(response)) = timeout(ANSWER_BOUND, kv.range(request)).await else { return };
+    let Ok(Ok(response)) = timeout(RESPONSE_TIMEOUT, kv.range(request)).await else { return };
     let revision = response.into_inner().header.unwrap_or_default().revision;
 
     // An error or a timeout is harmless, for example if the revision was already compacted.
-    let _ = timeout(ANSWER_BOUND, kv.compact(CompactionRequest { revision, physical: false })).await;
+    let _ = timeout(RESPONSE_TIMEOUT, kv.compact(CompactionRequest { revision, physical: false })).await;
 }
 
-async fn read(cluster: &Cluster, set: usize) -> BTreeSet<String> {
+async fn read_set(cluster: &Cluster, set: usize) -> BTreeSet<String> {
     let channel = connect(&cluster.members[0].endpoint).await.expect("the member is serving");
     let request = RangeRequest { key: holder::key(set).into(), ..RangeRequest::default() };
-    let response =
-        timeout(ANSWER_BOUND, KvClient::new(channel).range(request)).await.expect("the member is serving");
+    let response = timeout(RESPONSE_TIMEOUT, KvClient::new(channel).range(request))
+        .await
+        .expect("the member is serving");
 
     let kvs = response.unwrap().into_inner().kvs;
     let text = kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).unwrap()).unwrap_or_default();

@@ -9,11 +9,11 @@ use tenure_proto::health::health_check_response::ServingStatus;
 
 use crate::volume::Volume;
 
-const BOUND: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn await_page(server: &Server, path: &str, text: &str) {
     let shows = || get(server.launch.client_port, path).1.contains(text).then_some(());
-    eventually(&format!("{path} shows {text}"), BOUND, shows);
+    eventually(&format!("{path} shows {text}"), TIMEOUT, shows);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -24,7 +24,7 @@ async fn member_without_a_quorum_is_live_but_not_ready() {
     let mut statuses = client.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
     let mut await_status = async |status| {
         let seen = async { while statuses.message().await.unwrap().unwrap().status() != status {} };
-        tokio::time::timeout(BOUND, seen).await.unwrap();
+        tokio::time::timeout(TIMEOUT, seen).await.unwrap();
     };
 
     cluster.members[1].freeze();
@@ -33,7 +33,7 @@ async fn member_without_a_quorum_is_live_but_not_ready() {
     await_page(member, "/readyz", "readyz check failed");
     await_page(member, "/livez?verbose", "livez check passed");
 
-    cluster.members[1].go_on();
+    cluster.members[1].resume();
     await_status(ServingStatus::Serving).await;
 }
 
@@ -45,7 +45,7 @@ fn hung_disk_is_reported_until_it_recovers() {
     // Dropped before the cluster: a process that waits for a frozen disk cannot be killed.
     let volume = Volume::new(home.path()).unwrap();
     cluster.members[0].launch.data_dir = volume.path().join("data");
-    cluster.members.iter_mut().for_each(Server::begin);
+    cluster.members.iter_mut().for_each(Server::spawn);
     cluster.members.iter_mut().for_each(Server::wait_until_ready);
     let member = &cluster.members[0];
 
@@ -55,7 +55,7 @@ fn hung_disk_is_reported_until_it_recovers() {
     for path in ["/health", "/readyz", "/livez"] {
         await_page(member, path, cause);
     }
-    eventually("the log names the cause", BOUND, || member.log().contains(cause).then_some(()));
+    eventually("the log names the cause", TIMEOUT, || member.log().contains(cause).then_some(()));
     await_page(&cluster.members[1], "/health", "true");
 
     volume.thaw();

@@ -9,9 +9,9 @@ use tenure_proto::etcdserverpb::ResponseHeader;
 use tenure_proto::mvccpb::{Event, KeyValue};
 
 /// Nanoseconds since the recording began.
-pub type Moment = u64;
+pub type Timestamp = u64;
 
-pub const SECOND: Moment = 1_000_000_000;
+pub const SECOND: Timestamp = 1_000_000_000;
 
 /// Revision and term from a response header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub enum Action {
 
 /// A response without its header.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum Response {
     Put,
     /// True if the key existed.
     Deleted(bool),
@@ -81,14 +81,14 @@ pub enum Answer {
     Renewed(i64),
     Revoked,
     /// Remaining TTL in seconds; -1 if the lease does not exist.
-    Left(i64),
+    RemainingTtl(i64),
 }
 
 // Some fields are only read in the debug output of a finding.
 #[allow(dead_code)]
 #[derive(Clone, Debug)]
 pub enum Outcome {
-    Done(Header, Answer),
+    Done(Header, Response),
     /// The request had no effect and never will.
     Refused(String),
     /// The request may have taken effect, or may still do so.
@@ -101,14 +101,14 @@ pub struct Operation {
     pub client: usize,
     /// Number of the member that received the request.
     pub member: usize,
-    pub asked: Moment,
-    pub answered: Moment,
+    pub invoked_at: Timestamp,
+    pub completed_at: Timestamp,
     pub action: Action,
     pub outcome: Outcome,
 }
 
 impl Operation {
-    pub fn done(&self) -> Option<(Header, &Answer)> {
+    pub fn response(&self) -> Option<(Header, &Response)> {
         match &self.outcome {
             Outcome::Done(header, response) => Some((*header, response)),
             Outcome::Refused(_) | Outcome::Unknown(_) => None,
@@ -119,7 +119,7 @@ impl Operation {
 /// One response of a watch.
 #[derive(Clone, Debug)]
 pub struct Delivery {
-    pub at: Moment,
+    pub at: Timestamp,
     pub header: Header,
     /// Empty for a progress notification.
     pub events: Vec<Event>,
@@ -127,7 +127,7 @@ pub struct Delivery {
 
 /// The part of a watch that used one connection.
 #[derive(Clone, Debug)]
-pub struct Piece {
+pub struct Segment {
     pub member: usize,
     /// Start revision that was requested.
     pub from: i64,
@@ -140,7 +140,7 @@ pub struct Watch {
     pub name: String,
     pub from: Bytes,
     pub to: Bytes,
-    pub pieces: Vec<Piece>,
+    pub segments: Vec<Segment>,
 }
 
 impl Watch {
@@ -162,52 +162,52 @@ pub struct Recording {
 
 impl Recording {
     /// Returns the times at which clients saw the cluster's revision, ordered by time.
-    pub fn sightings(&self) -> Vec<Sighting> {
+    pub fn observations(&self) -> Vec<Observation> {
         let responses = self.operations.iter().filter_map(|operation| {
-            let (header, _) = operation.done()?;
-            Some(Sighting { at: operation.answered, revision: header.revision })
+            let (header, _) = operation.response()?;
+            Some(Observation { at: operation.completed_at, revision: header.revision })
         });
         let deliveries =
-            self.watches.iter().flat_map(|watch| &watch.pieces).flat_map(|segment| &segment.deliveries);
+            self.watches.iter().flat_map(|watch| &watch.segments).flat_map(|segment| &segment.deliveries);
         let deliveries =
-            deliveries.map(|delivery| Sighting { at: delivery.at, revision: delivery.header.revision });
+            deliveries.map(|delivery| Observation { at: delivery.at, revision: delivery.header.revision });
 
-        let mut observations: Vec<Sighting> = responses.chain(deliveries).collect();
+        let mut observations: Vec<Observation> = responses.chain(deliveries).collect();
         observations.sort_unstable_by_key(|observation| observation.at);
         observations
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Sighting {
-    pub at: Moment,
+pub struct Observation {
+    pub at: Timestamp,
     pub revision: i64,
 }
 
 /// Collects what the clients observe.
 pub struct Recorder {
-    began: Instant,
+    started: Instant,
     recording: Mutex<Recording>,
 }
 
 impl Recorder {
     pub fn start() -> Recorder {
-        Recorder { began: Instant::now(), recording: Mutex::default() }
+        Recorder { started: Instant::now(), recording: Mutex::default() }
     }
 
-    pub fn now(&self) -> Moment {
-        self.began.elapsed().as_nanos() as Moment
+    pub fn now(&self) -> Timestamp {
+        self.started.elapsed().as_nanos() as Timestamp
     }
 
-    pub fn operation(&self, operation: Operation) {
+    pub fn record_operation(&self, operation: Operation) {
         self.recording.lock().unwrap_or_else(PoisonError::into_inner).operations.push(operation);
     }
 
-    pub fn watch(&self, watch: Watch) {
+    pub fn record_watch(&self, watch: Watch) {
         self.recording.lock().unwrap_or_else(PoisonError::into_inner).watches.push(watch);
     }
 
-    pub fn operations(&self) -> usize {
+    pub fn operation_count(&self) -> usize {
         self.recording.lock().unwrap_or_else(PoisonError::into_inner).operations.len()
     }
 
@@ -215,7 +215,7 @@ impl Recorder {
     pub fn take(&self) -> Recording {
         let mut recording =
             std::mem::take(&mut *self.recording.lock().unwrap_or_else(PoisonError::into_inner));
-        recording.operations.sort_by_key(|operation| operation.asked);
+        recording.operations.sort_by_key(|operation| operation.invoked_at);
         recording
     }
 }

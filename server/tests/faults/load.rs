@@ -20,52 +20,52 @@ use tokio_stream::StreamExt;
 use tonic::Streaming;
 
 use crate::caller::{Caller, connect};
-use crate::history::{Action, Answer, Delivery, Moment, Piece, Recorder, SECOND, Watch};
+use crate::history::{Action, Delivery, Recorder, Response, SECOND, Segment, Timestamp, Watch};
 
 const WORKERS: usize = 8;
 const HOLDERS: usize = 12;
-const FOLLOWERS: usize = 4;
+const WATCHERS: usize = 4;
 /// Number of keys that all workers share during one epoch. New keys in every epoch keep each key's
 /// history short enough for the search.
 const KEYS: u32 = 6;
-const EPOCH: Moment = 5 * SECOND;
+const EPOCH: Timestamp = 5 * SECOND;
 /// Upper limit of a worker's pause between operations. It keeps a run at thousands of operations
 /// instead of millions.
-const REST_MAX_MS: u64 = 40;
+const MAX_PAUSE_MS: u64 = 40;
 /// The servers grant at least 2 s at their election timeout.
 const TTLS_S: std::ops::Range<i64> = 2..5;
 /// Maximum time that a holder waits for its lease to disappear. A cluster without a leader removes
 /// no leases.
-const REMOVAL_BOUND: Duration = Duration::from_secs(60);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum lag of watchers behind a cluster without faults.
-const TOLD_BOUND: Duration = Duration::from_secs(20);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// All running clients.
 pub struct Load {
     stop: Arc<AtomicBool>,
     /// Ends the watchers. Set later than `stop`, once all events have been delivered.
-    hang_up: Arc<AtomicBool>,
+    stop_watchers: Arc<AtomicBool>,
     clients: JoinSet<()>,
-    followers: JoinSet<()>,
+    watchers: JoinSet<()>,
     /// Last revision that each watcher received.
-    told: Vec<Arc<AtomicI64>>,
+    last_received: Vec<Arc<AtomicI64>>,
 }
 
 impl Load {
     pub fn start(endpoints: &Arc<Vec<String>>, recorder: &Arc<Recorder>, seed: u64) -> Load {
         let mut load = Load {
             stop: Arc::default(),
-            hang_up: Arc::default(),
+            stop_watchers: Arc::default(),
             clients: JoinSet::new(),
-            followers: JoinSet::new(),
-            told: (0..FOLLOWERS).map(|_| Arc::default()).collect(),
+            watchers: JoinSet::new(),
+            last_received: (0..WATCHERS).map(|_| Arc::default()).collect(),
         };
 
         for number in 0..WORKERS + HOLDERS {
             let caller = Caller::new(number, endpoints.clone(), recorder.clone());
             let rng = StdRng::seed_from_u64(seed ^ number as u64);
-            let client = Client { number, caller, chance: rng, recorder: recorder.clone(), made: 0 };
+            let client = Client { number, caller, rng, recorder: recorder.clone(), sequence: 0 };
             let stop = load.stop.clone();
             if number < WORKERS {
                 load.clients.spawn(client.work(stop));
@@ -74,15 +74,15 @@ impl Load {
             }
         }
 
-        for number in 0..FOLLOWERS {
-            let watcher = Follower {
+        for number in 0..WATCHERS {
+            let watcher = Watcher {
                 number,
                 endpoints: endpoints.clone(),
                 recorder: recorder.clone(),
-                told: load.told[number].clone(),
-                chance: StdRng::seed_from_u64(seed ^ 0xf0 ^ number as u64),
+                last_received: load.last_received[number].clone(),
+                rng: StdRng::seed_from_u64(seed ^ 0xf0 ^ number as u64),
             };
-            load.followers.spawn(watcher.follow(load.hang_up.clone()));
+            load.watchers.spawn(watcher.run(load.stop_watchers.clone()));
         }
         load
     }
@@ -97,9 +97,10 @@ impl Load {
 
     /// Waits until the watchers of all keys have received this revision. If one never does, the
     /// watch check reports the gap.
-    pub async fn told_up_to(&self, revision: i64) {
+    pub async fn wait_for_delivery(&self, revision: i64) {
         let is_lagging = || {
-            let mut watchers = self.told.iter().enumerate().filter(|(number, _)| follows_everything(*number));
+            let mut watchers =
+                self.last_received.iter().enumerate().filter(|(number, _)| watches_all_keys(*number));
             watchers.any(|(_, received)| received.load(Ordering::Relaxed) < revision)
         };
 
@@ -108,12 +109,12 @@ impl Load {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        let _ = timeout(TOLD_BOUND, caught_up).await;
+        let _ = timeout(DELIVERY_TIMEOUT, caught_up).await;
     }
 
-    pub async fn hang_up(mut self) {
-        self.hang_up.store(true, Ordering::Relaxed);
-        while let Some(result) = self.followers.join_next().await {
+    pub async fn stop_watchers(mut self) {
+        self.stop_watchers.store(true, Ordering::Relaxed);
+        while let Some(result) = self.watchers.join_next().await {
             result.expect("a watcher panicked");
         }
     }
@@ -122,51 +123,51 @@ impl Load {
 struct Client {
     number: usize,
     caller: Caller,
-    chance: StdRng,
+    rng: StdRng,
     recorder: Arc<Recorder>,
     /// Number of values and leases made so far. Together with the client's number it makes each of
     /// them unique.
-    made: u64,
+    sequence: u64,
 }
 
 impl Client {
     fn value(&mut self) -> Bytes {
-        self.made += 1;
-        format!("{}.{}", self.number, self.made).into()
+        self.sequence += 1;
+        format!("{}.{}", self.number, self.sequence).into()
     }
 
     fn key(&mut self) -> Bytes {
         let epoch = self.recorder.now() / EPOCH;
-        format!("w/{epoch:04}/{}", self.chance.random_range(0..KEYS)).into()
+        format!("w/{epoch:04}/{}", self.rng.random_range(0..KEYS)).into()
     }
 
     async fn work(mut self, stop: Arc<AtomicBool>) {
         while !stop.load(Ordering::Relaxed) {
             let key = self.key();
-            match self.chance.random_range(0..100) {
+            match self.rng.random_range(0..100) {
                 0..30 => drop(self.put(key).await),
-                30..38 => drop(self.caller.ask(Action::Delete { key }).await),
+                30..38 => drop(self.caller.call(Action::Delete { key }).await),
                 38..58 => self.swap(key).await,
-                58..88 => drop(self.caller.ask(Action::Get { key, serializable: false }).await),
-                _ => drop(self.caller.ask(Action::Get { key, serializable: true }).await),
+                58..88 => drop(self.caller.call(Action::Get { key, serializable: false }).await),
+                _ => drop(self.caller.call(Action::Get { key, serializable: true }).await),
             }
 
-            let pause = self.chance.random_range(0..=REST_MAX_MS);
+            let pause = self.rng.random_range(0..=MAX_PAUSE_MS);
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
     }
 
-    async fn put(&mut self, key: Bytes) -> Option<Answer> {
+    async fn put(&mut self, key: Bytes) -> Option<Response> {
         let value = self.value();
-        let reply = self.caller.ask(Action::Put { key, value, lease: 0 }).await;
+        let reply = self.caller.call(Action::Put { key, value, lease: 0 }).await;
         reply.map(|(_, response)| response)
     }
 
     /// Compares and swaps, based on a read that may be stale.
     async fn swap(&mut self, key: Bytes) {
-        let serializable = self.chance.random_bool(0.5);
-        let Some((_, Answer::Got(read))) =
-            self.caller.ask(Action::Get { key: key.clone(), serializable }).await
+        let serializable = self.rng.random_bool(0.5);
+        let Some((_, Response::Got(read))) =
+            self.caller.call(Action::Get { key: key.clone(), serializable }).await
         else {
             return;
         };
@@ -174,48 +175,48 @@ impl Client {
         let unchanged_since = read.as_ref().map_or(0, |kv| kv.mod_revision);
         let expected = read.map(|kv: KeyValue| kv.value);
         let value = self.value();
-        self.caller.ask(Action::Swap { key, unchanged_since, expected, value }).await;
+        self.caller.call(Action::Swap { key, unchanged_since, expected, value }).await;
     }
 
     /// Repeatedly grants a lease, attaches keys to it, keeps it alive for a while, revokes it or
     /// lets it expire, and waits until it is gone.
     async fn hold_leases(mut self, stop: Arc<AtomicBool>) {
         while !stop.load(Ordering::Relaxed) {
-            self.made += 1;
-            let lease = ((self.number as i64 + 1) << 32) | self.made as i64;
-            let ttl_s = self.chance.random_range(TTLS_S);
-            if self.caller.ask(Action::Grant { lease, ttl_s }).await.is_none() {
+            self.sequence += 1;
+            let lease = ((self.number as i64 + 1) << 32) | self.sequence as i64;
+            let ttl_s = self.rng.random_range(TTLS_S);
+            if self.caller.call(Action::Grant { lease, ttl_s }).await.is_none() {
                 continue;
             }
 
             for number in 0..3 {
                 let key = format!("lease/{lease:x}/{number}").into();
                 let value = self.value();
-                self.caller.ask(Action::Put { key, value, lease }).await;
+                self.caller.call(Action::Put { key, value, lease }).await;
             }
 
-            let renewals = self.chance.random_range(1..8);
+            let renewals = self.rng.random_range(1..8);
             for _ in 0..renewals {
-                let pause = Duration::from_millis(ttl_s as u64 * self.chance.random_range(150..400));
+                let pause = Duration::from_millis(ttl_s as u64 * self.rng.random_range(150..400));
                 tokio::time::sleep(pause).await;
-                let reply = self.caller.ask(Action::Renew { lease }).await;
-                if let Some((_, Answer::Renewed(0))) = reply {
+                let reply = self.caller.call(Action::Renew { lease }).await;
+                if let Some((_, Response::Renewed(0))) = reply {
                     break;
                 }
             }
 
-            if self.chance.random_bool(0.15) {
-                self.caller.ask(Action::Revoke { lease }).await;
+            if self.rng.random_bool(0.15) {
+                self.caller.call(Action::Revoke { lease }).await;
             }
-            self.see_gone(lease).await;
+            self.wait_for_removal(lease).await;
         }
     }
 
-    async fn see_gone(&mut self, lease: i64) {
+    async fn wait_for_removal(&mut self, lease: i64) {
         let removed = async {
             loop {
-                let reply = self.caller.ask(Action::TimeToLive { lease }).await;
-                if let Some((_, Answer::Left(-1))) = reply {
+                let reply = self.caller.call(Action::TimeToLive { lease }).await;
+                if let Some((_, Response::RemainingTtl(-1))) = reply {
                     return;
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
@@ -223,65 +224,65 @@ impl Client {
         };
 
         // A timeout is not a failure here: the final checks find leases that were never removed.
-        let _ = timeout(REMOVAL_BOUND, removed).await;
+        let _ = timeout(REMOVAL_TIMEOUT, removed).await;
     }
 }
 
 /// Watches all keys, or only the workers' keys, from revision 1 on. It resumes after the last
 /// revision seen when the connection ends, when no event arrives, or after a random time.
-struct Follower {
+struct Watcher {
     number: usize,
     endpoints: Arc<Vec<String>>,
     recorder: Arc<Recorder>,
-    told: Arc<AtomicI64>,
-    chance: StdRng,
+    last_received: Arc<AtomicI64>,
+    rng: StdRng,
 }
 
-fn follows_everything(number: usize) -> bool {
+fn watches_all_keys(number: usize) -> bool {
     number.is_multiple_of(2)
 }
 
-impl Follower {
-    async fn follow(mut self, stop: Arc<AtomicBool>) {
-        let (from, to) = if follows_everything(self.number) { ("\0", "\0") } else { ("w/", "w0") };
+impl Watcher {
+    async fn run(mut self, stop: Arc<AtomicBool>) {
+        let (from, to) = if watches_all_keys(self.number) { ("\0", "\0") } else { ("w/", "w0") };
         let mut watch = Watch {
             name: format!("watch {}", self.number),
             from: Bytes::from_static(from.as_bytes()),
             to: Bytes::from_static(to.as_bytes()),
-            pieces: Vec::new(),
+            segments: Vec::new(),
         };
 
         let mut next = 1;
         let mut member = self.number;
         while !stop.load(Ordering::Relaxed) {
             member = (member + 1) % self.endpoints.len();
-            let duration = Duration::from_millis(self.chance.random_range(1_500..6_000));
-            if let Some(segment) = self.piece(&watch, member, next, duration, &stop).await {
+            let duration = Duration::from_millis(self.rng.random_range(1_500..6_000));
+            if let Some(segment) = self.watch_segment(&watch, member, next, duration, &stop).await {
                 let events = segment.deliveries.iter().flat_map(|delivery| &delivery.events);
                 next = events.map(|event| revision(event) + 1).max().unwrap_or(next).max(next);
-                watch.pieces.push(segment);
+                watch.segments.push(segment);
             } else {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
 
-        self.recorder.watch(watch);
+        self.recorder.record_watch(watch);
     }
 
     /// Watches over one connection until it ends, nothing arrives for a while, or slightly more
     /// than `duration` has passed.
-    async fn piece(
+    async fn watch_segment(
         &self,
         watch: &Watch,
         member: usize,
         from: i64,
         duration: Duration,
         stop: &AtomicBool,
-    ) -> Option<Piece> {
+    ) -> Option<Segment> {
         let opened = timeout(duration, open(&self.endpoints[member], &watch.from, &watch.to, from)).await;
         let mut stream = opened.ok().flatten()?;
 
-        let mut segment = Piece { member, from, deliveries: Vec::new() };
+        let mut segment = Segment { member, from, deliveries: Vec::new() };
         let deadline = tokio::time::Instant::now() + duration;
         while tokio::time::Instant::now() < deadline {
             let idle_ms = if stop.load(Ordering::Relaxed) { 300 } else { 1_500 };
@@ -295,7 +296,7 @@ impl Follower {
 
             let header = response.header.into();
             let events = response.events;
-            self.told.fetch_max(events.last().map_or(0, revision), Ordering::Relaxed);
+            self.last_received.fetch_max(events.last().map_or(0, revision), Ordering::Relaxed);
             segment.deliveries.push(Delivery { at: self.recorder.now(), header, events });
         }
         Some(segment)

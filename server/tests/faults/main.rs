@@ -10,10 +10,10 @@
 mod caller;
 mod campaign;
 mod check;
-mod chronicle;
 mod cluster;
 mod fault;
 mod fencing;
+mod final_history;
 mod health;
 mod history;
 mod load;
@@ -25,7 +25,7 @@ mod volume;
 use std::time::{Duration, Instant};
 
 use campaign::{Plan, Report};
-use cluster::Design;
+use cluster::ClusterConfig;
 use fault::Fault;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -50,7 +50,7 @@ async fn run_campaigns(selected: fn(Fault) -> bool) {
     let _exclusive = ONE_AT_A_TIME.lock().await;
     let seed = tenure_harness::seed();
     let sizes = sizes();
-    let duration = time();
+    let duration = min_duration();
     eprintln!("TENURE_SEED={seed} TENURE_MEMBERS={sizes:?}");
 
     let started = Instant::now();
@@ -65,8 +65,8 @@ async fn run_campaigns(selected: fn(Fault) -> bool) {
         let plan = plan(members, seed, selected);
         eprintln!("campaign {number}: {members} members, seed {seed}");
         let report = campaign::run(&plan).await;
-        episodes += report.done;
-        findings += tell(&report);
+        episodes += report.faults_injected;
+        findings += print_findings(&report);
     }
 
     eprintln!("{episodes} episodes, {findings} findings");
@@ -75,7 +75,7 @@ async fn run_campaigns(selected: fn(Fault) -> bool) {
 
 /// Returns the minimum duration of the test from `TENURE_SECONDS`. Once every cluster size has had
 /// its campaign, further ones with new seeds follow until this time has passed.
-fn time() -> Duration {
+fn min_duration() -> Duration {
     let seconds = std::env::var("TENURE_SECONDS").ok();
     Duration::from_secs(seconds.map_or(0, |text| text.parse().expect("TENURE_SECONDS is a number")))
 }
@@ -93,23 +93,27 @@ fn sizes() -> Vec<usize> {
 /// ones of the long or short form in random order.
 fn plan(members: usize, seed: u64, selected: fn(Fault) -> bool) -> Plan {
     let mut faults = match std::env::var("TENURE_FAULTS") {
-        Ok(names) => names.split(',').map(named).collect(),
+        Ok(names) => names.split(',').map(parse_fault).collect(),
         Err(_) if tenure_harness::long() => fault::ALL.to_vec(),
-        Err(_) => SHORT.to_vec(),
+        Err(_) => SHORT_FAULTS.to_vec(),
     };
     if std::env::var_os("TENURE_FAULTS").is_none() {
         faults.retain(|fault| selected(*fault) && fault.applies_to(members));
         faults.shuffle(&mut StdRng::seed_from_u64(seed));
     }
 
-    let config =
-        Design { program: Launch::program_under_test(), members, guests: 0, environment: Vec::new() };
+    let config = ClusterConfig {
+        program: Launch::program_under_test(),
+        members,
+        extra_hosts: 0,
+        environment: Vec::new(),
+    };
     let duration = Duration::from_millis(if tenure_harness::long() { 6_000 } else { 3_000 });
-    Plan { design: config, seed, faults, lasting: duration }
+    Plan { config, seed, faults, fault_duration: duration }
 }
 
 /// One fault of each family, for everyday runs.
-const SHORT: &[Fault] = &[
+const SHORT_FAULTS: &[Fault] = &[
     Fault::KillLeader,
     Fault::KillAll,
     Fault::KillMajority,
@@ -122,14 +126,14 @@ const SHORT: &[Fault] = &[
     Fault::ClockAhead,
 ];
 
-fn named(name: &str) -> Fault {
+fn parse_fault(name: &str) -> Fault {
     let known = fault::ALL.iter().find(|fault| format!("{fault:?}") == name);
     *known
         .unwrap_or_else(|| panic!("unknown fault {name} in TENURE_FAULTS; expected one of {:?}", fault::ALL))
 }
 
 /// Prints the findings and returns their number.
-fn tell(report: &Report) -> usize {
+fn print_findings(report: &Report) -> usize {
     for finding in report.verdict.findings.iter().take(20) {
         eprintln!("  FOUND {finding}");
     }

@@ -16,7 +16,7 @@ static NETWORKS: AtomicU32 = AtomicU32::new(0);
 
 /// Treatment of packets from one member to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum LinkFault {
     /// Drops every packet.
     Cut,
     /// Drops this percentage of packets at random.
@@ -26,12 +26,12 @@ pub enum Way {
 pub struct Network {
     /// Prefix of all namespace and device names.
     name: String,
-    block: [u8; 3],
+    subnet: [u8; 3],
     members: usize,
     /// Rules by sender and receiver. Pairs without an entry are undisturbed.
-    ways: BTreeMap<(usize, usize), Way>,
+    faults: BTreeMap<(usize, usize), LinkFault>,
     /// The kernel can delay packets (netem). Otherwise a narrow link slows them.
-    pub delays: bool,
+    pub has_netem: bool,
 }
 
 impl Network {
@@ -51,25 +51,25 @@ impl Network {
         let subnet = [10, 64 + (id % 128) as u8, number as u8];
         let mut network = Network {
             name: format!("tf{id}x{number}"),
-            block: subnet,
+            subnet,
             members,
-            ways: BTreeMap::new(),
-            delays: false,
+            faults: BTreeMap::new(),
+            has_netem: false,
         };
         network.build()?;
-        network.delays = network.try_netem();
+        network.has_netem = network.try_netem();
         Ok(network)
     }
 
     fn build(&self) -> Result<(), String> {
         let bridge = self.bridge();
-        let [a, b, c] = self.block;
+        let [a, b, c] = self.subnet;
         run("ip", &["link", "add", &bridge, "type", "bridge"])?;
         run("ip", &["address", "add", &format!("{a}.{b}.{c}.254/24"), "dev", &bridge])?;
         run("ip", &["link", "set", &bridge, "up"])?;
 
         for member in 0..self.members {
-            let namespace = self.space(member);
+            let namespace = self.namespace(member);
             let outer = format!("{}o{member}", self.name);
             let address = format!("{}/24", self.address(member));
             run("ip", &["netns", "add", &namespace])?;
@@ -78,13 +78,13 @@ impl Network {
             run("ip", &["-n", &namespace, "link", "set", "lo", "up"])?;
             run("ip", &["-n", &namespace, "address", "add", &address, "dev", "eth0"])?;
             run("ip", &["-n", &namespace, "link", "set", "eth0", "up"])?;
-            self.rule(member)?;
+            self.install_rules(member)?;
         }
         Ok(())
     }
 
     fn try_netem(&self) -> bool {
-        let namespace = self.space(0);
+        let namespace = self.namespace(0);
         let result =
             run("tc", &["-n", &namespace, "qdisc", "add", "dev", "eth0", "root", "netem", "delay", "1ms"]);
         let _ = run("tc", &["-n", &namespace, "qdisc", "del", "dev", "eth0", "root"]);
@@ -95,69 +95,69 @@ impl Network {
         format!("{}b", self.name)
     }
 
-    pub fn space(&self, member: usize) -> String {
+    pub fn namespace(&self, member: usize) -> String {
         format!("{}n{member}", self.name)
     }
 
     pub fn address(&self, member: usize) -> Ipv4Addr {
-        let [a, b, c] = self.block;
+        let [a, b, c] = self.subnet;
         Ipv4Addr::new(a, b, c, member as u8 + 1)
     }
 
     /// Sets the treatment of packets from `from` to `to`.
-    pub fn set(&mut self, from: usize, to: usize, fault: Way) {
-        self.ways.insert((from, to), fault);
-        self.rule(to).expect("nft accepts the rules");
+    pub fn set(&mut self, from: usize, to: usize, fault: LinkFault) {
+        self.faults.insert((from, to), fault);
+        self.install_rules(to).expect("nft accepts the rules");
     }
 
     /// Drops all packets between two members, in both directions.
     pub fn cut(&mut self, first: usize, second: usize) {
-        self.set(first, second, Way::Cut);
-        self.set(second, first, Way::Cut);
+        self.set(first, second, LinkFault::Cut);
+        self.set(second, first, LinkFault::Cut);
     }
 
     /// Slows everything that a member sends: by tens of milliseconds of delay if the kernel
     /// supports it, otherwise by a narrow link with a long queue.
     pub fn slow(&self, member: usize) {
-        let namespace = self.space(member);
+        let namespace = self.namespace(member);
         let delay = ["netem", "delay", "60ms", "30ms"];
         let narrow = ["tbf", "rate", "1mbit", "burst", "4kb", "latency", "400ms"];
-        let qdisc: &[&str] = if self.delays { &delay } else { &narrow };
+        let qdisc: &[&str] = if self.has_netem { &delay } else { &narrow };
         let arguments = [&["-n", &namespace, "qdisc", "replace", "dev", "eth0", "root"], qdisc].concat();
         run("tc", &arguments).expect("the kernel supports this qdisc");
     }
 
     /// Removes all disturbances.
     pub fn heal(&mut self) {
-        let touched: std::collections::BTreeSet<usize> = self.ways.keys().map(|(_, to)| *to).collect();
-        self.ways.clear();
+        let touched: std::collections::BTreeSet<usize> = self.faults.keys().map(|(_, to)| *to).collect();
+        self.faults.clear();
         for member in touched {
-            self.rule(member).expect("nft accepts the rules");
+            self.install_rules(member).expect("nft accepts the rules");
         }
 
         for member in 0..self.members {
             // An error means that there was nothing to remove.
-            let _ = run("tc", &["-n", &self.space(member), "qdisc", "del", "dev", "eth0", "root"]);
+            let _ = run("tc", &["-n", &self.namespace(member), "qdisc", "del", "dev", "eth0", "root"]);
         }
     }
 
     /// Installs the rules for arriving packets in a member's namespace.
-    fn rule(&self, to: usize) -> Result<(), String> {
+    fn install_rules(&self, to: usize) -> Result<(), String> {
         let mut rules = String::from(
             "table inet faults\ndelete table inet faults\ntable inet faults {\n chain arriving {\n  \
              type filter hook input priority 0;\n",
         );
-        for ((from, _), fault) in self.ways.iter().filter(|((_, receiver), _)| *receiver == to) {
+        for ((from, _), fault) in self.faults.iter().filter(|((_, receiver), _)| *receiver == to) {
             let address = self.address(*from);
             let condition = match fault {
-                Way::Cut => String::new(),
-                Way::Lossy(percent) => format!("numgen random mod 100 < {percent} "),
+                LinkFault::Cut => String::new(),
+                LinkFault::Lossy(percent) => format!("numgen random mod 100 < {percent} "),
             };
             writeln!(rules, "  ip saddr {address} {condition}drop").expect("writing to a string cannot fail");
         }
         rules.push_str(" }\n}\n");
 
-        let namespace = self.space(to);
+        let namespace = self.namespace(to);
         let mut child = Command::new("ip")
             .args(["netns", "exec", &namespace, "nft", "-f", "-"])
             .stdin(Stdio::piped())
@@ -179,7 +179,7 @@ impl Network {
 impl Drop for Network {
     fn drop(&mut self) {
         for member in 0..self.members {
-            remove_space(&self.space(member));
+            remove_namespace(&self.namespace(member));
         }
         let _ = run("ip", &["link", "del", &self.bridge()]);
     }
@@ -215,7 +215,7 @@ fn clear_leftovers() {
     for namespace in
         namespaces.lines().filter_map(|line| line.split_whitespace().next()).filter(|name| is_orphaned(name))
     {
-        remove_space(namespace);
+        remove_namespace(namespace);
     }
 
     let bridges = run("ip", &["-o", "link", "show", "type", "bridge"]).unwrap_or_default();
@@ -226,7 +226,7 @@ fn clear_leftovers() {
 }
 
 /// Kills the processes that still run in a namespace, then removes it.
-fn remove_space(namespace: &str) {
+fn remove_namespace(namespace: &str) {
     for id in run("ip", &["netns", "pids", namespace]).unwrap_or_default().split_whitespace() {
         let _ = run("kill", &["-KILL", id]);
     }

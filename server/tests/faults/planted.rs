@@ -7,10 +7,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::campaign::{Plan, run};
-use crate::check::Law;
-use crate::cluster::Design;
+use crate::check::Guarantee;
+use crate::cluster::ClusterConfig;
 use crate::fault::Fault;
-use crate::{ONE_AT_A_TIME, tell};
+use crate::{ONE_AT_A_TIME, print_findings};
 
 /// Number of attempts per bug. A single fault may hit a moment at which the bug has no effect.
 const ATTEMPTS: u64 = 4;
@@ -18,31 +18,32 @@ const ATTEMPTS: u64 = 4;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a second build of the server, with planted bugs"]
 async fn acknowledgement_before_fsync_is_detected() {
-    must_be_found("AcknowledgeEarly", 1, &[Fault::KillAll, Fault::KillAll], &[Law::Linearizability]).await;
+    assert_detected("AcknowledgeEarly", 1, &[Fault::KillAll, Fault::KillAll], &[Guarantee::Linearizability])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a second build of the server, with planted bugs"]
 async fn dropped_watch_events_are_detected() {
-    must_be_found("DropEvents", 1, &[], &[Law::Watch]).await;
+    assert_detected("DropEvents", 1, &[], &[Guarantee::Watch]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and the tools that server/tests/faults/setup.sh installs"]
 async fn read_without_leadership_proof_is_detected() {
-    must_be_found("ReadLocally", 3, &[Fault::CutLeader], &[Law::Linearizability]).await;
+    assert_detected("ReadLocally", 3, &[Fault::CutLeader], &[Guarantee::Linearizability]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and the tools that server/tests/faults/setup.sh installs"]
 async fn renewal_without_leadership_proof_is_detected() {
-    must_be_found("RenewUnproven", 3, &[Fault::CutLeader, Fault::PauseLeader], &[Law::Lease]).await;
+    assert_detected("RenewUnproven", 3, &[Fault::CutLeader, Fault::PauseLeader], &[Guarantee::Lease]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a second build of the server, with planted bugs"]
 async fn proposal_applied_twice_is_detected() {
-    must_be_found("ApplyTwice", 3, &[], &[Law::Linearizability]).await;
+    assert_detected("ApplyTwice", 3, &[], &[Guarantee::Linearizability]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -53,12 +54,12 @@ async fn proposal_sent_twice_is_applied_once() {
     let config = planted("SendTwice", 3);
     let faults = vec![Fault::KillLeader, Fault::KillMajority];
 
-    let report = run(&Plan { design: config, seed, faults, lasting: Duration::from_secs(4) }).await;
-    assert_eq!(report.done, 2);
-    assert_eq!(tell(&report), 0, "TENURE_SEED={seed}");
+    let report = run(&Plan { config, seed, faults, fault_duration: Duration::from_secs(4) }).await;
+    assert_eq!(report.faults_injected, 2);
+    assert_eq!(print_findings(&report), 0, "TENURE_SEED={seed}");
 }
 
-async fn must_be_found(bug: &str, members: usize, faults: &[Fault], guarantees: &[Law]) {
+async fn assert_detected(bug: &str, members: usize, faults: &[Fault], guarantees: &[Guarantee]) {
     let _exclusive = ONE_AT_A_TIME.lock().await;
     let config = planted(bug, members);
     let seed = tenure_harness::seed();
@@ -69,24 +70,25 @@ async fn must_be_found(bug: &str, members: usize, faults: &[Fault], guarantees: 
         // A lease lives at most 4 s, plus an election and the extension that follows it.
         let duration = Duration::from_secs(if bug == "RenewUnproven" { 8 } else { 4 });
         let report =
-            run(&Plan { design: config.clone(), seed, faults: faults.to_vec(), lasting: duration }).await;
+            run(&Plan { config: config.clone(), seed, faults: faults.to_vec(), fault_duration: duration })
+                .await;
 
         let verdict = report.verdict;
         for finding in verdict.findings.iter().take(3) {
             eprintln!("  found {finding}");
         }
-        if guarantees.iter().any(|guarantee| verdict.breaks(*guarantee)) {
+        if guarantees.iter().any(|guarantee| verdict.violates(*guarantee)) {
             return;
         }
     }
     panic!("no checker detected {bug} in {ATTEMPTS} attempts");
 }
 
-fn planted(bug: &str, members: usize) -> Design {
-    Design {
+fn planted(bug: &str, members: usize) -> ClusterConfig {
+    ClusterConfig {
         program: tokio::task::block_in_place(build),
         members,
-        guests: 0,
+        extra_hosts: 0,
         environment: vec![("PLANTED_BUG".to_owned(), bug.to_owned())],
     }
 }

@@ -9,22 +9,22 @@ use tenure_proto::etcdserverpb::{RangeRequest, StatusRequest, StatusResponse};
 use tokio::time::timeout;
 
 use crate::caller::connect;
-use crate::check::{Finding, Law};
+use crate::check::{Finding, Guarantee};
 use crate::cluster::{Cluster, Member};
 
 /// Time limit for every member to serve again after the faults have ended.
-const RECOVERY_BOUND: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for a single request to a running member.
-const ANSWER_BOUND: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until every member answers a linearizable read, and returns the highest revision.
-pub async fn all_serve(cluster: &mut Cluster) -> Result<i64, Finding> {
-    let deadline = Instant::now() + RECOVERY_BOUND;
+pub async fn wait_until_all_serve(cluster: &mut Cluster) -> Result<i64, Finding> {
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     let mut highest = 0;
     for (number, member) in cluster.members.iter_mut().enumerate() {
-        let revision = serves(member, deadline).await.map_err(|reason| Finding {
-            law: Law::Recovery,
-            what: format!("member {number} {reason} after all faults had ended"),
+        let revision = wait_until_serving(member, deadline).await.map_err(|reason| Finding {
+            guarantee: Guarantee::Recovery,
+            message: format!("member {number} {reason} after all faults had ended"),
         })?;
         highest = highest.max(revision);
     }
@@ -32,25 +32,25 @@ pub async fn all_serve(cluster: &mut Cluster) -> Result<i64, Finding> {
 }
 
 /// Waits until a member that was started serves. Returns false if it does not.
-pub async fn comes_back(member: &mut Member) -> bool {
-    serves(member, Instant::now() + RECOVERY_BOUND).await.is_ok()
+pub async fn recovers(member: &mut Member) -> bool {
+    wait_until_serving(member, Instant::now() + RECOVERY_TIMEOUT).await.is_ok()
 }
 
-async fn serves(member: &mut Member, deadline: Instant) -> Result<i64, String> {
+async fn wait_until_serving(member: &mut Member, deadline: Instant) -> Result<i64, String> {
     loop {
         if let Some(revision) = read(&member.endpoint).await {
             return Ok(revision);
         }
 
         if !member.is_running() {
-            if !member.may_end {
+            if !member.may_exit {
                 return Err("exited unexpectedly".to_owned());
             }
-            member.begin();
+            member.spawn();
         }
 
         if Instant::now() > deadline {
-            return Err(format!("did not serve within {RECOVERY_BOUND:?}"));
+            return Err(format!("did not serve within {RECOVERY_TIMEOUT:?}"));
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -59,19 +59,19 @@ async fn serves(member: &mut Member, deadline: Instant) -> Result<i64, String> {
 async fn read(endpoint: &str) -> Option<i64> {
     let mut client = KvClient::new(connect(endpoint).await?);
     let request = RangeRequest { key: Bytes::from_static(b"nothing"), ..RangeRequest::default() };
-    let result = timeout(ANSWER_BOUND, client.range(request)).await;
+    let result = timeout(RESPONSE_TIMEOUT, client.range(request)).await;
     Some(result.ok()?.ok()?.into_inner().header?.revision)
 }
 
 async fn status(endpoint: &str) -> Option<StatusResponse> {
     let mut client = MaintenanceClient::new(connect(endpoint).await?);
-    let result = timeout(ANSWER_BOUND, client.status(StatusRequest {})).await;
+    let result = timeout(RESPONSE_TIMEOUT, client.status(StatusRequest {})).await;
     Some(result.ok()?.ok()?.into_inner())
 }
 
 /// Returns the number of the leader, according to the member with the highest term.
 pub async fn leader(endpoints: &[String]) -> Option<usize> {
-    let deadline = Instant::now() + RECOVERY_BOUND;
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     while Instant::now() < deadline {
         let mut statuses = Vec::new();
         for endpoint in endpoints {

@@ -6,13 +6,13 @@ use tempfile::TempDir;
 use tenure_harness::http::Request;
 use tenure_harness::{Cluster, Launch, Server};
 
-fn ask(port: u16, method: &str, path: &str, headers: &str, body: &str) -> (String, String) {
+fn send(port: u16, method: &str, path: &str, headers: &str, body: &str) -> (String, String) {
     let response = Request { method, path, host: "127.0.0.1", headers, body }.send(port);
     (response.head.to_ascii_lowercase(), response.body)
 }
 
 fn settings(port: u16) -> Value {
-    serde_json::from_str(&ask(port, "GET", "/ui/settings", "", "").1).unwrap()
+    serde_json::from_str(&send(port, "GET", "/ui/settings", "", "").1).unwrap()
 }
 
 #[test]
@@ -20,19 +20,19 @@ fn console_is_served_with_csp_and_etag() {
     let server = Server::start();
     let port = server.launch.client_port;
 
-    let (head, page) = ask(port, "GET", "/ui/", "", "");
+    let (head, page) = send(port, "GET", "/ui/", "", "");
     assert!(head.contains(" 200 ") && page.contains("start.js"), "{head}");
     let policy = head.lines().find(|line| line.starts_with("content-security-policy: ")).unwrap();
     assert!(policy.contains("default-src 'none'") && policy.contains(&server.endpoint()), "{policy}");
 
     let etag = head.lines().find_map(|line| line.strip_prefix("etag: ")).unwrap();
-    let cached = ask(port, "GET", "/ui/main.js", &format!("If-None-Match: {etag}\r\n"), "");
+    let cached = send(port, "GET", "/ui/main.js", &format!("If-None-Match: {etag}\r\n"), "");
     assert!(cached.0.contains(" 304 ") && cached.1.is_empty(), "{cached:?}");
-    assert!(ask(port, "GET", "/ui/nothing.js", "", "").0.contains(" 404 "));
+    assert!(send(port, "GET", "/ui/nothing.js", "", "").0.contains(" 404 "));
 
-    let redirect = ask(port, "GET", "/", "Accept: text/html,*/*\r\n", "");
+    let redirect = send(port, "GET", "/", "Accept: text/html,*/*\r\n", "");
     assert!(redirect.0.contains(" 302 ") && redirect.0.contains("location: /ui/"), "{redirect:?}");
-    assert!(ask(port, "GET", "/", "Accept: */*\r\n", "").0.contains(" 404 "), "as etcd");
+    assert!(send(port, "GET", "/", "Accept: */*\r\n", "").0.contains(" 404 "), "as etcd");
     assert_eq!(Request { host: "evil.example", ..Request::get("/ui/") }.send(port).status, 421);
 }
 
@@ -40,15 +40,15 @@ fn console_is_served_with_csp_and_etag() {
 fn console_actions_require_auth_or_full_mode() {
     let start_with = |flag: &str| {
         let home = TempDir::new().unwrap();
-        let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-        launch.extra.push(flag.to_owned());
+        let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+        launch.extra_flags.push(flag.to_owned());
         Server::start_as(launch, home)
     };
 
     assert_eq!(settings(start_with("--console=read").launch.client_port)["actions"], json!(false));
     assert_eq!(settings(start_with("--console=full").launch.client_port)["actions"], json!(true));
     let off = start_with("--console=off");
-    assert!(ask(off.launch.client_port, "GET", "/ui/", "", "").0.contains(" 404 "));
+    assert!(send(off.launch.client_port, "GET", "/ui/", "", "").0.contains(" 404 "));
 
     let server = Server::start();
     let port = server.launch.client_port;
@@ -60,7 +60,7 @@ fn console_actions_require_auth_or_full_mode() {
         ("user/grant", json!({ "user": "root", "role": "root" })),
         ("enable", json!({})),
     ] {
-        let (head, _) = ask(port, "POST", &format!("/v3/auth/{path}"), "", &body.to_string());
+        let (head, _) = send(port, "POST", &format!("/v3/auth/{path}"), "", &body.to_string());
         assert!(head.contains(" 200 "), "{path}");
     }
     assert_eq!(settings(port)["actions"], json!(true));
@@ -72,7 +72,7 @@ fn cors_allows_the_origin_of_another_member() {
     let port = cluster.members[0].launch.client_port;
     let send_from = |origin: &str| {
         let headers = format!("Origin: {origin}\r\n");
-        ask(port, "POST", "/v3/kv/range", &headers, r#"{"key":"Zm9v"}"#).0
+        send(port, "POST", "/v3/kv/range", &headers, r#"{"key":"Zm9v"}"#).0
     };
 
     let other = cluster.members[1].endpoint();
@@ -87,22 +87,22 @@ fn cors_allows_the_origin_of_another_member() {
 fn decode_endpoint_decodes_reserved_values() {
     let server = Server::start();
     let port = server.launch.client_port;
-    let opened = ask(port, "POST", "/v1/sessions/open", "", r#"{"ttl":"60","labels":{"host":"a"}}"#).1;
+    let opened = send(port, "POST", "/v1/sessions/open", "", r#"{"ttl":"60","labels":{"host":"a"}}"#).1;
     let opened: Value = serde_json::from_str(&opened).unwrap();
 
     // All keys below `/_tenure/session/`.
     let range = r#"{"key":"L190ZW51cmUvc2Vzc2lvbi8=","range_end":"L190ZW51cmUvc2Vzc2lvbjA="}"#;
-    let found: Value = serde_json::from_str(&ask(port, "POST", "/v3/kv/range", "", range).1).unwrap();
+    let found: Value = serde_json::from_str(&send(port, "POST", "/v3/kv/range", "", range).1).unwrap();
     let record = json!({ "key": found["kvs"][0]["key"], "value": found["kvs"][0]["value"] });
 
     let request = json!({ "records": [record, { "key": "Zm9v", "value": "YmFy" }] });
     let decoded: Value =
-        serde_json::from_str(&ask(port, "POST", "/ui/decode", "", &request.to_string()).1).unwrap();
+        serde_json::from_str(&send(port, "POST", "/ui/decode", "", &request.to_string()).1).unwrap();
     assert_eq!(decoded["records"][0]["type"], json!("tenure.v1.Session"));
     assert_eq!(decoded["records"][0]["value"]["labels"], opened["session"]["labels"]);
     assert_eq!(decoded["records"][1], json!({}));
 
     for malformed in ["", "{}", r#"{"records":[{"key":"%"}]}"#] {
-        assert!(ask(port, "POST", "/ui/decode", "", malformed).0.contains(" 400 "), "{malformed}");
+        assert!(send(port, "POST", "/ui/decode", "", malformed).0.contains(" 400 "), "{malformed}");
     }
 }

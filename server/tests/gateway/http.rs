@@ -7,15 +7,15 @@ use tenure_harness::http::{Request, Response};
 use crate::transcript::Exchange;
 
 /// Time limit for a response, or for the next line of a stream.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends a request. Returns the complete response, or the first `lines` lines of a stream.
-pub fn ask(port: u16, request: &Exchange, lines: usize) -> Exchange {
-    ask_briefly(port, request, lines, PATIENCE)
+pub fn send(port: u16, request: &Exchange, lines: usize) -> Exchange {
+    send_with_timeout(port, request, lines, TIMEOUT)
 }
 
-/// Like [`ask`], but regards the response as complete if nothing arrives for `timeout`.
-pub fn ask_briefly(port: u16, request: &Exchange, lines: usize, timeout: Duration) -> Exchange {
+/// Like [`send`], but regards the response as complete if nothing arrives for `timeout`.
+pub fn send_with_timeout(port: u16, request: &Exchange, lines: usize, timeout: Duration) -> Exchange {
     let Exchange { method, path, body, headers, .. } = request;
     let headers = &format!("Content-Type: application/json\r\n{headers}");
     let request = Request { method, headers, ..Request::post(path, body) };

@@ -6,7 +6,7 @@
 //! longer exists.
 #![allow(clippy::unwrap_used)]
 
-mod alike;
+mod compare;
 mod console;
 mod http;
 mod keys;
@@ -26,14 +26,14 @@ use transcript::Exchange;
 #[test]
 fn gateway_matches_etcd_3_5_recording() {
     let reasons = differences(include_str!("differences.md"));
-    let stale = replay(transcript::read(include_str!("etcd-3.5.1.txt")), "/v3/", &reasons);
+    let stale = replay(transcript::parse(include_str!("etcd-3.5.1.txt")), "/v3/", &reasons);
     assert!(stale.is_empty(), "listed differences that no longer occur: {stale:?}");
 }
 
 /// Sends the requests below `/v3beta`, the second prefix that etcd 3.4 serves.
 #[test]
 fn gateway_matches_etcd_3_4_recording() {
-    let mut exchanges = transcript::read(include_str!("etcd-3.4.23.txt"));
+    let mut exchanges = transcript::parse(include_str!("etcd-3.4.23.txt"));
     for exchange in exchanges.iter_mut().filter(|exchange| exchange.status == 412) {
         exchange.status = 400;
     }
@@ -51,7 +51,7 @@ fn gateway_matches_etcd_3_4_recording() {
 /// did not occur.
 fn replay(exchanges: Vec<Exchange>, prefix: &str, reasons: &BTreeMap<String, String>) -> Vec<String> {
     let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
     launch.name = "n1".to_owned();
     let server = Server::start_as(launch, home);
     let port = server.launch.client_port;
@@ -62,16 +62,16 @@ fn replay(exchanges: Vec<Exchange>, prefix: &str, reasons: &BTreeMap<String, Str
     let mut known_differences = Vec::new();
 
     for exchange in exchanges.iter().filter(|exchange| exchange.status != 0) {
-        let mut request = exchange.here(server.launch.peer_port);
+        let mut request = exchange.with_peer_port(server.launch.peer_port);
         request.path = request.path.replacen("/v3/", prefix, 1);
 
         // Such a response may have fewer lines than etcd's, so it is pointless to wait long for
         // more.
         let is_listed = reasons.contains_key(&exchange.title());
-        let timeout = if is_listed { Duration::from_secs(1) } else { http::PATIENCE };
-        let response = http::ask_briefly(port, &request, exchange.lines.len(), timeout);
+        let timeout = if is_listed { Duration::from_secs(1) } else { http::TIMEOUT };
+        let response = http::send_with_timeout(port, &request, exchange.lines.len(), timeout);
 
-        if alike::alike(exchange, &response) {
+        if compare::equivalent(exchange, &response) {
             continue;
         }
         if is_listed {
@@ -114,7 +114,7 @@ fn malformed_requests_return_4xx() {
         ("/v3/lease/keepalive", r#"{"ID":"x"}"#),
     ] {
         let exchange = Exchange::post(path, body);
-        let response = http::ask(port, &exchange, 1);
+        let response = http::send(port, &exchange, 1);
         assert!(
             (400..500).contains(&response.status),
             "{path} {}: {response:?}",
@@ -122,7 +122,7 @@ fn malformed_requests_return_4xx() {
         );
     }
 
-    let health = http::ask(port, &Exchange::get("/health"), 1);
+    let health = http::send(port, &Exchange::get("/health"), 1);
     assert_eq!(health.status, 200);
 }
 
@@ -130,14 +130,14 @@ fn malformed_requests_return_4xx() {
 fn probe_endpoints_check_path_and_method() {
     let server = Server::start();
     let port = server.launch.client_port;
-    let get = |path: &str| http::ask(port, &Exchange::get(path), 1);
+    let get = |path: &str| http::send(port, &Exchange::get(path), 1);
 
     assert_eq!(get("/readyz?verbose").lines.last().unwrap(), "readyz check passed");
     assert_eq!(get("/livez").lines, ["ok"]);
     assert_eq!(get("/readyz/linearizable_read").status, 200);
     assert_eq!(get("/readyz/nonsense").status, 404);
     assert_eq!(get("/nonsense").status, 404);
-    assert_eq!(http::ask(port, &Exchange::post("/health", ""), 1).status, 405);
+    assert_eq!(http::send(port, &Exchange::post("/health", ""), 1).status, 405);
 }
 
 /// A web page in an operator's browser can send such requests without a CORS preflight.
@@ -151,7 +151,7 @@ fn foreign_origins_are_rejected_unless_cors_allows_them() {
         Request { host, headers, ..Request::post("/v3/kv/put", body) }.send(port)
     };
     let read_key =
-        |port: u16| http::ask(port, &Exchange::post("/v3/kv/range", r#"{"key":"YQ=="}"#), 1).lines.concat();
+        |port: u16| http::send(port, &Exchange::post("/v3/kv/range", r#"{"key":"YQ=="}"#), 1).lines.concat();
 
     let member_host = format!("127.0.0.1:{port}");
     for (host, origin) in [
@@ -177,8 +177,8 @@ fn foreign_origins_are_rejected_unless_cors_allows_them() {
     assert!(read_key(port).contains("kvs"));
 
     let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    launch.extra = vec!["--cors=*".to_owned()];
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    launch.extra_flags = vec!["--cors=*".to_owned()];
     let permissive = Server::start_as(launch, home);
     let response = put(permissive.launch.client_port, "any.name", "Origin: http://evil.example\r\n");
     assert_eq!(response.status, 200, "{response:?}");
@@ -188,10 +188,11 @@ fn foreign_origins_are_rejected_unless_cors_allows_them() {
 #[test]
 fn flags_restrict_origins_hosts_and_gateway() {
     let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    launch.extra = ["--cors=https://app.example.com", "--host-whitelist=here", "--enable-grpc-gateway=false"]
-        .map(str::to_owned)
-        .to_vec();
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    launch.extra_flags =
+        ["--cors=https://app.example.com", "--host-whitelist=here", "--enable-grpc-gateway=false"]
+            .map(str::to_owned)
+            .to_vec();
     let server = Server::start_as(launch, home);
     let port = server.launch.client_port;
 
@@ -205,8 +206,8 @@ fn flags_restrict_origins_hosts_and_gateway() {
 
     assert!(allowed("https://app.example.com"));
     assert!(!allowed("https://elsewhere.example.com"));
-    assert_eq!(http::ask(port, &Exchange::post("/v3/kv/range", "{}"), 1).status, 404);
-    assert_eq!(http::ask(port, &Exchange::get("/health"), 1).status, 200);
+    assert_eq!(http::send(port, &Exchange::post("/v3/kv/range", "{}"), 1).status, 404);
+    assert_eq!(http::send(port, &Exchange::get("/health"), 1).status, 200);
     let response = send_raw(port, "GET /version HTTP/1.0\r\nHost: rebound.example.com\r\n\r\n");
     assert_eq!(response.status, 421, "{response:?}");
 }
@@ -235,7 +236,7 @@ fn unknown_fields_are_reported_or_rejected_in_strict_mode() {
 type Socket = tokio_tungstenite::WebSocketStream<tokio::net::TcpStream>;
 
 async fn next(socket: &mut Socket) -> String {
-    match tokio::time::timeout(http::PATIENCE, socket.next()).await.unwrap() {
+    match tokio::time::timeout(http::TIMEOUT, socket.next()).await.unwrap() {
         Some(Ok(Message::Text(text))) => text.to_string(),
         other => panic!("{other:?}"),
     }

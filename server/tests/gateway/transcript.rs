@@ -33,7 +33,7 @@ impl Exchange {
     }
 
     /// Returns the request with the recorded peer port replaced by that of the local member.
-    pub fn here(&self, peer_port: u16) -> Exchange {
+    pub fn with_peer_port(&self, peer_port: u16) -> Exchange {
         let body = self.body.replace("127.0.0.1:32380", &format!("127.0.0.1:{peer_port}"));
         Exchange { body, ..self.clone() }
     }
@@ -47,7 +47,7 @@ pub fn without_users(exchanges: Vec<Exchange>) -> Vec<Exchange> {
     [&exchanges[..first], &exchanges[last + 1..]].concat()
 }
 
-pub fn read(text: &str) -> Vec<Exchange> {
+pub fn parse(text: &str) -> Vec<Exchange> {
     let mut exchanges: Vec<Exchange> = Vec::new();
     let mut ended = true;
     for line in text.lines() {

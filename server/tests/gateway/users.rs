@@ -9,7 +9,7 @@ use serde_json::Value;
 use tenure_harness::{Launch, Server};
 
 use crate::transcript::{self, Exchange};
-use crate::{alike, differences, http};
+use crate::{compare, differences, http};
 
 /// Tokens by user, from their last login.
 type Tokens = BTreeMap<String, String>;
@@ -18,13 +18,13 @@ type Tokens = BTreeMap<String, String>;
 fn auth_responses_match_etcd_recording() {
     let reasons = differences(include_str!("differences-users.md"));
     let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
     launch.name = "f1".to_owned();
-    launch.extra.push("--bcrypt-cost=4".to_owned());
+    launch.extra_flags.push("--bcrypt-cost=4".to_owned());
     let server = Server::start_as(launch, home);
 
-    let mut exchanges = transcript::read(&without_comments(include_str!("users-3.5.30.txt")));
-    for newer in transcript::read(&without_comments(include_str!("users-3.7.4.txt"))) {
+    let mut exchanges = transcript::parse(&without_comments(include_str!("users-3.5.30.txt")));
+    for newer in transcript::parse(&without_comments(include_str!("users-3.7.4.txt"))) {
         let title = newer.title();
         let earlier = exchanges.iter_mut().rev().find(|exchange| exchange.title() == title);
         *earlier.expect("the newer recording repeats requests") = newer;
@@ -35,15 +35,16 @@ fn auth_responses_match_etcd_recording() {
     let mut mismatches = Vec::new();
     let mut known_differences = Vec::new();
     for exchange in exchanges.iter().filter(|exchange| exchange.status != 0) {
-        let (request, user) = asked(exchange, &tokens);
+        let (request, user) = with_credentials(exchange, &tokens);
         let is_listed = reasons.contains_key(&exchange.title());
-        let timeout = if is_listed { Duration::from_secs(1) } else { http::PATIENCE };
-        let response = http::ask_briefly(server.launch.client_port, &request, exchange.lines.len(), timeout);
+        let timeout = if is_listed { Duration::from_secs(1) } else { http::TIMEOUT };
+        let response =
+            http::send_with_timeout(server.launch.client_port, &request, exchange.lines.len(), timeout);
         if let Some(token) = token(&response) {
             tokens.insert(user, token);
         }
 
-        if alike::alike(&comparable(exchange), &comparable(&response)) {
+        if compare::equivalent(&comparable(exchange), &comparable(&response)) {
             continue;
         }
         if is_listed {
@@ -71,7 +72,7 @@ fn without_comments(text: &str) -> String {
 }
 
 /// Returns the request with the caller's header, and the user that it logs in.
-fn asked(exchange: &Exchange, tokens: &Tokens) -> (Exchange, String) {
+fn with_credentials(exchange: &Exchange, tokens: &Tokens) -> (Exchange, String) {
     let (body, caller) = match exchange.body.rsplit_once("  [") {
         Some((body, caller)) => (body, caller.trim_end_matches(']')),
         None => (&*exchange.body, ""),

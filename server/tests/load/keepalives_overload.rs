@@ -29,7 +29,7 @@ use tokio_stream::StreamExt;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-/// Longer than [`BOUND`], for which the test may freeze the quorum. No lease can be renewed meanwhile.
+/// Longer than [`WAIT_TIMEOUT`], for which the test may freeze the quorum. No lease can be renewed meanwhile.
 const TTL: i64 = 300;
 const LEASES: usize = 12;
 /// Number of concurrent writes. A member admits 16,384.
@@ -37,44 +37,48 @@ const WRITERS: usize = 18_000;
 const CONNECTIONS: usize = 24;
 /// Number of keepalive streams, and of watch streams, whose responses are never read. `RENEWALS`
 /// and `WATCHES` are the requests on each.
-const DEAF: usize = 20;
+const UNREAD_STREAMS: usize = 20;
 const RENEWALS: usize = 5_000;
 const WATCHES: usize = 20;
 /// Time after which a caller gives up.
-const PATIENCE: Duration = Duration::from_secs(15);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(5);
 /// Time limit for anything that must happen.
-const BOUND: Duration = Duration::from_secs(90);
-const LONG: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+const LONG_RUN: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Answer {
+enum Outcome {
     Ttl(i64),
     /// The server reported a TTL of 0 before the last acknowledged TTL had passed.
     Early,
     Refused(String, String),
     /// No response in time, or the connection broke.
-    Silence,
+    NoResponse,
 }
 
 /// Ways to renew a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Way {
+enum Protocol {
     Stream,
     Beat,
     Gateway,
 }
 
-struct Keepers {
+struct Renewers {
     leases: Vec<i64>,
     /// Time until which each lease must live.
-    until: Mutex<Vec<Instant>>,
+    deadlines: Mutex<Vec<Instant>>,
     renewed: AtomicUsize,
     stop: AtomicBool,
 }
 
-impl Keepers {
-    async fn keep(self: Arc<Self>, endpoint: String, protocol: Way) -> BTreeMap<(Way, Answer), usize> {
+impl Renewers {
+    async fn run(
+        self: Arc<Self>,
+        endpoint: String,
+        protocol: Protocol,
+    ) -> BTreeMap<(Protocol, Outcome), usize> {
         let channel = Endpoint::from_shared(endpoint.clone()).unwrap().connect_lazy();
         let mut tally = BTreeMap::new();
         let mut stream = None;
@@ -88,18 +92,18 @@ impl Keepers {
             let sent_at = Instant::now();
             let renewal = async {
                 match protocol {
-                    Way::Stream => on_one_stream(&channel, &mut stream, id).await,
-                    Way::Beat => beat(&channel, id).await,
-                    Way::Gateway => over_http(&endpoint, id).await,
+                    Protocol::Stream => renew_on_stream(&channel, &mut stream, id).await,
+                    Protocol::Beat => renew_session(&channel, id).await,
+                    Protocol::Gateway => renew_over_http(&endpoint, id).await,
                 }
             };
-            let outcome = match tokio::time::timeout(PATIENCE, renewal).await {
-                Ok(Ok(ttl)) => self.judge(lease, sent_at, ttl),
+            let outcome = match tokio::time::timeout(CALL_TIMEOUT, renewal).await {
+                Ok(Ok(ttl)) => self.record_ttl(lease, sent_at, ttl),
                 Ok(Err(outcome)) => outcome,
-                Err(_) => Answer::Silence,
+                Err(_) => Outcome::NoResponse,
             };
 
-            if !matches!(outcome, Answer::Ttl(_)) {
+            if !matches!(outcome, Outcome::Ttl(_)) {
                 stream = None;
             }
             *tally.entry((protocol, outcome)).or_default() += 1;
@@ -108,63 +112,63 @@ impl Keepers {
         tally
     }
 
-    fn judge(&self, lease: usize, sent_at: Instant, ttl: i64) -> Answer {
-        let deadline = &mut self.until.lock()[lease];
+    fn record_ttl(&self, lease: usize, sent_at: Instant, ttl: i64) -> Outcome {
+        let deadline = &mut self.deadlines.lock()[lease];
         if ttl > 0 {
             *deadline = (*deadline).max(sent_at + Duration::from_secs(ttl.unsigned_abs()));
             self.renewed.fetch_add(1, Ordering::Relaxed);
         } else if Instant::now() < *deadline {
-            return Answer::Early;
+            return Outcome::Early;
         }
-        Answer::Ttl(ttl)
+        Outcome::Ttl(ttl)
     }
 
     /// Waits for further renewals by any caller.
-    async fn go_on(&self, renewals: usize) {
-        at_least(&self.renewed, renewals, "renewals continue").await;
+    async fn wait_for_renewals(&self, renewals: usize) {
+        wait_for_increase(&self.renewed, renewals, "renewals continue").await;
     }
 }
 
 /// Waits until the counter has grown by `more`.
-async fn at_least(counter: &AtomicUsize, more: usize, condition: &str) {
+async fn wait_for_increase(counter: &AtomicUsize, more: usize, condition: &str) {
     let goal = counter.load(Ordering::Relaxed) + more;
     let waiting = async {
         while counter.load(Ordering::Relaxed) < goal {
             tokio::time::sleep(PAUSE).await;
         }
     };
-    tokio::time::timeout(BOUND, waiting).await.expect(condition);
+    tokio::time::timeout(WAIT_TIMEOUT, waiting).await.expect(condition);
 }
 
 type Stream = (tokio::sync::mpsc::Sender<LeaseKeepAliveRequest>, tonic::Streaming<LeaseKeepAliveResponse>);
 
 /// Sends a keepalive on a stream that stays open for the next ones.
-async fn on_one_stream(channel: &Channel, stream: &mut Option<Stream>, id: i64) -> Result<i64, Answer> {
+async fn renew_on_stream(channel: &Channel, stream: &mut Option<Stream>, id: i64) -> Result<i64, Outcome> {
     let request = LeaseKeepAliveRequest { id };
     if stream.is_none() {
         let (sender, requests) = tokio::sync::mpsc::channel(1);
-        sender.send(request).await.map_err(|_| Answer::Silence)?;
+        sender.send(request).await.map_err(|_| Outcome::NoResponse)?;
         let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
         let responses =
-            LeaseClient::new(channel.clone()).lease_keep_alive(requests).await.map_err(refusal)?;
+            LeaseClient::new(channel.clone()).lease_keep_alive(requests).await.map_err(error_outcome)?;
         *stream = Some((sender, responses.into_inner()));
     } else if let Some((sender, _)) = stream {
-        sender.send(request).await.map_err(|_| Answer::Silence)?;
+        sender.send(request).await.map_err(|_| Outcome::NoResponse)?;
     }
 
     let (_, responses) = stream.as_mut().expect("it was opened");
-    Ok(responses.message().await.map_err(refusal)?.ok_or(Answer::Silence)?.ttl)
+    Ok(responses.message().await.map_err(error_outcome)?.ok_or(Outcome::NoResponse)?.ttl)
 }
 
-async fn beat(channel: &Channel, id: i64) -> Result<i64, Answer> {
+async fn renew_session(channel: &Channel, id: i64) -> Result<i64, Outcome> {
     let response = SessionsClient::new(channel.clone())
         .beat(BeatRequest { sessions: vec![id], ..Default::default() })
         .await;
-    Ok(response.map_err(refusal)?.into_inner().beats[0].ttl)
+    Ok(response.map_err(error_outcome)?.into_inner().beats[0].ttl)
 }
 
 /// Sends a keepalive as Patroni does: one request, after whose response the stream ends.
-async fn over_http(endpoint: &str, id: i64) -> Result<i64, Answer> {
+async fn renew_over_http(endpoint: &str, id: i64) -> Result<i64, Outcome> {
     let body = format!(r#"{{"ID":"{id}"}}"#);
     let headers = "Content-Type: application/json\r\n";
     let request = Request { headers, ..Request::post("/v3/lease/keepalive", &body) }.to_string();
@@ -176,29 +180,29 @@ async fn over_http(endpoint: &str, id: i64) -> Result<i64, Answer> {
         connection.read_to_string(&mut response).await?;
         Ok::<_, std::io::Error>(response)
     };
-    let response = exchange.await.map_err(|_| Answer::Silence)?;
+    let response = exchange.await.map_err(|_| Outcome::NoResponse)?;
 
     // The JSON object is on one line, whether the body is chunked or not.
-    let line = response.lines().find(|line| line.starts_with('{')).ok_or(Answer::Silence)?;
+    let line = response.lines().find(|line| line.starts_with('{')).ok_or(Outcome::NoResponse)?;
     let json: serde_json::Value =
-        serde_json::from_str(line).map_err(|_| Answer::Refused("no JSON".into(), response.clone()))?;
+        serde_json::from_str(line).map_err(|_| Outcome::Refused("no JSON".into(), response.clone()))?;
     match json.get("result") {
         Some(result) => Ok(result["TTL"].as_str().map_or(0, |ttl| ttl.parse().unwrap())),
         None => {
             let error = if json["error"].is_object() { &json["error"] } else { &json };
             let code = Code::from(i32::try_from(error["code"].as_i64().unwrap_or_default()).unwrap());
-            Err(Answer::Refused(format!("{code:?}"), error["message"].as_str().unwrap_or_default().into()))
+            Err(Outcome::Refused(format!("{code:?}"), error["message"].as_str().unwrap_or_default().into()))
         }
     }
 }
 
 /// Converts an error. Errors that the client's library produces for a broken connection are not
 /// responses of a server.
-fn refusal(status: Status) -> Answer {
+fn error_outcome(status: Status) -> Outcome {
     if std::error::Error::source(&status).is_some() {
-        return Answer::Silence;
+        return Outcome::NoResponse;
     }
-    Answer::Refused(format!("{:?}", status.code()), status.message().to_owned())
+    Outcome::Refused(format!("{:?}", status.code()), status.message().to_owned())
 }
 
 /// Excess load, which ends when this is dropped.
@@ -219,9 +223,9 @@ impl Flood {
             flood.tasks.spawn(write(channel, writer, refused));
         }
 
-        for _ in 0..DEAF {
-            flood.tasks.spawn(ask_and_never_listen(channel(), lease));
-            flood.tasks.spawn(watch_and_never_listen(channel()));
+        for _ in 0..UNREAD_STREAMS {
+            flood.tasks.spawn(renew_without_reading(channel(), lease));
+            flood.tasks.spawn(watch_without_reading(channel()));
         }
         flood
     }
@@ -238,13 +242,13 @@ async fn write(channel: Channel, writer: usize, refused: Arc<AtomicUsize>) {
     }
 }
 
-async fn ask_and_never_listen(channel: Channel, id: i64) {
+async fn renew_without_reading(channel: Channel, id: i64) {
     let requests = tokio_stream::iter(vec![LeaseKeepAliveRequest { id }; RENEWALS]);
     let _unread = LeaseClient::new(channel).lease_keep_alive(requests.chain(tokio_stream::pending())).await;
     std::future::pending().await
 }
 
-async fn watch_and_never_listen(channel: Channel) {
+async fn watch_without_reading(channel: Channel) {
     let create =
         WatchCreateRequest { key: "flood/".into(), range_end: "flood0".into(), ..Default::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -268,14 +272,14 @@ async fn keepalive_under_overload_returns_ttl_or_unavailable() {
     let lease = leases[0];
     let renewed = AtomicUsize::new(0);
     let stop = AtomicBool::new(false);
-    let renewers = Arc::new(Keepers { leases, until: Mutex::new(deadlines), renewed, stop });
+    let renewers = Arc::new(Renewers { leases, deadlines: Mutex::new(deadlines), renewed, stop });
     let mut tasks = JoinSet::new();
     for endpoint in cluster.endpoints() {
-        for protocol in [Way::Stream, Way::Beat, Way::Gateway] {
-            tasks.spawn(renewers.clone().keep(endpoint.clone(), protocol));
+        for protocol in [Protocol::Stream, Protocol::Beat, Protocol::Gateway] {
+            tasks.spawn(renewers.clone().run(endpoint.clone(), protocol));
         }
     }
-    renewers.go_on(200).await;
+    renewers.wait_for_renewals(200).await;
 
     let flooded = cluster.leader().await;
     let flood = Flood::start(&cluster.members[flooded].endpoint(), lease);
@@ -285,17 +289,17 @@ async fn keepalive_under_overload_returns_ttl_or_unavailable() {
         // limit on any machine.
         let others = || cluster.members.iter().enumerate().filter(|(member, _)| *member != flooded);
         others().for_each(|(_, member)| member.freeze());
-        at_least(&flood.refused, 100, "excess writes are refused").await;
-        others().for_each(|(_, member)| member.go_on());
-        renewers.go_on(200).await;
-        if !tenure_harness::long() || started.elapsed() > LONG {
+        wait_for_increase(&flood.refused, 100, "excess writes are refused").await;
+        others().for_each(|(_, member)| member.resume());
+        renewers.wait_for_renewals(200).await;
+        if !tenure_harness::long() || started.elapsed() > LONG_RUN {
             break;
         }
     }
 
     eprintln!("{} writes were refused", flood.refused.load(Ordering::Relaxed));
     drop(flood);
-    renewers.go_on(200).await;
+    renewers.wait_for_renewals(200).await;
 
     renewers.stop.store(true, Ordering::Relaxed);
     let mut tally = BTreeMap::new();
@@ -304,11 +308,11 @@ async fn keepalive_under_overload_returns_ttl_or_unavailable() {
     }
     eprintln!("{tally:#?}");
 
-    let allowed = |outcome: &Answer| match outcome {
-        Answer::Ttl(ttl) => *ttl == TTL,
-        Answer::Refused(code, _) => *code == format!("{:?}", Code::Unavailable),
-        Answer::Early => false,
-        Answer::Silence => true,
+    let allowed = |outcome: &Outcome| match outcome {
+        Outcome::Ttl(ttl) => *ttl == TTL,
+        Outcome::Refused(code, _) => *code == format!("{:?}", Code::Unavailable),
+        Outcome::Early => false,
+        Outcome::NoResponse => true,
     };
     let wrong: Vec<_> = tally.keys().filter(|(_, outcome)| !allowed(outcome)).collect();
     assert!(wrong.is_empty(), "{wrong:#?}");

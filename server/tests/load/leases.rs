@@ -19,7 +19,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
-const BOUND: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A client with one connection.
 #[derive(Clone)]
@@ -73,7 +73,7 @@ impl Client {
 
     /// Watches deletions only, because a stream that is not read for a while must not fill the
     /// connection.
-    async fn watch_ends(&mut self, from: &'static str, to: &'static str) -> Streaming<WatchResponse> {
+    async fn watch_deletions(&mut self, from: &'static str, to: &'static str) -> Streaming<WatchResponse> {
         let filters = vec![FilterType::Noput.into()];
         let create =
             WatchCreateRequest { key: from.into(), range_end: to.into(), filters, ..Default::default() };
@@ -96,7 +96,7 @@ async fn mass_expiry_removes_no_lease_early() {
     const TTL: i64 = 30;
     let server = Server::start();
     let mut client = Client::connect(&server).await;
-    let mut deletions = client.watch_ends("many/", "many0").await;
+    let mut deletions = client.watch_deletions("many/", "many0").await;
 
     let granting = Instant::now();
     let grants: Vec<(i64, Instant)> = stream::iter(1..=LEASES)
@@ -122,7 +122,7 @@ async fn mass_expiry_removes_no_lease_early() {
     let mut earliest = Duration::MAX;
     let mut latest = last_renewal;
     while !renewed_at.is_empty() {
-        let response = tokio::time::timeout(BOUND, deletions.message()).await;
+        let response = tokio::time::timeout(WAIT_TIMEOUT, deletions.message()).await;
         let response =
             response.unwrap_or_else(|_| panic!("{} leases never ended", renewed_at.len())).unwrap().unwrap();
         let now = Instant::now();
@@ -164,8 +164,9 @@ async fn renew_all(client: &mut Client, renewed_at: &mut BTreeMap<i64, Instant>,
         client.lease.lease_keep_alive(UnboundedReceiverStream::new(requests)).await.unwrap().into_inner();
     let mut renewed = 0;
     for _ in 0..sent.len() {
-        let response =
-            tokio::time::timeout(BOUND, responses.message()).await.expect("each keepalive gets a response");
+        let response = tokio::time::timeout(WAIT_TIMEOUT, responses.message())
+            .await
+            .expect("each keepalive gets a response");
         let response = response.unwrap().unwrap();
         if response.ttl > 0 {
             assert_eq!(response.ttl, ttl);
@@ -236,7 +237,7 @@ async fn lease_survives_downtime_longer_than_its_ttl() {
 
     // `kept` was read after the renewal, so the lease has at most its TTL left from there. It has
     // at least its TTL from the server's start.
-    let deadline = kept + BOUND;
+    let deadline = kept + WAIT_TIMEOUT;
     while client.has("left").await {
         assert!(Instant::now() < deadline, "the lease never ended after the restart");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -298,7 +299,7 @@ async fn abandoned_lease_expires_despite_leader_changes() {
     // The next entry is the checkpoint of the lease.
     for member in 0..3 {
         while cluster.status(member).await.is_none_or(|status| status.raft_applied_index <= before) {
-            assert!(sent_at.elapsed() < BOUND, "the lease was not checkpointed");
+            assert!(sent_at.elapsed() < WAIT_TIMEOUT, "the lease was not checkpointed");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -308,13 +309,13 @@ async fn abandoned_lease_expires_despite_leader_changes() {
         cluster.members[leader].kill();
         let next = cluster.leader_other_than(Some(leader)).await;
         cluster.members[leader].restart();
-        cluster.caught_up(leader).await;
+        cluster.wait_until_caught_up(leader).await;
         leader = next;
     }
 
     let mut client = Client::connect(&cluster.members[leader]).await;
     while client.has("held").await {
-        assert!(sent_at.elapsed() < BOUND, "the lease never ended");
+        assert!(sent_at.elapsed() < WAIT_TIMEOUT, "the lease never ended");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let lifetime = sent_at.elapsed();
@@ -323,11 +324,11 @@ async fn abandoned_lease_expires_despite_leader_changes() {
 }
 
 /// Waits until all members know the remaining times that the leader knows.
-async fn all_know(cluster: &Cluster) {
+async fn wait_for_lease_times(cluster: &Cluster) {
     let started = Instant::now();
     for member in &cluster.members {
         while !get(member.launch.client_port, "/metrics").1.contains("\ntenure_lease_time_known 1\n") {
-            assert!(started.elapsed() < BOUND, "a member did not receive the lease times");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "a member did not receive the lease times");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -343,7 +344,7 @@ async fn abandoned_lease_expires_on_time_without_a_checkpoint() {
     /// far less than the TTL.
     const LATE_MAX: Duration = Duration::from_secs(7);
     let mut cluster = Cluster::start(3);
-    all_know(&cluster).await;
+    wait_for_lease_times(&cluster).await;
     let follower = (cluster.leader().await + 1) % 3;
     let mut client = Client::connect(&cluster.members[follower]).await;
     client.grant(1, TTL).await;
@@ -359,13 +360,13 @@ async fn abandoned_lease_expires_on_time_without_a_checkpoint() {
         cluster.leader_other_than(Some(leader)).await;
         elected_at = Instant::now();
         cluster.members[leader].restart();
-        all_know(&cluster).await;
+        wait_for_lease_times(&cluster).await;
     }
 
     let due = sent_at + Duration::from_secs(TTL as u64);
     let mut client = Client::connect(&cluster.members[follower]).await;
     while client.has("held").await {
-        assert!(sent_at.elapsed() < BOUND, "the lease never ended");
+        assert!(sent_at.elapsed() < WAIT_TIMEOUT, "the lease never ended");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let ended = Instant::now();
@@ -382,7 +383,7 @@ async fn stalled_member_handles_waiting_renewals_before_it_expires_leases() {
     let _machine = crate::MACHINE.read().await;
     let server = Server::start();
     let mut client = Client::connect(&server).await;
-    let mut deletions = client.watch_ends("a", "z").await;
+    let mut deletions = client.watch_deletions("a", "z").await;
     for (id, key) in [(1, "renewed"), (2, "abandoned")] {
         client.grant(id, 4).await;
         client.put(key.into(), id).await;
@@ -392,7 +393,7 @@ async fn stalled_member_handles_waiting_renewals_before_it_expires_leases() {
     let stall = async {
         // The pause is the fault under test: it must outlast the TTL.
         tokio::time::sleep(Duration::from_secs(5)).await;
-        server.go_on();
+        server.resume();
     };
     let (ttl, ()) = tokio::join!(client.keep_alive(1), stall);
 

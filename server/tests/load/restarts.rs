@@ -128,7 +128,7 @@ async fn rolling_restart_fails_no_request() {
             cluster.members[member].stop();
             cluster.members[member].restart();
         });
-        cluster.caught_up(member).await;
+        cluster.wait_until_caught_up(member).await;
     }
 
     stop.store(true, Ordering::Relaxed);

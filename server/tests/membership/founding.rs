@@ -24,9 +24,9 @@ fn waiting_founder_logs_missing_peers_and_serves_probes() {
     let metrics = free_port();
     let awaited = cluster.members[1].launch.peer_url();
     let founder = &mut cluster.members[0];
-    founder.launch.extra.push(format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"));
+    founder.launch.extra_flags.push(format!("--listen-metrics-urls=http://127.0.0.1:{metrics}"));
 
-    founder.begin();
+    founder.spawn();
     wait_for_log(founder, WAITING);
     assert!(founder.log().lines().any(|line| line.contains(WAITING) && line.contains(&awaited)));
     assert!(get(metrics, "/livez").0.starts_with("HTTP/1.1 200"));
@@ -40,13 +40,13 @@ fn waiting_founder_logs_missing_peers_and_serves_probes() {
 #[test]
 fn founder_killed_during_registration_can_restart() {
     let mut cluster = Cluster::prepared(3, &[]);
-    cluster.members[0].begin();
+    cluster.members[0].spawn();
     wait_for_log(&cluster.members[0], WAITING);
 
     // Member 0 learns the incarnation but cannot store it, so it never confirms the registration.
     let obstacle = cluster.members[0].launch.data_dir.join("INCARNATIONS.new");
     std::fs::create_dir(&obstacle).unwrap();
-    cluster.members[1].begin();
+    cluster.members[1].spawn();
     wait_for_log(&cluster.members[0], "cannot write INCARNATIONS");
     cluster.members[1].kill();
 

@@ -13,12 +13,12 @@ fn wipe(member: &mut Server) {
 }
 
 fn begin_waiting(member: &mut Server) {
-    member.begin();
+    member.spawn();
     wait_for_log(member, WAITING);
 }
 
 fn assert_refused(member: &mut Server) {
-    assert_eq!(member.wait_until_ended(), Some(1));
+    assert_eq!(member.wait_for_exit(), Some(1));
     let log = member.latest_log();
     assert!(log.contains("has already been bootstrapped") && log.contains("member remove"), "{log}");
 }
@@ -35,7 +35,7 @@ fn wiped_member_is_refused_and_can_be_replaced() {
     wipe(&mut cluster.members[1]);
 
     begin_waiting(&mut cluster.members[1]);
-    cluster.members[2].begin();
+    cluster.members[2].spawn();
     assert_refused(&mut cluster.members[1]);
 
     cluster.members[0].restart();
@@ -45,7 +45,7 @@ fn wiped_member_is_refused_and_can_be_replaced() {
     let urls = [cluster.members[1].launch.peer_url()];
     call(&cluster.members[0], "/v3/cluster/member/remove", &json!({"ID": id}));
     call(&cluster.members[0], "/v3/cluster/member/add", &json!({"peerURLs": urls}));
-    cluster.members[1].launch.extra.push("--initial-cluster-state=existing".to_owned());
+    cluster.members[1].launch.extra_flags.push("--initial-cluster-state=existing".to_owned());
     cluster.members[1].restart();
     assert!(has_key(&cluster.members[1]));
 }
@@ -60,7 +60,7 @@ fn wiped_minority_is_refused_until_data_is_restored() {
         begin_waiting(member);
     }
 
-    cluster.members[2].begin();
+    cluster.members[2].spawn();
     for member in &mut cluster.members[..2] {
         assert_refused(member);
         member.launch.data_dir.set_extension("");
@@ -84,7 +84,7 @@ fn peer_that_has_applied_nothing_refuses_a_wiped_member() {
     }
 
     begin_waiting(&mut cluster.members[0]);
-    cluster.members[1].begin();
+    cluster.members[1].spawn();
     assert_refused(&mut cluster.members[1]);
 }
 
@@ -98,7 +98,7 @@ fn added_member_that_lost_data_is_refused() {
 
     for lost in ["wal", "state", ""] {
         fs::remove_dir_all(member.launch.data_dir.join(lost)).unwrap();
-        member.begin();
+        member.spawn();
         assert_refused(member);
     }
 }
@@ -111,7 +111,7 @@ fn wiped_majority_stops_when_intact_member_returns() {
     cluster.members[1..].iter_mut().for_each(wipe);
     start(&mut cluster, &[1, 2]);
 
-    cluster.members[0].begin();
+    cluster.members[0].spawn();
     cluster.members[1..].iter_mut().for_each(assert_refused);
     assert_recoverable(&mut cluster.members[0]);
 }
@@ -125,7 +125,7 @@ fn refounded_cluster_does_not_merge_with_the_original() {
     wipe(&mut cluster.members[1]);
     start(&mut cluster, &[1, 2]);
 
-    cluster.members[0].begin();
+    cluster.members[0].spawn();
     assert_refused(&mut cluster.members[1]);
     for member in [0, 2] {
         wait_for_log(&cluster.members[member], "a member was restarted without its data");
@@ -137,7 +137,7 @@ fn assert_recoverable(survivor: &mut Server) {
     survivor.stop();
     assert!(!survivor.latest_log().contains("ready to serve"));
 
-    survivor.launch.extra.push("--force-new-cluster".to_owned());
+    survivor.launch.extra_flags.push("--force-new-cluster".to_owned());
     survivor.restart();
     assert!(has_key(survivor));
 }

@@ -22,7 +22,9 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Request, Response, Status};
 
 use super::rpcs::call_all;
-use super::support::{BOUND, add_member, call, has_key, start, wait_for_any_log, wait_for_level, write_key};
+use super::support::{
+    TIMEOUT, add_member, call, has_key, start, wait_for_any_log, wait_for_level, write_key,
+};
 
 const FLAGS: [&str; 3] = ["--strict-reconfig-check=false", "--bcrypt-cost=4", "--election-timeout=2000"];
 
@@ -73,7 +75,7 @@ fn assert_same_data(members: &[Server]) {
     // Leases cannot be read at a revision, and one may expire between two requests.
     let leases = |member| call(member, "/v3/lease/leases", &json!({}))["leases"].take();
     let agree = || members.iter().all(|member| leases(member) == leases(&members[0])).then_some(());
-    eventually("the same leases on all members", BOUND, agree);
+    eventually("the same leases on all members", TIMEOUT, agree);
 }
 
 /// Stops a member and returns the highest level that a command in its log requires.
@@ -136,7 +138,7 @@ async fn lagging_follower_accepts_commands_of_raised_level() {
     }
 
     reported.store(LATEST, Ordering::Relaxed);
-    follower.go_on();
+    follower.resume();
     wait_for_level(&cluster, LATEST);
     client.role_add(role).await.unwrap();
 }
@@ -189,8 +191,8 @@ async fn all_rpcs_keep_earlier_release_members_consistent() {
 fn assert_joins_only_after_upgrade(cluster: &mut Cluster, late: usize) {
     let member = &mut cluster.members[late];
     member.launch.program = earlier_release();
-    member.begin();
-    assert_eq!(member.wait_until_ended(), Some(1));
+    member.spawn();
+    assert_eq!(member.wait_for_exit(), Some(1));
     assert!(member.log().contains("upgrade this member") && !member.log().contains("ready to serve"));
 
     write_key(&cluster.members[0]);
@@ -224,7 +226,7 @@ fn earlier_release_member_needing_snapshot_is_reported() {
     }
     let added = add_member(&mut cluster);
     cluster.members[added].launch.program = earlier_release();
-    cluster.members[added].begin();
+    cluster.members[added].spawn();
 
     wait_for_any_log(&cluster, "a snapshot is coming");
     wait_for_any_log(&cluster, "it cannot join until it is upgraded");

@@ -13,7 +13,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 use tonic_prost::ProstEncoder;
 
-use super::support::BOUND;
+use super::support::TIMEOUT;
 
 fn script() -> impl Iterator<Item = Vec<&'static str>> {
     let lines = include_str!("rpcs.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -51,7 +51,7 @@ pub async fn call_all(member: &Server, level: u32, name: &str) {
             request = request.replace(&format!("${variable}"), &value.to_string());
         }
         let call = call(channel.clone(), &methods[line[0]], &request, variables["login"].as_str());
-        let outcome = tokio::time::timeout(BOUND, call).await.expect(line[0]);
+        let outcome = tokio::time::timeout(TIMEOUT, call).await.expect(line[0]);
 
         let is_expected = match (line[1].parse::<u32>(), &outcome) {
             (Ok(required), Ok(_)) => required <= level,

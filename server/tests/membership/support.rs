@@ -5,13 +5,13 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tenure_harness::{Cluster, Server, eventually, post};
 
-pub const BOUND: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub const WAITING: &str = "is waiting for a quorum";
 
 /// Starts these members together and waits until they serve.
 pub fn start(cluster: &mut Cluster, members: &[usize]) {
     for &member in members {
-        cluster.members[member].begin();
+        cluster.members[member].spawn();
     }
     for &member in members {
         cluster.members[member].wait_until_ready();
@@ -19,11 +19,11 @@ pub fn start(cluster: &mut Cluster, members: &[usize]) {
 }
 
 pub fn wait_for_log(member: &Server, text: &str) {
-    eventually(text, BOUND, || member.latest_log().contains(text).then_some(()));
+    eventually(text, TIMEOUT, || member.latest_log().contains(text).then_some(()));
 }
 
 pub fn wait_for_any_log(cluster: &Cluster, text: &str) {
-    eventually(text, BOUND, || cluster.members.iter().find(|member| member.log().contains(text)));
+    eventually(text, TIMEOUT, || cluster.members.iter().find(|member| member.log().contains(text)));
 }
 
 pub fn wait_for_level(cluster: &Cluster, level: u32) {
@@ -32,7 +32,7 @@ pub fn wait_for_level(cluster: &Cluster, level: u32) {
 
 /// Returns the response to a request, which is retried while the cluster is unavailable.
 pub fn call(member: &Server, path: &str, request: &Value) -> Value {
-    eventually(path, BOUND, || {
+    eventually(path, TIMEOUT, || {
         let (head, body) = post(member.launch.client_port, path, &request.to_string());
         if head.starts_with("HTTP/1.1 503") {
             return None;
@@ -45,7 +45,7 @@ pub fn call(member: &Server, path: &str, request: &Value) -> Value {
 /// Adds a member through member 0, without starting it.
 pub fn add_member(cluster: &mut Cluster) -> usize {
     let existing: Vec<usize> = (0..cluster.members.len()).collect();
-    let added = cluster.newcomer(&existing, &[]);
+    let added = cluster.prepare_member(&existing, &[]);
     let request = json!({"peerURLs": [cluster.members[added].launch.peer_url()]});
     call(&cluster.members[0], "/v3/cluster/member/add", &request);
     added

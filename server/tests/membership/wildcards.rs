@@ -5,7 +5,7 @@ use std::net::{TcpStream, UdpSocket};
 use serde_json::json;
 use tenure_harness::{Cluster, eventually, free_port};
 
-use super::support::{BOUND, call};
+use super::support::{TIMEOUT, call};
 
 /// A DNS query for the SOA record of `tenure`.
 const QUERY: &[u8] = b"\0\x07\0\0\0\x01\0\0\0\0\0\0\x06tenure\0\0\x06\0\x01";
@@ -24,10 +24,10 @@ fn wildcard_listeners_accept_ipv4_and_ipv6() {
         ];
         for (flag, scheme, port) in listeners {
             let urls: Vec<String> = hosts.iter().map(|host| format!("{scheme}{host}:{port}")).collect();
-            member.launch.extra.push(format!("--listen-{flag}={}", urls.join(",")));
+            member.launch.extra_flags.push(format!("--listen-{flag}={}", urls.join(",")));
         }
         let audit = member.launch.data_dir.with_extension("audit");
-        member.launch.extra.push(format!("--audit-log={}", audit.display()));
+        member.launch.extra_flags.push(format!("--audit-log={}", audit.display()));
         member.restart();
 
         for ip in ["127.0.0.1", "::1"] {
@@ -35,13 +35,13 @@ fn wildcard_listeners_accept_ipv4_and_ipv6() {
                 assert!(TcpStream::connect((ip, port)).is_ok(), "{flag} {hosts:?} from {ip}");
             }
             let socket = UdpSocket::bind((ip, 0)).unwrap();
-            socket.set_read_timeout(Some(BOUND)).unwrap();
+            socket.set_read_timeout(Some(TIMEOUT)).unwrap();
             socket.send_to(QUERY, (ip, dns)).unwrap();
             socket.recv(&mut [0; 512]).unwrap();
         }
 
         call(&member, "/v3/auth/role/add", &json!({"name": "shop"}));
         let read = || std::fs::read_to_string(&audit).ok().filter(|log| log.contains("127.0.0.1"));
-        assert!(!eventually("an audit record", BOUND, read).contains("::ffff:"));
+        assert!(!eventually("an audit record", TIMEOUT, read).contains("::ffff:"));
     }
 }

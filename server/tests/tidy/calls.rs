@@ -1,17 +1,17 @@
 //! Calls that only some files may make. Each row has the patterns, the files that may use them, and
 //! the alternative for all others.
 
-pub struct Call {
-    pub words: &'static [&'static str],
+pub struct RestrictedCall {
+    pub patterns: &'static [&'static str],
     pub allowed: &'static [&'static str],
-    pub instead: &'static str,
+    pub advice: &'static str,
 }
 
-pub const CALLS: &[Call] = &[
-    Call {
+pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
+    RestrictedCall {
         // The disk and the snapshot sender measure durations, and log lines carry the date. No
         // decision depends on these values.
-        words: &["Instant::now", "SystemTime", "clock_gettime"],
+        patterns: &["Instant::now", "SystemTime", "clock_gettime"],
         allowed: &[
             "server/src/clock.rs",
             "server/src/logging.rs",
@@ -26,10 +26,10 @@ pub const CALLS: &[Call] = &[
             "clients/cli/",
             "bench/",
         ],
-        instead: "read the time from an injected `Clock`",
+        advice: "read the time from an injected `Clock`",
     },
-    Call {
-        words: &["std::fs", "tokio::fs", "File::open", "File::create", "OpenOptions"],
+    RestrictedCall {
+        patterns: &["std::fs", "tokio::fs", "File::open", "File::create", "OpenOptions"],
         allowed: &[
             "server/disk/",
             "server/data/",
@@ -50,10 +50,10 @@ pub const CALLS: &[Call] = &[
             "bench/",
             "proto/",
         ],
-        instead: "access files through the disk crate's `Disk`",
+        advice: "access files through the disk crate's `Disk`",
     },
-    Call {
-        words: &["thread::spawn", "thread::Builder", "thread::sleep"],
+    RestrictedCall {
+        patterns: &["thread::spawn", "thread::Builder", "thread::sleep"],
         allowed: &[
             "server/disk/",
             "server/sim/",
@@ -64,10 +64,10 @@ pub const CALLS: &[Call] = &[
             "server/src/transport/threads.rs",
             "bench/",
         ],
-        instead: "spawn a task, and list it at the top of node.rs",
+        advice: "spawn a task, and list it at the top of node.rs",
     },
-    Call {
-        words: &["block_in_place", "block_on"],
+    RestrictedCall {
+        patterns: &["block_in_place", "block_on"],
         allowed: &[
             "server/src/serve.rs",
             "server/src/transport/threads.rs",
@@ -77,18 +77,26 @@ pub const CALLS: &[Call] = &[
             "clients/cli/src/main.rs",
             "bench/",
         ],
-        instead: "do not block a runtime thread; use `simulation::blocking` or a thread of a lower layer",
+        advice: "do not block a runtime thread; use `simulation::blocking` or a thread of a lower layer",
     },
-    Call { words: &["unsafe_code"], allowed: &["server/sim/src/time.rs"], instead: "use safe code" },
-    Call { words: &["unbounded_channel", "mpsc::channel()"], allowed: &[], instead: "use a bounded channel" },
-    Call {
+    RestrictedCall {
+        patterns: &["unsafe_code"],
+        allowed: &["server/sim/src/time.rs"],
+        advice: "use safe code",
+    },
+    RestrictedCall {
+        patterns: &["unbounded_channel", "mpsc::channel()"],
+        allowed: &[],
+        advice: "use a bounded channel",
+    },
+    RestrictedCall {
         // The build scripts in proto/ communicate with Cargo through standard output.
-        words: &["println!", "eprintln!", "print!", "eprint!", "dbg!"],
+        patterns: &["println!", "eprintln!", "print!", "eprint!", "dbg!"],
         allowed: &["server/sim/src/main.rs", "bench/", "proto/", "examples/"],
-        instead: "log the text or return it; only main.rs writes to standard output",
+        advice: "log the text or return it; only main.rs writes to standard output",
     },
-    Call {
-        words: &["env::var", "env::args"],
+    RestrictedCall {
+        patterns: &["env::var", "env::args"],
         allowed: &[
             "server/src/main.rs",
             "server/src/planted.rs",
@@ -97,6 +105,6 @@ pub const CALLS: &[Call] = &[
             "bench/",
             "proto/",
         ],
-        instead: "pass arguments and environment to `config::read`",
+        advice: "pass arguments and environment to `config::read`",
     },
 ];

@@ -39,7 +39,7 @@ pub fn anchors(text: &str) -> BTreeSet<String> {
 }
 
 /// Returns a relative link's path from the workspace's root.
-pub fn resolved(folder: &str, link: &str) -> String {
+pub fn resolve_link(folder: &str, link: &str) -> String {
     let mut parts: Vec<&str> = folder.split('/').filter(|part| !part.is_empty()).collect();
     for part in link.split('/') {
         match part {
@@ -52,7 +52,7 @@ pub fn resolved(folder: &str, link: &str) -> String {
 }
 
 /// Returns the words in backquotes that look like paths of this repository, each with its line.
-pub fn paths_named(text: &str) -> Vec<(usize, &str)> {
+pub fn quoted_paths(text: &str) -> Vec<(usize, &str)> {
     let is_path = |word: &&str| {
         let plain = word.chars().all(|character| is_word(character) || "/.-".contains(character));
         let ending = [".rs", ".md", ".toml", ".proto", ".txt"].iter().any(|ending| word.ends_with(ending));
@@ -94,7 +94,7 @@ pub fn tests_and_modules(text: &str) -> BTreeSet<String> {
 }
 
 /// Returns table rows like `| L7 | … |` with their line number, name and full text.
-pub fn rows_of_failures(text: &str) -> Vec<(usize, String, &str)> {
+pub fn failure_rows(text: &str) -> Vec<(usize, String, &str)> {
     let row = |(number, line): (usize, &'_ str)| {
         let (name, _) = line.strip_prefix("| ")?.split_once('|')?;
         let name = name.trim_end();

@@ -3,7 +3,7 @@
 use super::workspace::numbered;
 
 /// Returns the first line of each comment block with its line number.
-pub fn openings(text: &str) -> Vec<(usize, &str)> {
+pub fn comment_first_lines(text: &str) -> Vec<(usize, &str)> {
     let mark = |line: &str| ["///", "//!", "//"].into_iter().find(|mark| line.trim_start().starts_with(mark));
 
     let mut previous = None;
@@ -19,7 +19,7 @@ pub fn openings(text: &str) -> Vec<(usize, &str)> {
 }
 
 /// Returns the first line of each doc comment that belongs to a function.
-pub fn function_openings(text: &str) -> Vec<&str> {
+pub fn function_summaries(text: &str) -> Vec<&str> {
     let is_qualifier =
         |word: &str| word.starts_with("pub") || ["", "const", "async", "unsafe"].contains(&word);
     let is_function =
@@ -39,7 +39,7 @@ pub fn function_openings(text: &str) -> Vec<&str> {
 
 /// Replaces comments, strings and characters with spaces, keeps line breaks, and cuts off the
 /// file's own tests.
-pub fn code(text: &str) -> String {
+pub fn strip_to_code(text: &str) -> String {
     let characters: Vec<char> = text.chars().collect();
     let mut blanked = String::with_capacity(text.len());
     let mut position = 0;
@@ -71,7 +71,7 @@ fn token_end(characters: &[char], position: usize) -> usize {
         '/' if peek(1) == '*' => {
             find(position + 3, &|i| characters[i - 1] == '*' && characters[i] == '/') + 1
         }
-        '"' => text_end(characters, position + 1),
+        '"' => string_end(characters, position + 1),
         'r' if !within_word && (peek(1) == '"' || peek(1) == '#' && matches!(peek(2), '"' | '#')) => {
             let hashes = (1..).take_while(|offset| peek(*offset) == '#').count();
             let closes = |i: usize| {
@@ -86,7 +86,7 @@ fn token_end(characters: &[char], position: usize) -> usize {
     end.min(characters.len())
 }
 
-fn text_end(characters: &[char], mut position: usize) -> usize {
+fn string_end(characters: &[char], mut position: usize) -> usize {
     while position < characters.len() && characters[position] != '"' {
         position += if characters[position] == '\\' { 2 } else { 1 };
     }
@@ -116,7 +116,7 @@ pub fn lines_with_word(text: &str, word: &str) -> Vec<usize> {
 
 /// Returns the modules named directly after `crate::` (after `tenured::` in main.rs), including
 /// those in braces, each with its line.
-pub fn modules_named(code: &str) -> Vec<(usize, &str)> {
+pub fn imported_modules(code: &str) -> Vec<(usize, &str)> {
     let mut modules = Vec::new();
     for prefix in ["crate::", "tenured::"] {
         for (position, _) in code.match_indices(prefix) {
@@ -179,7 +179,7 @@ pub fn functions(code: &str) -> Vec<Function<'_>> {
             continue;
         }
 
-        let Some(body) = body_of(rest) else { continue };
+        let Some(body) = body_start(rest) else { continue };
         let mut depth = 0;
         let closing = rest[body..].char_indices().find(|(_, character)| {
             match character {
@@ -199,7 +199,7 @@ pub fn functions(code: &str) -> Vec<Function<'_>> {
 
 /// Returns the position at which a function's body opens. Returns `None` for a declaration, which
 /// ends with a semicolon outside of brackets, unlike the one in `[u8; 4]`.
-fn body_of(signature: &str) -> Option<usize> {
+fn body_start(signature: &str) -> Option<usize> {
     let mut depth = 0;
     for (offset, character) in signature.char_indices() {
         match character {
@@ -214,7 +214,7 @@ fn body_of(signature: &str) -> Option<usize> {
 }
 
 /// Returns the types and modules that a line declares, each after its keyword.
-pub fn declared(line: &str) -> Vec<(&str, &str)> {
+pub fn declarations(line: &str) -> Vec<(&str, &str)> {
     let words: Vec<&str> = line.split(|c: char| !is_word(c)).filter(|word| !word.is_empty()).collect();
     let kinds = ["struct", "enum", "trait", "type", "mod"];
     words.windows(2).filter(|pair| kinds.contains(&pair[0])).map(|pair| (pair[0], pair[1])).collect()

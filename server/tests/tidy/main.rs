@@ -13,17 +13,18 @@ mod workspace;
 
 use std::collections::BTreeSet;
 
-use calls::CALLS;
+use calls::RESTRICTED_CALLS;
 use documents::{
-    anchors, links, long_names, modules, paths_named, resolved, rows_of_failures, server_commands,
+    anchors, failure_rows, links, long_names, modules, quoted_paths, resolve_link, server_commands,
     tests_and_modules,
 };
 use grammar::{
-    code_lines, declared, function_openings, functions, has_doctest, lines_with_word, modules_named, openings,
+    code_lines, comment_first_lines, declarations, function_summaries, functions, has_doctest,
+    imported_modules, lines_with_word,
 };
 use layers::{CONFINED_LIBRARIES, CRATES, IMPURE, LAYERED_LIBRARIES, MODULE_LAYERS, STATE_DEPENDENCIES};
 use tenured::config;
-use workspace::{Faults, entries, manifests, numbered, pages, read, root, shared_dependencies, sources};
+use workspace::{Violations, entries, manifests, numbered, pages, read, root, shared_dependencies, sources};
 
 // The limits count neither blank lines nor comments.
 const FILE_LINES_MAX: usize = 500;
@@ -32,19 +33,19 @@ const TEST_FILE_LINES_MAX: usize = 800;
 const FUNCTION_LINES_MAX: usize = 70;
 
 /// Words that leave the subject of a comment to be guessed.
-const GUESSWORK: &[&str] = &[
+const VAGUE_OPENINGS: &[&str] = &[
     "What", "Who", "Whoever", "Whom", "Whose", "Whatever", "Of", "Whether", "Which", "None", "Somebody",
     "Nobody", "Where", "Why", "How", "So",
 ];
 
-const DRAWERS: &[&str] =
+const VAGUE_MODULE_NAMES: &[&str] =
     &["utils", "util", "common", "helpers", "helper", "manager", "managers", "misc", "shared_types"];
-const SUFFIXES: &[&str] = &["Impl", "Inner", "Manager", "Helper", "Utils", "Util"];
+const VAGUE_SUFFIXES: &[&str] = &["Impl", "Inner", "Manager", "Helper", "Utils", "Util"];
 
 #[test]
 fn crates_depend_only_on_lower_layers() {
     let mut violations =
-        Faults::new("move the shared code to a lower crate, or allow the dependency in CRATES");
+        Violations::new("move the shared code to a lower crate, or allow the dependency in CRATES");
     for manifest in manifests() {
         let Some((_, allowed)) = CRATES.iter().find(|(folder, _)| *folder == manifest.folder) else {
             violations.add(&manifest.path, 1, "the crate is not listed in CRATES");
@@ -70,13 +71,13 @@ fn crates_depend_only_on_lower_layers() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
 fn crates_inherit_workspace_lints_and_versions() {
     let mut violations =
-        Faults::new("write `[lints] workspace = true`, and `workspace = true` for shared dependencies");
+        Violations::new("write `[lints] workspace = true`, and `workspace = true` for shared dependencies");
     let workspace = read("Cargo.toml");
     let shared = shared_dependencies(&workspace);
 
@@ -91,12 +92,12 @@ fn crates_inherit_workspace_lints_and_versions() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
 fn modules_import_only_lower_layers() {
-    let mut violations = Faults::new(
+    let mut violations = Violations::new(
         "import only from lower layers (MODULE_LAYERS); move shared code down, or pass it in from above",
     );
     let layer =
@@ -112,21 +113,21 @@ fn modules_import_only_lower_layers() {
             continue;
         };
 
-        for (line, imported) in modules_named(&file.code) {
+        for (line, imported) in imported_modules(&file.code) {
             if imported != module && layer(imported).is_none_or(|other| other >= module_layer) {
                 violations.add(&file.path, line, &format!("{module} must not import {imported}"));
             }
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
 fn libraries_are_confined_to_their_modules() {
-    let mut violations = Faults::new("use the library through the module that wraps it");
+    let mut violations = Violations::new("use the library through the module that wraps it");
     for file in sources().iter().filter(|file| !file.is_test()) {
-        for (library, modules) in CONFINED_LIBRARIES.iter().filter(|(_, modules)| !file.lies_in(modules)) {
+        for (library, modules) in CONFINED_LIBRARIES.iter().filter(|(_, modules)| !file.is_in(modules)) {
             for line in lines_with_word(&file.code, library) {
                 violations.add(
                     &file.path,
@@ -137,28 +138,28 @@ fn libraries_are_confined_to_their_modules() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
 fn restricted_calls_occur_only_in_allowed_files() {
-    let mut violations = Faults::new("follow the advice on each line");
+    let mut violations = Violations::new("follow the advice on each line");
     for file in sources().iter().filter(|file| file.is_product()) {
-        for call in CALLS.iter().filter(|call| !file.lies_in(call.allowed)) {
-            for word in call.words {
+        for call in RESTRICTED_CALLS.iter().filter(|call| !file.is_in(call.allowed)) {
+            for word in call.patterns {
                 for line in lines_with_word(&file.code, word) {
-                    violations.add(&file.path, line, &format!("{word}: {}", call.instead));
+                    violations.add(&file.path, line, &format!("{word}: {}", call.advice));
                 }
             }
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
 fn state_crate_uses_no_impure_apis() {
-    let mut violations = Faults::new(
+    let mut violations = Violations::new(
         "keep the crate deterministic: pass time and randomness in, return effects, and use ordered maps",
     );
     for file in sources().iter().filter(|file| file.path.starts_with("server/state/src/")) {
@@ -169,35 +170,36 @@ fn state_crate_uses_no_impure_apis() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
 fn files_start_with_module_docs() {
-    let mut violations = Faults::new("start the file with a `//!` comment on its purpose and its boundaries");
+    let mut violations =
+        Violations::new("start the file with a `//!` comment on its purpose and its boundaries");
     for file in sources() {
         if !file.text.starts_with("//! ") {
             violations.add(&file.path, 1, "does not open with //!");
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
 fn comments_do_not_start_with_vague_words() {
-    let mut violations = Faults::new(
+    let mut violations = Violations::new(
         "open with a verb (functions) or a noun (everything else) and name the subject: see \"Comments\" in CONTRIBUTING.md",
     );
     for file in sources() {
-        for (line, opening) in openings(&file.text) {
-            if GUESSWORK.iter().any(|word| opening.split([' ', ',', ':']).next() == Some(word)) {
+        for (line, opening) in comment_first_lines(&file.text) {
+            if VAGUE_OPENINGS.iter().any(|word| opening.split([' ', ',', ':']).next() == Some(word)) {
                 violations.add(&file.path, line, opening);
             }
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
@@ -205,7 +207,7 @@ fn function_docs_start_with_a_verb() {
     let mut verbs = 0;
     let mut total = 0;
     for file in sources() {
-        for opening in function_openings(&file.text) {
+        for opening in function_summaries(&file.text) {
             let word = opening.split(' ').next().unwrap_or_default();
             total += 1;
             verbs += usize::from(word.ends_with('s') && word.chars().skip(1).all(|c| c.is_ascii_lowercase()));
@@ -219,7 +221,7 @@ fn function_docs_start_with_a_verb() {
 
 #[test]
 fn files_respect_length_limit() {
-    let mut violations = Faults::new("split the file by responsibility");
+    let mut violations = Violations::new("split the file by responsibility");
     for file in sources() {
         let limit = if file.is_test() { TEST_FILE_LINES_MAX } else { FILE_LINES_MAX };
         let lines = code_lines(&file.text);
@@ -228,12 +230,13 @@ fn files_respect_length_limit() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
 fn functions_respect_length_limit() {
-    let mut violations = Faults::new("keep the control flow in the function, and extract its computations");
+    let mut violations =
+        Violations::new("keep the control flow in the function, and extract its computations");
     for file in sources() {
         for function in functions(&file.code) {
             if function.lines > FUNCTION_LINES_MAX {
@@ -246,29 +249,29 @@ fn functions_respect_length_limit() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
 fn length_rules_count_only_code() {
     let text = "/// Summary.\nfn example() {\n    // Reason.\n    first(); // Remark.\n\n    second();\n}\n";
     assert_eq!(code_lines(text), 4);
-    assert_eq!(functions(&grammar::code(text))[0].lines, 4);
+    assert_eq!(functions(&grammar::strip_to_code(text))[0].lines, 4);
 }
 
 #[test]
 fn modules_and_types_avoid_vague_names() {
-    let mut violations = Faults::new("choose a name that describes the contents");
+    let mut violations = Violations::new("choose a name that describes the contents");
     for file in sources() {
         let parts = file.path.trim_end_matches(".rs").split('/').map(str::to_owned);
-        for part in parts.filter(|part| DRAWERS.contains(&part.as_str())) {
+        for part in parts.filter(|part| VAGUE_MODULE_NAMES.contains(&part.as_str())) {
             violations.add(&file.path, 1, &format!("has the vague name {part} in its path"));
         }
 
         for (number, line) in numbered(&file.code) {
-            for (keyword, name) in declared(line) {
-                let is_vague = keyword == "mod" && DRAWERS.contains(&name);
-                let suffixed = keyword != "mod" && SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
+            for (keyword, name) in declarations(line) {
+                let is_vague = keyword == "mod" && VAGUE_MODULE_NAMES.contains(&name);
+                let suffixed = keyword != "mod" && VAGUE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
                 if is_vague || suffixed {
                     violations.add(&file.path, number, &format!("{keyword} {name}"));
                 }
@@ -276,7 +279,7 @@ fn modules_and_types_avoid_vague_names() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
@@ -284,7 +287,7 @@ fn sources_have_no_unfinished_work_markers() {
     // Joined at run time, so that this file does not match its own check.
     let words = [["TO", "DO"], ["FIX", "ME"], ["XX", "X"], ["unimplemented", "!"], ["to", "do!"]]
         .map(|parts| parts.concat());
-    let mut violations = Faults::new("do it now, or leave it out and say so in CHANGELOG or README");
+    let mut violations = Violations::new("do it now, or leave it out and say so in CHANGELOG or README");
 
     for file in sources() {
         for word in &words {
@@ -294,12 +297,12 @@ fn sources_have_no_unfinished_work_markers() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
 fn architecture_names_every_module() {
-    let mut violations = Faults::new("add the module to its layer under \"Modules\"");
+    let mut violations = Violations::new("add the module to its layer under \"Modules\"");
     let page = read("server/ARCHITECTURE.md");
     let named = modules(&page);
 
@@ -309,12 +312,12 @@ fn architecture_names_every_module() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
 fn readme_lists_every_page() {
-    let mut violations = Faults::new("add the page to the table under \"Documentation\"");
+    let mut violations = Violations::new("add the page to the table under \"Documentation\"");
     let readme = read("README.md");
     for name in entries("docs/").into_iter().filter(|name| name.ends_with(".md")) {
         if !readme.contains(&format!("(docs/{name})")) {
@@ -322,7 +325,7 @@ fn readme_lists_every_page() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
@@ -367,7 +370,7 @@ fn ci_runs_every_ignored_test_that_needs_no_earlier_release() {
 #[test]
 fn disabled_test_targets_contain_no_tests() {
     let mut violations =
-        Faults::new("remove `test = false` or `doctest = false` from the crate's Cargo.toml");
+        Violations::new("remove `test = false` or `doctest = false` from the crate's Cargo.toml");
     for manifest in manifests() {
         let folder = format!("{}/src/", manifest.folder);
         let no_doctests = manifest.text.contains("\ndoctest = false");
@@ -387,18 +390,18 @@ fn disabled_test_targets_contain_no_tests() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
 fn document_links_resolve() {
     let mut violations =
-        Faults::new("link to a file of this repository, and to a heading as it is written there");
+        Violations::new("link to a file of this repository, and to a heading as it is written there");
     for document in pages() {
         let folder = document.rsplit_once('/').map_or("", |(folder, _)| folder);
         for (line, link) in links(&read(&document)) {
             let (path, anchor) = link.split_once('#').unwrap_or((&link, ""));
-            let target = if path.is_empty() { document.clone() } else { resolved(folder, path) };
+            let target = if path.is_empty() { document.clone() } else { resolve_link(folder, path) };
             if !root().join(&target).exists() {
                 violations.add(&document, line, &format!("the target of {link} does not exist"));
             } else if !anchor.is_empty() && !anchors(&read(&target)).contains(anchor) {
@@ -407,7 +410,7 @@ fn document_links_resolve() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
@@ -418,7 +421,7 @@ fn flags_page_is_up_to_date() {
     }
 
     let mut violations =
-        Faults::new("regenerate it: TENURE_WRITE_DOCUMENTS=1 cargo test -p tenured --test tidy flags");
+        Violations::new("regenerate it: TENURE_WRITE_DOCUMENTS=1 cargo test -p tenured --test tidy flags");
     let written = read("docs/flags.md");
     for ((line, actual), expected) in numbered(&written).zip(page.lines()) {
         if actual != expected {
@@ -429,12 +432,12 @@ fn flags_page_is_up_to_date() {
         violations.add("docs/flags.md", 1, "has the wrong number of lines");
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
 fn documented_server_commands_parse() {
-    let mut violations = Faults::new("correct the command so that `tenured` accepts it");
+    let mut violations = Violations::new("correct the command so that `tenured` accepts it");
     let mut count = 0;
     for document in pages() {
         for (line, command) in server_commands(&read(&document)) {
@@ -446,16 +449,16 @@ fn documented_server_commands_parse() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
     assert!(count > 3, "only {count} commands were found");
 }
 
 #[test]
 fn documents_name_files_that_exist() {
-    let mut violations = Faults::new("update the document to the file's current path");
+    let mut violations = Violations::new("update the document to the file's current path");
     for document in pages() {
         let text = read(&document);
-        for (line, path) in paths_named(&text) {
+        for (line, path) in quoted_paths(&text) {
             let bases =
                 ["", "server/", "server/src/", "server/disk/src/", "server/data/src/", "server/state/src/"];
             if !bases.iter().any(|base| root().join(base).join(path).exists()) {
@@ -464,19 +467,19 @@ fn documents_name_files_that_exist() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }
 
 #[test]
 fn known_failures_cite_existing_tests_or_reasons() {
     const PAGE: &str = "docs/internals/known-failures.md";
-    let mut violations = Faults::new(
+    let mut violations = Violations::new(
         "each row names a test or an invariant as it is called now, or another row that does, or why it \"cannot occur\"",
     );
     let existing: BTreeSet<String> =
         sources().iter().flat_map(|file| tests_and_modules(&file.text)).collect();
     let page = read(PAGE);
-    let rows = rows_of_failures(&page);
+    let rows = failure_rows(&page);
 
     for (letter, last) in [("S", 11), ("L", 22), ("E", 15), ("R", 17)] {
         for number in 1..=last {
@@ -504,5 +507,5 @@ fn known_failures_cite_existing_tests_or_reasons() {
         }
     }
 
-    violations.none();
+    violations.assert_none();
 }

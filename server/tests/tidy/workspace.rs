@@ -6,24 +6,24 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use super::grammar::code;
+use super::grammar::strip_to_code;
 
 /// Rule violations with their locations, and advice on how to fix them.
-pub struct Faults {
+pub struct Violations {
     advice: &'static str,
     found: Vec<String>,
 }
 
-impl Faults {
-    pub fn new(advice: &'static str) -> Faults {
-        Faults { advice, found: Vec::new() }
+impl Violations {
+    pub fn new(advice: &'static str) -> Violations {
+        Violations { advice, found: Vec::new() }
     }
 
     pub fn add(&mut self, path: &str, line: usize, message: &str) {
         self.found.push(format!("{path}:{line}: {message}"));
     }
 
-    pub fn none(self) {
+    pub fn assert_none(self) {
         assert!(self.found.is_empty(), "\n{}\n=> {}\n", self.found.join("\n"), self.advice);
     }
 }
@@ -46,7 +46,7 @@ impl Source {
         !self.is_test() && !self.path.contains("/examples/")
     }
 
-    pub fn lies_in(&self, prefixes: &[&str]) -> bool {
+    pub fn is_in(&self, prefixes: &[&str]) -> bool {
         // The file `x.rs` belongs to the module whose other files are in `x/`.
         let directory = self.path.replace(".rs", "/");
         prefixes.iter().any(|prefix| self.path.starts_with(prefix) || directory == *prefix)
@@ -80,11 +80,11 @@ pub fn entries(folder: &str) -> Vec<String> {
     names
 }
 
-fn files(folder: &str, accepts: &dyn Fn(&str) -> bool, found: &mut Vec<String>) {
+fn collect_files(folder: &str, accepts: &dyn Fn(&str) -> bool, found: &mut Vec<String>) {
     for name in entries(folder) {
         let path = format!("{folder}{name}");
         if name.ends_with('/') {
-            files(&path, accepts, found);
+            collect_files(&path, accepts, found);
         } else if accepts(&name) {
             found.push(path);
         }
@@ -99,12 +99,12 @@ pub fn sources() -> &'static [Source] {
 
 fn read_sources() -> Vec<Source> {
     let mut paths = Vec::new();
-    files("", &|name| name.ends_with(".rs"), &mut paths);
+    collect_files("", &|name| name.ends_with(".rs"), &mut paths);
     assert!(paths.len() > 50, "found only {} source files: is this the workspace?", paths.len());
 
     let source = |path: String| {
         let text = read(&path);
-        Source { code: code(&text), text, path }
+        Source { code: strip_to_code(&text), text, path }
     };
     paths.into_iter().map(source).collect()
 }
@@ -112,7 +112,7 @@ fn read_sources() -> Vec<Source> {
 /// Returns the paths of all Markdown pages.
 pub fn pages() -> Vec<String> {
     let mut paths = Vec::new();
-    files("", &|name| name.ends_with(".md"), &mut paths);
+    collect_files("", &|name| name.ends_with(".md"), &mut paths);
     paths
 }
 
@@ -133,7 +133,7 @@ impl Manifest {
 
 pub fn manifests() -> Vec<Manifest> {
     let mut paths = Vec::new();
-    files("", &|name| name == "Cargo.toml", &mut paths);
+    collect_files("", &|name| name == "Cargo.toml", &mut paths);
     let manifest = |path: String| {
         let folder = path.strip_suffix("/Cargo.toml")?.to_owned();
         Some(Manifest { text: read(&path), folder, path })

@@ -1,4 +1,4 @@
-//! A member as a child process. Its output and its end are reported as `News`. It has its own
+//! A member as a child process. Its output and its end are reported as `MemberEvent`. It has its own
 //! process group, so that Ctrl-C reaches only `tenure cluster`, which then stops it. It is killed
 //! when `tenure cluster` ends.
 
@@ -13,13 +13,13 @@ use tokio::sync::{mpsc, watch};
 use crate::failure::Failure;
 
 /// A line of a member's output, or its end.
-pub enum News {
+pub enum MemberEvent {
     Line { member: String, line: String },
-    Ended { member: String, end: End },
+    Exited { member: String, end: ExitDescription },
 }
 
 /// A member's exit status as text.
-pub struct End(pub String);
+pub struct ExitDescription(pub String);
 
 /// A running member.
 pub struct Member {
@@ -33,7 +33,7 @@ impl Member {
         program: &Path,
         name: &str,
         arguments: Vec<String>,
-        events: mpsc::Sender<News>,
+        events: mpsc::Sender<MemberEvent>,
     ) -> Result<Member, Failure> {
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -45,8 +45,14 @@ impl Member {
         let pid = pid.ok_or_else(|| Failure::failed(format!("{name} exited immediately")))?;
 
         let outputs = [
-            child.stdout.take().map(|output| tokio::spawn(read(output, name.to_owned(), events.clone()))),
-            child.stderr.take().map(|output| tokio::spawn(read(output, name.to_owned(), events.clone()))),
+            child
+                .stdout
+                .take()
+                .map(|output| tokio::spawn(forward_lines(output, name.to_owned(), events.clone()))),
+            child
+                .stderr
+                .take()
+                .map(|output| tokio::spawn(forward_lines(output, name.to_owned(), events.clone()))),
         ];
 
         let (kill, killed) = watch::channel(false);
@@ -57,14 +63,15 @@ impl Member {
             for output in outputs.into_iter().flatten() {
                 let _ = output.await;
             }
-            let end = End(status.map_or_else(|error| error.to_string(), |status| status.to_string()));
-            let _ = events.send(News::Ended { member, end }).await;
+            let end =
+                ExitDescription(status.map_or_else(|error| error.to_string(), |status| status.to_string()));
+            let _ = events.send(MemberEvent::Exited { member, end }).await;
         });
 
         Ok(Member { pid, kill })
     }
 
-    pub fn ask_to_stop(&self) {
+    pub fn terminate(&self) {
         // An error does not matter: the member has ended already.
         let _ = kill_process(self.pid, Signal::TERM);
     }
@@ -83,14 +90,14 @@ async fn wait(child: &mut Child, mut killed: watch::Receiver<bool>) -> std::io::
     child.wait().await
 }
 
-async fn read(output: impl AsyncRead + Unpin, member: String, events: mpsc::Sender<News>) {
+async fn forward_lines(output: impl AsyncRead + Unpin, member: String, events: mpsc::Sender<MemberEvent>) {
     let mut lines = BufReader::new(output).lines();
 
     // Lines that are not UTF-8 are skipped.
     loop {
         match lines.next_line().await {
             Ok(Some(line)) => {
-                if events.send(News::Line { member: member.clone(), line }).await.is_err() {
+                if events.send(MemberEvent::Line { member: member.clone(), line }).await.is_err() {
                     return;
                 }
             }

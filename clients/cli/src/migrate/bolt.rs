@@ -11,11 +11,11 @@ use std::os::unix::fs::FileExt;
 const MAGIC: u32 = 0xed0c_daed;
 /// The magic number that identifies a database, and its offset in the file, after the first page's
 /// header.
-pub const BEGINNING: [u8; 4] = MAGIC.to_le_bytes();
-pub const BEGINNING_AT: u64 = HEAD as u64;
+pub const MAGIC_BYTES: [u8; 4] = MAGIC.to_le_bytes();
+pub const MAGIC_OFFSET: u64 = HEADER_BYTES as u64;
 const VERSION: u32 = 2;
 /// Size in bytes of a page header, of an element in a page, and of a bucket header.
-const HEAD: usize = 16;
+const HEADER_BYTES: usize = 16;
 const META_BYTES: usize = 64;
 const PAGE_BYTES: std::ops::RangeInclusive<u32> = 512..=1 << 20;
 /// Maximum size of a page with its overflow pages. It is far above etcd's largest value.
@@ -32,7 +32,7 @@ pub enum Error {
     #[error("read failed: {0}")]
     Io(#[from] std::io::Error),
     #[error("not a bbolt database: no valid meta page")]
-    Foreign,
+    UnknownFormat,
     #[error("the file is corrupt: {0}")]
     Damaged(String),
 }
@@ -64,13 +64,13 @@ pub struct Record<'a> {
     pub key: &'a [u8],
     pub value: &'a [u8],
     /// Offset of the value in the file.
-    pub at: u64,
+    pub offset: u64,
 }
 
 impl Bolt {
     /// Opens the database in the first `bytes` bytes of the file.
     pub fn open(file: File, bytes: u64) -> Result<Bolt, Error> {
-        let (page_bytes, meta) = meta(&file, bytes)?;
+        let (page_bytes, meta) = read_meta(&file, bytes)?;
         let pages = Pages { file, page_bytes, count: meta.pages.min(bytes / page_bytes) };
         if pages.count < meta.pages {
             let text = format!("truncated, expected {} pages of {page_bytes} bytes", meta.pages);
@@ -78,30 +78,30 @@ impl Bolt {
         }
 
         let mut buckets = BTreeMap::new();
-        pages.each(&Bucket::Root(meta.root), |element| {
+        pages.for_each(&Bucket::Root(meta.root), |element| {
             if element.is_bucket {
-                buckets.insert(element.key.to_vec(), bucket(&element)?);
+                buckets.insert(element.key.to_vec(), parse_bucket(&element)?);
             }
             Ok(())
         })?;
         Ok(Bolt { pages, buckets })
     }
 
-    pub fn has(&self, bucket: &str) -> bool {
+    pub fn has_bucket(&self, bucket: &str) -> bool {
         self.buckets.contains_key(bucket.as_bytes())
     }
 
     /// Calls `visit` for all pairs of a bucket in key order. A missing bucket counts as empty.
-    pub fn each(
+    pub fn for_each(
         &self,
         bucket: &str,
         mut visit: impl FnMut(Record<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let Some(bucket) = self.buckets.get(bucket.as_bytes()) else { return Ok(()) };
-        self.pages.each(
+        self.pages.for_each(
             bucket,
             |Element { key, value, at: offset, is_bucket }| {
-                if is_bucket { Ok(()) } else { visit(Record { key, value, at: offset }) }
+                if is_bucket { Ok(()) } else { visit(Record { key, value, offset }) }
             },
         )
     }
@@ -123,7 +123,7 @@ struct Meta {
 /// Returns the page size and the newer of the two valid meta pages. The second one's offset is the
 /// page size, which is stored in the first, so if the first is damaged, all possible sizes are
 /// tried.
-fn meta(file: &File, bytes: u64) -> Result<(u64, Meta), Error> {
+fn read_meta(file: &File, bytes: u64) -> Result<(u64, Meta), Error> {
     let first = meta_at(file, bytes, 0)?;
     let candidates: Vec<u32> = match &first {
         Some((page_bytes, _)) => vec![*page_bytes],
@@ -139,17 +139,17 @@ fn meta(file: &File, bytes: u64) -> Result<(u64, Meta), Error> {
             newest = Some((stored_page_bytes, meta));
         }
     }
-    newest.map(|(page_bytes, meta)| (u64::from(page_bytes), meta)).ok_or(Error::Foreign)
+    newest.map(|(page_bytes, meta)| (u64::from(page_bytes), meta)).ok_or(Error::UnknownFormat)
 }
 
 fn meta_at(file: &File, bytes: u64, offset: u64) -> Result<Option<(u32, Meta)>, Error> {
-    let mut page = [0; HEAD + META_BYTES];
+    let mut page = [0; HEADER_BYTES + META_BYTES];
     if bytes < offset + page.len() as u64 {
         return Ok(None);
     }
     file.read_exact_at(&mut page, offset)?;
 
-    let body = &page[HEAD..];
+    let body = &page[HEADER_BYTES..];
     let page_bytes = u32_at(body, 8);
     let is_valid = u16_at(&page, 8) & META != 0
         && u32_at(body, 0) == MAGIC
@@ -163,28 +163,28 @@ fn meta_at(file: &File, bytes: u64, offset: u64) -> Result<Option<(u32, Meta)>, 
 struct Element<'a> {
     key: &'a [u8],
     value: &'a [u8],
-    at: u64,
+    offset: u64,
     is_bucket: bool,
 }
 
-fn bucket(element: &Element<'_>) -> Result<Bucket, Error> {
-    if element.value.len() < HEAD {
+fn parse_bucket(element: &Element<'_>) -> Result<Bucket, Error> {
+    if element.value.len() < HEADER_BYTES {
         return Err(Error::Damaged(format!("the bucket {:?} has no header", element.key.escape_ascii())));
     }
     Ok(match u64_at(element.value, 0) {
-        0 => Bucket::Inline(element.value[HEAD..].to_vec(), element.at + HEAD as u64),
+        0 => Bucket::Inline(element.value[HEADER_BYTES..].to_vec(), element.offset + HEADER_BYTES as u64),
         root => Bucket::Root(root),
     })
 }
 
 impl Pages {
-    fn each(
+    fn for_each(
         &self,
         bucket: &Bucket,
         mut visit: impl FnMut(Element<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let root = match bucket {
-            Bucket::Inline(page, offset) => return leaf(page, *offset, "an inline page", &mut visit),
+            Bucket::Inline(page, offset) => return visit_leaf(page, *offset, "an inline page", &mut visit),
             Bucket::Root(root) => *root,
         };
 
@@ -199,11 +199,11 @@ impl Pages {
 
             let name = format!("page {number}");
             match u16_at(&page, 8) & (BRANCH | LEAF) {
-                LEAF => leaf(&page, number * self.page_bytes, &name, &mut visit)?,
+                LEAF => visit_leaf(&page, number * self.page_bytes, &name, &mut visit)?,
                 BRANCH => {
                     let first_child = stack.len();
                     for index in 0..usize::from(u16_at(&page, 10)) {
-                        let element = element(&page, index, &name)?;
+                        let element = element_offset(&page, index, &name)?;
                         stack.push(u64_at(&page, element + 8));
                     }
                     stack[first_child..].reverse();
@@ -222,7 +222,7 @@ impl Pages {
         }
 
         let offset = number * self.page_bytes;
-        let mut header = [0; HEAD];
+        let mut header = [0; HEADER_BYTES];
         self.file.read_exact_at(&mut header, offset)?;
         if u64_at(&header, 0) != number {
             return Err(corrupt("has the wrong page number in its header"));
@@ -239,18 +239,18 @@ impl Pages {
     }
 }
 
-fn leaf(
+fn visit_leaf(
     page: &[u8],
     offset: u64,
     name: &str,
     visit: &mut impl FnMut(Element<'_>) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    if page.len() < HEAD || u16_at(page, 8) & LEAF == 0 {
+    if page.len() < HEADER_BYTES || u16_at(page, 8) & LEAF == 0 {
         return Err(Error::Damaged(format!("{name} is not a leaf page")));
     }
 
     for index in 0..usize::from(u16_at(page, 10)) {
-        let element = element(page, index, name)?;
+        let element = element_offset(page, index, name)?;
         let field = |field_offset| u32_at(page, element + field_offset) as usize;
         // The sum of three 32-bit lengths and an offset within a page cannot overflow 64 bits.
         let key = element + field(4);
@@ -263,7 +263,7 @@ fn leaf(
         visit(Element {
             key: &page[key..value],
             value: &page[value..end],
-            at: offset + value as u64,
+            offset: offset + value as u64,
             is_bucket: field(0) & IS_BUCKET as usize != 0,
         })?;
     }
@@ -271,9 +271,9 @@ fn leaf(
 }
 
 /// Returns the offset of an element within its page.
-fn element(page: &[u8], index: usize, name: &str) -> Result<usize, Error> {
-    let offset = HEAD + index * HEAD;
-    if offset + HEAD <= page.len() {
+fn element_offset(page: &[u8], index: usize, name: &str) -> Result<usize, Error> {
+    let offset = HEADER_BYTES + index * HEADER_BYTES;
+    if offset + HEADER_BYTES <= page.len() {
         Ok(offset)
     } else {
         Err(Error::Damaged(format!("{name} is too short for its element count")))
@@ -287,19 +287,19 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 }
 
 fn u16_at(bytes: &[u8], offset: usize) -> u16 {
-    u16::from_le_bytes(fixed(bytes, offset))
+    u16::from_le_bytes(array_at(bytes, offset))
 }
 
 fn u32_at(bytes: &[u8], offset: usize) -> u32 {
-    u32::from_le_bytes(fixed(bytes, offset))
+    u32::from_le_bytes(array_at(bytes, offset))
 }
 
 fn u64_at(bytes: &[u8], offset: usize) -> u64 {
-    u64::from_le_bytes(fixed(bytes, offset))
+    u64::from_le_bytes(array_at(bytes, offset))
 }
 
 /// Copies `LENGTH` bytes. Callers have checked that they exist.
-fn fixed<const LENGTH: usize>(bytes: &[u8], offset: usize) -> [u8; LENGTH] {
+fn array_at<const LENGTH: usize>(bytes: &[u8], offset: usize) -> [u8; LENGTH] {
     let mut fixed = [0; LENGTH];
     fixed.copy_from_slice(&bytes[offset..offset + LENGTH]);
     fixed

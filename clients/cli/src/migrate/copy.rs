@@ -7,34 +7,34 @@ use tenure_client::Client;
 use tenure_client::proto::mvccpb::KeyValue;
 
 use super::leases::Leases;
-use super::source::{Broken, Source, Span, Step, Walk, patiently, step};
-use super::target::{Writer, Written};
+use super::source::{KeyRange, MergedEntry, Scan, ScanError, Source, merge_next, with_retries};
+use super::target::{WriteStats, Writer};
 use crate::failure::Failure;
-use crate::progress::Keys;
+use crate::progress::KeyProgress;
 
 /// Both sides of a migration and its settings.
-pub struct Sides {
+pub struct Migration {
     pub source: Source,
     pub target: Client,
     pub leases: Leases,
-    pub span: Span,
+    pub range: KeyRange,
     /// Keep the target's keys that the source does not have.
     pub keep_others: bool,
 }
 
 /// The result of a copy pass.
 #[derive(Debug, Default)]
-pub struct Copied {
+pub struct CopyStats {
     pub keys: u64,
     pub bytes: u64,
-    pub written: Written,
+    pub written: WriteStats,
     /// Number of the source's keys that were skipped because they are internal to the server.
     pub reserved: u64,
 }
 
 /// Number, size and checksum of one side's keys and values.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Digested {
+pub struct DataDigest {
     pub keys: u64,
     pub bytes: u64,
     pub sha256: String,
@@ -42,63 +42,63 @@ pub struct Digested {
 
 /// The result of a comparison.
 pub struct Comparison {
-    pub source: Digested,
-    pub target: Digested,
+    pub source: DataDigest,
+    pub target: DataDigest,
     /// Number of keys that only the source has, and of keys whose value or lease differs.
     pub missing: u64,
     pub different: u64,
     /// Number of keys that only the target has.
-    pub others: u64,
+    pub extra: u64,
     /// Number of keys that only the source has because their lease has ended meanwhile on either
     /// side.
-    pub ended: u64,
+    pub expired: u64,
     /// The first key that differs.
-    pub first: Option<String>,
+    pub first_difference: Option<String>,
 }
 
 impl Comparison {
-    pub fn agrees(&self) -> bool {
-        self.missing + self.different + self.others == 0
+    pub fn is_equal(&self) -> bool {
+        self.missing + self.different + self.extra == 0
     }
 }
 
-impl Sides {
+impl Migration {
     /// Returns whether the target has no keys in the range, ignoring the server's internal ones.
-    pub async fn target_is_empty(&self) -> Result<bool, Broken> {
-        let mut scan = self.target_walk();
+    pub async fn target_is_empty(&self) -> Result<bool, ScanError> {
+        let mut scan = self.scan_target();
         while !scan.is_ready() {
             scan.fetch().await?;
         }
-        Ok(scan.held.is_empty())
+        Ok(scan.buffered.is_empty())
     }
 
-    pub fn target_walk(&self) -> Walk {
-        Source::Live(self.target.clone()).walk(&self.span, 0)
+    pub fn scan_target(&self) -> Scan {
+        Source::Live(self.target.clone()).scan(&self.range, 0)
     }
 
     /// Makes the target equal to the source at `revision`. If `empty` is set, the target has no
     /// keys yet and is not read.
-    pub async fn copy(&self, revision: i64, empty: bool) -> Result<Copied, Broken> {
-        let total = self.source.count(&self.span, revision).await?;
-        let bar = Keys::start(if empty { "copying" } else { "updating" }, total);
-        let mut source_scan = self.source.walk(&self.span, revision);
-        let mut target_scan = if empty { Walk::nothing() } else { self.target_walk() };
+    pub async fn copy(&self, revision: i64, empty: bool) -> Result<CopyStats, ScanError> {
+        let total = self.source.count(&self.range, revision).await?;
+        let bar = KeyProgress::start(if empty { "copying" } else { "updating" }, total);
+        let mut source_scan = self.source.scan(&self.range, revision);
+        let mut target_scan = if empty { Scan::empty() } else { self.scan_target() };
         let mut writer = Writer::new(self.target.clone());
-        let mut copied = Copied::default();
+        let mut copied = CopyStats::default();
 
         while let Some(step) = self.next(&mut source_scan, &mut target_scan).await? {
             match step {
-                Step::OnlyRight(_) if self.keep_others => {}
-                Step::OnlyRight(pair) => writer.delete(pair.key).await?,
-                Step::OnlyLeft(pair) => {
+                MergedEntry::OnlyRight(_) if self.keep_others => {}
+                MergedEntry::OnlyRight(pair) => writer.delete(pair.key).await?,
+                MergedEntry::OnlyLeft(pair) => {
                     copied.count(&pair);
-                    if let Some(lease) = self.leases.at_target(pair.lease) {
+                    if let Some(lease) = self.leases.target_id(pair.lease) {
                         writer.put(pair, lease).await?;
                     }
                 }
-                Step::Both(source_pair, target_pair) => {
+                MergedEntry::Both(source_pair, target_pair) => {
                     copied.count(&source_pair);
-                    match self.leases.at_target(source_pair.lease) {
+                    match self.leases.target_id(source_pair.lease) {
                         Some(lease)
                             if source_pair.value != target_pair.value || lease != target_pair.lease =>
                         {
@@ -109,7 +109,7 @@ impl Sides {
                     }
                 }
             }
-            bar.at(copied.keys, total);
+            bar.set_progress(copied.keys, total);
         }
 
         writer.flush().await?;
@@ -119,14 +119,14 @@ impl Sides {
     }
 
     /// Compares the target's current state with the source at `revision`.
-    pub async fn compare(&self, revision: i64) -> Result<Comparison, Broken> {
-        let total = self.source.count(&self.span, revision).await?;
-        let bar = Keys::start("comparing", total);
-        let mut source_scan = self.source.walk(&self.span, revision);
-        let mut target_scan = self.target_walk();
+    pub async fn compare(&self, revision: i64) -> Result<Comparison, ScanError> {
+        let total = self.source.count(&self.range, revision).await?;
+        let bar = KeyProgress::start("comparing", total);
+        let mut source_scan = self.source.scan(&self.range, revision);
+        let mut target_scan = self.scan_target();
 
-        let mut source = Sum::default();
-        let mut target = Sum::default();
+        let mut source = DigestBuilder::default();
+        let mut target = DigestBuilder::default();
         let mut missing = 0;
         let mut different = 0;
         let mut extra = 0;
@@ -135,28 +135,28 @@ impl Sides {
 
         while let Some(step) = self.next(&mut source_scan, &mut target_scan).await? {
             let differing_key = match step {
-                Step::OnlyRight(_) if self.keep_others => None,
-                Step::OnlyRight(pair) => {
+                MergedEntry::OnlyRight(_) if self.keep_others => None,
+                MergedEntry::OnlyRight(pair) => {
                     target.add(&pair);
                     extra += 1;
                     Some(pair.key)
                 }
-                Step::OnlyLeft(pair) if self.has_ended(&pair).await? => {
+                MergedEntry::OnlyLeft(pair) if self.lease_expired(&pair).await? => {
                     expired += 1;
                     None
                 }
-                Step::OnlyLeft(pair) => {
+                MergedEntry::OnlyLeft(pair) => {
                     source.add(&pair);
                     missing += 1;
                     Some(pair.key)
                 }
-                Step::Both(source_pair, target_pair) => {
+                MergedEntry::Both(source_pair, target_pair) => {
                     source.add(&source_pair);
                     target.add(&target_pair);
                     let same = source_pair.value == target_pair.value
                         && self
                             .leases
-                            .at_target(source_pair.lease)
+                            .target_id(source_pair.lease)
                             .is_none_or(|lease| lease == target_pair.lease);
                     different += u64::from(!same);
                     (!same).then_some(source_pair.key)
@@ -165,40 +165,44 @@ impl Sides {
             if first.is_none() {
                 first = differing_key.map(|key| key.escape_ascii().to_string());
             }
-            bar.at(source.keys, total);
+            bar.set_progress(source.keys, total);
         }
 
-        let source = source.digested();
-        let target = target.digested();
-        Ok(Comparison { source, target, missing, different, others: extra, ended: expired, first })
+        let source = source.finish();
+        let target = target.finish();
+        Ok(Comparison { source, target, missing, different, extra, expired, first_difference: first })
     }
 
     /// Returns the next key of both sides. Its lease has been copied before.
-    async fn next(&self, source_scan: &mut Walk, target_scan: &mut Walk) -> Result<Option<Step>, Broken> {
+    async fn next(
+        &self,
+        source_scan: &mut Scan,
+        target_scan: &mut Scan,
+    ) -> Result<Option<MergedEntry>, ScanError> {
         while !source_scan.is_ready() {
             source_scan.fetch().await?;
-            self.leases.learn(source_scan.held.iter().map(|pair| pair.lease)).await?;
+            self.leases.copy_missing(source_scan.buffered.iter().map(|pair| pair.lease)).await?;
         }
         while !target_scan.is_ready() {
             target_scan.fetch().await?;
         }
-        Ok(step(source_scan, target_scan))
+        Ok(merge_next(source_scan, target_scan))
     }
 
     /// Returns whether a key is missing at the target because its lease has ended.
-    async fn has_ended(&self, pair: &KeyValue) -> Result<bool, Failure> {
-        let id = match self.leases.at_target(pair.lease) {
+    async fn lease_expired(&self, pair: &KeyValue) -> Result<bool, Failure> {
+        let id = match self.leases.target_id(pair.lease) {
             Some(0) => return Ok(false),
             None => return Ok(true),
             Some(id) => id,
         };
 
         let leases = self.target.leases();
-        Ok(patiently(|| async { leases.time_to_live(id).await }).await?.is_none())
+        Ok(with_retries(|| async { leases.time_to_live(id).await }).await?.is_none())
     }
 }
 
-impl Copied {
+impl CopyStats {
     fn count(&mut self, pair: &KeyValue) {
         self.keys += 1;
         self.bytes += (pair.key.len() + pair.value.len()) as u64;
@@ -206,13 +210,13 @@ impl Copied {
 }
 
 #[derive(Default)]
-struct Sum {
+struct DigestBuilder {
     keys: u64,
     bytes: u64,
     sha256: Sha256,
 }
 
-impl Sum {
+impl DigestBuilder {
     /// Adds a key and its value. Their lengths are hashed too, so that moving bytes from one to the
     /// other changes the checksum.
     fn add(&mut self, pair: &KeyValue) {
@@ -224,8 +228,8 @@ impl Sum {
         self.keys += 1;
     }
 
-    fn digested(self) -> Digested {
+    fn finish(self) -> DataDigest {
         let sha256 = self.sha256.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
-        Digested { keys: self.keys, bytes: self.bytes, sha256 }
+        DataDigest { keys: self.keys, bytes: self.bytes, sha256 }
     }
 }

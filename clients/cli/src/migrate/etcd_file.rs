@@ -10,7 +10,7 @@ use std::path::Path;
 
 use prost::Message;
 use sha2::{Digest, Sha256};
-use tenure_client::LeaseLeft;
+use tenure_client::LeaseTtl;
 use tenure_client::proto::authpb::{Role, User};
 use tenure_client::proto::mvccpb::KeyValue;
 
@@ -22,7 +22,7 @@ use crate::progress;
 /// Size of the checksum that `etcdctl snapshot save` appends. Without it, the file's length is a
 /// multiple of the page size.
 const CHECKSUM_BYTES: u64 = 32;
-const PAGE_BYTES_LEAST: u64 = 512;
+const PAGE_BYTES_MIN: u64 = 512;
 /// Size of a revision as etcd stores it: main revision, `_`, and sub revision. `TOMBSTONE` follows
 /// if the key was deleted.
 const REVISION_BYTES: usize = 17;
@@ -31,18 +31,18 @@ const TOMBSTONE: u8 = b't';
 /// A snapshot file. Keys are held in memory; values are read from the file when needed.
 pub struct EtcdFile {
     bolt: Bolt,
-    keys: BTreeMap<Vec<u8>, Place>,
-    leases: BTreeMap<i64, LeaseLeft>,
+    keys: BTreeMap<Vec<u8>, RecordLocation>,
+    leases: BTreeMap<i64, LeaseTtl>,
     /// The newest revision in the file.
     pub revision: i64,
     /// The file ends with a checksum, as a snapshot does. A copied database has none.
-    pub was_summed: bool,
+    pub has_checksum: bool,
     pub accounts: Accounts,
 }
 
 /// The position of a key's newest record in the file.
-struct Place {
-    at: u64,
+struct RecordLocation {
+    offset: u64,
     length: usize,
     lease: i64,
 }
@@ -60,12 +60,12 @@ struct Lease {
 
 impl EtcdFile {
     /// Returns whether the file begins like an etcd database or snapshot.
-    pub fn is_one(path: &Path) -> bool {
-        begins_with(path, bolt::BEGINNING_AT, &bolt::BEGINNING)
+    pub fn has_magic(path: &Path) -> bool {
+        has_bytes_at(path, bolt::MAGIC_OFFSET, &bolt::MAGIC_BYTES)
     }
 
     pub fn open(path: &Path) -> Result<EtcdFile, Failure> {
-        if begins_with(path, 0, tenure_disk::backup::MAGIC) {
+        if has_bytes_at(path, 0, tenure_disk::backup::MAGIC) {
             return Err(Failure::damaged(format!(
                 "{0} is a Tenure backup, not an etcd snapshot; restore it with `tenure snapshot restore {0}`",
                 path.display()
@@ -82,7 +82,7 @@ impl EtcdFile {
             let text = format!("cannot use the etcd snapshot {}: {error}", path.display());
             match error {
                 Error::Io(_) => Failure::failed(text),
-                Error::Foreign | Error::Damaged(_) => Failure::damaged(text),
+                Error::UnknownFormat | Error::Damaged(_) => Failure::damaged(text),
             }
         })
     }
@@ -90,21 +90,21 @@ impl EtcdFile {
     fn read(path: &Path) -> Result<EtcdFile, Error> {
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
-        let has_checksum = bytes % PAGE_BYTES_LEAST == CHECKSUM_BYTES;
+        let has_checksum = bytes % PAGE_BYTES_MIN == CHECKSUM_BYTES;
         let data_bytes = if has_checksum { bytes - CHECKSUM_BYTES } else { bytes };
         if has_checksum {
             verify(&file, data_bytes)?;
         }
 
         let bolt = Bolt::open(file, data_bytes)?;
-        if !bolt.has("key") {
+        if !bolt.has_bucket("key") {
             return Err(Error::Damaged("not an etcd database: the key bucket is missing".into()));
         }
 
         let (keys, revision) = keys(&bolt)?;
         let leases = leases(&bolt, &keys)?;
         let accounts = accounts(&bolt)?;
-        Ok(EtcdFile { bolt, keys, leases, revision, was_summed: has_checksum, accounts })
+        Ok(EtcdFile { bolt, keys, leases, revision, has_checksum, accounts })
     }
 
     pub fn count(&self, start: &[u8], end: &[u8]) -> u64 {
@@ -117,7 +117,8 @@ impl EtcdFile {
         let mut pairs = Vec::new();
         let mut budget = bytes;
         for (key, location) in self.range(start, end) {
-            let read = self.bolt.read(location.at, location.length).and_then(|record| pair(&record));
+            let read =
+                self.bolt.read(location.offset, location.length).and_then(|record| decode_pair(&record));
             let name = key.escape_ascii();
             pairs.push(read.map_err(|error| Failure::damaged(format!("cannot read key {name}: {error}")))?);
 
@@ -133,12 +134,12 @@ impl EtcdFile {
         self.leases.keys().copied().collect()
     }
 
-    pub fn lease(&self, id: i64) -> Option<&LeaseLeft> {
+    pub fn lease(&self, id: i64) -> Option<&LeaseTtl> {
         self.leases.get(&id)
     }
 
     /// Returns the keys in a range. An `end` of `\0` means no upper limit, as in etcd's API.
-    fn range(&self, start: &[u8], end: &[u8]) -> impl Iterator<Item = (&Vec<u8>, &Place)> {
+    fn range(&self, start: &[u8], end: &[u8]) -> impl Iterator<Item = (&Vec<u8>, &RecordLocation)> {
         let upper = if end == [0] { Bound::Unbounded } else { Bound::Excluded(end) };
         let empty = matches!(upper, Bound::Excluded(end) if end <= start);
         let lower = if empty { Bound::Excluded(&[][..]) } else { Bound::Included(start) };
@@ -147,7 +148,7 @@ impl EtcdFile {
     }
 }
 
-fn begins_with(path: &Path, offset: u64, expected: &[u8]) -> bool {
+fn has_bytes_at(path: &Path, offset: u64, expected: &[u8]) -> bool {
     let mut found = vec![0; expected.len()];
     path.is_file()
         && File::open(path).is_ok_and(|file| file.read_exact_at(&mut found, offset).is_ok())
@@ -156,8 +157,8 @@ fn begins_with(path: &Path, offset: u64, expected: &[u8]) -> bool {
 
 /// Checks that the file ends with the SHA-256 of its first `data_bytes` bytes.
 fn verify(file: &File, data_bytes: u64) -> Result<(), Error> {
-    let bar = progress::Bytes::start("verifying", data_bytes);
-    let mut input = bar.follow(BufReader::with_capacity(1 << 20, file));
+    let bar = progress::ByteProgress::start("verifying", data_bytes);
+    let mut input = bar.wrap_reader(BufReader::with_capacity(1 << 20, file));
     let mut hasher = Sha256::new();
     let mut chunk = vec![0; 1 << 20];
 
@@ -182,10 +183,10 @@ fn verify(file: &File, data_bytes: u64) -> Result<(), Error> {
 }
 
 /// Returns the newest record of each key that is not deleted, and the newest revision.
-fn keys(bolt: &Bolt) -> Result<(BTreeMap<Vec<u8>, Place>, i64), Error> {
+fn keys(bolt: &Bolt) -> Result<(BTreeMap<Vec<u8>, RecordLocation>, i64), Error> {
     let mut keys = BTreeMap::new();
     let mut newest = 0;
-    bolt.each("key", |record| {
+    bolt.for_each("key", |record| {
         let deleted = record.key.len() == REVISION_BYTES + 1 && record.key[REVISION_BYTES] == TOMBSTONE;
         if record.key.len() != REVISION_BYTES && !deleted {
             return Err(Error::Damaged(format!("invalid revision {}", record.key.escape_ascii())));
@@ -194,11 +195,12 @@ fn keys(bolt: &Bolt) -> Result<(BTreeMap<Vec<u8>, Place>, i64), Error> {
         // Records are sorted by revision, so later ones overwrite earlier ones.
         let revision = record.key[..8].iter().fold(0, |value, byte| value << 8 | i64::from(*byte));
         newest = newest.max(revision);
-        let pair = pair(record.value)?;
+        let pair = decode_pair(record.value)?;
         if deleted {
             keys.remove(&pair.key[..]);
         } else {
-            let location = Place { at: record.at, length: record.value.len(), lease: pair.lease };
+            let location =
+                RecordLocation { offset: record.offset, length: record.value.len(), lease: pair.lease };
             keys.insert(pair.key.to_vec(), location);
         }
         Ok(())
@@ -206,14 +208,14 @@ fn keys(bolt: &Bolt) -> Result<(BTreeMap<Vec<u8>, Place>, i64), Error> {
     Ok((keys, newest))
 }
 
-fn leases(bolt: &Bolt, keys: &BTreeMap<Vec<u8>, Place>) -> Result<BTreeMap<i64, LeaseLeft>, Error> {
+fn leases(bolt: &Bolt, keys: &BTreeMap<Vec<u8>, RecordLocation>) -> Result<BTreeMap<i64, LeaseTtl>, Error> {
     let mut leases = BTreeMap::new();
-    bolt.each("lease", |record| {
+    bolt.for_each("lease", |record| {
         let lease = Lease::decode(record.value)
             .map_err(|error| Error::Damaged(format!("cannot decode a lease: {error}")))?;
         // Set only by etcd servers that checkpoint the remaining time of long leases.
         let remaining_s = if lease.remaining_ttl > 0 { lease.remaining_ttl } else { lease.ttl };
-        leases.insert(lease.id, LeaseLeft { remaining_s, granted_s: lease.ttl, keys: Vec::new() });
+        leases.insert(lease.id, LeaseTtl { remaining_s, granted_s: lease.ttl, keys: Vec::new() });
         Ok(())
     })?;
 
@@ -229,21 +231,21 @@ fn accounts(bolt: &Bolt) -> Result<Accounts, Error> {
     let damaged = |error| Error::Damaged(format!("cannot decode a user or role: {error}"));
     let mut accounts = Accounts::default();
 
-    bolt.each("auth", |record| {
-        accounts.are_needed |= record.key == b"authEnabled" && record.value == [1];
+    bolt.for_each("auth", |record| {
+        accounts.auth_enabled |= record.key == b"authEnabled" && record.value == [1];
         Ok(())
     })?;
-    bolt.each("authRoles", |record| {
+    bolt.for_each("authRoles", |record| {
         accounts.roles.push(Role::decode(record.value).map_err(damaged)?);
         Ok(())
     })?;
-    bolt.each("authUsers", |record| {
+    bolt.for_each("authUsers", |record| {
         accounts.users.push(User::decode(record.value).map_err(damaged)?);
         Ok(())
     })?;
     Ok(accounts)
 }
 
-fn pair(record: &[u8]) -> Result<KeyValue, Error> {
+fn decode_pair(record: &[u8]) -> Result<KeyValue, Error> {
     KeyValue::decode(record).map_err(|error| Error::Damaged(format!("cannot decode a record: {error}")))
 }

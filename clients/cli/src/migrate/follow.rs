@@ -6,31 +6,31 @@ use tenure_client::proto::mvccpb::Event;
 use tenure_client::proto::mvccpb::event::EventType;
 use tenure_client::{Change, Watch};
 
-use super::copy::Sides;
-use super::source::{Broken, RESERVED, Source, latest};
+use super::copy::Migration;
+use super::source::{RESERVED, ScanError, Source, latest_revision};
 use super::target::Writer;
 use crate::failure::Failure;
-use crate::progress::Status;
+use crate::progress::StatusLine;
 use crate::running::warn;
 use crate::signals::{self, Signals};
 
 /// Time to wait for further changes that can share a transaction.
-const GATHER: Duration = Duration::from_millis(1);
-const GATHER_CHANGES: usize = 128;
+const BATCH_WINDOW: Duration = Duration::from_millis(1);
+const BATCH_CHANGES_MAX: usize = 128;
 /// Silence after which the source is assumed to have sent all its changes. Progress notifications
 /// are not used, because etcd before 3.5.8 sends them too early. The final comparison detects any
 /// change that was missed.
-const SILENCE: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason why following ended.
-pub enum Followed {
+pub enum FollowOutcome {
     /// Everything is written up to this revision, which was the source's newest at the cutover.
     Until(i64),
     /// The source compacted revisions that had not been copied yet.
     Compacted,
 }
 
-impl Sides {
+impl Migration {
     /// Writes the changes after `revision` to the target. If `until_caught_up` is set, it stops
     /// once it has written everything up to the revision that was newest at the start. Otherwise it
     /// continues until a signal asks for the cutover.
@@ -39,51 +39,51 @@ impl Sides {
         revision: i64,
         until_caught_up: bool,
         signals: &mut Signals,
-    ) -> Result<Followed, Failure> {
-        let Source::Live(client) = &self.source else { return Ok(Followed::Until(revision)) };
-        let mut watch = client.watch(&self.span.start).to(&self.span.end).from(revision + 1).await?;
+    ) -> Result<FollowOutcome, Failure> {
+        let Source::Live(client) = &self.source else { return Ok(FollowOutcome::Until(revision)) };
+        let mut watch = client.watch(&self.range.start).to(&self.range.end).from(revision + 1).await?;
         let mut writer = Writer::new(self.target.clone());
-        let status = Status::start("following");
-        let mut cutover_revision = if until_caught_up { Some(latest(client).await?) } else { None };
+        let status = StatusLine::start("following");
+        let mut cutover_revision = if until_caught_up { Some(latest_revision(client).await?) } else { None };
         let mut reached = revision;
 
         loop {
             if let Some(cutover_revision) = cutover_revision
                 && reached >= cutover_revision
             {
-                return Ok(Followed::Until(cutover_revision));
+                return Ok(FollowOutcome::Until(cutover_revision));
             }
 
             let change = tokio::select! {
                 biased;
                 signal = signals.next() => {
                     if cutover_revision.is_some() {
-                        return Err(stopped(signals::name(signal)));
+                        return Err(interrupted(signals::name(signal)));
                     }
                     warn(&format!("received {}: cutting over", signals::name(signal)));
-                    cutover_revision = Some(latest(client).await?);
+                    cutover_revision = Some(latest_revision(client).await?);
                     continue;
                 }
                 change = watch.next() => change,
-                () = tokio::time::sleep(SILENCE), if cutover_revision.is_some() => {
-                    return Ok(Followed::Until(cutover_revision.unwrap_or(reached)));
+                () = tokio::time::sleep(IDLE_TIMEOUT), if cutover_revision.is_some() => {
+                    return Ok(FollowOutcome::Until(cutover_revision.unwrap_or(reached)));
                 }
             };
 
             let result = match change {
-                Ok(change) => self.take(change, &mut watch, &mut writer, cutover_revision).await,
+                Ok(change) => self.write_batch(change, &mut watch, &mut writer, cutover_revision).await,
                 Err(error) => Err(error.into()),
             };
             match result {
                 Ok(revision) => reached = revision,
-                Err(Broken::Compacted) => return Ok(Followed::Compacted),
-                Err(Broken::Failed(failure)) => return Err(failure),
+                Err(ScanError::Compacted) => return Ok(FollowOutcome::Compacted),
+                Err(ScanError::Failed(failure)) => return Err(failure),
             }
 
             let puts = writer.written.puts;
             let deletes = writer.written.deletes;
             let leases = self.leases.count();
-            status.say(&format!(
+            status.set_message(&format!(
                 "revision {reached}, written since the copy: {puts}, removed: {deletes}, leases: \
                  {leases}; Ctrl-C cuts over"
             ));
@@ -92,13 +92,13 @@ impl Sides {
 
     /// Writes a change together with others that have already arrived. Returns the last revision
     /// written, or the goal if the next change is after it.
-    async fn take(
+    async fn write_batch(
         &self,
         mut change: Change,
         watch: &mut Watch,
         writer: &mut Writer,
         cutover_revision: Option<i64>,
-    ) -> Result<i64, Broken> {
+    ) -> Result<i64, ScanError> {
         let mut batch_size = 0;
         let reached = loop {
             let revision = change.revision;
@@ -110,10 +110,10 @@ impl Sides {
 
             batch_size += change.events.len();
             self.write(writer, change.events).await?;
-            if batch_size >= GATHER_CHANGES {
+            if batch_size >= BATCH_CHANGES_MAX {
                 break revision;
             }
-            match tokio::time::timeout(GATHER, watch.next()).await {
+            match tokio::time::timeout(BATCH_WINDOW, watch.next()).await {
                 Ok(next) => change = next?,
                 Err(_) => break revision,
             }
@@ -125,8 +125,8 @@ impl Sides {
 
     async fn write(&self, writer: &mut Writer, events: Vec<Event>) -> Result<(), Failure> {
         let lease = |event: &Event| event.kv.as_ref().map_or(0, |pair| pair.lease);
-        self.leases.learn(events.iter().map(lease)).await?;
-        writer.begin_together(events.len()).await?;
+        self.leases.copy_missing(events.iter().map(lease)).await?;
+        writer.reserve_batch(events.len()).await?;
 
         for event in events {
             let put = event.r#type() == EventType::Put;
@@ -134,7 +134,7 @@ impl Sides {
             if pair.key.starts_with(RESERVED) {
                 continue;
             }
-            match self.leases.at_target(pair.lease) {
+            match self.leases.target_id(pair.lease) {
                 Some(lease) if put => writer.put(pair, lease).await?,
                 // `None` stands for a put whose lease has ended. The source's deletion of the key
                 // follows.
@@ -145,6 +145,6 @@ impl Sides {
     }
 }
 
-pub fn stopped(signal: &str) -> Failure {
+pub fn interrupted(signal: &str) -> Failure {
     Failure::failed(format!("interrupted by {signal}; the copied data is kept, rerun with --again to finish"))
 }

@@ -9,28 +9,28 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tenure_client::{Client, Error, LeaseLeft};
+use tenure_client::{Client, Error, LeaseTtl};
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::source::{Source, patiently};
+use super::source::{Source, with_retries};
 use crate::failure::Failure;
 use crate::running::warn;
 
 /// Maximum number of concurrent requests.
-const AT_ONCE: usize = 32;
+const CONCURRENCY: usize = 32;
 /// Interval at which the keeper looks for due leases, and the longest time between two checks of
 /// the same lease.
-const LOOK: Duration = Duration::from_millis(500);
-const LONGEST_LOOK: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// A practically infinite duration.
-const FOR_EVER: Duration = Duration::from_secs(u32::MAX as u64);
+const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// The state of a source lease.
 #[derive(Clone, Copy, Debug)]
-enum Known {
+enum LeaseState {
     Copied(Copied),
     /// The source no longer has the lease. Holds its ID at the target, if it was copied.
-    Ended(Option<i64>),
+    Expired(Option<i64>),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +47,7 @@ impl Copied {
     /// Schedules the next check early enough to renew the lease.
     fn new(id: i64, ttl: Duration, renewed: Instant) -> Copied {
         let remaining = ttl.saturating_sub(renewed.elapsed());
-        let due = Instant::now() + (ttl / 4).min(remaining / 2).clamp(LOOK, LONGEST_LOOK);
+        let due = Instant::now() + (ttl / 4).min(remaining / 2).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX);
         Copied { id, ttl, renewed, due }
     }
 }
@@ -56,30 +56,30 @@ impl Copied {
 struct Shared {
     source: Source,
     target: Client,
-    known: Arc<Mutex<BTreeMap<i64, Known>>>,
+    known: Arc<Mutex<BTreeMap<i64, LeaseState>>>,
 }
 
 /// All known leases, and the task that renews them until this value is dropped.
 pub struct Leases {
     shared: Shared,
-    keeper: JoinHandle<()>,
+    renewal_task: JoinHandle<()>,
 }
 
 impl Drop for Leases {
     fn drop(&mut self) {
-        self.keeper.abort();
+        self.renewal_task.abort();
     }
 }
 
 impl Leases {
     pub fn new(source: Source, target: Client) -> Leases {
         let shared = Shared { source, target, known: Arc::default() };
-        let renewal_task = tokio::spawn(shared.clone().keep());
-        Leases { shared, keeper: renewal_task }
+        let renewal_task = tokio::spawn(shared.clone().run_renewals());
+        Leases { shared, renewal_task }
     }
 
     /// Copies the leases that are not known yet. ID 0 means no lease and is ignored.
-    pub async fn learn(&self, ids: impl IntoIterator<Item = i64>) -> Result<(), Failure> {
+    pub async fn copy_missing(&self, ids: impl IntoIterator<Item = i64>) -> Result<(), Failure> {
         let mut new_ids: Vec<i64> = {
             let known = self.shared.lock();
             ids.into_iter().filter(|id| *id != 0 && !known.contains_key(id)).collect()
@@ -87,7 +87,7 @@ impl Leases {
         new_ids.sort_unstable();
         new_ids.dedup();
 
-        for batch in new_ids.chunks(AT_ONCE) {
+        for batch in new_ids.chunks(CONCURRENCY) {
             let mut tasks: JoinSet<Result<(), Error>> = JoinSet::new();
             for id in batch {
                 let shared = self.shared.clone();
@@ -106,48 +106,48 @@ impl Leases {
     }
 
     /// Copies all leases, including those without keys.
-    pub async fn learn_all(&self) -> Result<(), Failure> {
+    pub async fn copy_all(&self) -> Result<(), Failure> {
         let ids = match &self.shared.source {
-            Source::Live(client) => patiently(|| async { client.leases().list().await }).await?,
+            Source::Live(client) => with_retries(|| async { client.leases().list().await }).await?,
             Source::File(file) => file.leases(),
         };
-        self.learn(ids).await
+        self.copy_missing(ids).await
     }
 
-    /// Returns the target's ID of a lease that [`Leases::learn`] has copied; 0 stays 0. Returns
+    /// Returns the target's ID of a lease that [`Leases::copy_missing`] has copied; 0 stays 0. Returns
     /// `None` if the lease has ended, and its keys with it.
-    pub fn at_target(&self, id: i64) -> Option<i64> {
+    pub fn target_id(&self, id: i64) -> Option<i64> {
         if id == 0 {
             return Some(0);
         }
         match self.shared.lock().get(&id) {
-            Some(Known::Copied(copied)) => Some(copied.id),
-            Some(Known::Ended(_)) | None => None,
+            Some(LeaseState::Copied(copied)) => Some(copied.id),
+            Some(LeaseState::Expired(_)) | None => None,
         }
     }
 
     /// Returns the number of leases that still exist.
     pub fn count(&self) -> usize {
-        self.shared.lock().values().filter(|known| matches!(known, Known::Copied(_))).count()
+        self.shared.lock().values().filter(|known| matches!(known, LeaseState::Copied(_))).count()
     }
 
     /// Revokes the target's leases that have ended at the source and have no keys. No client uses
     /// their remaining time.
-    pub async fn end_the_ended(&self) -> Result<(), Failure> {
+    pub async fn revoke_expired(&self) -> Result<(), Failure> {
         let expired: Vec<i64> = {
             let known = self.shared.lock();
             let expired = known.values().filter_map(|known| match known {
-                Known::Ended(target_id) => *target_id,
-                Known::Copied(_) => None,
+                LeaseState::Expired(target_id) => *target_id,
+                LeaseState::Copied(_) => None,
             });
             expired.collect()
         };
 
         let leases = self.shared.target.leases();
         for id in expired {
-            let lease = patiently(|| async { leases.time_to_live(id).await }).await?;
+            let lease = with_retries(|| async { leases.time_to_live(id).await }).await?;
             if lease.is_some_and(|lease| lease.keys.is_empty()) {
-                patiently(|| async { leases.revoke(id).await }).await?;
+                with_retries(|| async { leases.revoke(id).await }).await?;
             }
         }
         Ok(())
@@ -155,24 +155,24 @@ impl Leases {
 }
 
 impl Shared {
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<i64, Known>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<i64, LeaseState>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn at_source(&self, id: i64) -> Result<Option<LeaseLeft>, Error> {
+    async fn read_source_lease(&self, id: i64) -> Result<Option<LeaseTtl>, Error> {
         match &self.source {
-            Source::Live(client) => patiently(|| async { client.leases().time_to_live(id).await }).await,
+            Source::Live(client) => with_retries(|| async { client.leases().time_to_live(id).await }).await,
             Source::File(file) => Ok(file.lease(id).cloned()),
         }
     }
 
-    async fn copy(&self, id: i64) -> Result<Known, Error> {
-        let Some(source_lease) = self.at_source(id).await? else {
+    async fn copy(&self, id: i64) -> Result<LeaseState, Error> {
+        let Some(source_lease) = self.read_source_lease(id).await? else {
             return Ok(match &self.source {
-                Source::Live(_) => Known::Ended(None),
+                Source::Live(_) => LeaseState::Expired(None),
                 // The file has the key but no longer its lease. An etcd started from this file
                 // would keep the key, so it is copied without a lease.
-                Source::File(_) => Known::Copied(Copied::new(0, FOR_EVER, Instant::now())),
+                Source::File(_) => LeaseState::Copied(Copied::new(0, FOREVER, Instant::now())),
             });
         };
 
@@ -182,25 +182,30 @@ impl Shared {
         let renewed = Instant::now();
         let leases = self.target.leases();
         let grant = || async { leases.grant_as(id, ttl_s).await };
-        let (target_id, ttl_s) = match patiently(grant).await? {
+        let (target_id, ttl_s) = match with_retries(grant).await? {
             Some(ttl_s) => (id, ttl_s),
-            None => self.among_others(id, ttl_s, &source_lease).await?,
+            None => self.resolve_id_conflict(id, ttl_s, &source_lease).await?,
         };
-        Ok(Known::Copied(Copied::new(target_id, seconds(ttl_s), renewed)))
+        Ok(LeaseState::Copied(Copied::new(target_id, seconds(ttl_s), renewed)))
     }
 
     /// Resolves a lease ID that the target already uses. If that lease has no keys other than the
     /// source lease's, an earlier run created it, and it is reused. Otherwise a new ID is granted.
-    async fn among_others(&self, id: i64, ttl_s: i64, source_lease: &LeaseLeft) -> Result<(i64, i64), Error> {
+    async fn resolve_id_conflict(
+        &self,
+        id: i64,
+        ttl_s: i64,
+        source_lease: &LeaseTtl,
+    ) -> Result<(i64, i64), Error> {
         let leases = self.target.leases();
-        if let Some(existing) = patiently(|| async { leases.time_to_live(id).await }).await?
+        if let Some(existing) = with_retries(|| async { leases.time_to_live(id).await }).await?
             && existing.keys.iter().all(|key| source_lease.keys.contains(key))
-            && let Some(ttl_s) = patiently(|| async { leases.keep_alive(id).await }).await?
+            && let Some(ttl_s) = with_retries(|| async { leases.keep_alive(id).await }).await?
         {
             return Ok((id, ttl_s));
         }
 
-        let (new_id, ttl_s) = patiently(|| async { leases.grant(ttl_s).await }).await?;
+        let (new_id, ttl_s) = with_retries(|| async { leases.grant(ttl_s).await }).await?;
         warn(&format!(
             "lease ID {id:x} is already in use at the target; the source's lease gets ID {new_id:x}"
         ));
@@ -208,19 +213,19 @@ impl Shared {
     }
 
     /// Renews leases that have less time left at the target than at the source.
-    async fn keep(self) {
+    async fn run_renewals(self) {
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let due: Vec<(i64, Copied)> = {
                 let known = self.lock();
                 let copied = known.iter().filter_map(|(id, known)| match known {
-                    Known::Copied(copied) => Some((*id, *copied)),
-                    Known::Ended(_) => None,
+                    LeaseState::Copied(copied) => Some((*id, *copied)),
+                    LeaseState::Expired(_) => None,
                 });
                 copied.filter(|(_, copied)| copied.id != 0 && copied.due <= Instant::now()).collect()
             };
 
-            for batch in due.chunks(AT_ONCE) {
+            for batch in due.chunks(CONCURRENCY) {
                 let mut tasks = JoinSet::new();
                 for (id, copied) in batch {
                     let shared = self.clone();
@@ -234,8 +239,8 @@ impl Shared {
         }
     }
 
-    fn note(&self, id: i64, copied: Copied) {
-        self.lock().insert(id, Known::Copied(copied));
+    fn record(&self, id: i64, copied: Copied) {
+        self.lock().insert(id, LeaseState::Copied(copied));
     }
 
     async fn renew(&self, id: i64, copied: Copied) {
@@ -244,25 +249,25 @@ impl Shared {
                 Ok(Some(remaining)) => seconds(remaining.remaining_s),
                 Ok(None) => {
                     // The source's watch reports the deletion of its keys.
-                    self.lock().insert(id, Known::Ended(Some(copied.id)));
+                    self.lock().insert(id, LeaseState::Expired(Some(copied.id)));
                     return;
                 }
                 Err(_) => return,
             },
             // Leases in a file do not expire, so their copies are renewed until everything is
             // copied.
-            Source::File(_) => FOR_EVER,
+            Source::File(_) => FOREVER,
         };
 
         if copied.ttl.saturating_sub(copied.renewed.elapsed()) >= remaining {
-            self.note(id, Copied::new(copied.id, copied.ttl, copied.renewed));
+            self.record(id, Copied::new(copied.id, copied.ttl, copied.renewed));
             return;
         }
 
         let renewed = Instant::now();
         match self.target.leases().keep_alive(copied.id).await {
             Ok(Some(ttl_s)) => {
-                self.note(id, Copied::new(copied.id, seconds(ttl_s), renewed));
+                self.record(id, Copied::new(copied.id, seconds(ttl_s), renewed));
             }
             // The lease has expired at the target. Removing it here lets it be copied again, and
             // the final comparison restores its keys.
@@ -274,5 +279,5 @@ impl Shared {
 
 /// Converts a number of seconds from a response, which may be negative or very large.
 fn seconds(count: i64) -> Duration {
-    Duration::from_secs(u64::try_from(count).unwrap_or_default()).min(FOR_EVER)
+    Duration::from_secs(u64::try_from(count).unwrap_or_default()).min(FOREVER)
 }

@@ -6,13 +6,13 @@ use std::future::IntoFuture;
 use tenure_client::Error;
 use tenure_client::proto::tenure::v1::RaiseRevisionRequest;
 
-use super::copy::Sides;
-use super::source::patiently;
+use super::copy::Migration;
+use super::source::with_retries;
 use crate::failure::Failure;
 use crate::running::warn;
 
 /// Revision of a cluster in which no key was ever written.
-const UNUSED: i64 = 1;
+const INITIAL_REVISION: i64 = 1;
 
 pub struct Revisions {
     /// Allows compacting the target's history, which rejects watches that resume from a
@@ -27,22 +27,22 @@ pub struct Revisions {
 impl Revisions {
     /// `replaces_all` says that no key of the target outlasts the migration. Otherwise its history
     /// belongs to other applications too, and is kept.
-    pub async fn new(migration: &Sides, replaces_all: bool) -> Result<Revisions, Failure> {
-        let compact = replaces_all || target_revision(migration).await? == UNUSED;
+    pub async fn new(migration: &Migration, replaces_all: bool) -> Result<Revisions, Failure> {
+        let compact = replaces_all || target_revision(migration).await? == INITIAL_REVISION;
         Ok(Revisions { compact, raised_to: 0, warned_at: 0 })
     }
 
     /// Raises the target above the source, unless an earlier call still suffices. A target that
     /// refuses does not prevent the migration: it may be etcd, or the user may not be root.
-    pub async fn raise(&mut self, migration: &Sides) -> Result<(), Failure> {
-        let source_revision = migration.source.revision().await?.max(UNUSED);
+    pub async fn raise(&mut self, migration: &Migration) -> Result<(), Failure> {
+        let source_revision = migration.source.revision().await?.max(INITIAL_REVISION);
         if source_revision.saturating_add(1) < self.raised_to {
             return Ok(());
         }
 
-        let admin = migration.target.operate();
+        let admin = migration.target.admin();
         let request = RaiseRevisionRequest { above: source_revision, compact: self.compact };
-        match patiently(|| admin.raise_revision(request)).await {
+        match with_retries(|| admin.raise_revision(request)).await {
             Ok(response) => {
                 self.raised_to = response.header.unwrap_or_default().revision;
                 let history = if self.compact {
@@ -70,7 +70,7 @@ impl Revisions {
 }
 
 /// Reads within the copied range, which a user limited to a prefix may do.
-async fn target_revision(migration: &Sides) -> Result<i64, Error> {
+async fn target_revision(migration: &Migration) -> Result<i64, Error> {
     let kv = migration.target.kv();
-    Ok(patiently(|| kv.get(&migration.span.start).count_only().into_future()).await?.revision)
+    Ok(with_retries(|| kv.get(&migration.range.start).count_only().into_future()).await?.revision)
 }

@@ -17,7 +17,7 @@ use crate::running::warn;
 /// Prefix of the Tenure server's internal keys, which are never copied.
 pub const RESERVED: &[u8] = b"/_tenure/";
 /// Time limit for retries while members cannot be reached.
-const PATIENCE: Duration = Duration::from_secs(120);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Target size of a page, and limits on its number of keys. The first page is small because the
 /// size of the values is unknown.
 const PAGE_BYTES: usize = 4 << 20;
@@ -26,16 +26,16 @@ const PAGE_KEYS_MAX: i64 = 4096;
 
 /// A range of keys, with start and end as in etcd's API.
 #[derive(Clone, Debug)]
-pub struct Span {
+pub struct KeyRange {
     pub start: Vec<u8>,
     pub end: Vec<u8>,
 }
 
-impl Span {
+impl KeyRange {
     /// Returns the range of all keys with this prefix. An empty prefix selects all keys.
-    pub fn of_prefix(prefix: &str) -> Span {
+    pub fn from_prefix(prefix: &str) -> KeyRange {
         let start = if prefix.is_empty() { vec![0] } else { prefix.as_bytes().to_vec() };
-        Span { start, end: end_of_prefix(prefix.as_bytes()).to_vec() }
+        KeyRange { start, end: end_of_prefix(prefix.as_bytes()).to_vec() }
     }
 }
 
@@ -49,19 +49,19 @@ impl Source {
     /// Returns the newest revision.
     pub async fn revision(&self) -> Result<i64, Failure> {
         match self {
-            Source::Live(client) => Ok(latest(client).await?),
+            Source::Live(client) => Ok(latest_revision(client).await?),
             Source::File(file) => Ok(file.revision),
         }
     }
 
     /// Returns the number of keys at `revision`. 0 stands for the current revision.
-    pub async fn count(&self, range: &Span, revision: i64) -> Result<u64, Error> {
+    pub async fn count(&self, range: &KeyRange, revision: i64) -> Result<u64, Error> {
         match self {
             Source::Live(client) => {
                 let request = || {
                     client.kv().get(&range.start).to(&range.end).revision(revision).count_only().into_future()
                 };
-                let response = patiently(request).await?;
+                let response = with_retries(request).await?;
                 Ok(u64::try_from(response.count).unwrap_or_default())
             }
             Source::File(file) => Ok(file.count(&range.start, &range.end)),
@@ -70,13 +70,13 @@ impl Source {
 
     /// Returns a scan over the keys at `revision`. With 0, each page shows the state at the time of
     /// its request.
-    pub fn walk(&self, range: &Span, revision: i64) -> Walk {
-        Walk {
+    pub fn scan(&self, range: &KeyRange, revision: i64) -> Scan {
+        Scan {
             source: Some(self.clone()),
-            span: range.clone(),
+            range: range.clone(),
             revision,
             limit: PAGE_KEYS_FIRST,
-            held: VecDeque::new(),
+            buffered: VecDeque::new(),
             reserved: 0,
         }
     }
@@ -84,58 +84,58 @@ impl Source {
 
 /// The reason why a scan ended early.
 #[derive(Debug)]
-pub enum Broken {
+pub enum ScanError {
     /// The revision was compacted. The caller must restart at a newer one.
     Compacted,
     Failed(Failure),
 }
 
-impl From<Failure> for Broken {
-    fn from(failure: Failure) -> Broken {
-        Broken::Failed(failure)
+impl From<Failure> for ScanError {
+    fn from(failure: Failure) -> ScanError {
+        ScanError::Failed(failure)
     }
 }
 
-impl From<Error> for Broken {
-    fn from(error: Error) -> Broken {
+impl From<Error> for ScanError {
+    fn from(error: Error) -> ScanError {
         match error {
-            Error::Compacted { .. } => Broken::Compacted,
-            error => Broken::Failed(error.into()),
+            Error::Compacted { .. } => ScanError::Compacted,
+            error => ScanError::Failed(error.into()),
         }
     }
 }
 
 /// Iterates over keys in order, without the server's internal ones.
-pub struct Walk {
+pub struct Scan {
     /// `None` once all keys have been fetched.
     source: Option<Source>,
-    span: Span,
+    range: KeyRange,
     revision: i64,
     limit: i64,
-    pub held: VecDeque<KeyValue>,
+    pub buffered: VecDeque<KeyValue>,
     /// Number of internal keys that were skipped.
     pub reserved: u64,
 }
 
-impl Walk {
+impl Scan {
     /// Returns a scan without keys.
-    pub fn nothing() -> Walk {
-        let range = Span { start: Vec::new(), end: Vec::new() };
-        Walk { source: None, span: range, revision: 0, limit: 0, held: VecDeque::new(), reserved: 0 }
+    pub fn empty() -> Scan {
+        let range = KeyRange { start: Vec::new(), end: Vec::new() };
+        Scan { source: None, range, revision: 0, limit: 0, buffered: VecDeque::new(), reserved: 0 }
     }
 
     /// Returns whether a key is buffered, or no more keys can be fetched.
     pub fn is_ready(&self) -> bool {
-        !self.held.is_empty() || self.source.is_none()
+        !self.buffered.is_empty() || self.source.is_none()
     }
 
     /// Fetches the next page.
-    pub async fn fetch(&mut self) -> Result<(), Broken> {
+    pub async fn fetch(&mut self) -> Result<(), ScanError> {
         let (pairs, more) = match &self.source {
             None => return Ok(()),
-            Some(Source::Live(client)) => self.ask(client).await?,
+            Some(Source::Live(client)) => self.request_page(client).await?,
             Some(Source::File(file)) => {
-                let pairs = file.page(&self.span.start, &self.span.end, PAGE_BYTES)?;
+                let pairs = file.page(&self.range.start, &self.range.end, PAGE_BYTES)?;
                 let more = !pairs.is_empty();
                 (pairs, more)
             }
@@ -148,7 +148,7 @@ impl Walk {
         self.limit = scaled_limit.clamp(1, (self.limit * 4).min(PAGE_KEYS_MAX));
 
         if let Some(last) = pairs.last() {
-            self.span.start = [&last.key[..], &[0]].concat();
+            self.range.start = [&last.key[..], &[0]].concat();
         }
         if !more {
             self.source = None;
@@ -158,30 +158,30 @@ impl Walk {
             if pair.key.starts_with(RESERVED) {
                 self.reserved += 1;
             } else {
-                self.held.push_back(pair);
+                self.buffered.push_back(pair);
             }
         }
         Ok(())
     }
 
-    async fn ask(&self, client: &Client) -> Result<(Vec<KeyValue>, bool), Error> {
-        let get = client.kv().get(&self.span.start).to(&self.span.end);
+    async fn request_page(&self, client: &Client) -> Result<(Vec<KeyValue>, bool), Error> {
+        let get = client.kv().get(&self.range.start).to(&self.range.end);
         let get = get.revision(self.revision).limit(self.limit);
-        let response = patiently(|| get.clone().into_future()).await?;
+        let response = with_retries(|| get.clone().into_future()).await?;
         Ok((response.pairs, response.more))
     }
 }
 
 /// The next key of two merged scans.
-pub enum Step {
+pub enum MergedEntry {
     OnlyLeft(KeyValue),
     OnlyRight(KeyValue),
     Both(KeyValue, KeyValue),
 }
 
 /// Returns the next key of two scans, or `None` if both have ended. Both must be ready.
-pub fn step(left: &mut Walk, right: &mut Walk) -> Option<Step> {
-    let order = match (left.held.front(), right.held.front()) {
+pub fn merge_next(left: &mut Scan, right: &mut Scan) -> Option<MergedEntry> {
+    let order = match (left.buffered.front(), right.buffered.front()) {
         (None, None) => return None,
         (Some(_), None) => Ordering::Less,
         (None, Some(_)) => Ordering::Greater,
@@ -189,32 +189,34 @@ pub fn step(left: &mut Walk, right: &mut Walk) -> Option<Step> {
     };
 
     match order {
-        Ordering::Less => left.held.pop_front().map(Step::OnlyLeft),
-        Ordering::Greater => right.held.pop_front().map(Step::OnlyRight),
+        Ordering::Less => left.buffered.pop_front().map(MergedEntry::OnlyLeft),
+        Ordering::Greater => right.buffered.pop_front().map(MergedEntry::OnlyRight),
         Ordering::Equal => left
-            .held
+            .buffered
             .pop_front()
-            .zip(right.held.pop_front())
-            .map(|(left_pair, right_pair)| Step::Both(left_pair, right_pair)),
+            .zip(right.buffered.pop_front())
+            .map(|(left_pair, right_pair)| MergedEntry::Both(left_pair, right_pair)),
     }
 }
 
 /// Returns the newest revision of a running cluster.
-pub async fn latest(client: &Client) -> Result<i64, Error> {
-    Ok(patiently(|| client.kv().get("\0").count_only().into_future()).await?.revision)
+pub async fn latest_revision(client: &Client) -> Result<i64, Error> {
+    Ok(with_retries(|| client.kv().get("\0").count_only().into_future()).await?.revision)
 }
 
-/// Retries a request while no member answers, for at most `PATIENCE`, so that operators can restart
+/// Retries a request while no member answers, for at most `RETRY_TIMEOUT`, so that operators can restart
 /// a member. The request must be safe to repeat.
-pub async fn patiently<T, A: Future<Output = Result<T, Error>>>(request: impl Fn() -> A) -> Result<T, Error> {
+pub async fn with_retries<T, A: Future<Output = Result<T, Error>>>(
+    request: impl Fn() -> A,
+) -> Result<T, Error> {
     let started = Instant::now();
     let mut warned = false;
 
     loop {
         match request().await {
-            Err(Error::Unavailable(text) | Error::Unknown(text)) if started.elapsed() < PATIENCE => {
+            Err(Error::Unavailable(text) | Error::Unknown(text)) if started.elapsed() < RETRY_TIMEOUT => {
                 if !warned {
-                    warn(&format!("{text}; retrying for up to {} s", PATIENCE.as_secs()));
+                    warn(&format!("{text}; retrying for up to {} s", RETRY_TIMEOUT.as_secs()));
                     warned = true;
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;

@@ -9,7 +9,7 @@ use tenure_client::proto::etcdserverpb::RequestOp;
 use tenure_client::proto::mvccpb::KeyValue;
 use tenure_client::{Client, Error};
 
-use super::source::patiently;
+use super::source::with_retries;
 use crate::failure::Failure;
 
 /// Maximum size of a transaction in bytes. A server accepts 1.5 MiB by default; the rest is for the
@@ -26,7 +26,7 @@ enum Change {
 
 /// Number of changes written so far.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Written {
+pub struct WriteStats {
     pub puts: u64,
     pub deletes: u64,
 }
@@ -38,7 +38,7 @@ pub struct Writer {
     keys: HashSet<Bytes>,
     bytes: usize,
     batch_max: usize,
-    pub written: Written,
+    pub written: WriteStats,
 }
 
 impl Writer {
@@ -49,13 +49,13 @@ impl Writer {
             keys: HashSet::new(),
             bytes: 0,
             batch_max: BATCH_CHANGES_MAX,
-            written: Written::default(),
+            written: WriteStats::default(),
         }
     }
 
     /// Prepares for `changes` changes that should become visible together. They share a transaction
     /// if they fit into one.
-    pub async fn begin_together(&mut self, changes: usize) -> Result<(), Failure> {
+    pub async fn reserve_batch(&mut self, changes: usize) -> Result<(), Failure> {
         if self.batch.len() + changes > self.batch_max { self.flush().await } else { Ok(()) }
     }
 
@@ -91,9 +91,9 @@ impl Writer {
 
         if let Err(error) = self.send(&batch).await {
             if batch.len() == 1 {
-                return Err(refused(&batch[0], error));
+                return Err(write_failure(&batch[0], error));
             }
-            if is_too_many(&error) {
+            if is_too_many_operations(&error) {
                 self.batch_max = (batch.len() / 2).max(1);
             }
 
@@ -104,7 +104,7 @@ impl Writer {
                     // The lease has expired at the target, so the key would have been deleted
                     // anyway.
                     Err(error) if error.is_not_found() => {}
-                    Err(error) => return Err(refused(&change, error)),
+                    Err(error) => return Err(write_failure(&change, error)),
                 }
             }
         }
@@ -117,10 +117,10 @@ impl Writer {
             [] => return Ok(()),
             // A request without a transaction leaves room for a value of the maximum size.
             [Change::Put { key, value, lease }] => {
-                patiently(|| kv.put(key, value).lease(*lease).into_future()).await?;
+                with_retries(|| kv.put(key, value).lease(*lease).into_future()).await?;
             }
             [Change::Delete(key)] => {
-                patiently(|| kv.delete(key).into_future()).await?;
+                with_retries(|| kv.delete(key).into_future()).await?;
             }
             batch => {
                 let operation = |change: &Change| -> RequestOp {
@@ -130,7 +130,7 @@ impl Writer {
                     }
                 };
                 let txn = batch.iter().fold(kv.txn(), |txn, change| txn.then(operation(change)));
-                patiently(|| txn.clone().commit()).await?;
+                with_retries(|| txn.clone().commit()).await?;
             }
         }
 
@@ -144,11 +144,11 @@ impl Writer {
     }
 }
 
-fn is_too_many(error: &Error) -> bool {
+fn is_too_many_operations(error: &Error) -> bool {
     matches!(error, Error::Refused { text, .. } if text.contains("too many operations"))
 }
 
-fn refused(change: &Change, error: Error) -> Failure {
+fn write_failure(change: &Change, error: Error) -> Failure {
     let (key, bytes) = match change {
         Change::Put { key, value, .. } => (key, value.len()),
         Change::Delete(key) => (key, 0),

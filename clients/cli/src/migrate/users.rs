@@ -11,7 +11,7 @@ use tonic::Code;
 
 use super::source::Source;
 use crate::failure::Failure;
-use crate::output::say;
+use crate::output::print_line;
 use crate::running::warn;
 
 /// The users and roles of a source.
@@ -20,7 +20,7 @@ pub struct Accounts {
     pub roles: Vec<Role>,
     pub users: Vec<User>,
     /// Authentication is enabled on the source.
-    pub are_needed: bool,
+    pub auth_enabled: bool,
 }
 
 /// Adds the roles and users that the target does not have. It keeps those that it has.
@@ -42,7 +42,7 @@ pub async fn copy(source: &Source, target: &Client) -> Result<(), Failure> {
     let (users, without_password) = add_users(&admin, &accounts.users).await?;
     let all_users = accounts.users.len();
     let all_roles = accounts.roles.len();
-    say(&format!("users {all_users}, roles {all_roles}; added {users} and {roles}"))?;
+    print_line(&format!("users {all_users}, roles {all_roles}; added {users} and {roles}"))?;
 
     if !without_password.is_empty() {
         warn(&format!(
@@ -51,7 +51,7 @@ pub async fn copy(source: &Source, target: &Client) -> Result<(), Failure> {
             without_password.join(", ")
         ));
     }
-    if accounts.are_needed && !admin.status(AuthStatusRequest {}).await?.enabled {
+    if accounts.auth_enabled && !admin.status(AuthStatusRequest {}).await?.enabled {
         warn("authentication is enabled on the source but not on the target; run `tenure auth enable`");
     }
     Ok(())
@@ -137,7 +137,7 @@ async fn read(source: &Client) -> Result<Accounts, Failure> {
     }
 
     // This RPC requires etcd 3.5.
-    accounts.are_needed = admin.status(AuthStatusRequest {}).await.is_ok_and(|status| status.enabled);
+    accounts.auth_enabled = admin.status(AuthStatusRequest {}).await.is_ok_and(|status| status.enabled);
     Ok(accounts)
 }
 

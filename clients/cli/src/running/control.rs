@@ -34,12 +34,12 @@ pub fn now() -> Duration {
 
 /// An instruction to the supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum Instruction {
     /// Pass the signal on to the command.
     Signal(Signal),
     /// Ask all processes to stop at `stop`, and kill them at `kill`. Both are times of the clock of
     /// [`now`], and replace the previous ones.
-    Until { stop: Duration, kill: Duration },
+    Deadline { stop: Duration, kill: Duration },
     /// Kill all processes.
     Kill,
 }
@@ -47,7 +47,7 @@ pub enum Order {
 /// A message from the supervisor to `tenure`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Report {
-    /// The `stop` time of the last [`Order::Until`] passed without a newer one, so the command was
+    /// The `stop` time of the last [`Instruction::Deadline`] passed without a newer one, so the command was
     /// asked to stop.
     Expired,
     /// A line for the user.
@@ -62,24 +62,26 @@ pub trait Message: Sized {
     fn decode(line: &str) -> Option<Self>;
 }
 
-impl Message for Order {
+impl Message for Instruction {
     fn encode(&self) -> String {
         match self {
-            Order::Signal(signal) => format!("signal {}", signals::name(*signal)),
-            Order::Until { stop, kill } => format!("until {} {}", stop.as_millis(), kill.as_millis()),
-            Order::Kill => "kill".into(),
+            Instruction::Signal(signal) => format!("signal {}", signals::name(*signal)),
+            Instruction::Deadline { stop, kill } => {
+                format!("until {} {}", stop.as_millis(), kill.as_millis())
+            }
+            Instruction::Kill => "kill".into(),
         }
     }
 
-    fn decode(line: &str) -> Option<Order> {
+    fn decode(line: &str) -> Option<Instruction> {
         let mut words = line.split(' ');
         let instruction = match words.next()? {
-            "signal" => Order::Signal(signals::named(words.next()?)?),
+            "signal" => Instruction::Signal(signals::from_name(words.next()?)?),
             "until" => {
                 let mut parse_time = || Some(Duration::from_millis(words.next()?.parse().ok()?));
-                Order::Until { stop: parse_time()?, kill: parse_time()? }
+                Instruction::Deadline { stop: parse_time()?, kill: parse_time()? }
             }
-            "kill" => Order::Kill,
+            "kill" => Instruction::Kill,
             _ => return None,
         };
 
@@ -138,7 +140,7 @@ impl Control {
 }
 
 /// Sends a file descriptor. This must be the first use of the socket.
-pub fn hand_over(mut socket: &UnixStream, file: impl AsFd) -> std::io::Result<()> {
+pub fn send_fd(mut socket: &UnixStream, file: impl AsFd) -> std::io::Result<()> {
     let files = [file.as_fd()];
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
@@ -148,8 +150,8 @@ pub fn hand_over(mut socket: &UnixStream, file: impl AsFd) -> std::io::Result<()
     socket.flush()
 }
 
-/// Receives the file descriptor that [`hand_over`] sent. Blocks until it arrives.
-pub fn take_over(socket: &UnixStream) -> std::io::Result<OwnedFd> {
+/// Receives the file descriptor that [`send_fd`] sent. Blocks until it arrives.
+pub fn receive_fd(socket: &UnixStream) -> std::io::Result<OwnedFd> {
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
@@ -170,15 +172,17 @@ mod tests {
 
     #[test]
     fn control_messages_round_trip() {
-        let until = Order::Until { stop: Duration::from_millis(1), kill: Duration::from_millis(2) };
-        for instruction in [Order::Signal(Signal::HUP), Order::Signal(Signal::TERM), until, Order::Kill] {
-            assert_eq!(Order::decode(&instruction.encode()), Some(instruction));
+        let until = Instruction::Deadline { stop: Duration::from_millis(1), kill: Duration::from_millis(2) };
+        for instruction in
+            [Instruction::Signal(Signal::HUP), Instruction::Signal(Signal::TERM), until, Instruction::Kill]
+        {
+            assert_eq!(Instruction::decode(&instruction.encode()), Some(instruction));
         }
         for report in [Report::Expired, Report::Warning("two words".into())] {
             assert_eq!(Report::decode(&report.encode()), Some(report));
         }
         for line in ["", "kill all", "signal", "signal 9", "until 1", "until x 2"] {
-            assert_eq!(Order::decode(line), None, "{line:?}");
+            assert_eq!(Instruction::decode(line), None, "{line:?}");
         }
     }
 
@@ -187,8 +191,8 @@ mod tests {
         let (sender, receiver) = UnixStream::pair().unwrap();
         let mut file = tempfile::tempfile().unwrap();
 
-        hand_over(&sender, &file).unwrap();
-        let mut received = std::fs::File::from(take_over(&receiver).unwrap());
+        send_fd(&sender, &file).unwrap();
+        let mut received = std::fs::File::from(receive_fd(&receiver).unwrap());
         received.write_all(b"seen").unwrap();
 
         let mut text = String::new();

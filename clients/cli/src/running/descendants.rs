@@ -10,16 +10,16 @@ use crate::failure::Failure;
 
 /// The direct children of this process, including adopted ones.
 pub struct Children {
-    ended: tokio::signal::unix::Signal,
+    sigchld: tokio::signal::unix::Signal,
 }
 
 /// A process that has ended, and its exit status.
-pub struct Ended {
+pub struct ExitedProcess {
     pub pid: Pid,
     pub status: WaitStatus,
 }
 
-impl Ended {
+impl ExitedProcess {
     /// Returns the exit code as shells report it: 128 plus the signal's number if a signal ended
     /// the process.
     pub fn code(&self) -> u8 {
@@ -39,19 +39,19 @@ impl Children {
         let sigchld = signal(SignalKind::child());
         let sigchld =
             sigchld.map_err(|error| Failure::failed(format!("cannot wait for processes: {error}")))?;
-        Ok(Children { ended: sigchld })
+        Ok(Children { sigchld })
     }
 
     /// Reaps the next child that ends. Returns `None` if there are no children.
-    pub async fn next(&mut self) -> Option<Ended> {
+    pub async fn next(&mut self) -> Option<ExitedProcess> {
         loop {
             match wait(WaitOptions::NOHANG) {
-                Ok(Some((pid, status))) => return Some(Ended { pid, status }),
+                Ok(Some((pid, status))) => return Some(ExitedProcess { pid, status }),
                 Err(Errno::INTR) => {}
                 Err(_) => return None,
                 // The signal handler was installed before the first child started, so no exit is
                 // missed.
-                Ok(None) => drop(self.ended.recv().await),
+                Ok(None) => drop(self.sigchld.recv().await),
             }
         }
     }

@@ -70,12 +70,12 @@ impl Restore {
         }
 
         let started = Instant::now();
-        let file = BackupFile::at(&self.file)?;
+        let file = BackupFile::new(&self.file)?;
         // Report invalid flags before the whole file is read.
         self.bootstrap("not known yet")?;
-        let backup = file.survey()?;
+        let backup = file.verify()?;
 
-        let token = self.initial_cluster_token.clone().unwrap_or_else(|| token_of(&backup));
+        let token = self.initial_cluster_token.clone().unwrap_or_else(|| default_token(&backup));
         // As in the server, an empty flag counts as left out.
         let non_empty = |dir: &Option<PathBuf>| dir.clone().filter(|dir| !dir.as_os_str().is_empty());
         let plan = Plan {
@@ -86,15 +86,15 @@ impl Restore {
             mark_compacted: self.mark_compacted,
         };
 
-        let bar = progress::Bytes::start("restoring", file.size);
-        let restored = restore::restore(&plan, &backup, bar.follow(file.open()?));
+        let bar = progress::ByteProgress::start("restoring", file.size);
+        let restored = restore::restore(&plan, &backup, bar.wrap_reader(file.open()?));
         drop(bar);
         let restored = restored.map_err(|error| match error {
-            restore::Error::Backup(error) => Failure::of_backup(&self.file, &error),
+            restore::Error::Backup(error) => Failure::from_backup_error(&self.file, &error),
             error => Failure::failed(format!("cannot restore {}: {error}", self.file.display())),
         })?;
 
-        tell(&self, &backup, &restored, started)
+        print_summary(&self, &backup, &restored, started)
     }
 
     /// Returns the new cluster that these flags describe.
@@ -102,7 +102,7 @@ impl Restore {
         let peer_urls = urls::peer_urls(&self.initial_advertise_peer_urls)
             .map_err(|reason| Failure::failed(format!("--initial-advertise-peer-urls: {reason}")))?;
         let bootstrap = match &self.initial_cluster {
-            None => Bootstrap::alone(&self.name, &peer_urls, token),
+            None => Bootstrap::single_member(&self.name, &peer_urls, token),
             Some(text) => Bootstrap::parse(text, Names::All, &self.name, &peer_urls, token),
         };
         bootstrap.map_err(Failure::failed)
@@ -111,12 +111,12 @@ impl Restore {
 
 /// Returns a cluster token derived from the file's hash. It is unique to this backup, and all
 /// members compute the same one without coordination.
-fn token_of(backup: &VerifiedBackup) -> String {
-    let hex: String = backup.whole.sha256.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+fn default_token(backup: &VerifiedBackup) -> String {
+    let hex: String = backup.summary.sha256.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
     format!("restored-{hex}")
 }
 
-fn tell(
+fn print_summary(
     args: &Restore,
     backup: &VerifiedBackup,
     restored: &Restored,
@@ -124,7 +124,7 @@ fn tell(
 ) -> Result<(), Failure> {
     let Restored { identity, data_dir, revision } = restored;
     let machine = &backup.machine;
-    output::say(&format!(
+    output::print_line(&format!(
         "restored revision {} (keys: {}, leases: {}) into {} in {:.1} s",
         machine.revision(),
         machine.index().live_keys(),
@@ -140,7 +140,7 @@ fn tell(
             "; restore the other members from the same file before you start any",
         ),
     };
-    output::say(&format!(
+    output::print_line(&format!(
         "member {} of the new cluster {} {count}, which begins at revision {revision}",
         identity.member, identity.cluster
     ))?;
@@ -148,5 +148,5 @@ fn tell(
     if args.bump_revision.is_none() {
         warn("the first start raises the revision to the current time; check the members' clocks");
     }
-    output::say(&format!("start it with --name {} --data-dir {}{hint}", args.name, data_dir.display()))
+    output::print_line(&format!("start it with --name {} --data-dir {}{hint}", args.name, data_dir.display()))
 }

@@ -8,7 +8,7 @@ use clap::Args;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::SnapshotRequest;
 
-use super::stopped::Stopped;
+use super::stopped::OfflineState;
 use super::target::Target;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
@@ -30,7 +30,7 @@ Examples:
   tenure snapshot save backup.db --data-dir /var/lib/tenure";
 
 /// Longest pause between two messages of a snapshot before the member counts as unreachable.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -52,7 +52,7 @@ impl Save {
         let started = Instant::now();
         let (source, received, target) = match &self.data_dir {
             Some(data_dir) => self.copy_directory(data_dir).await?,
-            None => self.ask_server().await?,
+            None => self.download().await?,
         };
 
         let report = target.reporter();
@@ -60,13 +60,13 @@ impl Save {
         report(&format!(
             "saved {} from {source}: revision {revision}, {}, verified, in {:.1} s",
             self.file.display(),
-            output::bytes(received),
+            output::format_bytes(received),
             started.elapsed().as_secs_f64()
         ))
     }
 
     async fn copy_directory(&self, data_dir: &Path) -> Result<(String, u64, Target), Failure> {
-        let stopped = Stopped::open(data_dir, self.wal_dir.as_deref())?;
+        let stopped = OfflineState::open(data_dir, self.wal_dir.as_deref())?;
         let mut target = Target::open(&self.file)?;
         let written = stopped.write(&mut target)?;
 
@@ -83,7 +83,7 @@ impl Save {
         Ok((format!("the stopped member in {}", data_dir.display()), written, target))
     }
 
-    async fn ask_server(&self) -> Result<(String, u64, Target), Failure> {
+    async fn download(&self) -> Result<(String, u64, Target), Failure> {
         let (endpoint, channel) = self.endpoints.connect().await?;
         let mut target = Target::open(&self.file)?;
         let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);
@@ -92,27 +92,27 @@ impl Save {
         };
         let mut stream = client.snapshot(SnapshotRequest {}).await.map_err(request_failed)?.into_inner();
 
-        let bar = progress::Bytes::start("saving", 0);
+        let bar = progress::ByteProgress::start("saving", 0);
         let mut received = 0;
         loop {
-            let chunk = tokio::time::timeout(SILENCE_MAX, stream.message()).await.map_err(|_| {
+            let chunk = tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await.map_err(|_| {
                 Failure::unreachable(format!(
                     "the snapshot stream from {endpoint} stalled after {}; try another member",
-                    output::bytes(received)
+                    output::format_bytes(received)
                 ))
             })?;
             let stream_failed = |status: tonic::Status| {
                 let text = status.message();
                 Failure::unreachable(format!(
                     "the snapshot stream from {endpoint} failed after {}: {text}",
-                    output::bytes(received)
+                    output::format_bytes(received)
                 ))
             };
             let Some(chunk) = chunk.map_err(stream_failed)? else { break };
 
             target.write(&chunk.blob)?;
             received += chunk.blob.len() as u64;
-            bar.at(received, received + chunk.remaining_bytes);
+            bar.set_progress(received, received + chunk.remaining_bytes);
         }
 
         drop(bar);

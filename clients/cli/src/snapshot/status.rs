@@ -10,7 +10,7 @@ use tenure_data::ids::{ClusterId, MemberId};
 
 use super::BackupFile;
 use crate::failure::Failure;
-use crate::output::{self, Fact, Format};
+use crate::output::{self, Field, Format};
 use crate::progress;
 
 const EXAMPLES: &str = "\
@@ -32,37 +32,40 @@ pub struct Status {
 
 impl Status {
     pub fn run(self) -> Result<(), Failure> {
-        let file = BackupFile::at(&self.file)?;
-        let backup = file.survey()?;
+        let file = BackupFile::new(&self.file)?;
+        let backup = file.verify()?;
         let hash = {
-            let bar = progress::Bytes::start("hashing", file.size);
-            backup.hash(bar.follow(file.open()?)).map_err(|error| Failure::of_backup(&self.file, &error))?
+            let bar = progress::ByteProgress::start("hashing", file.size);
+            backup
+                .hash(bar.wrap_reader(file.open()?))
+                .map_err(|error| Failure::from_backup_error(&self.file, &error))?
         };
-        output::print(self.output, facts(&backup, hash))
+        output::print(self.output, summary_fields(&backup, hash))
     }
 }
 
-fn facts(backup: &VerifiedBackup, hash: u32) -> Vec<Fact> {
+fn summary_fields(backup: &VerifiedBackup, hash: u32) -> Vec<Field> {
     let VerifiedBackup { head, whole: summary, machine } = backup;
     let leases = machine.leases().len();
     let index = head.applied.clone().unwrap_or_default().position.unwrap_or_default();
     let sha256: String = summary.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
 
     vec![
-        Fact::new("hash", "hash", hash).note(format!("({hash:08x})")),
-        Fact::new("revision", "revision", machine.revision().0),
-        Fact::new("compacted", "compacted at", machine.compacted().0),
-        Fact::new("totalKey", "keys", machine.index().live_keys()),
-        Fact::new("records", "records", summary.records).note("with earlier values of keys"),
-        Fact::new("leases", "leases", leases),
-        Fact::new("totalSize", "size", summary.size).note(format!("({})", output::bytes(summary.size))),
-        Fact::new("version", "version", head.version.clone()),
-        Fact::new("cluster", "cluster", ClusterId(head.cluster).to_string()),
-        Fact::new("member", "member", MemberId(head.member).to_string()).note(&head.member_name),
-        Fact::new("term", "raft term", index.term),
-        Fact::new("index", "raft index", index.index),
-        Fact::new("takenAt", "taken", head.taken_unix_seconds).note(age(head.taken_unix_seconds)),
-        Fact::new("sha256", "sha256", sha256),
+        Field::new("hash", "hash", hash).note(format!("({hash:08x})")),
+        Field::new("revision", "revision", machine.revision().0),
+        Field::new("compacted", "compacted at", machine.compacted().0),
+        Field::new("totalKey", "keys", machine.index().live_keys()),
+        Field::new("records", "records", summary.records).note("with earlier values of keys"),
+        Field::new("leases", "leases", leases),
+        Field::new("totalSize", "size", summary.size)
+            .note(format!("({})", output::format_bytes(summary.size))),
+        Field::new("version", "version", head.version.clone()),
+        Field::new("cluster", "cluster", ClusterId(head.cluster).to_string()),
+        Field::new("member", "member", MemberId(head.member).to_string()).note(&head.member_name),
+        Field::new("term", "raft term", index.term),
+        Field::new("index", "raft index", index.index),
+        Field::new("takenAt", "taken", head.taken_unix_seconds).note(age(head.taken_unix_seconds)),
+        Field::new("sha256", "sha256", sha256),
     ]
 }
 

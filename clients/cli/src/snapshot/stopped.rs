@@ -19,10 +19,10 @@ use super::target::Target;
 use crate::failure::Failure;
 
 /// Directories of the store whose files are never changed after they are written.
-const UNCHANGING: [&str; 2] = ["tables", "blobs"];
+const IMMUTABLE_DIRS: [&str; 2] = ["tables", "blobs"];
 
 /// A stopped member's state, recovered in a temporary directory.
-pub struct Stopped {
+pub struct OfflineState {
     member: StoppedMember,
     state: Recovered,
     /// Number of entries at the end of the log that are not known to be committed, and are not in
@@ -32,9 +32,9 @@ pub struct Stopped {
     _copy: TempDir,
 }
 
-impl Stopped {
-    pub fn open(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Stopped, Failure> {
-        let member = StoppedMember::hold(data_dir).map_err(|error| match error {
+impl OfflineState {
+    pub fn open(data_dir: &Path, wal_dir: Option<&Path>) -> Result<OfflineState, Failure> {
+        let member = StoppedMember::lock(data_dir).map_err(|error| match error {
             data_dir::Error::InUse(_) => Failure::failed(format!(
                 "{} is in use by a running member; save from it with --endpoints, or stop it first",
                 data_dir.display()
@@ -81,7 +81,7 @@ impl Stopped {
         let store = store.map_err(|error| read_failure(&error))?;
         let state = stopped::recover(&wal, store);
         let state = state.map_err(|error| read_failure(&error))?;
-        Ok(Stopped { member, uncommitted: state.uncommitted, state, _copy: copy })
+        Ok(OfflineState { member, uncommitted: state.uncommitted, state, _copy: copy })
     }
 
     /// Writes the state in the format in which a running member sends it. Returns its size in
@@ -131,7 +131,7 @@ fn mirror(from: &Path, to: &Path, immutable: bool) -> Result<(), Failure> {
         let name = entry.file_name();
         let copy = to.join(&name);
         if path.is_dir() {
-            mirror(&path, &copy, UNCHANGING.iter().any(|directory| name == *directory))?;
+            mirror(&path, &copy, IMMUTABLE_DIRS.iter().any(|directory| name == *directory))?;
         } else if immutable {
             let original = path.canonicalize().map_err(failed)?;
             std::os::unix::fs::symlink(original, copy).map_err(failed)?;

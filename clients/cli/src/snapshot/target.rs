@@ -22,7 +22,7 @@ const HEAD_BYTES: usize = 1 << 20;
 
 /// The destination that a backup is written to.
 pub enum Target {
-    File(Part),
+    File(PartialFile),
     Stream(Stream),
 }
 
@@ -43,7 +43,7 @@ impl Target {
                 return if path.is_symlink() {
                     reject("is a dangling symbolic link; specify the file itself")
                 } else {
-                    Ok(Target::File(Part::create(path)?))
+                    Ok(Target::File(PartialFile::create(path)?))
                 };
             }
             Err(error) => return reject(&format!("is not accessible: {error}")),
@@ -59,7 +59,7 @@ impl Target {
         if kind.is_file() {
             // Replace the file that a symbolic link points to, not the link.
             let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-            return Ok(Target::File(Part::create(&path)?));
+            return Ok(Target::File(PartialFile::create(&path)?));
         }
         match OpenOptions::new().write(true).open(path) {
             Ok(file) => Ok(Target::Stream(Stream::new(path.display().to_string(), Box::new(file)))),
@@ -90,7 +90,7 @@ impl Target {
     /// not be mixed into it, so they go to standard error.
     pub fn reporter(&self) -> fn(&str) -> Result<(), Failure> {
         match self {
-            Target::File(_) => output::say,
+            Target::File(_) => output::print_line,
             Target::Stream(_) => |text| {
                 // If standard error cannot be written, the exit code alone reports the result.
                 let _ = writeln!(std::io::stderr(), "{text}");
@@ -105,41 +105,41 @@ impl Target {
 pub struct Stream {
     name: String,
     output: Box<dyn Write>,
-    sum: Sha256,
+    hasher: Sha256,
     /// The last bytes so far. They are the checksum if no more follow.
-    last: Vec<u8>,
-    first: Vec<u8>,
+    tail: Vec<u8>,
+    head: Vec<u8>,
 }
 
 impl Stream {
     fn new(name: String, output: Box<dyn Write>) -> Stream {
-        Stream { name, output, sum: Sha256::new(), last: Vec::new(), first: Vec::new() }
+        Stream { name, output, hasher: Sha256::new(), tail: Vec::new(), head: Vec::new() }
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        let head_bytes = HEAD_BYTES.saturating_sub(self.first.len()).min(bytes.len());
-        self.first.extend(&bytes[..head_bytes]);
+        let head_bytes = HEAD_BYTES.saturating_sub(self.head.len()).min(bytes.len());
+        self.head.extend(&bytes[..head_bytes]);
 
         // Hold back the bytes that may turn out to be the checksum.
-        self.last.extend(bytes);
-        let payload_bytes = self.last.len().saturating_sub(DIGEST_BYTES);
-        self.sum.update(&self.last[..payload_bytes]);
-        self.last.drain(..payload_bytes);
+        self.tail.extend(bytes);
+        let payload_bytes = self.tail.len().saturating_sub(DIGEST_BYTES);
+        self.hasher.update(&self.tail[..payload_bytes]);
+        self.tail.drain(..payload_bytes);
 
         self.output.write_all(bytes).map_err(|error| self.failed(&error))
     }
 
     fn finish(mut self) -> Result<i64, Failure> {
         self.output.flush().map_err(|error| self.failed(&error))?;
-        if self.sum.finalize()[..] != self.last[..] {
+        if self.hasher.finalize()[..] != self.tail[..] {
             return Err(Failure::damaged(format!(
                 "the backup written to {} is corrupt: checksum mismatch; save it again",
                 self.name
             )));
         }
 
-        let invalid = |error: backup::Error| Failure::of_backup(Path::new(&self.name), &error);
-        let reader = Reader::open(&self.first[..]).map_err(|error| invalid(error.into()))?;
+        let invalid = |error: backup::Error| Failure::from_backup_error(Path::new(&self.name), &error);
+        let reader = Reader::open(&self.head[..]).map_err(|error| invalid(error.into()))?;
         Ok(backup::head(reader.head()).map_err(invalid)?.applied.unwrap_or_default().revision)
     }
 
@@ -149,14 +149,14 @@ impl Stream {
 }
 
 /// A file under a temporary name. It is removed on drop unless it was finished.
-pub struct Part {
+pub struct PartialFile {
     path: PathBuf,
     target: PathBuf,
     file: File,
 }
 
-impl Part {
-    fn create(target: &Path) -> Result<Part, Failure> {
+impl PartialFile {
+    fn create(target: &Path) -> Result<PartialFile, Failure> {
         let mut name = target.file_name().unwrap_or_default().to_owned();
         if name.is_empty() {
             return Err(Failure::failed(format!("{} has no file name; specify a file", target.display())));
@@ -169,7 +169,7 @@ impl Part {
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
         let file =
             file.map_err(|error| Failure::failed(format!("cannot create {}: {error}", path.display())))?;
-        Ok(Part { path, target: target.to_owned(), file })
+        Ok(PartialFile { path, target: target.to_owned(), file })
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
@@ -179,11 +179,12 @@ impl Part {
 
     /// Reads the file back and verifies it. Returns its revision.
     fn verify(&self) -> Result<i64, Failure> {
-        let file = BackupFile::at(&self.path)?;
-        let bar = progress::Bytes::start("verifying", file.size);
-        let damaged = |error: backup::Error| Failure::of_backup(&self.path, &error);
+        let file = BackupFile::new(&self.path)?;
+        let bar = progress::ByteProgress::start("verifying", file.size);
+        let damaged = |error: backup::Error| Failure::from_backup_error(&self.path, &error);
 
-        let mut reader = Reader::open(bar.follow(file.open()?)).map_err(|error| damaged(error.into()))?;
+        let mut reader =
+            Reader::open(bar.wrap_reader(file.open()?)).map_err(|error| damaged(error.into()))?;
         for item in reader.by_ref() {
             item.map_err(|error| damaged(error.into()))?;
         }
@@ -203,7 +204,7 @@ impl Part {
     }
 }
 
-impl Drop for Part {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         // After the rename this file no longer exists, and the error does not matter.
         let _ = std::fs::remove_file(&self.path);

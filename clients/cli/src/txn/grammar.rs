@@ -27,7 +27,7 @@ pub enum Keys {
 
 /// Parses one compare.
 pub fn compare(text: &[u8]) -> Result<Compare, String> {
-    let invalid = || not_understood(text);
+    let invalid = || invalid_condition(text);
     let open = text.iter().position(|byte| *byte == b'(').ok_or_else(invalid)?;
     let target = text[..open].trim_ascii();
     let rest = &text[open + 1..];
@@ -38,17 +38,17 @@ pub fn compare(text: &[u8]) -> Result<Compare, String> {
         return Ok(if target == b"absent" { when::absent(key) } else { when::present(key) });
     }
 
-    let (operator, value) = sign(rest).ok_or_else(invalid)?;
+    let (operator, value) = parse_operator(rest).ok_or_else(invalid)?;
     let number = || {
         let value = value.trim_ascii();
-        let value = quotes::whole(value).unwrap_or_else(|| value.to_vec());
+        let value = quotes::parse_exact(value).unwrap_or_else(|| value.to_vec());
         String::from_utf8(value).map_err(|_| invalid())
     };
     let count = || number()?.parse::<i64>().map_err(|_| invalid());
 
     Ok(match target {
         b"value" | b"val" => match value.strip_prefix(b"=") {
-            None => when::value(key, operator, word(text, "the value", value)?),
+            None => when::value(key, operator, parse_word(text, "the value", value)?),
             // For example `value(KEY)==TEXT`.
             Some(remainder) => return Err(ambiguous(text, "the value", value, remainder.trim_ascii())),
         },
@@ -60,8 +60,8 @@ pub fn compare(text: &[u8]) -> Result<Compare, String> {
     })
 }
 
-fn not_understood(compare: &[u8]) -> String {
-    format!("invalid condition `{}`; see `tenure txn --help`", output::text(compare))
+fn invalid_condition(compare: &[u8]) -> String {
+    format!("invalid condition `{}`; see `tenure txn --help`", output::escape_bytes(compare))
 }
 
 /// Splits `rest`, which follows the opening parenthesis, into the key and what follows the closing
@@ -71,7 +71,7 @@ fn split_key<'a>(
     rest: &'a [u8],
     is_existence_check: bool,
 ) -> Result<(Vec<u8>, &'a [u8]), String> {
-    let quoted = quotes::read(rest.trim_ascii_start());
+    let quoted = quotes::parse_prefix(rest.trim_ascii_start());
     if let Some(quoted) = quoted
         && let Some(remainder) = quoted.rest.trim_ascii_start().strip_prefix(b")")
         && ends_key(remainder, is_existence_check)
@@ -84,20 +84,20 @@ fn split_key<'a>(
         .filter(|index| rest[*index] == b')' && ends_key(&rest[index + 1..], is_existence_check));
     let closing: Vec<usize> = closing.collect();
     match closing[..] {
-        [] => Err(not_understood(text)),
-        [index] => Ok((word(text, "the key", &rest[..index])?, &rest[index + 1..])),
+        [] => Err(invalid_condition(text)),
+        [index] => Ok((parse_word(text, "the key", &rest[..index])?, &rest[index + 1..])),
         [first, second, ..] => Err(ambiguous(text, "the key", &rest[..first], &rest[..second])),
     }
 }
 
 /// Returns whether a key can end before `remainder`.
 fn ends_key(remainder: &[u8], is_existence_check: bool) -> bool {
-    if is_existence_check { remainder.trim_ascii().is_empty() } else { sign(remainder).is_some() }
+    if is_existence_check { remainder.trim_ascii().is_empty() } else { parse_operator(remainder).is_some() }
 }
 
 /// Parses the operator and returns it with the value that follows. If there is a space before the
 /// operator, one space after it is skipped.
-fn sign(text: &[u8]) -> Option<(Is, &[u8])> {
+fn parse_operator(text: &[u8]) -> Option<(Is, &[u8])> {
     let signs: [(&[u8], Is); 4] =
         [(b"!=", Is::NotEqual), (b"=", Is::Equal), (b"<", Is::Less), (b">", Is::Greater)];
     let trimmed = text.trim_ascii_start();
@@ -109,7 +109,7 @@ fn sign(text: &[u8]) -> Option<(Is, &[u8])> {
 
 /// Parses one operation.
 pub fn operation(text: &[u8]) -> Result<Operation, String> {
-    let invalid = || format!("invalid operation `{}`; see `tenure txn --help`", output::text(text));
+    let invalid = || format!("invalid operation `{}`; see `tenure txn --help`", output::escape_bytes(text));
     let trimmed = text.trim_ascii_start();
     let space = trimmed.iter().position(|byte| *byte == b' ').ok_or_else(invalid)?;
     let keyword = &trimmed[..space];
@@ -122,14 +122,14 @@ pub fn operation(text: &[u8]) -> Result<Operation, String> {
         return Err(format!(
             "`{}`: operations take no flags; use `get KEY...` for a prefix, and quote a key that \
              starts with --",
-            output::text(text)
+            output::escape_bytes(text)
         ));
     }
 
     match keyword {
         b"put" => put(text, rest),
-        b"get" => Ok(Operation::Get(keys(text, keyword, rest)?)),
-        b"del" => Ok(Operation::Delete(keys(text, keyword, rest)?)),
+        b"get" => Ok(Operation::Get(parse_keys(text, keyword, rest)?)),
+        b"del" => Ok(Operation::Delete(parse_keys(text, keyword, rest)?)),
         _ => Err(invalid()),
     }
 }
@@ -137,7 +137,7 @@ pub fn operation(text: &[u8]) -> Result<Operation, String> {
 /// Parses a key and the value after it, separated by one space. Unless the value is a single quoted
 /// word, all of it is kept, including spaces and line ends.
 fn put(text: &[u8], rest: &[u8]) -> Result<Operation, String> {
-    let quoted = quotes::read(rest).filter(|quoted| quoted.rest.is_empty() || quoted.rest[0] == b' ');
+    let quoted = quotes::parse_prefix(rest).filter(|quoted| quoted.rest.is_empty() || quoted.rest[0] == b' ');
     let (key, remainder) = match quoted {
         Some(quoted) => (quoted.word, quoted.rest),
         None => {
@@ -145,29 +145,31 @@ fn put(text: &[u8], rest: &[u8]) -> Result<Operation, String> {
             if let Some(index) = rest[..end].iter().position(u8::is_ascii_whitespace) {
                 return Err(ambiguous(text, "the key", &rest[..end], &rest[..index]));
             }
-            (word(text, "the key", &rest[..end])?, &rest[end..])
+            (parse_word(text, "the key", &rest[..end])?, &rest[end..])
         }
     };
 
     let value = remainder.strip_prefix(b" ").unwrap_or(remainder);
     let inner = value.trim_ascii();
-    let value = match quotes::whole(inner) {
+    let value = match quotes::parse_exact(inner) {
         Some(word) if inner.len() == value.len() => word,
         Some(word) => return Err(ambiguous(text, "the value", value, &word)),
-        None if quotes::opens(value) => return Err(ambiguous(text, "the value", value, &bare(value))),
+        None if quotes::starts_with_quote(value) => {
+            return Err(ambiguous(text, "the value", value, &strip_quotes(value)));
+        }
         None => value.to_vec(),
     };
     Ok(Operation::Put { key, value })
 }
 
 /// Parses `KEY`, `KEY...`, or `"FROM" "TO"`.
-fn keys(text: &[u8], keyword: &[u8], rest: &[u8]) -> Result<Keys, String> {
-    if let Some(first) = quotes::read(rest) {
+fn parse_keys(text: &[u8], keyword: &[u8], rest: &[u8]) -> Result<Keys, String> {
+    if let Some(first) = quotes::parse_prefix(rest) {
         match first.rest.trim_ascii() {
             b"" => return Ok(Keys::One(first.word)),
             b"..." => return Ok(Keys::Prefix(first.word)),
             second => {
-                if let Some(end) = quotes::whole(second) {
+                if let Some(end) = quotes::parse_exact(second) {
                     return Ok(Keys::Range(first.word, end));
                 }
             }
@@ -175,48 +177,48 @@ fn keys(text: &[u8], keyword: &[u8], rest: &[u8]) -> Result<Keys, String> {
     }
 
     let inner = rest.trim_ascii();
-    if !quotes::opens(inner)
+    if !quotes::starts_with_quote(inner)
         && let Some(space) = inner.iter().position(u8::is_ascii_whitespace)
     {
-        let keyword = output::text(keyword);
+        let keyword = output::escape_bytes(keyword);
         let from = quote(&inner[..space]);
         let to = quote(inner[space..].trim_ascii());
         return Err(format!(
             "`{}` is ambiguous: write `{keyword} {}` for this one key, or `{keyword} {from} {to}` for the keys from \
              {from} up to {to}, as etcdctl reads it",
-            output::text(text),
+            output::escape_bytes(text),
             quote(rest)
         ));
     }
 
     Ok(match rest.strip_suffix(b"...") {
         Some(b"") => Keys::Prefix(Vec::new()),
-        Some(prefix) => Keys::Prefix(word(text, "the key", prefix)?),
-        None => Keys::One(word(text, "the key", rest)?),
+        Some(prefix) => Keys::Prefix(parse_word(text, "the key", prefix)?),
+        None => Keys::One(parse_word(text, "the key", rest)?),
     })
 }
 
 /// Parses `part` of `text`: either one quoted word, or literal text with neither quotes nor
 /// whitespace at its edges. Anything else is ambiguous and returns an error.
-fn word(text: &[u8], label: &str, part: &[u8]) -> Result<Vec<u8>, String> {
+fn parse_word(text: &[u8], label: &str, part: &[u8]) -> Result<Vec<u8>, String> {
     let inner = part.trim_ascii();
-    match quotes::whole(inner) {
+    match quotes::parse_exact(inner) {
         Some(word) => Ok(word),
-        None if quotes::opens(inner) => Err(ambiguous(text, label, part, &bare(inner))),
+        None if quotes::starts_with_quote(inner) => Err(ambiguous(text, label, part, &strip_quotes(inner))),
         None if inner.len() < part.len() => Err(ambiguous(text, label, part, inner)),
         None => Ok(part.to_vec()),
     }
 }
 
 /// Returns `text` without the kind of quotes that it begins with.
-fn bare(text: &[u8]) -> Vec<u8> {
+fn strip_quotes(text: &[u8]) -> Vec<u8> {
     text.trim_ascii().iter().copied().filter(|byte| *byte != text[0]).collect()
 }
 
 fn ambiguous(text: &[u8], label: &str, first: &[u8], second: &[u8]) -> String {
     format!(
         "`{}` is ambiguous: {label} may be {} or {}; use one of these quoted forms",
-        output::text(text),
+        output::escape_bytes(text),
         quote(first),
         quote(second)
     )

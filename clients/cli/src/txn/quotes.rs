@@ -10,14 +10,14 @@ pub struct Quoted<'a> {
 }
 
 /// Returns whether `text` begins with a quote, even if it is not closed.
-pub fn opens(text: &[u8]) -> bool {
+pub fn starts_with_quote(text: &[u8]) -> bool {
     matches!(text.first(), Some(b'"' | b'\''))
 }
 
 /// Parses the quoted word at the beginning of `text`. Returns `None` if there is none, if its quote
 /// is not closed, or if it has an escape that Go does not know.
-pub fn read(text: &[u8]) -> Option<Quoted<'_>> {
-    let (&quote, mut rest) = text.split_first().filter(|_| opens(text))?;
+pub fn parse_prefix(text: &[u8]) -> Option<Quoted<'_>> {
+    let (&quote, mut rest) = text.split_first().filter(|_| starts_with_quote(text))?;
     let mut word = Vec::new();
 
     loop {
@@ -32,8 +32,8 @@ pub fn read(text: &[u8]) -> Option<Quoted<'_>> {
 }
 
 /// Parses `text` as one quoted word. Returns `None` if it is anything else.
-pub fn whole(text: &[u8]) -> Option<Vec<u8>> {
-    read(text).filter(|quoted| quoted.rest.is_empty()).map(|quoted| quoted.word)
+pub fn parse_exact(text: &[u8]) -> Option<Vec<u8>> {
+    parse_prefix(text).filter(|quoted| quoted.rest.is_empty()).map(|quoted| quoted.word)
 }
 
 /// Parses an escape whose backslash has been read already, and appends its value to `word`. Returns
@@ -79,7 +79,7 @@ fn number(text: &[u8], digits: usize, radix: u32) -> Option<(u32, &[u8])> {
     Some((u32::from_str_radix(number, radix).ok()?, rest))
 }
 
-/// Returns a quoted word that [`read`] parses as `bytes`.
+/// Returns a quoted word that [`parse_prefix`] parses as `bytes`.
 pub fn quote(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         // Go accepts all of JSON's escapes.
@@ -101,18 +101,18 @@ mod tests {
             (r#""""#, b""),
         ];
         for (text, word) in cases {
-            assert_eq!(whole(text.as_bytes()).as_deref(), Some(*word), "{text}");
+            assert_eq!(parse_exact(text.as_bytes()).as_deref(), Some(*word), "{text}");
         }
 
         for text in ["", "a", r#""a"#, r#""a" b"#, r#""\q""#, r#""\400""#, r#""\x+1""#, r#""\ud800""#, "'"] {
-            assert_eq!(whole(text.as_bytes()), None, "{text}");
+            assert_eq!(parse_exact(text.as_bytes()), None, "{text}");
         }
     }
 
     #[test]
     fn quoting_round_trips() {
         for bytes in [&b"a b"[..], b"\"'\\\n\x1b\x7f", b"\xff\"\\'\n", "ä\u{202e}".as_bytes(), b""] {
-            assert_eq!(whole(quote(bytes).as_bytes()).as_deref(), Some(bytes));
+            assert_eq!(parse_exact(quote(bytes).as_bytes()).as_deref(), Some(bytes));
         }
     }
 }

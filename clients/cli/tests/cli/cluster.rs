@@ -11,13 +11,13 @@ use crate::fixture::{Client, Cluster, free_ports};
 async fn local_cluster_keeps_data_across_restarts() {
     let home = tempfile::tempdir().unwrap();
     let port = free_ports(1);
-    let cluster = Cluster::serving(home.path(), 1, port);
+    let cluster = Cluster::start_ready(home.path(), 1, port);
     assert!(cluster.printed.iter().any(|line| line.starts_with("m1 | ")), "{:?}", cluster.printed);
-    Client::to(&cluster.endpoint(0)).put("kept", "for the next time", 0).await;
+    Client::connect(&cluster.endpoint(0)).put("kept", "for the next time", 0).await;
     cluster.stop();
 
-    let restarted = Cluster::serving(home.path(), 1, port);
-    assert_eq!(Client::to(&restarted.endpoint(0)).everything().await.count, 1);
+    let restarted = Cluster::start_ready(home.path(), 1, port);
+    assert_eq!(Client::connect(&restarted.endpoint(0)).get_all().await.count, 1);
     restarted.stop();
 }
 
@@ -26,12 +26,12 @@ async fn local_cluster_keeps_data_across_restarts() {
 async fn local_cluster_rejects_data_of_another_cluster() {
     let home = tempfile::tempdir().unwrap();
     let port = free_ports(3);
-    Cluster::serving(home.path(), 1, port).stop();
+    Cluster::start_ready(home.path(), 1, port).stop();
     let refused = |dir: &Path, members: u16, port: u16| {
         let members = members.to_string();
         let port = port.to_string();
         let dir = dir.to_str().unwrap();
-        fixture::refused(&["cluster", "--dir", dir, "--members", &members, "--client-port", &port])
+        fixture::run_err(&["cluster", "--dir", dir, "--members", &members, "--client-port", &port])
     };
 
     for (members, other_port) in [(3, port), (1, port + 1)] {
@@ -51,6 +51,6 @@ fn local_cluster_fails_early_on_a_used_port() {
     let _taken = TcpListener::bind(("127.0.0.1", port + 11)).unwrap();
 
     let cluster = Cluster::start(&home.path().join("data"), 2, port);
-    assert_eq!(cluster.end(), 1);
+    assert_eq!(cluster.wait_for_exit(), 1);
     assert!(!home.path().join("data").exists());
 }

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
 
 use crate::fixture::running::{Running, until};
-use crate::fixture::{Cluster, free_ports, must, tenure};
+use crate::fixture::{Cluster, free_ports, run_ok, tenure};
 
 /// Starts three workers that ignore requests to stop: one in the background, one in another session
 /// whose parents have ended, and one that the command waits for.
@@ -25,16 +25,16 @@ true
 
 struct Job {
     cluster: Cluster,
-    at: String,
+    endpoint: String,
     home: tempfile::TempDir,
 }
 
 impl Job {
     fn new() -> Job {
         let home = tempfile::tempdir().unwrap();
-        let cluster = Cluster::serving(&home.path().join("data"), 1, free_ports(1));
+        let cluster = Cluster::start_ready(&home.path().join("data"), 1, free_ports(1));
         std::fs::write(home.path().join("job.sh"), JOB).unwrap();
-        Job { at: cluster.endpoint(0), cluster, home }
+        Job { endpoint: cluster.endpoint(0), cluster, home }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -45,14 +45,15 @@ impl Job {
     fn start(&self, pids: &str, args: &[&str]) -> Running {
         let script = self.path("job.sh");
         let pids = self.path(pids);
-        let command = ["--endpoints", &self.at, "--", "sh", script.to_str().unwrap(), pids.to_str().unwrap()];
+        let command =
+            ["--endpoints", &self.endpoint, "--", "sh", script.to_str().unwrap(), pids.to_str().unwrap()];
         let running = Running::start(&[args, &command[..]].concat());
         until("all workers run", || workers(&pids).len() == 3);
         running
     }
 
     fn show(&self, name: &str) -> Value {
-        serde_json::from_str(&must(&["show", name, "-o", "json", "--endpoints", &self.at])).unwrap()
+        serde_json::from_str(&run_ok(&["show", name, "-o", "json", "--endpoints", &self.endpoint])).unwrap()
     }
 
     /// Starts a successor whose command fails if one of the job's workers still exists.
@@ -62,12 +63,12 @@ impl Job {
             self.path(pids).display()
         );
         Running::start(
-            &[args, &["--wait", "100s", "--endpoints", &self.at, "--", "sh", "-c", &check]].concat(),
+            &[args, &["--wait", "100s", "--endpoints", &self.endpoint, "--", "sh", "-c", &check]].concat(),
         )
     }
 
-    fn ended(&self, pids: &str) -> bool {
-        !workers(&self.path(pids)).into_iter().any(runs)
+    fn workers_exited(&self, pids: &str) -> bool {
+        !workers(&self.path(pids)).into_iter().any(is_running)
     }
 }
 
@@ -76,7 +77,7 @@ fn workers(pids: &Path) -> Vec<Pid> {
     text.lines().map(|line| Pid::from_raw(line.parse().unwrap()).unwrap()).collect()
 }
 
-fn runs(pid: Pid) -> bool {
+fn is_running(pid: Pid) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
     // A process that has ended may still wait for its new parent to reap it.
     test_kill_process(pid).is_ok() && !stat.contains(") Z ")
@@ -93,15 +94,15 @@ fn descendants_exit_when_tenure_is_killed() {
     ] {
         let running = job.start(args[1], args);
         running.signal(Signal::KILL);
-        until("all workers have exited", || job.ended(args[1]));
+        until("all workers have exited", || job.workers_exited(args[1]));
     }
 
     // The supervisor and the command are killed at the same moment.
     let running = job.start("supervisor", &["lock", "supervisor"]);
     let parent = running.pid().as_raw_nonzero().to_string();
     assert!(Command::new("pkill").args(["-KILL", "-P", &parent]).status().unwrap().success());
-    assert_eq!(running.code(), 128 + 9);
-    assert!(job.ended("supervisor"));
+    assert_eq!(running.wait_exit_code(), 128 + 9);
+    assert!(job.workers_exited("supervisor"));
     job.cluster.stop();
 }
 
@@ -115,18 +116,21 @@ fn descendants_exit_before_the_next_holder_starts() {
 
     // While it is stopped, it can neither renew its session nor stop its command.
     running.signal(Signal::STOP);
-    assert_eq!(must(&["lock", "paused", "--endpoints", &job.at, "--", "sh", "-c", &list_survivors]), "");
+    assert_eq!(
+        run_ok(&["lock", "paused", "--endpoints", &job.endpoint, "--", "sh", "-c", &list_survivors]),
+        ""
+    );
     running.signal(Signal::CONT);
-    assert_eq!(running.code(), 76);
+    assert_eq!(running.wait_exit_code(), 76);
 
     let running = job.start("broken", &["lock", "broken"]);
-    let locks = must(&["ls", "locks", "-o", "json", "--endpoints", &job.at]);
+    let locks = run_ok(&["ls", "locks", "-o", "json", "--endpoints", &job.endpoint]);
     let locks: serde_json::Value = serde_json::from_str(&locks).unwrap();
     let broken = locks["locks"].as_array().unwrap().iter().find(|lock| lock["name"] == "broken").unwrap();
     let token = broken["holders"][0]["token"].to_string();
-    must(&["break", "broken", "--token", &token, "--endpoints", &job.at]);
-    assert_eq!(running.code(), 76);
-    assert!(job.ended("broken"));
+    run_ok(&["break", "broken", "--token", &token, "--endpoints", &job.endpoint]);
+    assert_eq!(running.wait_exit_code(), 76);
+    assert!(job.workers_exited("broken"));
     job.cluster.stop();
 }
 
@@ -138,21 +142,21 @@ fn revocation_is_acknowledged_after_all_descendants_are_dead() {
     let successor = job.successor("term", &["elect", "term", "--id", "b"]);
     until("the successor is a candidate", || job.show("term")["election"]["candidates"][0] == "b");
 
-    must(&["transfer", "term", "--to", "b", "--deadline", "1s", "--force", "--endpoints", &job.at]);
-    assert_eq!((leader.code(), successor.code()), (76, 0));
+    run_ok(&["transfer", "term", "--to", "b", "--deadline", "1s", "--force", "--endpoints", &job.endpoint]);
+    assert_eq!((leader.wait_exit_code(), successor.wait_exit_code()), (76, 0));
 
     let holder = job.start("lock", &["lock", "lock", "--ttl", "10m"]);
     let successor = job.successor("lock", &["lock", "lock"]);
     let session = &job.show("lock")["lock"]["holders"][0]["session"];
-    must(&["kill", session.as_str().unwrap(), "--endpoints", &job.at]);
-    assert_eq!((holder.code(), successor.code()), (76, 0));
+    run_ok(&["kill", session.as_str().unwrap(), "--endpoints", &job.endpoint]);
+    assert_eq!((holder.wait_exit_code(), successor.wait_exit_code()), (76, 0));
     job.cluster.stop();
 }
 
 #[test]
 fn paused_holder_blocks_successors_until_the_operator_skips_the_wait() {
     let job = Job::new();
-    let run = |args: &[&str]| tenure(&[&args[..1], &["--endpoints", &job.at], &args[1..]].concat());
+    let run = |args: &[&str]| tenure(&[&args[..1], &["--endpoints", &job.endpoint], &args[1..]].concat());
     let holder = job.start("x", &["lock", "x", "--ttl", "10m"]);
     holder.signal(Signal::STOP);
 
@@ -184,19 +188,20 @@ fn background_processes_stop_after_a_grace_period() {
         written.display()
     );
     let run_lock = |flags: &[&'static str]| {
-        let run_lock = [&["lock", "x", "--endpoints", &job.at], flags, &["--", "sh", "-c", &script]].concat();
+        let run_lock =
+            [&["lock", "x", "--endpoints", &job.endpoint], flags, &["--", "sh", "-c", &script]].concat();
         tenure(&run_lock)
     };
 
     let output = run_lock(&[]);
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success() && stderr.contains("sleep ("), "{stderr}");
-    assert!(job.ended("left"));
+    assert!(job.workers_exited("left"));
     assert_eq!(std::fs::read_to_string(&written).unwrap(), "done\n", "the grace period was too short");
 
     assert!(run_lock(&["--keep-background"]).status.success());
     let daemon = workers(&pids)[0];
-    assert!(runs(daemon));
+    assert!(is_running(daemon));
     kill_process(daemon, Signal::KILL).unwrap();
     job.cluster.stop();
 }
@@ -204,7 +209,7 @@ fn background_processes_stop_after_a_grace_period() {
 /// A shell in its own terminal.
 struct Terminal {
     script: std::process::Child,
-    shown: Arc<Mutex<String>>,
+    transcript: Arc<Mutex<String>>,
 }
 
 impl Terminal {
@@ -222,15 +227,15 @@ impl Terminal {
                 screen.lock().unwrap().push_str(&String::from_utf8_lossy(&bytes[..count]));
             }
         });
-        Terminal { script, shown: transcript }
+        Terminal { script, transcript }
     }
 
     fn type_in(&mut self, keys: &str) {
         self.script.stdin.as_mut().unwrap().write_all(keys.as_bytes()).unwrap();
     }
 
-    fn shows(&self, text: &str) {
-        until(&format!("{text:?} is shown"), || self.shown.lock().unwrap().contains(text));
+    fn wait_for(&self, text: &str) {
+        until(&format!("{text:?} is shown"), || self.transcript.lock().unwrap().contains(text));
     }
 }
 
@@ -247,22 +252,23 @@ fn terminal_input_and_job_control_reach_the_command() {
     let job = Job::new();
     let mut terminal = Terminal::open();
     // The command's output must differ from the typed text, because the terminal echoes that.
-    let lock = format!("{} lock t --ttl 60s --endpoints {} -- sh -c ", env!("CARGO_BIN_EXE_tenure"), job.at);
+    let lock =
+        format!("{} lock t --ttl 60s --endpoints {} -- sh -c ", env!("CARGO_BIN_EXE_tenure"), job.endpoint);
 
     terminal
         .type_in(&format!("{lock} 'echo as\"\"k; read word; echo got:$word; sleep 1000'; echo code:$?\n"));
-    terminal.shows("ask\r\n");
+    terminal.wait_for("ask\r\n");
     terminal.type_in("blue\n");
-    terminal.shows("got:blue");
+    terminal.wait_for("got:blue");
 
     terminal.type_in("\x1a");
-    terminal.shows("Stopped");
+    terminal.wait_for("Stopped");
     terminal.type_in("jobs; fg; echo code:$?\n");
     until("the command runs in the foreground", || {
-        terminal.shown.lock().unwrap().matches("sleep 1000").count() >= 4
+        terminal.transcript.lock().unwrap().matches("sleep 1000").count() >= 4
     });
 
     terminal.type_in("\x03");
-    terminal.shows("code:130");
+    terminal.wait_for("code:130");
     job.cluster.stop();
 }

@@ -9,15 +9,15 @@ use rustix::process::Signal;
 use tenure_proto::etcdserverpb::AlarmRequest;
 
 use crate::fixture::running::{Running, until};
-use crate::fixture::{Client, Cluster, free_ports, must, refused, tenure};
+use crate::fixture::{Client, Cluster, free_ports, run_err, run_ok, tenure};
 
 /// All subcommands that run a command.
-const VERBS: [&[&str]; 4] =
+const RUNNERS: [&[&str]; 4] =
     [&["lock", "x"], &["sem", "y", "--capacity", "2"], &["elect", "z"], &["register", "s", "--port", "1"]];
 
 /// Runs a command through all subcommands at once. Returns their exit codes and error messages.
 /// Panics if the command was run.
-fn not_run(endpoints: &str, command: &str) -> Vec<(i32, String)> {
+fn run_rejected(endpoints: &str, command: &str) -> Vec<(i32, String)> {
     let home = tempfile::tempdir().unwrap();
     let marker = home.path().join("was-run");
     let script = format!("touch {}; {command}", marker.display());
@@ -30,7 +30,7 @@ fn not_run(endpoints: &str, command: &str) -> Vec<(i32, String)> {
         tenure.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     };
 
-    let started: Vec<_> = VERBS.iter().map(start).collect();
+    let started: Vec<_> = RUNNERS.iter().map(start).collect();
     let results = started.into_iter().map(|tenure| tenure.wait_with_output().unwrap());
     let results =
         results.map(|output| (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap()));
@@ -42,16 +42,16 @@ fn not_run(endpoints: &str, command: &str) -> Vec<(i32, String)> {
 #[test]
 fn lost_quorum_exits_77_and_reports_reachable_members() {
     let home = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::serving(home.path(), 3, free_ports(3));
+    let mut cluster = Cluster::start_ready(home.path(), 3, free_ports(3));
     cluster.kill(1);
     cluster.kill(2);
 
     // One address is enough to find the other members.
-    for (code, stderr) in not_run(&cluster.endpoint(0), "true") {
+    for (code, stderr) in run_rejected(&cluster.endpoint(0), "true") {
         assert!(code == 77 && stderr.contains("no leader: 1 of 3 members reachable"), "{code}: {stderr}");
     }
 
-    let (_, stderr) = refused(&["get", "k", "--endpoints", &cluster.endpoint(0)]);
+    let (_, stderr) = run_err(&["get", "k", "--endpoints", &cluster.endpoint(0)]);
     assert!(stderr.contains("no leader: 1 of 3 members reachable"), "{stderr}");
     cluster.stop();
 }
@@ -60,53 +60,53 @@ fn lost_quorum_exits_77_and_reports_reachable_members() {
 fn unreachable_server_fails_fast_with_a_hint() {
     let unreachable = format!("127.0.0.1:{}", free_ports(1));
     let start = Instant::now();
-    let (code, stderr) = refused(&["get", "k", "--endpoints", &unreachable]);
+    let (code, stderr) = run_err(&["get", "k", "--endpoints", &unreachable]);
 
     // It should take half a second. The limit only has to be below the 10 s that a call may take
     // otherwise.
     assert!(start.elapsed() < Duration::from_secs(8));
     assert!(code == 3 && stderr.contains(&unreachable) && stderr.contains("`tenured`"), "{code}: {stderr}");
 
-    for (code, stderr) in not_run(&unreachable, "true") {
+    for (code, stderr) in run_rejected(&unreachable, "true") {
         assert!(code == 77 && stderr.contains("`tenured`"), "{code}: {stderr}");
     }
     let args = ["snapshot", "save", "/dev/null", "--endpoints", &unreachable];
-    assert!(refused(&args).1.contains("`tenured`"));
+    assert!(run_err(&args).1.contains("`tenured`"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_commands_have_distinct_exit_codes() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::serving(&home.path().join("data"), 1, free_ports(1));
+    let cluster = Cluster::start_ready(&home.path().join("data"), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);
-    let code = |args: &[&str]| refused(&[args, &["--endpoints", &endpoint, "--", "true"]].concat()).0;
+    let code = |args: &[&str]| run_err(&[args, &["--endpoints", &endpoint, "--", "true"]].concat()).0;
 
     assert_eq!(code(&["lock", ""]), 77);
     assert_eq!(code(&["sem", "s", "--capacity", "1", "--permits", "2"]), 77);
     assert_eq!(code(&["lock", "x", "--no-such-flag"]), 2);
-    assert_eq!(refused(&["lock", "x", "--endpoints", "ftp://x", "--", "true"]).0, 77);
+    assert_eq!(run_err(&["lock", "x", "--endpoints", "ftp://x", "--", "true"]).0, 77);
 
     let file = home.path().join("no-program");
     std::fs::write(&file, "").unwrap();
     std::fs::set_permissions(&file, PermissionsExt::from_mode(0o600)).unwrap();
-    for subcommand in VERBS {
+    for subcommand in RUNNERS {
         let args =
             |program: &str| [subcommand, &["--endpoints", &endpoint, "--", program]].concat().join("\n");
-        let code = |program| refused(&args(program).split('\n').collect::<Vec<_>>()).0;
+        let code = |program| run_err(&args(program).split('\n').collect::<Vec<_>>()).0;
         assert_eq!((code(file.to_str().unwrap()), code("no-such-program")), (126, 127), "{subcommand:?}");
     }
 
     let args = ["register", "s", "--port", "1", "--endpoints", &endpoint, "--", "sleep", "1000"];
     let registered = Running::start(&args);
     until("the instance is registered", || tenure(&["show", "s", "--endpoints", &endpoint]).status.success());
-    assert_eq!(refused(&args).0, 75);
+    assert_eq!(run_err(&args).0, 75);
     registered.signal(Signal::TERM);
-    assert_eq!(registered.code(), 128 + 15);
+    assert_eq!(registered.wait_exit_code(), 128 + 15);
 
     // Raise the alarm that a server raises when its quota is used up.
     let alarm = AlarmRequest { action: 1, member_id: 0, alarm: 1 };
-    Client::to(&endpoint).maintenance.alarm(alarm).await.unwrap();
-    for (code, stderr) in not_run(&endpoint, "true") {
+    Client::connect(&endpoint).maintenance.alarm(alarm).await.unwrap();
+    for (code, stderr) in run_rejected(&endpoint, "true") {
         assert!(code == 77 && stderr.contains("quota"), "{code}: {stderr}");
     }
     cluster.stop();
@@ -115,21 +115,21 @@ async fn rejected_commands_have_distinct_exit_codes() {
 #[test]
 fn endpoints_are_normalized() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::serving(home.path(), 1, free_ports(1));
+    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);
 
     for spelling in [format!(" http://{endpoint}/ "), format!("{endpoint} ,"), format!("HTTP://{endpoint}")] {
-        must(&["put", "k", "v", "--endpoints", &spelling]);
+        run_ok(&["put", "k", "v", "--endpoints", &spelling]);
         let print_endpoints =
             ["lock", "x", "--endpoints", &spelling, "--", "sh", "-c", "echo $TENURE_ENDPOINTS"];
-        assert_eq!(must(&print_endpoints).trim(), endpoint);
+        assert_eq!(run_ok(&print_endpoints).trim(), endpoint);
     }
     cluster.stop();
 }
 
 #[test]
 fn help_lists_all_exit_codes() {
-    let help = must(&["--help"]);
+    let help = run_ok(&["--help"]);
     for code in [0, 1, 2, 3, 4, 75, 76, 77, 126, 127] {
         assert!(
             help.lines().any(|line| line.starts_with(&format!("  {code:<4} "))),
@@ -138,7 +138,7 @@ fn help_lists_all_exit_codes() {
     }
 
     for subcommand in ["lock", "elect", "register"] {
-        let help = must(&[subcommand, "--help"]);
+        let help = run_ok(&[subcommand, "--help"]);
         assert!(["75", "76", "77", "126", "127"].iter().all(|code| help.contains(code)), "{help}");
     }
 }

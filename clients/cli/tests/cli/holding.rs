@@ -7,22 +7,22 @@ use rustix::process::{Pid, Signal, test_kill_process};
 use serde_json::Value;
 
 use crate::fixture::running::{Running, until};
-use crate::fixture::{Cluster, free_ports, must, refused, tenure};
+use crate::fixture::{Cluster, free_ports, run_err, run_ok, tenure};
 
-fn single(home: &Path) -> (Cluster, String) {
-    let cluster = Cluster::serving(&home.join("data"), 1, free_ports(1));
+fn start_single_member(home: &Path) -> (Cluster, String) {
+    let cluster = Cluster::start_ready(&home.join("data"), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);
     (cluster, endpoint)
 }
 
 fn json(args: &[&str]) -> Value {
-    serde_json::from_str(&must(args)).unwrap()
+    serde_json::from_str(&run_ok(args)).unwrap()
 }
 
 #[test]
 fn lock_sets_environment_and_forwards_exit_code() {
     let home = tempfile::tempdir().unwrap();
-    let (cluster, endpoint) = single(home.path());
+    let (cluster, endpoint) = start_single_member(home.path());
 
     let script = "echo $TENURE_TOKEN $TENURE_GUARD $TENURE_SESSION $TENURE_ENDPOINTS; exit 7";
     let output = tenure(&["lock", "jobs/nightly", "--endpoints", &endpoint, "--", "sh", "-c", script]);
@@ -35,17 +35,17 @@ fn lock_sets_environment_and_forwards_exit_code() {
     assert!(i64::from_str_radix(session, 16).unwrap() > 0);
 
     // The grant has ended, so its guard no longer permits writes.
-    let (code, stderr) = refused(&["put", "k", "v", "--guard", guard, "--endpoints", &endpoint]);
+    let (code, stderr) = run_err(&["put", "k", "v", "--guard", guard, "--endpoints", &endpoint]);
     assert!(code == 1 && stderr.contains("guard"), "{code}: {stderr}");
     assert!(stderr.starts_with("tenure: ") && !stderr.contains("tenure: tenure: "), "{stderr}");
     let next_token =
-        must(&["lock", "jobs/nightly", "--endpoints", &endpoint, "--", "sh", "-c", "echo $TENURE_TOKEN"]);
+        run_ok(&["lock", "jobs/nightly", "--endpoints", &endpoint, "--", "sh", "-c", "echo $TENURE_TOKEN"]);
     assert!(next_token.trim().parse::<i64>().unwrap() > token.parse::<i64>().unwrap());
 
-    let (code, _) = refused(&["lock", "x", "--endpoints", &endpoint, "--", "no-such-program-anywhere"]);
+    let (code, _) = run_err(&["lock", "x", "--endpoints", &endpoint, "--", "no-such-program-anywhere"]);
     assert_eq!(code, 127);
     let unreachable = format!("127.0.0.1:{}", free_ports(1));
-    let (code, stderr) = refused(&["lock", "x", "--endpoints", &unreachable, "--", "true"]);
+    let (code, stderr) = run_err(&["lock", "x", "--endpoints", &unreachable, "--", "true"]);
     assert!(code == 77 && stderr.contains(&unreachable), "{code}: {stderr}");
     cluster.stop();
 }
@@ -53,45 +53,45 @@ fn lock_sets_environment_and_forwards_exit_code() {
 #[test]
 fn guarded_put_succeeds_while_the_lock_is_held() {
     let home = tempfile::tempdir().unwrap();
-    let (cluster, endpoint) = single(home.path());
+    let (cluster, endpoint) = start_single_member(home.path());
     let script = format!("{} put k v --guard \"$TENURE_GUARD\"", env!("CARGO_BIN_EXE_tenure"));
-    must(&["lock", "jobs/ä b", "--endpoints", &endpoint, "--", "sh", "-c", &script]);
-    assert_eq!(must(&["get", "k", "--endpoints", &endpoint]), "v\n");
+    run_ok(&["lock", "jobs/ä b", "--endpoints", &endpoint, "--", "sh", "-c", &script]);
+    assert_eq!(run_ok(&["get", "k", "--endpoints", &endpoint]), "v\n");
     cluster.stop();
 }
 
 #[test]
 fn contended_lock_queues_and_explains_waiters() {
     let home = tempfile::tempdir().unwrap();
-    let (cluster, endpoint) = single(home.path());
+    let (cluster, endpoint) = start_single_member(home.path());
     let first = Running::start(&["lock", "jobs/nightly", "--endpoints", &endpoint, "--", "sleep", "1000"]);
     let state = || json(&["ls", "locks", "-o", "json", "--endpoints", &endpoint])["locks"][0].clone();
     until("the lock is held", || state()["holderCount"] == 1);
 
-    let (code, stderr) = refused(&["lock", "jobs/nightly", "--try", "--endpoints", &endpoint, "--", "true"]);
+    let (code, stderr) = run_err(&["lock", "jobs/nightly", "--try", "--endpoints", &endpoint, "--", "true"]);
     assert!(code == 75 && stderr.contains("tenure why"), "{code}: {stderr}");
     let (code, _) =
-        refused(&["lock", "jobs/nightly", "--wait", "200ms", "--endpoints", &endpoint, "--", "true"]);
+        run_err(&["lock", "jobs/nightly", "--wait", "200ms", "--endpoints", &endpoint, "--", "true"]);
     assert_eq!(code, 75);
 
     let second = Running::start(&["lock", "jobs/nightly", "--endpoints", &endpoint, "--", "true"]);
     until("a waiter is queued", || state()["waiterCount"] == 1);
-    let explanation = must(&["why", "jobs/nightly", "--endpoints", &endpoint]);
+    let explanation = run_ok(&["why", "jobs/nightly", "--endpoints", &endpoint]);
     assert!(
         explanation.contains("held by")
             && explanation.contains("sleep 1000")
             && explanation.contains("Next is"),
         "{explanation}"
     );
-    assert_eq!(must(&["queue", "jobs/nightly", "--endpoints", &endpoint]).lines().count(), 2);
-    assert!(must(&["show", "jobs/nightly", "--endpoints", &endpoint]).contains("HOLDER"));
+    assert_eq!(run_ok(&["queue", "jobs/nightly", "--endpoints", &endpoint]).lines().count(), 2);
+    assert!(run_ok(&["show", "jobs/nightly", "--endpoints", &endpoint]).contains("HOLDER"));
 
     // SIGTERM, as a service manager sends it, releases the lock. The next holder gets it
     // immediately, long before any lease could expire.
     first.signal(Signal::TERM);
-    assert_eq!(first.code(), 128 + 15);
-    assert_eq!(second.code(), 0);
-    let explanation = must(&["why", "jobs/nightly", "--endpoints", &endpoint]);
+    assert_eq!(first.wait_exit_code(), 128 + 15);
+    assert_eq!(second.wait_exit_code(), 0);
+    let explanation = run_ok(&["why", "jobs/nightly", "--endpoints", &endpoint]);
     assert!(explanation.contains("is free"), "{explanation}");
     cluster.stop();
 }
@@ -99,7 +99,7 @@ fn contended_lock_queues_and_explains_waiters() {
 #[test]
 fn command_stops_on_break_and_on_parent_death() {
     let home = tempfile::tempdir().unwrap();
-    let (cluster, endpoint) = single(home.path());
+    let (cluster, endpoint) = start_single_member(home.path());
     let pid_file = home.path().join("pid");
     let script = format!("echo $$ > {}; exec sleep 1000", pid_file.display());
     let args = ["lock", "a", "--endpoints", &endpoint, "--", "sh", "-c", &script];
@@ -111,10 +111,10 @@ fn command_stops_on_break_and_on_parent_death() {
     let token =
         json(&["ls", "locks", "-o", "json", "--endpoints", &endpoint])["locks"][0]["holders"][0]["token"]
             .to_string();
-    must(&["break", "a", "--token", &token, "--reason", "test", "--endpoints", &endpoint]);
-    assert_eq!(holder.code(), 76);
+    run_ok(&["break", "a", "--token", &token, "--reason", "test", "--endpoints", &endpoint]);
+    assert_eq!(holder.wait_exit_code(), 76);
     assert!(test_kill_process(pid()).is_err(), "the command must have exited");
-    let (code, _) = refused(&["break", "a", "--token", &token, "--endpoints", &endpoint]);
+    let (code, _) = run_err(&["break", "a", "--token", &token, "--endpoints", &endpoint]);
     assert_eq!(code, 1);
 
     std::fs::remove_file(&pid_file).unwrap();
@@ -129,7 +129,7 @@ fn command_stops_on_break_and_on_parent_death() {
 #[test]
 fn nested_command_fails_only_if_it_would_wait_for_its_caller() {
     let home = tempfile::tempdir().unwrap();
-    let (cluster, endpoint) = single(home.path());
+    let (cluster, endpoint) = start_single_member(home.path());
     for (outer, inner, code) in [
         ("lock a", "lock b -- tenure lock a", 77),
         ("lock a --shared", "lock a --wait 1h", 75),
@@ -153,7 +153,7 @@ fn nested_command_fails_only_if_it_would_wait_for_its_caller() {
 #[test]
 fn permits_are_shared_up_to_the_capacity() {
     let home = tempfile::tempdir().unwrap();
-    let (cluster, endpoint) = single(home.path());
+    let (cluster, endpoint) = start_single_member(home.path());
     let args = ["sem", "gpus", "--capacity", "2", "--endpoints", &endpoint, "--", "sleep", "1000"];
     let holders = [Running::start(&args), Running::start(&args)];
     let used =
@@ -161,7 +161,7 @@ fn permits_are_shared_up_to_the_capacity() {
     until("both hold one", used);
 
     let (code, _) =
-        refused(&["sem", "gpus", "--capacity", "2", "--try", "--endpoints", &endpoint, "--", "true"]);
+        run_err(&["sem", "gpus", "--capacity", "2", "--try", "--endpoints", &endpoint, "--", "true"]);
     assert_eq!(code, 75);
     for holder in &holders {
         holder.signal(Signal::TERM);
@@ -172,7 +172,7 @@ fn permits_are_shared_up_to_the_capacity() {
 #[test]
 fn transfer_changes_the_leader_and_appears_in_history() {
     let home = tempfile::tempdir().unwrap();
-    let (cluster, endpoint) = single(home.path());
+    let (cluster, endpoint) = start_single_member(home.path());
     let campaign = |id: &'static str| {
         Running::start(&[
             "elect",
@@ -199,9 +199,9 @@ fn transfer_changes_the_leader_and_appears_in_history() {
     let _second = campaign("n2");
     until("the second is a candidate", || state()["candidates"].as_array().is_some_and(|all| all.len() == 1));
 
-    must(&["transfer", "db/main", "--to", "n2", "--endpoints", &endpoint]);
+    run_ok(&["transfer", "db/main", "--to", "n2", "--endpoints", &endpoint]);
     assert!(led_by("n2"));
-    assert_eq!(first.code(), 128 + 15);
+    assert_eq!(first.wait_exit_code(), 128 + 15);
 
     let history = json(&["history", "db/main", "-o", "json", "--endpoints", &endpoint]);
     assert_eq!(
@@ -209,7 +209,7 @@ fn transfer_changes_the_leader_and_appears_in_history() {
         (Some("n1"), Some("TRANSFERRED"))
     );
 
-    let (code, stderr) = refused(&["transfer", "db/main", "--to", "nobody", "--endpoints", &endpoint]);
+    let (code, stderr) = run_err(&["transfer", "db/main", "--to", "nobody", "--endpoints", &endpoint]);
     assert!(code == 1 && stderr.contains("nobody is not an eligible candidate"), "{code}: {stderr}");
     cluster.stop();
 }
@@ -217,7 +217,7 @@ fn transfer_changes_the_leader_and_appears_in_history() {
 #[test]
 fn instance_is_routable_while_checks_pass() {
     let home = tempfile::tempdir().unwrap();
-    let (cluster, endpoint) = single(home.path());
+    let (cluster, endpoint) = start_single_member(home.path());
     let port = tenure_harness::free_port().to_string();
     let health_file = home.path().join("well");
     let script = format!("exec:test -e {} || {{ echo 'no file'; exit 2; }}", health_file.display());
@@ -237,7 +237,7 @@ fn instance_is_routable_while_checks_pass() {
     std::fs::write(&health_file, "").unwrap();
     until("the instance is routable", || instance()["routable"] == true);
     serving.signal(Signal::TERM);
-    assert_eq!(serving.code(), 128 + 15);
+    assert_eq!(serving.wait_exit_code(), 128 + 15);
 
     // The member itself serves HTTP and gRPC.
     let port = endpoint.rsplit_once(':').unwrap().1.to_owned();
@@ -250,7 +250,7 @@ fn instance_is_routable_while_checks_pass() {
                 && instance()["routable"] == true
         });
         serving.signal(Signal::TERM);
-        serving.code();
+        serving.wait_exit_code();
     }
     cluster.stop();
 }
@@ -258,7 +258,7 @@ fn instance_is_routable_while_checks_pass() {
 #[test]
 fn instance_is_registered_while_its_command_runs() {
     let home = tempfile::tempdir().unwrap();
-    let (cluster, endpoint) = single(home.path());
+    let (cluster, endpoint) = start_single_member(home.path());
     let args =
         ["register", "web", "--id", "w1", "--port", "8080", "--label", "a=b", "--endpoints", &endpoint];
     let serving = Running::start(&[&args[..], &["--", "sleep", "1000"]].concat());
@@ -271,29 +271,29 @@ fn instance_is_registered_while_its_command_runs() {
         (Some(true), Some("b"))
     );
 
-    must(&["drain", "web", "w1", "--reason", "test", "--endpoints", &endpoint]);
+    run_ok(&["drain", "web", "w1", "--reason", "test", "--endpoints", &endpoint]);
     assert_eq!(
         (instance()["routable"].as_bool(), instance()["draining"].as_bool()),
         (Some(false), Some(true))
     );
-    must(&["undrain", "web", "w1", "--endpoints", &endpoint]);
+    run_ok(&["undrain", "web", "w1", "--endpoints", &endpoint]);
     assert_eq!(instance()["routable"], true);
 
     let args = ["project", "web", "--grpc", "services/web", "--dns", "web.local", "--endpoints", &endpoint];
-    let projected = must(&args);
+    let projected = run_ok(&args);
     assert!(projected.starts_with("grpc  etcd:///services/web\ndns   web.local  path /skydns  ttl 30s"));
-    assert_eq!(must(&["project", "web", "--endpoints", &endpoint]), projected);
-    assert!(must(&["get", "services/web/w1", "--endpoints", &endpoint]).contains(r#"{"Op":0,"Addr":""#));
+    assert_eq!(run_ok(&["project", "web", "--endpoints", &endpoint]), projected);
+    assert!(run_ok(&["get", "services/web/w1", "--endpoints", &endpoint]).contains(r#"{"Op":0,"Addr":""#));
     assert!(
-        must(&["get", "/skydns/local/web/w1", "--endpoints", &endpoint])
+        run_ok(&["get", "/skydns/local/web/w1", "--endpoints", &endpoint])
             .contains(r#""weight":100,"ttl":30}"#)
     );
-    assert!(must(&["ls", "--endpoints", &endpoint]).contains("web"));
+    assert!(run_ok(&["ls", "--endpoints", &endpoint]).contains("web"));
 
     serving.signal(Signal::TERM);
-    assert_eq!(serving.code(), 128 + 15);
+    assert_eq!(serving.wait_exit_code(), 128 + 15);
     assert!(!found());
-    assert!(!must(&["get", "services/web/", "--prefix", "--endpoints", &endpoint]).contains("w1"));
+    assert!(!run_ok(&["get", "services/web/", "--prefix", "--endpoints", &endpoint]).contains("w1"));
     cluster.stop();
 }
 

@@ -2,9 +2,9 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod client_of_etcd;
 mod cluster;
 mod descendants;
+mod etcd_client;
 mod exit_codes;
 mod fixture;
 mod holding;
@@ -13,5 +13,5 @@ mod operating;
 mod recovery;
 mod secured;
 mod snapshot;
+mod subcommands;
 mod text;
-mod verbs;

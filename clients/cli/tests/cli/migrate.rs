@@ -12,32 +12,32 @@ use tenure_proto::etcdserverpb::*;
 
 use crate::fixture;
 use crate::fixture::etcd::{Etcd, etcdctl};
-use crate::fixture::{BOUND, Client, Cluster, bytes, free_ports, must, refused};
+use crate::fixture::{Client, Cluster, TIMEOUT, bytes, free_ports, run_err, run_ok};
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
 /// Starts an empty etcd and an empty Tenure, and returns a client of each. The directory is removed
 /// when it is dropped.
-fn both(release: tenure_harness::Etcd) -> (TempDir, Etcd, Cluster, Client, Client) {
+fn start_etcd_and_tenure(release: tenure_harness::Etcd) -> (TempDir, Etcd, Cluster, Client, Client) {
     let home = tempfile::tempdir().unwrap();
     let etcd = Etcd::start(release, &home.path().join("etcd"));
-    let tenure = tenure_in(home.path());
+    let tenure = start_tenure(home.path());
     let etcd_client = etcd.client();
-    let tenure_client = Client::to(&tenure.endpoint(0));
+    let tenure_client = Client::connect(&tenure.endpoint(0));
     (home, etcd, tenure, etcd_client, tenure_client)
 }
 
-fn tenure_in(home: &Path) -> Cluster {
-    Cluster::serving(&home.join("tenure"), 1, free_ports(1))
+fn start_tenure(home: &Path) -> Cluster {
+    Cluster::start_ready(&home.join("tenure"), 1, free_ports(1))
 }
 
 async fn grant(client: &mut Client, id: i64, ttl: i64) -> i64 {
     client.lease.lease_grant(LeaseGrantRequest { id, ttl }).await.unwrap().into_inner().id
 }
 
-async fn left(client: &mut Client, id: i64) -> LeaseTimeToLiveResponse {
+async fn time_to_live(client: &mut Client, id: i64) -> LeaseTimeToLiveResponse {
     let request = LeaseTimeToLiveRequest { id, keys: true };
     client.lease.lease_time_to_live(request).await.unwrap().into_inner()
 }
@@ -68,48 +68,48 @@ async fn fill(client: &mut Client) -> i64 {
 
 /// Returns all keys with their values, and whether each has a lease.
 async fn contents(client: &mut Client) -> Vec<(Vec<u8>, Vec<u8>, bool)> {
-    let all = client.everything().await.kvs.into_iter();
+    let all = client.get_all().await.kvs.into_iter();
     all.map(|pair| (pair.key.to_vec(), pair.value.to_vec(), pair.lease != 0)).collect()
 }
 
 /// Checks that all copied keys are newer than the source, and that its watches cannot resume.
 async fn assert_revisions_rose(source: &mut Client, target: &mut Client) {
-    let source_revision = source.everything().await.header.unwrap().revision;
-    assert!(target.everything().await.kvs.iter().all(|pair| pair.create_revision > source_revision));
+    let source_revision = source.get_all().await.header.unwrap().revision;
+    assert!(target.get_all().await.kvs.iter().all(|pair| pair.create_revision > source_revision));
     target.assert_watch_is_compacted(source_revision + 1).await;
 }
 
 #[tokio::test]
 async fn migration_copies_etcd_and_rerun_syncs_differences() {
     for version in [OLD, NEW] {
-        let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = both(version);
+        let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = start_etcd_and_tenure(version);
         let lease = fill(&mut etcd_client).await;
         let args = ["migrate", "--from", &etcd.endpoint(), "--to", &tenure.endpoint(0)];
         let once = |more: &'static [&'static str]| [&args[..], &["--once"], more].concat();
 
-        let stdout = must(&once(&[]));
+        let stdout = run_ok(&once(&[]));
         assert!(stdout.contains("both sides agree") && stdout.contains("305 keys"), "{stdout}");
         assert_eq!(contents(&mut tenure_client).await, contents(&mut etcd_client).await);
         assert_revisions_rose(&mut etcd_client, &mut tenure_client).await;
-        let copied = left(&mut tenure_client, lease).await;
+        let copied = time_to_live(&mut tenure_client, lease).await;
         assert!(copied.granted_ttl == 600 && copied.ttl > 500 && copied.keys.len() == 2, "{copied:?}");
-        assert!(left(&mut tenure_client, 77).await.ttl > 800, "a lease without keys");
+        assert!(time_to_live(&mut tenure_client, 77).await.ttl > 800, "a lease without keys");
 
         // The target already matches, so neither `--again` nor `--keep-others` is needed.
-        assert!(must(&once(&[])).contains("written 0, removed 0"));
+        assert!(run_ok(&once(&[])).contains("written 0, removed 0"));
 
         etcd_client.put("app/001", "changed", 0).await;
         etcd_client.put("app/new", "new", lease).await;
         etcd_client.delete("app/002").await;
-        let (code, stderr) = refused(&once(&[]));
+        let (code, stderr) = run_err(&once(&[]));
         assert!(code == 1 && stderr.contains("1 keys that the source does not have and 1 with"), "{stderr}");
-        let stdout = must(&once(&["--again"]));
+        let stdout = run_ok(&once(&["--again"]));
         assert!(stdout.contains("written 2, removed 1") && stdout.contains("both sides agree"), "{stdout}");
         assert_eq!(contents(&mut tenure_client).await, contents(&mut etcd_client).await);
 
         tenure_client.put("mine", "stays", 0).await;
         etcd_client.put("app/003", "changed", 0).await;
-        assert!(must(&once(&["--keep-others"])).contains("written 1, removed 0"));
+        assert!(run_ok(&once(&["--keep-others"])).contains("written 1, removed 0"));
         assert_eq!(contents(&mut tenure_client).await.len(), contents(&mut etcd_client).await.len() + 1);
         tenure.stop();
     }
@@ -127,13 +127,13 @@ async fn renew(mut client: Client, id: i64) {
 }
 
 /// Starts `tenure migrate` in the background.
-fn following(args: &[&str]) -> Child {
+fn spawn_tenure(args: &[&str]) -> Child {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
     command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
 async fn until<F: AsyncFnMut() -> bool>(description: &str, mut condition: F) {
-    let deadline = Instant::now() + BOUND;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition().await {
         assert!(Instant::now() < deadline, "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -147,7 +147,7 @@ async fn value(client: &mut Client, key: &str) -> Option<Vec<u8>> {
 
 #[tokio::test]
 async fn migration_replicates_changes_until_cutover() {
-    let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = both(NEW);
+    let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = start_etcd_and_tenure(NEW);
     fill(&mut etcd_client).await;
     // A lease that the target uses itself.
     grant(&mut tenure_client, 77, 600).await;
@@ -158,7 +158,7 @@ async fn migration_replicates_changes_until_cutover() {
     etcd_client.put("taken", "by an id that is not free", 77).await;
 
     let child =
-        following(&["migrate", "--from", &etcd.endpoint(), "--to", &tenure.endpoint(0), "--keep-others"]);
+        spawn_tenure(&["migrate", "--from", &etcd.endpoint(), "--to", &tenure.endpoint(0), "--keep-others"]);
     until("the copy", async || value(&mut tenure_client, "taken").await.is_some()).await;
 
     let started = Instant::now();
@@ -191,33 +191,33 @@ async fn migration_replicates_changes_until_cutover() {
     let mut copied = contents(&mut tenure_client).await;
     copied.retain(|(key, ..)| key != b"/elsewhere");
     assert_eq!(copied, contents(&mut etcd_client).await);
-    assert_eq!(left(&mut tenure_client, last).await.granted_ttl, 100);
-    assert_eq!(left(&mut tenure_client, 77).await.keys.len(), 1, "it has its own key only");
+    assert_eq!(time_to_live(&mut tenure_client, last).await.granted_ttl, 100);
+    assert_eq!(time_to_live(&mut tenure_client, 77).await.keys.len(), 1, "it has its own key only");
     renewing.abort();
     tenure.stop();
 }
 
 #[tokio::test]
 async fn migration_copies_back_to_etcd() {
-    let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = both(NEW);
+    let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = start_etcd_and_tenure(NEW);
     let lease = fill(&mut tenure_client).await;
     let back = ["migrate", "--from", &tenure.endpoint(0), "--to", &etcd.endpoint()];
 
-    let stdout = must(&[&back[..], &["--prefix", "held/", "--once"]].concat());
+    let stdout = run_ok(&[&back[..], &["--prefix", "held/", "--once"]].concat());
     assert!(stdout.contains("2 keys"), "{stdout}");
     assert_eq!(contents(&mut etcd_client).await.len(), 2);
 
-    let stdout = must(&[&back[..], &["--until-caught-up"]].concat());
+    let stdout = run_ok(&[&back[..], &["--until-caught-up"]].concat());
     assert!(stdout.contains("both sides agree"), "{stdout}");
     assert_eq!(contents(&mut etcd_client).await, contents(&mut tenure_client).await);
-    assert_eq!(left(&mut etcd_client, lease).await.keys.len(), 2);
+    assert_eq!(time_to_live(&mut etcd_client, lease).await.keys.len(), 2);
     let warning = String::from_utf8(fixture::tenure(&[&back[..], &["--once"]].concat()).stderr).unwrap();
     assert_eq!(warning.matches("fencing tokens may go backwards").count(), 1, "{warning}");
 
-    let (code, stderr) = refused(&["migrate", "--from", &etcd.endpoint(), "--to", &etcd.endpoint()]);
+    let (code, stderr) = run_err(&["migrate", "--from", &etcd.endpoint(), "--to", &etcd.endpoint()]);
     assert!(code == 1 && stderr.contains("both source and target"), "{stderr}");
     let unreachable = format!("127.0.0.1:{}", free_ports(1));
-    let (code, stderr) = refused(&["migrate", "--from", &unreachable, "--to", &etcd.endpoint()]);
+    let (code, stderr) = run_err(&["migrate", "--from", &unreachable, "--to", &etcd.endpoint()]);
     assert!(code == 3 && stderr.contains("no member of the source"), "{stderr}");
     tenure.stop();
 }
@@ -232,7 +232,7 @@ async fn migration_imports_snapshots_and_rejects_corrupt_ones() {
         let compact = CompactionRequest { revision: 200, physical: true };
         etcd_client.kv.compact(compact).await.unwrap();
         let file = home.path().join("backup.db");
-        etcd.etcdctl(&["snapshot", "save", text(&file)]);
+        etcd.etcdctl(&["snapshot", "save", path_str(&file)]);
         let saved = contents(&mut etcd_client).await;
         etcd_client.put("after", "the snapshot", 0).await;
 
@@ -241,25 +241,25 @@ async fn migration_imports_snapshots_and_rejects_corrupt_ones() {
             // `etcdutl snapshot restore` creates a database without a checksum.
             let dir = home.path().join("restored");
             let mut restore = Command::new(NEW.program("etcdutl"));
-            restore.args(["snapshot", "restore", text(&file), "--data-dir", text(&dir)]);
+            restore.args(["snapshot", "restore", path_str(&file), "--data-dir", path_str(&dir)]);
             assert!(restore.output().unwrap().status.success());
             files.push(dir.join("member/snap/db"));
         }
 
         for (number, file) in files.iter().enumerate() {
-            let tenure = tenure_in(&home.path().join(number.to_string()));
-            let mut tenure_client = Client::to(&tenure.endpoint(0));
-            let args = ["migrate", "--from-snapshot", text(file), "--to", &tenure.endpoint(0)];
-            let stdout = must(&args);
+            let tenure = start_tenure(&home.path().join(number.to_string()));
+            let mut tenure_client = Client::connect(&tenure.endpoint(0));
+            let args = ["migrate", "--from-snapshot", path_str(file), "--to", &tenure.endpoint(0)];
+            let stdout = run_ok(&args);
             assert!(stdout.contains("both sides agree") && stdout.contains("305 keys"), "{stdout}");
             assert_eq!(contents(&mut tenure_client).await, saved);
             assert_revisions_rose(&mut etcd_client, &mut tenure_client).await;
-            let copied = left(&mut tenure_client, lease).await;
+            let copied = time_to_live(&mut tenure_client, lease).await;
             assert!(copied.ttl > 500 && copied.keys.len() == 2, "{copied:?}");
-            assert!(must(&args).contains("written 0, removed 0"), "the import must be idempotent");
+            assert!(run_ok(&args).contains("written 0, removed 0"), "the import must be idempotent");
             tenure.stop();
         }
-        damage(&file);
+        assert_corruption_detected(&file);
     }
 }
 
@@ -282,21 +282,21 @@ async fn migration_copies_users_and_password_hashes() {
     }
 
     let file = home.path().join("backup.db");
-    etcd.etcdctl(&["--user", "root:of-root", "snapshot", "save", text(&file)]);
+    etcd.etcdctl(&["--user", "root:of-root", "snapshot", "save", path_str(&file)]);
     let etcd_endpoint = etcd.endpoint();
     let login = ["--from-user", "root:of-root", "--once"];
 
     for (number, source) in
-        [&["--from-snapshot", text(&file)][..], &[&["--from", &etcd_endpoint], &login[..]].concat()]
+        [&["--from-snapshot", path_str(&file)][..], &[&["--from", &etcd_endpoint], &login[..]].concat()]
             .into_iter()
             .enumerate()
     {
-        let tenure = tenure_in(&home.path().join(number.to_string()));
+        let tenure = start_tenure(&home.path().join(number.to_string()));
         let endpoint = tenure.endpoint(0);
         let migrate = [&["migrate", "--to", &endpoint][..], source].concat();
-        assert!(must(&migrate).contains("users 3, roles 1; added 3 and 1"));
-        assert!(must(&migrate).contains("added 0 and 0"));
-        let run = |args: &[&str]| must(&[args, &["--endpoints", &endpoint]].concat());
+        assert!(run_ok(&migrate).contains("users 3, roles 1; added 3 and 1"));
+        assert!(run_ok(&migrate).contains("added 0 and 0"));
+        let run = |args: &[&str]| run_ok(&[args, &["--endpoints", &endpoint]].concat());
         if source.contains(&"--from") {
             run(&["user", "password", "root", "--new-password", "of-root"]);
             run(&["user", "password", "app", "--new-password", "of-app"]);
@@ -304,7 +304,7 @@ async fn migration_copies_users_and_password_hashes() {
 
         run(&["auth", "enable"]);
         run(&["put", "/app/a", "2", "--user", "app:of-app"]);
-        let (_, stderr) = refused(&["put", "other", "2", "--user", "app:of-app", "--endpoints", &endpoint]);
+        let (_, stderr) = run_err(&["put", "other", "2", "--user", "app:of-app", "--endpoints", &endpoint]);
         assert!(stderr.contains("permission denied"), "{stderr}");
         assert_eq!(run(&["user", "ls", "--user", "root:of-root"]).lines().count(), 4);
         tenure.stop();
@@ -313,13 +313,13 @@ async fn migration_copies_users_and_password_hashes() {
 
 /// Checks that damaged files are reported. In a file with a checksum, the checksum detects every
 /// damage. Without one, the parser may miss some damage, but must never panic.
-fn damage(file: &Path) {
+fn assert_corruption_detected(file: &Path) {
     let unreachable = format!("127.0.0.1:{}", free_ports(1));
     let damaged = file.with_extension("damaged");
     let intact = std::fs::read(file).unwrap();
     let run = |bytes: &[u8]| {
         std::fs::write(&damaged, bytes).unwrap();
-        refused(&["migrate", "--from-snapshot", text(&damaged), "--to", &unreachable])
+        run_err(&["migrate", "--from-snapshot", path_str(&damaged), "--to", &unreachable])
     };
 
     let data = intact.len() - 32;
@@ -350,7 +350,7 @@ fn damage(file: &Path) {
 #[tokio::test]
 async fn etcdctl_make_mirror_works_both_ways() {
     for version in [OLD, NEW] {
-        let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = both(NEW);
+        let (_home, etcd, tenure, mut etcd_client, mut tenure_client) = start_etcd_and_tenure(NEW);
         for (from, to, source, target) in
             [(etcd.endpoint(), tenure.endpoint(0), 0, 1), (tenure.endpoint(0), etcd.endpoint(), 1, 0)]
         {

@@ -13,19 +13,19 @@ use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, RequestOp, StatusRequest, TxnRequest};
 
-use crate::fixture::{BOUND, Client, Cluster, bytes, free_ports, must, refused, tenure};
+use crate::fixture::{Client, Cluster, TIMEOUT, bytes, free_ports, run_err, run_ok, tenure};
 
 fn json_of(args: &[&str]) -> Value {
-    serde_json::from_str(&must(args)).unwrap()
+    serde_json::from_str(&run_ok(args)).unwrap()
 }
 
 #[test]
 fn maintenance_subcommands_work_on_three_members() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::serving(home.path(), 3, free_ports(3));
+    let cluster = Cluster::start_ready(home.path(), 3, free_ports(3));
     let endpoint = cluster.endpoint(1);
     // Runs `tenure` with general flags before the subcommand.
-    let run = |args: &[&str]| must(&[&["--endpoints", &endpoint][..], args].concat());
+    let run = |args: &[&str]| run_ok(&[&["--endpoints", &endpoint][..], args].concat());
 
     let written = run(&["put", "a", "1"]);
     run(&["put", "a", "2"]);
@@ -33,8 +33,8 @@ fn maintenance_subcommands_work_on_three_members() {
     let newest = (revision.parse::<i64>().unwrap() + 1).to_string();
     assert_eq!(run(&["get", "a", "--rev", revision]), "1\n");
     run(&["compact", &newest, "--physical"]);
-    assert!(refused(&["get", "a", "--rev", revision, "--endpoints", &endpoint]).1.contains("compacted"));
-    let (code, stderr) = refused(&["compact", revision, "--endpoints", &endpoint]);
+    assert!(run_err(&["get", "a", "--rev", revision, "--endpoints", &endpoint]).1.contains("compacted"));
+    let (code, stderr) = run_err(&["compact", revision, "--endpoints", &endpoint]);
     assert!(code == 1 && stderr.contains("compacted"), "{stderr}");
 
     assert_eq!(run(&["defrag", "--cluster"]).lines().count(), 3);
@@ -54,12 +54,12 @@ fn maintenance_subcommands_work_on_three_members() {
             .iter()
             .any(|member| &member["member"] == id && member["role"] == "leader")
     };
-    let deadline = Instant::now() + BOUND;
+    let deadline = Instant::now() + TIMEOUT;
     while !leads(&follower["member"]) {
         assert!(Instant::now() < deadline, "the leadership was not transferred");
     }
 
-    let (code, stderr) = refused(&["move-leader", "m9", "--endpoints", &endpoint]);
+    let (code, stderr) = run_err(&["move-leader", "m9", "--endpoints", &endpoint]);
     assert!(code == 1 && stderr.contains("tenure member ls"), "{stderr}");
     cluster.stop();
 }
@@ -67,7 +67,7 @@ fn maintenance_subcommands_work_on_three_members() {
 #[tokio::test]
 async fn endpoint_health_sets_the_exit_code() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::serving(home.path(), 1, free_ports(1));
+    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);
     let health = json_of(&["endpoint", "health", "--cluster", "-o", "json", "--endpoints", &endpoint]);
     assert_eq!((&health[0]["health"], &health[0]["error"]), (&Value::Bool(true), &Value::Null));
@@ -78,30 +78,30 @@ async fn endpoint_health_sets_the_exit_code() {
     let table = String::from_utf8(output.stdout).unwrap();
     assert!(table.contains("yes") && table.contains("no "), "{table}");
 
-    let mut client = Client::to(&endpoint);
+    let mut client = Client::connect(&endpoint);
     let status = client.maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     let member_id = status.header.unwrap().member_id;
     let action = AlarmAction::Activate.into();
     let alarm = AlarmType::Corrupt.into();
     client.maintenance.alarm(AlarmRequest { action, member_id, alarm }).await.unwrap();
-    let (code, stderr) = refused(&["endpoint", "health", "--endpoints", &endpoint]);
+    let (code, stderr) = run_err(&["endpoint", "health", "--endpoints", &endpoint]);
     assert!(code == 1 && stderr.contains("not healthy"), "{code}: {stderr}");
-    assert!(must(&["alarm", "list", "--endpoints", &endpoint]).contains("CORRUPT"));
-    assert!(must(&["alarm", "disarm", "--endpoints", &endpoint]).starts_with("disarmed CORRUPT"));
-    must(&["endpoint", "health", "--endpoints", &endpoint]);
+    assert!(run_ok(&["alarm", "list", "--endpoints", &endpoint]).contains("CORRUPT"));
+    assert!(run_ok(&["alarm", "disarm", "--endpoints", &endpoint]).starts_with("disarmed CORRUPT"));
+    run_ok(&["endpoint", "health", "--endpoints", &endpoint]);
     cluster.stop();
 }
 
 /// A TCP forwarder to a member. It counts the bytes from the member, and its connections can be
 /// cut.
-struct Way {
+struct Proxy {
     address: String,
     open: Arc<Mutex<Option<Vec<TcpStream>>>>,
     received: Arc<AtomicUsize>,
 }
 
-impl Way {
-    fn to(member: String) -> Way {
+impl Proxy {
+    fn start(member: String) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let open = Arc::new(Mutex::new(Some(Vec::new())));
@@ -118,11 +118,11 @@ impl Way {
                 streams.extend([downstream.try_clone().unwrap(), upstream.try_clone().unwrap()]);
                 let count = count.clone();
                 let idle = Arc::new(AtomicUsize::new(0));
-                carry(downstream.try_clone().unwrap(), upstream.try_clone().unwrap(), idle);
-                carry(upstream, downstream, count);
+                spawn_copy(downstream.try_clone().unwrap(), upstream.try_clone().unwrap(), idle);
+                spawn_copy(upstream, downstream, count);
             }
         });
-        Way { address, open, received }
+        Proxy { address, open, received }
     }
 
     fn cut(&self) {
@@ -133,7 +133,7 @@ impl Way {
     }
 }
 
-fn carry(mut from: TcpStream, mut to: TcpStream, count: Arc<AtomicUsize>) {
+fn spawn_copy(mut from: TcpStream, mut to: TcpStream, count: Arc<AtomicUsize>) {
     std::thread::spawn(move || {
         let mut buffer = vec![0; 64 << 10];
         while let Ok(read @ 1..) = from.read(&mut buffer) {
@@ -168,10 +168,10 @@ async fn fill(client: &mut Client) {
 #[tokio::test(flavor = "multi_thread")]
 async fn paged_get_is_consistent_across_failover() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::serving(home.path(), 1, free_ports(1));
-    let mut client = Client::to(&cluster.endpoint(0));
+    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
+    let mut client = Client::connect(&cluster.endpoint(0));
     fill(&mut client).await;
-    let proxies = [Way::to(cluster.endpoint(0)), Way::to(cluster.endpoint(0))];
+    let proxies = [Proxy::start(cluster.endpoint(0)), Proxy::start(cluster.endpoint(0))];
     let endpoints = format!("{},{}", proxies[0].address, proxies[1].address);
 
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
@@ -201,7 +201,7 @@ async fn paged_get_is_consistent_across_failover() {
     }
 
     let endpoint = cluster.endpoint(0);
-    let limited = must(&["get", "k/", "--prefix", "--limit", "700", "--endpoints", &endpoint]);
+    let limited = run_ok(&["get", "k/", "--prefix", "--limit", "700", "--endpoints", &endpoint]);
     assert_eq!(limited.lines().count(), 701);
     cluster.stop();
 }
@@ -214,7 +214,7 @@ fn help_is_wrapped_once() {
         .map(|subcommand| vec![*subcommand, "--help"])
         .chain([vec!["snapshot", "save", "--help"]])
     {
-        let help = must(&args);
+        let help = run_ok(&args);
         let lines: Vec<&str> = help.lines().collect();
         for pair in lines.windows(2) {
             let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ') && !line.ends_with(':');
@@ -231,7 +231,7 @@ fn help_is_wrapped_once() {
 #[test]
 fn zero_ttl_is_rejected() {
     for args in [&["lock", "x"][..], &["elect", "x"], &["register", "x", "--port", "1"]] {
-        let (code, stderr) = refused(&[args, &["--ttl", "0", "--", "true"]].concat());
+        let (code, stderr) = run_err(&[args, &["--ttl", "0", "--", "true"]].concat());
         assert!(code == 2 && stderr.contains("at least 1s"), "{stderr}");
     }
 }
@@ -244,7 +244,7 @@ fn likely_mistakes_get_a_tip() {
         (&["status"], "tenure endpoint status"),
         (&["get", "x", "-w", "json"], "-o json"),
     ] {
-        let (code, stderr) = refused(args);
+        let (code, stderr) = run_err(args);
         assert!(code == 2 && stderr.contains(tip), "{args:?}: {stderr}");
     }
 
@@ -268,10 +268,10 @@ fn bash_completion_works_after_global_flags() {
 #[test]
 fn policy_changes_only_the_given_settings() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::serving(home.path(), 1, free_ports(1));
+    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);
     let policy = |args: &[&str]| -> serde_json::Value {
-        let printed = must(&[&["policy"], args, &["-o", "json", "--endpoints", &endpoint]].concat());
+        let printed = run_ok(&[&["policy"], args, &["-o", "json", "--endpoints", &endpoint]].concat());
         serde_json::from_str(&printed).unwrap()
     };
 
@@ -287,29 +287,39 @@ fn policy_changes_only_the_given_settings() {
 
     policy(&["service", "web", "--min-available", "2"]);
     assert_eq!(
-        must(&["project", "web", "--grpc", "services/web", "--endpoints", &endpoint]).trim(),
+        run_ok(&["project", "web", "--grpc", "services/web", "--endpoints", &endpoint]).trim(),
         "grpc  etcd:///services/web"
     );
     let service = policy(&["service", "web", "--down", "3"]);
     assert_eq!((&service["minAvailable"], &service["down"]), (&2.into(), &3.into()));
     assert!(
-        must(&["project", "web", "--endpoints", &endpoint]).contains("etcd:///services/web"),
+        run_ok(&["project", "web", "--endpoints", &endpoint]).contains("etcd:///services/web"),
         "the projection must be kept"
     );
 
-    let (code, stderr) = refused(&["policy", "election", "db", "--settle", "2h", "--endpoints", &endpoint]);
+    let (code, stderr) = run_err(&["policy", "election", "db", "--settle", "2h", "--endpoints", &endpoint]);
     assert!(code == 1 && stderr.contains("settle"), "{code}: {stderr}");
 }
 
 #[test]
 fn show_includes_the_latest_remote_check() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::serving(home.path(), 1, free_ports(1));
+    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);
-    must(&["policy", "service", "db", "--check", "tcp", "--endpoints", &endpoint]);
-    must(&["register", "db", "--host", "127.0.0.1", "--port", "5432", "--remote", "--endpoints", &endpoint]);
+    run_ok(&["policy", "service", "db", "--check", "tcp", "--endpoints", &endpoint]);
+    run_ok(&[
+        "register",
+        "db",
+        "--host",
+        "127.0.0.1",
+        "--port",
+        "5432",
+        "--remote",
+        "--endpoints",
+        &endpoint,
+    ]);
 
-    let deadline = Instant::now() + BOUND;
+    let deadline = Instant::now() + TIMEOUT;
     let check = loop {
         let shown = json_of(&["show", "db", "-o", "json", "--endpoints", &endpoint]);
         match &shown["service"]["instances"][0]["check"] {
@@ -320,7 +330,7 @@ fn show_includes_the_latest_remote_check() {
 
     let reason = "members do not connect to 127.0.0.1; see --check-networks";
     assert_eq!((&check["health"], &check["reason"]), (&"critical".into(), &reason.into()), "{check}");
-    let table = must(&["show", "db", "--endpoints", &endpoint]);
+    let table = run_ok(&["show", "db", "--endpoints", &endpoint]);
     assert!(table.contains("LATEST-CHECK") && table.contains(&format!("critical: {reason}, ")), "{table}");
     cluster.stop();
 }

@@ -6,17 +6,17 @@ use tenure_harness::{Cluster, Launch, Server};
 use tenure_proto::etcdserverpb::HashKvRequest;
 
 use crate::fixture;
-use crate::fixture::{Client, must};
+use crate::fixture::{Client, run_ok};
 
 const FORCE: &str = "--force-new-cluster";
 
 fn client(server: &Server) -> Client {
-    Client::to(&format!("127.0.0.1:{}", server.launch.client_port))
+    Client::connect(&format!("127.0.0.1:{}", server.launch.client_port))
 }
 
 fn token(server: &Server) -> i64 {
     let lock = ["lock", "job", "--endpoints", &server.endpoint(), "--", "sh", "-c", "echo $TENURE_TOKEN"];
-    must(&lock).trim().parse().unwrap()
+    run_ok(&lock).trim().parse().unwrap()
 }
 
 /// Checks that the server has left `previous` behind, and returns a new token.
@@ -29,7 +29,7 @@ async fn token_after(server: &Server, previous: i64) -> i64 {
 
 fn save(server: &Server) -> TempPath {
     let backup = tempfile::NamedTempFile::new().unwrap().into_temp_path();
-    must(&["snapshot", "save", backup.to_str().unwrap(), "--endpoints", &server.endpoint()]);
+    run_ok(&["snapshot", "save", backup.to_str().unwrap(), "--endpoints", &server.endpoint()]);
     backup
 }
 
@@ -41,7 +41,7 @@ fn restore(backup: &TempPath, size: usize, flags: &[&str]) -> Cluster {
         let data_dir = ["--data-dir", launch.data_dir.to_str().unwrap()];
         let members = ["--initial-cluster", launch.initial_cluster.as_ref().unwrap()];
         let peer_urls = ["--initial-advertise-peer-urls", &launch.peer_url()];
-        must(&[&command[..], &data_dir, &members, &peer_urls, flags].concat());
+        run_ok(&[&command[..], &data_dir, &members, &peer_urls, flags].concat());
     }
     cluster
 }
@@ -56,13 +56,13 @@ fn restart_with(server: &mut Server, flags: &[&str]) {
     if server.is_running() {
         server.kill();
     }
-    server.launch.extra = flags.iter().map(ToString::to_string).collect();
+    server.launch.extra_flags = flags.iter().map(ToString::to_string).collect();
     server.restart();
 }
 
 fn start_all(members: &mut [Server]) {
     for member in members.iter_mut() {
-        member.begin();
+        member.spawn();
     }
     for member in members {
         member.wait_until_ready();
@@ -72,7 +72,7 @@ fn start_all(members: &mut [Server]) {
 /// Returns the revision, the compacted revision and the hash of the history between them.
 async fn history(server: &Server) -> (i64, i64, u32) {
     let mut client = client(server);
-    client.everything().await;
+    client.get_all().await;
     let response = client.maintenance.hash_kv(HashKvRequest::default()).await.unwrap().into_inner();
     (response.header.unwrap().revision, response.compact_revision, response.hash)
 }
@@ -127,7 +127,7 @@ async fn restored_majority_raises_once_despite_a_crash_and_a_late_member() {
 
     let mut cluster = restore(&backup, 3, &[]);
     for member in &mut cluster.members[..2] {
-        member.begin();
+        member.spawn();
         fixture::running::until("the start", || !member.launch.data_dir.join("RESTORED").exists());
         member.kill();
     }
@@ -160,7 +160,7 @@ async fn tokens_rise_across_migrations_even_ahead_of_the_clock() {
     let mut last = token(&source);
 
     for (from, to, mode) in [(&source, &target, "--once"), (&target, &source, "--until-caught-up")] {
-        must(&["migrate", "--from", &from.endpoint(), "--to", &to.endpoint(), mode]);
+        run_ok(&["migrate", "--from", &from.endpoint(), "--to", &to.endpoint(), mode]);
         last = token_after(to, last).await;
     }
 }
@@ -173,8 +173,8 @@ async fn partial_migration_raises_the_revision_and_keeps_the_history() {
     client(&target).put("other", "value", 0).await;
     let (_, compacted, _) = history(&target).await;
 
-    must(&["migrate", "--from", &source.endpoint(), "--to", &target.endpoint(), "--once", "--prefix=app/"]);
-    assert!(client(&target).everything().await.kvs[0].create_revision > previous);
+    run_ok(&["migrate", "--from", &source.endpoint(), "--to", &target.endpoint(), "--once", "--prefix=app/"]);
+    assert!(client(&target).get_all().await.kvs[0].create_revision > previous);
     assert_eq!(history(&target).await.1, compacted);
 }
 

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use tenure_client::{Client, Options, TlsFiles};
 use tenure_harness::{Launch, eventually};
 
-use crate::fixture::{BOUND, free_ports, must, refused, tenure};
+use crate::fixture::{TIMEOUT, free_ports, run_err, run_ok, tenure};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
@@ -36,7 +36,7 @@ impl Drop for Member {
     }
 }
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
@@ -55,11 +55,11 @@ impl Secured {
         let hosts = NAMES.iter().zip(ports).map(|(name, port)| format!("{name}=127.0.0.1:{port}"));
         let hosts = hosts.collect::<Vec<_>>().join(",");
 
-        let out = text(home.path());
+        let out = path_str(home.path());
         let secure = ["secure", "--out", out, "--installed-in", ".", "--data-dir", "data"];
-        must(&[&secure[..], &["--hosts", &hosts, "--users", "app"]].concat());
+        run_ok(&[&secure[..], &["--hosts", &hosts, "--users", "app"]].concat());
         let before = fs::read(home.path().join("root.crt")).unwrap();
-        must(&[&secure[..], &["--users", "stranger"]].concat());
+        run_ok(&[&secure[..], &["--users", "stranger"]].concat());
         assert_eq!(fs::read(home.path().join("root.crt")).unwrap(), before, "files that exist are kept");
 
         let start = |name: &&str| {
@@ -73,12 +73,12 @@ impl Secured {
         let cluster = Secured { home, ports, _members: members };
 
         let served = || cluster.run("root", &["put", "first", "1"]).status.success().then_some(());
-        eventually("the cluster serves root", BOUND, served);
+        eventually("the cluster serves root", TIMEOUT, served);
         cluster
     }
 
     fn file(&self, name: &str) -> String {
-        text(&self.home.path().join(name)).to_owned()
+        path_str(&self.home.path().join(name)).to_owned()
     }
 
     /// Runs `tenure` with a user's certificate.
@@ -96,7 +96,7 @@ impl Secured {
     }
 
     /// Runs `tenure` and returns its output. Panics if it fails.
-    fn says(&self, user: &str, args: &[&str]) -> String {
+    fn run_ok(&self, user: &str, args: &[&str]) -> String {
         let output = self.run(user, args);
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{user} {args:?}: {stderr}");
@@ -104,7 +104,7 @@ impl Secured {
     }
 
     /// Runs `tenure` and returns its error output. Panics if it succeeds.
-    fn complains(&self, user: &str, args: &[&str]) -> String {
+    fn run_err(&self, user: &str, args: &[&str]) -> String {
         let output = self.run(user, args);
         assert!(!output.status.success(), "{user} {args:?}");
         String::from_utf8(output.stderr).unwrap()
@@ -117,17 +117,17 @@ fn secure_cluster_starts_with_mtls_and_authentication() {
     let mode = |name: &str| fs::metadata(cluster.file(name)).unwrap().permissions().mode() & 0o777;
     assert_eq!(["ca.key", "root.key", "a/server.key", "a"].map(mode), [0o600, 0o600, 0o600, 0o700]);
 
-    assert!(cluster.says("root", &["whoami"]).starts_with("root: root"));
-    let stderr = cluster.complains("stranger", &["get", "first"]);
+    assert!(cluster.run_ok("root", &["whoami"]).starts_with("root: root"));
+    let stderr = cluster.run_err("stranger", &["get", "first"]);
     assert!(stderr.contains("permission denied; `tenure whoami`"), "{stderr}");
 
-    cluster.says("root", &["user", "add", "app", "--no-password", "--role", "app:readwrite:/app/"]);
-    cluster.says("root", &["grant", "app", "lock", "jobs/"]);
-    cluster.says("app", &["put", "/app/colour", "blue"]);
-    assert!(cluster.complains("app", &["put", "other", "1"]).contains("permission denied"));
-    cluster.says("app", &["lock", "jobs/nightly", "--", "true"]);
-    assert!(cluster.complains("app", &["lock", "other", "--", "true"]).contains("permission denied"));
-    let identity: Value = serde_json::from_str(&cluster.says("app", &["whoami", "-o", "json"])).unwrap();
+    cluster.run_ok("root", &["user", "add", "app", "--no-password", "--role", "app:readwrite:/app/"]);
+    cluster.run_ok("root", &["grant", "app", "lock", "jobs/"]);
+    cluster.run_ok("app", &["put", "/app/colour", "blue"]);
+    assert!(cluster.run_err("app", &["put", "other", "1"]).contains("permission denied"));
+    cluster.run_ok("app", &["lock", "jobs/nightly", "--", "true"]);
+    assert!(cluster.run_err("app", &["lock", "other", "--", "true"]).contains("permission denied"));
+    let identity: Value = serde_json::from_str(&cluster.run_ok("app", &["whoami", "-o", "json"])).unwrap();
     assert_eq!(identity["user"], "app");
 
     // The peer port rejects client certificates.
@@ -138,22 +138,22 @@ fn secure_cluster_starts_with_mtls_and_authentication() {
 #[test]
 fn passwords_work_beside_certificates_and_are_not_logged() {
     let cluster = Secured::start();
-    cluster.says("root", &["user", "add", "app", "--no-password", "--role", "app:readwrite:/app/"]);
-    assert!(cluster.complains("app", &["put", "other", "1"]).contains("permission denied"));
-    cluster.says("app", &["put", "/app/colour", "blue"]);
+    cluster.run_ok("root", &["user", "add", "app", "--no-password", "--role", "app:readwrite:/app/"]);
+    assert!(cluster.run_err("app", &["put", "other", "1"]).contains("permission denied"));
+    cluster.run_ok("app", &["put", "/app/colour", "blue"]);
 
-    let password = cluster.says("root", &["user", "add", "deploy", "--role", "app"]);
+    let password = cluster.run_ok("root", &["user", "add", "deploy", "--role", "app"]);
     let login = format!("deploy:{}", password.trim());
-    cluster.says("stranger", &["put", "/app/colour", "red", "--user", &login]);
-    let stderr = cluster.complains("stranger", &["put", "/app/colour", "red", "--user", "deploy:wrong"]);
+    cluster.run_ok("stranger", &["put", "/app/colour", "red", "--user", &login]);
+    let stderr = cluster.run_err("stranger", &["put", "/app/colour", "red", "--user", "deploy:wrong"]);
     assert!(stderr.contains("invalid"), "{stderr}");
 
-    cluster.says("root", &["user", "remove", "deploy"]);
-    cluster.complains("stranger", &["get", "/app/colour", "--user", &login]);
+    cluster.run_ok("root", &["user", "remove", "deploy"]);
+    cluster.run_err("stranger", &["get", "/app/colour", "--user", &login]);
 
     // etcdctl's NAME:PASSWORD form.
-    cluster.says("root", &["user", "add", "classic:of-the-classic", "--role", "app"]);
-    cluster.says("stranger", &["get", "/app/colour", "--user", "classic:of-the-classic"]);
+    cluster.run_ok("root", &["user", "add", "classic:of-the-classic", "--role", "app"]);
+    cluster.run_ok("stranger", &["get", "/app/colour", "--user", "classic:of-the-classic"]);
 
     let logs =
         NAMES.map(|name| fs::read_to_string(cluster.file(&format!("{name}/audit.json"))).unwrap()).concat();
@@ -172,7 +172,7 @@ fn passwords_work_beside_certificates_and_are_not_logged() {
 #[test]
 fn added_host_is_configured_to_join() {
     let home = tempfile::tempdir().unwrap();
-    let secure = |hosts| must(&["secure", "--out", text(home.path()), "--hosts", hosts]);
+    let secure = |hosts| run_ok(&["secure", "--out", path_str(home.path()), "--hosts", hosts]);
     secure("a,b");
     secure("a,b,c");
 
@@ -188,12 +188,12 @@ fn added_host_is_configured_to_join() {
 fn secure_rejects_invalid_settings() {
     let home = tempfile::tempdir().unwrap();
     let out = home.path().join("secure");
-    let secure = |args: &[&str]| refused(&[&["secure", "--out", text(&out)], args].concat());
+    let secure = |args: &[&str]| run_err(&[&["secure", "--out", path_str(&out)], args].concat());
     assert!(secure(&[]).1.contains("--hosts"));
     assert!(secure(&["--hosts", "db,db"]).1.contains("twice"));
     assert_eq!(secure(&["--hosts", "https://db:2379"]).0, 2);
 
-    must(&["secure", "--out", text(&out), "--users", "app"]);
+    run_ok(&["secure", "--out", path_str(&out), "--users", "app"]);
     fs::remove_file(out.join("app.key")).unwrap();
     assert!(secure(&["--users", "app"]).1.contains("only one of"));
 
@@ -216,7 +216,7 @@ fn client_uses_a_renewed_certificate_and_never_clear_text() {
 
     let clear = format!("http://{address}");
     assert!(Client::with_tls_files(&clear, Options::default(), files.clone()).is_err());
-    let (_, stderr) = refused(&["get", "k", "--cacert", text(&path("ca.crt")), "--endpoints", &clear]);
+    let (_, stderr) = run_err(&["get", "k", "--cacert", path_str(&path("ca.crt")), "--endpoints", &clear]);
     assert!(stderr.contains("clear text"), "{stderr}");
 
     let client = Client::with_tls_files(&address, Options::default(), files).unwrap();
@@ -225,5 +225,5 @@ fn client_uses_a_renewed_certificate_and_never_clear_text() {
 
     fs::copy(path("root.crt"), path("app.crt")).unwrap();
     fs::copy(path("root.key"), path("app.key")).unwrap();
-    eventually("the new certificate is in use", BOUND, || write().ok());
+    eventually("the new certificate is in use", TIMEOUT, || write().ok());
 }

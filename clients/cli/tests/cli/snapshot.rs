@@ -8,24 +8,24 @@ use std::time::{Duration, SystemTime};
 use tenure_proto::etcdserverpb::*;
 use tonic::Code;
 
-use crate::fixture::{Client, Cluster, bytes, free_ports, must, refused, tenure};
+use crate::fixture::{Client, Cluster, bytes, free_ports, run_err, run_ok, tenure};
 
 const BUMP: i64 = 1_000_000_000;
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
 /// Restores all members of a new cluster below `dir`. Their ports start at `port`.
 fn restore_all(file: &Path, dir: &Path, members: u16, port: u16) {
     for number in 0..members {
-        let (initial_cluster, peer_url) = Cluster::initial(port, members, number);
+        let (initial_cluster, peer_url) = Cluster::initial_cluster(port, members, number);
         let name = format!("m{}", number + 1);
         let args =
-            ["snapshot", "restore", text(file), "--name", &name, "--initial-cluster", &initial_cluster];
+            ["snapshot", "restore", path_str(file), "--name", &name, "--initial-cluster", &initial_cluster];
         let data_dir = dir.join(&name);
-        let more = ["--initial-advertise-peer-urls", &peer_url, "--data-dir", text(&data_dir)];
-        let printed = must(&[&args[..], &more].concat());
+        let more = ["--initial-advertise-peer-urls", &peer_url, "--data-dir", path_str(&data_dir)];
+        let printed = run_ok(&[&args[..], &more].concat());
         assert!(printed.contains("restored revision"), "{printed}");
     }
 }
@@ -45,15 +45,15 @@ async fn fill(client: &mut Client) -> (i64, i64) {
 async fn restore_keeps_keys_and_assigns_new_ids() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.db");
-    let old = Cluster::serving(&home.path().join("old"), 1, free_ports(1));
-    let mut client = Client::to(&old.endpoint(0));
+    let old = Cluster::start_ready(&home.path().join("old"), 1, free_ports(1));
+    let mut client = Client::connect(&old.endpoint(0));
     let (lease, revision) = fill(&mut client).await;
-    let saved = client.everything().await;
+    let saved = client.get_all().await;
     let hash = client.maintenance.hash_kv(HashKvRequest::default()).await.unwrap().into_inner();
 
-    must(&["snapshot", "save", text(&file), "--endpoints", &old.endpoint(0)]);
+    run_ok(&["snapshot", "save", path_str(&file), "--endpoints", &old.endpoint(0)]);
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600, "it holds every value");
-    let status = must(&["snapshot", "status", text(&file), "-o", "json"]);
+    let status = run_ok(&["snapshot", "status", path_str(&file), "-o", "json"]);
     for field in
         [format!("\"revision\":{revision},"), format!("\"hash\":{},", hash.hash), "\"totalKey\":10,".into()]
     {
@@ -65,9 +65,9 @@ async fn restore_keeps_keys_and_assigns_new_ids() {
     let dir = home.path().join("new");
     let port = free_ports(1);
     restore_all(&file, &dir, 1, port);
-    let new = Cluster::serving(&dir, 1, port);
-    let mut client = Client::to(&new.endpoint(0));
-    let restored = client.everything().await;
+    let new = Cluster::start_ready(&dir, 1, port);
+    let mut client = Client::connect(&new.endpoint(0));
+    let restored = client.get_all().await;
     assert_eq!(restored.kvs, saved.kvs, "keys keep their values and their revisions");
     let old_header = saved.header.unwrap();
     let new_header = restored.header.unwrap();
@@ -86,12 +86,12 @@ async fn restore_keeps_keys_and_assigns_new_ids() {
     assert!(kept.ttl > 590 && kept.keys == vec![bytes::<Vec<u8>>("held")], "the TTL must restart: {kept:?}");
     assert_eq!(client.put("key 1", "goes on", 0).await, new_header.revision + 1);
     client.lease.lease_revoke(LeaseRevokeRequest { id: lease }).await.unwrap();
-    assert_eq!(client.everything().await.count, saved.count - 1, "the key must be deleted with its lease");
+    assert_eq!(client.get_all().await.count, saved.count - 1, "the key must be deleted with its lease");
     new.stop();
 
     // The restored data survives another restart.
-    let restarted = Cluster::serving(&dir, 1, port);
-    assert_eq!(Client::to(&restarted.endpoint(0)).everything().await.count, saved.count - 1);
+    let restarted = Cluster::start_ready(&dir, 1, port);
+    assert_eq!(Client::connect(&restarted.endpoint(0)).get_all().await.count, saved.count - 1);
     restarted.stop();
 }
 
@@ -101,25 +101,25 @@ async fn restore_keeps_keys_and_assigns_new_ids() {
 async fn members_restored_from_one_file_form_one_cluster() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.db");
-    let old = Cluster::serving(&home.path().join("old"), 3, free_ports(3));
+    let old = Cluster::start_ready(&home.path().join("old"), 3, free_ports(3));
     let (_, revision) = fill(&mut old.leader().await).await;
     // Once a follower has reached the revision, its backup is equivalent to the leader's.
     let mut saved = Vec::new();
     for (number, mut client) in (0..3).zip(old.clients()) {
-        saved = client.own_at(revision).await.kvs;
-        must(&["snapshot", "save", text(&file), "--endpoints", &old.endpoint(number)]);
+        saved = client.get_all_local(revision).await.kvs;
+        run_ok(&["snapshot", "save", path_str(&file), "--endpoints", &old.endpoint(number)]);
     }
     old.stop();
 
     let dir = home.path().join("new");
     let port = free_ports(3);
     restore_all(&file, &dir, 3, port);
-    let new = Cluster::serving(&dir, 3, port);
+    let new = Cluster::start_ready(&dir, 3, port);
     let written = new.leader().await.put("written", "after the restore", 0).await;
     assert!(written > revision + BUMP);
 
     for mut client in new.clients() {
-        let mut local = client.own_at(written).await;
+        let mut local = client.get_all_local(written).await;
         local.kvs.retain(|kv| kv.key != b"written"[..]);
         assert_eq!(local.kvs, saved);
         let mut list =
@@ -135,15 +135,15 @@ async fn invalid_restore_leaves_the_target_untouched() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.db");
     let port = free_ports(1);
-    let old = Cluster::serving(&home.path().join("old"), 1, port);
-    fill(&mut Client::to(&old.endpoint(0))).await;
-    must(&["snapshot", "save", text(&file), "--endpoints", &old.endpoint(0)]);
+    let old = Cluster::start_ready(&home.path().join("old"), 1, port);
+    fill(&mut Client::connect(&old.endpoint(0))).await;
+    run_ok(&["snapshot", "save", path_str(&file), "--endpoints", &old.endpoint(0)]);
     old.stop();
 
     let target = home.path().join("target");
     let restore = |file: &Path, more: &[&str]| {
-        let args = ["snapshot", "restore", text(file), "--data-dir", text(&target)];
-        refused(&[&args[..], more].concat())
+        let args = ["snapshot", "restore", path_str(file), "--data-dir", path_str(&target)];
+        run_err(&[&args[..], more].concat())
     };
     let mut damaged = std::fs::read(&file).unwrap();
     let middle = damaged.len() / 2;
@@ -166,7 +166,7 @@ async fn invalid_restore_leaves_the_target_untouched() {
     let (code, stderr) = restore(&damaged_file, &[]);
     assert!(code == 4 && stderr.contains("is not a Tenure backup"), "{code}: {stderr}");
 
-    let (initial_cluster, peer_url) = Cluster::initial(port, 1, 0);
+    let (initial_cluster, peer_url) = Cluster::initial_cluster(port, 1, 0);
     let same =
         ["--name", "m1", "--initial-cluster", &initial_cluster, "--initial-advertise-peer-urls", &peer_url];
     let (code, stderr) = restore(&file, &[&same[..], &["--initial-cluster-token", "etcd-cluster"]].concat());
@@ -180,7 +180,7 @@ async fn invalid_restore_leaves_the_target_untouched() {
 
     // The root directory of a new volume counts as empty.
     std::fs::create_dir_all(target.join("lost+found")).unwrap();
-    must(&["snapshot", "restore", text(&file), "--data-dir", text(&target)]);
+    run_ok(&["snapshot", "restore", path_str(&file), "--data-dir", path_str(&target)]);
     std::fs::remove_dir_all(&target).unwrap();
     std::fs::create_dir(&target).unwrap();
     std::fs::write(target.join("precious"), "").unwrap();
@@ -213,32 +213,32 @@ async fn offline_save_leaves_the_data_directory_unchanged() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("old");
     let file = home.path().join("backup.db");
-    let old = Cluster::serving(&dir, 3, free_ports(3));
+    let old = Cluster::start_ready(&dir, 3, free_ports(3));
     let mut leader = old.leader().await;
     let (_, revision) = fill(&mut leader).await;
-    let saved = leader.everything().await;
+    let saved = leader.get_all().await;
     for mut client in old.clients() {
-        client.own_at(revision).await;
+        client.get_all_local(revision).await;
     }
 
     let data_dir = dir.join("m2");
-    let save = ["snapshot", "save", text(&file), "--data-dir", text(&data_dir)];
-    let (code, stderr) = refused(&save);
+    let save = ["snapshot", "save", path_str(&file), "--data-dir", path_str(&data_dir)];
+    let (code, stderr) = run_err(&save);
     assert!(code == 1 && stderr.contains("in use by a running member"), "{code}: {stderr}");
     old.stop();
 
     let before = files(&data_dir);
-    let stdout = must(&save);
+    let stdout = run_ok(&save);
     assert!(stdout.contains(&format!("revision {revision}, ")), "{stdout}");
     assert!(files(&data_dir) == before, "the directory is as it was");
-    let (code, stderr) = refused(&["snapshot", "save", text(&file), "--data-dir", text(home.path())]);
+    let (code, stderr) = run_err(&["snapshot", "save", path_str(&file), "--data-dir", path_str(home.path())]);
     assert!(code == 1 && stderr.contains("not a member's data directory"), "{code}: {stderr}");
 
     let dir = home.path().join("new");
     let port = free_ports(1);
     restore_all(&file, &dir, 1, port);
-    let new = Cluster::serving(&dir, 1, port);
-    assert_eq!(Client::to(&new.endpoint(0)).everything().await.kvs, saved.kvs);
+    let new = Cluster::start_ready(&dir, 1, port);
+    assert_eq!(Client::connect(&new.endpoint(0)).get_all().await.kvs, saved.kvs);
     new.stop();
 }
 
@@ -246,8 +246,8 @@ async fn offline_save_leaves_the_data_directory_unchanged() {
 #[tokio::test]
 async fn save_writes_to_pipes_and_through_symlinks() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::serving(&home.path().join("data"), 1, free_ports(1));
-    fill(&mut Client::to(&cluster.endpoint(0))).await;
+    let cluster = Cluster::start_ready(&home.path().join("data"), 1, free_ports(1));
+    fill(&mut Client::connect(&cluster.endpoint(0))).await;
     let pipe = home.path().join("pipe");
     let file = home.path().join("read.db");
     let link = home.path().join("link.db");
@@ -258,22 +258,22 @@ async fn save_writes_to_pipes_and_through_symlinks() {
         std::thread::spawn(move || std::fs::write(file, std::fs::read(pipe).unwrap()).unwrap())
     };
 
-    assert_eq!(must(&["snapshot", "save", text(&pipe), "--endpoints", &cluster.endpoint(0)]), "");
+    assert_eq!(run_ok(&["snapshot", "save", path_str(&pipe), "--endpoints", &cluster.endpoint(0)]), "");
     reader.join().unwrap();
     assert!(pipe.metadata().unwrap().file_type().is_fifo());
-    must(&["snapshot", "status", text(&file)]);
+    run_ok(&["snapshot", "status", path_str(&file)]);
 
     let standard_output = tenure(&["snapshot", "save", "-", "--endpoints", &cluster.endpoint(0)]);
     std::fs::write(&file, standard_output.stdout).unwrap();
-    must(&["snapshot", "status", text(&file)]);
+    run_ok(&["snapshot", "status", path_str(&file)]);
 
     // A symbolic link is kept, and the file that it points to is replaced.
     std::os::unix::fs::symlink(&file, &link).unwrap();
     std::fs::write(&file, "an older backup").unwrap();
-    must(&["snapshot", "save", text(&link), "--endpoints", &cluster.endpoint(0)]);
+    run_ok(&["snapshot", "save", path_str(&link), "--endpoints", &cluster.endpoint(0)]);
     assert!(link.is_symlink());
-    must(&["snapshot", "status", text(&file)]);
-    let (code, stderr) = refused(&["migrate", "--from-snapshot", text(&file)]);
+    run_ok(&["snapshot", "status", path_str(&file)]);
+    let (code, stderr) = run_err(&["migrate", "--from-snapshot", path_str(&file)]);
     assert!(code == 4 && stderr.contains("tenure snapshot restore"), "{code}: {stderr}");
     cluster.stop();
 }
@@ -287,7 +287,7 @@ fn etcd_snapshot_error_suggests_migrate() {
     std::fs::write(&file, page).unwrap();
 
     for subcommand in ["restore", "status"] {
-        let (code, stderr) = refused(&["snapshot", subcommand, text(&file)]);
+        let (code, stderr) = run_err(&["snapshot", subcommand, path_str(&file)]);
         assert!(code == 4 && stderr.contains("tenure migrate --from-snapshot"), "{code}: {stderr}");
     }
 }
@@ -297,19 +297,20 @@ async fn failed_save_leaves_no_file() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.db");
     let unreachable = format!("127.0.0.1:{}", free_ports(1));
-    let (code, stderr) = refused(&["snapshot", "save", text(&file), "--endpoints", &unreachable]);
+    let (code, stderr) = run_err(&["snapshot", "save", path_str(&file), "--endpoints", &unreachable]);
     assert!(code == 3 && stderr.contains(&unreachable), "{code}: {stderr}");
-    let (code, _) = refused(&["snapshot", "status", text(&file)]);
+    let (code, _) = run_err(&["snapshot", "status", path_str(&file)]);
     assert_eq!((code, std::fs::read_dir(home.path()).unwrap().count()), (1, 0));
 
     tokio::time::timeout(Duration::from_secs(60), async {
-        let cluster = Cluster::serving(&home.path().join("data"), 1, free_ports(1));
+        let cluster = Cluster::start_ready(&home.path().join("data"), 1, free_ports(1));
         let missing_path = home.path().join("missing").join("backup.db");
         // The first member that answers is used.
         let endpoints = format!("{unreachable},{}", cluster.endpoint(0));
-        let (code, stderr) = refused(&["snapshot", "save", text(&missing_path), "--endpoints", &endpoints]);
+        let (code, stderr) =
+            run_err(&["snapshot", "save", path_str(&missing_path), "--endpoints", &endpoints]);
         assert!(code == 1 && stderr.contains("cannot create"), "{code}: {stderr}");
-        must(&["snapshot", "save", text(&file), "--endpoints", &endpoints]);
+        run_ok(&["snapshot", "save", path_str(&file), "--endpoints", &endpoints]);
         cluster.stop();
     })
     .await

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::fixture::{BOUND, Cluster, free_ports, must, refused, tenure};
+use crate::fixture::{Cluster, TIMEOUT, free_ports, run_err, run_ok, tenure};
 
 /// Runs `tenure` with this standard input, and with arguments that need not be UTF-8.
-fn with_bytes(args: &[&[u8]], endpoint: &str, input: &[u8]) -> Output {
+fn run_with_bytes(args: &[&[u8]], endpoint: &str, input: &[u8]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
     command.args(args.iter().map(|word| OsStr::from_bytes(word))).env("TENURE_ENDPOINTS", endpoint);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -26,7 +26,7 @@ fn with_bytes(args: &[&[u8]], endpoint: &str, input: &[u8]) -> Output {
 #[test]
 fn txn_stores_values_verbatim() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::serving(home.path(), 1, free_ports(1));
+    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);
 
     for (input, stored) in [
@@ -37,17 +37,17 @@ fn txn_stores_values_verbatim() {
         (r#""in quotes""#, "in quotes"),
         (r#""line\n""#, "line\n"),
     ] {
-        must(&["txn", "--then", &format!("put conf {input}"), "--endpoints", &endpoint]);
-        assert_eq!(must(&["get", "conf", "-o", "raw", "--endpoints", &endpoint]), stored);
+        run_ok(&["txn", "--then", &format!("put conf {input}"), "--endpoints", &endpoint]);
+        assert_eq!(run_ok(&["get", "conf", "-o", "raw", "--endpoints", &endpoint]), stored);
     }
 
     // This transaction is written in etcdctl's syntax. The key `leader` exists, so nothing is
     // written.
-    must(&["put", "leader", "a", "--endpoints", &endpoint]);
+    run_ok(&["put", "leader", "a", "--endpoints", &endpoint]);
     let acquire =
         ["txn", "--when", r#"absent("leader")"#, "--then", "put leader b", "--endpoints", &endpoint];
-    assert_eq!(refused(&acquire).0, 1);
-    must(&[
+    assert_eq!(run_err(&acquire).0, 1);
+    run_ok(&[
         "txn",
         "--when",
         r#"value("leader") = "a""#,
@@ -56,17 +56,17 @@ fn txn_stores_values_verbatim() {
         "--endpoints",
         &endpoint,
     ]);
-    assert_eq!(must(&["get", "leader", "--endpoints", &endpoint]), "c\n");
+    assert_eq!(run_ok(&["get", "leader", "--endpoints", &endpoint]), "c\n");
 
     for (operation, readings) in [
         (r#"put leader "d" e"#, [r#""\"d\" e""#, r#""d e""#]),
         ("del leader other", [r#"del "leader other""#, r#"del "leader" "other""#]),
     ] {
-        let (code, stderr) = refused(&["txn", "--then", operation, "--endpoints", &endpoint]);
+        let (code, stderr) = run_err(&["txn", "--then", operation, "--endpoints", &endpoint]);
         assert!(code == 1 && readings.iter().all(|reading| stderr.contains(reading)), "{stderr}");
     }
-    assert_eq!(must(&["get", "leader", "--endpoints", &endpoint]), "c\n");
-    let (code, stderr) = refused(&["txn", "--endpoints", &endpoint]);
+    assert_eq!(run_ok(&["get", "leader", "--endpoints", &endpoint]), "c\n");
+    let (code, stderr) = run_err(&["txn", "--endpoints", &endpoint]);
     assert!(code == 1 && stderr.contains("--then"), "{stderr}");
     cluster.stop();
 }
@@ -74,24 +74,27 @@ fn txn_stores_values_verbatim() {
 #[test]
 fn binary_keys_and_values_round_trip() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::serving(home.path(), 1, free_ports(1));
+    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);
     let value: Vec<u8> = (0..=255).chain([b'\n']).collect();
     let key = b"/binary/\xff";
 
-    with_bytes(&[b"put", key, b"-"], &endpoint, &value);
-    assert_eq!(with_bytes(&[b"get", key, b"-o", b"raw"], &endpoint, b"").stdout, value);
+    run_with_bytes(&[b"put", key, b"-"], &endpoint, &value);
+    assert_eq!(run_with_bytes(&[b"get", key, b"-o", b"raw"], &endpoint, b"").stdout, value);
     let with_newline: Vec<u8> = value.iter().copied().chain([b'\n']).collect();
-    assert_eq!(with_bytes(&[b"get", key], &endpoint, b"").stdout, with_newline);
+    assert_eq!(run_with_bytes(&[b"get", key], &endpoint, b"").stdout, with_newline);
 
-    let listed = with_bytes(&[b"get", b"/binary/", b"--prefix", b"-o", b"json"], &endpoint, b"").stdout;
+    let listed = run_with_bytes(&[b"get", b"/binary/", b"--prefix", b"-o", b"json"], &endpoint, b"").stdout;
     let listed: Value = serde_json::from_slice(&listed).unwrap();
     let hex = listed[0]["key"]["hex"].as_str().unwrap();
-    assert_eq!(with_bytes(&[b"get", b"--hex", hex.as_bytes(), b"-o", b"raw"], &endpoint, b"").stdout, value);
-    assert_eq!(with_bytes(&[b"del", key], &endpoint, b"").stdout, b"1 removed\n");
-    with_bytes(&[b"txn", b"--then", b"put k\xfe v\xff"], &endpoint, b"");
-    assert_eq!(with_bytes(&[b"get", b"--hex", b"6bfe", b"-o", b"raw"], &endpoint, b"").stdout, b"v\xff");
-    let (code, stderr) = refused(&["get", "--hex", "6bf", "--endpoints", &endpoint]);
+    assert_eq!(
+        run_with_bytes(&[b"get", b"--hex", hex.as_bytes(), b"-o", b"raw"], &endpoint, b"").stdout,
+        value
+    );
+    assert_eq!(run_with_bytes(&[b"del", key], &endpoint, b"").stdout, b"1 removed\n");
+    run_with_bytes(&[b"txn", b"--then", b"put k\xfe v\xff"], &endpoint, b"");
+    assert_eq!(run_with_bytes(&[b"get", b"--hex", b"6bfe", b"-o", b"raw"], &endpoint, b"").stdout, b"v\xff");
+    let (code, stderr) = run_err(&["get", "--hex", "6bf", "--endpoints", &endpoint]);
     assert!(code == 1 && stderr.contains("two digits per byte"), "{stderr}");
     cluster.stop();
 }
@@ -99,32 +102,32 @@ fn binary_keys_and_values_round_trip() {
 #[test]
 fn lease_id_in_json_is_accepted_as_an_argument() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::serving(home.path(), 1, free_ports(1));
+    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);
-    let granted = must(&["lease", "grant", "10m", "--endpoints", &endpoint]);
-    must(&["put", "k/1", "v", "--lease", granted.trim(), "--endpoints", &endpoint]);
-    must(&["put", "k/2", "v", "--endpoints", &endpoint]);
+    let granted = run_ok(&["lease", "grant", "10m", "--endpoints", &endpoint]);
+    run_ok(&["put", "k/1", "v", "--lease", granted.trim(), "--endpoints", &endpoint]);
+    run_ok(&["put", "k/2", "v", "--endpoints", &endpoint]);
 
-    let pairs = must(&["get", "k/", "--prefix", "-o", "json", "--endpoints", &endpoint]);
+    let pairs = run_ok(&["get", "k/", "--prefix", "-o", "json", "--endpoints", &endpoint]);
     let pairs: Value = serde_json::from_str(&pairs).unwrap();
     let lease = pairs[0]["lease"].as_str().expect("the lease ID is a string");
     assert_eq!(pairs[1]["lease"], json!(0));
-    let details = must(&["lease", "show", lease, "-o", "json", "--endpoints", &endpoint]);
+    let details = run_ok(&["lease", "show", lease, "-o", "json", "--endpoints", &endpoint]);
     assert_eq!(serde_json::from_str::<Value>(&details).unwrap()["keys"], json!(["k/1"]));
 
     let decimal = i64::from_str_radix(lease, 16).unwrap().to_string();
-    let (code, stderr) = refused(&["lease", "show", &decimal, "--endpoints", &endpoint]);
+    let (code, stderr) = run_err(&["lease", "show", &decimal, "--endpoints", &endpoint]);
     assert!(code == 2 && stderr.contains(&format!("use {lease}")), "{stderr}");
     for args in [["lease", "grant", "0"], ["lease", "grant", "0ms"]] {
-        let (code, stderr) = refused(&args);
+        let (code, stderr) = run_err(&args);
         assert!(code == 2 && stderr.contains("at least 1s"), "{stderr}");
     }
     cluster.stop();
 }
 
 /// Waits for a process that should end by itself. Returns its exit code.
-fn end_of(mut child: Child) -> Option<i32> {
-    let deadline = Instant::now() + BOUND;
+fn wait_for_exit(mut child: Child) -> Option<i32> {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(status) = child.try_wait().unwrap() {
             return status.code();
@@ -140,9 +143,9 @@ fn end_of(mut child: Child) -> Option<i32> {
 #[test]
 fn idle_watch_exits_when_stdout_closes() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::serving(home.path(), 1, free_ports(1));
+    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);
-    must(&["put", "k", "one", "--endpoints", &endpoint]);
+    run_ok(&["put", "k", "one", "--endpoints", &endpoint]);
 
     for target in [&["k", "--from", "1"][..], &["--locks"], &["--election", "e"], &["--service", "s"]] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
@@ -154,7 +157,7 @@ fn idle_watch_exits_when_stdout_closes() {
         }
 
         drop(lines);
-        assert_eq!(end_of(child), Some(0), "{target:?}");
+        assert_eq!(wait_for_exit(child), Some(0), "{target:?}");
     }
     cluster.stop();
 }
@@ -162,26 +165,26 @@ fn idle_watch_exits_when_stdout_closes() {
 #[test]
 fn output_escapes_control_characters_in_names() {
     let home = tempfile::tempdir().unwrap();
-    let cluster = Cluster::serving(home.path(), 1, free_ports(1));
+    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);
     let script = OsString::from("printf '\u{1b}]0;title\u{7}'\nsleep 120");
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
     command.args(["lock", "two\nlines", "--endpoints", &endpoint, "--", "sh", "-c"]).arg(script);
     let mut holder = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
-    let deadline = Instant::now() + BOUND;
-    while !must(&["ls", "locks", "--endpoints", &endpoint]).contains("exclusive") {
+    let deadline = Instant::now() + TIMEOUT;
+    while !run_ok(&["ls", "locks", "--endpoints", &endpoint]).contains("exclusive") {
         assert!(Instant::now() < deadline, "the lock is not held");
     }
 
-    let table = must(&["ls", "locks", "--endpoints", &endpoint]);
+    let table = run_ok(&["ls", "locks", "--endpoints", &endpoint]);
     assert!(table.lines().count() == 2 && table.contains(r"two\nlines"), "{table}");
     for args in [["why", "two\nlines"], ["show", "two\nlines"], ["ls", "sessions"], ["queue", "two\nlines"]] {
-        let stdout = must(&[&args[..], &["--endpoints", &endpoint]].concat());
+        let stdout = run_ok(&[&args[..], &["--endpoints", &endpoint]].concat());
         let is_control = |character: &char| character.is_control() && *character != '\n';
         assert!(!stdout.chars().any(|character| is_control(&character)), "{args:?}: {stdout:?}");
     }
 
-    let stdout = must(&["why", "two\nlines", "--endpoints", &endpoint]);
+    let stdout = run_ok(&["why", "two\nlines", "--endpoints", &endpoint]);
     assert!(stdout.lines().count() == 1 && stdout.contains(r"\x1b]0;title\x07"), "{stdout}");
     let missing = tenure(&["get", "\u{1b}[31m\n", "--endpoints", &endpoint]);
     assert_eq!(missing.stderr, b"tenure: key \\x1b[31m\\n not found\n");

@@ -15,30 +15,30 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 /// A candidate that leads until it is told to resign.
-struct Standing {
+struct RunningCandidate {
     elected: Option<oneshot::Receiver<Term>>,
     resign: oneshot::Sender<()>,
-    done: JoinHandle<Result<(), Error>>,
+    task: JoinHandle<Result<(), Error>>,
 }
 
 /// Does the steps of one case.
-struct Player {
+struct CaseRunner {
     cluster: Cluster,
     /// Distinguishes the names of this case from those of others.
-    run: usize,
+    case_number: usize,
     ttl: Duration,
     clients: HashMap<String, (Client, Session)>,
     locks: HashMap<String, Locked>,
     held: HashMap<String, Held>,
     waiting: HashMap<String, JoinHandle<Result<Locked, Error>>>,
     tokens: HashMap<String, i64>,
-    standing: HashMap<String, Standing>,
+    candidates: HashMap<String, RunningCandidate>,
     instances: HashMap<String, Registered>,
     resolvers: HashMap<String, Resolver>,
     /// Result of the instances' health checks.
     is_passing: Arc<AtomicBool>,
     /// Time of the latest fault.
-    blamed: Instant,
+    last_fault_at: Instant,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -46,13 +46,13 @@ async fn shared_conformance_cases_pass() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../conformance/cases.json");
     let cases: Vec<Value> = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
 
-    let mut runner = Player::new(Cluster::start(3), 0, Duration::ZERO);
+    let mut runner = CaseRunner::new(Cluster::start(3), 0, Duration::ZERO);
     for case in &cases {
         eprintln!("{}", case["name"]);
         let ttl = Duration::from_secs(case["ttl"].as_u64().unwrap_or(15));
-        runner = Player::new(runner.cluster, runner.run + 1, ttl);
+        runner = CaseRunner::new(runner.cluster, runner.case_number + 1, ttl);
         for step in case["steps"].as_array().unwrap() {
-            runner.play(step).await;
+            runner.run_step(step).await;
         }
     }
 }
@@ -61,30 +61,30 @@ fn text<'a>(step: &'a Value, field: &str) -> &'a str {
     step[field].as_str().unwrap_or_default()
 }
 
-fn within(step: &Value) -> Duration {
+fn time_limit(step: &Value) -> Duration {
     Duration::from_secs_f64(step["within"].as_f64().unwrap())
 }
 
-impl Player {
-    fn new(cluster: Cluster, case_number: usize, ttl: Duration) -> Player {
-        Player {
+impl CaseRunner {
+    fn new(cluster: Cluster, case_number: usize, ttl: Duration) -> CaseRunner {
+        CaseRunner {
             cluster,
-            run: case_number,
+            case_number,
             ttl,
             clients: HashMap::new(),
             locks: HashMap::new(),
             held: HashMap::new(),
             waiting: HashMap::new(),
             tokens: HashMap::new(),
-            standing: HashMap::new(),
+            candidates: HashMap::new(),
             instances: HashMap::new(),
             resolvers: HashMap::new(),
             is_passing: Arc::default(),
-            blamed: Instant::now(),
+            last_fault_at: Instant::now(),
         }
     }
 
-    async fn play(&mut self, step: &Value) {
+    async fn run_step(&mut self, step: &Value) {
         let name = text(step, "client").to_owned();
         if !name.is_empty() && !self.clients.contains_key(&name) {
             let client = Client::connect(&self.cluster.endpoints().join(",")).unwrap();
@@ -94,14 +94,14 @@ impl Player {
 
         match text(step, "do") {
             "acquire" => self.acquire(&name, step).await,
-            "begin to wait" => self.begin_to_wait(name, step).await,
+            "begin to wait" => self.start_waiting(name, step).await,
             "granted" => {
                 let waiting = self.waiting.remove(&name).unwrap();
-                let locked = timeout(within(step), waiting).await.unwrap().unwrap().unwrap();
-                self.take(&name, locked, false);
+                let locked = timeout(time_limit(step), waiting).await.unwrap().unwrap().unwrap();
+                self.record_grant(&name, locked, false);
             }
             "write" => {
-                let result = self.held[&name].kv().put(self.named("written"), &name).await;
+                let result = self.held[&name].kv().put(self.scoped_name("written"), &name).await;
                 assert_eq!(
                     matches!(result, Err(Error::Stale(_))),
                     text(step, "expect") == "stale",
@@ -112,24 +112,24 @@ impl Player {
                 assert_eq!(self.held[&name].check().is_ok(), text(step, "expect") == "held");
             }
             "lost" => {
-                let remaining = within(step).saturating_sub(self.blamed.elapsed());
+                let remaining = time_limit(step).saturating_sub(self.last_fault_at.elapsed());
                 let error = timeout(remaining, self.held[&name].lost()).await.unwrap();
                 assert!(error.to_string().contains(text(step, "because")), "{error}");
             }
             "release" => self.locks.remove(&name).unwrap().release().await.unwrap(),
-            "fault" => self.fault(step).await,
-            "lead" | "begin to stand" => self.stand(name, step).await,
+            "fault" => self.inject_fault(step).await,
+            "lead" | "begin to stand" => self.start_candidate(name, step).await,
             "elected" => {
-                let elected = self.standing.get_mut(&name).unwrap().elected.take().unwrap();
-                timeout(within(step), elected).await.unwrap().unwrap();
+                let elected = self.candidates.get_mut(&name).unwrap().elected.take().unwrap();
+                timeout(time_limit(step), elected).await.unwrap().unwrap();
             }
             "resign" => {
-                let running = self.standing.remove(&name).unwrap();
+                let running = self.candidates.remove(&name).unwrap();
                 running.resign.send(()).unwrap();
-                running.done.await.unwrap().unwrap();
+                running.task.await.unwrap().unwrap();
             }
             "leader" => {
-                let election = self.clients[&name].0.election(self.named(text(step, "election")));
+                let election = self.clients[&name].0.election(self.scoped_name(text(step, "election")));
                 let response = election.leader().await.unwrap();
                 let value =
                     response.term.filter(|_| !response.vacant).map(|term| term.value).unwrap_or_default();
@@ -138,14 +138,14 @@ impl Player {
             "register" => self.register(name, step).await,
             "set check" => self.set_check(step),
             "deregister" => self.instances.remove(&name).unwrap().deregister().await.unwrap(),
-            "found" => self.found(&name, step).await,
+            "found" => self.wait_for_instances(&name, step).await,
             other => panic!("unknown step {other}"),
         }
     }
 
     async fn register(&mut self, name: String, step: &Value) {
         let registry = self.clients[&name].0.registry();
-        let instance = registry.instance(self.named(text(step, "service")), &name);
+        let instance = registry.instance(self.scoped_name(text(step, "service")), &name);
         let mut instance = instance.endpoint("", "h", 80);
 
         if !text(step, "check").is_empty() {
@@ -165,16 +165,16 @@ impl Player {
         self.is_passing.store(text(step, "check") == "passes", Ordering::Relaxed);
     }
 
-    fn named(&self, name: &str) -> String {
-        format!("{}/{name}", self.run)
+    fn scoped_name(&self, name: &str) -> String {
+        format!("{}/{name}", self.case_number)
     }
 
     fn lock(&self, client: &str, name: &str) -> Lock {
         let (client, session) = &self.clients[client];
-        client.lock(self.named(name)).session(session)
+        client.lock(self.scoped_name(name)).session(session)
     }
 
-    fn take(&mut self, client: &str, locked: Locked, shared: bool) {
+    fn record_grant(&mut self, client: &str, locked: Locked, shared: bool) {
         let previous_token = self.tokens.insert(locked.name().to_owned(), locked.token()).unwrap_or_default();
         assert!(shared || locked.token() > previous_token, "tokens must increase");
         self.held.insert(client.to_owned(), locked.held());
@@ -197,11 +197,11 @@ impl Player {
 
         assert_eq!(locked.is_some(), text(step, "expect") == "held");
         if let Some(locked) = locked {
-            self.take(client, locked, shared);
+            self.record_grant(client, locked, shared);
         }
     }
 
-    async fn begin_to_wait(&mut self, client: String, step: &Value) {
+    async fn start_waiting(&mut self, client: String, step: &Value) {
         let lock = self.lock(&client, text(step, "lock"));
         let observed = lock.clone();
         self.waiting.insert(client, tokio::spawn(async move { lock.acquire().await }));
@@ -211,8 +211,8 @@ impl Player {
         }
     }
 
-    async fn stand(&mut self, client: String, step: &Value) {
-        let election = self.clients[&client].0.election(self.named(text(step, "election")));
+    async fn start_candidate(&mut self, client: String, step: &Value) {
+        let election = self.clients[&client].0.election(self.scoped_name(text(step, "election")));
         let session = &self.clients[&client].1;
         let candidate = election.candidate(&client).value(text(step, "value")).session(session);
 
@@ -223,7 +223,7 @@ impl Player {
             let _ = resigned.await;
         };
         let task = tokio::spawn(async move { candidate.run(lead).await });
-        let mut running = Standing { elected: Some(elected), resign, done: task };
+        let mut running = RunningCandidate { elected: Some(elected), resign, task };
 
         if text(step, "do") == "lead" {
             running.elected.take().unwrap().await.unwrap();
@@ -232,14 +232,14 @@ impl Player {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
-        self.standing.insert(client, running);
+        self.candidates.insert(client, running);
     }
 
-    async fn found(&mut self, client: &str, step: &Value) {
+    async fn wait_for_instances(&mut self, client: &str, step: &Value) {
         let count = step["count"].as_u64().unwrap() as usize;
         if !self.resolvers.contains_key(client) {
             let registry = self.clients[client].0.registry();
-            let service = self.named(text(step, "service"));
+            let service = self.scoped_name(text(step, "service"));
             self.resolvers.insert(client.to_owned(), registry.resolve(&service).await.unwrap());
         }
 
@@ -249,13 +249,13 @@ impl Player {
                 resolver.changed().await.unwrap();
             }
         };
-        timeout(within(step), resolved).await.unwrap();
+        timeout(time_limit(step), resolved).await.unwrap();
     }
 
-    async fn fault(&mut self, step: &Value) {
+    async fn inject_fault(&mut self, step: &Value) {
         let arguments: Vec<&str> =
             step["words"].as_array().unwrap().iter().map(|argument| argument.as_str().unwrap()).collect();
-        self.blamed = Instant::now();
+        self.last_fault_at = Instant::now();
 
         let [action, target, ..] = arguments[..] else { panic!("{arguments:?}") };
         if action == "break" {
@@ -278,7 +278,7 @@ impl Player {
             let member = &mut self.cluster.members[index];
             match action {
                 "freeze" => member.freeze(),
-                "thaw" => member.go_on(),
+                "thaw" => member.resume(),
                 "kill" => member.kill(),
                 "start" if member.is_running() => {}
                 "start" => member.restart(),
@@ -289,12 +289,12 @@ impl Player {
 
     async fn break_lock(&self, name: &str, reason: &str) {
         let client = Client::connect(&self.cluster.endpoints().join(",")).unwrap();
-        let name = self.named(name);
+        let name = self.scoped_name(name);
         let state = client.lock(&name).inspect().await.unwrap();
         let token = state.holders[0].token;
 
         let request =
             BreakLockRequest { name, token, reason: reason.to_owned(), ..BreakLockRequest::default() };
-        assert!(client.operate().break_lock(request).await.unwrap().broken);
+        assert!(client.admin().break_lock(request).await.unwrap().broken);
     }
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use tenure_client::proto::tenure::v1::{BreakLockRequest, DeposeRequest, ElectionResignRequest};
-use tenure_client::{Client, ConnectionState, DEADLOCK, ElectionNews, Error, Session};
+use tenure_client::{Client, ConnectionState, DEADLOCK, Error, ObserverEvent, Session};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::fixture::proxy::{Mode, Proxy};
-use crate::fixture::{Cluster, bounded, until};
+use crate::fixture::{Cluster, wait_until, with_timeout};
 
 /// Starts a member and opens a session that no test can outlast, so that leaks do not expire.
 async fn start() -> (Cluster, Client, Session) {
@@ -27,7 +27,7 @@ async fn is_free(client: &Client) -> bool {
 
 async fn break_lock(client: &Client, token: i64) {
     let request = BreakLockRequest { name: "x".into(), token, ..Default::default() };
-    assert!(client.operate().break_lock(request).await.unwrap().broken);
+    assert!(client.admin().break_lock(request).await.unwrap().broken);
 }
 
 #[tokio::test]
@@ -35,7 +35,7 @@ async fn revoked_lock_is_acknowledged_after_its_work_has_returned() {
     let (_cluster, client, session) = start().await;
     let other = client.lock("other").session(&session).acquire().await.unwrap();
 
-    let result = bounded(client.lock("x").session(&session).run(async |held| {
+    let result = with_timeout(client.lock("x").session(&session).run(async |held| {
         break_lock(&client, held.token()).await;
         held.lost().await;
         assert!(!is_free(&client).await);
@@ -43,7 +43,7 @@ async fn revoked_lock_is_acknowledged_after_its_work_has_returned() {
     .await;
 
     assert!(matches!(result, Err(Error::Lost(_))));
-    until("the lock is free", || is_free(&client)).await;
+    wait_until("the lock is free", || is_free(&client)).await;
     other.check().unwrap();
 }
 
@@ -52,7 +52,7 @@ async fn lost_or_released_grant_cannot_be_used() {
     let (_cluster, client, _) = start().await;
     let locked = client.lock("x").acquire().await.unwrap();
     break_lock(&client, locked.token()).await;
-    bounded(locked.lost()).await;
+    with_timeout(locked.lost()).await;
 
     let mut started = false;
     locked.run(async |_| started = true).await.unwrap_err();
@@ -70,13 +70,13 @@ async fn lost_or_released_grant_cannot_be_used() {
 #[tokio::test]
 async fn term_that_ended_during_a_disconnection_is_lost() {
     let (cluster, direct, _) = start().await;
-    let proxy = Proxy::before(cluster.endpoint()).await;
+    let proxy = Proxy::start(cluster.endpoint()).await;
     let client = Client::connect(&proxy.endpoint).unwrap();
     let session = client.session(Duration::from_secs(600)).await.unwrap();
 
     for stand_again in [false, true] {
         let candidate = client.election("e").candidate("a").session(&session);
-        let result = bounded(candidate.run(async |term| {
+        let result = with_timeout(candidate.run(async |term| {
             proxy.set(Mode::Cut);
             let name = "e".to_owned();
             let token = term.token();
@@ -88,14 +88,14 @@ async fn term_that_ended_during_a_disconnection_is_lost() {
                     .await
                     .unwrap();
             } else {
-                direct.operate().depose(DeposeRequest { name, token, ..Default::default() }).await.unwrap();
+                direct.admin().depose(DeposeRequest { name, token, ..Default::default() }).await.unwrap();
             }
             proxy.set(Mode::Pass);
             term.lost().await
         }));
 
         assert!(matches!(result.await, Err(Error::Lost(_))));
-        bounded(direct.election("e").candidate("b").run(async |_| ())).await.unwrap();
+        with_timeout(direct.election("e").candidate("b").run(async |_| ())).await.unwrap();
     }
 }
 
@@ -112,10 +112,10 @@ async fn cancelled_and_panicking_holders_release_their_grants() {
 
     let locking = tokio::spawn(async move { lock.run(|_| async { panic!("in the work") }).await });
     let leading = tokio::spawn(async move { candidate.run(|_| async { panic!("in the work") }).await });
-    assert!(bounded(locking).await.is_err() && bounded(leading).await.is_err());
+    assert!(with_timeout(locking).await.is_err() && with_timeout(leading).await.is_err());
 
-    until("the lock is free", || is_free(&client)).await;
-    bounded(client.election("e").candidate("b").run(async |_| ())).await.unwrap();
+    wait_until("the lock is free", || is_free(&client)).await;
+    with_timeout(client.election("e").candidate("b").run(async |_| ())).await.unwrap();
     session.check().unwrap();
 }
 
@@ -125,7 +125,7 @@ async fn candidates_with_one_id_lead_in_turn() {
     let candidate = client.election("e").candidate("a").session(&session);
     let terms = (0..3).map(|_| candidate.run(async |term| term.epoch()));
 
-    let mut epochs = bounded(futures::future::try_join_all(terms)).await.unwrap();
+    let mut epochs = with_timeout(futures::future::try_join_all(terms)).await.unwrap();
     epochs.sort_unstable();
     assert_eq!(epochs, [1, 2, 3]);
 }
@@ -134,16 +134,16 @@ async fn candidates_with_one_id_lead_in_turn() {
 async fn nested_acquisition_fails_if_it_would_deadlock() {
     let (_cluster, client, session) = start().await;
     let candidate = client.election("e").candidate("a").session(&session);
-    let inner = bounded(candidate.run(|_| candidate.run(async |_| ()))).await.unwrap();
+    let inner = with_timeout(candidate.run(|_| candidate.run(async |_| ()))).await.unwrap();
     assert_eq!(inner.unwrap_err().reason(), DEADLOCK);
 
     let shared = client.lock("x").shared();
-    let inner = bounded(shared.run(async |_| {
+    let inner = with_timeout(shared.run(async |_| {
         shared.run(async |_| ()).await.unwrap();
 
         let writer = client.lock("x");
         tokio::spawn(async move { writer.acquire().await });
-        until("a writer waits", || async { !shared.inspect().await.unwrap().waiters.is_empty() }).await;
+        wait_until("a writer waits", || async { !shared.inspect().await.unwrap().waiters.is_empty() }).await;
         shared.run(async |_| ()).await
     }));
     assert_eq!(inner.await.unwrap().unwrap_err().reason(), DEADLOCK);
@@ -169,7 +169,7 @@ async fn close_stops_the_work_before_releasing_resources() {
         client.close().await
     };
     let (work_result, close_result, watch_result) =
-        bounded(futures::future::join3(work, close, watch.next())).await;
+        with_timeout(futures::future::join3(work, close, watch.next())).await;
 
     assert!(matches!(
         (work_result, close_result, watch_result),
@@ -177,7 +177,7 @@ async fn close_stops_the_work_before_releasing_resources() {
     ));
     assert_eq!(client.kv().get("k").await, Err(Error::Closed));
     assert!(other.registry().resolve("web").await.unwrap().instances().is_empty());
-    until("the lock is free", || is_free(&other)).await;
+    wait_until("the lock is free", || is_free(&other)).await;
 }
 
 #[tokio::test]
@@ -192,9 +192,9 @@ async fn close_inside_the_work_takes_effect_after_it() {
         was_free = Some(is_free(&other).await);
     });
 
-    bounded(work).await.unwrap_err();
+    with_timeout(work).await.unwrap_err();
     assert_eq!(was_free, Some(false));
-    until("the lock is free", || is_free(&other)).await;
+    wait_until("the lock is free", || is_free(&other)).await;
 }
 
 #[tokio::test]
@@ -202,7 +202,7 @@ async fn candidate_survives_an_outage_and_reports_its_connection() {
     use ConnectionState::{Connected, Lost, Suspended};
 
     let (cluster, direct, _) = start().await;
-    let proxy = Proxy::before(cluster.endpoint()).await;
+    let proxy = Proxy::start(cluster.endpoint()).await;
     let client = Client::connect(&proxy.endpoint).unwrap();
     let mut events = client.connection_events();
     let elected = Notify::new();
@@ -225,7 +225,7 @@ async fn candidate_survives_an_outage_and_reports_its_connection() {
         async move { drop(term.lost().await) }
     });
 
-    bounded(leading).await.unwrap();
+    with_timeout(leading).await.unwrap();
     let state = direct.election("e").leader().await.unwrap();
     assert!(state.vacant && state.candidates.is_empty());
 }
@@ -257,9 +257,9 @@ async fn observer_starts_again_when_epochs_go_back() {
         for _ in 0..terms {
             let candidate = client.election("e").candidate(id).value(id);
             let observed = candidate.run(async |_| {
-                while !matches!(observer.next().await.unwrap(), ElectionNews::Started(term) if term.value == id) {}
+                while !matches!(observer.next().await.unwrap(), ObserverEvent::Started(term) if term.value == id) {}
             });
-            bounded(observed).await.unwrap();
+            with_timeout(observed).await.unwrap();
         }
     }
 }
@@ -267,7 +267,7 @@ async fn observer_starts_again_when_epochs_go_back() {
 #[tokio::test]
 async fn idle_watch_resumes_after_a_compaction() {
     let (cluster, direct, _) = start().await;
-    let proxy = Proxy::before(cluster.endpoint()).await;
+    let proxy = Proxy::start(cluster.endpoint()).await;
     let mut watch = Client::connect(&proxy.endpoint).unwrap().watch("k").await.unwrap();
     direct.kv().put("other", "1").await.unwrap();
     let revision = direct.kv().put("other", "2").await.unwrap();
@@ -279,5 +279,5 @@ async fn idle_watch_resumes_after_a_compaction() {
     let revision = direct.kv().put("k", "v").await.unwrap();
     proxy.set(Mode::Pass);
 
-    assert_eq!(bounded(watch.next()).await.unwrap().revision, revision);
+    assert_eq!(with_timeout(watch.next()).await.unwrap().revision, revision);
 }

@@ -9,26 +9,26 @@ use std::time::Duration;
 use tenure_client::proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_client::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use tenure_client::proto::tenure::v1::BreakLockRequest;
-use tenure_client::{Client, ElectionNews, Error, Options};
+use tenure_client::{Client, Error, ObserverEvent, Options};
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
 
 use crate::fixture;
 use crate::fixture::proxy::{Mode, Proxy};
-use crate::fixture::{BOUND, Cluster, until};
+use crate::fixture::{Cluster, TIMEOUT, wait_until};
 
 const TTL: Duration = Duration::from_secs(5);
 
 /// Sets its flag when it is dropped.
-struct Flag(Arc<AtomicBool>);
+struct DropFlag(Arc<AtomicBool>);
 
-impl Drop for Flag {
+impl Drop for DropFlag {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
 }
 
-fn quick(endpoint: &str) -> Client {
+fn client_with_short_timeouts(endpoint: &str) -> Client {
     let options = Options {
         attempt_timeout: Duration::from_millis(500),
         ping_interval: Duration::from_millis(200),
@@ -38,7 +38,7 @@ fn quick(endpoint: &str) -> Client {
     Client::with_options(endpoint, options).unwrap()
 }
 
-async fn held_by(client: &Client, name: &str) -> Option<i64> {
+async fn holder_token(client: &Client, name: &str) -> Option<i64> {
     client.lock(name).inspect().await.unwrap().holders.first().map(|holder| holder.token)
 }
 
@@ -54,7 +54,7 @@ async fn lock_is_released_only_after_the_work_ends() {
         let client = client.clone();
         let ended = ended.clone();
         async move {
-            until("a waiter is queued", || async {
+            wait_until("a waiter is queued", || async {
                 client.lock("x").inspect().await.unwrap().lock.unwrap().waiter_count == 1
             })
             .await;
@@ -64,7 +64,7 @@ async fn lock_is_released_only_after_the_work_ends() {
         }
     });
     let second = async {
-        until("the lock is held", || async { held_by(&client, "x").await.is_some() }).await;
+        wait_until("the lock is held", || async { holder_token(&client, "x").await.is_some() }).await;
         let second = client.lock("x").acquire().await.unwrap();
         assert!(ended.load(Ordering::SeqCst));
         second
@@ -73,7 +73,7 @@ async fn lock_is_released_only_after_the_work_ends() {
 
     assert!(first.unwrap() < second.token());
     second.release().await.unwrap();
-    assert_eq!(held_by(&client, "x").await, None);
+    assert_eq!(holder_token(&client, "x").await, None);
 }
 
 /// L18, S8, E9: the holder is told before the server releases the lock, and its code is dropped by
@@ -82,14 +82,14 @@ async fn lock_is_released_only_after_the_work_ends() {
 async fn partitioned_holder_is_notified_before_its_lock_expires() {
     let cluster = Cluster::single();
     let direct = cluster.client();
-    let proxy = Proxy::before(cluster.endpoint()).await;
-    let client = quick(&proxy.endpoint);
+    let proxy = Proxy::start(cluster.endpoint()).await;
+    let client = client_with_short_timeouts(&proxy.endpoint);
     let notified = Arc::new(AtomicBool::new(false));
     let dropped = Arc::new(AtomicBool::new(false));
 
     let lock = client.lock("x").ttl(TTL);
     let run = lock.run(|held| {
-        let flag = Flag(dropped.clone());
+        let flag = DropFlag(dropped.clone());
         let notified = notified.clone();
         let direct = direct.clone();
         proxy.set(Mode::BlackHole);
@@ -98,7 +98,7 @@ async fn partitioned_holder_is_notified_before_its_lock_expires() {
             let loss = held.lost().await;
             assert!(held.check().is_err() && held.remaining().is_zero(), "{loss}");
             assert_eq!(
-                held_by(&direct, "x").await,
+                holder_token(&direct, "x").await,
                 Some(held.token()),
                 "the server must not have released the lock yet"
             );
@@ -107,12 +107,12 @@ async fn partitioned_holder_is_notified_before_its_lock_expires() {
             std::future::pending::<()>().await
         }
     });
-    let error = tokio::time::timeout(BOUND, run).await.unwrap().unwrap_err();
+    let error = tokio::time::timeout(TIMEOUT, run).await.unwrap().unwrap_err();
 
     assert!(matches!(error, Error::Lost(_)), "{error}");
     assert!(notified.load(Ordering::SeqCst) && dropped.load(Ordering::SeqCst));
 
-    let next = tokio::time::timeout(BOUND, direct.lock("x").acquire()).await.unwrap().unwrap();
+    let next = tokio::time::timeout(TIMEOUT, direct.lock("x").acquire()).await.unwrap().unwrap();
     next.release().await.unwrap();
 }
 
@@ -121,17 +121,17 @@ async fn partitioned_holder_is_notified_before_its_lock_expires() {
 async fn retried_release_does_not_free_the_next_grant() {
     let cluster = Cluster::single();
     let direct = cluster.client();
-    let proxy = Proxy::before(cluster.endpoint()).await;
-    let first = quick(&proxy.endpoint).lock("x").acquire().await.unwrap();
+    let proxy = Proxy::start(cluster.endpoint()).await;
+    let first = client_with_short_timeouts(&proxy.endpoint).lock("x").acquire().await.unwrap();
 
     proxy.set(Mode::LoseReplies);
     let releasing = tokio::spawn(first.release());
-    let second = tokio::time::timeout(BOUND, direct.lock("x").acquire()).await.unwrap().unwrap();
+    let second = tokio::time::timeout(TIMEOUT, direct.lock("x").acquire()).await.unwrap().unwrap();
     proxy.set(Mode::Cut);
     proxy.set(Mode::Pass);
     releasing.await.unwrap().unwrap();
 
-    assert_eq!(held_by(&direct, "x").await, Some(second.token()));
+    assert_eq!(holder_token(&direct, "x").await, Some(second.token()));
     second.kv().put("k", "v").await.unwrap();
 }
 
@@ -149,14 +149,14 @@ async fn waiter_leaves_queue_on_cancel_but_not_on_reconnect() {
         let client = client.clone();
         async move { client.lock("x").acquire().await.map(|_| ()) }
     });
-    until("the waiter is queued", || async { waiter_count().await == 1 }).await;
+    wait_until("the waiter is queued", || async { waiter_count().await == 1 }).await;
     cancelled.abort();
-    until("the queue is empty", || async { waiter_count().await == 0 }).await;
+    wait_until("the queue is empty", || async { waiter_count().await == 0 }).await;
 
-    let proxy = Proxy::before(cluster.endpoint()).await;
-    let lock = quick(&proxy.endpoint).lock("x").ttl(Duration::from_secs(60));
+    let proxy = Proxy::start(cluster.endpoint()).await;
+    let lock = client_with_short_timeouts(&proxy.endpoint).lock("x").ttl(Duration::from_secs(60));
     let reconnecting = tokio::spawn(async move { lock.acquire().await });
-    until("the waiter is queued", || async { waiter_count().await == 1 }).await;
+    wait_until("the waiter is queued", || async { waiter_count().await == 1 }).await;
     let first_waiter = client.lock("x").inspect().await.unwrap().waiters[0].clone();
 
     proxy.set(Mode::Cut);
@@ -165,11 +165,11 @@ async fn waiter_leaves_queue_on_cancel_but_not_on_reconnect() {
         let client = client.clone();
         async move { client.lock("x").acquire().await }
     });
-    until("a second waiter is queued", || async { waiter_count().await == 2 }).await;
+    wait_until("a second waiter is queued", || async { waiter_count().await == 2 }).await;
     assert_eq!(client.lock("x").inspect().await.unwrap().waiters[0].owner_id, first_waiter.owner_id);
 
     holder.release().await.unwrap();
-    let reconnecting = tokio::time::timeout(BOUND, reconnecting).await.unwrap().unwrap().unwrap();
+    let reconnecting = tokio::time::timeout(TIMEOUT, reconnecting).await.unwrap().unwrap().unwrap();
     assert!(!second_waiter.is_finished());
     reconnecting.release().await.unwrap();
     second_waiter.await.unwrap().unwrap().release().await.unwrap();
@@ -181,7 +181,7 @@ async fn waiter_leaves_queue_on_cancel_but_not_on_reconnect() {
 async fn failed_release_is_retried_in_the_background() {
     let cluster = Cluster::single();
     let direct = cluster.client();
-    let proxy = Proxy::before(cluster.endpoint()).await;
+    let proxy = Proxy::start(cluster.endpoint()).await;
     let options = Options {
         request_timeout: Duration::from_millis(500),
         attempt_timeout: Duration::from_millis(200),
@@ -198,12 +198,13 @@ async fn failed_release_is_retried_in_the_background() {
     let candidate = client.election("e").candidate("a").session(&session);
     proxy.set(Mode::Cut);
     proxy.set(Mode::Pass);
-    until("the lock is free", || async { held_by(&direct, "x").await.is_none() }).await;
+    wait_until("the lock is free", || async { holder_token(&direct, "x").await.is_none() }).await;
 
     assert_eq!(candidate.run(|_| async { cut_off() }).await, Ok(()));
     proxy.set(Mode::Cut);
     proxy.set(Mode::Pass);
-    until("the election is vacant", || async { direct.election("e").leader().await.unwrap().vacant }).await;
+    wait_until("the election is vacant", || async { direct.election("e").leader().await.unwrap().vacant })
+        .await;
 
     // The release is cancelled before a member has answered.
     let locked = lock.acquire().await.unwrap();
@@ -211,7 +212,7 @@ async fn failed_release_is_retried_in_the_background() {
     tokio::time::timeout(Duration::from_millis(50), locked.release()).await.unwrap_err();
     proxy.set(Mode::Cut);
     proxy.set(Mode::Pass);
-    until("the lock is free again", || async { held_by(&direct, "x").await.is_none() }).await;
+    wait_until("the lock is free again", || async { holder_token(&direct, "x").await.is_none() }).await;
     assert!(session.check().is_ok());
 
     // Closing the lock's own session fails at first.
@@ -221,7 +222,10 @@ async fn failed_release_is_retried_in_the_background() {
     tokio::time::sleep(2 * options.request_timeout).await;
     proxy.set(Mode::Cut);
     proxy.set(Mode::Pass);
-    until("the lock is free long before its TTL", || async { held_by(&direct, "x").await.is_none() }).await;
+    wait_until("the lock is free long before its TTL", || async {
+        holder_token(&direct, "x").await.is_none()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -250,9 +254,9 @@ async fn broken_lock_reports_operator_and_reason() {
     let reason = "the host is dead".to_owned();
     let by = "an operator".to_owned();
     let request = BreakLockRequest { name, token, reason, by, ..BreakLockRequest::default() };
-    assert!(client.operate().break_lock(request).await.unwrap().broken);
+    assert!(client.admin().break_lock(request).await.unwrap().broken);
 
-    let loss = tokio::time::timeout(BOUND, locked.lost()).await.unwrap().to_string();
+    let loss = tokio::time::timeout(TIMEOUT, locked.lost()).await.unwrap().to_string();
     assert!(loss.contains("an operator") && loss.contains("the host is dead"), "{loss}");
     let error = locked.kv().put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Stale(_)), "{error}");
@@ -262,11 +266,11 @@ async fn broken_lock_reports_operator_and_reason() {
 #[tokio::test]
 async fn observer_misses_no_events_across_disconnections() {
     let cluster = Cluster::single();
-    let proxy = Proxy::before(cluster.endpoint()).await;
+    let proxy = Proxy::start(cluster.endpoint()).await;
     let election = cluster.client().election("e");
-    let mut observer = quick(&proxy.endpoint).election("e").observe();
-    let mut next = async || tokio::time::timeout(BOUND, observer.next()).await.unwrap().unwrap();
-    assert!(matches!(next().await, ElectionNews::Vacant(_)));
+    let mut observer = client_with_short_timeouts(&proxy.endpoint).election("e").observe();
+    let mut next = async || tokio::time::timeout(TIMEOUT, observer.next()).await.unwrap().unwrap();
+    assert!(matches!(next().await, ObserverEvent::Vacant(_)));
 
     for (round, mode) in [Mode::Pass, Mode::Cut, Mode::BlackHole].into_iter().enumerate() {
         proxy.set(mode);
@@ -278,9 +282,9 @@ async fn observer_misses_no_events_across_disconnections() {
 
         for number in 1..=2 {
             let epoch = 2 * round as i64 + number;
-            let ElectionNews::Started(started) = next().await else { panic!("no start of {epoch}") };
-            let ElectionNews::Ended(ended) = next().await else { panic!("no end of {epoch}") };
-            let ElectionNews::Vacant(vacant) = next().await else { panic!("no vacancy after {epoch}") };
+            let ObserverEvent::Started(started) = next().await else { panic!("no start of {epoch}") };
+            let ObserverEvent::Ended(ended) = next().await else { panic!("no end of {epoch}") };
+            let ObserverEvent::Vacant(vacant) = next().await else { panic!("no vacancy after {epoch}") };
             assert_eq!((started.epoch, ended.epoch, vacant.epoch), (epoch, epoch, epoch));
         }
     }
@@ -292,34 +296,38 @@ async fn observer_misses_no_events_across_disconnections() {
 async fn resolver_and_registration_survive_a_partition() {
     let cluster = Cluster::single();
     let client = cluster.client();
-    let proxy = Proxy::before(cluster.endpoint()).await;
-    let mut resolver = quick(&proxy.endpoint).registry().resolve("web").await.unwrap();
+    let proxy = Proxy::start(cluster.endpoint()).await;
+    let mut resolver = client_with_short_timeouts(&proxy.endpoint).registry().resolve("web").await.unwrap();
     assert!(resolver.instances().is_empty() && resolver.pick().is_none());
 
-    let instance = quick(&proxy.endpoint).registry().instance("web", "w1").endpoint("http", "127.0.0.1", 80);
+    let instance = client_with_short_timeouts(&proxy.endpoint).registry().instance("web", "w1").endpoint(
+        "http",
+        "127.0.0.1",
+        80,
+    );
     let registered = instance.ttl(TTL).register().await.unwrap();
-    tokio::time::timeout(BOUND, resolver.changed()).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, resolver.changed()).await.unwrap().unwrap();
     assert_eq!(resolver.pick().unwrap().registration().id, "w1");
 
     registered.update(|registration| registration.version = "2".into()).await.unwrap();
-    tokio::time::timeout(BOUND, resolver.changed()).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, resolver.changed()).await.unwrap().unwrap();
 
     proxy.set(Mode::BlackHole);
     let lost = || async {
-        let response = client.operate().lookup(Default::default()).await.unwrap();
+        let response = client.admin().lookup(Default::default()).await.unwrap();
         !response.instances.first().is_some_and(|instance| instance.routable)
     };
-    until("the instance is not routable", lost).await;
+    wait_until("the instance is not routable", lost).await;
     assert_eq!(resolver.instances().len(), 1, "the resolver must keep the last known instances");
 
     proxy.set(Mode::Cut);
     proxy.set(Mode::Pass);
-    until("the instance is routable again", || async { !lost().await }).await;
-    let response = client.operate().lookup(Default::default()).await.unwrap();
+    wait_until("the instance is routable again", || async { !lost().await }).await;
+    let response = client.admin().lookup(Default::default()).await.unwrap();
     assert_eq!(response.instances[0].registration.as_ref().unwrap().version, "2");
 
     registered.deregister().await.unwrap();
-    until("the resolver has no instances", || async { resolver.instances().is_empty() }).await;
+    wait_until("the resolver has no instances", || async { resolver.instances().is_empty() }).await;
 }
 
 /// Two shared holders cannot both become exclusive.
@@ -354,11 +362,11 @@ async fn drained_instance_is_drained_again_after_its_record_was_lost() {
     let mut cluster = Cluster::single();
     let client = cluster.client();
     let registered = client.registry().instance("web", "w1").ttl(TTL).register().await.unwrap();
-    registered.drain(BOUND).await.unwrap();
+    registered.drain(TIMEOUT).await.unwrap();
 
     cluster.wipe(0);
-    until("the instance is registered and drained", || async {
-        let response = client.operate().lookup(Default::default()).await.unwrap_or_default();
+    wait_until("the instance is registered and drained", || async {
+        let response = client.admin().lookup(Default::default()).await.unwrap_or_default();
         response.instances.first().is_some_and(|instance| instance.drain.is_some())
     })
     .await;
@@ -385,5 +393,5 @@ async fn candidate_keeps_running_through_a_full_quota() {
         alarm(AlarmAction::Deactivate).await;
     };
     let run = candidate.run_until(elected.notified(), |_| async { elected.notify_one() });
-    tokio::join!(fixture::bounded(run), free_space).0.unwrap();
+    tokio::join!(fixture::with_timeout(run), free_space).0.unwrap();
 }

@@ -88,7 +88,7 @@ async fn guarded_writes_fail_after_the_grant_ends() {
 #[tokio::test]
 async fn watch_resumes_without_gaps_after_network_faults() {
     let cluster = Cluster::single();
-    let proxy = Proxy::before(cluster.endpoint()).await;
+    let proxy = Proxy::start(cluster.endpoint()).await;
     let options = Options {
         ping_interval: Duration::from_millis(200),
         ping_timeout: Duration::from_millis(200),
@@ -112,7 +112,7 @@ async fn watch_resumes_without_gaps_after_network_faults() {
         }
 
         for number in 0..10 {
-            let change = tokio::time::timeout(fixture::BOUND, watch.next()).await.unwrap().unwrap();
+            let change = tokio::time::timeout(fixture::TIMEOUT, watch.next()).await.unwrap().unwrap();
             let [event] = &change.events[..] else { panic!("expected one event per revision: {change:?}") };
             assert_eq!(event.kv.as_ref().unwrap().value, number.to_string());
             let expected = *first.get_or_insert(change.revision) + 20 * round as i64 + 2 * number;

@@ -2,11 +2,12 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod answers;
 mod conformance;
 mod contract;
+mod deprecated;
 mod fixture;
 mod holding;
 mod keys;
+mod lost_responses;
 mod recipes;
 mod sessions;

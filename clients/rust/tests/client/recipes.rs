@@ -7,7 +7,7 @@ use tenure_harness::conformance;
 use tenure_recipes::lock::{self, Acquired, Owner, Waited, request::LockRequest};
 use tenure_recipes::{Primitives, Root};
 
-use crate::fixture::{BOUND, Cluster};
+use crate::fixture::{Cluster, TIMEOUT};
 
 fn root() -> Root {
     Root::at("/mine/")
@@ -24,10 +24,10 @@ fn request(session: i64, id: &str) -> LockRequest {
 
 #[tokio::test]
 async fn remote_conforms_to_the_store_contract() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_members(3);
     let client = cluster.client();
     let compact = async |revision| client.kv().compact(revision).await.unwrap();
-    conformance::conforms(Remote::new(client.clone()), compact).await;
+    conformance::check_conformance(Remote::new(client.clone()), compact).await;
 }
 
 #[tokio::test]
@@ -49,7 +49,7 @@ async fn lock_is_handed_over_in_the_revision_of_its_release() {
     };
 
     let root = root();
-    let waiting = tokio::time::timeout(BOUND, lock::wait(&second, &root, &waiter));
+    let waiting = tokio::time::timeout(TIMEOUT, lock::wait(&second, &root, &waiter));
     let releasing = lock::release(&first, &root, "x", grants[0].token, None, 0);
     let (waited, released) = tokio::join!(waiting, releasing);
 
@@ -80,6 +80,6 @@ async fn ended_session_frees_the_lock_for_the_next_waiter() {
     lock::reconcile(&remote, &root(), "x", 0).await.unwrap();
 
     let root = root();
-    let waited = tokio::time::timeout(BOUND, lock::wait(&remote, &root, &waiter)).await.unwrap().unwrap();
+    let waited = tokio::time::timeout(TIMEOUT, lock::wait(&remote, &root, &waiter)).await.unwrap().unwrap();
     assert!(matches!(waited, Waited::Granted { .. }), "{waited:?}");
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure_client::{Client, Error, Loss, Session, State};
 
 use crate::fixture::proxy::{Mode, Proxy};
-use crate::fixture::{BOUND, Cluster, until};
+use crate::fixture::{Cluster, TIMEOUT, wait_until};
 
 /// Short, but long enough for the server's election timeout.
 const TTL: Duration = Duration::from_secs(5);
@@ -22,14 +22,15 @@ async fn session_is_renewed_only_while_a_handle_exists() {
     let other_handle = session.clone();
     drop(session);
     for _ in 0..4 {
-        renewed(&other_handle, TTL).await;
+        wait_for_renewal(&other_handle, TTL).await;
     }
     assert!(!other_handle.remaining().is_zero());
     assert!(client.kv().get("leased").await.unwrap().first().is_some());
 
     let id = other_handle.id();
     drop(other_handle);
-    until("the lease expires", || async { client.leases().time_to_live(id).await.unwrap().is_none() }).await;
+    wait_until("the lease expires", || async { client.leases().time_to_live(id).await.unwrap().is_none() })
+        .await;
     assert!(client.kv().get("leased").await.unwrap().first().is_none());
 }
 
@@ -38,11 +39,11 @@ async fn session_is_lost_on_the_client_before_it_expires() {
     let cluster = Cluster::single();
     let direct = cluster.client();
     for mode in [Mode::BlackHole, Mode::Cut] {
-        let proxy = Proxy::before(cluster.endpoint()).await;
+        let proxy = Proxy::start(cluster.endpoint()).await;
         let session = Client::connect(&proxy.endpoint).unwrap().session(TTL).await.unwrap();
 
         proxy.set(mode);
-        let loss = tokio::time::timeout(BOUND, session.lost()).await.unwrap();
+        let loss = tokio::time::timeout(TIMEOUT, session.lost()).await.unwrap();
         assert_eq!(loss, Loss::NotRenewed);
         assert!(session.check().is_err() && session.remaining().is_zero());
 
@@ -59,15 +60,15 @@ async fn session_is_lost_on_the_client_before_it_expires() {
 #[tokio::test]
 async fn doubtful_session_recovers_after_reconnecting() {
     let cluster = Cluster::single();
-    let proxy = Proxy::before(cluster.endpoint()).await;
+    let proxy = Proxy::start(cluster.endpoint()).await;
     let session = Client::connect(&proxy.endpoint).unwrap().session(TTL * 4).await.unwrap();
 
     proxy.set(Mode::Cut);
-    until("the session is doubtful", || async { session.state() == State::Doubtful }).await;
+    wait_until("the session is doubtful", || async { session.state() == State::Doubtful }).await;
     assert!(session.check().is_ok());
 
     proxy.set(Mode::Pass);
-    until("the session is held again", || async { session.state() == State::Held }).await;
+    wait_until("the session is held again", || async { session.state() == State::Held }).await;
 }
 
 #[tokio::test]
@@ -77,7 +78,7 @@ async fn revoked_session_is_lost_at_the_next_renewal() {
     let session = client.session(TTL).await.unwrap();
 
     client.leases().revoke(session.id()).await.unwrap();
-    assert_eq!(tokio::time::timeout(BOUND, session.lost()).await.unwrap(), Loss::Ended);
+    assert_eq!(tokio::time::timeout(TIMEOUT, session.lost()).await.unwrap(), Loss::Ended);
     assert!(matches!(session.check(), Err(Error::Lost(_))));
 }
 
@@ -98,19 +99,19 @@ async fn close_ends_the_session_on_client_and_server() {
 
 #[tokio::test]
 async fn session_survives_the_loss_of_a_member() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_members(3);
     let client = cluster.client();
     let ttl = Duration::from_secs(15);
     let session = client.session(ttl).await.unwrap();
 
     cluster.kill(1);
-    renewed(&session, ttl).await;
+    wait_for_renewal(&session, ttl).await;
     assert!(session.check().is_ok());
 }
 
 /// Waits for a renewal. Renewals are due after a third of the TTL, so the time left does not fall
 /// far below two thirds.
-async fn renewed(session: &Session, ttl: Duration) {
-    until("a renewal is near", || async { session.remaining_at_server() < ttl.mul_f64(0.8) }).await;
-    until("the session is renewed", || async { session.remaining_at_server() > ttl.mul_f64(0.9) }).await;
+async fn wait_for_renewal(session: &Session, ttl: Duration) {
+    wait_until("a renewal is near", || async { session.remaining_at_server() < ttl.mul_f64(0.8) }).await;
+    wait_until("the session is renewed", || async { session.remaining_at_server() > ttl.mul_f64(0.9) }).await;
 }

@@ -23,8 +23,10 @@ use tenure_proto::tenure::v1::{
 use tenure_recipes::election::{Campaign, Elections, reconcile};
 use tenure_recipes::{Error, Reason, Root};
 
-use super::ground::{NAME, audit_since, campaign, transfer};
-use crate::support::explore::{Answer, Ask, Forgotten, Gated, Planted, Rules, Scene, Shelf, explore, finds};
+use super::fixture::{NAME, audit_since, campaign, transfer};
+use crate::support::explore::{
+    Call, Gated, IsObsolete, ModelStore, Planted, Reply, Rules, SystemState, assert_finds, explore,
+};
 
 /// Returns the next event of a campaign, or `None` after the last one. While the client waits, its
 /// knowledge is reduced to the campaign's state.
@@ -34,7 +36,7 @@ async fn next(store: &Gated, campaign: &mut Campaign<Gated>) -> Option<Event> {
             let mut next = pin!(campaign.next());
             poll_fn(|context| match next.as_mut().poll(context) {
                 Poll::Ready(polled) => Poll::Ready(Some(polled.unwrap())),
-                Poll::Pending if store.is_asking() => Poll::Pending,
+                Poll::Pending if store.has_pending_call() => Poll::Pending,
                 Poll::Pending => Poll::Ready(None),
             })
             .await
@@ -43,7 +45,7 @@ async fn next(store: &Gated, campaign: &mut Campaign<Gated>) -> Option<Event> {
             return polled.map(|(_, event)| event);
         }
 
-        store.knows(&stands(&format!("{campaign:?}")));
+        store.checkpoint(&without_revision(&format!("{campaign:?}")));
         let mut waited = false;
         poll_fn(|_| if std::mem::replace(&mut waited, true) { Poll::Ready(()) } else { Poll::Pending }).await;
     }
@@ -51,15 +53,15 @@ async fn next(store: &Gated, campaign: &mut Campaign<Gated>) -> Option<Event> {
 
 /// Returns the campaign's state without its revision, so that it is equal for all revisions up to
 /// which no event was missed.
-fn stands(debug: &str) -> String {
+fn without_revision(debug: &str) -> String {
     let (before, after) = debug.split_once(", revision: ").expect("a campaign prints its revision");
     format!("{before}{}", after.trim_start_matches(|digit: char| digit.is_ascii_digit()))
 }
 
 /// Campaigns, leads and resigns. With `hands_over`, the client resigns only when it is asked to
 /// hand over, and names the requested successor.
-async fn take_a_term(store: Gated, request: CampaignRequest, hands_over: bool) {
-    store.knows(&"start");
+async fn lead_one_term(store: Gated, request: CampaignRequest, hands_over: bool) {
+    store.checkpoint(&"start");
     let elections = Elections::new(store.clone(), Root::server());
     let mut campaign = match elections.campaign(&request).await {
         Ok(campaign) => campaign,
@@ -81,7 +83,7 @@ async fn take_a_term(store: Gated, request: CampaignRequest, hands_over: bool) {
             continue;
         }
 
-        store.knows(&(stands(&format!("{campaign:?}")), token, &successor_id));
+        store.checkpoint(&(without_revision(&format!("{campaign:?}")), token, &successor_id));
         let request = ElectionResignRequest {
             name: NAME.into(),
             token,
@@ -94,7 +96,7 @@ async fn take_a_term(store: Gated, request: CampaignRequest, hands_over: bool) {
 
 /// Becomes a candidate, and resigns if elected at once. Otherwise it remains a candidate and does
 /// not wait.
-async fn take_a_term_at_once(store: Gated, request: CampaignRequest) {
+async fn try_lead_one_term(store: Gated, request: CampaignRequest) {
     let elections = Elections::new(store, Root::server());
     let Ok(response) = elections.stand(&request).await else { return };
     let Some(guard) = response.guard else { return };
@@ -106,14 +108,14 @@ async fn take_a_term_at_once(store: Gated, request: CampaignRequest) {
 fn rules(max_expirations: usize, atomic_reads: bool) -> Rules {
     const TRIES_IN_ORDER: u32 = 8;
     let max_conflicts = Some(TRIES_IN_ORDER);
-    let obsolete = Some(is_forgotten as Forgotten);
+    let obsolete = Some(is_obsolete as IsObsolete);
     Rules {
-        deaths_max: max_expirations,
-        whole_looks: atomic_reads,
-        tries_max: max_conflicts,
-        forgotten: obsolete,
-        forgetful: true,
-        minded: Some(is_minded),
+        max_expirations,
+        atomic_reads,
+        max_conflicts,
+        obsolete,
+        forget_txns: true,
+        relevant: Some(is_relevant),
         planted: None,
     }
 }
@@ -122,7 +124,7 @@ fn rules(max_expirations: usize, atomic_reads: bool) -> Rules {
 /// are looked up by leader, and by the revision since which it was a candidate or led. So no other
 /// client reads this record or depends on it. Candidates are numbered like their sessions, which
 /// count from 1.
-fn is_forgotten(kv: &KeyValue, has_ended: &dyn Fn(usize) -> bool) -> bool {
+fn is_obsolete(kv: &KeyValue, has_ended: &dyn Fn(usize) -> bool) -> bool {
     if !kv.key.windows(6).any(|part| part == b"/past/") {
         return false;
     }
@@ -133,48 +135,48 @@ fn is_forgotten(kv: &KeyValue, has_ended: &dyn Fn(usize) -> bool) -> bool {
 /// Returns whether a change of this key matters to a client that follows its campaign. The client
 /// depends on its own candidate, on terms and on switchovers, not on other candidates. The key of
 /// the latest term is ignored, because it is written together with the others.
-fn is_minded(kv: &KeyValue, client: usize) -> bool {
+fn is_relevant(kv: &KeyValue, client: usize) -> bool {
     let contains = |part: &[u8]| kv.key.windows(part.len()).any(|bytes| bytes == part);
     let session_segment = format!("/{:016x}", client + 1);
     !contains(b"/term/now") && (!contains(b"/candidate/") || contains(session_segment.as_bytes()))
 }
 
-fn look_after(state: &mut Scene) {
-    state.reconciler(|store| async move { reconcile(&store, &Root::server(), NAME).await.unwrap() });
+fn add_reconciler(state: &mut SystemState) {
+    state.add_reconciler(|store| async move { reconcile(&store, &Root::server(), NAME).await.unwrap() });
 }
 
 /// Audits the changes of one step. Earlier changes were audited with earlier steps.
-fn audit(before: &Scene, after: &Scene) {
+fn audit(before: &SystemState, after: &SystemState) {
     let changes = after.store.changes_since(before.store.revision()).cloned();
     audit_since(&before.store.keys(), changes);
 }
 
-fn leader(state: &Scene) -> ElectionLeaderResponse {
+fn leader(state: &SystemState) -> ElectionLeaderResponse {
     let request = ElectionLeaderRequest { name: NAME.into(), detail: true };
-    state.store.told(move |store| {
+    state.store.query(move |store| {
         let request = request.clone();
         async move { Elections::new(store, Root::server()).leader(&request).await.unwrap() }
     })
 }
 
-fn candidates(clients: i64, waiting: bool, rules: Rules) -> Scene {
-    let mut state = Scene::new(rules);
+fn candidates(clients: i64, waiting: bool, rules: Rules) -> SystemState {
+    let mut state = SystemState::new(rules);
     for session in 1..=clients {
         // The last candidate is preferred, and is elected first if it arrives in time.
         let priority = i32::from(session == clients);
         let request = CampaignRequest { priority, ..campaign(&format!("c{session}"), session) };
         if waiting {
-            state.client_of(session, move |store| take_a_term(store, request.clone(), false));
+            state.add_session_client(session, move |store| lead_one_term(store, request.clone(), false));
         } else {
-            state.client_of(session, move |store| take_a_term_at_once(store, request.clone()));
+            state.add_session_client(session, move |store| try_lead_one_term(store, request.clone()));
         }
     }
 
-    look_after(&mut state);
+    add_reconciler(&mut state);
     state
 }
 
-fn check(state: &Scene, is_final: bool, waiting: bool) {
+fn check(state: &SystemState, is_final: bool, waiting: bool) {
     if is_final {
         let election = leader(state);
         let settled = if waiting { election.vacant } else { !election.vacant };
@@ -182,11 +184,11 @@ fn check(state: &Scene, is_final: bool, waiting: bool) {
     }
 }
 
-fn every_order_of(clients: i64, waiting: bool, max_expirations: usize, atomic_reads: bool) {
+fn explore_campaigns(clients: i64, waiting: bool, max_expirations: usize, atomic_reads: bool) {
     let state = candidates(clients, waiting, rules(max_expirations, atomic_reads));
     let started = Instant::now();
     let explored = explore(state, audit, |state, is_final| check(state, is_final, waiting));
-    assert!(explored.ends > 0);
+    assert!(explored.final_states > 0);
 
     let mode = if waiting { "blocking" } else { "non-blocking" };
     let reads = if atomic_reads { "atomic" } else { "interleaved" };
@@ -200,31 +202,31 @@ fn every_order_of(clients: i64, waiting: bool, max_expirations: usize, atomic_re
 /// adds three of which any one session may end.
 #[test]
 fn every_live_candidate_is_eventually_elected() {
-    every_order_of(2, true, 0, false);
-    every_order_of(2, true, 2, true);
-    every_order_of(3, false, 0, true);
-    every_order_of(3, true, 0, true);
+    explore_campaigns(2, true, 0, false);
+    explore_campaigns(2, true, 2, true);
+    explore_campaigns(3, false, 0, true);
+    explore_campaigns(3, true, 0, true);
     if std::env::var_os("TENURE_LONG").is_some() {
-        every_order_of(2, false, 2, false);
-        every_order_of(3, false, 1, true);
-        every_order_of(3, true, 1, true);
+        explore_campaigns(2, false, 2, false);
+        explore_campaigns(3, false, 1, true);
+        explore_campaigns(3, true, 1, true);
     }
 }
 
 /// Performs a transaction without its conditions, whatever has changed since the client's read.
-fn ignores_what_is_compared(store: &mut Shelf, request: &Ask) -> Option<Answer> {
+fn ignore_compares(store: &mut ModelStore, request: &Call) -> Option<Reply> {
     match request {
-        Ask::Txn(txn) => store.answer(&Ask::Txn(TxnRequest { compare: Vec::new(), ..txn.clone() })),
-        other => store.answer(other),
+        Call::Txn(txn) => store.execute(&Call::Txn(TxnRequest { compare: Vec::new(), ..txn.clone() })),
+        other => store.execute(other),
     }
 }
 
 /// Performs a transaction without the conditions that detect new candidates since the client's
 /// read.
-fn ignores_who_came_since(store: &mut Shelf, request: &Ask) -> Option<Answer> {
-    let Ask::Txn(mut txn) = request.clone() else { return store.answer(request) };
+fn ignore_range_compares(store: &mut ModelStore, request: &Call) -> Option<Reply> {
+    let Call::Txn(mut txn) = request.clone() else { return store.execute(request) };
     txn.compare.retain(|compare| compare.range_end.is_empty());
-    store.answer(&Ask::Txn(txn))
+    store.execute(&Call::Txn(txn))
 }
 
 #[test]
@@ -233,17 +235,17 @@ fn planted_bugs_are_detected() {
         let rules = Rules { planted: Some(planted), ..rules(max_expirations, true) };
         explore(candidates(2, true, rules), audit, |state, is_final| check(state, is_final, true))
     };
-    finds("a holder key is put once", || explore_with(ignores_what_is_compared, 0));
-    finds("was the best at revision", || explore_with(ignores_who_came_since, 0));
+    assert_finds("a holder key is put once", || explore_with(ignore_compares, 0));
+    assert_finds("was the best at revision", || explore_with(ignore_range_compares, 0));
 }
 
 /// Explores a switchover from the leader a to b, in which a hands over when asked. Meanwhile c
 /// becomes a candidate with a higher priority, and would hand over as well.
-fn every_order_of_a_switchover(max_expirations: usize, atomic_reads: bool) {
-    let mut state = Scene::new(Rules {
-        forgotten: None,
-        minded: None,
-        forgetful: false,
+fn explore_switchover(max_expirations: usize, atomic_reads: bool) {
+    let mut state = SystemState::new(Rules {
+        obsolete: None,
+        relevant: None,
+        forget_txns: false,
         ..rules(max_expirations, atomic_reads)
     });
     for session in 1..=3 {
@@ -255,13 +257,13 @@ fn every_order_of_a_switchover(max_expirations: usize, atomic_reads: bool) {
         });
     }
 
-    state.client(false, |store| take_a_term(store, campaign("a", 1), true));
+    state.add_client(false, |store| lead_one_term(store, campaign("a", 1), true));
     let preferred = CampaignRequest { priority: 1, ..campaign("c", 3) };
-    state.client(false, move |store| take_a_term(store, preferred.clone(), true));
-    look_after(&mut state);
+    state.add_client(false, move |store| lead_one_term(store, preferred.clone(), true));
+    add_reconciler(&mut state);
 
     const OPERATOR: usize = 3;
-    state.client(true, |store| async move {
+    state.add_client(true, |store| async move {
         let mut events = Elections::new(store, Root::server()).transfer(&transfer("t", "b")).await.unwrap();
         let mut last = None;
         while let Some(event) = events.next().await.unwrap() {
@@ -274,18 +276,18 @@ fn every_order_of_a_switchover(max_expirations: usize, atomic_reads: bool) {
     let explored = explore(state, audit, |state, is_final| {
         if is_final {
             let outcome: TransferEvent = state.outcome(OPERATOR).expect("the operator receives the outcome");
-            judge(state, &outcome, max_expirations);
+            check_switchover(state, &outcome, max_expirations);
         }
     });
-    assert!(explored.ends > 0);
+    assert!(explored.final_states > 0);
 
     let reads = if atomic_reads { "atomic" } else { "interleaved" };
     let seconds = started.elapsed().as_secs();
     eprintln!("a switchover, {max_expirations} expirations, {reads} reads: {explored:?}, {seconds} s");
 }
 
-fn judge(state: &Scene, outcome: &TransferEvent, max_expirations: usize) {
-    let history = state.store.told(|store| async move {
+fn check_switchover(state: &SystemState, outcome: &TransferEvent, max_expirations: usize) {
+    let history = state.store.query(|store| async move {
         let request = ElectionHistoryRequest { name: NAME.into(), before_epoch: 0, limit: 1_000 };
         Elections::new(store, Root::server()).history(&request).await.unwrap().terms
     });
@@ -320,9 +322,9 @@ fn judge(state: &Scene, outcome: &TransferEvent, max_expirations: usize) {
 
 #[test]
 fn switchover_elects_only_its_target_in_any_order() {
-    every_order_of_a_switchover(0, true);
+    explore_switchover(0, true);
     if std::env::var_os("TENURE_LONG").is_some() {
-        every_order_of_a_switchover(1, true);
-        every_order_of_a_switchover(0, false);
+        explore_switchover(1, true);
+        explore_switchover(0, false);
     }
 }

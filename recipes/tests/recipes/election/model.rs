@@ -8,29 +8,29 @@ use tenure_proto::tenure::v1::*;
 use tenure_recipes::election::Elections;
 use tenure_recipes::{Error, Failure};
 
-use super::ground::{Ground, NAME, audit, campaign, transfer};
+use super::fixture::{Fixture, NAME, audit, campaign, transfer};
 use crate::support::{Fault, Store, run};
 
 const CLIENTS: usize = 4;
 
 #[derive(Clone, Debug)]
-enum Deed {
+enum Action {
     Stand {
-        who: usize,
+        client: usize,
         priority: i32,
         rank: i64,
     },
     Rank {
-        who: usize,
+        client: usize,
         rank: i64,
     },
     Withdraw {
-        who: usize,
+        client: usize,
     },
     Proclaim,
     Resign {
         to: Option<usize>,
-        again: bool,
+        stand_again: bool,
     },
     Depose,
     Transfer {
@@ -38,25 +38,25 @@ enum Deed {
         force: bool,
     },
     /// Ends the client's session. The client opens another one.
-    Lose {
-        who: usize,
+    ExpireSession {
+        client: usize,
     },
     /// Advances the clock past all timers.
     Wait,
 }
 
-fn deeds() -> impl Strategy<Value = Deed> {
+fn actions() -> impl Strategy<Value = Action> {
     let client = 0..CLIENTS;
     prop_oneof![
-        4 => (client.clone(), 0..3, 0..3i64).prop_map(|(client, priority, rank)| Deed::Stand { who: client, priority, rank }),
-        1 => (client.clone(), 0..4i64).prop_map(|(client, rank)| Deed::Rank { who: client, rank }),
-        1 => client.clone().prop_map(|client| Deed::Withdraw { who: client }),
-        1 => Just(Deed::Proclaim),
-        2 => (proptest::option::of(client.clone()), any::<bool>()).prop_map(|(to, stand_again)| Deed::Resign { to, again: stand_again }),
-        1 => Just(Deed::Depose),
-        2 => (client.clone(), any::<bool>()).prop_map(|(to, force)| Deed::Transfer { to, force }),
-        1 => client.prop_map(|client| Deed::Lose { who: client }),
-        1 => Just(Deed::Wait),
+        4 => (client.clone(), 0..3, 0..3i64).prop_map(|(client, priority, rank)| Action::Stand { client, priority, rank }),
+        1 => (client.clone(), 0..4i64).prop_map(|(client, rank)| Action::Rank { client, rank }),
+        1 => client.clone().prop_map(|client| Action::Withdraw { client }),
+        1 => Just(Action::Proclaim),
+        2 => (proptest::option::of(client.clone()), any::<bool>()).prop_map(|(to, stand_again)| Action::Resign { to, stand_again }),
+        1 => Just(Action::Depose),
+        2 => (client.clone(), any::<bool>()).prop_map(|(to, force)| Action::Transfer { to, force }),
+        1 => client.prop_map(|client| Action::ExpireSession { client }),
+        1 => Just(Action::Wait),
     ]
 }
 
@@ -66,8 +66,8 @@ fn faults() -> impl Strategy<Value = Option<(usize, Fault)>> {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-struct Standing {
-    who: usize,
+struct ModelCandidate {
+    client: usize,
     priority: i32,
     rank: i64,
     since: usize,
@@ -76,8 +76,8 @@ struct Standing {
 #[derive(Default)]
 struct Reference {
     lock_delay: bool,
-    queue: Vec<Standing>,
-    leader: Option<Standing>,
+    queue: Vec<ModelCandidate>,
+    leader: Option<ModelCandidate>,
     ends: Vec<(usize, End)>,
     epoch: usize,
     delayed: bool,
@@ -85,47 +85,47 @@ struct Reference {
     /// The session of the named successor has ended. A later candidate with the same name does not
     /// take its place.
     target_ended: bool,
-    stood: usize,
+    arrivals: usize,
     proclaimed: i64,
 }
 
 impl Reference {
     fn best(&self) -> Option<usize> {
-        let order = |candidate: &&Standing| (-candidate.priority, -candidate.rank, candidate.since);
-        self.queue.iter().min_by_key(order).map(|candidate| candidate.who)
+        let order = |candidate: &&ModelCandidate| (-candidate.priority, -candidate.rank, candidate.since);
+        self.queue.iter().min_by_key(order).map(|candidate| candidate.client)
     }
 
-    fn waits(&self, client: usize) -> bool {
-        self.queue.iter().any(|candidate| candidate.who == client)
+    fn is_queued(&self, client: usize) -> bool {
+        self.queue.iter().any(|candidate| candidate.client == client)
     }
 
     fn target(&self) -> Option<usize> {
-        self.handover.map(|(to, _)| to).filter(|to| self.waits(*to) && !self.target_ended)
+        self.handover.map(|(to, _)| to).filter(|to| self.is_queued(*to) && !self.target_ended)
     }
 
     fn enqueue(&mut self, client: usize, priority: i32, rank: i64) {
-        self.stood += 1;
-        self.queue.push(Standing { who: client, priority, rank, since: self.stood });
+        self.arrivals += 1;
+        self.queue.push(ModelCandidate { client, priority, rank, since: self.arrivals });
     }
 
     fn elect(&mut self, client: usize) {
-        let index = self.queue.iter().position(|candidate| candidate.who == client).unwrap();
+        let index = self.queue.iter().position(|candidate| candidate.client == client).unwrap();
         self.leader = Some(self.queue.remove(index));
         self.epoch += 1;
         self.handover = None;
         self.proclaimed = 0;
     }
 
-    fn end(&mut self, end: End) -> Standing {
+    fn end(&mut self, end: End) -> ModelCandidate {
         let leader = self.leader.take().unwrap();
-        self.ends.push((leader.who, end));
+        self.ends.push((leader.client, end));
         leader
     }
 
     fn settle(&mut self) {
         if self.leader.is_some() {
             self.handover =
-                self.handover.filter(|(to, _)| self.queue.iter().any(|candidate| candidate.who == *to));
+                self.handover.filter(|(to, _)| self.queue.iter().any(|candidate| candidate.client == *to));
         } else if !self.delayed {
             match self.target().or(self.best()) {
                 Some(client) => self.elect(client),
@@ -134,41 +134,43 @@ impl Reference {
         }
     }
 
-    fn take(&mut self, action: &Deed) {
-        let current = self.leader.as_ref().map(|leader| leader.who);
+    fn apply(&mut self, action: &Action) {
+        let current = self.leader.as_ref().map(|leader| leader.client);
         match *action {
-            Deed::Stand { who: client, priority, rank } if current != Some(client) && !self.waits(client) => {
+            Action::Stand { who: client, priority, rank }
+                if current != Some(client) && !self.is_queued(client) =>
+            {
                 self.enqueue(client, priority, rank);
             }
-            Deed::Rank { who: client, rank } => {
-                for candidate in self.queue.iter_mut().filter(|candidate| candidate.who == client) {
+            Action::Rank { who: client, rank } => {
+                for candidate in self.queue.iter_mut().filter(|candidate| candidate.client == client) {
                     candidate.rank = rank;
                 }
             }
-            Deed::Withdraw { who: client } if current == Some(client) => self.resign(None, false),
-            Deed::Withdraw { who: client } => self.queue.retain(|candidate| candidate.who != client),
-            Deed::Proclaim if current.is_some() => self.proclaimed += 1,
-            Deed::Resign { to, again: stand_again } if current.is_some() => self.resign(to, stand_again),
-            Deed::Depose if current.is_some() => self.depose(),
-            Deed::Transfer { to, force }
+            Action::Withdraw { who: client } if current == Some(client) => self.resign(None, false),
+            Action::Withdraw { who: client } => self.queue.retain(|candidate| candidate.client != client),
+            Action::Proclaim if current.is_some() => self.proclaimed += 1,
+            Action::Resign { to, again: stand_again } if current.is_some() => self.resign(to, stand_again),
+            Action::Depose if current.is_some() => self.depose(),
+            Action::Transfer { to, force }
                 if current.is_some_and(|leader| leader != to)
-                    && self.waits(to)
+                    && self.is_queued(to)
                     && self.handover.is_none() =>
             {
                 self.handover = Some((to, force));
                 self.target_ended = false;
             }
-            Deed::Lose { who: client } => {
+            Action::ExpireSession { who: client } => {
                 self.target_ended |= self.handover.is_some_and(|(to, _)| to == client);
-                self.queue.retain(|candidate| candidate.who != client);
+                self.queue.retain(|candidate| candidate.client != client);
                 if current == Some(client) {
                     self.end(End::SessionExpired);
                     self.delayed = self.lock_delay;
                 }
             }
-            Deed::Wait if self.delayed => self.delayed = false,
+            Action::Wait if self.delayed => self.delayed = false,
             // A switchover ends at its deadline: it is aborted, or forced by deposing the leader.
-            Deed::Wait if current.is_some() => {
+            Action::Wait if current.is_some() => {
                 let handover = self.handover.take();
                 if handover.is_some_and(|(_, force)| force) {
                     self.handover = handover;
@@ -184,7 +186,7 @@ impl Reference {
     fn resign(&mut self, to: Option<usize>, stand_again: bool) {
         let by_name = to.is_some() || self.handover.is_some();
         let chosen = match to {
-            Some(to) => Some(to).filter(|to| self.waits(*to)),
+            Some(to) => Some(to).filter(|to| self.is_queued(*to)),
             None if by_name => self.target(),
             None => self.best(),
         };
@@ -197,7 +199,7 @@ impl Reference {
             self.elect(client);
         }
         if stand_again {
-            self.enqueue(leader.who, leader.priority, leader.rank);
+            self.enqueue(leader.client, leader.priority, leader.rank);
         }
     }
 
@@ -209,14 +211,14 @@ impl Reference {
 
 /// The clients. They repeat a call that gets no response.
 struct Clients {
-    ground: Ground,
+    ground: Fixture,
     sessions: [i64; CLIENTS],
     /// Last number used in values that must be unique.
-    used: i64,
+    sequence: i64,
 }
 
 /// Repeats a call until it gets a response, at most 20 times.
-fn insist<T: 'static>(mut call: impl AsyncFnMut() -> Result<T, Error> + 'static) -> T {
+fn retry<T: 'static>(mut call: impl AsyncFnMut() -> Result<T, Error> + 'static) -> T {
     run(async move {
         for _ in 0..20 {
             match call().await {
@@ -239,8 +241,8 @@ impl Clients {
         response.term.filter(|_| !response.vacant).map(|term| term.token)
     }
 
-    fn take(&mut self, action: &Deed, fault: Option<(usize, Fault)>) {
-        self.used += 1;
+    fn apply(&mut self, action: &Action, fault: Option<(usize, Fault)>) {
+        self.sequence += 1;
         let token = self.token().unwrap_or(1);
         if let Some((skip, fault)) = fault {
             self.ground.store.on_txn(skip, fault);
@@ -249,34 +251,34 @@ impl Clients {
         let elections = self.elections();
         let name = || NAME.to_owned();
         match *action {
-            Deed::Stand { who: client, priority, rank } => {
+            Action::Stand { who: client, priority, rank } => {
                 let request =
                     CampaignRequest { priority, rank, ..campaign(&id(client), self.sessions[client]) };
-                insist(async move || elections.stand(&request).await.map(drop));
+                retry(async move || elections.stand(&request).await.map(drop));
             }
-            Deed::Rank { who: client, rank } => {
+            Action::Rank { who: client, rank } => {
                 let request = UpdateCandidateRequest {
                     name: name(),
                     session_id: self.sessions[client],
                     candidate_id: id(client),
-                    seq: self.used,
+                    seq: self.sequence,
                     rank: Some(rank),
                     ..Default::default()
                 };
-                insist(async move || elections.update_candidate(&request).await.map(drop));
+                retry(async move || elections.update_candidate(&request).await.map(drop));
             }
-            Deed::Withdraw { who: client } => {
+            Action::Withdraw { who: client } => {
                 let session_id = self.sessions[client];
                 let candidate_id = id(client);
                 let request = WithdrawRequest { name: name(), session_id, candidate_id };
-                insist(async move || elections.withdraw(&request).await.map(drop));
+                retry(async move || elections.withdraw(&request).await.map(drop));
             }
-            Deed::Proclaim => {
-                let value = self.used.to_string();
-                let request = ElectionProclaimRequest { name: name(), token, seq: self.used, value };
-                insist(async move || elections.proclaim(&request).await.map(drop));
+            Action::Proclaim => {
+                let value = self.sequence.to_string();
+                let request = ElectionProclaimRequest { name: name(), token, seq: self.sequence, value };
+                retry(async move || elections.proclaim(&request).await.map(drop));
             }
-            Deed::Resign { to, again: stand_again } => {
+            Action::Resign { to, again: stand_again } => {
                 let successor_id = to.map(id).unwrap_or_default();
                 let request = ElectionResignRequest {
                     name: name(),
@@ -285,27 +287,27 @@ impl Clients {
                     stand_again,
                     ..Default::default()
                 };
-                insist(async move || elections.resign(&request).await.map(drop));
+                retry(async move || elections.resign(&request).await.map(drop));
             }
-            Deed::Depose => {
+            Action::Depose => {
                 let request = DeposeRequest { name: name(), token, ..Default::default() };
-                insist(async move || elections.depose(&request).await.map(drop));
+                retry(async move || elections.depose(&request).await.map(drop));
             }
-            Deed::Transfer { to, force } => {
-                let transfer_id = format!("t{}", self.used);
+            Action::Transfer { to, force } => {
+                let transfer_id = format!("t{}", self.sequence);
                 let request = TransferRequest { force, deadline_s: 5, ..transfer(&transfer_id, &id(to)) };
-                insist(async move || elections.transfer(&request).await.map(drop));
+                retry(async move || elections.transfer(&request).await.map(drop));
             }
-            Deed::Lose { who: client } => {
+            Action::ExpireSession { who: client } => {
                 self.ground.store.expire(self.sessions[client]);
-                self.sessions[client] = 100 + self.used;
+                self.sessions[client] = 100 + self.sequence;
                 self.ground.open(self.sessions[client]);
             }
-            Deed::Wait => self.ground.pass(10, &self.sessions),
+            Action::Wait => self.ground.advance(10, &self.sessions),
         }
 
-        self.ground.store.no_faults();
-        self.ground.help();
+        self.ground.store.clear_faults();
+        self.ground.reconcile();
     }
 }
 
@@ -313,17 +315,17 @@ fn id(client: usize) -> String {
     format!("c{client}")
 }
 
-fn agree(reference: &Reference, clients: &Clients) {
+fn assert_agree(reference: &Reference, clients: &Clients) {
     let response = clients.ground.leader();
     let actual = response.term.as_ref().filter(|_| !response.vacant);
     let actual = actual.map(|term| (term.epoch, term.leader.as_ref().unwrap().id.clone()));
-    let expected = reference.leader.as_ref().map(|leader| (reference.epoch as i64, id(leader.who)));
+    let expected = reference.leader.as_ref().map(|leader| (reference.epoch as i64, id(leader.client)));
     assert_eq!(actual, expected);
 
     let queue: Vec<String> = response.candidates.iter().map(|candidate| candidate.id.clone()).collect();
     let mut expected = reference.queue.clone();
     expected.sort_by_key(|candidate| (-candidate.priority, -candidate.rank, candidate.since));
-    assert_eq!(queue, expected.iter().map(|candidate| id(candidate.who)).collect::<Vec<_>>());
+    assert_eq!(queue, expected.iter().map(|candidate| id(candidate.client)).collect::<Vec<_>>());
 
     let past_terms: Vec<(String, End)> = (clients.ground.ends().into_iter())
         .filter(|(.., end)| *end != End::Running)
@@ -344,18 +346,18 @@ proptest! {
     #[test]
     fn elections_match_model_despite_lost_messages(
         lock_delay: bool,
-        steps in proptest::collection::vec((deeds(), faults()), 1..40),
+        steps in proptest::collection::vec((actions(), faults()), 1..40),
     ) {
-        let fixture = Ground::with(1..=CLIENTS as i64);
+        let fixture = Fixture::with(1..=CLIENTS as i64);
         let lock_delay_s = if lock_delay { 3 } else { 0 };
-        fixture.policy(ElectionPolicy { lock_delay_s, ..Default::default() });
-        let mut clients = Clients { ground: fixture, sessions: [1, 2, 3, 4], used: 0 };
+        fixture.set_policy(ElectionPolicy { lock_delay_s, ..Default::default() });
+        let mut clients = Clients { ground: fixture, sessions: [1, 2, 3, 4], sequence: 0 };
         let mut reference = Reference { lock_delay, ..Reference::default() };
 
         for (action, fault) in &steps {
-            clients.take(action, *fault);
-            reference.take(action);
-            agree(&reference, &clients);
+            clients.apply(action, *fault);
+            reference.apply(action);
+            assert_agree(&reference, &clients);
         }
         audit(&clients.ground.store);
     }

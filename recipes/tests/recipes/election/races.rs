@@ -6,44 +6,44 @@ use tenure_proto::tenure::v1::{CampaignRequest, ElectionResignRequest, TransferE
 use tenure_recipes::Root;
 use tenure_recipes::election::{Elections, reconcile};
 
-use super::ground::{Ground, NAME, audit, campaign, transfer};
-use super::slow::Slow;
-use crate::support::{Started, Tasks};
+use super::fixture::{Fixture, NAME, audit, campaign, transfer};
+use super::slow::YieldingStore;
+use crate::support::{TaskHandle, Tasks};
 
 /// One run: a server, its tasks, and the clients with their results.
 struct Run {
-    ground: Ground,
+    ground: Fixture,
     tasks: Tasks,
-    clients: Vec<Started<Vec<TransferEvent>>>,
+    clients: Vec<TaskHandle<Vec<TransferEvent>>>,
 }
 
 /// The choices made in one run, and the number of options at each point.
 #[derive(Default)]
 struct Choices {
     made: Vec<usize>,
-    of: Vec<usize>,
-    at: usize,
+    options: Vec<usize>,
+    depth: usize,
 }
 
 impl Choices {
     fn choose(&mut self, options: usize) -> usize {
-        if self.at == self.made.len() {
+        if self.depth == self.made.len() {
             self.made.push(0);
-            self.of.push(options);
+            self.options.push(options);
         }
-        self.at += 1;
-        assert_eq!(self.of[self.at - 1], options, "the run is not deterministic");
-        self.made[self.at - 1]
+        self.depth += 1;
+        assert_eq!(self.options[self.depth - 1], options, "the run is not deterministic");
+        self.made[self.depth - 1]
     }
 
     /// Moves on to the next run by changing the last choice that has further options. Returns false
     /// if there is none.
     fn next(&mut self) -> bool {
-        self.at = 0;
-        while let (Some(made), Some(options)) = (self.made.pop(), self.of.pop()) {
+        self.depth = 0;
+        while let (Some(made), Some(options)) = (self.made.pop(), self.options.pop()) {
             if made + 1 < options {
                 self.made.push(made + 1);
-                self.of.push(options);
+                self.options.push(options);
                 return true;
             }
         }
@@ -57,7 +57,7 @@ fn explore(
     interruptions: usize,
     sessions: &[i64],
     setup: impl Fn() -> Run,
-    check: impl Fn(&Ground, Vec<Vec<TransferEvent>>),
+    check: impl Fn(&Fixture, Vec<Vec<TransferEvent>>),
 ) -> usize {
     let mut choices = Choices::default();
     let mut runs = 0;
@@ -89,7 +89,7 @@ fn explore(
         }
 
         // Completes due transitions, as the reconciler does after all clients have ended.
-        run.ground.help();
+        run.ground.reconcile();
         audit(&run.ground.store);
         let response = run.ground.leader();
         assert!(
@@ -110,7 +110,7 @@ fn unfinished(run: &Run, current: usize) -> Option<usize> {
     (current..count).chain(0..current).find(|index| !run.clients[*index].is_done())
 }
 
-async fn stand(elections: Elections<Slow>, request: CampaignRequest) -> Vec<TransferEvent> {
+async fn stand(elections: Elections<YieldingStore>, request: CampaignRequest) -> Vec<TransferEvent> {
     // The call fails if the session has ended.
     let _ = elections.stand(&request).await;
     Vec::new()
@@ -120,7 +120,11 @@ fn preferred(id: &str, session: i64) -> CampaignRequest {
     CampaignRequest { priority: 1, ..campaign(id, session) }
 }
 
-async fn stand_and_resign(elections: Elections<Slow>, id: &'static str, session: i64) -> Vec<TransferEvent> {
+async fn stand_and_resign(
+    elections: Elections<YieldingStore>,
+    id: &'static str,
+    session: i64,
+) -> Vec<TransferEvent> {
     if let Ok(response) = elections.stand(&preferred(id, session)).await
         && let Some(guard) = response.guard
     {
@@ -138,8 +142,8 @@ async fn stand_and_resign(elections: Elections<Slow>, id: &'static str, session:
 #[test]
 fn concurrent_campaigns_elect_exactly_one_leader() {
     let setup = || {
-        let fixture = Ground::with([1, 2, 3]);
-        let elections = Elections::new(Slow(fixture.store.clone()), Root::server());
+        let fixture = Fixture::with([1, 2, 3]);
+        let elections = Elections::new(YieldingStore(fixture.store.clone()), Root::server());
         let mut tasks = Tasks::default();
         let clients = vec![
             tasks.start(stand_and_resign(elections.clone(), "a", 1)),
@@ -156,12 +160,12 @@ fn concurrent_campaigns_elect_exactly_one_leader() {
 #[test]
 fn interrupted_switchover_elects_only_its_target() {
     let setup = || {
-        let fixture = Ground::with([1, 2, 3]);
+        let fixture = Fixture::with([1, 2, 3]);
         fixture.stand("a", 1);
         fixture.stand("b", 2);
         let token = fixture.token();
 
-        let slow = Slow(fixture.store.clone());
+        let slow = YieldingStore(fixture.store.clone());
         let elections = Elections::new(slow.clone(), Root::server());
         let mut tasks = Tasks::default();
         let operator = elections.clone();
@@ -187,17 +191,17 @@ fn interrupted_switchover_elects_only_its_target() {
         Run { ground: fixture, tasks, clients }
     };
 
-    let check = |fixture: &Ground, events: Vec<Vec<TransferEvent>>| {
+    let check = |fixture: &Fixture, events: Vec<Vec<TransferEvent>>| {
         let requested = events[0].iter().any(|event| event.phase() == Phase::Requested);
         let outcome = fixture.transfer(transfer("t", "b"));
         if requested && outcome.phase() == Phase::Committed {
             let second = &fixture.history()[1];
             assert_eq!((second.epoch, second.leader.as_ref().unwrap().id.as_str()), (2, "b"));
         }
-        if requested && fixture.leads().is_some_and(|(epoch, id)| epoch == 2 && id == "b") {
+        if requested && fixture.current_leader().is_some_and(|(epoch, id)| epoch == 2 && id == "b") {
             assert_ne!(outcome.phase(), Phase::Aborted, "b leads");
         }
-        if requested && fixture.leads().is_some_and(|(epoch, id)| epoch == 2 && id == "c") {
+        if requested && fixture.current_leader().is_some_and(|(epoch, id)| epoch == 2 && id == "c") {
             assert_eq!(
                 outcome.phase(),
                 Phase::Aborted,
@@ -213,12 +217,12 @@ fn interrupted_switchover_elects_only_its_target() {
 #[test]
 fn withdrawn_candidate_is_never_elected() {
     let setup = || {
-        let fixture = Ground::with([1, 2, 3]);
+        let fixture = Fixture::with([1, 2, 3]);
         fixture.stand("a", 1);
         fixture.stand("b", 2);
         let token = fixture.token();
 
-        let elections = Elections::new(Slow(fixture.store.clone()), Root::server());
+        let elections = Elections::new(YieldingStore(fixture.store.clone()), Root::server());
         let mut tasks = Tasks::default();
         let leader = elections.clone();
         let leaving = elections.clone();
@@ -238,7 +242,7 @@ fn withdrawn_candidate_is_never_elected() {
         Run { ground: fixture, tasks, clients }
     };
 
-    let check = |fixture: &Ground, _| assert!(fixture.leads().is_none_or(|(_, id)| id != "b"));
+    let check = |fixture: &Fixture, _| assert!(fixture.current_leader().is_none_or(|(_, id)| id != "b"));
     let runs = explore(2, &[1, 2, 3], setup, check);
     assert!(runs > 500, "{runs}");
 }

@@ -10,11 +10,11 @@ use tenure_proto::tenure::v1::election_term::End;
 use tenure_proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_proto::tenure::v1::*;
 
-use super::ground::{Ground, NAME, audit, campaign, transfer};
+use super::fixture::{Fixture, NAME, audit, campaign, transfer};
 use crate::support::Tasks;
 
 /// Leads when elected, hands over when asked, and becomes a candidate again.
-async fn candidate(fixture: Ground, id: &'static str, session: i64) {
+async fn candidate(fixture: Fixture, id: &'static str, session: i64) {
     let elections = fixture.elections();
     loop {
         let mut campaign = elections.campaign(&campaign(id, session)).await.unwrap();
@@ -39,7 +39,7 @@ async fn candidate(fixture: Ground, id: &'static str, session: i64) {
     }
 }
 
-async fn observe(fixture: Ground, events: Arc<Mutex<Vec<Event>>>) {
+async fn observe(fixture: Fixture, events: Arc<Mutex<Vec<Event>>>) {
     let request = ElectionObserveRequest { name: NAME.into(), from_epoch: 1 };
     let mut observation = fixture.elections().observe(&request).await.unwrap();
     loop {
@@ -51,7 +51,7 @@ async fn observe(fixture: Ground, events: Arc<Mutex<Vec<Event>>>) {
 #[test]
 fn repeated_switchovers_leave_no_vacancy() {
     const TIMES: i64 = 1_000;
-    let fixture = Ground::with([1, 2, 3]);
+    let fixture = Fixture::with([1, 2, 3]);
     let mut tasks = Tasks::default();
     let observers: Vec<Arc<Mutex<Vec<Event>>>> = (0..3).map(|_| Arc::default()).collect();
     for (id, session) in [("a", 1), ("b", 2), ("c", 3)] {
@@ -111,8 +111,8 @@ fn repeated_switchovers_leave_no_vacancy() {
     audit(&fixture.store);
 }
 
-fn three() -> Ground {
-    let fixture = Ground::with([1, 2, 3]);
+fn three_candidates() -> Fixture {
+    let fixture = Fixture::with([1, 2, 3]);
     for (id, session) in [("a", 1), ("b", 2), ("c", 3)] {
         fixture.stand(id, session);
     }
@@ -125,7 +125,7 @@ fn outcome(event: &TransferEvent) -> (Phase, Reason) {
 
 #[test]
 fn missed_deadline_keeps_current_leader() {
-    let fixture = three();
+    let fixture = three_candidates();
     let switchover = TransferRequest { deadline_s: 5, ..transfer("t", "c") };
     assert_eq!(outcome(&fixture.transfer(switchover.clone())), (Phase::Requested, Reason::None));
     assert_eq!(
@@ -135,34 +135,34 @@ fn missed_deadline_keeps_current_leader() {
     );
     assert_eq!(fixture.transfer(transfer("other", "b")).reason(), Reason::Busy);
 
-    fixture.pass(7, &[1, 2, 3]);
-    fixture.help();
-    assert_eq!(fixture.leads(), Some((1, "a".into())));
+    fixture.advance(7, &[1, 2, 3]);
+    fixture.reconcile();
+    assert_eq!(fixture.current_leader(), Some((1, "a".into())));
     assert_eq!(outcome(&fixture.transfer(switchover)), (Phase::Aborted, Reason::Deadline));
 
     // A leader that answers late cannot hand over to the wrong candidate, because it names its
     // successor.
     assert_eq!(fixture.resign_to(fixture.token(), "c").outcome(), Resigned::Resigned);
-    assert_eq!(fixture.leads(), Some((2, "c".into())));
+    assert_eq!(fixture.current_leader(), Some((2, "c".into())));
 }
 
 #[test]
 fn forced_switchover_deposes_leader_at_deadline() {
     for lock_delay_s in [0, 10] {
-        let fixture = three();
-        fixture.policy(ElectionPolicy { lock_delay_s, ..Default::default() });
+        let fixture = three_candidates();
+        fixture.set_policy(ElectionPolicy { lock_delay_s, ..Default::default() });
         let switchover = TransferRequest { deadline_s: 5, force: true, ..transfer("t", "c") };
         fixture.transfer(switchover.clone());
 
-        fixture.pass(7, &[1, 2, 3]);
-        fixture.help();
+        fixture.advance(7, &[1, 2, 3]);
+        fixture.reconcile();
         if lock_delay_s > 0 {
-            assert_eq!(fixture.leads(), None);
-            fixture.pass(12, &[1, 2, 3]);
-            fixture.help();
+            assert_eq!(fixture.current_leader(), None);
+            fixture.advance(12, &[1, 2, 3]);
+            fixture.reconcile();
         }
 
-        assert_eq!(fixture.leads(), Some((2, "c".into())));
+        assert_eq!(fixture.current_leader(), Some((2, "c".into())));
         let event = fixture.transfer(switchover);
         assert_eq!(
             (outcome(&event), event.epoch, event.token),
@@ -175,7 +175,7 @@ fn forced_switchover_deposes_leader_at_deadline() {
 
 #[test]
 fn switchover_aborts_when_target_is_gone() {
-    let fixture = three();
+    let fixture = three_candidates();
     assert_eq!(fixture.transfer(transfer("nobody", "d")).reason(), Reason::TargetGone);
 
     fixture.transfer(transfer("t", "c"));
@@ -185,17 +185,17 @@ fn switchover_aborts_when_target_is_gone() {
     // The leader resigns before the loss of c has been noticed. It stays, because it was asked to
     // make way for c only.
     assert_eq!(fixture.resign(token).outcome(), Resigned::NoSuchSuccessor);
-    assert_eq!(fixture.leads(), Some((1, "a".into())));
+    assert_eq!(fixture.current_leader(), Some((1, "a".into())));
     assert_eq!(outcome(&fixture.transfer(transfer("t", "c"))), (Phase::Aborted, Reason::TargetGone));
 
     assert_eq!(fixture.resign_to(token, "c").outcome(), Resigned::NoSuchSuccessor);
     assert_eq!(fixture.resign(token).outcome(), Resigned::Resigned);
-    assert_eq!(fixture.leads(), Some((2, "b".into())));
+    assert_eq!(fixture.current_leader(), Some((2, "b".into())));
 }
 
 #[test]
 fn target_is_elected_if_leader_expires_in_switchover() {
-    let fixture = three();
+    let fixture = three_candidates();
     let mut tasks = Tasks::default();
     let elections = fixture.elections();
     let phases = tasks.start(async move {
@@ -209,8 +209,8 @@ fn target_is_elected_if_leader_expires_in_switchover() {
     tasks.settle();
 
     fixture.store.expire(1);
-    fixture.help();
-    assert_eq!(fixture.leads(), Some((2, "c".into())));
+    fixture.reconcile();
+    assert_eq!(fixture.current_leader(), Some((2, "c".into())));
 
     tasks.settle();
     assert_eq!(phases.done(), [Phase::Requested, Phase::Vacant, Phase::Forced]);
@@ -218,7 +218,7 @@ fn target_is_elected_if_leader_expires_in_switchover() {
 
 #[test]
 fn last_sixteen_switchover_outcomes_are_kept() {
-    let fixture = three();
+    let fixture = three_candidates();
     for number in 0..20 {
         let switchover = transfer(&format!("t{number}"), "c");
         fixture.transfer(switchover.clone());
@@ -256,16 +256,16 @@ fn last_sixteen_switchover_outcomes_are_kept() {
 
 #[test]
 fn switchover_to_leader_commits_and_vacant_one_fails() {
-    let fixture = three();
+    let fixture = three_candidates();
     let event = fixture.transfer(transfer("t", "a"));
     assert_eq!((event.phase(), event.epoch, event.token), (Phase::Committed, 1, fixture.token()));
-    let empty = Ground::with([1]);
+    let empty = Fixture::with([1]);
     assert_eq!(empty.transfer(transfer("t", "a")).reason(), Reason::NoLeader);
 }
 
 #[test]
 fn switchover_outcome_survives_compaction() {
-    let fixture = three();
+    let fixture = three_candidates();
     let mut tasks = Tasks::default();
     let elections = fixture.elections();
     let operator = tasks.start(async move {

@@ -5,11 +5,11 @@ use tenure_proto::tenure::v1::{LockMode, LockPolicy};
 use tenure_recipes::lock::{self, Acquired, BreakRequest, Converted, Waited};
 use tenure_recipes::{Error, Primitives, Reason};
 
-use super::ground::{Ground, exclusive, owner, permits, request, root, shared};
+use super::fixture::{Fixture, exclusive, owner, permits, request, root, shared};
 
 #[test]
 fn uncontended_acquire_and_release_write_once_each() {
-    let fixture = Ground::with_sessions(&[1]);
+    let fixture = Fixture::with_sessions(&[1]);
     let before = fixture.store.calls();
 
     let grant = fixture.hold(request(1, "a", &[exclusive("x")]));
@@ -29,13 +29,13 @@ fn uncontended_acquire_and_release_write_once_each() {
 
 #[test]
 fn release_grants_first_waiter_in_same_revision() {
-    let mut fixture = Ground::with_sessions(&[1, 2, 3]);
+    let mut fixture = Fixture::with_sessions(&[1, 2, 3]);
     let first = fixture.hold(request(1, "a", &[exclusive("x")]));
     let tickets: Vec<_> =
         [2, 3].map(|session| fixture.queue(request(session, "w", &[exclusive("x")]))).into();
     let waiters: Vec<_> = tickets.iter().map(|ticket| fixture.wait(ticket)).collect();
     fixture.tasks.settle();
-    fixture.picture("x").check("x", true);
+    fixture.snapshot("x").check("x", true);
 
     assert!(fixture.release("x", first.token));
     let revision = fixture.store.revision();
@@ -48,7 +48,7 @@ fn release_grants_first_waiter_in_same_revision() {
         other => panic!("{other:?}"),
     }
     assert!(!waiters[1].is_done());
-    let snapshot = fixture.picture("x");
+    let snapshot = fixture.snapshot("x");
     snapshot.check("x", true);
     assert_eq!((snapshot.holders[0].0.session, snapshot.waiters.len()), (2, 1));
     assert!(!fixture.release("x", first.token), "that grant has ended");
@@ -58,11 +58,11 @@ fn release_grants_first_waiter_in_same_revision() {
 /// session has ended.
 #[test]
 fn acquire_removes_expired_holder_without_reconciler() {
-    let fixture = Ground::with_sessions(&[1, 2, 3]);
+    let fixture = Fixture::with_sessions(&[1, 2, 3]);
     let first = fixture.hold(request(1, "a", &[exclusive("x")]));
     fixture.queue(request(2, "b", &[exclusive("x")]));
     assert!(fixture.release("x", first.token));
-    assert_eq!(fixture.picture("x").holders.len(), 1, "the second client holds the lock");
+    assert_eq!(fixture.snapshot("x").holders.len(), 1, "the second client holds the lock");
 
     fixture.store.expire(2);
     assert!(matches!(
@@ -73,7 +73,7 @@ fn acquire_removes_expired_holder_without_reconciler() {
 
 #[test]
 fn handoff_in_long_queue_wakes_one_and_reads_few_keys() {
-    let mut fixture = Ground::with_sessions(&[1]);
+    let mut fixture = Fixture::with_sessions(&[1]);
     let mut token = fixture.hold(request(1, "holder", &[exclusive("x")])).token;
     let waiters: Vec<_> = (0..500)
         .map(|number| {
@@ -103,7 +103,7 @@ fn handoff_in_long_queue_wakes_one_and_reads_few_keys() {
 
 #[test]
 fn readers_share_and_do_not_overtake_waiting_writer() {
-    let mut fixture = Ground::with_sessions(&[1]);
+    let mut fixture = Fixture::with_sessions(&[1]);
     let first = fixture.hold(request(1, "r1", &[shared("x")]));
     let second = fixture.hold(request(1, "r2", &[shared("x")]));
     let writer = fixture.start(request(1, "w", &[exclusive("x")]));
@@ -119,7 +119,7 @@ fn readers_share_and_do_not_overtake_waiting_writer() {
     fixture.release("x", first.token);
     fixture.tasks.settle();
     let write_grant = writer.done().remove(0);
-    assert_eq!(fixture.picture("x").holder_ids(), ["w"]);
+    assert_eq!(fixture.snapshot("x").holder_ids(), ["w"]);
 
     fixture.release("x", write_grant.token);
     fixture.tasks.settle();
@@ -129,12 +129,12 @@ fn readers_share_and_do_not_overtake_waiting_writer() {
         tokens[0] > write_grant.token && write_grant.token > second.token,
         "tokens rise in the order of grants"
     );
-    fixture.picture("x").check("x", true);
+    fixture.snapshot("x").check("x", true);
 }
 
 #[test]
 fn many_readers_are_granted_across_several_txns() {
-    let mut fixture = Ground::with_sessions(&[1]);
+    let mut fixture = Fixture::with_sessions(&[1]);
     let writer = fixture.hold(request(1, "w", &[exclusive("x")]));
     let readers: Vec<_> =
         (0..100).map(|number| fixture.start(request(1, &format!("r{number}"), &[shared("x")]))).collect();
@@ -144,14 +144,14 @@ fn many_readers_are_granted_across_several_txns() {
     fixture.tasks.settle();
 
     assert!(readers.iter().all(|reader| reader.done().len() == 1));
-    let snapshot = fixture.picture("x");
+    let snapshot = fixture.snapshot("x");
     snapshot.check("x", true);
     assert_eq!((snapshot.holders.len(), snapshot.waiters.len()), (100, 0));
 }
 
 #[test]
 fn large_permit_request_is_not_starved_by_small_ones() {
-    let mut fixture = Ground::with_sessions(&[1]);
+    let mut fixture = Fixture::with_sessions(&[1]);
     let small: Vec<_> =
         (0..3).map(|n| fixture.hold(request(1, &format!("s{n}"), &[permits("x", 1, 4)]))).collect();
     let large = fixture.start(request(1, "large", &[permits("x", 4, 0)]));
@@ -166,7 +166,7 @@ fn large_permit_request_is_not_starved_by_small_ones() {
     fixture.tasks.settle();
     let large = large.done().remove(0);
     assert!(!late.is_done());
-    fixture.picture("x").check("x", true);
+    fixture.snapshot("x").check("x", true);
 
     fixture.release("x", large.token);
     fixture.tasks.settle();
@@ -175,7 +175,7 @@ fn large_permit_request_is_not_starved_by_small_ones() {
 
 #[test]
 fn mismatched_semaphore_capacity_is_rejected() {
-    let fixture = Ground::with_sessions(&[1]);
+    let fixture = Fixture::with_sessions(&[1]);
     let rejection = |request| match fixture.acquire(request) {
         Err(Error::Refused(refusal)) => refusal,
         other => panic!("{other:?}"),
@@ -194,7 +194,7 @@ fn mismatched_semaphore_capacity_is_rejected() {
 
 #[test]
 fn failed_try_acquire_writes_nothing() {
-    let fixture = Ground::with_sessions(&[1]);
+    let fixture = Fixture::with_sessions(&[1]);
     fixture.hold(request(1, "a", &[exclusive("x")]));
     let revision = fixture.store.revision();
 
@@ -207,7 +207,7 @@ fn failed_try_acquire_writes_nothing() {
 
 #[test]
 fn multiple_locks_are_granted_atomically() {
-    let mut fixture = Ground::with_sessions(&[1]);
+    let mut fixture = Fixture::with_sessions(&[1]);
     let on_b = fixture.hold(request(1, "b", &[exclusive("b")]));
     let on_c = fixture.hold(request(1, "c", &[exclusive("c")]));
     let all = fixture.start(request(1, "all", &[exclusive("c"), exclusive("a"), shared("b")]));
@@ -231,17 +231,17 @@ fn multiple_locks_are_granted_atomically() {
     fixture.tasks.settle();
     assert!(later.is_done());
     for name in ["a", "b", "c"] {
-        fixture.picture(name).check(name, true);
+        fixture.snapshot(name).check(name, true);
     }
 }
 
 #[test]
 fn downgrade_keeps_token_and_upgrade_issues_new_one() {
-    let mut fixture = Ground::with_sessions(&[1]);
+    let mut fixture = Fixture::with_sessions(&[1]);
     let grant = fixture.hold(request(1, "a", &[exclusive("x")]));
     let reader = fixture.start(request(1, "r", &[shared("x")]));
     fixture.tasks.settle();
-    let convert = |fixture: &Ground, token, mode| {
+    let convert = |fixture: &Fixture, token, mode| {
         fixture.run(move |store| async move {
             lock::convert(&store, &root(), "x", token, mode, Some(&owner(1, "a")), 0).await.unwrap()
         })
@@ -259,10 +259,10 @@ fn downgrade_keeps_token_and_upgrade_issues_new_one() {
         }
         other => panic!("{other:?}"),
     }
-    fixture.picture("x").check("x", true);
+    fixture.snapshot("x").check("x", true);
 
     assert!(matches!(convert(&fixture, grant.token, LockMode::Exclusive), Converted::Busy { .. }));
-    let reader = fixture.picture("x").holders.iter().find(|(owner, ..)| owner.id == "r").unwrap().2;
+    let reader = fixture.snapshot("x").holders.iter().find(|(owner, ..)| owner.id == "r").unwrap().2;
     fixture.release("x", reader);
 
     let writer = fixture.start(request(1, "w", &[exclusive("x")]));
@@ -279,7 +279,7 @@ fn downgrade_keeps_token_and_upgrade_issues_new_one() {
         }
         other => panic!("{other:?}"),
     }
-    fixture.picture("x").check("x", true);
+    fixture.snapshot("x").check("x", true);
 
     let guard = upgraded.guard.unwrap();
     let txn = TxnRequest { compare: guard.compare.into_iter().collect(), ..TxnRequest::default() };
@@ -292,7 +292,7 @@ fn downgrade_keeps_token_and_upgrade_issues_new_one() {
 
 #[test]
 fn stale_reads_preserve_queue_order_and_policy() {
-    let fixture = Ground::with_sessions(&[1]);
+    let fixture = Fixture::with_sessions(&[1]);
     fixture.hold(request(1, "holder", &[exclusive("x")]));
     let wait = |id| fixture.queue(request(1, id, &[exclusive("x")]));
     wait("w1");
@@ -309,14 +309,14 @@ fn stale_reads_preserve_queue_order_and_policy() {
     fixture.run(|store| async move { lock::set_policy(&store, &root(), "x", &policy).await.unwrap() });
     wait("b");
 
-    let waiters = fixture.picture("x").waiters;
+    let waiters = fixture.snapshot("x").waiters;
     let waiters: Vec<_> = waiters.iter().map(|(owner, queued)| (&*owner.id, queued.delay_s)).collect();
     assert_eq!(waiters, [("w1", 0), ("w2", 0), ("w3", 0), ("a", 0), ("b", 5)]);
 }
 
 #[test]
 fn leaving_queue_unblocks_later_waiters() {
-    let mut fixture = Ground::with_sessions(&[1]);
+    let mut fixture = Fixture::with_sessions(&[1]);
     fixture.hold(request(1, "r1", &[shared("x")]));
     let writer = fixture.queue(request(1, "w", &[exclusive("x")]));
     let reader = fixture.start(request(1, "r2", &[shared("x")]));
@@ -331,7 +331,7 @@ fn leaving_queue_unblocks_later_waiters() {
     assert!(fixture.leave("x", 1, "w2") && !fixture.leave("x", 1, "w2"));
     fixture.tasks.settle();
     assert!(other.done().is_empty());
-    fixture.picture("x").check("x", true);
+    fixture.snapshot("x").check("x", true);
 
     let gone = fixture.wait(&writer);
     fixture.tasks.settle();
@@ -343,8 +343,8 @@ fn leaving_queue_unblocks_later_waiters() {
 
 #[test]
 fn lock_delay_applies_to_expiry_but_not_release() {
-    let mut fixture = Ground::with_sessions(&[1, 2]);
-    fixture.reconciler();
+    let mut fixture = Fixture::with_sessions(&[1, 2]);
+    fixture.start_reconciler();
     let mut with_delay = request(1, "a", &[exclusive("x")]);
     with_delay.delay_s = Some(5);
     let grant = fixture.hold(with_delay.clone());
@@ -361,8 +361,8 @@ fn lock_delay_applies_to_expiry_but_not_release() {
     fixture.tasks.settle();
     fixture.store.expire(1);
     fixture.tasks.settle();
-    assert!(!waiter.is_done() && fixture.picture("x").delayed);
-    fixture.picture("x").check("x", true);
+    assert!(!waiter.is_done() && fixture.snapshot("x").delayed);
+    fixture.snapshot("x").check("x", true);
 
     fixture.store.advance(4_000);
     fixture.tasks.settle();
@@ -371,7 +371,7 @@ fn lock_delay_applies_to_expiry_but_not_release() {
     fixture.store.advance(2_000);
     fixture.tasks.settle();
     let token = waiter.done()[0].token;
-    fixture.picture("x").check("x", true);
+    fixture.snapshot("x").check("x", true);
 
     fixture.release("x", token);
     fixture.tasks.settle();
@@ -380,8 +380,8 @@ fn lock_delay_applies_to_expiry_but_not_release() {
 
 #[test]
 fn break_applies_lock_delay_unless_skipped() {
-    let mut fixture = Ground::with_sessions(&[1, 2]);
-    fixture.reconciler();
+    let mut fixture = Fixture::with_sessions(&[1, 2]);
+    fixture.start_reconciler();
     for skip_delay in [true, false] {
         let mut with_delay = request(1, "a", &[exclusive("x")]);
         with_delay.delay_s = Some(3);
@@ -405,14 +405,14 @@ fn break_applies_lock_delay_unless_skipped() {
         fixture.store.advance(4_000);
         fixture.tasks.settle();
         let token = waiter.done()[0].token;
-        fixture.picture("x").check("x", true);
+        fixture.snapshot("x").check("x", true);
         fixture.release("x", token);
     }
 }
 
 #[test]
 fn full_queue_rejects_new_waiters() {
-    let fixture = Ground::with_sessions(&[1]);
+    let fixture = Fixture::with_sessions(&[1]);
     let policy = LockPolicy { queue_max: 2, ..LockPolicy::default() };
     fixture.run(|store| async move { lock::set_policy(&store, &root(), "x", &policy).await.unwrap() });
     fixture.hold(request(1, "a", &[exclusive("x")]));

@@ -16,19 +16,21 @@ use tenure_proto::tenure::v1::{LockMode, LockRecord, LockSpec};
 use tenure_recipes::lock::{self, Acquired, LockRequest, Waited};
 use tenure_recipes::{Error, Primitives, Reason};
 
-use super::ground::{Picture, exclusive, owner, permits, root, shared};
-use crate::support::explore::{Answer, Ask, Gated, Planted, Rules, Scene, Shelf, explore, finds};
+use super::fixture::{LockSnapshot, exclusive, owner, permits, root, shared};
+use crate::support::explore::{
+    Call, Gated, ModelStore, Planted, Reply, Rules, SystemState, assert_finds, explore,
+};
 
 const NAME: &str = "x";
 
 /// Acquires the lock and releases it.
-async fn take_a_turn(store: Gated, session: i64, spec: LockSpec) {
+async fn acquire_and_release(store: Gated, session: i64, spec: LockSpec) {
     let request = LockRequest { locks: vec![spec], owner: owner(session, "o"), ..LockRequest::default() };
-    store.knows(&"start");
+    store.checkpoint(&"start");
     let grants = match lock::acquire(&store, &root(), request, true).await {
         Ok(Acquired::Granted { grants, .. }) => grants,
         Ok(Acquired::Queued(ticket)) => {
-            store.knows(&ticket);
+            store.checkpoint(&ticket);
             match lock::wait(&store, &root(), &ticket).await.unwrap() {
                 Waited::Granted { grants, .. } => grants,
                 Waited::Gone { .. } => return,
@@ -38,33 +40,36 @@ async fn take_a_turn(store: Gated, session: i64, spec: LockSpec) {
         other => panic!("{other:?}"),
     };
 
-    store.knows(&grants[0].token);
+    store.checkpoint(&grants[0].token);
     lock::release(&store, &root(), NAME, grants[0].token, Some(&owner(session, "o")), 0).await.unwrap();
 }
 
 /// Returns a state with one client for each of `specs`, and a reconciler.
-fn scene_of(specs: &[LockSpec], rules: Rules) -> Scene {
-    let mut state = Scene::new(rules);
+fn initial_state(specs: &[LockSpec], rules: Rules) -> SystemState {
+    let mut state = SystemState::new(rules);
     for (session, spec) in (1..).zip(specs.iter().cloned()) {
-        state.client_of(session, move |store| take_a_turn(store, session, spec.clone()));
+        state.add_session_client(session, move |store| acquire_and_release(store, session, spec.clone()));
     }
-    state.reconciler(|store| async move { lock::reconcile(&store, &root(), NAME, 0).await.unwrap() });
+    state.add_reconciler(|store| async move { lock::reconcile(&store, &root(), NAME, 0).await.unwrap() });
     state
 }
 
-fn check(state: &Scene, is_final: bool, clients: usize) {
-    let snapshot = Picture::of(state.store.keys(), NAME);
-    let settled = is_final || state.mortal.len() == clients;
+fn check(state: &SystemState, is_final: bool, clients: usize) {
+    let snapshot = LockSnapshot::of(state.store.keys(), NAME);
+    let settled = is_final || state.expirable.len() == clients;
     snapshot.check(NAME, settled);
     assert!(!is_final || snapshot.record.is_none(), "the lock's record was leaked: {snapshot:#?}");
 }
 
-fn every_order_of(specs: &[LockSpec], max_expirations: usize, atomic_reads: bool) {
-    let rules = Rules { deaths_max: max_expirations, whole_looks: atomic_reads, ..Rules::default() };
+fn explore_clients(specs: &[LockSpec], max_expirations: usize, atomic_reads: bool) {
+    let rules = Rules { max_expirations, atomic_reads, ..Rules::default() };
     let task = Instant::now();
-    let explored =
-        explore(scene_of(specs, rules), |_, _| {}, |state, is_final| check(state, is_final, specs.len()));
-    assert!(explored.ends > 0);
+    let explored = explore(
+        initial_state(specs, rules),
+        |_, _| {},
+        |state, is_final| check(state, is_final, specs.len()),
+    );
+    assert!(explored.final_states > 0);
 
     let reads = if atomic_reads { "atomic" } else { "interleaved" };
     let seconds = task.elapsed().as_secs();
@@ -77,44 +82,48 @@ fn every_order_of(specs: &[LockSpec], max_expirations: usize, atomic_reads: bool
 /// Explores three clients whose sessions may all end, and three whose reads are interleaved with
 /// other clients' writes. The long form combines both, for two clients with any session ends and
 /// for three with one.
-fn every_order_of_three(specs: [LockSpec; 3]) {
-    every_order_of(&specs, 3, true);
-    every_order_of(&specs, 0, false);
+fn explore_three_clients(specs: [LockSpec; 3]) {
+    explore_clients(&specs, 3, true);
+    explore_clients(&specs, 0, false);
     if std::env::var_os("TENURE_LONG").is_some() {
-        every_order_of(&specs[..2], 2, false);
-        every_order_of(&specs, 1, false);
+        explore_clients(&specs[..2], 2, false);
+        explore_clients(&specs, 1, false);
     }
 }
 
 #[test]
 fn mutex_is_correct_in_every_interleaving() {
-    every_order_of_three([exclusive(NAME), exclusive(NAME), exclusive(NAME)]);
+    explore_three_clients([exclusive(NAME), exclusive(NAME), exclusive(NAME)]);
 }
 
 #[test]
 fn read_write_lock_is_correct_in_every_interleaving() {
-    every_order_of_three([shared(NAME), exclusive(NAME), shared(NAME)]);
+    explore_three_clients([shared(NAME), exclusive(NAME), shared(NAME)]);
 }
 
 #[test]
 fn semaphore_is_correct_in_every_interleaving() {
-    every_order_of_three([permits(NAME, 1, 2), permits(NAME, 2, 2), permits(NAME, 1, 2)]);
+    explore_three_clients([permits(NAME, 1, 2), permits(NAME, 2, 2), permits(NAME, 1, 2)]);
 }
 
 /// Performs a transaction without its conditions, whatever has changed since the client's read.
-fn ignores_what_is_compared(store: &mut Shelf, request: &Ask) -> Option<Answer> {
+fn ignore_compares(store: &mut ModelStore, request: &Call) -> Option<Reply> {
     match request {
-        Ask::Txn(txn) => store.answer(&Ask::Txn(TxnRequest { compare: Vec::new(), ..txn.clone() })),
-        other => store.answer(other),
+        Call::Txn(txn) => store.execute(&Call::Txn(TxnRequest { compare: Vec::new(), ..txn.clone() })),
+        other => store.execute(other),
     }
 }
 
 /// Applies `corrupt` to the keys that a read returns.
-fn lies(store: &mut Shelf, request: &Ask, corrupt: impl Fn(&mut Vec<KeyValue>)) -> Option<Answer> {
-    let mut reply = store.answer(request)?;
+fn corrupt_reads(
+    store: &mut ModelStore,
+    request: &Call,
+    corrupt: impl Fn(&mut Vec<KeyValue>),
+) -> Option<Reply> {
+    let mut reply = store.execute(request)?;
     match &mut reply {
-        Answer::Range(Ok(range)) => corrupt(&mut range.kvs),
-        Answer::Txn(Ok(txn)) => {
+        Reply::Range(Ok(range)) => corrupt(&mut range.kvs),
+        Reply::Txn(Ok(txn)) => {
             for response in &mut txn.responses {
                 if let Some(Response::ResponseRange(range)) = &mut response.response {
                     corrupt(&mut range.kvs);
@@ -128,16 +137,16 @@ fn lies(store: &mut Shelf, request: &Ask, corrupt: impl Fn(&mut Vec<KeyValue>)) 
 
 /// Applies `corrupt` to the lock's record when a client reads it to acquire the lock. A client that
 /// leaves reads the record alone, with a range request, and gets the true one.
-fn lies_about_the_state(
-    store: &mut Shelf,
-    request: &Ask,
+fn corrupt_record(
+    store: &mut ModelStore,
+    request: &Call,
     corrupt: impl Fn(&mut LockRecord),
-) -> Option<Answer> {
-    if matches!(request, Ask::Range(_)) {
-        return store.answer(request);
+) -> Option<Reply> {
+    if matches!(request, Call::Range(_)) {
+        return store.execute(request);
     }
 
-    lies(store, request, |kvs| {
+    corrupt_reads(store, request, |kvs| {
         for kv in kvs.iter_mut().filter(|kv| kv.key.ends_with(b"/state")) {
             let mut record = LockRecord::decode(kv.value.clone()).unwrap();
             corrupt(&mut record);
@@ -147,46 +156,46 @@ fn lies_about_the_state(
 }
 
 /// Grants the lock to every client, whether or not it is held.
-fn overlooks_holders(store: &mut Shelf, request: &Ask) -> Option<Answer> {
-    lies_about_the_state(store, request, |record| {
+fn hide_holders(store: &mut ModelStore, request: &Call) -> Option<Reply> {
+    corrupt_record(store, request, |record| {
         record.mode = LockMode::Exclusive.into();
         record.holders = 0;
         record.exclusive = None;
     })
 }
 
-fn grants_one_permit_too_many(store: &mut Shelf, request: &Ask) -> Option<Answer> {
-    lies_about_the_state(store, request, |record| record.permits_used = record.permits_used.saturating_sub(1))
+fn undercount_permits(store: &mut ModelStore, request: &Call) -> Option<Reply> {
+    corrupt_record(store, request, |record| record.permits_used = record.permits_used.saturating_sub(1))
 }
 
 /// Hides the queue. Reads return no waiters, and transactions do not check for any.
-fn skips_who_waits(store: &mut Shelf, request: &Ask) -> Option<Answer> {
-    let Ask::Txn(mut txn) = request.clone() else {
-        return lies(store, request, |kvs| kvs.retain(|kv| part_of_queue(&kv.key).is_none()));
+fn hide_waiters(store: &mut ModelStore, request: &Call) -> Option<Reply> {
+    let Call::Txn(mut txn) = request.clone() else {
+        return corrupt_reads(store, request, |kvs| kvs.retain(|kv| queue_segment_offset(&kv.key).is_none()));
     };
     txn.compare.retain(|compare| compare.range_end.is_empty());
-    lies(store, &Ask::Txn(txn), |kvs| kvs.retain(|kv| part_of_queue(&kv.key).is_none()))
+    corrupt_reads(store, &Call::Txn(txn), |kvs| kvs.retain(|kv| queue_segment_offset(&kv.key).is_none()))
 }
 
-fn part_of_queue(key: &[u8]) -> Option<usize> {
+fn queue_segment_offset(key: &[u8]) -> Option<usize> {
     key.windows(7).position(|part| part == b"/queue/")
 }
 
 #[test]
 fn planted_bugs_are_detected() {
     let explore_with = |planted: Planted, specs: [LockSpec; 2]| {
-        let rules = Rules { whole_looks: true, planted: Some(planted), ..Rules::default() };
-        explore(scene_of(&specs, rules), |_, _| {}, |state, is_final| check(state, is_final, 2))
+        let rules = Rules { atomic_reads: true, planted: Some(planted), ..Rules::default() };
+        explore(initial_state(&specs, rules), |_, _| {}, |state, is_final| check(state, is_final, 2))
     };
     let mutex = || [exclusive(NAME), exclusive(NAME)];
 
-    finds("holders are miscounted", || explore_with(ignores_what_is_compared, mutex()));
-    finds("two exclusive holders", || explore_with(overlooks_holders, mutex()));
-    finds("two modes at once", || explore_with(overlooks_holders, [shared(NAME), exclusive(NAME)]));
-    finds("permits exceed the capacity", || {
-        explore_with(grants_one_permit_too_many, [permits(NAME, 1, 2), permits(NAME, 2, 2)])
+    assert_finds("holders are miscounted", || explore_with(ignore_compares, mutex()));
+    assert_finds("two exclusive holders", || explore_with(hide_holders, mutex()));
+    assert_finds("two modes at once", || explore_with(hide_holders, [shared(NAME), exclusive(NAME)]));
+    assert_finds("permits exceed the capacity", || {
+        explore_with(undercount_permits, [permits(NAME, 1, 2), permits(NAME, 2, 2)])
     });
-    finds("holders or waiters without a record", || explore_with(skips_who_waits, mutex()));
+    assert_finds("holders or waiters without a record", || explore_with(hide_waiters, mutex()));
 }
 
 /// Needs four clients: a holder, a waiter, one that reads early and joins the queue late, and one
@@ -197,10 +206,10 @@ fn late_waiter_with_earlier_position_is_not_skipped() {
     for (late_steps, waiter_steps) in
         (0..5).flat_map(|late_steps| (0..7).map(move |waiter_steps| (late_steps, waiter_steps)))
     {
-        let mut state = Scene::new(Rules::default());
+        let mut state = SystemState::new(Rules::default());
         for session in 1..=4 {
             state.open(session);
-            state.client(true, move |store| take_a_turn(store, session, exclusive(NAME)));
+            state.add_client(true, move |store| acquire_and_release(store, session, exclusive(NAME)));
         }
 
         let [holder, waiter, late, other] = [0, 1, 2, 3];
@@ -243,7 +252,7 @@ fn free_lock_is_not_granted_ahead_of_a_waiter() {
     for (early_steps, late_steps) in
         (0..40).flat_map(|early_steps| (0..12).map(move |late_steps| (early_steps, late_steps)))
     {
-        let mut state = Scene::new(Rules::default());
+        let mut state = SystemState::new(Rules::default());
         for session in 1..=4 {
             state.open(session);
         }
@@ -255,7 +264,7 @@ fn free_lock_is_not_granted_ahead_of_a_waiter() {
             }
         });
         for session in [3, 4] {
-            state.client(true, move |store| take_a_turn(store, session, exclusive(NAME)));
+            state.add_client(true, move |store| acquire_and_release(store, session, exclusive(NAME)));
         }
 
         let [early, late] = [0, 1];
@@ -268,11 +277,17 @@ fn free_lock_is_not_granted_ahead_of_a_waiter() {
         }
         while state.step(early) {}
 
-        let is_queued = |state: &Scene, session| {
-            Picture::of(state.store.keys(), NAME).waiters.iter().any(|(owner, _)| owner.session == session)
+        let is_queued = |state: &SystemState, session| {
+            LockSnapshot::of(state.store.keys(), NAME)
+                .waiters
+                .iter()
+                .any(|(owner, _)| owner.session == session)
         };
-        let is_holder = |state: &Scene, session| {
-            Picture::of(state.store.keys(), NAME).holders.iter().any(|(owner, ..)| owner.session == session)
+        let is_holder = |state: &SystemState, session| {
+            LockSnapshot::of(state.store.keys(), NAME)
+                .holders
+                .iter()
+                .any(|(owner, ..)| owner.session == session)
         };
         let queued_first = is_queued(&state, 3) && !is_holder(&state, 4);
         while state.step(late) {

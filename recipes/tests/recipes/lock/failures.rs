@@ -9,12 +9,12 @@ use tenure_recipes::lock::{self, Acquired, Waited};
 use tenure_recipes::{Error, Failure, Primitives, Reason};
 use tenure_state::solo::{Settings, Solo};
 
-use super::ground::{Ground, exclusive, owner, permits, request, root, shared};
+use super::fixture::{Fixture, exclusive, owner, permits, request, root, shared};
 use crate::support::Fault;
 
 #[test]
 fn l1_l2_expired_waiter_is_notified_and_never_granted() {
-    let mut fixture = Ground::with_sessions(&[1, 2]);
+    let mut fixture = Fixture::with_sessions(&[1, 2]);
     let grant = fixture.hold(request(1, "a", &[exclusive("x")]));
     let waiter = fixture.start(request(2, "b", &[exclusive("x")]));
     fixture.tasks.settle();
@@ -32,7 +32,7 @@ fn l1_l2_expired_waiter_is_notified_and_never_granted() {
 
 #[test]
 fn l3_l6_repeated_release_keeps_later_grant() {
-    let fixture = Ground::with_sessions(&[1]);
+    let fixture = Fixture::with_sessions(&[1]);
     let first = fixture.hold(request(1, "a", &[exclusive("x")]));
     fixture.store.on_txn(0, Fault::ReplyLost);
     assert!(fixture.release("x", first.token), "the release recovers its lost outcome");
@@ -40,15 +40,15 @@ fn l3_l6_repeated_release_keeps_later_grant() {
     let second = fixture.hold(request(1, "a", &[exclusive("x")]));
     assert!(second.token > first.token);
     assert!(!fixture.release("x", first.token));
-    assert_eq!(fixture.picture("x").holders[0].2, second.token);
+    assert_eq!(fixture.snapshot("x").holders[0].2, second.token);
 }
 
 #[test]
 fn l4_two_owners_of_one_session_exclude_each_other() {
-    let fixture = Ground::with_sessions(&[1]);
+    let fixture = Fixture::with_sessions(&[1]);
     fixture.hold(request(1, "a", &[exclusive("x")]));
     fixture.queue(request(1, "b", &[exclusive("x")]));
-    assert_eq!(fixture.picture("x").holder_ids(), ["a"]);
+    assert_eq!(fixture.snapshot("x").holder_ids(), ["a"]);
 }
 
 #[test]
@@ -56,14 +56,14 @@ fn l5_retried_acquire_creates_exactly_one_entry() {
     for fault in [Fault::ReplyLost, Fault::RequestLost] {
         for held in [false, true] {
             for step in 0..6 {
-                let fixture = Ground::with_sessions(&[1, 2]);
+                let fixture = Fixture::with_sessions(&[1, 2]);
                 if held {
                     fixture.hold(request(1, "a", &[exclusive("x")]));
                 }
 
                 fixture.store.on_txn(step, fault);
                 let first = fixture.acquire(request(2, "b", &[exclusive("x")]));
-                fixture.store.no_faults();
+                fixture.store.clear_faults();
                 let retry = fixture.acquire(request(2, "b", &[exclusive("x")])).unwrap();
 
                 match (&retry, held) {
@@ -73,12 +73,12 @@ fn l5_retried_acquire_creates_exactly_one_entry() {
                 if let Ok(Acquired::Queued(ticket)) = first {
                     assert!(matches!(retry, Acquired::Queued(retry) if retry.number == ticket.number));
                 }
-                let snapshot = fixture.picture("x");
+                let snapshot = fixture.snapshot("x");
                 snapshot.check("x", true);
                 assert_eq!(snapshot.waiters.len(), usize::from(held));
 
                 assert!(fixture.leave("x", 2, "b"));
-                let snapshot = fixture.picture("x");
+                let snapshot = fixture.snapshot("x");
                 snapshot.check("x", true);
                 assert_eq!((snapshot.waiters.len(), snapshot.holders.len()), (0, usize::from(held)));
             }
@@ -88,7 +88,7 @@ fn l5_retried_acquire_creates_exactly_one_entry() {
 
 #[test]
 fn l5_same_identity_with_different_request_is_rejected() {
-    let fixture = Ground::with_sessions(&[1]);
+    let fixture = Fixture::with_sessions(&[1]);
     fixture.hold(request(1, "a", &[exclusive("x")]));
     fixture.queue(request(1, "b", &[exclusive("x"), exclusive("y")]));
 
@@ -110,8 +110,8 @@ fn l7_l10_expiry_anywhere_in_queue_preserves_exclusion() {
     // Two readers hold the lock; a writer, a reader and a writer wait. The session of any one of
     // them ends.
     for expired in 1..=5 {
-        let mut fixture = Ground::with_sessions(&[1, 2, 3, 4, 5]);
-        fixture.reconciler();
+        let mut fixture = Fixture::with_sessions(&[1, 2, 3, 4, 5]);
+        fixture.start_reconciler();
         for session in [1, 2] {
             fixture.hold(request(session, "r", &[shared("x")]));
         }
@@ -122,12 +122,12 @@ fn l7_l10_expiry_anywhere_in_queue_preserves_exclusion() {
 
         fixture.store.expire(expired);
         fixture.tasks.settle();
-        fixture.picture("x").check("x", true);
+        fixture.snapshot("x").check("x", true);
 
         for holder in [1, 2] {
             fixture.leave("x", holder, "r");
             fixture.tasks.settle();
-            fixture.picture("x").check("x", true);
+            fixture.snapshot("x").check("x", true);
         }
 
         // The first live waiter is granted the lock. An expired waiter has returned as well.
@@ -142,8 +142,8 @@ fn l8_lock_freed_between_read_and_enqueue_is_granted() {
     // The holder's session ends between the waiter's read and its transaction. Each transaction of
     // the waiter is tried.
     for step in 0..4 {
-        let mut fixture = Ground::with_sessions(&[1, 2]);
-        fixture.reconciler();
+        let mut fixture = Fixture::with_sessions(&[1, 2]);
+        fixture.start_reconciler();
         fixture.hold(request(1, "a", &[exclusive("x")]));
 
         fixture.store.on_txn(step, Fault::Expires(1));
@@ -153,13 +153,13 @@ fn l8_lock_freed_between_read_and_enqueue_is_granted() {
         fixture.tasks.settle();
 
         assert_eq!(waiter.done().len(), 1, "{step}");
-        fixture.picture("x").check("x", true);
+        fixture.snapshot("x").check("x", true);
     }
 }
 
 #[test]
 fn l9_spurious_wakeup_grants_nothing() {
-    let mut fixture = Ground::with_sessions(&[1]);
+    let mut fixture = Fixture::with_sessions(&[1]);
     fixture.hold(request(1, "a", &[exclusive("x")]));
     let ticket = fixture.queue(request(1, "b", &[exclusive("x")]));
     let waiter = fixture.wait(&ticket);
@@ -171,7 +171,7 @@ fn l9_spurious_wakeup_grants_nothing() {
         fixture.store.compact(revision);
         fixture.hold(request(1, "other", &[exclusive("y")]));
         fixture.leave("y", 1, "other");
-        fixture.help("x");
+        fixture.reconcile("x");
         fixture.tasks.settle();
         assert!(!waiter.is_done());
     }
@@ -183,9 +183,9 @@ fn l9_spurious_wakeup_grants_nothing() {
 
 #[test]
 fn l11_l12_guard_rejects_writes_of_former_holder() {
-    let mut fixture = Ground::with_sessions(&[1, 2]);
-    fixture.reconciler();
-    let write = |fixture: &Ground, guard: Compare| {
+    let mut fixture = Fixture::with_sessions(&[1, 2]);
+    fixture.start_reconciler();
+    let write = |fixture: &Fixture, guard: Compare| {
         let put = PutRequest { key: b"set"[..].into(), ..PutRequest::default() };
         let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
         let txn = TxnRequest { compare: vec![guard], success, ..TxnRequest::default() };
@@ -215,7 +215,7 @@ fn l11_l12_guard_rejects_writes_of_former_holder() {
 
 #[test]
 fn l13_tokens_increase_across_restart() {
-    let fixture = Ground::with_sessions(&[1]);
+    let fixture = Fixture::with_sessions(&[1]);
     let before = fixture.hold(request(1, "a", &[exclusive("x")]));
     fixture.store.with(|solo| *solo = Solo::restore(Settings::default(), solo.memory().clone(), solo.now()));
     assert!(fixture.release("x", before.token));
@@ -224,8 +224,8 @@ fn l13_tokens_increase_across_restart() {
 
 #[test]
 fn l16_holder_survives_leader_change() {
-    let mut fixture = Ground::with_sessions(&[1]);
-    fixture.reconciler();
+    let mut fixture = Fixture::with_sessions(&[1]);
+    fixture.start_reconciler();
     let grant = fixture.hold(request(1, "a", &[exclusive("x")]));
 
     for _ in 0..20 {
@@ -235,25 +235,25 @@ fn l16_holder_survives_leader_change() {
         fixture.tasks.settle();
     }
 
-    assert_eq!(fixture.picture("x").holders[0].2, grant.token);
+    assert_eq!(fixture.snapshot("x").holders[0].2, grant.token);
 }
 
 #[test]
 fn l19_failed_acquire_leaks_no_keys() {
     for fault in [Fault::Refused, Fault::RequestLost, Fault::Expires(2), Fault::ExpiresAfter(2)] {
         for step in 0..5 {
-            let mut fixture = Ground::with_sessions(&[1, 2]);
-            fixture.reconciler();
+            let mut fixture = Fixture::with_sessions(&[1, 2]);
+            fixture.start_reconciler();
             fixture.hold(request(1, "a", &[exclusive("x")]));
 
             fixture.store.on_txn(step, fault);
             let acquired = fixture.acquire(request(2, "b", &[exclusive("x")]));
-            fixture.store.no_faults();
+            fixture.store.clear_faults();
             fixture.tasks.settle();
 
             let refused = matches!(acquired, Err(Error::Failed(Failure::Unavailable(_))));
             assert!(!refused || fault == Fault::Refused);
-            let snapshot = fixture.picture("x");
+            let snapshot = fixture.snapshot("x");
             snapshot.check("x", true);
             if acquired.is_err() {
                 assert!(snapshot.waiters.is_empty(), "{fault:?} at {step}");
@@ -276,8 +276,8 @@ fn l21_overlapping_lock_sets_do_not_deadlock() {
         })
         .collect();
 
-    let mut fixture = Ground::with_sessions(&[1]);
-    fixture.reconciler();
+    let mut fixture = Fixture::with_sessions(&[1]);
+    fixture.start_reconciler();
     let mut waiting = BTreeMap::new();
     for (number, set) in sets.iter().chain(sets.iter().rev()).enumerate() {
         let mut locks: Vec<_> = set.iter().map(|name| exclusive(name)).collect();
@@ -299,7 +299,7 @@ fn l21_overlapping_lock_sets_do_not_deadlock() {
                 assert!(fixture.release(&grant.name, grant.token));
                 fixture.tasks.settle();
                 for name in names {
-                    fixture.picture(name).check(name, false);
+                    fixture.snapshot(name).check(name, false);
                 }
             }
         }
@@ -311,8 +311,8 @@ fn l21_overlapping_lock_sets_do_not_deadlock() {
 
 #[test]
 fn l22_each_client_expires_by_its_own_ttl() {
-    let mut fixture = Ground::default();
-    fixture.reconciler();
+    let mut fixture = Fixture::default();
+    fixture.start_reconciler();
     fixture.run(|store| async move {
         store.grant(1, 60).await.unwrap();
         store.grant(2, 2).await.unwrap();
@@ -325,13 +325,13 @@ fn l22_each_client_expires_by_its_own_ttl() {
     fixture.tasks.settle();
 
     assert!(short.done().is_empty(), "only the waiter's session expired");
-    assert_eq!(fixture.picture("x").holder_ids(), ["long"]);
+    assert_eq!(fixture.snapshot("x").holder_ids(), ["long"]);
 }
 
 #[test]
 fn mass_expiry_of_holders_frees_all_permits() {
-    let mut fixture = Ground::with_sessions(&[1, 2]);
-    fixture.reconciler();
+    let mut fixture = Fixture::with_sessions(&[1, 2]);
+    fixture.start_reconciler();
     for number in 0..80 {
         fixture.hold(request(1, &format!("p{number}"), &[permits("x", 1, 80)]));
     }
@@ -342,14 +342,14 @@ fn mass_expiry_of_holders_frees_all_permits() {
     fixture.tasks.settle();
 
     assert_eq!(all.done().len(), 1);
-    let snapshot = fixture.picture("x");
+    let snapshot = fixture.snapshot("x");
     snapshot.check("x", true);
     assert!(snapshot.marks.len() == 1 && snapshot.marks.contains(&owner(2, "all")));
 }
 
 #[test]
 fn abandon_removes_waiter_but_keeps_grant() {
-    let fixture = Ground::with_sessions(&[1, 2]);
+    let fixture = Fixture::with_sessions(&[1, 2]);
     fixture.hold(request(1, "a", &[exclusive("x")]));
     let ticket = fixture.queue(request(2, "b", &[exclusive("x")]));
     let abandon = |ticket: lock::QueuePlace| {
@@ -357,7 +357,7 @@ fn abandon_removes_waiter_but_keeps_grant() {
     };
 
     assert!(matches!(abandon(ticket), Waited::Gone { .. }));
-    assert!(fixture.picture("x").waiters.is_empty());
+    assert!(fixture.snapshot("x").waiters.is_empty());
 
     let ticket = fixture.queue(request(2, "b", &[exclusive("x")]));
     fixture.leave("x", 1, "a");
@@ -365,5 +365,5 @@ fn abandon_removes_waiter_but_keeps_grant() {
         matches!(abandon(ticket), Waited::Granted { .. }),
         "another call may already have returned the grant"
     );
-    assert_eq!(fixture.picture("x").holder_ids(), ["b"]);
+    assert_eq!(fixture.snapshot("x").holder_ids(), ["b"]);
 }

@@ -5,9 +5,9 @@ use tenure_proto::tenure::v1::{LockMode, LockPolicy};
 use tenure_recipes::lock::{self, AcquireState, Converted, LockRequest};
 use tenure_recipes::{Error, Reason, Refusal};
 
-use super::ground::{Ground, exclusive, owner, permits, request, root, shared};
+use super::fixture::{Fixture, exclusive, owner, permits, request, root, shared};
 
-fn convert(fixture: &Ground, session: i64, token: i64, mode: LockMode) -> Converted {
+fn convert(fixture: &Fixture, session: i64, token: i64, mode: LockMode) -> Converted {
     let owner = owner(session, "o");
     fixture.run(|store| async move {
         lock::convert(&store, &root(), "x", token, mode, Some(&owner), 0).await.unwrap()
@@ -20,7 +20,7 @@ fn reader(session: i64, delay_s: i64) -> LockRequest {
 
 #[test]
 fn former_token_only_repeats_its_owners_upgrade() {
-    let fixture = Ground::with_sessions(&[1, 2]);
+    let fixture = Fixture::with_sessions(&[1, 2]);
     let token = fixture.hold(reader(1, 0)).token;
     let upgraded = convert(&fixture, 1, token, LockMode::Exclusive);
 
@@ -31,24 +31,24 @@ fn former_token_only_repeats_its_owners_upgrade() {
 
 #[test]
 fn lock_delay_survives_a_shorter_one_and_refuses_upgrades() {
-    let fixture = Ground::with_sessions(&[1, 2, 3]);
+    let fixture = Fixture::with_sessions(&[1, 2, 3]);
     let token = fixture.hold(reader(3, 0)).token;
     fixture.hold(reader(1, 60));
     fixture.hold(reader(2, 2));
     for session in [1, 2] {
         fixture.store.expire(session);
-        fixture.help("x");
+        fixture.reconcile("x");
     }
 
     fixture.store.advance(5_000);
-    fixture.help("x");
-    assert!(fixture.picture("x").delayed);
+    fixture.reconcile("x");
+    assert!(fixture.snapshot("x").delayed);
     assert!(matches!(convert(&fixture, 3, token, LockMode::Exclusive), Converted::Busy { .. }));
 }
 
 #[test]
 fn reduced_capacity_rejects_oversized_waiter() {
-    let fixture = Ground::with_sessions(&[1, 2, 3]);
+    let fixture = Fixture::with_sessions(&[1, 2, 3]);
     let large = LockRequest { acquisition_id: 1, ..request(2, "large", &[permits("x", 3, 0)]) };
     fixture.hold(request(1, "first", &[permits("x", 1, 3)]));
     fixture.queue(large.clone());
@@ -56,7 +56,7 @@ fn reduced_capacity_rejects_oversized_waiter() {
 
     let policy = LockPolicy { capacity: 2, ..LockPolicy::default() };
     fixture.run(|store| async move { lock::set_policy(&store, &root(), "x", &policy).await.unwrap() });
-    assert_eq!(fixture.picture("x").holder_ids(), ["first", "small"]);
+    assert_eq!(fixture.snapshot("x").holder_ids(), ["first", "small"]);
     assert!(
         matches!(fixture.acquire(large), Err(Error::Refused(refusal)) if refusal.reason == Reason::CapacityMismatch)
     );
@@ -64,7 +64,7 @@ fn reduced_capacity_rejects_oversized_waiter() {
 
 #[test]
 fn leave_ends_a_call_that_still_waits() {
-    let fixture = Ground::with_sessions(&[1, 2]);
+    let fixture = Fixture::with_sessions(&[1, 2]);
     fixture.hold(request(1, "o", &[exclusive("x")]));
     let ticket = fixture.queue(request(2, "o", &[exclusive("x")]));
 
@@ -75,7 +75,7 @@ fn leave_ends_a_call_that_still_waits() {
 
 #[test]
 fn follow_repeats_a_pending_request_to_release() {
-    let fixture = Ground::with_sessions(&[1]);
+    let fixture = Fixture::with_sessions(&[1]);
     let token = fixture.hold(request(1, "o", &[exclusive("x")])).token;
 
     fixture.run(|store| async move {

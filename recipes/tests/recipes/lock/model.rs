@@ -9,18 +9,18 @@ use tenure_proto::tenure::v1::{LockMode, LockSpec};
 use tenure_recipes::lock::{self, Acquired, LockRequest, Waited};
 use tenure_recipes::{Error, Primitives, Reason};
 
-use super::ground::{Ground, Picture, exclusive, owner, permits, root, shared};
+use super::fixture::{Fixture, LockSnapshot, exclusive, owner, permits, root, shared};
 use crate::support::Fault;
-use crate::support::explore::{Gated, Rules, Scene, wander};
+use crate::support::explore::{Gated, Rules, SystemState, random_walk};
 
 const NAMES: [&str; 3] = ["a", "b", "s"];
 const CAPACITY: u32 = 3;
 const SESSIONS: i64 = 4;
 
 /// Pseudorandom numbers.
-struct Chance(u64);
+struct Rng(u64);
 
-impl Chance {
+impl Rng {
     fn below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -54,28 +54,28 @@ fn seed() -> u64 {
     std::env::var("TENURE_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0x7e57_10c5)
 }
 
-type Who = (i64, String);
+type ClientId = (i64, String);
 
 /// The naive reference.
 #[derive(Debug, Default)]
-struct Naive {
-    holding: Vec<(Who, LockSpec)>,
-    waiting: Vec<(Who, Vec<LockSpec>)>,
+struct Model {
+    holding: Vec<(ClientId, LockSpec)>,
+    waiting: Vec<(ClientId, Vec<LockSpec>)>,
 }
 
-impl Naive {
-    fn is_there(&self, client: &Who) -> bool {
+impl Model {
+    fn contains(&self, client: &ClientId) -> bool {
         self.holding.iter().any(|(other, _)| other == client)
             || self.waiting.iter().any(|(other, _)| other == client)
     }
 
-    fn acquire(&mut self, client: Who, specs: Vec<LockSpec>) {
+    fn acquire(&mut self, client: ClientId, specs: Vec<LockSpec>) {
         self.waiting.push((client, specs));
         self.settle();
     }
 
     /// Ends the owner's grant of this lock, or its request if that includes the lock.
-    fn leave(&mut self, client: &Who, name: &str) {
+    fn leave(&mut self, client: &ClientId, name: &str) {
         self.holding.retain(|(other, spec)| other != client || spec.name != name);
         self.waiting.retain(|(other, specs)| other != client || specs.iter().all(|spec| spec.name != name));
         self.settle();
@@ -88,13 +88,13 @@ impl Naive {
     }
 
     fn settle(&mut self) {
-        while let Some(next) = (0..self.waiting.len()).find(|position| self.turn(*position)) {
+        while let Some(next) = (0..self.waiting.len()).find(|position| self.can_grant(*position)) {
             let (client, specs) = self.waiting.remove(next);
             self.holding.extend(specs.into_iter().map(|spec| (client.clone(), spec)));
         }
     }
 
-    fn turn(&self, position: usize) -> bool {
+    fn can_grant(&self, position: usize) -> bool {
         self.waiting[position].1.iter().all(|spec| {
             let before = self.waiting[..position].iter().flat_map(|(_, specs)| specs);
             let mut holders = self.holding.iter().map(|(_, held)| held).filter(|held| held.name == spec.name);
@@ -107,19 +107,19 @@ impl Naive {
         })
     }
 
-    fn compare(&self, fixture: &Ground, name: &str, trace: &[String]) {
-        let snapshot = fixture.picture(name);
+    fn compare(&self, fixture: &Fixture, name: &str, trace: &[String]) {
+        let snapshot = fixture.snapshot(name);
         snapshot.check(name, true);
 
-        let mut held: Vec<Who> =
+        let mut held: Vec<ClientId> =
             snapshot.holders.iter().map(|(owner, ..)| (owner.session, owner.id.clone())).collect();
         held.sort();
         let matching = self.holding.iter().filter(|(_, spec)| spec.name == name);
-        let mut expected: Vec<Who> = matching.map(|(client, _)| client.clone()).collect();
+        let mut expected: Vec<ClientId> = matching.map(|(client, _)| client.clone()).collect();
         expected.sort();
         assert_eq!(held, expected, "holders of {name} after {trace:#?}");
 
-        let queued: Vec<Who> =
+        let queued: Vec<ClientId> =
             snapshot.waiters.iter().map(|(owner, _)| (owner.session, owner.id.clone())).collect();
         let matching = self.waiting.iter().filter(|(_, specs)| specs.iter().any(|spec| spec.name == name));
         assert_eq!(
@@ -133,10 +133,10 @@ impl Naive {
 #[test]
 fn locks_match_model_despite_lost_messages() {
     for run in 0..60 {
-        let mut rng = Chance(seed() + run * 7919 + 1);
-        let mut fixture = Ground::with_sessions(&(1..=SESSIONS).collect::<Vec<_>>());
-        fixture.reconciler();
-        let mut model = Naive::default();
+        let mut rng = Rng(seed() + run * 7919 + 1);
+        let mut fixture = Fixture::with_sessions(&(1..=SESSIONS).collect::<Vec<_>>());
+        fixture.start_reconciler();
+        let mut model = Model::default();
         let mut trace = Vec::new();
 
         for step in 0..80 {
@@ -146,8 +146,8 @@ fn locks_match_model_despite_lost_messages() {
                 trace.push(format!("{fault:?}"));
             }
 
-            deed(&mut rng, &fixture, &mut model, &mut trace, step);
-            fixture.store.no_faults();
+            random_action(&mut rng, &fixture, &mut model, &mut trace, step);
+            fixture.store.clear_faults();
             fixture.tasks.settle();
 
             for name in NAMES {
@@ -157,14 +157,14 @@ fn locks_match_model_despite_lost_messages() {
     }
 }
 
-fn deed(rng: &mut Chance, fixture: &Ground, model: &mut Naive, trace: &mut Vec<String>, step: usize) {
+fn random_action(rng: &mut Rng, fixture: &Fixture, model: &mut Model, trace: &mut Vec<String>, step: usize) {
     let session = 1 + rng.below(SESSIONS as usize) as i64;
     let target = (rng.below(12) * 31 + step) % (model.holding.len() + model.waiting.len()).max(1);
 
     match rng.below(8) {
         0..=3 => {
             let client = (session, format!("o{}", rng.below(3)));
-            if model.is_there(&client) {
+            if model.contains(&client) {
                 return;
             }
 
@@ -199,10 +199,10 @@ fn deed(rng: &mut Chance, fixture: &Ground, model: &mut Naive, trace: &mut Vec<S
         _ => {
             trace.push(format!("session {session} ends"));
             fixture.store.expire(session);
-            fixture.store.no_faults();
+            fixture.store.clear_faults();
             model.expire(session);
             fixture.run(move |store| async move {
-                lock_help(&store).await;
+                reconcile_all(&store).await;
                 store.grant(session, 10).await.unwrap()
             });
         }
@@ -210,7 +210,7 @@ fn deed(rng: &mut Chance, fixture: &Ground, model: &mut Naive, trace: &mut Vec<S
 }
 
 /// Completes due transitions as the reconciler does, before any client can call again.
-async fn lock_help(store: &crate::support::Store) {
+async fn reconcile_all(store: &crate::support::Store) {
     for name in NAMES {
         lock::reconcile(store, &root(), name, 0).await.unwrap();
     }
@@ -245,12 +245,12 @@ fn six_concurrent_clients_finish_despite_expirations() {
     // its locks.
     let runs = (0..150).map(|run| (seed(), run)).chain([(6, 46), (101, 144)]);
     for (seed, run) in runs {
-        let mut rng = Chance(seed + run * 104_729 + 1);
-        let mut state = Scene::new(Rules { deaths_max: 2, ..Rules::default() });
+        let mut rng = Rng(seed + run * 104_729 + 1);
+        let mut state = SystemState::new(Rules { max_expirations: 2, ..Rules::default() });
         for session in 1..=6 {
             state.open(session);
             let turns: Vec<_> = (0..3).map(|_| rng.specs()).collect();
-            state.client(true, move |store| take_turns(store, session, turns.clone()));
+            state.add_client(true, move |store| take_turns(store, session, turns.clone()));
         }
 
         let reconcile = |store: Gated| async move {
@@ -258,12 +258,12 @@ fn six_concurrent_clients_finish_despite_expirations() {
                 lock::reconcile(&store, &root(), name, 0).await.unwrap();
             }
         };
-        wander(
+        random_walk(
             state,
-            |state| state.client(true, reconcile),
+            |state| state.add_client(true, reconcile),
             |state, is_final| {
                 for name in NAMES {
-                    let snapshot = Picture::of(state.store.keys(), name);
+                    let snapshot = LockSnapshot::of(state.store.keys(), name);
                     snapshot.check(name, is_final);
                     assert!(!is_final || snapshot.record.is_none(), "run {run} leaks {snapshot:#?}");
                 }

@@ -9,7 +9,7 @@ use tenure_recipes::election::{self, Elections};
 use tenure_recipes::lock::{self, Acquired, BreakRequest, LockRequest};
 use tenure_recipes::{Error, Failure};
 
-use crate::lock::ground::{exclusive, permits, request, root};
+use crate::lock::fixture::{exclusive, permits, request, root};
 
 const NAME: &str = "x";
 const KINDS: [Kind; 3] = [Kind::Mutex, Kind::Semaphore, Kind::Election];

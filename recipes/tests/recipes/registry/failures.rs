@@ -15,8 +15,8 @@ use tenure_recipes::Primitives;
 use tenure_state::Limits;
 use tenure_state::solo::{Settings, Solo};
 
-use super::world;
-use super::world::{SERVICE, World, instance};
+use super::fixture;
+use super::fixture::{Fixture, SERVICE, instance};
 use crate::support::run;
 
 /// Default TTL of an instance in seconds.
@@ -24,7 +24,7 @@ const TTL: u64 = 15;
 const ALIVE: heartbeat_result::Outcome = heartbeat_result::Outcome::Alive;
 const NOT_REGISTERED: heartbeat_result::Outcome = heartbeat_result::Outcome::NotRegistered;
 
-fn deregister(fixture: &mut World, id: &str, incarnation: i64) -> deregister_response::Outcome {
+fn deregister(fixture: &mut Fixture, id: &str, incarnation: i64) -> deregister_response::Outcome {
     let registry = fixture.registry.clone();
     let request = DeregisterRequest { service: SERVICE.into(), id: id.into(), incarnation };
     let reply = run(async move { registry.deregister(request).await.unwrap() });
@@ -32,7 +32,7 @@ fn deregister(fixture: &mut World, id: &str, incarnation: i64) -> deregister_res
     reply.outcome()
 }
 
-fn end_protection(fixture: &mut World) -> bool {
+fn end_protection(fixture: &mut Fixture) -> bool {
     let registry = fixture.registry.clone();
     let request = EndProtectionRequest { service: SERVICE.into() };
     let reply = run(async move { registry.end_protection(request).await.unwrap() });
@@ -40,11 +40,11 @@ fn end_protection(fixture: &mut World) -> bool {
     reply.ended
 }
 
-fn lost(fixture: &World) -> usize {
+fn lost(fixture: &Fixture) -> usize {
     fixture.healths().values().filter(|(health, _)| *health == Health::Lost).count()
 }
 
-fn stale(fixture: &World) -> usize {
+fn stale(fixture: &Fixture) -> usize {
     fixture.healths().values().filter(|(_, stale)| *stale).count()
 }
 
@@ -60,75 +60,75 @@ fn without_times(instance: &Instance) -> Instance {
 
 #[test]
 fn r1_gradual_mass_loss_triggers_protection() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(10);
     let consumer = fixture.consumer();
-    fixture.live(0..10, 30);
+    fixture.advance_with_heartbeats(0..10, 30);
 
     // The instances fall silent one after another.
     for alive in (0..10).rev() {
-        fixture.live(0..alive, 1);
+        fixture.advance_with_heartbeats(0..alive, 1);
     }
-    fixture.pass(3 * TTL);
+    fixture.advance(3 * TTL);
 
     assert_eq!((stale(&fixture), lost(&fixture), fixture.routable()), (10, 0, 10));
-    let view = consumer.seen();
+    let view = consumer.view();
     assert_eq!(view.instances, fixture.lookup());
-    assert!(view.fewest_routable >= Some(6), "{:?}", view.fewest_routable);
+    assert!(view.min_routable >= Some(6), "{:?}", view.min_routable);
 }
 
 #[test]
 fn r1_protection_depends_on_share_of_lost_instances() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(3);
-    fixture.pass(TTL + 1);
+    fixture.advance(TTL + 1);
     assert_eq!((stale(&fixture), fixture.routable()), (3, 3));
 
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(10);
-    fixture.live(0..8, 2 * TTL);
+    fixture.advance_with_heartbeats(0..8, 2 * TTL);
     assert_eq!((lost(&fixture), stale(&fixture), fixture.routable()), (2, 0, 8));
 }
 
 #[test]
 fn r2_protection_ends_after_maximum_duration() {
-    let mut fixture = World::with_policy(ServicePolicy { max_protect_s: 60, ..Default::default() });
+    let mut fixture = Fixture::with_policy(ServicePolicy { max_protect_s: 60, ..Default::default() });
     fixture.populate(100);
-    fixture.live(0..10, 30);
+    fixture.advance_with_heartbeats(0..10, 30);
     assert_eq!((fixture.routable(), stale(&fixture)), (100, 90));
 
-    fixture.live(0..10, 60);
+    fixture.advance_with_heartbeats(0..10, 60);
     assert_eq!((fixture.routable(), lost(&fixture)), (10, 90));
 
-    fixture.live(0..10, 10 * TTL + 5);
+    fixture.advance_with_heartbeats(0..10, 10 * TTL + 5);
     assert_eq!(fixture.lookup().len(), 10);
 }
 
 #[test]
 fn r2_protection_ends_when_all_instances_recover() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(10);
-    fixture.pass(TTL + 1);
+    fixture.advance(TTL + 1);
     assert_eq!(stale(&fixture), 10);
 
-    fixture.live(0..9, TTL);
+    fixture.advance_with_heartbeats(0..9, TTL);
     assert_eq!(stale(&fixture), 1);
     assert_eq!(protected(&fixture), Some(true));
 
-    fixture.live(0..10, TTL);
+    fixture.advance_with_heartbeats(0..10, TTL);
     assert_eq!(stale(&fixture), 0);
     assert_eq!(protected(&fixture), Some(false));
 
     // A later loss is evaluated independently of this one.
-    fixture.live(0..9, 2 * TTL);
+    fixture.advance_with_heartbeats(0..9, 2 * TTL);
     assert_eq!((lost(&fixture), stale(&fixture)), (1, 0));
 }
 
 #[test]
 fn r2_operator_can_end_protection() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(10);
-    fixture.live(0..3, 2 * TTL);
+    fixture.advance_with_heartbeats(0..3, 2 * TTL);
     assert_eq!(stale(&fixture), 7);
 
     // Protection does not keep an instance that deregisters.
@@ -140,7 +140,7 @@ fn r2_operator_can_end_protection() {
     assert!(!end_protection(&mut fixture));
 }
 
-fn protected(fixture: &World) -> Option<bool> {
+fn protected(fixture: &Fixture) -> Option<bool> {
     let registry = fixture.registry.clone();
     let reply = run(async move { registry.list_services(ListServicesRequest::default()).await.unwrap() });
     reply.services.first().map(|service| service.protection.is_some())
@@ -148,69 +148,69 @@ fn protected(fixture: &World) -> Option<bool> {
 
 #[test]
 fn r3_leader_change_does_not_shorten_ttl() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(50);
 
     // The last heartbeats are five seconds old when the leader changes.
-    fixture.live(0..50, 20);
+    fixture.advance_with_heartbeats(0..50, 20);
     fixture.store.change_leader();
-    fixture.pass(TTL - 6);
+    fixture.advance(TTL - 6);
     assert_eq!((lost(&fixture), stale(&fixture)), (0, 0));
 
-    fixture.live(0..50, TTL);
+    fixture.advance_with_heartbeats(0..50, TTL);
     assert_eq!((lost(&fixture), stale(&fixture), fixture.routable()), (0, 0, 50));
 }
 
 #[test]
 fn r3_restart_gives_instances_a_full_ttl() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(50);
-    fixture.live(0..50, 20);
+    fixture.advance_with_heartbeats(0..50, 20);
 
     fixture.store.with(|solo| *solo = Solo::restore(Settings::default(), solo.memory().clone(), solo.now()));
-    fixture.pass(TTL - 1);
+    fixture.advance(TTL - 1);
     assert_eq!((lost(&fixture), stale(&fixture)), (0, 0));
 
-    fixture.live(0..50, TTL);
+    fixture.advance_with_heartbeats(0..50, TTL);
     assert_eq!((lost(&fixture), stale(&fixture), fixture.routable()), (0, 0, 50));
 }
 
 #[test]
 fn r4_removed_instance_must_register_again() {
-    let mut fixture = World::with_policy(ServicePolicy { deregister_after_s: 20, ..Default::default() });
+    let mut fixture = Fixture::with_policy(ServicePolicy { deregister_after_s: 20, ..Default::default() });
     fixture.populate(1);
-    fixture.pass(TTL + 21);
+    fixture.advance(TTL + 21);
     assert!(fixture.lookup().is_empty());
 
-    let results = fixture.beat(["0".to_owned()], Health::Passing);
+    let results = fixture.heartbeat(["0".to_owned()], Health::Passing);
     assert_eq!(results[0].outcome(), NOT_REGISTERED);
 
     let latest = Registration { version: "2".into(), sequence: 5, ..instance("0", 1) };
     assert_eq!(fixture.register(latest.clone()).outcome(), Outcome::Registered);
     assert_eq!(fixture.lookup()["0"].registration, Some(latest));
-    assert_eq!(fixture.beat(["0".to_owned()], Health::Passing)[0].outcome(), ALIVE);
+    assert_eq!(fixture.heartbeat(["0".to_owned()], Health::Passing)[0].outcome(), ALIVE);
 }
 
 #[test]
 fn r4_heartbeat_revives_lost_instance() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(1);
-    fixture.beat(["0".to_owned()], Health::Warning);
-    fixture.beat(["0".to_owned()], Health::Warning);
-    fixture.pass(TTL + 1);
+    fixture.heartbeat(["0".to_owned()], Health::Warning);
+    fixture.heartbeat(["0".to_owned()], Health::Warning);
+    fixture.advance(TTL + 1);
     assert_eq!(fixture.healths()["0"], (Health::Lost, false));
 
-    assert_eq!(fixture.beat(["0".to_owned()], Health::Unspecified)[0].outcome(), ALIVE);
+    assert_eq!(fixture.heartbeat(["0".to_owned()], Health::Unspecified)[0].outcome(), ALIVE);
     assert_eq!(fixture.healths()["0"], (Health::Warning, false));
 
     // The instance stays registered after the time at which a lost one would be removed.
-    fixture.live(0..1, 12 * TTL);
+    fixture.advance_with_heartbeats(0..1, 12 * TTL);
     assert_eq!(fixture.healths()["0"], (Health::Warning, false));
 }
 
 #[test]
 fn r5_stale_registration_is_superseded() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     let first = Registration { version: "1".into(), ..instance("0", 7) };
     let second = Registration { version: "2".into(), sequence: 1, ..instance("0", 7) };
     fixture.register(first.clone());
@@ -221,33 +221,33 @@ fn r5_stale_registration_is_superseded() {
     assert_eq!(fixture.register(instance("0", 6)).outcome(), Outcome::Superseded);
 
     // An older incarnation cannot replace a newer one, even if the newer one is lost.
-    fixture.pass(TTL + 1);
+    fixture.advance(TTL + 1);
     assert_eq!(fixture.healths()["0"].0, Health::Lost);
     assert_eq!(fixture.register(instance("0", 6)).outcome(), Outcome::Superseded);
 }
 
 #[test]
 fn r5_late_request_does_not_undo_deregistration() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.register(instance("0", 7));
     assert_eq!(deregister(&mut fixture, "0", 6), deregister_response::Outcome::Superseded);
     assert_eq!(deregister(&mut fixture, "0", 7), deregister_response::Outcome::Deregistered);
     assert_eq!(deregister(&mut fixture, "0", 7), deregister_response::Outcome::Deregistered);
     assert_eq!(fixture.register(instance("0", 7)).outcome(), Outcome::Deregistered);
-    assert_eq!(fixture.beat(["0".to_owned()], Health::Passing)[0].outcome(), NOT_REGISTERED);
+    assert_eq!(fixture.heartbeat(["0".to_owned()], Health::Passing)[0].outcome(), NOT_REGISTERED);
     assert_eq!(fixture.register(instance("0", 8)).outcome(), Outcome::Registered);
     assert_eq!(fixture.register(instance("0", 7)).outcome(), Outcome::Deregistered);
 
     // The request to deregister arrives before the one to register.
     assert_eq!(deregister(&mut fixture, "1", 3), deregister_response::Outcome::Deregistered);
     assert_eq!(fixture.register(instance("1", 3)).outcome(), Outcome::Deregistered);
-    fixture.pass(TTL + 1);
+    fixture.advance(TTL + 1);
     assert_eq!(fixture.register(instance("1", 3)).outcome(), Outcome::Registered);
 }
 
 #[test]
 fn r6_update_is_atomic_for_watchers() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(1);
     let consumer = fixture.consumer();
 
@@ -260,14 +260,14 @@ fn r6_update_is_atomic_for_watchers() {
         RegisterRequest { registration: Some(instance("0", 2)), takeover: true, ..Default::default() };
     assert_eq!(fixture.register_as(restart).outcome(), Outcome::Registered);
 
-    let view = consumer.seen();
+    let view = consumer.view();
     assert_eq!((view.deltas, view.removals), (2, vec![]));
-    assert_eq!(view.fewest_routable, Some(1));
+    assert_eq!(view.min_routable, Some(1));
 }
 
 #[test]
 fn r7_compacted_watch_resets_and_sends_snapshot() {
-    let mut fixture = World::new();
+    let mut fixture = Fixture::new();
     // The server buffers only a few changes for slow watchers.
     let watch = Limits { ring_changes: 2, pending: 1, ..Limits::default() };
     fixture.store.with(|solo| *solo = Solo::new(Settings { watch, ..Settings::default() }));
@@ -283,20 +283,20 @@ fn r7_compacted_watch_resets_and_sends_snapshot() {
             registry.register(request).await.unwrap();
         }
     });
-    deregister_quietly(&fixture, "1");
+    deregister_without_settling(&fixture, "1");
     fixture.store.compact(fixture.store.revision());
     fixture.tasks.settle();
 
-    let view = consumer.seen();
+    let view = consumer.view();
     assert_eq!(view.instances, fixture.lookup());
     assert_eq!((view.resets, view.snapshots), (1, 2));
 
     // The stream continues after the reset.
     fixture.register(instance("4", 1));
-    assert_eq!(consumer.seen().instances, fixture.lookup());
+    assert_eq!(consumer.view().instances, fixture.lookup());
 }
 
-fn deregister_quietly(fixture: &World, id: &str) {
+fn deregister_without_settling(fixture: &Fixture, id: &str) {
     let registry = fixture.registry.clone();
     let request = DeregisterRequest { service: SERVICE.into(), id: id.into(), incarnation: 0 };
     run(async move { registry.deregister(request).await.unwrap() });
@@ -304,14 +304,14 @@ fn deregister_quietly(fixture: &World, id: &str) {
 
 #[test]
 fn r7_idle_watch_survives_compaction() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(3);
     let consumer = fixture.consumer();
 
     let other = tenure_recipes::registry::Registry::new(
         fixture.store.clone(),
         tenure_recipes::Root::at("/elsewhere/"),
-        world::supply(&fixture.calendar),
+        fixture::dependencies(&fixture.wall_clock),
     );
     run(async move {
         for incarnation in 1..50 {
@@ -326,16 +326,16 @@ fn r7_idle_watch_survives_compaction() {
     fixture.tasks.settle();
     fixture.register(instance("3", 1));
 
-    let view = consumer.seen();
+    let view = consumer.view();
     assert_eq!((view.instances, view.resets), (fixture.lookup(), 0));
 }
 
 #[test]
 fn r7_resumed_watch_misses_no_change() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(5);
-    let consumer = world::Consumer::default();
-    let first = fixture.tasks.start(world::follow(fixture.registry.clone(), consumer.clone(), 0));
+    let consumer = fixture::Consumer::default();
+    let first = fixture.tasks.start(fixture::follow(fixture.registry.clone(), consumer.clone(), 0));
     fixture.tasks.settle();
     fixture.tasks.stop(&first);
 
@@ -343,10 +343,10 @@ fn r7_resumed_watch_misses_no_change() {
     fixture.register(instance("5", 1));
     fixture.register(Registration { sequence: 1, zone: "b".into(), ..instance("2", 1) });
 
-    let revision = consumer.seen().revision;
-    let second = fixture.tasks.start(world::follow(fixture.registry.clone(), consumer.clone(), revision));
+    let revision = consumer.view().revision;
+    let second = fixture.tasks.start(fixture::follow(fixture.registry.clone(), consumer.clone(), revision));
     fixture.tasks.settle();
-    let view = consumer.seen();
+    let view = consumer.view();
     assert_eq!((view.instances, view.snapshots, view.resets), (fixture.lookup(), 1, 0));
     assert_eq!(view.removals, [("0".to_owned(), Reason::Deregistered)]);
 
@@ -354,62 +354,62 @@ fn r7_resumed_watch_misses_no_change() {
     fixture.tasks.stop(&second);
     deregister(&mut fixture, "1", 1);
     fixture.store.compact(fixture.store.revision());
-    fixture.tasks.start(world::follow(fixture.registry.clone(), consumer.clone(), revision));
+    fixture.tasks.start(fixture::follow(fixture.registry.clone(), consumer.clone(), revision));
     fixture.tasks.settle();
-    let view = consumer.seen();
+    let view = consumer.view();
     assert_eq!((view.instances, view.snapshots, view.resets), (fixture.lookup(), 2, 1));
 }
 
 #[test]
 fn r9_flapping_health_causes_no_writes() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(1);
     let revision = fixture.store.revision();
 
     for _ in 0..60 {
-        fixture.beat(["0".to_owned()], Health::Critical);
-        fixture.pass(1);
-        let result = fixture.beat(["0".to_owned()], Health::Passing)[0];
+        fixture.heartbeat(["0".to_owned()], Health::Critical);
+        fixture.advance(1);
+        let result = fixture.heartbeat(["0".to_owned()], Health::Passing)[0];
         assert_eq!(result.health(), Health::Passing);
     }
     assert_eq!(fixture.store.revision(), revision);
 
     // A second consecutive report of bad health is accepted. The recovery is accepted at the first
     // report.
-    fixture.beat(["0".to_owned()], Health::Critical);
-    assert_eq!(fixture.beat(["0".to_owned()], Health::Critical)[0].health(), Health::Critical);
+    fixture.heartbeat(["0".to_owned()], Health::Critical);
+    assert_eq!(fixture.heartbeat(["0".to_owned()], Health::Critical)[0].health(), Health::Critical);
     assert_eq!(fixture.healths()["0"].0, Health::Critical);
-    assert_eq!(fixture.beat(["0".to_owned()], Health::Passing)[0].health(), Health::Passing);
+    assert_eq!(fixture.heartbeat(["0".to_owned()], Health::Passing)[0].health(), Health::Passing);
     assert_eq!(fixture.store.revision(), revision + 2);
 }
 
 #[test]
 fn r10_dead_instance_is_lost_and_then_removed() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(2);
     let consumer = fixture.consumer();
 
-    fixture.live(0..1, TTL - 1);
+    fixture.advance_with_heartbeats(0..1, TTL - 1);
     assert_eq!(fixture.healths()["1"], (Health::Passing, false));
-    fixture.live(0..1, 2);
+    fixture.advance_with_heartbeats(0..1, 2);
     assert_eq!(fixture.healths()["1"], (Health::Lost, false));
 
-    fixture.live(0..1, 9 * TTL);
+    fixture.advance_with_heartbeats(0..1, 9 * TTL);
     assert_eq!(fixture.healths()["1"], (Health::Lost, false));
-    fixture.live(0..1, TTL + 5);
+    fixture.advance_with_heartbeats(0..1, TTL + 5);
     assert_eq!(fixture.lookup().len(), 1);
-    assert_eq!(consumer.seen().removals, [("1".to_owned(), Reason::Expired)]);
+    assert_eq!(consumer.view().removals, [("1".to_owned(), Reason::Expired)]);
 
     // The last instance takes the service's other keys with it.
     deregister(&mut fixture, "0", 0);
     assert_eq!(protected(&fixture), None);
-    fixture.pass(TTL + 1);
+    fixture.advance(TTL + 1);
     assert_eq!(fixture.store.keys(b"/_tenure/"), []);
 }
 
 #[test]
 fn r10_session_expiry_marks_its_instances_lost() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     let store = fixture.store.clone();
     run(async move { store.grant(77, 10).await.unwrap() });
     for id in ["0", "1"] {
@@ -417,9 +417,9 @@ fn r10_session_expiry_marks_its_instances_lost() {
         assert_eq!(reply.outcome(), Outcome::Registered);
     }
 
-    fixture.pass(6);
-    assert_eq!(fixture.beat(["0".to_owned()], Health::Unspecified)[0].ttl_s, 10);
-    fixture.pass(6);
+    fixture.advance(6);
+    assert_eq!(fixture.heartbeat(["0".to_owned()], Health::Unspecified)[0].ttl_s, 10);
+    fixture.advance(6);
     assert_eq!(lost(&fixture), 0);
 
     fixture.store.expire(77);
@@ -427,7 +427,7 @@ fn r10_session_expiry_marks_its_instances_lost() {
     assert_eq!(lost(&fixture), 2);
 
     // A heartbeat of the instance does not restore its session.
-    assert_eq!(fixture.beat(["0".to_owned()], Health::Unspecified)[0].outcome(), NOT_REGISTERED);
+    assert_eq!(fixture.heartbeat(["0".to_owned()], Health::Unspecified)[0].outcome(), NOT_REGISTERED);
 
     let registry = fixture.registry.clone();
     let registration = Some(Registration { session: 77, ..instance("0", 1) });
@@ -439,19 +439,19 @@ fn r10_session_expiry_marks_its_instances_lost() {
 
 #[test]
 fn r14_steady_heartbeats_write_nothing() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(200);
-    let index = |fixture: &World| fixture.store.with(|solo| solo.memory().applied().index);
+    let index = |fixture: &Fixture| fixture.store.with(|solo| solo.memory().applied().index);
     let before = index(&fixture);
 
-    fixture.live(0..200, 60);
+    fixture.advance_with_heartbeats(0..200, 60);
     assert_eq!(index(&fixture), before);
     assert_eq!(fixture.routable(), 200);
 }
 
 #[test]
 fn r15_duplicate_instance_id_requires_takeover() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     let first = Registration { zone: "a".into(), ..instance("0", 1) };
     fixture.register(first.clone());
 
@@ -462,11 +462,11 @@ fn r15_duplicate_instance_id_requires_takeover() {
 
     let takeover = RegisterRequest { registration: Some(second), takeover: true, ..Default::default() };
     assert_eq!(fixture.register_as(takeover).outcome(), Outcome::Registered);
-    let results = fixture.beat(["0".to_owned()], Health::Passing);
+    let results = fixture.heartbeat(["0".to_owned()], Health::Passing);
     assert_eq!(results[0].outcome(), heartbeat_result::Outcome::Superseded);
 
     // A silent instance is replaced without `takeover`.
-    fixture.pass(TTL + 1);
+    fixture.advance(TTL + 1);
     assert_eq!(fixture.register(instance("0", 3)).outcome(), Outcome::Registered);
 }
 
@@ -476,23 +476,23 @@ fn drain(deadline_s: i64, end: End) -> Change {
 
 #[test]
 fn r16_drain_applies_its_end_action_at_deadline() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(4);
     for (id, end) in [("0", End::StayOut), ("1", End::Return), ("2", End::Deregister)] {
         let reply = fixture.set(id, drain(20, end), false);
         assert_eq!(reply.outcome(), set_instance_response::Outcome::Set);
         assert!(!reply.instance.unwrap().routable);
     }
-    fixture.live(0..4, 10);
+    fixture.advance_with_heartbeats(0..4, 10);
 
     // Repeating the call does not extend the deadline. A draining instance is not unhealthy.
     fixture.set("1", drain(20, End::Return), false);
     assert_eq!(fixture.healths()["1"], (Health::Passing, false));
-    fixture.live(0..4, 9);
+    fixture.advance_with_heartbeats(0..4, 9);
     assert_eq!(fixture.routable(), 1);
     assert!(fixture.lookup().values().take(3).all(|entry| !entry.drain.as_ref().unwrap().over));
 
-    fixture.pass(2);
+    fixture.advance(2);
     let after = fixture.lookup();
     assert!(after["0"].drain.as_ref().unwrap().over && !after["0"].routable);
     assert!(after["1"].drain.is_none() && after["1"].routable);
@@ -504,7 +504,7 @@ fn r16_drain_applies_its_end_action_at_deadline() {
 
 #[test]
 fn r16_restart_clears_drain_but_keeps_maintenance() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     fixture.populate(1);
     fixture.set("0", drain(60, End::StayOut), false);
     fixture.set("0", Change::Maintenance(true), false);
@@ -529,7 +529,7 @@ fn r16_restart_clears_drain_but_keeps_maintenance() {
 #[test]
 fn r16_drain_respects_min_available_unless_forced() {
     use set_instance_response::Outcome::{MinAvailable, NotRegistered, Set};
-    let mut fixture = World::with_policy(ServicePolicy { min_available: 2, ..Default::default() });
+    let mut fixture = Fixture::with_policy(ServicePolicy { min_available: 2, ..Default::default() });
     fixture.populate(3);
     assert_eq!(fixture.set("0", drain(60, End::StayOut), false).outcome(), Set);
 
@@ -546,16 +546,16 @@ fn r16_drain_respects_min_available_unless_forced() {
 #[test]
 fn r17_wall_clock_jumps_have_no_effect() {
     let run_with_jump = |jump_ms: i64| {
-        let mut fixture = World::with_steward();
+        let mut fixture = Fixture::with_reconciler();
         fixture.populate(5);
-        fixture.calendar.fetch_add(jump_ms, Ordering::Relaxed);
+        fixture.wall_clock.fetch_add(jump_ms, Ordering::Relaxed);
         fixture.set("1", drain(20, End::Return), false);
-        fixture.live(0..4, 12);
-        fixture.calendar.fetch_sub(3 * jump_ms, Ordering::Relaxed);
-        fixture.live(0..3, 12);
-        fixture.beat(["0".to_owned()], Health::Critical);
-        fixture.beat(["0".to_owned()], Health::Critical);
-        fixture.live(0..3, 12 * TTL);
+        fixture.advance_with_heartbeats(0..4, 12);
+        fixture.wall_clock.fetch_sub(3 * jump_ms, Ordering::Relaxed);
+        fixture.advance_with_heartbeats(0..3, 12);
+        fixture.heartbeat(["0".to_owned()], Health::Critical);
+        fixture.heartbeat(["0".to_owned()], Health::Critical);
+        fixture.advance_with_heartbeats(0..3, 12 * TTL);
         fixture.lookup().values().map(without_times).collect::<Vec<_>>()
     };
 

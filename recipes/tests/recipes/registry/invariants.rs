@@ -11,7 +11,7 @@ use tenure_proto::tenure::v1::{Endpoint, Health, InstanceRecord, Projection, Tom
 use crate::support::Store;
 
 pub fn check(store: &Store, seed: u64) {
-    projections(store, seed);
+    check_projections(store, seed);
 
     let mut instances: BTreeMap<String, (InstanceRecord, KeyValue)> = BTreeMap::new();
     let mut by_kind: BTreeMap<String, BTreeMap<String, KeyValue>> = BTreeMap::new();
@@ -62,7 +62,7 @@ pub fn check(store: &Store, seed: u64) {
 }
 
 /// Checks that the keys outside the registry are exactly the projections of its records.
-fn projections(store: &Store, seed: u64) {
+fn check_projections(store: &Store, seed: u64) {
     let mut expected = BTreeMap::new();
     for kv in store.keys(b"/_tenure/registry/") {
         if !String::from_utf8(kv.key.to_vec()).unwrap().contains("/instance/") {
@@ -71,7 +71,9 @@ fn projections(store: &Store, seed: u64) {
         let record = InstanceRecord::decode(kv.value).unwrap();
         let healthy = matches!(record.health(), Health::Passing | Health::Warning) && !record.lost;
         if healthy && record.drain.is_none() && !record.maintenance {
-            expected.extend(record.projections.iter().filter_map(|projection| pair(projection, &record)));
+            expected.extend(
+                record.projections.iter().filter_map(|projection| projected_entry(projection, &record)),
+            );
         }
     }
 
@@ -88,7 +90,7 @@ fn projections(store: &Store, seed: u64) {
 
 /// Returns the key and value of a projection. Supports only ids that are DNS labels and hosts that
 /// need no brackets.
-fn pair(projection: &Projection, record: &InstanceRecord) -> Option<(String, String)> {
+fn projected_entry(projection: &Projection, record: &InstanceRecord) -> Option<(String, String)> {
     let registration = record.registration.as_ref().unwrap();
     let name = &projection.endpoint;
     let chosen = registration.endpoints.iter().find(|endpoint| name.is_empty() || endpoint.name == *name);
@@ -112,7 +114,7 @@ fn pair(projection: &Projection, record: &InstanceRecord) -> Option<(String, Str
 
 /// Checks that every record has the projections of the service's policy. This holds only when no
 /// task has anything left to do.
-pub fn all_are_projected_as(store: &Store, projections: &[Projection], seed: u64) {
+pub fn assert_projections_applied(store: &Store, projections: &[Projection], seed: u64) {
     for kv in store.keys(b"/_tenure/registry/") {
         let key = String::from_utf8(kv.key.to_vec()).unwrap();
         assert!(!key.ends_with("/projecting"), "seed {seed}: {key} was leaked");

@@ -17,15 +17,16 @@ use tenure_proto::tenure::v1::{
 use tenure_recipes::registry::Registry;
 use tenure_recipes::{Error, Failure, Primitives, Root};
 
+use super::fixture;
+use super::fixture::{
+    Consumer, Fixture, SERVICE, dependencies, endpoint, follow, heartbeat, id_of, into_naming, into_skydns,
+    reconciler,
+};
 use super::invariants;
 use super::reference::{DEREGISTER_AFTER_S, MAX_PROTECT_S, MIN_AVAILABLE, Reference, TTL_S, WINDOW_S};
-use super::stepwise::{Dice, Stepwise};
-use super::world;
-use super::world::{
-    Consumer, SERVICE, World, beat, endpoint, follow, id_of, into_naming, into_skydns, reconciler, supply,
-};
+use super::stepwise::{Rng, Stepwise};
 use crate::support;
-use crate::support::{Fault, Started, Tasks, run};
+use crate::support::{Fault, TaskHandle, Tasks, run};
 
 /// Returns one of three sets of projections. The service starts with the first, which has one
 /// projection of each kind.
@@ -53,17 +54,17 @@ fn policy() -> ServicePolicy {
 
 /// A client's call.
 #[derive(Clone, Debug)]
-enum Wish {
+enum Call {
     Register(RegisterRequest),
-    Beat(Heartbeat),
+    Heartbeat(Heartbeat),
     Deregister(DeregisterRequest),
     Set(SetInstanceRequest),
     EndProtection,
     Project(u64),
 }
 
-impl Wish {
-    fn random(rng: &mut Dice, ids: u64) -> Wish {
+impl Call {
+    fn random(rng: &mut Rng, ids: u64) -> Call {
         let id = rng.below(ids).to_string();
         let incarnation = 1 + rng.below(3) as i64;
         let service = SERVICE.to_owned();
@@ -76,9 +77,9 @@ impl Wish {
                     zone: ["a", "b"][rng.below(2) as usize].to_owned(),
                     weight: Some(rng.below(2) as u32),
                     endpoints: all[rng.below(3) as usize..].to_vec(),
-                    ..world::instance(&id, incarnation)
+                    ..fixture::instance(&id, incarnation)
                 };
-                Wish::Register(RegisterRequest {
+                Call::Register(RegisterRequest {
                     registration: Some(registration),
                     health: Health::try_from(rng.below(5) as i32).unwrap().into(),
                     takeover: rng.below(3) == 0,
@@ -87,9 +88,9 @@ impl Wish {
             }
             6..13 => {
                 let health = Health::try_from(rng.below(5) as i32).unwrap();
-                Wish::Beat(beat(&id, incarnation, health))
+                Call::Heartbeat(heartbeat(&id, incarnation, health))
             }
-            13..15 => Wish::Deregister(DeregisterRequest { service, id, incarnation: rng.below(4) as i64 }),
+            13..15 => Call::Deregister(DeregisterRequest { service, id, incarnation: rng.below(4) as i64 }),
             15..19 => {
                 let end = [End::StayOut, End::Return, End::Deregister][rng.below(3) as usize];
                 let change = match rng.below(6) {
@@ -104,74 +105,74 @@ impl Wish {
                     _ => Change::Weight(65_534 + rng.below(3) as u32),
                 };
                 let force = rng.below(2) == 0;
-                Wish::Set(SetInstanceRequest { service, id, change: Some(change), force, if_revision: 0 })
+                Call::Set(SetInstanceRequest { service, id, change: Some(change), force, if_revision: 0 })
             }
-            19 => Wish::EndProtection,
-            _ => Wish::Project(rng.below(3)),
+            19 => Call::EndProtection,
+            _ => Call::Project(rng.below(3)),
         }
     }
 
     /// Performs the call and returns its outcome as text. Repeats it until there is a response, as
     /// clients do.
-    async fn ask<P: Primitives>(&self, registry: &Registry<P>) -> String {
+    async fn send<P: Primitives>(&self, registry: &Registry<P>) -> String {
         match self {
-            Wish::Register(request) => {
-                let reply = persist(|| registry.register(request.clone())).await;
+            Call::Register(request) => {
+                let reply = retry(|| registry.register(request.clone())).await;
                 format!("{:?}", reply.outcome())
             }
-            Wish::Beat(beat) => {
-                let results = persist(|| registry.heartbeat(std::slice::from_ref(beat))).await;
+            Call::Heartbeat(beat) => {
+                let results = retry(|| registry.heartbeat(std::slice::from_ref(beat))).await;
                 format!("{:?}", results[0].outcome())
             }
-            Wish::Deregister(request) => {
-                let reply = persist(|| registry.deregister(request.clone())).await;
+            Call::Deregister(request) => {
+                let reply = retry(|| registry.deregister(request.clone())).await;
                 format!("{:?}", reply.outcome())
             }
-            Wish::Set(request) => {
-                let reply = persist(|| registry.set_instance(request.clone())).await;
+            Call::Set(request) => {
+                let reply = retry(|| registry.set_instance(request.clone())).await;
                 format!("{:?}", reply.outcome())
             }
-            Wish::EndProtection => {
+            Call::EndProtection => {
                 let request = EndProtectionRequest { service: SERVICE.to_owned() };
-                persist(|| registry.end_protection(request.clone())).await;
+                retry(|| registry.end_protection(request.clone())).await;
                 "ended".to_owned()
             }
-            Wish::Project(variant) => {
+            Call::Project(variant) => {
                 let policy = ServicePolicy { projections: projections(*variant), ..policy() };
                 let request = SetServicePolicyRequest {
                     service: SERVICE.to_owned(),
                     policy: Some(policy),
                     if_revision: 0,
                 };
-                persist(|| registry.set_policy(request.clone())).await;
+                retry(|| registry.set_policy(request.clone())).await;
                 "projected".to_owned()
             }
         }
     }
 
-    fn ask_reference(&self, reference: &mut Reference) -> String {
+    fn apply_to_reference(&self, reference: &mut Reference) -> String {
         match self {
-            Wish::Register(request) => format!("{:?}", reference.register(request)),
-            Wish::Beat(beat) => {
-                format!("{:?}", reference.beat(&beat.id, beat.incarnation, beat.health()))
+            Call::Register(request) => format!("{:?}", reference.register(request)),
+            Call::Heartbeat(beat) => {
+                format!("{:?}", reference.heartbeat(&beat.id, beat.incarnation, beat.health()))
             }
-            Wish::Deregister(request) => {
+            Call::Deregister(request) => {
                 format!("{:?}", reference.deregister(&request.id, request.incarnation))
             }
-            Wish::Set(request) => {
+            Call::Set(request) => {
                 let change = request.change.as_ref().unwrap();
                 format!("{:?}", reference.set(&request.id, change, request.force))
             }
-            Wish::EndProtection => {
+            Call::EndProtection => {
                 reference.end_protection();
                 "ended".to_owned()
             }
-            Wish::Project(_) => "projected".to_owned(),
+            Call::Project(_) => "projected".to_owned(),
         }
     }
 }
 
-async fn persist<T, F: Future<Output = Result<T, Error>>>(mut call: impl FnMut() -> F) -> T {
+async fn retry<T, F: Future<Output = Result<T, Error>>>(mut call: impl FnMut() -> F) -> T {
     loop {
         match call().await {
             Ok(reply) => return reply,
@@ -196,7 +197,7 @@ fn comparable(instances: BTreeMap<String, Instance>) -> BTreeMap<String, Instanc
     instances.into_iter().map(strip).collect()
 }
 
-fn is_protected(fixture: &World) -> bool {
+fn is_protected(fixture: &Fixture) -> bool {
     let registry = fixture.registry.clone();
     let reply = run(async move { registry.list_services(ListServicesRequest::default()).await.unwrap() });
     reply.services[0].protection.is_some()
@@ -209,7 +210,7 @@ fn seeds(short: u64) -> u64 {
 
 /// Counts how often the random runs reached the situations that the test is about.
 #[derive(Default)]
-struct Met {
+struct Coverage {
     protected: usize,
     lost: usize,
     stale: usize,
@@ -217,9 +218,9 @@ struct Met {
     expired: usize,
 }
 
-fn one_story(seed: u64, coverage: &mut Met) {
-    let mut rng = Dice::new(seed);
-    let mut fixture = World::with_policy(policy());
+fn compare_with_reference(seed: u64, coverage: &mut Coverage) {
+    let mut rng = Rng::new(seed);
+    let mut fixture = Fixture::with_policy(policy());
     let consumer = fixture.consumer();
     let mut reference = Reference::default();
     let ids = 3 + rng.below(6);
@@ -236,25 +237,25 @@ fn one_story(seed: u64, coverage: &mut Met) {
             let ms = 500 * (1 + rng.below(8));
             trace.push(format!("{ms} ms pass"));
             for _ in 0..ms / 500 {
-                fixture.store.no_faults();
+                fixture.store.clear_faults();
                 fixture.step(500);
-                reference.pass(500);
-                look_at_all(&mut fixture);
+                reference.advance(500);
+                reconcile_all(&mut fixture);
             }
         } else {
-            let call = Wish::random(&mut rng, ids);
-            if let Wish::Project(variant) = call {
+            let call = Call::random(&mut rng, ids);
+            if let Call::Project(variant) = call {
                 projected = projections(variant);
             }
 
             let registry = fixture.registry.clone();
             let sent = call.clone();
-            let outcome = run(async move { sent.ask(&registry).await });
-            fixture.store.no_faults();
+            let outcome = run(async move { sent.send(&registry).await });
+            fixture.store.clear_faults();
             fixture.tasks.settle();
-            look_at_all(&mut fixture);
+            reconcile_all(&mut fixture);
 
-            let expected = call.ask_reference(&mut reference);
+            let expected = call.apply_to_reference(&mut reference);
             trace.push(format!("{call:?} -> {outcome}"));
             assert_eq!(outcome, expected, "seed {seed}\n{}", trace.join("\n"));
         }
@@ -263,9 +264,9 @@ fn one_story(seed: u64, coverage: &mut Met) {
         let expected = comparable(reference.instances());
         assert_eq!(actual, expected, "seed {seed}\n{}", trace.join("\n"));
         assert_eq!(is_protected(&fixture), reference.is_protected(), "seed {seed}\n{}", trace.join("\n"));
-        assert_eq!(consumer.seen().instances, fixture.lookup(), "seed {seed}\n{}", trace.join("\n"));
+        assert_eq!(consumer.view().instances, fixture.lookup(), "seed {seed}\n{}", trace.join("\n"));
         invariants::check(&fixture.store, seed);
-        invariants::all_are_projected_as(&fixture.store, &projected, seed);
+        invariants::assert_projections_applied(&fixture.store, &projected, seed);
 
         coverage.protected += usize::from(reference.is_protected());
         coverage.lost += actual.values().filter(|instance| instance.health() == Health::Lost).count();
@@ -277,12 +278,12 @@ fn one_story(seed: u64, coverage: &mut Met) {
     }
 
     coverage.expired +=
-        consumer.seen().removals.iter().filter(|(_, reason)| *reason == Reason::Expired).count();
+        consumer.view().removals.iter().filter(|(_, reason)| *reason == Reason::Expired).count();
 }
 
 /// Completes all due transitions. The reconciler does so only after a relevant change, but the
 /// reference always does.
-fn look_at_all(fixture: &mut World) {
+fn reconcile_all(fixture: &mut Fixture) {
     let registry = fixture.registry.clone();
     run(async move { registry.reconcile_all().await.unwrap() });
     fixture.tasks.settle();
@@ -290,40 +291,40 @@ fn look_at_all(fixture: &mut World) {
 
 #[test]
 fn registry_matches_model_despite_lost_responses() {
-    let mut coverage = Met::default();
+    let mut coverage = Coverage::default();
     for seed in 0..seeds(40) {
-        one_story(seed, &mut coverage);
+        compare_with_reference(seed, &mut coverage);
     }
 
-    let Met { protected, lost, stale, drained, expired } = coverage;
+    let Coverage { protected, lost, stale, drained, expired } = coverage;
     assert!([protected, lost, stale, drained, expired].into_iter().all(|times| times > 30));
 }
 
 /// Runs several clients, two reconcilers and a consumer, which take single steps in random order.
-fn one_scramble(seed: u64) {
-    let mut rng = Dice::new(seed);
+fn run_interleaved(seed: u64) {
+    let mut rng = Rng::new(seed);
     let store = support::Store::default();
     let wall_clock = std::sync::Arc::default();
     let stepwise = Stepwise(store.clone());
-    let dependencies = supply(&wall_clock);
+    let dependencies = dependencies(&wall_clock);
     let registry = Registry::new(stepwise.clone(), Root::server(), dependencies.clone());
     let direct = Registry::new(store.clone(), Root::server(), dependencies);
     let mut tasks = Tasks::default();
     run(set_policy(direct.clone()));
 
     let consumer = Consumer::default();
-    let mut background: Vec<Started<Failure>> = Vec::new();
+    let mut background: Vec<TaskHandle<Failure>> = Vec::new();
     background.push(tasks.start(follow(registry.clone(), consumer.clone(), 0)));
     for _ in 0..2 {
         background.push(tasks.start(reconciler(stepwise.clone(), registry.clone())));
     }
 
-    let mut clients: Vec<Started<String>> = Vec::new();
+    let mut clients: Vec<TaskHandle<String>> = Vec::new();
     for _ in 0..40 {
         while clients.len() < 3 {
-            let call = Wish::random(&mut rng, 4);
+            let call = Call::random(&mut rng, 4);
             let registry = registry.clone();
-            clients.push(tasks.start(async move { call.ask(&registry).await }));
+            clients.push(tasks.start(async move { call.send(&registry).await }));
         }
 
         for _ in 0..rng.below(60) {
@@ -347,18 +348,18 @@ fn one_scramble(seed: u64) {
         clients.retain(|client| !client.is_done());
     }
 
-    store.no_faults();
+    store.clear_faults();
     tasks.settle();
-    assert!(clients.iter().all(Started::is_done), "seed {seed}: a client is deadlocked");
+    assert!(clients.iter().all(TaskHandle::is_done), "seed {seed}: a client is deadlocked");
     invariants::check(&store, seed);
 
     let reader = direct.clone();
     let reply = run(async move { reader.lookup(Default::default()).await.unwrap() });
     let stored: BTreeMap<String, Instance> =
         reply.instances.into_iter().map(|instance| (id_of(&instance), instance)).collect();
-    assert_eq!(consumer.seen().instances, stored, "seed {seed}");
+    assert_eq!(consumer.view().instances, stored, "seed {seed}");
     let policy = store.keys(b"/_tenure/services/").pop().map(|kv| ServicePolicy::decode(kv.value).unwrap());
-    invariants::all_are_projected_as(&store, &policy.unwrap().projections, seed);
+    invariants::assert_projections_applied(&store, &policy.unwrap().projections, seed);
 }
 
 /// Compacts the store, unless that has been done at this revision.
@@ -381,6 +382,6 @@ async fn set_policy<P: Primitives>(registry: Registry<P>) {
 #[test]
 fn r8_watcher_converges_in_any_interleaving() {
     for seed in 0..seeds(60) {
-        one_scramble(seed);
+        run_interleaved(seed);
     }
 }

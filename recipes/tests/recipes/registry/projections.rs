@@ -11,19 +11,19 @@ use tenure_proto::tenure::v1::{
 };
 use tenure_recipes::{Error, Failure};
 
+use super::fixture::{Fixture, SERVICE, endpoint, instance, into_naming, into_skydns};
 use super::invariants;
-use super::world::{SERVICE, World, endpoint, instance, into_naming, into_skydns};
 use crate::support::{Fault, Store, run};
 
 fn policy(projections: &[Projection]) -> ServicePolicy {
     ServicePolicy { projections: projections.to_vec(), down: 1, ..ServicePolicy::default() }
 }
 
-fn at(id: &str, endpoints: &[Endpoint]) -> Registration {
+fn instance_at(id: &str, endpoints: &[Endpoint]) -> Registration {
     Registration { endpoints: endpoints.to_vec(), ..instance(id, 1) }
 }
 
-fn shown(store: &Store) -> BTreeMap<String, String> {
+fn projected(store: &Store) -> BTreeMap<String, String> {
     invariants::check(store, 0);
     let kvs = store.keys(b"").into_iter().filter(|kv| !kv.key.starts_with(b"/_tenure/"));
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
@@ -31,10 +31,10 @@ fn shown(store: &Store) -> BTreeMap<String, String> {
 }
 
 fn keys(store: &Store) -> Vec<String> {
-    shown(store).into_keys().collect()
+    projected(store).into_keys().collect()
 }
 
-fn set_policy(fixture: &World, service: &str, projections: &[Projection]) -> Result<(), Error> {
+fn set_policy(fixture: &Fixture, service: &str, projections: &[Projection]) -> Result<(), Error> {
     let request = SetServicePolicyRequest {
         service: service.to_owned(),
         policy: Some(policy(projections)),
@@ -44,7 +44,7 @@ fn set_policy(fixture: &World, service: &str, projections: &[Projection]) -> Res
     run(async move { registry.set_policy(request).await }).map(|_| ())
 }
 
-fn deregister(fixture: &mut World, id: &str) {
+fn deregister(fixture: &mut Fixture, id: &str) {
     let request = DeregisterRequest { service: SERVICE.into(), id: id.into(), incarnation: 0 };
     let registry = fixture.registry.clone();
     run(async move { registry.deregister(request).await.unwrap() });
@@ -52,34 +52,34 @@ fn deregister(fixture: &mut World, id: &str) {
 }
 
 /// Creates a service with a reconciler and `ids` instances, each projected in both formats.
-fn world_with(ids: usize) -> World {
-    let mut fixture = World::with_policy(policy(&[into_naming("web", ""), into_skydns("web.local", "")]));
+fn fixture_with(ids: usize) -> Fixture {
+    let mut fixture = Fixture::with_policy(policy(&[into_naming("web", ""), into_skydns("web.local", "")]));
     for id in 0..ids {
-        fixture.register(at(&id.to_string(), &[endpoint("", "10.0.0.1", 80)]));
+        fixture.register(instance_at(&id.to_string(), &[endpoint("", "10.0.0.1", 80)]));
     }
     fixture
 }
 
 #[test]
 fn address_change_updates_projection_atomically() {
-    let mut fixture = world_with(1);
-    let before = shown(&fixture.store);
+    let mut fixture = fixture_with(1);
+    let before = projected(&fixture.store);
     assert_eq!(before["web/0"], r#"{"Op":0,"Addr":"10.0.0.1:80"}"#);
     assert_eq!(before["/skydns/local/web/0"], r#"{"host":"10.0.0.1","port":80,"weight":100,"ttl":7}"#);
 
-    let moved = Registration { sequence: 1, ..at("0", &[endpoint("", "10.0.0.2", 81)]) };
+    let moved = Registration { sequence: 1, ..instance_at("0", &[endpoint("", "10.0.0.2", 81)]) };
     let revision = fixture.store.revision();
     fixture.register(moved);
 
     assert_eq!(fixture.store.revision(), revision + 1);
-    let after = shown(&fixture.store);
+    let after = projected(&fixture.store);
     assert_eq!(after["web/0"], r#"{"Op":0,"Addr":"10.0.0.2:81"}"#);
     assert!(after.keys().eq(before.keys()));
 }
 
 #[test]
 fn projection_omits_unroutable_instances() {
-    let mut fixture = world_with(3);
+    let mut fixture = fixture_with(3);
     let all = keys(&fixture.store).len();
     let all_but_one = 4;
     let changes = [
@@ -97,13 +97,13 @@ fn projection_omits_unroutable_instances() {
     for (health, count) in
         [(Health::Critical, all_but_one), (Health::Warning, all), (Health::Starting, all_but_one)]
     {
-        fixture.beat(["1".to_owned()], health);
+        fixture.heartbeat(["1".to_owned()], health);
         assert_eq!(keys(&fixture.store).len(), count, "{health:?}");
     }
 
-    fixture.beat(["1".to_owned()], Health::Passing);
+    fixture.heartbeat(["1".to_owned()], Health::Passing);
     fixture.set("1", Change::Weight(0), false);
-    assert!(shown(&fixture.store)["/skydns/local/web/1"].contains(r#""weight":1,"#));
+    assert!(projected(&fixture.store)["/skydns/local/web/1"].contains(r#""weight":1,"#));
 
     deregister(&mut fixture, "1");
     assert_eq!(keys(&fixture.store).len(), all_but_one);
@@ -111,60 +111,60 @@ fn projection_omits_unroutable_instances() {
 
 #[test]
 fn projection_returns_after_drain_ends() {
-    let mut fixture = world_with(3);
+    let mut fixture = fixture_with(3);
     let end = tenure_proto::tenure::v1::drain::End::Return.into();
     fixture.set("0", Change::Drain(Drain { deadline_s: 3, end, ..Drain::default() }), true);
     assert_eq!(keys(&fixture.store).len(), 4);
 
-    fixture.live(0..3, 5);
+    fixture.advance_with_heartbeats(0..3, 5);
     assert_eq!(keys(&fixture.store).len(), 6);
 }
 
 #[test]
 fn projection_omits_lost_instances_unless_protected() {
-    let mut fixture = world_with(10);
+    let mut fixture = fixture_with(10);
 
     // Three of ten instances fall silent and are lost.
-    fixture.live(0..7, 25);
+    fixture.advance_with_heartbeats(0..7, 25);
     assert_eq!(keys(&fixture.store).len(), 14);
 
     // Then all fall silent. The registry keeps them routable and projected, including those that
     // were lost within the protection's window.
-    fixture.pass(25);
+    fixture.advance(25);
     assert!(fixture.lookup().values().filter(|entry| entry.stale).count() >= 7);
     assert_eq!(keys(&fixture.store).len(), 2 * fixture.routable());
     assert!(fixture.routable() >= 7);
 
     // Protection ends after its maximum time, and all instances are lost.
-    fixture.pass(600);
+    fixture.advance(600);
     assert_eq!((keys(&fixture.store), fixture.routable()), (Vec::new(), 0));
 
-    let recovered = at("0", &[endpoint("", "10.0.0.1", 80)]);
+    let recovered = instance_at("0", &[endpoint("", "10.0.0.1", 80)]);
     fixture.register(Registration { sequence: 1, ..recovered });
     assert_eq!(keys(&fixture.store), ["/skydns/local/web/0", "web/0"]);
 }
 
 #[test]
 fn registration_repairs_overwritten_projection() {
-    let mut fixture = world_with(1);
+    let mut fixture = fixture_with(1);
     fixture.store.with(|solo| {
         let put = PutRequest { key: "web/0".into(), value: "nonsense".into(), ..PutRequest::default() };
         solo.put(&put).unwrap();
     });
 
-    fixture.register(Registration { sequence: 1, ..at("0", &[endpoint("", "10.0.0.1", 80)]) });
-    assert_eq!(shown(&fixture.store)["web/0"], r#"{"Op":0,"Addr":"10.0.0.1:80"}"#);
+    fixture.register(Registration { sequence: 1, ..instance_at("0", &[endpoint("", "10.0.0.1", 80)]) });
+    assert_eq!(projected(&fixture.store)["web/0"], r#"{"Op":0,"Addr":"10.0.0.1:80"}"#);
 }
 
 #[test]
 fn projection_change_keeps_unrelated_keys() {
-    let mut fixture = world_with(60);
+    let mut fixture = fixture_with(60);
     fixture.set("7", Change::Maintenance(true), true);
 
     set_policy(&fixture, SERVICE, &[into_naming("elsewhere", "")]).unwrap();
     assert_eq!(keys(&fixture.store).len(), 59);
     assert!(keys(&fixture.store).iter().all(|key| key.starts_with("elsewhere/")));
-    invariants::all_are_projected_as(&fixture.store, &[into_naming("elsewhere", "")], 0);
+    invariants::assert_projections_applied(&fixture.store, &[into_naming("elsewhere", "")], 0);
 
     fixture.store.with(|solo| {
         solo.put(&PutRequest { key: "elsewhere/stranger".into(), ..PutRequest::default() }).unwrap();
@@ -179,18 +179,18 @@ fn projection_change_keeps_unrelated_keys() {
 fn interrupted_projection_change_is_completed_later() {
     let wanted = [into_naming("elsewhere", ""), into_skydns("web.other", "")];
     for skip in 0..20 {
-        let mut fixture = World::new();
+        let mut fixture = Fixture::new();
         set_policy(&fixture, SERVICE, &[into_naming("web", "")]).unwrap();
         for id in 0..30 {
-            fixture.register(at(&id.to_string(), &[endpoint("", "10.0.0.1", 80)]));
+            fixture.register(instance_at(&id.to_string(), &[endpoint("", "10.0.0.1", 80)]));
         }
 
         fixture.store.on_txn(skip, Fault::Refused);
         let result = set_policy(&fixture, SERVICE, &wanted);
-        fixture.store.no_faults();
+        fixture.store.clear_faults();
         if result.is_ok() {
             assert!(skip > 5, "the change finished after only {skip} txns");
-            invariants::all_are_projected_as(&fixture.store, &wanted, 0);
+            invariants::assert_projections_applied(&fixture.store, &wanted, 0);
             return;
         }
         assert!(matches!(result, Err(Error::Failed(Failure::Unavailable(_)))));
@@ -206,7 +206,7 @@ fn interrupted_projection_change_is_completed_later() {
         }
 
         if skip > 2 {
-            invariants::all_are_projected_as(&fixture.store, &wanted, 0);
+            invariants::assert_projections_applied(&fixture.store, &wanted, 0);
         }
         invariants::check(&fixture.store, 0);
     }
@@ -215,7 +215,7 @@ fn interrupted_projection_change_is_completed_later() {
 
 #[test]
 fn overlapping_projection_targets_are_rejected() {
-    let mut fixture = world_with(3);
+    let mut fixture = fixture_with(3);
     for other in [into_naming("web", ""), into_skydns("web.local", ""), into_skydns("a.web.local", "")] {
         let error = set_policy(&fixture, "other", &[other]).unwrap_err();
         assert!(error.to_string().contains("\"web\""), "{error}");
@@ -232,7 +232,7 @@ fn overlapping_projection_targets_are_rejected() {
     let request = RegisterRequest {
         registration: Some(Registration {
             service: "other".into(),
-            ..at("0", &[endpoint("", "10.0.0.9", 9)])
+            ..instance_at("0", &[endpoint("", "10.0.0.9", 9)])
         }),
         ..RegisterRequest::default()
     };

@@ -10,21 +10,21 @@ use tenure_proto::tenure::v1::{
 use tenure_recipes::Root;
 use tenure_recipes::registry::{Registry, ServiceCheck};
 
-use super::stepwise::{Dice, Stepwise};
-use super::world::{SERVICE, World, endpoint, instance, into_naming, supply};
+use super::fixture::{Fixture, SERVICE, dependencies, endpoint, instance, into_naming};
+use super::stepwise::{Rng, Stepwise};
 use crate::support::{Fault, run};
 
 /// Upper bound on the number of steps of each call in these tests.
 const CALLS: usize = 40;
 const TTL: u64 = 15;
 
-fn slow(fixture: &World) -> Registry<Stepwise> {
-    Registry::new(Stepwise(fixture.store.clone()), Root::server(), supply_apart(fixture))
+fn stepwise_registry(fixture: &Fixture) -> Registry<Stepwise> {
+    Registry::new(Stepwise(fixture.store.clone()), Root::server(), disjoint_dependencies(fixture))
 }
 
 /// Returns dependencies whose lease ids differ from those of the fixture.
-fn supply_apart(fixture: &World) -> tenure_recipes::registry::Dependencies {
-    let dependencies = supply(&fixture.calendar);
+fn disjoint_dependencies(fixture: &Fixture) -> tenure_recipes::registry::Dependencies {
+    let dependencies = dependencies(&fixture.wall_clock);
     let lease = dependencies.lease.clone();
     let unix_ms = dependencies.unix_ms.clone();
     tenure_recipes::registry::Dependencies {
@@ -37,7 +37,7 @@ fn drain(deadline_s: i64, end: End) -> Change {
     Change::Drain(Drain { deadline_s, end: end.into(), ..Drain::default() })
 }
 
-fn setting(id: &str, change: Change) -> SetInstanceRequest {
+fn set_request(id: &str, change: Change) -> SetInstanceRequest {
     let service = SERVICE.to_owned();
     let id = id.to_owned();
     SetInstanceRequest { service, id, change: Some(change), ..SetInstanceRequest::default() }
@@ -47,12 +47,12 @@ fn setting(id: &str, change: Change) -> SetInstanceRequest {
 fn old_deadline_does_not_end_new_drain() {
     for calls in 0..CALLS {
         for end in [End::StayOut, End::Return, End::Deregister] {
-            let mut fixture = World::new();
+            let mut fixture = Fixture::new();
             fixture.populate(1);
             fixture.set("0", drain(5, end), true);
             fixture.step(6_000);
 
-            let registry = slow(&fixture);
+            let registry = stepwise_registry(&fixture);
             let reconciling = fixture.tasks.start(async move { registry.reconcile(SERVICE).await });
             for _ in 0..calls {
                 fixture.tasks.step(&reconciling);
@@ -62,7 +62,9 @@ fn old_deadline_does_not_end_new_drain() {
             }
 
             let registry = fixture.registry.clone();
-            run(async move { registry.set_instance(setting("0", drain(60, End::StayOut))).await.unwrap() });
+            run(
+                async move { registry.set_instance(set_request("0", drain(60, End::StayOut))).await.unwrap() },
+            );
             fixture.tasks.settle();
 
             let drain = fixture.lookup()["0"].drain.clone().unwrap();
@@ -74,16 +76,16 @@ fn old_deadline_does_not_end_new_drain() {
 #[test]
 fn concurrent_drains_respect_min_available() {
     for seed in 0..100 {
-        let mut rng = Dice::new(seed);
-        let mut fixture = World::with_policy(ServicePolicy { min_available: 2, ..Default::default() });
+        let mut rng = Rng::new(seed);
+        let mut fixture = Fixture::with_policy(ServicePolicy { min_available: 2, ..Default::default() });
         fixture.populate(3);
 
-        let registry = slow(&fixture);
+        let registry = stepwise_registry(&fixture);
         let draining = ["0", "1"].map(|id| {
             let registry = registry.clone();
             fixture.tasks.start(async move {
                 let change = if id == "0" { drain(60, End::Return) } else { Change::Maintenance(true) };
-                registry.set_instance(setting(id, change)).await.unwrap()
+                registry.set_instance(set_request(id, change)).await.unwrap()
             })
         });
         for _ in 0..rng.below(30) {
@@ -98,14 +100,14 @@ fn concurrent_drains_respect_min_available() {
 #[test]
 fn registration_during_cleanup_keeps_service_listed() {
     for calls in 0..CALLS {
-        let mut fixture = World::new();
+        let mut fixture = Fixture::new();
         fixture.populate(1);
         let registry = fixture.registry.clone();
         let last = DeregisterRequest { service: SERVICE.into(), id: "0".into(), incarnation: 0 };
         run(async move { registry.deregister(last).await.unwrap() });
 
         for reconciler_first in [true, false] {
-            let registry = slow(&fixture);
+            let registry = stepwise_registry(&fixture);
             let first = fixture.tasks.start(async move {
                 if reconciler_first {
                     registry.run_check(SERVICE, ServiceCheck::Emptied).await.unwrap();
@@ -146,17 +148,17 @@ fn registration_during_cleanup_keeps_service_listed() {
 #[test]
 fn stale_reconcile_does_not_mark_live_instance_lost() {
     for calls in 0..CALLS {
-        let mut fixture = World::new();
+        let mut fixture = Fixture::new();
         fixture.populate(2);
         fixture.step(1_000 * TTL);
 
-        let registry = slow(&fixture);
+        let registry = stepwise_registry(&fixture);
         let reconciling = fixture.tasks.start(async move { registry.reconcile(SERVICE).await });
         for _ in 0..calls {
             fixture.tasks.step(&reconciling);
         }
 
-        let results = fixture.beat(["0".to_owned()], Health::Unspecified);
+        let results = fixture.heartbeat(["0".to_owned()], Health::Unspecified);
         assert_eq!(results[0].outcome(), heartbeat_result::Outcome::Alive);
         fixture.tasks.settle();
 
@@ -168,13 +170,13 @@ fn stale_reconcile_does_not_mark_live_instance_lost() {
 #[test]
 fn update_succeeds_if_lease_expires_concurrently() {
     for skip in 0..3 {
-        let mut fixture = World::with_steward();
+        let mut fixture = Fixture::with_reconciler();
         fixture.populate(1);
         let lease = fixture.lookup()["0"].lease;
 
         fixture.store.on_txn(skip, Fault::Expires(lease));
         let reply = fixture.register(Registration { sequence: 1, ..instance("0", 1) });
-        fixture.store.no_faults();
+        fixture.store.clear_faults();
 
         assert_eq!(reply.outcome(), register_response::Outcome::Registered);
         if skip < 2 {
@@ -192,9 +194,9 @@ fn concurrent_registration_uses_new_projections() {
     };
 
     for calls in 0..CALLS {
-        let mut fixture = World::new();
+        let mut fixture = Fixture::new();
         fixture.set_policy(policy("before"));
-        let registry = slow(&fixture);
+        let registry = stepwise_registry(&fixture);
         let registration = Registration { endpoints: vec![endpoint("", "10.0.0.1", 80)], ..instance("0", 1) };
         let request = RegisterRequest { registration: Some(registration), ..Default::default() };
         let registering = fixture.tasks.start(async move { registry.register(request).await });
@@ -215,14 +217,14 @@ fn concurrent_registration_uses_new_projections() {
 #[test]
 fn only_one_of_two_conflicting_projections_is_set() {
     for calls in 0..CALLS {
-        let mut fixture = World::new();
+        let mut fixture = Fixture::new();
         let policy_request = |service: &str| SetServicePolicyRequest {
             service: service.to_owned(),
             policy: Some(ServicePolicy { projections: vec![into_naming("web", "")], ..Default::default() }),
             if_revision: 0,
         };
 
-        let registry = slow(&fixture);
+        let registry = stepwise_registry(&fixture);
         let first = policy_request("first");
         let second = policy_request("second");
         let setting = fixture.tasks.start(async move { registry.set_policy(first).await.is_ok() });

@@ -34,8 +34,8 @@ struct Entry {
     health: Health,
     /// Time up to which the instance counts as alive. After that it is stale or lost.
     alive_until: u64,
-    /// Set while the instance is lost. It is removed at `stays_until`, and counts as a recent loss
-    /// before `lately_until`.
+    /// Set while the instance is lost. It is removed at `remove_at`, and counts as a recent loss
+    /// before `recent_until`.
     lost: Option<Lost>,
     drain: Option<Drain>,
     drain_until: u64,
@@ -44,8 +44,8 @@ struct Entry {
 }
 
 struct Lost {
-    stays_until: u64,
-    lately_until: u64,
+    remove_at: u64,
+    recent_until: u64,
 }
 
 impl Entry {
@@ -56,11 +56,11 @@ impl Entry {
 }
 
 impl Reference {
-    pub fn pass(&mut self, ms: u64) {
+    pub fn advance(&mut self, ms: u64) {
         self.now_ms += ms;
         let now = self.now_ms;
         self.tombstones.retain(|_, (_, until)| *until > now);
-        self.instances.retain(|_, entry| entry.lost.as_ref().is_none_or(|lost| lost.stays_until > now));
+        self.instances.retain(|_, entry| entry.lost.as_ref().is_none_or(|lost| lost.remove_at > now));
         self.settle();
     }
 
@@ -118,7 +118,7 @@ impl Reference {
         outcome
     }
 
-    pub fn beat(&mut self, id: &str, incarnation: i64, health: Health) -> heartbeat_result::Outcome {
+    pub fn heartbeat(&mut self, id: &str, incarnation: i64, health: Health) -> heartbeat_result::Outcome {
         let outcome = match self.instances.get_mut(id) {
             Some(entry) if entry.registration.incarnation == incarnation => {
                 entry.alive_until = self.now_ms + TTL_S * 1_000;
@@ -199,13 +199,13 @@ impl Reference {
         let now = self.now_ms;
         if self.protected.is_some_and(|until| until <= now) {
             self.protected = None;
-            for entry in self.instances.values_mut().filter(|entry| is_unheard(entry, now)) {
-                entry.lost = Some(Lost { stays_until: now + DEREGISTER_AFTER_S * 1_000, lately_until: 0 });
+            for entry in self.instances.values_mut().filter(|entry| is_overdue(entry, now)) {
+                entry.lost = Some(Lost { remove_at: now + DEREGISTER_AFTER_S * 1_000, recent_until: 0 });
             }
         }
 
-        let overdue = self.instances.values().filter(|entry| is_unheard(entry, now)).count();
-        let recently_lost = self.instances.values().filter(|entry| is_lost_lately(entry, now)).count();
+        let overdue = self.instances.values().filter(|entry| is_overdue(entry, now)).count();
+        let recently_lost = self.instances.values().filter(|entry| is_recently_lost(entry, now)).count();
         let lost = self.instances.values().filter(|entry| entry.lost.is_some()).count();
         let total = self.instances.len() - (lost - recently_lost);
         let is_mass_loss = overdue + recently_lost >= PROTECT_MIN
@@ -215,16 +215,16 @@ impl Reference {
         }
 
         for entry in self.instances.values_mut() {
-            if self.protected.is_some() && is_lost_lately(entry, now) {
+            if self.protected.is_some() && is_recently_lost(entry, now) {
                 entry.lost = None;
-            } else if self.protected.is_none() && is_unheard(entry, now) {
+            } else if self.protected.is_none() && is_overdue(entry, now) {
                 let retention_ms = DEREGISTER_AFTER_S * 1_000;
                 let window_ms = WINDOW_S * 1_000;
-                entry.lost = Some(Lost { stays_until: now + retention_ms, lately_until: now + window_ms });
+                entry.lost = Some(Lost { remove_at: now + retention_ms, recent_until: now + window_ms });
             }
         }
 
-        if self.protected.is_some() && !self.instances.values().any(|entry| is_unheard(entry, now)) {
+        if self.protected.is_some() && !self.instances.values().any(|entry| is_overdue(entry, now)) {
             self.protected = None;
         }
     }
@@ -257,7 +257,7 @@ impl Reference {
                 health: health.into(),
                 drain: entry.drain.clone(),
                 maintenance: entry.maintenance,
-                stale: is_unheard(entry, self.now_ms),
+                stale: is_overdue(entry, self.now_ms),
                 weight: entry.weight.or(entry.registration.weight).unwrap_or(100),
                 routable: entry.routable(),
                 ..Instance::default()
@@ -268,10 +268,10 @@ impl Reference {
     }
 }
 
-fn is_unheard(entry: &Entry, now: u64) -> bool {
+fn is_overdue(entry: &Entry, now: u64) -> bool {
     entry.lost.is_none() && entry.alive_until <= now
 }
 
-fn is_lost_lately(entry: &Entry, now: u64) -> bool {
-    entry.lost.as_ref().is_some_and(|lost| lost.lately_until > now)
+fn is_recently_lost(entry: &Entry, now: u64) -> bool {
+    entry.lost.as_ref().is_some_and(|lost| lost.recent_until > now)
 }

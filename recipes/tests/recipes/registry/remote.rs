@@ -5,12 +5,12 @@ use tenure_proto::tenure::v1::{
     Health, HealthCheck, RegisterRequest, Registration, ServicePolicy, SetServicePolicyRequest,
 };
 
-use super::world::{SERVICE, World, endpoint, instance};
+use super::fixture::{Fixture, SERVICE, endpoint, instance};
 use crate::support::run;
 
 #[test]
 fn remote_instance_requires_a_health_check() {
-    let mut fixture = World::with_steward();
+    let mut fixture = Fixture::with_reconciler();
     let endpoints = vec![endpoint("", "10.0.0.9", 22)];
     let remote = Registration { remote: true, endpoints, ..instance("router", 1) };
     let registry = fixture.registry.clone();
@@ -23,7 +23,7 @@ fn remote_instance_requires_a_health_check() {
     let reply = fixture.register(remote);
     // Six intervals, but at most two minutes.
     assert_eq!((reply.ttl_s, reply.instance.unwrap().health()), (120, Health::Starting));
-    fixture.beat(["router".to_owned()], Health::Passing);
+    fixture.heartbeat(["router".to_owned()], Health::Passing);
     assert_eq!(fixture.routable(), 1);
 
     let empty_check = ServicePolicy { check: Some(HealthCheck::default()), ..ServicePolicy::default() };

@@ -15,23 +15,23 @@
 //! once per distinct knowledge, however many states contain it. `replay` repeats a sample of the
 //! paths on the whole server in memory and expects the same keys.
 
+mod cache;
 mod client;
-mod print;
+mod fingerprint;
 mod replay;
-mod scene;
-mod shelf;
-mod story;
-mod troupe;
+mod state;
+mod store;
+mod trace;
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-pub use client::{Answer, Ask, Gated};
-pub use scene::{Choice, Forgotten, Planted, Rules, Scene};
-pub use shelf::Shelf;
+pub use client::{Call, Gated, Reply};
+pub use state::{Choice, IsObsolete, Planted, Rules, SystemState};
+pub use store::ModelStore;
 
 /// One of this many visited states is reproduced on the whole server.
-const REPLAYED: usize = 1_000;
+const REPLAY_INTERVAL: usize = 1_000;
 
 /// Size of an exploration.
 #[derive(Clone, Copy, Debug, Default)]
@@ -41,48 +41,52 @@ pub struct Explored {
     /// Includes repeated visits, which are necessary if a client had more conflicts on the way to
     /// the state.
     pub visits: usize,
-    pub ends: usize,
+    pub final_states: usize,
 }
 
 /// Follows every path from `initial`. Calls `audit` for each step with the states before and after
 /// it. Calls `check` for each state, with `true` if nothing more can happen. Both panic if
 /// something is wrong, and the panic's message then includes the path.
-pub fn explore(initial: Scene, audit: impl Fn(&Scene, &Scene), check: impl Fn(&Scene, bool)) -> Explored {
+pub fn explore(
+    initial: SystemState,
+    audit: impl Fn(&SystemState, &SystemState),
+    check: impl Fn(&SystemState, bool),
+) -> Explored {
     let mut explored = Explored::default();
-    let mut seen: HashMap<u64, Vec<u32>> = HashMap::from([(initial.portrait(), initial.overtaken())]);
+    let mut seen: HashMap<u64, Vec<u32>> = HashMap::from([(initial.fingerprint(), initial.conflicts())]);
     let mut stack = vec![initial];
 
     while let Some(state) = stack.pop() {
         explored.visits += 1;
-        let choices = state.choices_that_matter();
-        at(&state, || {
+        let choices = state.reduced_choices();
+        with_trace(&state, || {
             check(&state, choices.is_empty());
             assert!(!state.is_stuck(), "clients {:?} are deadlocked", state.unfinished());
-            if explored.visits % REPLAYED == 1 {
+            if explored.visits % REPLAY_INTERVAL == 1 {
                 replay::replay(&state);
             }
         });
 
-        explored.ends += usize::from(choices.is_empty());
+        explored.final_states += usize::from(choices.is_empty());
         for choice in choices.into_iter().rev() {
-            let next = at(&state, || {
+            let next = with_trace(&state, || {
                 let next = state.after(choice);
                 audit(&state, &next);
                 next
             });
 
             // A client's number of conflicts in a row does not affect its future as long as it
-            // stays below `tries_max`. Another visit is needed only to check that for higher
+            // stays below `max_conflicts`. Another visit is needed only to check that for higher
             // numbers.
-            let conflicts = next.overtaken();
-            match seen.get_mut(&next.portrait()) {
+            let conflicts = next.conflicts();
+            match seen.get_mut(&next.fingerprint()) {
                 Some(before) if conflicts.iter().zip(&*before).all(|(now, before)| now <= before) => continue,
                 Some(before) => {
                     for (max, count) in before.iter_mut().zip(&conflicts) {
                         *max = *count.max(max);
                     }
                 }
-                None => drop(seen.insert(next.portrait(), conflicts)),
+                None => drop(seen.insert(next.fingerprint(), conflicts)),
             }
             stack.push(next);
         }
@@ -92,35 +96,35 @@ pub fn explore(initial: Scene, audit: impl Fn(&Scene, &Scene), check: impl Fn(&S
 }
 
 /// Asserts that the exploration finds a planted bug, with `expected` in its message.
-pub fn finds(expected: &str, explore: impl FnOnce() -> Explored) {
+pub fn assert_finds(expected: &str, explore: impl FnOnce() -> Explored) {
     let payload = catch_unwind(AssertUnwindSafe(explore)).expect_err("the planted bug was not found");
     let message = payload.downcast_ref::<String>().cloned().unwrap_or_default();
     assert!(message.contains(expected), "expected {expected:?}, got: {message}");
 }
 
 /// Runs `action` and adds the path to the message of a panic in it.
-fn at<T>(state: &Scene, action: impl FnOnce() -> T) -> T {
+fn with_trace<T>(state: &SystemState, action: impl FnOnce() -> T) -> T {
     catch_unwind(AssertUnwindSafe(action)).unwrap_or_else(|payload| {
         let message = payload
             .downcast_ref::<String>()
             .cloned()
             .or_else(|| Some((*payload.downcast_ref::<&str>()?).into()));
-        panic!("{} after {:?}", message.unwrap_or_default(), state.story)
+        panic!("{} after {:?}", message.unwrap_or_default(), state.trace)
     })
 }
 
 /// Follows one random path to its end, for states with too many clients to follow all paths.
 /// `random` returns a random number below its argument.
-pub fn wander(
-    mut state: Scene,
-    on_expire: impl Fn(&mut Scene),
-    check: impl Fn(&Scene, bool),
+pub fn random_walk(
+    mut state: SystemState,
+    on_expire: impl Fn(&mut SystemState),
+    check: impl Fn(&SystemState, bool),
     mut random: impl FnMut(usize) -> usize,
 ) {
     loop {
         let choices = state.choices();
-        at(&state, || check(&state, choices.is_empty()));
-        assert!(!state.is_stuck(), "clients {:?} are deadlocked after {:?}", state.unfinished(), state.story);
+        with_trace(&state, || check(&state, choices.is_empty()));
+        assert!(!state.is_stuck(), "clients {:?} are deadlocked after {:?}", state.unfinished(), state.trace);
         if choices.is_empty() {
             return replay::replay(&state);
         }
@@ -129,7 +133,7 @@ pub fn wander(
         let steps = choices.iter().filter(|choice| matches!(choice, Choice::Step(_))).count();
         let choice_count = if steps > 0 && random(20) > 0 { steps } else { choices.len() };
         let choice = choices[random(choice_count)];
-        state.follow(choice);
+        state.apply(choice);
         if matches!(choice, Choice::Expire(_)) {
             on_expire(&mut state);
         }

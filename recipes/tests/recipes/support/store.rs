@@ -20,7 +20,7 @@ use tenure_state::{Millis, Position, Refusal, Revision, StreamId};
 
 /// A server in memory. Clones share it.
 #[derive(Clone, Default)]
-pub struct Store(Arc<Mutex<World>>);
+pub struct Store(Arc<Mutex<Server>>);
 
 /// A fault injected into one transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,18 +50,18 @@ pub struct Calls {
 }
 
 #[derive(Default)]
-struct World {
+struct Server {
     solo: Solo,
     calls: Calls,
     faults: BTreeMap<usize, Fault>,
     /// Revision at which serializable reads see the store, if it is not the latest.
-    outdated: Option<i64>,
+    stale_revision: Option<i64>,
     wakers: BTreeMap<StreamId, Waker>,
 }
 
 /// A watch on a server in memory. Changes are buffered until they are read.
-pub struct Watching {
-    world: Arc<Mutex<World>>,
+pub struct StoreWatch {
+    server: Arc<Mutex<Server>>,
     stream: StreamId,
     ready: VecDeque<Change>,
     ended: Option<Failure>,
@@ -73,76 +73,76 @@ impl Store {
         let mut memory = Memory::default();
         memory.set_applied(Position { term: 1, index: 1 }, Revision(revision), Revision(0));
         let solo = Solo::restore(Settings::default(), memory, Millis(0));
-        Store(Arc::new(Mutex::new(World { solo, ..World::default() })))
+        Store(Arc::new(Mutex::new(Server { solo, ..Server::default() })))
     }
 
     /// Injects `fault` into a later transaction, after `skip` others have passed.
     pub fn on_txn(&self, skip: usize, fault: Fault) {
-        let mut server = self.world();
+        let mut server = self.server();
         let number = server.calls.txns + skip;
         server.faults.insert(number, fault);
     }
 
     /// Removes the faults that have not occurred.
-    pub fn no_faults(&self) {
-        self.world().faults.clear();
+    pub fn clear_faults(&self) {
+        self.server().faults.clear();
     }
 
     /// Answers serializable reads from this revision, like a member that is behind.
     pub fn fall_behind(&self, revision: i64) {
-        self.world().outdated = Some(revision);
+        self.server().stale_revision = Some(revision);
     }
 
     pub fn calls(&self) -> Calls {
-        self.world().calls
+        self.server().calls
     }
 
     /// Advances the clock. Leases that expire meanwhile are removed.
     pub fn advance(&self, ms: u64) {
-        self.world().change(|solo| solo.advance(ms));
+        self.server().change(|solo| solo.advance(ms));
     }
 
     /// Changes the leader. Leases start with the remaining time that the log knows.
     pub fn change_leader(&self) {
-        self.world().change(Solo::change_leader);
+        self.server().change(Solo::change_leader);
     }
 
     /// Ends a lease, as if it had expired.
     pub fn expire(&self, lease: i64) {
-        self.world().change(|solo| {
+        self.server().change(|solo| {
             let _already_revoked = solo.lease_revoke(&LeaseRevokeRequest { id: lease });
         });
     }
 
     pub fn compact(&self, revision: i64) {
-        self.world().change(|solo| {
+        self.server().change(|solo| {
             solo.compact(&CompactionRequest { revision, physical: false }).expect("compaction failed");
         });
     }
 
     pub fn revision(&self) -> i64 {
-        self.world().solo.revision().0
+        self.server().solo.revision().0
     }
 
     /// Returns all keys with this prefix; an empty one matches all keys.
     pub fn keys(&self, prefix: &[u8]) -> Vec<KeyValue> {
         let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
-        let mut kvs = self.world().solo.range(&all).expect("reads").kvs;
+        let mut kvs = self.server().solo.range(&all).expect("reads").kvs;
         kvs.retain(|kv| kv.key.starts_with(prefix));
         kvs
     }
 
     /// Gives access to the server itself, and wakes watchers if `action` changes it.
     pub fn with<T>(&self, action: impl FnOnce(&mut Solo) -> T) -> T {
-        self.world().change(action)
+        self.server().change(action)
     }
 
-    fn world(&self) -> MutexGuard<'_, World> {
+    fn server(&self) -> MutexGuard<'_, Server> {
         self.0.lock().unwrap()
     }
 }
 
-impl World {
+impl Server {
     fn change<T>(&mut self, action: impl FnOnce(&mut Solo) -> T) -> T {
         let before = self.solo.revision();
         let result = action(&mut self.solo);
@@ -169,13 +169,13 @@ impl World {
         let mut revisions = Vec::new();
         for operation in &mut txn.success {
             if let Some(Request::RequestRange(range)) = &mut operation.request {
-                revisions.extend(self.look_back(range));
+                revisions.extend(self.make_stale(range));
             }
         }
 
         let response = self.change(|solo| solo.txn(&txn)).map_err(|refusal| self.failure(&refusal));
         let response = response.map(|mut response| {
-            response.header = response.header.map(|header| seen_at(header, revisions.first().copied()));
+            response.header = response.header.map(|header| with_revision(header, revisions.first().copied()));
             response
         });
 
@@ -190,8 +190,8 @@ impl World {
     }
 
     /// Lets a serializable read see an outdated state. Returns its revision.
-    fn look_back(&self, range: &mut RangeRequest) -> Option<i64> {
-        let revision = self.outdated.filter(|_| range.serializable)?;
+    fn make_stale(&self, range: &mut RangeRequest) -> Option<i64> {
+        let revision = self.stale_revision.filter(|_| range.serializable)?;
         range.revision = revision;
         Some(revision)
     }
@@ -213,31 +213,31 @@ impl World {
     }
 }
 
-fn seen_at(header: ResponseHeader, revision: Option<i64>) -> ResponseHeader {
+fn with_revision(header: ResponseHeader, revision: Option<i64>) -> ResponseHeader {
     ResponseHeader { revision: revision.unwrap_or(header.revision), ..header }
 }
 
 impl Primitives for Store {
-    type Changes = Watching;
+    type Changes = StoreWatch;
 
     async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Failure> {
-        self.world().txn(&txn)
+        self.server().txn(&txn)
     }
 
     async fn range(&self, mut range: RangeRequest) -> Result<RangeResponse, Failure> {
-        let mut server = self.world();
+        let mut server = self.server();
         server.calls.ranges += 1;
 
-        let revision = server.look_back(&mut range);
+        let revision = server.make_stale(&mut range);
         let mut response = server.solo.range(&range).map_err(|refusal| server.failure(&refusal))?;
-        response.header = response.header.map(|header| seen_at(header, revision));
+        response.header = response.header.map(|header| with_revision(header, revision));
         server.calls.keys += response.kvs.len();
         Ok(response)
     }
 
-    async fn watch(&self, key: Vec<u8>, range_end: Vec<u8>, from: i64) -> Result<Watching, Failure> {
+    async fn watch(&self, key: Vec<u8>, range_end: Vec<u8>, from: i64) -> Result<StoreWatch, Failure> {
         assert!(from > 0, "a watch needs a start revision");
-        let mut server = self.world();
+        let mut server = self.server();
         server.calls.watches += 1;
 
         let stream = server.solo.open_stream();
@@ -249,11 +249,11 @@ impl Primitives for Store {
         };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         server.solo.watch(stream, &request);
-        Ok(Watching { world: self.0.clone(), stream, ready: VecDeque::new(), ended: None })
+        Ok(StoreWatch { server: self.0.clone(), stream, ready: VecDeque::new(), ended: None })
     }
 
     async fn grant(&self, lease: i64, ttl_s: i64) -> Result<i64, Failure> {
-        let mut server = self.world();
+        let mut server = self.server();
         let request = LeaseGrantRequest { id: lease, ttl: ttl_s };
         let granted = server.change(|solo| solo.lease_grant(&request));
         granted.map(|granted| granted.ttl).map_err(|refusal| server.failure(&refusal))
@@ -261,12 +261,12 @@ impl Primitives for Store {
 
     async fn keep_alive(&self, lease: i64) -> Result<Option<i64>, Failure> {
         let response =
-            self.world().change(|solo| solo.lease_keep_alive(&LeaseKeepAliveRequest { id: lease }));
+            self.server().change(|solo| solo.lease_keep_alive(&LeaseKeepAliveRequest { id: lease }));
         Ok((response.ttl > 0).then_some(response.ttl))
     }
 
     async fn revoke(&self, lease: i64) -> Result<bool, Failure> {
-        let mut server = self.world();
+        let mut server = self.server();
         match server.change(|solo| solo.lease_revoke(&LeaseRevokeRequest { id: lease })) {
             Ok(_) => Ok(true),
             Err(Refusal::LeaseNotFound) => Ok(false),
@@ -276,7 +276,7 @@ impl Primitives for Store {
 
     async fn time_to_live(&self, lease: i64) -> Result<Option<TimeLeft>, Failure> {
         let request = LeaseTimeToLiveRequest { id: lease, keys: false };
-        let response = self.world().solo.lease_time_to_live(&request);
+        let response = self.server().solo.lease_time_to_live(&request);
         let remaining = TimeLeft { remaining_s: response.ttl, granted_s: response.granted_ttl };
         Ok((response.ttl >= 0).then_some(remaining))
     }
@@ -294,13 +294,13 @@ impl LeaseKeys for Store {
     }
 }
 
-impl Changes for Watching {
+impl Changes for StoreWatch {
     async fn next(&mut self) -> Result<Change, Failure> {
         poll_fn(|context| {
-            let shared = self.world.clone();
+            let shared = self.server.clone();
             let mut server = shared.lock().unwrap();
             for response in server.solo.pull(self.stream) {
-                self.take(response);
+                self.buffer(response);
             }
 
             if let Some(change) = self.ready.pop_front() {
@@ -318,8 +318,8 @@ impl Changes for Watching {
     }
 }
 
-impl Watching {
-    fn take(&mut self, response: WatchResponse) {
+impl StoreWatch {
+    fn buffer(&mut self, response: WatchResponse) {
         if response.canceled {
             self.ended = Some(match response.compact_revision {
                 0 => Failure::Invalid(response.cancel_reason),
@@ -337,9 +337,9 @@ impl Watching {
     }
 }
 
-impl Drop for Watching {
+impl Drop for StoreWatch {
     fn drop(&mut self) {
-        if let Ok(mut server) = self.world.lock() {
+        if let Ok(mut server) = self.server.lock() {
             server.solo.close_stream(self.stream);
             server.wakers.remove(&self.stream);
         }

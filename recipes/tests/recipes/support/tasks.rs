@@ -14,7 +14,7 @@ pub struct Tasks {
 }
 
 /// A test's handle to a task, for its result.
-pub struct Started<T> {
+pub struct TaskHandle<T> {
     number: usize,
     result: Arc<Mutex<Option<T>>>,
 }
@@ -29,7 +29,7 @@ struct Woken(AtomicBool);
 
 impl Tasks {
     /// Adds a task. It does not run before [`Tasks::settle`].
-    pub fn start<T: 'static>(&mut self, future: impl Future<Output = T> + 'static) -> Started<T> {
+    pub fn start<T: 'static>(&mut self, future: impl Future<Output = T> + 'static) -> TaskHandle<T> {
         let result = Arc::new(Mutex::new(None));
         let slot = result.clone();
         let future = Box::pin(async move {
@@ -39,14 +39,14 @@ impl Tasks {
 
         let woken = Arc::new(Woken(AtomicBool::new(true)));
         self.tasks.push(Task { future: Some(future), woken });
-        Started { number: self.tasks.len() - 1, result }
+        TaskHandle { number: self.tasks.len() - 1, result }
     }
 
     /// Runs the tasks until all of them have ended or wait. Returns whether any of them ran.
     pub fn settle(&mut self) -> bool {
         let mut progressed = false;
         for _ in 0..1_000_000 {
-            let Some(number) = self.tasks.iter().position(Task::can_go_on) else { return progressed };
+            let Some(number) = self.tasks.iter().position(Task::is_runnable) else { return progressed };
             self.tasks[number].poll();
             progressed = true;
         }
@@ -54,17 +54,17 @@ impl Tasks {
     }
 
     /// Polls one task once, even if it has not been woken.
-    pub fn step<T>(&mut self, handle: &Started<T>) {
+    pub fn step<T>(&mut self, handle: &TaskHandle<T>) {
         self.tasks[handle.number].poll();
     }
 
     /// Drops the task's future at its current await point, as if its client had disappeared.
-    pub fn stop<T>(&mut self, handle: &Started<T>) {
+    pub fn stop<T>(&mut self, handle: &TaskHandle<T>) {
         self.tasks[handle.number].future = None;
     }
 }
 
-impl<T> Started<T> {
+impl<T> TaskHandle<T> {
     pub fn is_done(&self) -> bool {
         self.result.lock().unwrap().is_some()
     }
@@ -81,7 +81,7 @@ impl<T> Started<T> {
 }
 
 impl Task {
-    fn can_go_on(&self) -> bool {
+    fn is_runnable(&self) -> bool {
         self.future.is_some() && self.woken.0.load(Ordering::SeqCst)
     }
 

@@ -6,7 +6,7 @@ use std::io::{self, Read};
 
 use bytes::{Buf, Bytes};
 use sha2::{Digest, Sha256};
-use tenure_state::{Place, stored};
+use tenure_state::{RecordId, stored};
 
 use super::{ALIGNMENT, DIGEST_BYTES, Kind, MAGIC};
 
@@ -26,17 +26,17 @@ pub struct Reader<R> {
     body_offset: u64,
     body_length: usize,
     stage: Stage,
-    last_place: Option<Place>,
+    last_record_id: Option<RecordId>,
     last_key: Option<Bytes>,
     records: u64,
     pairs: u64,
-    whole: Option<Summary>,
+    summary: Option<Summary>,
 }
 
 /// An item of a backup: first all records ordered by id, then the other state ordered by key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
-    Record(Place, Bytes),
+    Record(RecordId, Bytes),
     Meta(Bytes, Bytes),
 }
 
@@ -82,14 +82,14 @@ impl<R: Read> Reader<R> {
             body_offset: 0,
             body_length: 0,
             stage: Stage::Records,
-            last_place: None,
+            last_record_id: None,
             last_key: None,
             records: 0,
             pairs: 0,
-            whole: None,
+            summary: None,
         };
 
-        let magic = reader.exactly(MAGIC.len() as u64, "the first line").map_err(|error| match error {
+        let magic = reader.read_exact(MAGIC.len() as u64, "the first line").map_err(|error| match error {
             ReadError::Damaged { .. } => ReadError::Foreign,
             other => other,
         })?;
@@ -117,7 +117,7 @@ impl<R: Read> Reader<R> {
 
     /// Returns the backup's description once everything has been verified.
     pub fn summary(&self) -> Option<&Summary> {
-        self.whole.as_ref()
+        self.summary.as_ref()
     }
 
     fn step(&mut self) -> Result<Option<Item>, ReadError> {
@@ -132,7 +132,7 @@ impl<R: Read> Reader<R> {
             let kind = self.frame()?;
             match (Kind::ALL.into_iter().find(|known| *known as u8 == kind), self.stage) {
                 (Some(Kind::End), _) => {
-                    self.end()?;
+                    self.verify_end()?;
                     self.stage = Stage::Ended;
                     return Ok(None);
                 }
@@ -148,24 +148,24 @@ impl<R: Read> Reader<R> {
     }
 
     fn record(&mut self) -> Result<Item, ReadError> {
-        let offset = self.here();
-        let record_id = self.cut(Place::ENCODED_LEN)?;
-        let record_id = Place::decode(&record_id)
+        let offset = self.position();
+        let record_id = self.take_bytes(RecordId::ENCODED_LEN)?;
+        let record_id = RecordId::decode(&record_id)
             .ok_or_else(|| damaged(offset, format!("invalid record id {record_id:?}")))?;
-        let bytes = self.part()?;
-        if self.last_place.is_some_and(|last| record_id <= last) {
+        let bytes = self.take_prefixed()?;
+        if self.last_record_id.is_some_and(|last| record_id <= last) {
             return Err(damaged(offset, format!("record {record_id:?} is out of order")));
         }
 
-        self.last_place = Some(record_id);
+        self.last_record_id = Some(record_id);
         self.records += 1;
         Ok(Item::Record(record_id, bytes))
     }
 
     fn pair(&mut self) -> Result<Item, ReadError> {
-        let offset = self.here();
-        let key = self.part()?;
-        let value = self.part()?;
+        let offset = self.position();
+        let key = self.take_prefixed()?;
+        let value = self.take_prefixed()?;
         if key == stored::APPLIED || self.last_key.as_ref().is_some_and(|last| key <= *last) {
             return Err(damaged(offset, format!("metadata key {key:?} is out of order")));
         }
@@ -176,7 +176,7 @@ impl<R: Read> Reader<R> {
     }
 
     /// Verifies the counts, the padding, the checksum and the end of the file.
-    fn end(&mut self) -> Result<(), ReadError> {
+    fn verify_end(&mut self) -> Result<(), ReadError> {
         let expected = [self.records.to_be_bytes(), self.pairs.to_be_bytes()].concat();
         if self.body != expected {
             let reason = format!(
@@ -187,14 +187,14 @@ impl<R: Read> Reader<R> {
         }
 
         let offset = self.offset;
-        let padding = self.exactly((ALIGNMENT - offset % ALIGNMENT) % ALIGNMENT, "the padding")?;
+        let padding = self.read_exact((ALIGNMENT - offset % ALIGNMENT) % ALIGNMENT, "the padding")?;
         if let Some(stray) = padding.iter().position(|byte| *byte != 0) {
             return Err(damaged(offset + stray as u64, "non-zero byte in the padding"));
         }
 
         let offset = self.offset;
         let computed: [u8; DIGEST_BYTES] = self.digest.clone().finalize().into();
-        let found = self.exactly(DIGEST_BYTES as u64, "the SHA-256")?;
+        let found = self.read_exact(DIGEST_BYTES as u64, "the SHA-256")?;
         if found != computed[..] {
             return Err(damaged(offset, "SHA-256 mismatch"));
         }
@@ -202,7 +202,7 @@ impl<R: Read> Reader<R> {
             return Err(damaged(self.offset - 1, "unexpected data after the checksum"));
         }
 
-        self.whole =
+        self.summary =
             Some(Summary { records: self.records, pairs: self.pairs, size: self.offset, sha256: computed });
         Ok(())
     }
@@ -210,7 +210,7 @@ impl<R: Read> Reader<R> {
     /// Reads the next frame and returns its kind.
     fn frame(&mut self) -> Result<u8, ReadError> {
         let offset = self.offset;
-        let mut header = self.exactly(5, "a frame header")?;
+        let mut header = self.read_exact(5, "a frame header")?;
         let length = u64::from(header.get_u32());
         let kind = header.get_u8();
         if length > FRAME_BYTES_MAX {
@@ -222,12 +222,12 @@ impl<R: Read> Reader<R> {
 
         self.body_offset = self.offset;
         self.body_length = length as usize;
-        self.body = self.exactly(length, "a frame")?;
+        self.body = self.read_exact(length, "a frame")?;
         Ok(kind)
     }
 
     /// Reads exactly `length` bytes.
-    fn exactly(&mut self, length: u64, section: &str) -> Result<Bytes, ReadError> {
+    fn read_exact(&mut self, length: u64, section: &str) -> Result<Bytes, ReadError> {
         let bytes = self.read(length)?;
         if (bytes.len() as u64) < length {
             return Err(damaged(self.offset, format!("unexpected end of file in {section}")));
@@ -250,22 +250,22 @@ impl<R: Read> Reader<R> {
     }
 
     /// Reads a part of the frame that starts with its length.
-    fn part(&mut self) -> Result<Bytes, ReadError> {
-        let length = self.cut(4)?.get_u32();
-        self.cut(length as usize)
+    fn take_prefixed(&mut self) -> Result<Bytes, ReadError> {
+        let length = self.take_bytes(4)?.get_u32();
+        self.take_bytes(length as usize)
     }
 
-    fn cut(&mut self, length: usize) -> Result<Bytes, ReadError> {
+    fn take_bytes(&mut self, length: usize) -> Result<Bytes, ReadError> {
         if self.body.len() < length {
             let reason =
                 format!("field length {length} exceeds the {} bytes left in the frame", self.body.len());
-            return Err(damaged(self.here(), reason));
+            return Err(damaged(self.position(), reason));
         }
         Ok(self.body.split_to(length))
     }
 
     /// Returns the file offset of the rest of the frame.
-    fn here(&self) -> u64 {
+    fn position(&self) -> u64 {
         self.body_offset + (self.body_length - self.body.len()) as u64
     }
 

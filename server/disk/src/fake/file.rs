@@ -4,22 +4,22 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::{FakeDisk, PAGE, World, Write};
+use super::{DiskState, FakeDisk, PAGE, Write};
 use crate::disk::DiskFile;
 
 /// An open file. It fails after the next power cut.
 pub(super) struct FakeFile {
     pub disk: FakeDisk,
     pub node: u64,
-    pub life: u64,
+    pub generation: u64,
     /// If set, writes bypass the page cache.
     pub direct: bool,
 }
 
 impl FakeFile {
-    fn with<T>(&self, call: impl FnOnce(&mut World) -> io::Result<T>) -> io::Result<T> {
-        let mut state = self.disk.world.lock();
-        if state.life != self.life {
+    fn with<T>(&self, call: impl FnOnce(&mut DiskState) -> io::Result<T>) -> io::Result<T> {
+        let mut state = self.disk.state.lock();
+        if state.generation != self.generation {
             return Err(io::Error::other("the power was cut since this file was opened"));
         }
         call(&mut state)
@@ -28,12 +28,12 @@ impl FakeFile {
 
 impl DiskFile for FakeFile {
     fn size(&self) -> io::Result<u64> {
-        self.with(|state| Ok(state.node(self.node).seen.len() as u64))
+        self.with(|state| Ok(state.node(self.node).visible.len() as u64))
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         self.with(|state| {
-            let visible = &state.node(self.node).seen;
+            let visible = &state.node(self.node).visible;
             let from = visible.len().min(offset as usize);
             let count = buffer.len().min(visible.len() - from);
             buffer[..count].copy_from_slice(&visible[from..from + count]);
@@ -57,19 +57,19 @@ impl DiskFile for FakeFile {
     }
 
     fn open_direct(&self) -> Option<Arc<dyn DiskFile>> {
-        if !self.disk.world.lock().direct {
+        if !self.disk.state.lock().direct {
             return None;
         }
         Some(Arc::new(FakeFile { disk: self.disk.clone(), direct: true, ..*self }))
     }
 }
 
-impl World {
+impl DiskState {
     fn write(&mut self, node: u64, bytes: &[u8], offset: u64) -> io::Result<usize> {
-        self.change()?;
+        self.count_change()?;
 
         let count = bytes.len().min(self.faults.write_bytes_max.unwrap_or(usize::MAX));
-        let size = self.node(node).seen.len() as u64;
+        let size = self.node(node).visible.len() as u64;
         let growth = (offset + count as u64).saturating_sub(size);
         if let Some(left) = &mut self.faults.space_left {
             if growth > *left {
@@ -78,16 +78,16 @@ impl World {
             *left -= growth;
         }
 
-        self.node(node).see(offset, &bytes[..count]);
+        self.node(node).write_visible(offset, &bytes[..count]);
         self.unsynced.push(Write { node, offset, bytes: bytes[..count].to_vec() });
         Ok(count)
     }
 
     /// Makes all unsynced writes durable that touch this part of the file.
     fn sync(&mut self, node: u64, range: &Range<u64>) -> io::Result<()> {
-        self.change()?;
+        self.count_change()?;
         self.syncs += 1;
-        if self.faults.lying {
+        if self.faults.ignore_syncs {
             return Ok(());
         }
 
@@ -108,7 +108,7 @@ impl World {
         }
 
         for write in synced {
-            self.node(node).arrive(write.offset, &write.bytes);
+            self.node(node).write_durable(write.offset, &write.bytes);
         }
         Ok(())
     }

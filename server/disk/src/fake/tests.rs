@@ -69,7 +69,7 @@ fn ignored_syncs_make_nothing_durable() {
     let handle = file(&disk);
     disk.sync_dir(Path::new("/d")).unwrap();
 
-    disk.lie();
+    disk.ignore_syncs();
     handle.write_all_at(b"x", 0).unwrap();
     handle.sync_data().unwrap();
     disk.cut_power(Loss::Everything);

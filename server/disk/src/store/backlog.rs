@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tenure_state::Place;
+use tenure_state::RecordId;
 
 use super::batch::{Batch, last_of_each};
 
@@ -23,7 +23,7 @@ pub(super) struct Backlog {
 /// memory.
 #[derive(Debug)]
 struct Pending {
-    span: Option<(Place, Place)>,
+    span: Option<(RecordId, RecordId)>,
     batch: Arc<Batch>,
 }
 
@@ -48,7 +48,7 @@ impl Backlog {
     }
 
     /// Removes the oldest batches after the database has committed them.
-    pub fn committed(&mut self, count: usize) {
+    pub fn remove_committed(&mut self, count: usize) {
         for pending in self.batches.drain(..count) {
             self.bytes -= pending.batch.weight();
         }
@@ -56,7 +56,7 @@ impl Backlog {
 
     /// Returns the latest change of a record: `None` if there is none, `Some(None)` if it was
     /// dropped, otherwise its record.
-    pub fn find(&self, record_id: Place) -> Option<Option<Bytes>> {
+    pub fn find(&self, record_id: RecordId) -> Option<Option<Bytes>> {
         self.batches
             .iter()
             .rev()
@@ -67,7 +67,7 @@ impl Backlog {
     }
 
     /// Returns the batches that may change a record with `from <= id < to`, the oldest first.
-    pub fn overlapping(&self, from: Place, to: Place) -> Vec<Arc<Batch>> {
+    pub fn overlapping(&self, from: RecordId, to: RecordId) -> Vec<Arc<Batch>> {
         let overlaps =
             |pending: &&Pending| pending.span.is_some_and(|(first, last)| first < to && from <= last);
         self.batches.iter().filter(overlaps).map(|pending| Arc::clone(&pending.batch)).collect()
@@ -102,13 +102,13 @@ mod tests {
 
     use super::*;
 
-    fn place(main: i64) -> Place {
-        Place { main, sub: 0, tombstone: false }
+    fn record_id(main: i64) -> RecordId {
+        RecordId { main, sub: 0, tombstone: false }
     }
 
     fn batch(main: i64, length: usize) -> Batch {
         Batch::new(
-            vec![Write::Record { at: place(main), bytes: Bytes::from(vec![b'x'; length]) }],
+            vec![Write::Record { at: record_id(main), bytes: Bytes::from(vec![b'x'; length]) }],
             Bytes::new(),
         )
     }
@@ -127,10 +127,10 @@ mod tests {
         assert_eq!(backlog.oldest(1).len(), 1);
         assert_eq!(backlog.oldest(WEIGHT * 3).len(), 3);
 
-        backlog.committed(3);
+        backlog.remove_committed(3);
         assert_eq!((backlog.len(), backlog.bytes()), (1, WEIGHT));
-        assert_eq!(backlog.find(place(3)), None);
-        assert!(backlog.find(place(4)).is_some());
+        assert_eq!(backlog.find(record_id(3)), None);
+        assert!(backlog.find(record_id(4)).is_some());
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tenure_state::{Place, Write};
+use tenure_state::{RecordId, Write};
 
 /// Key of the applied position in the other state.
 pub(super) const APPLIED: &[u8] = b"applied";
@@ -14,7 +14,7 @@ const WRITE_OVERHEAD: usize = 64;
 /// Writes that are committed together. Both lists are strictly ordered; `None` deletes.
 #[derive(Debug)]
 pub(super) struct Batch {
-    pub records: Vec<(Place, Option<Bytes>)>,
+    pub records: Vec<(RecordId, Option<Bytes>)>,
     pub meta: Vec<(Bytes, Option<Bytes>)>,
     pub applied: Bytes,
     /// Size of keys and values on disk.
@@ -51,7 +51,7 @@ impl Batch {
     }
 
     fn sorted(
-        records: Vec<(Place, Option<Bytes>)>,
+        records: Vec<(RecordId, Option<Bytes>)>,
         meta: Vec<(Bytes, Option<Bytes>)>,
         applied: Bytes,
     ) -> Batch {
@@ -59,7 +59,7 @@ impl Batch {
         let meta = last_of_each(meta);
 
         let length = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
-        let bytes = records.iter().map(|(_, value)| Place::ENCODED_LEN + length(value)).sum::<usize>()
+        let bytes = records.iter().map(|(_, value)| RecordId::ENCODED_LEN + length(value)).sum::<usize>()
             + meta.iter().map(|(key, value)| key.len() + length(value)).sum::<usize>()
             + applied.len();
         Batch { records, meta, applied, bytes }
@@ -72,20 +72,20 @@ impl Batch {
 
     /// Returns the change of a record: `None` if there is none, `Some(None)` if it is dropped,
     /// otherwise its record.
-    pub fn find(&self, record_id: Place) -> Option<&Option<Bytes>> {
+    pub fn find(&self, record_id: RecordId) -> Option<&Option<Bytes>> {
         let index = self.records.binary_search_by_key(&record_id, |(record_id, _)| *record_id).ok()?;
         Some(&self.records[index].1)
     }
 
     /// Returns the changes with `from <= id < to`.
-    pub fn between(&self, from: Place, to: Place) -> &[(Place, Option<Bytes>)] {
+    pub fn between(&self, from: RecordId, to: RecordId) -> &[(RecordId, Option<Bytes>)] {
         let start = self.records.partition_point(|(record_id, _)| *record_id < from);
         let end = self.records.partition_point(|(record_id, _)| *record_id < to);
         self.records.get(start..end).unwrap_or_default()
     }
 
     /// Returns the first and last record id that the batch changes.
-    pub fn span(&self) -> Option<(Place, Place)> {
+    pub fn span(&self) -> Option<(RecordId, RecordId)> {
         Some((self.records.first()?.0, self.records.last()?.0))
     }
 }
@@ -127,12 +127,12 @@ pub(super) fn last_of_each<K: Ord, V>(mut items: Vec<(K, V)>) -> Vec<(K, V)> {
 mod tests {
     use super::*;
 
-    fn place(main: i64) -> Place {
-        Place { main, sub: 0, tombstone: false }
+    fn record_id(main: i64) -> RecordId {
+        RecordId { main, sub: 0, tombstone: false }
     }
 
     fn put(main: i64, bytes: &'static str) -> Write {
-        Write::Record { at: place(main), bytes: Bytes::from_static(bytes.as_bytes()) }
+        Write::Record { at: record_id(main), bytes: Bytes::from_static(bytes.as_bytes()) }
     }
 
     /// A record that is written and dropped in one batch is dropped, whatever the order of the
@@ -140,13 +140,13 @@ mod tests {
     #[test]
     fn last_write_to_a_record_wins() {
         let writes =
-            vec![put(7, "seven"), put(3, "three"), Write::DropRecord { at: place(7) }, put(3, "again")];
+            vec![put(7, "seven"), put(3, "three"), Write::DropRecord { at: record_id(7) }, put(3, "again")];
         let batch = Batch::new(writes, Bytes::from_static(b"1"));
 
-        assert_eq!(batch.find(place(7)), Some(&None));
-        assert_eq!(batch.find(place(3)), Some(&Some(Bytes::from_static(b"again"))));
-        assert_eq!(batch.find(place(5)), None);
-        assert_eq!(batch.span(), Some((place(3), place(7))));
+        assert_eq!(batch.find(record_id(7)), Some(&None));
+        assert_eq!(batch.find(record_id(3)), Some(&Some(Bytes::from_static(b"again"))));
+        assert_eq!(batch.find(record_id(5)), None);
+        assert_eq!(batch.span(), Some((record_id(3), record_id(7))));
     }
 
     #[test]
@@ -158,12 +158,15 @@ mod tests {
         };
         let older = Batch::new(vec![put(1, "one"), meta(Some(b"a"))], Bytes::from_static(b"1"));
         let newer = Batch::new(
-            vec![put(2, "two"), Write::DropRecord { at: place(1) }, meta(None)],
+            vec![put(2, "two"), Write::DropRecord { at: record_id(1) }, meta(None)],
             Bytes::from_static(b"2"),
         );
 
         let merged = Batch::merged(&[Arc::new(older), Arc::new(newer)]);
-        assert_eq!(merged.records, vec![(place(1), None), (place(2), Some(Bytes::from_static(b"two")))]);
+        assert_eq!(
+            merged.records,
+            vec![(record_id(1), None), (record_id(2), Some(Bytes::from_static(b"two")))]
+        );
         assert_eq!(merged.meta, vec![(key, None)]);
         assert_eq!(merged.applied, Bytes::from_static(b"2"));
     }
@@ -172,7 +175,7 @@ mod tests {
     fn between_is_half_open_and_empty_if_inverted() {
         let batch = Batch::new((1..=5).map(|main| put(main, "x")).collect(), Bytes::new());
         let mains = |from, to| {
-            batch.between(place(from), place(to)).iter().map(|(at, _)| at.main).collect::<Vec<_>>()
+            batch.between(record_id(from), record_id(to)).iter().map(|(at, _)| at.main).collect::<Vec<_>>()
         };
         assert_eq!(mains(2, 4), [2, 3]);
         assert_eq!(mains(4, 2), [] as [i64; 0]);

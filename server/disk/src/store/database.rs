@@ -15,7 +15,7 @@ use bytes::Bytes;
 use fjall::{AbstractTree, Keyspace, KeyspaceCreateOptions, OwnedWriteBatch, PersistMode, Readable};
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
-use tenure_state::{Fatal, Place};
+use tenure_state::{Fatal, RecordId};
 
 use super::batch::{APPLIED, Batch};
 use super::directory::{DatabaseDirectory, sync_directory};
@@ -31,12 +31,12 @@ const JOURNAL_BYTES_MIN: u64 = 64 << 20;
 const WORKERS: usize = 1;
 /// Number of full memtables that may wait to be written as tables when a commit starts, and number
 /// of unmerged table runs. Both are below the limits at which fjall itself would wait (4 and
-/// 20): see [`Database::make_room`].
+/// 20): see [`Database::throttle`].
 const SEALED_MEMTABLES_MAX: usize = 2;
 const UNMERGED_RUNS_MAX: usize = 16;
 const MEMTABLE_UNBOUNDED: u64 = 1 << 40;
 /// Number of committed bytes that the kernel is asked to write together.
-const WRITTEN_TOGETHER: usize = 256 << 10;
+const WRITE_BACK_BYTES: usize = 256 << 10;
 const TABLES_POLL: Duration = Duration::from_millis(1);
 /// Number of polls between two checks that the thread that writes tables is still alive.
 const POLLS_PER_PROBE: u32 = 50;
@@ -75,11 +75,11 @@ impl Database {
             .max_journaling_size(options.journal_bytes_max.max(JOURNAL_BYTES_MIN))
             .worker_threads(WORKERS)
             .max_cached_files(Some(tables_open_max()));
-        let database = open_behind(builder)?;
+        let database = open_in_background(builder)?;
 
         // Callers read only records that exist. Filters on the last level, where most records lie,
         // would therefore never exclude anything. fjall stores these options when the
-        // database is created, so `memtable_bytes` is enforced in `make_room` instead.
+        // database is created, so `memtable_bytes` is enforced in `throttle` instead.
         let keyspace = || {
             KeyspaceCreateOptions::default()
                 .max_memtable_size(MEMTABLE_UNBOUNDED)
@@ -118,7 +118,7 @@ impl Database {
     }
 
     /// Returns the committed record with this id.
-    pub fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal> {
+    pub fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
         self.cache.record(record_id, || {
             let found = self.records.get(record_id.encode());
             let found = found.map_err(|error| self.failed("read a record", &error))?;
@@ -131,7 +131,7 @@ impl Database {
     /// Commits the batches atomically: after a crash all or none are present.
     pub fn commit(&self, batches: &[Arc<Batch>]) -> Result<(), Fatal> {
         self.health()?;
-        self.make_room()?;
+        self.throttle()?;
 
         let started = Instant::now();
         match batches {
@@ -171,7 +171,7 @@ impl Database {
         let committing = self.committing.lock();
         writes.commit().map_err(|error| self.failed("commit a batch", &error))?;
         drop(committing);
-        self.forget_dropped(batch);
+        self.invalidate_dropped(batch);
         Ok(())
     }
 
@@ -179,18 +179,18 @@ impl Database {
     /// write at once, and the log's syncs wait behind them.
     fn write_back(&self, bytes: usize) {
         let unwritten = self.unwritten.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if unwritten >= WRITTEN_TOGETHER {
+        if unwritten >= WRITE_BACK_BYTES {
             self.unwritten.store(0, Ordering::Relaxed);
             journal::write_back(self.directory.path());
         }
     }
 
-    fn forget_dropped(&self, batch: &Batch) {
+    fn invalidate_dropped(&self, batch: &Batch) {
         let dropped =
             batch.records.iter().filter(|(_, record)| record.is_none()).map(|(record_id, _)| record_id);
         let mut dropped = dropped.peekable();
         if dropped.peek().is_some() {
-            self.cache.forget(dropped);
+            self.cache.invalidate(dropped);
         }
     }
 
@@ -198,7 +198,7 @@ impl Database {
     /// while the database is behind with that. fjall does both too, but only when its own
     /// thread gets to it. It also never checks whether that thread is alive, so after a full disk
     /// it would wait forever.
-    fn make_room(&self) -> Result<(), Fatal> {
+    fn throttle(&self) -> Result<(), Fatal> {
         let started = Instant::now();
         let mut polls = 0;
         while self.is_behind() {
@@ -230,8 +230,8 @@ impl Database {
         let _committing = self.committing.lock();
         let newest = self.meta.tree.get_highest_seqno();
         self.database.persist(PersistMode::SyncAll)?;
-        if !self.is_writing_tables() {
-            journal::note_synced(self.directory.path(), newest);
+        if !self.is_flushing() {
+            journal::record_synced(self.directory.path(), newest);
         }
 
         for keyspace in keyspaces {
@@ -259,12 +259,12 @@ impl Database {
         // The kernel reports a failed sync only once. If fjall's thread received that error,
         // it stops and its memtables remain. The sync above then reported success although pages
         // are lost.
-        while self.is_writing_tables() {
+        while self.is_flushing() {
             self.database.persist(PersistMode::Buffer).map_err(|error| self.failed("sync", &error))?;
             thread::sleep(TABLES_POLL);
         }
 
-        journal::note_synced(self.directory.path(), newest);
+        journal::record_synced(self.directory.path(), newest);
         (self.observer)(StoreEvent::Synced { took: started.elapsed() });
         Ok(())
     }
@@ -284,11 +284,11 @@ impl Database {
     /// Closes all memtables, so that they are soon written as tables. Closing a memtable is also
     /// when fjall determines which data no snapshot needs any more. The memtable of `meta` is
     /// therefore included: it always contains data.
-    pub fn begin_tables(&self) -> fjall::Result<()> {
+    pub fn start_flush(&self) -> fjall::Result<()> {
         self.close_memtables(&[&self.records, &self.meta])
     }
 
-    pub fn is_writing_tables(&self) -> bool {
+    pub fn is_flushing(&self) -> bool {
         self.records.sealed_memtable_count() + self.meta.sealed_memtable_count() > 0
     }
 
@@ -348,7 +348,7 @@ fn tables_open_max() -> usize {
 }
 
 /// Opens the database on a low-priority thread. fjall's own threads inherit the priority.
-fn open_behind(builder: fjall::DatabaseBuilder<fjall::Database>) -> fjall::Result<fjall::Database> {
+fn open_in_background(builder: fjall::DatabaseBuilder<fjall::Database>) -> fjall::Result<fjall::Database> {
     let opening = background::start("store-open", move || builder.open())?;
     opening.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
@@ -362,7 +362,7 @@ pub(super) struct DatabaseView {
 }
 
 impl DatabaseView {
-    pub fn records(&self, from: Place, to: Place) -> fjall::Iter {
+    pub fn records(&self, from: RecordId, to: RecordId) -> fjall::Iter {
         // An inverted range counts as empty. It must not reach fjall, which checks for it.
         self.snapshot.range(&self.records, from.encode()..to.max(from).encode())
     }

@@ -29,7 +29,7 @@ pub(super) struct Directory {
 
 impl Directory {
     /// Creates the directory if necessary, accessible only to its owner, and locks it.
-    pub fn hold(path: &Path) -> Result<Directory, OpenError> {
+    pub fn open(path: &Path) -> Result<Directory, OpenError> {
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -57,7 +57,7 @@ impl Directory {
                 return Err(self.damaged(format!("{CURRENT} refers to {name}, which is missing")));
             }
             None => {
-                if let Some(name) = databases.iter().find(|name| !self.unfinished(name).exists()) {
+                if let Some(name) = databases.iter().find(|name| !self.unfinished_marker(name).exists()) {
                     return Err(
                         self.damaged(format!("{CURRENT} is missing although the database {name} exists"))
                     );
@@ -73,7 +73,7 @@ impl Directory {
             self.remove(name)?;
         }
         if let Some(name) = &current {
-            self.remove_file(&self.unfinished(name))?;
+            self.remove_file(&self.unfinished_marker(name))?;
         }
         self.remove_file(&self.path.join(CURRENT_NEXT))?;
 
@@ -84,7 +84,7 @@ impl Directory {
     /// names it.
     pub fn first(&self) -> Result<PathBuf, OpenError> {
         let name = database_name(0);
-        let marker = self.unfinished(&name);
+        let marker = self.unfinished_marker(&name);
         File::create(&marker).and_then(|file| file.sync_all()).map_err(io_error("create", &marker))?;
         sync_directory(&self.path).map_err(io_error("sync", &self.path))?;
         Ok(self.path.join(name))
@@ -110,9 +110,9 @@ impl Directory {
     }
 
     /// Removes the first database's `.unfinished` file. Call this after [`Directory::switch`].
-    pub fn finished(&self, database: &Path) -> Result<(), OpenError> {
+    pub fn mark_finished(&self, database: &Path) -> Result<(), OpenError> {
         let name = database.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        self.remove_file(&self.unfinished(name))
+        self.remove_file(&self.unfinished_marker(name))
     }
 
     fn read_current(&self) -> Result<Option<String>, OpenError> {
@@ -147,7 +147,7 @@ impl Directory {
     fn remove(&self, name: &str) -> Result<(), OpenError> {
         let path = self.path.join(name);
         fs::remove_dir_all(&path).map_err(io_error("remove the leftover", &path))?;
-        self.remove_file(&self.unfinished(name))
+        self.remove_file(&self.unfinished_marker(name))
     }
 
     fn remove_file(&self, path: &Path) -> Result<(), OpenError> {
@@ -159,7 +159,7 @@ impl Directory {
         }
     }
 
-    fn unfinished(&self, name: &str) -> PathBuf {
+    fn unfinished_marker(&self, name: &str) -> PathBuf {
         self.path.join(format!("{name}{UNFINISHED_SUFFIX}"))
     }
 
@@ -168,31 +168,31 @@ impl Directory {
     }
 }
 
-/// A database's directory. Removed when its last user drops it, if [`DatabaseDirectory::doom`] was
+/// A database's directory. Removed when its last user drops it, if [`DatabaseDirectory::remove_on_drop`] was
 /// called.
 #[derive(Debug)]
 pub(super) struct DatabaseDirectory {
     path: PathBuf,
-    doomed: AtomicBool,
+    remove_on_drop: AtomicBool,
 }
 
 impl DatabaseDirectory {
     pub fn new(path: PathBuf) -> DatabaseDirectory {
-        DatabaseDirectory { path, doomed: AtomicBool::new(false) }
+        DatabaseDirectory { path, remove_on_drop: AtomicBool::new(false) }
     }
 
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    pub fn doom(&self) {
-        self.doomed.store(true, Ordering::Relaxed);
+    pub fn remove_on_drop(&self) {
+        self.remove_on_drop.store(true, Ordering::Relaxed);
     }
 }
 
 impl Drop for DatabaseDirectory {
     fn drop(&mut self) {
-        if self.doomed.load(Ordering::Relaxed) {
+        if self.remove_on_drop.load(Ordering::Relaxed) {
             // If this fails, the next opening of the store removes it as a leftover.
             drop(fs::remove_dir_all(&self.path));
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::vec;
 
 use bytes::Bytes;
-use tenure_state::{Fatal, Place};
+use tenure_state::{Fatal, RecordId};
 
 use super::batch::Batch;
 use super::database::{Database, DatabaseView};
@@ -18,7 +18,7 @@ pub(super) enum Engine {
 
 impl Engine {
     /// Returns the committed record with this id.
-    pub fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal> {
+    pub fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
         match self {
             Engine::Database(database) => database.record(record_id),
             Engine::Memory(memory) => memory.record(record_id),
@@ -104,7 +104,7 @@ pub(super) enum View {
 
 impl View {
     /// Returns the records with their encoded ids.
-    pub fn records(&self, from: Place, to: Place) -> Iter {
+    pub fn records(&self, from: RecordId, to: RecordId) -> Iter {
         match self {
             View::Database(view) => Iter::Database(view.records(from, to)),
             View::Memory(tables) => Iter::Memory(tables.records(from, to).into_iter()),

@@ -17,7 +17,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use tenure_state::{Fatal, Place};
+use tenure_state::{Fatal, RecordId};
 
 use super::batch::APPLIED;
 use super::database::Database;
@@ -40,13 +40,13 @@ pub struct InstallError(pub String);
 /// cleans up. All methods may block for the disk.
 pub struct Installer {
     thread: Arc<StoreThread>,
-    filling: Filling,
-    last_place: Option<Place>,
+    target: Target,
+    last_record_id: Option<RecordId>,
     last_key: Option<Bytes>,
 }
 
-enum Filling {
-    Database(Filler),
+enum Target {
+    Database(Ingester),
     Memory(Tables),
 }
 
@@ -68,12 +68,14 @@ impl Installer {
             ));
         }
 
-        let target = Filling::Memory(Tables::default());
+        let target = Target::Memory(Tables::default());
         let mut installer =
-            Installer { thread: Arc::clone(&thread), filling: target, last_place: None, last_key: None };
-        if let (Location::Directory(directory), Engine::Database(live)) = (&shared.home, &*shared.engine()) {
-            installer.filling =
-                Filling::Database(Filler::start(directory.next(live.directory().path()), shared)?);
+            Installer { thread: Arc::clone(&thread), target, last_record_id: None, last_key: None };
+        if let (Location::Directory(directory), Engine::Database(live)) =
+            (&shared.location, &*shared.engine())
+        {
+            installer.target =
+                Target::Database(Ingester::start(directory.next(live.directory().path()), shared)?);
         }
         Ok(installer)
     }
@@ -82,18 +84,18 @@ impl Installer {
     ///
     /// # Errors
     /// `record_id` is not greater than the previous one, or the disk failed.
-    pub fn record(&mut self, record_id: Place, bytes: Bytes) -> Result<(), InstallError> {
-        if self.last_place.is_some_and(|last| record_id <= last) {
+    pub fn record(&mut self, record_id: RecordId, bytes: Bytes) -> Result<(), InstallError> {
+        if self.last_record_id.is_some_and(|last| record_id <= last) {
             return Err(out_of_order("record", format!("{record_id:?}")));
         }
-        self.last_place = Some(record_id);
+        self.last_record_id = Some(record_id);
 
-        match &mut self.filling {
-            Filling::Database(ingester) => {
+        match &mut self.target {
+            Target::Database(ingester) => {
                 let length = bytes.len();
                 ingester.push(Item::Record(record_id, bytes), length)
             }
-            Filling::Memory(tables) => {
+            Target::Memory(tables) => {
                 tables.put_record(record_id, bytes);
                 Ok(())
             }
@@ -110,12 +112,12 @@ impl Installer {
         }
         self.last_key = Some(key.clone());
 
-        match &mut self.filling {
-            Filling::Database(ingester) => {
+        match &mut self.target {
+            Target::Database(ingester) => {
                 let length = key.len() + value.len();
                 ingester.push(Item::Meta(key, value), length)
             }
-            Filling::Memory(tables) => {
+            Target::Memory(tables) => {
                 tables.put_meta(key, value);
                 Ok(())
             }
@@ -127,9 +129,9 @@ impl Installer {
     /// # Errors
     /// The disk failed.
     pub fn seal(mut self, applied: Bytes) -> Result<Sealed, InstallError> {
-        let database = match &mut self.filling {
-            Filling::Database(ingester) => Some(Arc::new(Engine::Database(ingester.seal(applied.clone())?))),
-            Filling::Memory(_) => None,
+        let database = match &mut self.target {
+            Target::Database(ingester) => Some(Arc::new(Engine::Database(ingester.seal(applied.clone())?))),
+            Target::Memory(_) => None,
         };
         Ok(Sealed { database, installer: self, applied })
     }
@@ -150,24 +152,26 @@ impl Sealed {
     pub fn switch(mut self) -> Result<(), InstallError> {
         let shared = Arc::clone(self.installer.thread.shared());
         let old = shared.engine();
-        let engine = match (&mut self.installer.filling, self.database.take(), &*old) {
-            (Filling::Database(ingester), Some(engine), Engine::Database(_)) => {
+        let engine = match (&mut self.installer.target, self.database.take(), &*old) {
+            (Target::Database(ingester), Some(engine), Engine::Database(_)) => {
                 // The next start may already find the new database, so it must not be deleted any
                 // more.
                 ingester.finished = true;
                 engine
             }
-            (Filling::Memory(tables), None, Engine::Memory(memory)) => {
+            (Target::Memory(tables), None, Engine::Memory(memory)) => {
                 tables.put_applied(self.applied.clone());
                 let replaced = memory.replace(std::mem::take(tables));
                 Arc::new(Engine::Memory(replaced.map_err(|Fatal(text)| InstallError(text))?))
             }
             _ => {
-                return Err(InstallError("cannot finish the install: it was started on another store".into()));
+                return Err(InstallError(
+                    "cannot finish the install: it was started on another store".into(),
+                ));
             }
         };
 
-        if let (Location::Directory(directory), Engine::Database(database)) = (&shared.home, &*engine)
+        if let (Location::Directory(directory), Engine::Database(database)) = (&shared.location, &*engine)
             && let Err(error) = directory.switch(database.directory().path())
         {
             return Err(InstallError(
@@ -175,9 +179,9 @@ impl Sealed {
             ));
         }
 
-        take_over(&shared, engine, self.applied.clone());
+        activate(&shared, engine, self.applied.clone());
         if let Engine::Database(database) = &*old {
-            database.directory().doom();
+            database.directory().remove_on_drop();
         }
         Ok(())
     }
@@ -186,28 +190,28 @@ impl Sealed {
 impl Drop for Installer {
     fn drop(&mut self) {
         // Clean up first: the next installation uses the same path.
-        self.filling = Filling::Memory(Tables::default());
+        self.target = Target::Memory(Tables::default());
         self.thread.shared().state.lock().installing = false;
     }
 }
 
 /// Fills a new database on its own thread.
-struct Filler {
+struct Ingester {
     path: PathBuf,
     chunk: Vec<Item>,
     chunk_bytes: usize,
     /// Both are `None` after the thread has ended.
-    sender: Option<SyncSender<Portion>>,
+    sender: Option<SyncSender<Message>>,
     thread: Option<JoinHandle<Result<Option<Database>, InstallError>>>,
     finished: bool,
 }
 
 enum Item {
-    Record(Place, Bytes),
+    Record(RecordId, Bytes),
     Meta(Bytes, Bytes),
 }
 
-enum Portion {
+enum Message {
     Items(Vec<Item>),
     /// The last message.
     End {
@@ -215,13 +219,13 @@ enum Portion {
     },
 }
 
-impl Filler {
-    fn start(path: PathBuf, shared: &Shared) -> Result<Filler, InstallError> {
+impl Ingester {
+    fn start(path: PathBuf, shared: &Shared) -> Result<Ingester, InstallError> {
         let (sender, receiver) = sync_channel(CHUNKS_MAX);
         let options = shared.options.clone();
         let database = path.clone();
         let thread = background::start("store-install", move || {
-            fill(Database::open(&database, &options).map_err(failed("create the database"))?, &receiver)
+            ingest(Database::open(&database, &options).map_err(failed("create the database"))?, &receiver)
         })
         .map_err(|error| {
             InstallError(format!("cannot start the install thread: {error}; free memory and retry"))
@@ -229,7 +233,7 @@ impl Filler {
 
         let sender = Some(sender);
         let thread = Some(thread);
-        Ok(Filler { path, chunk: Vec::new(), chunk_bytes: 0, sender, thread, finished: false })
+        Ok(Ingester { path, chunk: Vec::new(), chunk_bytes: 0, sender, thread, finished: false })
     }
 
     fn push(&mut self, item: Item, bytes: usize) -> Result<(), InstallError> {
@@ -241,7 +245,7 @@ impl Filler {
     /// Completes the new database and returns it, durable.
     fn seal(&mut self, applied: Bytes) -> Result<Database, InstallError> {
         self.flush()?;
-        self.send(Portion::End { applied })?;
+        self.send(Message::End { applied })?;
         self.sender = None;
 
         let Some(database) = self.join()? else {
@@ -253,10 +257,10 @@ impl Filler {
     fn flush(&mut self) -> Result<(), InstallError> {
         self.chunk_bytes = 0;
         let chunk = std::mem::take(&mut self.chunk);
-        self.send(Portion::Items(chunk))
+        self.send(Message::Items(chunk))
     }
 
-    fn send(&mut self, message: Portion) -> Result<(), InstallError> {
+    fn send(&mut self, message: Message) -> Result<(), InstallError> {
         if self.sender.as_ref().is_some_and(|sender| sender.send(message).is_ok()) {
             return Ok(());
         }
@@ -275,7 +279,7 @@ impl Filler {
     }
 }
 
-impl Drop for Filler {
+impl Drop for Ingester {
     fn drop(&mut self) {
         self.sender = None;
         drop(self.join());
@@ -288,7 +292,7 @@ impl Drop for Filler {
 
 /// Makes all readers and writers use `engine`. Earlier writes are dropped and count as committed
 /// for callers that wait for them.
-fn take_over(shared: &Shared, engine: Arc<Engine>, applied: Bytes) {
+fn activate(shared: &Shared, engine: Arc<Engine>, applied: Bytes) {
     let mut state = shared.state.lock();
     let old = std::mem::replace(&mut state.engine, engine);
     let dropped = std::mem::take(&mut state.backlog);
@@ -296,8 +300,8 @@ fn take_over(shared: &Shared, engine: Arc<Engine>, applied: Bytes) {
     state.applied = Some(applied.clone());
     state.applied_committed = Some(applied);
 
-    shared.tell_progress(&mut state);
-    shared.hurry(&mut state);
+    shared.notify_waiters(&mut state);
+    shared.wake_thread(&mut state);
 
     // Free the old engine and backlog outside the lock.
     drop(state);
@@ -306,7 +310,7 @@ fn take_over(shared: &Shared, engine: Arc<Engine>, applied: Bytes) {
 
 /// Writes the records as sorted tables, bypassing journal and memory. Returns `None` if the sender
 /// gave up.
-fn fill(database: Database, messages: &Receiver<Portion>) -> Result<Option<Database>, InstallError> {
+fn ingest(database: Database, messages: &Receiver<Message>) -> Result<Option<Database>, InstallError> {
     let (records, meta) = database.keyspaces();
     let mut record_tables = records.start_ingestion().map_err(failed("create the record tables"))?;
     let mut meta_tables = meta.start_ingestion().map_err(failed("create the metadata tables"))?;
@@ -314,7 +318,7 @@ fn fill(database: Database, messages: &Receiver<Portion>) -> Result<Option<Datab
     loop {
         match messages.recv() {
             Err(_) => return Ok(None),
-            Ok(Portion::Items(items)) => {
+            Ok(Message::Items(items)) => {
                 for item in items {
                     match item {
                         Item::Record(record_id, bytes) => record_tables.write(record_id.encode(), bytes),
@@ -323,7 +327,7 @@ fn fill(database: Database, messages: &Receiver<Portion>) -> Result<Option<Datab
                     .map_err(failed("write a table"))?;
                 }
             }
-            Ok(Portion::End { applied }) => {
+            Ok(Message::End { applied }) => {
                 record_tables.finish().map_err(failed("finish the record tables"))?;
                 meta_tables.finish().map_err(failed("finish the metadata tables"))?;
                 database.seal(applied).map_err(|Fatal(text)| InstallError(text))?;

@@ -63,8 +63,8 @@ const CLEAR_BYTES: usize = 1 + 8;
 const CHECKSUM_BYTES: usize = 8;
 const TRAILER: &[u8] = b"FJL\x03";
 const BUFFER_BYTES: usize = 256 << 10;
-const MARK: &str = "cut";
-const SYNCED: &str = "synced";
+const CUT_FILE: &str = "cut";
+const SYNCED_FILE: &str = "synced";
 
 /// Result of truncating a journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,9 +78,9 @@ pub(super) struct Cut {
 
 /// Records that the journal is synced up to the batch `seqno`. If this fails, the next start takes
 /// longer.
-pub(super) fn note_synced(dir: &Path, seqno: Option<u64>) {
+pub(super) fn record_synced(dir: &Path, seqno: Option<u64>) {
     if let Some(seqno) = seqno {
-        drop(std::fs::write(dir.join(SYNCED), seqno.to_le_bytes()));
+        drop(std::fs::write(dir.join(SYNCED_FILE), seqno.to_le_bytes()));
     }
 }
 
@@ -102,7 +102,7 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
     let Some(path) = newest(dir)? else { return Ok(None) };
     let file = File::options().read(true).write(true).open(&path)?;
     let mut batches = Batches { reader: BufReader::with_capacity(BUFFER_BYTES, &file), batch: Vec::new() };
-    let synced = read_number(&dir.join(SYNCED))?;
+    let synced = read_number(&dir.join(SYNCED_FILE))?;
 
     // Find the end of the complete batches, and rewrite those that may not be durable.
     let mut kept = 0;
@@ -116,7 +116,7 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
     }
 
     // Anything but zeros after them is a torn batch. Record the loss before truncating.
-    let mut lost_from = read_number(&dir.join(MARK))?;
+    let mut lost_from = read_number(&dir.join(CUT_FILE))?;
     let mut torn = lost_from.is_some();
     if !is_zero(&file, kept)? {
         torn = true;
@@ -125,20 +125,20 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
         let lost = last.map(|last| last + 1).or_else(|| batches.seqno().filter(|_| kept == 0));
         lost_from = lost_from.into_iter().chain(lost).min();
         if let Some(lost) = lost_from {
-            write_mark(dir, lost)?;
+            write_cut_file(dir, lost)?;
         }
     }
 
     file.set_len(kept)?;
     file.sync_all()?;
     sync_directory(dir)?;
-    note_synced(dir, last);
+    record_synced(dir, last);
     Ok(torn.then_some(Cut { file: path, kept, lost_from }))
 }
 
 /// Removes the record of the cut. Call this once it is certain that no synced batch is missing.
 pub(super) fn accept(dir: &Path) -> io::Result<()> {
-    match std::fs::remove_file(dir.join(MARK)) {
+    match std::fs::remove_file(dir.join(CUT_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => sync_directory(dir),
     }
@@ -153,13 +153,13 @@ fn read_number(path: &Path) -> io::Result<Option<u64>> {
     }
 }
 
-fn write_mark(dir: &Path, lost_from: u64) -> io::Result<()> {
+fn write_cut_file(dir: &Path, lost_from: u64) -> io::Result<()> {
     let temporary = dir.join("cut.new");
     let mut file = File::create(&temporary)?;
     file.write_all(&lost_from.to_le_bytes())?;
     file.sync_all()?;
 
-    std::fs::rename(temporary, dir.join(MARK))?;
+    std::fs::rename(temporary, dir.join(CUT_FILE))?;
     sync_directory(dir)
 }
 

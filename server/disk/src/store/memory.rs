@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tenure_state::{Fatal, Place};
+use tenure_state::{Fatal, RecordId};
 
 use super::batch::{APPLIED, Batch};
 
@@ -21,12 +21,12 @@ pub struct Memory {
 #[derive(Default)]
 struct Medium {
     /// Everything committed.
-    seen: Arc<Tables>,
+    committed: Arc<Tables>,
     /// Contents that survive any power cut, and the batches committed since, oldest first.
     synced: Tables,
     unsynced: Vec<Arc<Batch>>,
     /// Number of power cuts. Stores opened before the latest one fail.
-    life: u64,
+    generation: u64,
 }
 
 impl Memory {
@@ -40,22 +40,22 @@ impl Memory {
     pub fn cut_power(&self, kept: usize) {
         let mut medium = self.medium.lock();
         for batch in std::mem::take(&mut medium.unsynced).iter().take(kept) {
-            medium.synced.take(batch);
+            medium.synced.apply(batch);
         }
-        medium.seen = Arc::new(medium.synced.clone());
-        medium.life += 1;
+        medium.committed = Arc::new(medium.synced.clone());
+        medium.generation += 1;
     }
 }
 
 /// The contents of a store: records and other state, which includes `applied`.
 #[derive(Clone, Default)]
 pub(super) struct Tables {
-    records: BTreeMap<Place, Bytes>,
+    records: BTreeMap<RecordId, Bytes>,
     meta: BTreeMap<Bytes, Bytes>,
 }
 
 impl Tables {
-    pub fn put_record(&mut self, record_id: Place, record: Bytes) {
+    pub fn put_record(&mut self, record_id: RecordId, record: Bytes) {
         self.records.insert(record_id, record);
     }
 
@@ -72,7 +72,7 @@ impl Tables {
     }
 
     /// Returns the records in `from <= id < to`, with their encoded ids.
-    pub fn records(&self, from: Place, to: Place) -> Vec<(Bytes, Bytes)> {
+    pub fn records(&self, from: RecordId, to: RecordId) -> Vec<(Bytes, Bytes)> {
         let between = self.records.range(from..to.max(from));
         between
             .map(|(record_id, record)| (Bytes::copy_from_slice(&record_id.encode()), record.clone()))
@@ -85,7 +85,7 @@ impl Tables {
         pairs.map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 
-    fn take(&mut self, batch: &Batch) {
+    fn apply(&mut self, batch: &Batch) {
         for (record_id, record) in &batch.records {
             match record {
                 Some(record) => self.records.insert(*record_id, record.clone()),
@@ -107,24 +107,24 @@ impl Tables {
 /// An open store's access to its [`Memory`]. Valid until the next power cut.
 pub(super) struct InMemory {
     memory: Memory,
-    life: u64,
+    generation: u64,
 }
 
 impl InMemory {
     pub fn open(memory: &Memory) -> InMemory {
-        let generation = memory.medium.lock().life;
-        InMemory { memory: memory.clone(), life: generation }
+        let generation = memory.medium.lock().generation;
+        InMemory { memory: memory.clone(), generation }
     }
 
-    pub fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal> {
-        self.with(|medium| medium.seen.records.get(&record_id).cloned())
+    pub fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
+        self.with(|medium| medium.committed.records.get(&record_id).cloned())
     }
 
     pub fn commit(&self, batches: &[Arc<Batch>]) -> Result<(), Fatal> {
         self.with(|medium| {
-            let committed = Arc::make_mut(&mut medium.seen);
+            let committed = Arc::make_mut(&mut medium.committed);
             for batch in batches {
-                committed.take(batch);
+                committed.apply(batch);
             }
             medium.unsynced.extend_from_slice(batches);
         })
@@ -133,7 +133,7 @@ impl InMemory {
     pub fn persist(&self) -> Result<(), Fatal> {
         self.with(|medium| {
             for batch in std::mem::take(&mut medium.unsynced) {
-                medium.synced.take(&batch);
+                medium.synced.apply(&batch);
             }
         })
     }
@@ -143,13 +143,13 @@ impl InMemory {
         self.with(|medium| {
             medium.unsynced.clear();
             medium.synced = tables.clone();
-            medium.seen = Arc::new(tables);
-            InMemory { memory: self.memory.clone(), life: self.life }
+            medium.committed = Arc::new(tables);
+            InMemory { memory: self.memory.clone(), generation: self.generation }
         })
     }
 
     pub fn view(&self) -> Arc<Tables> {
-        Arc::clone(&self.memory.medium.lock().seen)
+        Arc::clone(&self.memory.medium.lock().committed)
     }
 
     pub fn health(&self) -> Result<(), Fatal> {
@@ -158,7 +158,7 @@ impl InMemory {
 
     fn with<T>(&self, call: impl FnOnce(&mut Medium) -> T) -> Result<T, Fatal> {
         let mut medium = self.memory.medium.lock();
-        if medium.life != self.life {
+        if medium.generation != self.generation {
             return Err(Fatal("in-memory store: a simulated power cut closed it; open it again".into()));
         }
         Ok(call(&mut medium))

@@ -13,7 +13,7 @@ use super::options::StoreOptions;
 use super::shared::{Location, Shared};
 
 pub(super) fn open(dir: &Path, options: StoreOptions) -> Result<Shared, OpenError> {
-    let directory = Directory::hold(dir)?;
+    let directory = Directory::open(dir)?;
     let live = directory.live()?;
     let path = match &live {
         Some(path) => path.clone(),
@@ -27,7 +27,7 @@ pub(super) fn open(dir: &Path, options: StoreOptions) -> Result<Shared, OpenErro
             path: path.clone(),
             error,
         })?;
-        directory.finished(&path)?;
+        directory.mark_finished(&path)?;
     }
 
     let engine = Engine::Database(database);

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use tenure_state::Place;
+use tenure_state::RecordId;
 
 /// Memory used per entry besides the record: key, counters, queue nodes, allocator.
 const ENTRY_BYTES: usize = 200;
@@ -14,7 +14,7 @@ const MARKS_BITS: u32 = 16;
 /// Filled by reads only. Written records are seldom read from the database, so filling the cache on
 /// writes would not pay off.
 pub(super) struct ReadCache {
-    records: moka::sync::Cache<Place, Bytes>,
+    records: moka::sync::Cache<RecordId, Bytes>,
     /// Marks of the records that were read last, each in the slot that follows from its hash.
     marks: Box<[AtomicU32]>,
     /// Number of times that records were dropped, for [`ReadCache::record`].
@@ -23,7 +23,8 @@ pub(super) struct ReadCache {
 
 impl ReadCache {
     pub fn new(bytes_max: u64) -> ReadCache {
-        let weigh = |_: &Place, record: &Bytes| u32::try_from(record.len() + ENTRY_BYTES).unwrap_or(u32::MAX);
+        let weigh =
+            |_: &RecordId, record: &Bytes| u32::try_from(record.len() + ENTRY_BYTES).unwrap_or(u32::MAX);
         ReadCache {
             records: moka::sync::Cache::builder().max_capacity(bytes_max).weigher(weigh).build(),
             marks: (0..1 << MARKS_BITS).map(|_| AtomicU32::default()).collect(),
@@ -38,7 +39,7 @@ impl ReadCache {
     /// checks the counter again. One of the two always removes the entry.
     pub fn record<E>(
         &self,
-        record_id: Place,
+        record_id: RecordId,
         read: impl FnOnce() -> Result<Option<Bytes>, E>,
     ) -> Result<Option<Bytes>, E> {
         if !self.is_read_again(record_id) {
@@ -58,7 +59,7 @@ impl ReadCache {
     }
 
     /// Removes records that are dropped from the database.
-    pub fn forget<'a>(&self, record_ids: impl Iterator<Item = &'a Place>) {
+    pub fn invalidate<'a>(&self, record_ids: impl Iterator<Item = &'a RecordId>) {
         self.drops.fetch_add(1, Ordering::SeqCst);
         for record_id in record_ids {
             self.records.invalidate(record_id);
@@ -72,7 +73,7 @@ impl ReadCache {
 
     /// Marks a record as read. Returns whether it was marked before and has not been rerecordd by
     /// another one since.
-    fn is_read_again(&self, record_id: Place) -> bool {
+    fn is_read_again(&self, record_id: RecordId) -> bool {
         let number = record_id.main.cast_unsigned().rotate_left(20) ^ u64::from(record_id.sub);
         // Fibonacci hashing: neighbours get slots far apart.
         let hash = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -96,7 +97,7 @@ mod tests {
                 looked_up = true;
                 Ok::<_, ()>(Some(Bytes::from_static(b"record")))
             };
-            let record_id = Place { main, sub: 0, tombstone: false };
+            let record_id = RecordId { main, sub: 0, tombstone: false };
             assert_eq!(cache.record(record_id, read), Ok(Some(Bytes::from_static(b"record"))));
             looked_up
         };

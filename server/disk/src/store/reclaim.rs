@@ -23,7 +23,7 @@ const POLL: Duration = Duration::from_millis(5);
 pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
     let mut state = shared.state.lock();
     if state.stopping
-        || shared.works_in_place()
+        || shared.is_inline()
         || state.reclaimer.as_ref().is_some_and(|reclaimer| !reclaimer.is_finished())
     {
         return Ok(());
@@ -59,8 +59,8 @@ fn reclaim(shared: &Shared, engine: &Arc<Engine>, database: &Database) -> fjall:
     };
 
     // Drops that are only in memory must be written to tables first.
-    database.begin_tables()?;
-    while should_continue() && database.is_writing_tables() {
+    database.start_flush()?;
+    while should_continue() && database.is_flushing() {
         thread::sleep(POLL);
     }
     if should_continue() { database.merge_tables() } else { Ok(()) }

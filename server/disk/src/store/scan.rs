@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::vec;
 
 use bytes::Bytes;
-use tenure_state::{Fatal, Place};
+use tenure_state::{Fatal, RecordId};
 
 use super::batch::APPLIED;
 use super::engine::{Engine, Iter, View};
@@ -15,17 +15,17 @@ use super::engine::{Engine, Iter, View};
 pub struct Scan {
     committed: Committed,
     /// Uncommitted changes, which override committed records. `None` hides a committed record.
-    pending: Peekable<vec::IntoIter<(Place, Option<Bytes>)>>,
+    pending: Peekable<vec::IntoIter<(RecordId, Option<Bytes>)>>,
     /// A record that was read but did not fit into the last chunk.
-    returned: Option<(Place, Bytes)>,
+    pushed_back: Option<(RecordId, Bytes)>,
 }
 
 /// A bounded part of a scan.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Chunk {
-    pub records: Vec<(Place, Bytes)>,
+    pub records: Vec<(RecordId, Bytes)>,
     /// Start of the next chunk, or `None` if this was the last.
-    pub next: Option<Place>,
+    pub next: Option<RecordId>,
 }
 
 /// Iterator over the other state, ordered by key. Ends after its first error.
@@ -38,13 +38,13 @@ impl Scan {
     pub(super) fn new(
         engine: Arc<Engine>,
         view: &View,
-        pending: Vec<(Place, Option<Bytes>)>,
-        from: Place,
-        to: Place,
+        pending: Vec<(RecordId, Option<Bytes>)>,
+        from: RecordId,
+        to: RecordId,
     ) -> Scan {
         let iter = view.records(from, to);
-        let committed = Committed { iter: Some(iter), ahead: None, engine };
-        Scan { committed, pending: pending.into_iter().peekable(), returned: None }
+        let committed = Committed { iter: Some(iter), peeked: None, engine };
+        Scan { committed, pending: pending.into_iter().peekable(), pushed_back: None }
     }
 
     /// Returns the next records: at least one if any is left, at most `items_max`, and none after
@@ -57,7 +57,7 @@ impl Scan {
             let (record_id, record) = item?;
             if !chunk.records.is_empty() && (chunk.records.len() >= items_max || bytes >= bytes_max) {
                 chunk.next = Some(record_id);
-                self.returned = Some((record_id, record));
+                self.pushed_back = Some((record_id, record));
                 break;
             }
             bytes += record.len();
@@ -66,8 +66,8 @@ impl Scan {
         Ok(chunk)
     }
 
-    fn step(&mut self) -> Result<Option<(Place, Bytes)>, Fatal> {
-        if let Some(item) = self.returned.take() {
+    fn step(&mut self) -> Result<Option<(RecordId, Bytes)>, Fatal> {
+        if let Some(item) = self.pushed_back.take() {
             return Ok(Some(item));
         }
 
@@ -91,7 +91,7 @@ impl Scan {
 }
 
 impl Iterator for Scan {
-    type Item = Result<(Place, Bytes), Fatal>;
+    type Item = Result<(RecordId, Bytes), Fatal>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let item = self.step().transpose();
@@ -134,29 +134,29 @@ impl Iterator for MetaScan {
 struct Committed {
     /// `None` after an error.
     iter: Option<Iter>,
-    ahead: Option<(Place, Bytes)>,
+    peeked: Option<(RecordId, Bytes)>,
     engine: Arc<Engine>,
 }
 
 impl Committed {
-    fn next(&mut self) -> Result<Option<(Place, Bytes)>, Fatal> {
-        if let Some(item) = self.ahead.take() {
+    fn next(&mut self) -> Result<Option<(RecordId, Bytes)>, Fatal> {
+        if let Some(item) = self.peeked.take() {
             return Ok(Some(item));
         }
 
         let Some(pair) = self.iter.as_mut().and_then(Iterator::next) else { return Ok(None) };
         let (key, record) = pair.map_err(|error| self.engine.failed("read records", &error))?;
-        match Place::decode(&key) {
+        match RecordId::decode(&key) {
             // Copied, because a slice would keep its whole block of 4 KiB or more in memory.
             Some(record_id) => Ok(Some((record_id, Bytes::copy_from_slice(&record)))),
             None => Err(self.engine.fail(format!("invalid record key {key:?}"))),
         }
     }
 
-    fn peek(&mut self) -> Result<Option<Place>, Fatal> {
-        if self.ahead.is_none() {
-            self.ahead = self.next()?;
+    fn peek(&mut self) -> Result<Option<RecordId>, Fatal> {
+        if self.peeked.is_none() {
+            self.peeked = self.next()?;
         }
-        Ok(self.ahead.as_ref().map(|(record_id, _)| *record_id))
+        Ok(self.peeked.as_ref().map(|(record_id, _)| *record_id))
     }
 }

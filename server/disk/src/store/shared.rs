@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
-use tenure_state::{Fatal, Place};
+use tenure_state::{Fatal, RecordId};
 
 use super::backlog::Backlog;
 use super::batch::{Batch, last_of_each};
@@ -23,7 +23,7 @@ use super::scan::{MetaScan, Scan};
 
 /// Current sizes of the store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Figures {
+pub struct StoreStats {
     /// Batches written but not yet committed.
     pub pending_batches: usize,
     /// Size of these batches in memory.
@@ -43,7 +43,7 @@ pub(super) struct Shared {
     pub work: Condvar,
     /// Wakes blocked threads on a commit or failure.
     pub progress: Condvar,
-    pub home: Location,
+    pub location: Location,
     pub options: StoreOptions,
 }
 
@@ -64,7 +64,7 @@ pub(super) struct State {
     /// Numbers of batches written and committed since the store was opened.
     pub written: u64,
     pub committed: u64,
-    pub syncs: Vec<Sync>,
+    pub syncs: Vec<SyncRequest>,
     /// Tasks to wake on the next commit or failure. `blocked` counts the threads that wait for the
     /// same.
     pub waiting: Vec<Waker>,
@@ -79,7 +79,7 @@ pub(super) struct State {
 }
 
 /// A sync request. `after` is the value of `written` when it was made.
-pub(super) struct Sync {
+pub(super) struct SyncRequest {
     pub after: u64,
     pub done: SyncDone,
 }
@@ -106,13 +106,7 @@ impl Shared {
             installing: false,
             reclaimer: None,
         };
-        Shared {
-            state: Mutex::new(state),
-            work: Condvar::new(),
-            progress: Condvar::new(),
-            home: location,
-            options,
-        }
+        Shared { state: Mutex::new(state), work: Condvar::new(), progress: Condvar::new(), location, options }
     }
 
     pub fn write(&self, batch: Batch) -> Result<(), Fatal> {
@@ -132,7 +126,7 @@ impl Shared {
         Ok(())
     }
 
-    pub fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal> {
+    pub fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
         let engine = {
             let state = self.state.lock();
             state.engine.health()?;
@@ -144,7 +138,7 @@ impl Shared {
         engine.record(record_id)
     }
 
-    pub fn scan(&self, from: Place, to: Place) -> Result<Scan, Fatal> {
+    pub fn scan(&self, from: RecordId, to: RecordId) -> Result<Scan, Fatal> {
         let state = self.state.lock();
         state.engine.health()?;
         // Taken under one lock: a later view could show a drop that this backlog does not contain.
@@ -186,8 +180,8 @@ impl Shared {
     pub fn sync_then(&self, done: SyncDone) {
         let mut state = self.state.lock();
         let after = state.written;
-        state.syncs.push(Sync { after, done });
-        self.hurry(&mut state);
+        state.syncs.push(SyncRequest { after, done });
+        self.wake_thread(&mut state);
     }
 
     pub fn applied(&self) -> Option<Bytes> {
@@ -200,25 +194,25 @@ impl Shared {
 
     /// Returns `None` for a store in memory.
     pub fn dir(&self) -> Option<&Path> {
-        match &self.home {
+        match &self.location {
             Location::Directory(directory) => Some(directory.path()),
             Location::Memory => None,
         }
     }
 
     /// Returns true if there is no store thread.
-    pub fn works_in_place(&self) -> bool {
-        matches!(self.home, Location::Memory)
+    pub fn is_inline(&self) -> bool {
+        matches!(self.location, Location::Memory)
     }
 
-    pub fn figures(&self) -> Figures {
+    pub fn stats(&self) -> StoreStats {
         let state = self.state.lock();
         let pending_batches = state.backlog.len();
         let pending_bytes = state.backlog.bytes();
         let engine = Arc::clone(&state.engine);
         drop(state);
 
-        Figures {
+        StoreStats {
             pending_batches,
             pending_bytes,
             size_on_disk: engine.size_on_disk(),
@@ -227,13 +221,13 @@ impl Shared {
     }
 
     /// Wakes the store thread at once, because a caller is waiting.
-    pub fn hurry(&self, state: &mut State) {
+    pub fn wake_thread(&self, state: &mut State) {
         state.idle = false;
         self.work.notify_one();
     }
 
     /// Wakes everything that waits for a commit. Each waiter checks its own condition.
-    pub fn tell_progress(&self, state: &mut State) {
+    pub fn notify_waiters(&self, state: &mut State) {
         self.progress.notify_all();
         for waker in state.waiting.drain(..) {
             waker.wake();
@@ -252,7 +246,7 @@ impl Shared {
         if !state.waiting.iter().any(|waker| waker.will_wake(context.waker())) {
             state.waiting.push(context.waker().clone());
         }
-        self.hurry(&mut state);
+        self.wake_thread(&mut state);
         Poll::Pending
     }
 }
@@ -264,19 +258,19 @@ impl State {
     }
 }
 
-/// Future returned by [`super::Store::room`].
+/// Future returned by [`super::Store::capacity`].
 #[must_use = "waits only when awaited"]
-pub struct Room {
+pub struct Capacity {
     shared: Arc<Shared>,
 }
 
-impl Room {
-    pub(super) fn new(shared: Arc<Shared>) -> Room {
-        Room { shared }
+impl Capacity {
+    pub(super) fn new(shared: Arc<Shared>) -> Capacity {
+        Capacity { shared }
     }
 }
 
-impl Future for Room {
+impl Future for Capacity {
     type Output = Result<(), Fatal>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -302,7 +296,7 @@ impl Settled {
     pub fn wait(self) -> Result<(), Fatal> {
         let mut state = self.shared.state.lock();
         state.blocked += 1;
-        self.shared.hurry(&mut state);
+        self.shared.wake_thread(&mut state);
 
         let mut outcome = state.engine.health();
         while outcome.is_ok() && state.committed < self.after {

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tenure_state::{Fatal, Place};
+use tenure_state::{Fatal, RecordId};
 
-use super::ahead::ReadAhead;
 use super::engine::{Engine, View};
+use super::read_ahead::ReadAhead;
 use super::scan::{MetaScan, Scan};
 
 /// A consistent view of records and other state. Drop it soon: disk space that it can still see is
@@ -40,11 +40,11 @@ impl Snapshot {
     /// Like [`Snapshot::records`], but reads ahead on a separate thread. For callers that process
     /// all records.
     pub fn records_ahead(&self) -> Result<ReadAhead, Fatal> {
-        ReadAhead::begin(self.records())
+        ReadAhead::start(self.records())
     }
 
     /// Returns the records in `from <= id < to`.
-    pub fn records_between(&self, from: Place, to: Place) -> Scan {
+    pub fn records_between(&self, from: RecordId, to: RecordId) -> Scan {
         Scan::new(Arc::clone(&self.engine), &self.view, Vec::new(), from, to)
     }
 
@@ -55,5 +55,5 @@ impl Snapshot {
 }
 
 /// Bounds of a full scan. No record lies before `FIRST`, and none lies at `LAST`.
-const FIRST: Place = Place { main: 0, sub: 0, tombstone: false };
-const LAST: Place = Place { main: i64::MAX, sub: u32::MAX, tombstone: true };
+const FIRST: RecordId = RecordId { main: 0, sub: 0, tombstone: false };
+const LAST: RecordId = RecordId { main: i64::MAX, sub: u32::MAX, tombstone: true };

@@ -22,18 +22,18 @@ const COMMIT_BYTES_MAX: usize = 4 << 20;
 /// Maximum time to gather writes for one commit while no caller waits, and the size at which
 /// gathering ends early. Each commit has a fixed cost, as has waking the thread for each small
 /// write.
-const GATHER: Duration = Duration::from_millis(20);
-const GATHERED_BYTES: usize = 256 << 10;
+const GATHER_TIME_MAX: Duration = Duration::from_millis(20);
+const GATHER_BYTES_MAX: usize = 256 << 10;
 /// Time without a write after which gathering ends. So a member that is killed soon after a write
 /// still knows that it was committed, and keeps it if it goes on as the last survivor.
-const LULL: Duration = Duration::from_millis(2);
+const GATHER_IDLE_TIME: Duration = Duration::from_millis(2);
 
 /// Handle to the store thread. Dropping it commits what is left and waits for the thread to end.
 pub(super) struct StoreThread {
     shared: Arc<Shared>,
     handle: Mutex<Option<JoinHandle<()>>>,
     /// Held by the caller that does the work of a store without a thread.
-    turn: Mutex<()>,
+    worker_lock: Mutex<()>,
 }
 
 impl StoreThread {
@@ -42,19 +42,19 @@ impl StoreThread {
             let shared = Arc::clone(&shared);
             thread::Builder::new().name("store".into()).spawn(move || run(&shared))?
         };
-        Ok(StoreThread { shared, handle: Mutex::new(Some(handle)), turn: Mutex::new(()) })
+        Ok(StoreThread { shared, handle: Mutex::new(Some(handle)), worker_lock: Mutex::new(()) })
     }
 
     /// Creates a handle without a thread. [`StoreThread::work`] does the work instead.
-    pub fn in_place(shared: Shared) -> StoreThread {
-        StoreThread { shared: Arc::new(shared), handle: Mutex::new(None), turn: Mutex::new(()) }
+    pub fn inline(shared: Shared) -> StoreThread {
+        StoreThread { shared: Arc::new(shared), handle: Mutex::new(None), worker_lock: Mutex::new(()) }
     }
 
     /// Does all pending work if there is no thread for it. If a sync's callback requests more work,
     /// this only queues it: the running call picks it up before it returns.
     pub fn work(&self) {
-        while self.shared.works_in_place() && self.shared.has_work() {
-            let Some(_guard) = self.turn.try_lock() else { return };
+        while self.shared.is_inline() && self.shared.has_work() {
+            let Some(_guard) = self.worker_lock.try_lock() else { return };
             run(&self.shared);
         }
     }
@@ -68,7 +68,7 @@ impl Drop for StoreThread {
     fn drop(&mut self) {
         let mut state = self.shared.state.lock();
         state.stopping = true;
-        self.shared.hurry(&mut state);
+        self.shared.wake_thread(&mut state);
         drop(state);
         self.work();
 
@@ -103,11 +103,11 @@ fn run(shared: &Shared) {
                 let mut state = shared.state.lock();
                 // If an install replaced the engine in the meantime, it also dropped this backlog.
                 if outcome.is_ok() && Arc::ptr_eq(&engine, &state.engine) {
-                    state.backlog.committed(batches.len());
+                    state.backlog.remove_committed(batches.len());
                     state.committed += batches.len() as u64;
                     state.applied_committed = batches.last().map(|batch| batch.applied.clone());
                 }
-                shared.tell_progress(&mut state);
+                shared.notify_waiters(&mut state);
             }
             Work::Sync { engine, applied, done } => {
                 let outcome = engine.persist().map(|()| applied);
@@ -124,7 +124,7 @@ fn run(shared: &Shared) {
                 // fjall syncs when it closes the database, but does not report errors. A
                 // journal that is known to be durable opens faster.
                 let engine = Arc::clone(&shared.state.lock().engine);
-                if !shared.works_in_place() {
+                if !shared.is_inline() {
                     drop(engine.persist());
                 }
                 return;
@@ -137,7 +137,7 @@ fn next_work(shared: &Shared) -> Work {
     let mut state = shared.state.lock();
     loop {
         if let Err(fatal) = state.engine.health() {
-            shared.tell_progress(&mut state);
+            shared.notify_waiters(&mut state);
             if !state.syncs.is_empty() {
                 let done = std::mem::take(&mut state.syncs).into_iter().map(|sync| sync.done).collect();
                 return Work::Refuse { fatal, done };
@@ -150,7 +150,7 @@ fn next_work(shared: &Shared) -> Work {
             }
 
             if !state.backlog.is_empty() {
-                if !shared.works_in_place() {
+                if !shared.is_inline() {
                     gather(shared, &mut state);
                 }
                 let batches = state.backlog.oldest(COMMIT_BYTES_MAX);
@@ -163,7 +163,7 @@ fn next_work(shared: &Shared) -> Work {
             }
         }
 
-        if state.stopping || shared.works_in_place() {
+        if state.stopping || shared.is_inline() {
             return Work::Stop;
         }
         state.idle = true;
@@ -178,10 +178,10 @@ fn due_syncs(state: &mut State) -> Vec<SyncDone> {
 }
 
 fn gather(shared: &Shared, state: &mut MutexGuard<'_, State>) {
-    let deadline = Instant::now() + GATHER;
+    let deadline = Instant::now() + GATHER_TIME_MAX;
     let mut written = state.written;
-    while !state.backlog.is_empty() && !state.is_urgent() && state.backlog.bytes() < GATHERED_BYTES {
-        let timed_out = shared.work.wait_for(state, LULL).timed_out();
+    while !state.backlog.is_empty() && !state.is_urgent() && state.backlog.bytes() < GATHER_BYTES_MAX {
+        let timed_out = shared.work.wait_for(state, GATHER_IDLE_TIME).timed_out();
         if timed_out && (state.written == written || Instant::now() >= deadline) {
             return;
         }

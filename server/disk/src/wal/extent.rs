@@ -55,13 +55,13 @@ impl Extent {
 
     /// Returns whether an entry with this index would be the next one. An empty log accepts any
     /// index.
-    pub fn takes(&self, index: u64) -> bool {
+    pub fn is_next(&self, index: u64) -> bool {
         self.last.is_none_or(|last| last.index + 1 == index) && index < u64::MAX
     }
 
     /// Appends the next entry. Returns false and changes nothing if it is not the next one.
     pub fn append(&mut self, id: LogId) -> bool {
-        if !self.takes(id.index) {
+        if !self.is_next(id.index) {
             return false;
         }
 

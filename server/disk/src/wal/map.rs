@@ -29,7 +29,7 @@ struct SegmentEntries {
 /// Change made by one record, applied to the map once the record is durable.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Change {
-    Placed { index: u64, position: u32 },
+    Appended { index: u64, position: u32 },
     Truncated(Option<LogId>),
     Purged(LogId),
 }
@@ -42,20 +42,20 @@ impl SegmentEntries {
 
 impl Map {
     /// Starts a segment; later entries are placed in it.
-    pub fn begin(&mut self, segment: Arc<Segment>) {
+    pub fn push_segment(&mut self, segment: Arc<Segment>) {
         self.segments.push_back(SegmentEntries { segment, first: 0, positions: Vec::new() });
     }
 
     /// Applies a change. Positions are relative to `base`.
     pub fn apply(&mut self, change: Change, base: u32) {
         match change {
-            Change::Placed { index, position } => self.place(index, base + position),
+            Change::Appended { index, position } => self.push_position(index, base + position),
             Change::Truncated(last) => self.truncate(last),
             Change::Purged(upto) => self.purge(upto.index),
         }
     }
 
-    fn place(&mut self, index: u64, position: u32) {
+    fn push_position(&mut self, index: u64, position: u32) {
         let entries = self.segments.back_mut().expect("a segment is started before its entries are added");
         if entries.positions.is_empty() {
             entries.first = index;

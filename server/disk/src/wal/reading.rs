@@ -56,25 +56,25 @@ pub struct Inspector {
 
 impl Inspector {
     pub fn vote(&self) -> Option<Vote> {
-        self.shared.book().vote
+        self.shared.state().vote
     }
 
     pub fn committed(&self) -> Option<LogId> {
-        self.shared.book().committed
+        self.shared.state().committed
     }
 
     pub fn last(&self) -> Option<LogId> {
-        self.shared.book().state().last
+        self.shared.state().log_state().last
     }
 
     /// Returns the id of an entry that is held, or was purged last.
     pub fn id(&self, index: u64) -> Option<LogId> {
-        self.shared.book().id(index)
+        self.shared.state().id(index)
     }
 
     /// Returns a number for the write that waits for the disk, or `None` if the log is idle. The
     /// number stays the same only while the disk makes no progress.
     pub fn pending_write(&self) -> Option<u64> {
-        self.shared.book().pending_write()
+        self.shared.state().pending_write()
     }
 }

@@ -30,17 +30,17 @@ pub(super) struct LogMetadata {
 /// First record of a segment: the log's state before it, and where the previous segment ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Checkpoint {
-    pub standing: LogMetadata,
+    pub metadata: LogMetadata,
     /// Number of the previous segment, and its first sector after the log's end.
     pub previous: Option<(u64, u32)>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Record {
-    /// `at` is the start of the entry in the decoded stream. The payload follows the head.
+    /// `offset` is the start of the entry in the decoded stream. The payload follows the head.
     Entry {
         id: LogId,
-        at: usize,
+        offset: usize,
     },
     Vote(Vote),
     /// Removes the entries after this one, or all entries.
@@ -118,7 +118,7 @@ impl Batch {
 
     /// Fills the reserved first sector and makes it part of the batch.
     pub fn checkpoint(&mut self, checkpoint: &Checkpoint) {
-        let LogMetadata { vote, last, purged, committed } = checkpoint.standing;
+        let LogMetadata { vote, last, purged, committed } = checkpoint.metadata;
         let mut record = vec![CHECKPOINT, u8::from(vote.is_some())];
         record.extend(vote.map_or([0; 17], vote_bytes));
         for id in [last, purged, committed] {
@@ -165,22 +165,22 @@ impl Batch {
 /// # Errors
 /// Says what is wrong if a [`Batch`] cannot have written these bytes.
 pub(super) fn decode(stream: &[u8], offset: usize) -> Result<Option<(Record, usize)>, &'static str> {
-    let mut decoder = Bytes { stream, at: offset };
-    while decoder.at < stream.len() && stream[decoder.at] == EMPTY {
-        decoder.at = (decoder.at + 1).next_multiple_of(DATA);
+    let mut decoder = Decoder { stream, offset };
+    while decoder.offset < stream.len() && stream[decoder.offset] == EMPTY {
+        decoder.offset = (decoder.offset + 1).next_multiple_of(DATA);
     }
 
-    let start = decoder.at;
+    let start = decoder.offset;
     if start >= stream.len() {
         return Ok(None);
     }
     let record = decoder.record(start).ok_or("a record is truncated or has an unknown kind")?;
-    Ok(Some((record, decoder.at)))
+    Ok(Some((record, decoder.offset)))
 }
 
 /// Decodes an entry's id and payload length, or `None` if the bytes are not an entry's head.
 pub(super) fn decode_entry_head(head: &[u8]) -> Option<(LogId, usize)> {
-    let mut decoder = Bytes { stream: head, at: 0 };
+    let mut decoder = Decoder { stream: head, offset: 0 };
     if decoder.byte()? != ENTRY {
         return None;
     }
@@ -188,19 +188,19 @@ pub(super) fn decode_entry_head(head: &[u8]) -> Option<(LogId, usize)> {
     Some((decoder.id()?, length))
 }
 
-struct Bytes<'a> {
+struct Decoder<'a> {
     stream: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
-impl Bytes<'_> {
+impl Decoder<'_> {
     fn record(&mut self, start: usize) -> Option<Record> {
         Some(match self.byte()? {
             ENTRY => {
                 let (id, length) = decode_entry_head(self.stream.get(start..start + ENTRY_HEAD)?)?;
-                self.at = start + ENTRY_HEAD;
+                self.offset = start + ENTRY_HEAD;
                 self.skip(length)?;
-                Record::Entry { id, at: start }
+                Record::Entry { id, offset: start }
             }
             VOTE => Record::Vote(self.vote()?),
             TRUNCATE => Record::Truncate(self.maybe_id()?),
@@ -222,7 +222,7 @@ impl Bytes<'_> {
         let end = self.u32()?;
 
         let metadata = LogMetadata { vote: voted.then_some(vote), last, purged, committed };
-        Some(Checkpoint { standing: metadata, previous: has_previous.then_some((segment, end)) })
+        Some(Checkpoint { metadata, previous: has_previous.then_some((segment, end)) })
     }
 
     fn vote(&mut self) -> Option<Vote> {
@@ -260,13 +260,13 @@ impl Bytes<'_> {
     }
 
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let from = self.at;
+        let from = self.offset;
         self.skip(N)?;
-        self.stream[from..self.at].try_into().ok()
+        self.stream[from..self.offset].try_into().ok()
     }
 
     fn skip(&mut self, count: usize) -> Option<()> {
-        self.at = self.at.checked_add(count).filter(|end| *end <= self.stream.len())?;
+        self.offset = self.offset.checked_add(count).filter(|end| *end <= self.stream.len())?;
         Some(())
     }
 }
@@ -316,7 +316,7 @@ mod tests {
             batch.purge(id(1));
             batch.committed(Some(id(2)));
             let checkpoint = Checkpoint {
-                standing: LogMetadata { last: Some(id(7)), ..LogMetadata::default() },
+                metadata: LogMetadata { last: Some(id(7)), ..LogMetadata::default() },
                 previous: Some((3, 17)),
             };
             batch.checkpoint(&checkpoint);
@@ -330,7 +330,8 @@ mod tests {
                 offset = end;
             }
 
-            let entry = |n: usize| Record::Entry { id: id(n as u64 + 1), at: DATA + positions[n] as usize };
+            let entry =
+                |n: usize| Record::Entry { id: id(n as u64 + 1), offset: DATA + positions[n] as usize };
             let expected = [
                 Record::Checkpoint(checkpoint),
                 Record::Vote(Vote { term: 4, node: 9, committed: true }),

@@ -78,7 +78,7 @@ pub(super) struct Recovered {
 
 /// Reads the log in `dir` and deletes files that are not part of it.
 pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenError> {
-    let (segments, mut strays) = survey(disk, dir)?;
+    let (segments, mut strays) = list_segments(disk, dir)?;
     let next_number = segments.last().map_or(1, |found| found.segment.number + 1);
     let (log, rest) = link(segments)?;
 
@@ -92,7 +92,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
     let mut active = replay.active.take();
     let mut torn = None;
     if let Some(active) = &mut active {
-        torn = replay.remains(&active.segment, active.end)?;
+        torn = replay.find_torn(&active.segment, active.end)?;
         active.torn = torn.is_some();
     }
 
@@ -100,7 +100,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
     let mut prepared = None;
     for segment in rest {
         let is_newer = active.as_ref().is_none_or(|active| segment.number > active.segment.number);
-        let remains = if is_newer { replay.remains(&segment, 1)? } else { None };
+        let remains = if is_newer { replay.find_torn(&segment, 1)? } else { None };
         if is_newer && remains.is_none() && prepared.is_none() {
             prepared = Some(segment);
             continue;
@@ -125,29 +125,29 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
         torn,
     };
     let Replay { extent, next_batch, chain: last_crc, standing: metadata, .. } = replay;
-    let start = Start { active, next_batch, chain: last_crc, standing: metadata };
+    let start = Start { active, next_batch, last_crc, metadata };
     Ok(Recovered { extent, map, start, prepared, empty, next_number, report })
 }
 
 /// A segment with a complete first batch.
-struct Begun {
+struct LogSegment {
     segment: Arc<Segment>,
     checkpoint: Checkpoint,
 }
 
-struct Found {
+struct SegmentFile {
     segment: Segment,
     checkpoint: Option<Checkpoint>,
 }
 
 /// Returns the segments ordered by number, and the paths of files that were being prepared or
 /// recycled.
-fn survey(disk: &dyn Disk, dir: &Path) -> Result<(Vec<Found>, Vec<PathBuf>), OpenError> {
+fn list_segments(disk: &dyn Disk, dir: &Path) -> Result<(Vec<SegmentFile>, Vec<PathBuf>), OpenError> {
     let names =
         disk.list(dir).map_err(|source| OpenError::Io { attempt: "list", path: dir.to_owned(), source })?;
     let unfinished = names.iter().filter(|name| name.ends_with(".new") || name.ends_with(".spare"));
     let strays = unfinished.map(|name| dir.join(name)).collect();
-    let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment::number_in(name)).collect();
+    let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment::parse_number(name)).collect();
     numbers.sort_unstable();
 
     let mut found = Vec::with_capacity(numbers.len());
@@ -156,25 +156,25 @@ fn survey(disk: &dyn Disk, dir: &Path) -> Result<(Vec<Found>, Vec<PathBuf>), Ope
         let segment = Segment::open(disk, dir, number)?;
         let mut sectors = Sectors::of(&segment)?;
         let checkpoint = match read_batch(&segment, &mut sectors, 1, &mut stream)? {
-            Read::Unfinished => None,
-            Read::Whole { .. } => match decode(&stream, 0) {
+            BatchRead::Incomplete => None,
+            BatchRead::Complete { .. } => match decode(&stream, 0) {
                 Ok(Some((Record::Checkpoint(checkpoint), _))) => Some(checkpoint),
                 _ => return Err(damaged(&segment, 1, "the segment does not begin with a checkpoint")),
             },
         };
-        found.push(Found { segment, checkpoint });
+        found.push(SegmentFile { segment, checkpoint });
     }
     Ok((found, strays))
 }
 
 /// Follows the checkpoints back from the newest segment. Returns the log's segments, oldest first,
 /// and the remaining ones.
-fn link(found: Vec<Found>) -> Result<(Vec<Begun>, Vec<Segment>), OpenError> {
+fn link(found: Vec<SegmentFile>) -> Result<(Vec<LogSegment>, Vec<Segment>), OpenError> {
     let mut log = Vec::new();
     let mut rest = Vec::new();
     let mut predecessor = None;
 
-    for Found { segment, checkpoint } in found.into_iter().rev() {
+    for SegmentFile { segment, checkpoint } in found.into_iter().rev() {
         let Some(checkpoint) = checkpoint else {
             rest.push(segment);
             continue;
@@ -192,7 +192,7 @@ fn link(found: Vec<Found>) -> Result<(Vec<Begun>, Vec<Segment>), OpenError> {
         }
 
         predecessor = Some(checkpoint.previous);
-        log.push(Begun { segment: Arc::new(segment), checkpoint });
+        log.push(LogSegment { segment: Arc::new(segment), checkpoint });
     }
 
     log.reverse();
@@ -204,9 +204,9 @@ fn link(found: Vec<Found>) -> Result<(Vec<Begun>, Vec<Segment>), OpenError> {
 struct Replay {
     extent: Extent,
     map: Map,
-    standing: LogMetadata,
+    metadata: LogMetadata,
     next_batch: u64,
-    chain: u32,
+    last_crc: u32,
     batches: u64,
     /// Entries up to this index were in segments that no longer exist.
     missing: Option<u64>,
@@ -220,9 +220,9 @@ impl Default for Replay {
         Replay {
             extent: Extent::default(),
             map: Map::default(),
-            standing: LogMetadata::default(),
+            metadata: LogMetadata::default(),
             next_batch: 1,
-            chain: 0,
+            last_crc: 0,
             batches: 0,
             missing: None,
             active: None,
@@ -234,15 +234,15 @@ impl Default for Replay {
 
 impl Replay {
     /// Replays a segment up to `limit`, or, for the newest, up to the first incomplete batch.
-    fn segment(&mut self, found: &Begun, limit: Option<u32>) -> Result<(), OpenError> {
+    fn segment(&mut self, found: &LogSegment, limit: Option<u32>) -> Result<(), OpenError> {
         let segment = &found.segment;
         let mut sectors = Sectors::of(segment)?;
         let mut sector_index = 1;
-        self.map.begin(segment.clone());
+        self.map.push_segment(segment.clone());
 
         while limit.is_none_or(|limit| sector_index < limit) {
             let mut stream = std::mem::take(&mut self.stream);
-            let Read::Whole { batch, prev, crc, count } =
+            let BatchRead::Complete { batch, prev, crc, count } =
                 read_batch(segment, &mut sectors, sector_index, &mut stream)?
             else {
                 break;
@@ -251,13 +251,13 @@ impl Replay {
             // Earlier segments were purged, so resume from this one's checkpoint.
             if self.batches == 0 && found.checkpoint.previous.is_some() {
                 self.next_batch = batch;
-                self.chain = prev;
-                self.standing = found.checkpoint.standing;
-                self.extent = Extent::resume(self.standing.last, self.standing.purged);
-                self.missing = self.standing.last.map(|id| id.index);
+                self.last_crc = prev;
+                self.metadata = found.checkpoint.metadata;
+                self.extent = Extent::resume(self.metadata.last, self.metadata.purged);
+                self.missing = self.metadata.last.map(|id| id.index);
             }
 
-            if (batch, prev) != (self.next_batch, self.chain) {
+            if (batch, prev) != (self.next_batch, self.last_crc) {
                 return Err(damaged(segment, sector_index, "the batch is out of sequence"));
             }
             if let Err(reason) = self.records(&stream, sector_index) {
@@ -265,7 +265,7 @@ impl Replay {
             }
 
             self.next_batch = batch + 1;
-            self.chain = crc;
+            self.last_crc = crc;
             self.batches += 1;
             self.last_batch = Some((segment.clone(), sector_index, count));
             self.stream = stream;
@@ -295,9 +295,9 @@ impl Replay {
                 if !self.extent.append(id) {
                     return Err("an entry is out of sequence");
                 }
-                self.map.apply(Change::Placed { index: id.index, position: offset as u32 }, base);
+                self.map.apply(Change::Appended { index: id.index, position: offset as u32 }, base);
             }
-            Record::Vote(vote) => self.standing.vote = Some(vote),
+            Record::Vote(vote) => self.metadata.vote = Some(vote),
             Record::Truncate(last) => {
                 let known = last.and_then(|last| self.extent.id(last.index));
                 let index = |id: Option<LogId>| id.map(|id| id.index);
@@ -314,21 +314,21 @@ impl Replay {
                 }
                 self.map.apply(Change::Purged(upto), base);
             }
-            Record::Committed(committed) => self.standing.committed = committed,
+            Record::Committed(committed) => self.metadata.committed = committed,
             Record::Checkpoint(checkpoint) => {
-                if !first || sector_index != 1 || checkpoint.standing != self.standing {
+                if !first || sector_index != 1 || checkpoint.metadata != self.metadata {
                     return Err("a checkpoint does not match the preceding log");
                 }
             }
         }
 
-        self.standing.last = self.extent.last();
-        self.standing.purged = self.extent.purged();
+        self.metadata.last = self.extent.last();
+        self.metadata.purged = self.extent.purged();
         Ok(())
     }
 
     /// Fails if entries are missing that were not purged.
-    fn check_missing(&self, log: &[Begun]) -> Result<(), OpenError> {
+    fn check_missing(&self, log: &[LogSegment]) -> Result<(), OpenError> {
         let (Some(oldest), Some(missing)) = (log.first(), self.missing) else { return Ok(()) };
         if self.extent.purged().is_some_and(|purged| purged.index >= missing) {
             return Ok(());
@@ -339,12 +339,12 @@ impl Replay {
     }
 
     /// Checks everything after the end of the log. Only the remains of one torn batch may be there.
-    fn remains(&self, segment: &Segment, end: u32) -> Result<Option<Torn>, OpenError> {
+    fn find_torn(&self, segment: &Segment, end: u32) -> Result<Option<Torn>, OpenError> {
         let mut sectors = Sectors::of(segment)?;
         let mut count = 0;
         for sector_index in end..sectors.end() {
             let sector = sectors.at(sector_index)?;
-            if !sector::is_written(sector, segment.life) {
+            if !sector::is_written(sector, segment.generation) {
                 continue;
             }
             let Some(head) = sector::verify(sector, segment.number, sector_index) else {
@@ -378,9 +378,9 @@ impl Replay {
     }
 }
 
-enum Read {
-    Whole { batch: u64, prev: u32, crc: u32, count: u32 },
-    Unfinished,
+enum BatchRead {
+    Complete { batch: u64, prev: u32, crc: u32, count: u32 },
+    Incomplete,
 }
 
 /// Reads the batch that starts at sector `start` into `stream`.
@@ -389,15 +389,15 @@ fn read_batch(
     sectors: &mut Sectors<'_>,
     start: u32,
     stream: &mut Vec<u8>,
-) -> Result<Read, OpenError> {
+) -> Result<BatchRead, OpenError> {
     stream.clear();
     let mut first: Option<sector::Head> = None;
     let mut previous: Option<sector::Head> = None;
 
     for index in start.. {
         let sector = sectors.at(index)?;
-        if !sector::is_written(sector, segment.life) {
-            return Ok(Read::Unfinished);
+        if !sector::is_written(sector, segment.generation) {
+            return Ok(BatchRead::Incomplete);
         }
         let Some(head) = sector::verify(sector, segment.number, index) else {
             return Err(damaged(segment, index, "sector checksum mismatch"));
@@ -414,11 +414,11 @@ fn read_batch(
         let first = *first.get_or_insert(head);
         if head.left == 0 {
             let count = index - start + 1;
-            return Ok(Read::Whole { batch: first.batch, prev: first.prev, crc: head.crc, count });
+            return Ok(BatchRead::Complete { batch: first.batch, prev: first.prev, crc: head.crc, count });
         }
         previous = Some(head);
     }
-    Ok(Read::Unfinished)
+    Ok(BatchRead::Incomplete)
 }
 
 fn damaged(segment: &Segment, sector_index: u32, reason: &str) -> OpenError {

@@ -27,7 +27,7 @@ const MARKS: [u8; 15] =
     [0x0F, 0x33, 0x3C, 0x55, 0x5A, 0x66, 0x69, 0x96, 0x99, 0xA5, 0xAA, 0xC3, 0xCC, 0xF0, 0xFF];
 
 /// Number of times that a file can be used before the marks are exhausted.
-pub(super) const LIVES: u8 = MARKS.len() as u8;
+pub(super) const GENERATIONS: u8 = MARKS.len() as u8;
 
 /// Content of a valid sector's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,7 +147,7 @@ mod tests {
             bytes[bit / 8] ^= 1 << (bit % 8);
             assert!(is_written(&bytes[..SECTOR], 2));
             assert!(
-                (0..LIVES)
+                (0..GENERATIONS)
                     .filter(|generation| *generation != 2)
                     .all(|generation| !is_written(&bytes[..SECTOR], generation))
             );

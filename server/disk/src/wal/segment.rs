@@ -16,7 +16,7 @@ const VERSION: u32 = 1;
 /// An open segment file.
 pub(super) struct Segment {
     pub number: u64,
-    pub life: u8,
+    pub generation: u8,
     pub path: PathBuf,
     pub file: Arc<dyn DiskFile>,
 }
@@ -46,10 +46,10 @@ impl Segment {
         }
 
         let generation = data[20];
-        if data[12..20] != number.to_le_bytes() || generation >= sector::LIVES {
+        if data[12..20] != number.to_le_bytes() || generation >= sector::GENERATIONS {
             return Err(damaged("the header belongs to another segment"));
         }
-        Ok(Segment { number, life: generation, path, file })
+        Ok(Segment { number, generation, path, file })
     }
 
     /// Returns the first sector of a segment.
@@ -117,16 +117,16 @@ impl Segment {
 pub(super) struct Sectors<'a> {
     segment: &'a Segment,
     size: u64,
-    piece: Vec<u8>,
-    begin: u64,
+    buffer: Vec<u8>,
+    buffer_offset: u64,
 }
 
-const PIECE_BYTES: u64 = 256 << 10;
+const BUFFER_BYTES: u64 = 256 << 10;
 
 impl Sectors<'_> {
     pub fn of(segment: &Segment) -> Result<Sectors<'_>, OpenError> {
-        let size = segment.file.size().map_err(|source| unread(segment, source))?;
-        Ok(Sectors { segment, size, piece: Vec::new(), begin: 0 })
+        let size = segment.file.size().map_err(|source| read_error(segment, source))?;
+        Ok(Sectors { segment, size, buffer: Vec::new(), buffer_offset: 0 })
     }
 
     /// Returns the index after the last sector, which may be incomplete.
@@ -141,21 +141,21 @@ impl Sectors<'_> {
             return Ok(&[]);
         }
 
-        let buffered = self.begin..self.begin + self.piece.len() as u64;
+        let buffered = self.buffer_offset..self.buffer_offset + self.buffer.len() as u64;
         if !buffered.contains(&from) {
-            self.piece.resize(PIECE_BYTES.min(self.size - from) as usize, 0);
-            self.begin = from;
-            let read = self.segment.file.read_full_at(&mut self.piece, from);
-            let read = read.map_err(|source| unread(self.segment, source))?;
-            self.piece.truncate(read);
+            self.buffer.resize(BUFFER_BYTES.min(self.size - from) as usize, 0);
+            self.buffer_offset = from;
+            let read = self.segment.file.read_full_at(&mut self.buffer, from);
+            let read = read.map_err(|source| read_error(self.segment, source))?;
+            self.buffer.truncate(read);
         }
 
-        let from = (from - self.begin) as usize;
-        Ok(&self.piece[from..self.piece.len().min(from + SECTOR)])
+        let from = (from - self.buffer_offset) as usize;
+        Ok(&self.buffer[from..self.buffer.len().min(from + SECTOR)])
     }
 }
 
-fn unread(segment: &Segment, source: io::Error) -> OpenError {
+fn read_error(segment: &Segment, source: io::Error) -> OpenError {
     OpenError::Io { attempt: "read", path: segment.path.clone(), source }
 }
 
@@ -165,7 +165,7 @@ pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
 }
 
 /// Parses the number in a segment's file name; `None` for other files.
-pub(super) fn number_in(name: &str) -> Option<u64> {
+pub(super) fn parse_number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".wal")?;
     (digits.len() == 20).then(|| digits.parse().ok())?
 }
@@ -183,7 +183,7 @@ mod tests {
         let file = disk.create(&path(Path::new("/d"), 7)).unwrap();
         file.write_all_at(&Segment::header(7, 3), 0).unwrap();
         let segment = Segment::open(&disk, Path::new("/d"), 7).unwrap();
-        assert_eq!((segment.number, segment.life), (7, 3));
+        assert_eq!((segment.number, segment.generation), (7, 3));
 
         let mut header = Segment::header(7, 3);
         header[sector::HEAD + 8] = 2;

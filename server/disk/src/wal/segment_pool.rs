@@ -20,11 +20,11 @@ use crate::disk::Disk;
 
 /// Size of a new segment while the log is short. It holds a second of writes, so that purged files
 /// are soon there for reuse and few are ever filled with zeros.
-pub(super) const USUAL_BYTES: u64 = 16 << 20;
+pub(super) const BASE_SEGMENT_BYTES: u64 = 16 << 20;
 
 /// The writer's interface to the prepared files.
 pub(super) struct SegmentPool {
-    hands: PoolWorker,
+    worker: PoolWorker,
     next_number: u64,
     ready: Option<Prepared>,
     requested: bool,
@@ -55,18 +55,18 @@ impl SegmentPool {
         let preparer = SegmentPreparer {
             disk,
             dir,
-            reused_bytes_min: options.segment_bytes.min(USUAL_BYTES),
+            reused_bytes_min: options.segment_bytes.min(BASE_SEGMENT_BYTES),
             spares_max: options.spares_max,
             spares: Vec::new(),
             observer: options.observer.clone(),
         };
 
         let worker = match options.workers {
-            Workers::Caller | Workers::Hand => PoolWorker::Caller(preparer),
+            Workers::Caller | Workers::Manual => PoolWorker::Caller(preparer),
             Workers::Threads => preparer.spawn()?,
         };
         let requested = ready.is_some();
-        Ok(SegmentPool { hands: worker, next_number, ready: ready.map(Ok), requested })
+        Ok(SegmentPool { worker, next_number, ready: ready.map(Ok), requested })
     }
 
     /// Requests the next segment, unless that was done already.
@@ -79,7 +79,7 @@ impl SegmentPool {
         let number = self.next_number;
         self.next_number += 1;
 
-        match &mut self.hands {
+        match &mut self.worker {
             PoolWorker::Caller(preparer) => self.ready = Some(preparer.prepare(number, bytes)),
             PoolWorker::Thread { jobs, .. } => {
                 if let Some(jobs) = jobs {
@@ -92,7 +92,7 @@ impl SegmentPool {
 
     /// Returns whether the requested segment is still being prepared.
     pub fn is_preparing(&mut self) -> bool {
-        if let PoolWorker::Thread { prepared, .. } = &self.hands
+        if let PoolWorker::Thread { prepared, .. } = &self.worker
             && self.requested
             && self.ready.is_none()
         {
@@ -132,7 +132,7 @@ impl SegmentPool {
             return;
         }
 
-        match &mut self.hands {
+        match &mut self.worker {
             PoolWorker::Caller(preparer) => preparer.retire(segments),
             PoolWorker::Thread { jobs, .. } => {
                 if let Some(jobs) = jobs {
@@ -149,7 +149,7 @@ impl SegmentPool {
             return ready;
         }
 
-        match &self.hands {
+        match &self.worker {
             PoolWorker::Caller(_) => Err(io::Error::other("no log segment was prepared")),
             PoolWorker::Thread { prepared, .. } => prepared
                 .recv()
@@ -160,7 +160,7 @@ impl SegmentPool {
 
 impl Drop for SegmentPool {
     fn drop(&mut self) {
-        if let PoolWorker::Thread { jobs, thread, .. } = &mut self.hands {
+        if let PoolWorker::Thread { jobs, thread, .. } = &mut self.worker {
             *jobs = None;
             if let Some(thread) = thread.take() {
                 // An error means that it panicked, which has been reported.
@@ -184,7 +184,7 @@ struct SegmentPreparer {
 
 /// Zeros are written and synced in pieces of this size, so that a sync of the log waits for one
 /// piece at most.
-const ZEROS: usize = 256 << 10;
+const ZERO_CHUNK_BYTES: usize = 256 << 10;
 
 impl SegmentPreparer {
     fn spawn(mut self) -> io::Result<PoolWorker> {
@@ -213,19 +213,19 @@ impl SegmentPreparer {
             None => (self.dir.join(format!("{number:020}.new")), 0),
         };
 
-        let result = self.make(&from, number, generation, bytes);
+        let result = self.initialize(&from, number, generation, bytes);
         result.map_err(|error| {
             let _ = self.disk.remove(&from);
             let text = format!("could not prepare log segment {number} in {}: {error}", self.dir.display());
-            self.observer.notify(WalEvent::Trouble(&text));
+            self.observer.notify(WalEvent::Warning(&text));
             io::Error::new(error.kind(), text)
         })
     }
 
-    fn make(&self, from: &Path, number: u64, generation: u8, bytes: u64) -> Prepared {
+    fn initialize(&self, from: &Path, number: u64, generation: u8, bytes: u64) -> Prepared {
         let file = if generation == 0 { self.disk.create(from)? } else { self.disk.open(from)? };
         if generation == 0 {
-            let zeros = vec![0; ZEROS.min(bytes as usize)];
+            let zeros = vec![0; ZERO_CHUNK_BYTES.min(bytes as usize)];
             let mut filled = 0;
             while filled < bytes {
                 let count = (bytes - filled).min(zeros.len() as u64);
@@ -241,7 +241,7 @@ impl SegmentPreparer {
         let path = segment::path(&self.dir, number);
         self.disk.rename(from, &path)?;
         self.disk.sync_dir(&self.dir)?;
-        Ok(Segment { number, life: generation, path, file })
+        Ok(Segment { number, generation, path, file })
     }
 
     /// Releases segments, oldest first and each durably, so that a power cut cannot leave a gap in
@@ -252,7 +252,7 @@ impl SegmentPreparer {
             let path = segment.path.clone();
             if let Err(error) = self.retire_one(segment) {
                 let text = format!("could not release the purged log file {}: {error}", path.display());
-                self.observer.notify(WalEvent::Trouble(&text));
+                self.observer.notify(WalEvent::Warning(&text));
                 return;
             }
             self.observer.notify(WalEvent::SegmentRemoved { number });
@@ -264,7 +264,9 @@ impl SegmentPreparer {
         // A reader may still use the file. Deleting it, unlike recycling it, keeps the content
         // readable.
         let recycled = match Arc::try_unwrap(segment) {
-            Ok(segment) if self.spares.len() < self.spares_max && segment.life + 1 < sector::LIVES => {
+            Ok(segment)
+                if self.spares.len() < self.spares_max && segment.generation + 1 < sector::GENERATIONS =>
+            {
                 (segment.file.size()? >= self.reused_bytes_min).then_some(segment)
             }
             _ => None,
@@ -279,7 +281,7 @@ impl SegmentPreparer {
         // The old name must be durably gone before the content changes. Otherwise it could reappear
         // as a damaged segment.
         self.disk.sync_dir(&self.dir)?;
-        self.spares.push((spare, segment.life));
+        self.spares.push((spare, segment.generation));
         Ok(())
     }
 }

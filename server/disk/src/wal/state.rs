@@ -37,7 +37,7 @@ pub(super) enum Work {
 }
 
 pub(super) struct Shared {
-    book: Mutex<State>,
+    state: Mutex<State>,
     /// Wakes the writer thread.
     wake: Condvar,
 }
@@ -60,7 +60,7 @@ pub(super) struct State {
     /// Reason why nothing more is written: the first failure, or closing the log.
     stopped: Option<Stopped>,
     closing: bool,
-    writer_waits: bool,
+    writer_asleep: bool,
     /// A caller was told that the writer is asleep, and will wake it.
     wake_promised: bool,
 }
@@ -106,12 +106,12 @@ impl State {
             truncations_ahead: 0,
             stopped: None,
             closing: false,
-            writer_waits: false,
+            writer_asleep: false,
             wake_promised: false,
         }
     }
 
-    pub fn state(&self) -> LogState {
+    pub fn log_state(&self) -> LogState {
         LogState { last_purged: self.extent.purged(), last: self.extent.last() }
     }
 
@@ -146,7 +146,7 @@ impl State {
         let Some((first, _)) = entries.first() else { return Ok(()) };
         let in_order =
             entries.windows(2).all(follows) && entries.last().is_none_or(|(id, _)| id.index < u64::MAX);
-        if !in_order || !self.extent.takes(first.index) {
+        if !in_order || !self.extent.is_next(first.index) {
             let end = self.extent.end();
             return Err(invalid(format!(
                 "entries starting at {} are not consecutive; expected index {end}",
@@ -179,7 +179,7 @@ impl State {
     }
 
     /// Applies changes that have become durable. Positions are relative to `base`.
-    pub fn settle(&mut self, changes: impl Iterator<Item = Change>, base: u32) {
+    pub fn apply_durable(&mut self, changes: impl Iterator<Item = Change>, base: u32) {
         self.batches += 1;
         for change in changes {
             if matches!(change, Change::Truncated(_)) {
@@ -196,17 +196,17 @@ impl State {
 
 impl Shared {
     pub fn new(state: State) -> Shared {
-        Shared { book: Mutex::new(state), wake: Condvar::new() }
+        Shared { state: Mutex::new(state), wake: Condvar::new() }
     }
 
-    pub fn book(&self) -> MutexGuard<'_, State> {
-        self.book.lock()
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
     }
 
     /// Appends without waking the writer. Returns true if the writer is asleep and no other caller
     /// was told so.
     pub fn append(&self, entries: Vec<(LogId, Bytes)>, done: Done) -> bool {
-        let mut state = self.book.lock();
+        let mut state = self.state.lock();
         let result = match &state.stopped {
             Some(stopped) => Err(stopped.error()),
             None => state.append(&entries),
@@ -218,16 +218,16 @@ impl Shared {
         }
 
         state.queue.push(Work::Append { entries, done });
-        state.writer_waits && !std::mem::replace(&mut state.wake_promised, true)
+        state.writer_asleep && !std::mem::replace(&mut state.wake_promised, true)
     }
 
     /// Wakes the writer for what was appended.
     pub fn wake(&self) {
-        self.wake_writer(self.book.lock());
+        self.wake_writer(self.state.lock());
     }
 
     pub fn save_vote(&self, vote: Vote, done: Done) {
-        let mut state = self.book.lock();
+        let mut state = self.state.lock();
         if let Some(stopped) = &state.stopped {
             let error = stopped.error();
             drop(state);
@@ -239,7 +239,7 @@ impl Shared {
     }
 
     pub fn truncate_after(&self, index: Option<u64>) {
-        let mut state = self.book.lock();
+        let mut state = self.state.lock();
         if let Some(last) = state.extent.last_after_truncation(index) {
             state.extent.truncate(last);
             state.tail.truncate(last);
@@ -249,7 +249,7 @@ impl Shared {
     }
 
     pub fn purge(&self, upto: LogId) {
-        let mut state = self.book.lock();
+        let mut state = self.state.lock();
         if state.extent.purge(upto) {
             let evicted = state.tail.purge(upto.index);
             self.queue(state, Work::Purge { upto, evicted });
@@ -257,7 +257,7 @@ impl Shared {
     }
 
     pub fn save_committed(&self, committed: Option<LogId>) {
-        let mut state = self.book.lock();
+        let mut state = self.state.lock();
         if state.committed != committed {
             state.committed = committed;
             state.committed_unsaved = true;
@@ -266,14 +266,14 @@ impl Shared {
 
     /// Refuses all later writes.
     pub fn stop(&self, stopped: Stopped) {
-        let mut state = self.book.lock();
+        let mut state = self.state.lock();
         state.stopped = Some(stopped);
         state.committed_unsaved = false;
     }
 
     /// Lets the writer finish the queue and end. Later writes are refused.
     pub fn close(&self) {
-        let mut state = self.book.lock();
+        let mut state = self.state.lock();
         let text = "the log is closed".to_owned();
         state.stopped.get_or_insert(Stopped { kind: io::ErrorKind::BrokenPipe, text });
         state.closing = true;
@@ -281,19 +281,19 @@ impl Shared {
     }
 
     pub fn has_work(&self) -> bool {
-        self.book.lock().has_work()
+        self.state.lock().has_work()
     }
 
     /// Takes the whole queue without waiting, or `None` if it is empty. Reuses the memory of
     /// `spare`.
     pub fn take(&self, spare: &mut Vec<Work>) -> Option<WriteBatch> {
-        take(&mut self.book.lock(), spare)
+        take(&mut self.state.lock(), spare)
     }
 
     /// Waits for work and takes the whole queue; `None` once the log is closed and everything has
     /// been taken.
     pub fn wait(&self, spare: &mut Vec<Work>) -> Option<WriteBatch> {
-        let mut state = self.book.lock();
+        let mut state = self.state.lock();
         loop {
             if let Some(batch) = take(&mut state, spare) {
                 return Some(batch);
@@ -302,9 +302,9 @@ impl Shared {
                 return None;
             }
 
-            state.writer_waits = true;
+            state.writer_asleep = true;
             self.wake.wait(&mut state);
-            state.writer_waits = false;
+            state.writer_asleep = false;
         }
     }
 
@@ -321,7 +321,7 @@ impl Shared {
     /// it, and all others then wait until that thread runs.
     fn wake_writer(&self, mut state: MutexGuard<'_, State>) {
         state.wake_promised = false;
-        let asleep = std::mem::take(&mut state.writer_waits);
+        let asleep = std::mem::take(&mut state.writer_asleep);
         drop(state);
         if asleep {
             self.wake.notify_one();

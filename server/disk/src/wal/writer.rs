@@ -16,32 +16,32 @@ use super::map::Change;
 use super::record::{Batch, Checkpoint, LogMetadata};
 use super::sector::{self, SECTOR};
 use super::segment::Segment;
-use super::segment_pool::{SegmentPool, USUAL_BYTES};
+use super::segment_pool::{BASE_SEGMENT_BYTES, SegmentPool};
 use super::state::{Done, Shared, Stopped, Work, WriteBatch};
 use super::{LogId, Observer, WalEvent, WalOptions};
 
 /// Number of sectors by which a segment may grow while the next one is being prepared.
-const GROWTH_SECTORS_MAX: u32 = (USUAL_BYTES / SECTOR as u64) as u32;
+const GROWTH_SECTORS_MAX: u32 = (BASE_SEGMENT_BYTES / SECTOR as u64) as u32;
 /// Number of segments after which the size of new ones doubles.
-const USUAL_SEGMENTS: usize = 8;
+const SEGMENTS_PER_DOUBLING: usize = 8;
 
 pub(super) struct Writer {
-    stock: SegmentPool,
+    pool: SegmentPool,
     active: Option<Active>,
     /// Number of segments whose entries are needed.
     segments: usize,
     /// Number of the next batch, and crc of the last written sector.
     next_batch: u64,
-    chain: u32,
+    last_crc: u32,
     /// State including the batch being built, and state without it.
-    standing: LogMetadata,
-    standing_before: LogMetadata,
+    metadata: LogMetadata,
+    durable_metadata: LogMetadata,
     batch: Batch,
     /// Changes made by the batch, with positions relative to its first record sector.
     changes: Vec<Change>,
     entries: u64,
-    finished: Vec<Done>,
-    emptied: Vec<Work>,
+    callbacks: Vec<Done>,
+    spare_queue: Vec<Work>,
     failed: Option<Stopped>,
     first_segment_bytes: u64,
     segment_bytes: u64,
@@ -64,13 +64,13 @@ pub(super) struct Active {
 pub(super) struct Start {
     pub active: Option<Active>,
     pub next_batch: u64,
-    pub chain: u32,
-    pub standing: LogMetadata,
+    pub last_crc: u32,
+    pub metadata: LogMetadata,
 }
 
 struct Written {
     /// The segment that was started for this batch, if any.
-    begun: Option<Arc<Segment>>,
+    new_segment: Option<Arc<Segment>>,
     position: u32,
     bytes: u64,
     write: Duration,
@@ -80,18 +80,18 @@ struct Written {
 impl Writer {
     pub fn new(start: Start, pool: SegmentPool, options: &WalOptions) -> Writer {
         Writer {
-            stock: pool,
+            pool,
             active: start.active,
             segments: 0,
             next_batch: start.next_batch,
-            chain: start.chain,
-            standing: start.standing,
-            standing_before: start.standing,
+            last_crc: start.last_crc,
+            metadata: start.metadata,
+            durable_metadata: start.metadata,
             batch: Batch::new(),
             changes: Vec::new(),
             entries: 0,
-            finished: Vec::new(),
-            emptied: Vec::new(),
+            callbacks: Vec::new(),
+            spare_queue: Vec::new(),
             failed: None,
             first_segment_bytes: options.first_segment_bytes,
             segment_bytes: options.segment_bytes,
@@ -102,14 +102,14 @@ impl Writer {
 
     /// Writes until the log is closed.
     pub fn run(mut self, shared: &Shared) {
-        while let Some(batch) = shared.wait(&mut self.emptied) {
+        while let Some(batch) = shared.wait(&mut self.spare_queue) {
             self.write(batch, shared);
         }
     }
 
     /// Writes the current queue.
     pub fn run_once(&mut self, shared: &Shared) {
-        while let Some(batch) = shared.take(&mut self.emptied) {
+        while let Some(batch) = shared.take(&mut self.spare_queue) {
             self.write(batch, shared);
         }
     }
@@ -117,10 +117,10 @@ impl Writer {
     /// Releases the segments that recovery found to be unnecessary, and makes sure that one is
     /// ready before the first write needs it.
     pub fn prepare(&mut self, empty: Vec<Arc<Segment>>) -> io::Result<()> {
-        self.stock.retire(empty);
+        self.pool.retire(empty);
         match &self.active {
             Some(active) if !active.torn => Ok(()),
-            _ => self.stock.ensure(self.first_segment_bytes),
+            _ => self.pool.ensure(self.first_segment_bytes),
         }
     }
 
@@ -130,13 +130,13 @@ impl Writer {
             self.encode(work, shared);
         }
         if let Some(committed) = committed.filter(|_| self.failed.is_none()) {
-            self.standing.committed = committed;
+            self.metadata.committed = committed;
             self.batch.committed(committed);
         }
 
         // All waiting callers have been notified of a failure.
         let _ = self.commit(shared);
-        self.emptied = work;
+        self.spare_queue = work;
     }
 
     fn encode(&mut self, work: Work, shared: &Shared) {
@@ -149,25 +149,25 @@ impl Writer {
 
         match work {
             Work::Append { entries, done } => match self.encode_entries(&entries, shared) {
-                Ok(()) => self.finished.push(done),
+                Ok(()) => self.callbacks.push(done),
                 Err(error) => done(Err(error)),
             },
             Work::Vote { vote, done } => {
                 self.batch.vote(vote);
-                self.standing.vote = Some(vote);
-                self.finished.push(done);
+                self.metadata.vote = Some(vote);
+                self.callbacks.push(done);
             }
             Work::Truncate(last) => {
                 self.batch.truncate(last);
-                self.standing.last = last;
+                self.metadata.last = last;
                 self.changes.push(Change::Truncated(last));
             }
             Work::Purge { upto, evicted } => {
                 drop(evicted);
                 self.batch.purge(upto);
-                self.standing.purged = Some(upto);
-                if self.standing.last.is_none_or(|last| last.index <= upto.index) {
-                    self.standing.last = Some(upto);
+                self.metadata.purged = Some(upto);
+                if self.metadata.last.is_none_or(|last| last.index <= upto.index) {
+                    self.metadata.last = Some(upto);
                 }
                 self.changes.push(Change::Purged(upto));
             }
@@ -181,8 +181,8 @@ impl Writer {
             }
 
             let position = self.batch.entry(*id, payload);
-            self.changes.push(Change::Placed { index: id.index, position });
-            self.standing.last = Some(*id);
+            self.changes.push(Change::Appended { index: id.index, position });
+            self.metadata.last = Some(*id);
             self.entries += 1;
         }
         Ok(())
@@ -195,34 +195,34 @@ impl Writer {
         }
 
         if !self.batch.is_empty() {
-            match self.put() {
-                Ok(written) => self.settle(written, shared),
+            match self.write_batch() {
+                Ok(written) => self.publish(written, shared),
                 Err(error) => return Err(self.fail(error, shared)),
             }
         }
-        for done in self.finished.drain(..) {
+        for done in self.callbacks.drain(..) {
             done(Ok(()));
         }
 
         // Prepare the next segment ahead of time.
         if self.active.is_some() {
-            self.stock.request(self.next_bytes());
+            self.pool.request(self.next_segment_bytes());
         }
         Ok(())
     }
 
-    fn put(&mut self) -> io::Result<Written> {
+    fn write_batch(&mut self) -> io::Result<Written> {
         let started = Instant::now();
         let sectors = self.batch.sectors();
         let fits = self.active.as_ref().is_some_and(|active| {
-            active.takes(sectors) || active.can_grow(sectors) && self.stock.is_preparing()
+            active.has_capacity(sectors) || active.can_grow(sectors) && self.pool.is_preparing()
         });
         let new_segment = if fits { None } else { Some(self.begin_segment()?) };
 
         let active = self.active.as_mut().expect("there is an active segment");
         let Segment { number, life: generation, .. } = &*active.segment;
         let bytes = self.batch.finish();
-        let last_crc = sector::seal(bytes, *number, *generation, active.end, self.next_batch, self.chain);
+        let last_crc = sector::seal(bytes, *number, *generation, active.end, self.next_batch, self.last_crc);
         active.appender.write(bytes, u64::from(active.end) * SECTOR as u64)?;
         let written_at = Instant::now();
         active.appender.sync()?;
@@ -230,52 +230,52 @@ impl Writer {
         let checkpoint = u32::from(new_segment.is_some());
         let position = sector::position_of(active.end + checkpoint) as u32;
         active.end += (bytes.len() / SECTOR) as u32;
-        self.chain = last_crc;
+        self.last_crc = last_crc;
         self.next_batch += 1;
-        self.standing_before = self.standing;
+        self.durable_metadata = self.metadata;
 
         let bytes = bytes.len() as u64;
         let write = written_at - started;
         let sync = written_at.elapsed();
-        Ok(Written { begun: new_segment, position, bytes, write, sync })
+        Ok(Written { new_segment, position, bytes, write, sync })
     }
 
     /// Continues in the next segment, which the current batch opens.
     fn begin_segment(&mut self) -> io::Result<Arc<Segment>> {
-        let bytes = if self.active.is_some() { self.next_bytes() } else { self.first_segment_bytes };
-        let segment = Arc::new(self.stock.take(bytes)?);
+        let bytes = if self.active.is_some() { self.next_segment_bytes() } else { self.first_segment_bytes };
+        let segment = Arc::new(self.pool.take(bytes)?);
         let sectors = segment.sectors()?;
         let previous = self.active.as_ref().map(|active| (active.segment.number, active.end));
-        self.batch.checkpoint(&Checkpoint { standing: self.standing_before, previous });
+        self.batch.checkpoint(&Checkpoint { metadata: self.durable_metadata, previous });
         self.active = Some(Active::new(segment.clone(), 1, sectors));
         Ok(segment)
     }
 
     /// Returns the size of the next segment. A long log gets larger ones, so that it has few files.
-    fn next_bytes(&self) -> u64 {
-        (USUAL_BYTES << (self.segments / USUAL_SEGMENTS).min(8)).min(self.segment_bytes)
+    fn next_segment_bytes(&self) -> u64 {
+        (BASE_SEGMENT_BYTES << (self.segments / SEGMENTS_PER_DOUBLING).min(8)).min(self.segment_bytes)
     }
 
-    fn settle(&mut self, written: Written, shared: &Shared) {
+    fn publish(&mut self, written: Written, shared: &Shared) {
         let Written { begun: new_segment, position: base, bytes, write, sync } = written;
         let entries = std::mem::take(&mut self.entries);
         if let Some(segment) = &new_segment {
-            self.observer.notify(WalEvent::SegmentBegun { number: segment.number });
+            self.observer.notify(WalEvent::SegmentStarted { number: segment.number });
         }
 
         let released = {
-            let mut state = shared.book();
+            let mut state = shared.state();
             if let Some(segment) = new_segment {
-                state.map.begin(segment);
+                state.map.push_segment(segment);
             }
-            state.settle(self.changes.drain(..), base);
+            state.apply_durable(self.changes.drain(..), base);
             let released = state.map.release();
             self.segments = state.map.segments();
             released
         };
 
         self.batch.clear();
-        self.stock.retire(released);
+        self.pool.retire(released);
         self.observer.notify(WalEvent::Synced { entries, bytes, write, sync });
     }
 
@@ -285,7 +285,7 @@ impl Writer {
 
         let stopped = Stopped { kind: error.kind(), text };
         shared.stop(stopped.clone());
-        for done in self.finished.drain(..) {
+        for done in self.callbacks.drain(..) {
             done(Err(stopped.error()));
         }
 
@@ -301,7 +301,7 @@ impl Active {
         Active { segment, end, sectors, torn: false, appender }
     }
 
-    fn takes(&self, sectors: u32) -> bool {
+    fn has_capacity(&self, sectors: u32) -> bool {
         !self.torn && self.end.saturating_add(sectors) <= self.sectors
     }
 

@@ -6,25 +6,25 @@ use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 use tenure_disk::backup::{self, Item, ReadError, Reader, Summary};
 use tenure_disk::store::{Store, StoreOptions};
-use tenure_state::{Place, Write};
+use tenure_state::{RecordId, Write};
 
 const HEAD: &[u8] = b"opaque header";
 const MAGIC: &[u8] = b"TENURE BACKUP 1\n";
 
-fn place(main: i64) -> Place {
-    Place { main, sub: 0, tombstone: main % 5 == 0 }
+fn record_id(main: i64) -> RecordId {
+    RecordId { main, sub: 0, tombstone: main % 5 == 0 }
 }
 
 /// Returns a backup of a store with this many records of this size, and the items in it.
-fn written(records: i64, record_bytes: usize) -> (Vec<u8>, Vec<Item>) {
+fn create_backup(records: i64, record_bytes: usize) -> (Vec<u8>, Vec<Item>) {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
 
     let mut items = Vec::new();
     for main in 2..2 + records {
         let bytes = Bytes::from(vec![main as u8; record_bytes]);
-        items.push(Item::Record(place(main), bytes.clone()));
-        store.write(vec![Write::Record { at: place(main), bytes }], Bytes::from_static(b"1")).unwrap();
+        items.push(Item::Record(record_id(main), bytes.clone()));
+        store.write(vec![Write::Record { at: record_id(main), bytes }], Bytes::from_static(b"1")).unwrap();
     }
     for (key, value) in [("la", "lease"), ("ma", ""), ("mb", "member")] {
         let key = Bytes::from_static(key.as_bytes());
@@ -50,7 +50,7 @@ fn read(file: &[u8]) -> Result<(Bytes, Vec<Item>, Summary), ReadError> {
 }
 
 /// Returns a file of these frames with a correct checksum, as the writer appends it.
-fn sealed(frames: &[Frame<'_>]) -> Vec<u8> {
+fn with_checksum(frames: &[Frame<'_>]) -> Vec<u8> {
     let mut file = MAGIC.to_vec();
     for (kind, body) in frames {
         file.extend_from_slice(&(body.len() as u32).to_be_bytes());
@@ -67,14 +67,14 @@ fn sealed(frames: &[Frame<'_>]) -> Vec<u8> {
 /// Kind and body of a frame.
 type Frame<'a> = (u8, &'a [u8]);
 
-fn refusal(file: &[u8]) -> String {
+fn read_error(file: &[u8]) -> String {
     read(file).expect_err("it must be refused").to_string()
 }
 
 #[test]
 fn backup_round_trips() {
     for (records, record_bytes) in [(0, 0), (1, 0), (9, 10), (40, 30_000), (2, 3 << 20)] {
-        let (file, items) = written(records, record_bytes);
+        let (file, items) = create_backup(records, record_bytes);
         let (head, found, summary) = read(&file).unwrap();
         assert_eq!((head.as_ref(), found), (HEAD, items));
         assert_eq!((summary.records, summary.pairs, summary.size), (records as u64, 3, file.len() as u64));
@@ -85,7 +85,7 @@ fn backup_round_trips() {
 
 #[test]
 fn every_flipped_bit_is_detected() {
-    let (mut file, _) = written(9, 10);
+    let (mut file, _) = create_backup(9, 10);
     for index in 0..file.len() {
         for bit in [1, 1 << 7] {
             file[index] ^= bit;
@@ -107,7 +107,7 @@ fn every_flipped_bit_is_detected() {
 
 #[test]
 fn every_truncation_is_detected() {
-    let (file, _) = written(9, 10);
+    let (file, _) = create_backup(9, 10);
     for length in 0..file.len() {
         match read(&file[..length]) {
             Err(ReadError::Foreign) => assert!(length < MAGIC.len()),
@@ -122,11 +122,11 @@ fn every_truncation_is_detected() {
 /// Invalid content with a correct checksum.
 #[test]
 fn invalid_content_with_valid_checksum_is_rejected() {
-    let record = |main: i64| [&place(main).encode()[..], &1u32.to_be_bytes(), b"x"].concat();
+    let record = |main: i64| [&record_id(main).encode()[..], &1u32.to_be_bytes(), b"x"].concat();
     let end = |records: u64, pairs: u64| [records.to_be_bytes(), pairs.to_be_bytes()].concat();
     let three = record(3);
     let two = record(2);
-    let long = [&place(2).encode()[..], &9u32.to_be_bytes(), b"x"].concat();
+    let long = [&record_id(2).encode()[..], &9u32.to_be_bytes(), b"x"].concat();
     let pair = |key: &[u8]| [&(key.len() as u32).to_be_bytes()[..], key, &0u32.to_be_bytes()].concat();
 
     let cases: [(&[Frame<'_>], &str); 11] = [
@@ -144,26 +144,26 @@ fn invalid_content_with_valid_checksum_is_rejected() {
     ];
 
     for (frames, reason) in cases {
-        let text = refusal(&sealed(frames));
+        let text = read_error(&with_checksum(frames));
         assert!(text.contains(reason), "{text}, not {reason}");
     }
 
-    let good = sealed(&[(1, b""), (2, &two), (4, &end(1, 0))]);
+    let good = with_checksum(&[(1, b""), (2, &two), (4, &end(1, 0))]);
     read(&good).unwrap();
-    assert!(refusal(&[&good[..], b"!"].concat()).contains("unexpected data after the checksum"));
+    assert!(read_error(&[&good[..], b"!"].concat()).contains("unexpected data after the checksum"));
 }
 
 /// The reader allocates memory only for data that is there, whatever length a frame claims.
 #[test]
 fn oversized_frame_length_is_rejected() {
     let file = [MAGIC, &u32::MAX.to_be_bytes(), &[1]].concat();
-    assert!(refusal(&file).contains("exceeds the maximum"));
+    assert!(read_error(&file).contains("exceeds the maximum"));
     let file = [MAGIC, &(200u32 << 20).to_be_bytes(), &[1]].concat();
-    assert!(refusal(&file).contains("unexpected end of file in a frame"));
+    assert!(read_error(&file).contains("unexpected end of file in a frame"));
 }
 
 #[test]
 fn foreign_file_is_rejected() {
-    assert!(refusal(b"").contains("is not a Tenure backup"));
-    assert!(refusal(&[0; 4096]).contains("is not a Tenure backup"));
+    assert!(read_error(b"").contains("is not a Tenure backup"));
+    assert!(read_error(&[0; 4096]).contains("is not a Tenure backup"));
 }

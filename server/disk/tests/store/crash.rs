@@ -21,14 +21,15 @@ const DIRECTORY: &str = "STORE_CRASH_DIRECTORY";
 fn batch(index: u64) -> Vec<Write> {
     let main = index as i64;
     let put = |sub| Write::Record {
-        at: tenure_state::Place { main, sub, tombstone: false },
+        at: tenure_state::RecordId { main, sub, tombstone: false },
         bytes: vec![index as u8; 500].into(),
     };
     let note = Write::Meta { key: Bytes::from_static(b"note"), value: Some(applied(index)) };
     let mut writes = vec![put(0), put(1), put(2), note];
     if index.is_multiple_of(3) {
-        writes
-            .push(Write::DropRecord { at: tenure_state::Place { main: main / 3, sub: 1, tombstone: false } });
+        writes.push(Write::DropRecord {
+            at: tenure_state::RecordId { main: main / 3, sub: 1, tombstone: false },
+        });
     }
     writes
 }
@@ -36,7 +37,7 @@ fn batch(index: u64) -> Vec<Write> {
 /// Checks that the store holds exactly the effect of its first batches. Returns their number.
 fn check_prefix(store: &Store) -> u64 {
     let Some(text) = store.applied() else {
-        assert!(mains(store).is_empty());
+        assert!(revisions(store).is_empty());
         return 0;
     };
     let index: u64 = std::str::from_utf8(&text).unwrap().parse().unwrap();
@@ -62,7 +63,7 @@ fn write_until_killed(dir: &Path) -> ! {
     let mut index = check_prefix(&store);
     loop {
         index += 1;
-        block_on(store.room()).unwrap();
+        block_on(store.capacity()).unwrap();
         store.write(batch(index), applied(index)).unwrap();
         if index.is_multiple_of(400) {
             let synced = store.sync().unwrap().unwrap();

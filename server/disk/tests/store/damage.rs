@@ -21,8 +21,8 @@ fn files_below(dir: &Path) -> Vec<PathBuf> {
 /// Creates a closed store whose records 1..=`last` are in tables.
 fn written_as_tables(last: i64) -> TempDir {
     let (sender, receiver) = channel();
-    let (store, dir) = fresh_with(Arc::new(move |event| drop(sender.send(event))));
-    let long = |main| Write::Record { at: place(main), bytes: vec![main as u8; 1000].into() };
+    let (store, dir) = new_store_with(Arc::new(move |event| drop(sender.send(event))));
+    let long = |main| Write::Record { at: record_id(main), bytes: vec![main as u8; 1000].into() };
     store.write((1..=last).map(long).collect(), applied(1)).unwrap();
     store.settled().wait().unwrap();
 
@@ -31,7 +31,7 @@ fn written_as_tables(last: i64) -> TempDir {
     dir
 }
 
-fn refusal(dir: &Path) -> OpenError {
+fn open_error(dir: &Path) -> OpenError {
     let error = Store::open(dir, options()).unwrap_err();
     let text = error.to_string();
     assert!(text.contains(dir.to_str().unwrap()) && text.lines().count() == 1, "{text}");
@@ -58,7 +58,7 @@ fn lose_record(dir: &Path, main: i64) -> PathBuf {
 /// a power cut. The store opens with all whole batches before it and reports the repair.
 #[test]
 fn torn_journal_is_truncated_to_last_complete_batch() {
-    let (store, dir) = fresh();
+    let (store, dir) = new_store();
     for main in 1..=99 {
         store.write(vec![put(main)], applied(main as u64)).unwrap();
         store.settled().wait().unwrap();
@@ -74,11 +74,11 @@ fn torn_journal_is_truncated_to_last_complete_batch() {
     let kept = fs::metadata(&journal).unwrap().len();
     assert_eq!(*events.lock().unwrap(), [StoreEvent::Repaired { file: journal, kept }]);
     assert_eq!(store.applied(), Some(applied(69)));
-    assert_eq!(mains(&store), (1..=69).collect::<Vec<_>>());
+    assert_eq!(revisions(&store), (1..=69).collect::<Vec<_>>());
 
     store.write(vec![put(70)], applied(70)).unwrap();
     drop(store);
-    assert_eq!(mains(&open(dir.path())), (1..=70).collect::<Vec<_>>());
+    assert_eq!(revisions(&open(dir.path())), (1..=70).collect::<Vec<_>>());
 }
 
 /// The lost page is in a part that had been synced, as later tables prove. No power cut causes
@@ -100,8 +100,8 @@ fn damage_in_synced_journal_is_rebuildable() {
     drop(store);
     lose_record(&dir, 50);
 
-    assert!(matches!(refusal(&dir), OpenError::Rebuildable { .. }));
-    assert!(matches!(refusal(&dir), OpenError::Rebuildable { .. }), "a retry fails in the same way");
+    assert!(matches!(open_error(&dir), OpenError::Rebuildable { .. }));
+    assert!(matches!(open_error(&dir), OpenError::Rebuildable { .. }), "a retry fails in the same way");
 
     let aside = Store::set_aside(&dir).unwrap();
     assert_eq!(aside, parent.path().join("store.aside"));
@@ -120,7 +120,7 @@ fn damage_in_synced_journal_is_rebuildable() {
 /// The end of the journal is missing. The store opens with a prefix, and `applied` tells which.
 #[test]
 fn truncated_journal_yields_a_prefix() {
-    let (store, dir) = fresh();
+    let (store, dir) = new_store();
     for main in 1..=100 {
         store.write(vec![put(main)], applied(main as u64)).unwrap();
         store.settled().wait().unwrap();
@@ -134,19 +134,19 @@ fn truncated_journal_yields_a_prefix() {
 
     let store = open(dir.path());
     assert_eq!(store.applied(), Some(applied(69)));
-    assert_eq!(mains(&store), (1..=69).collect::<Vec<_>>());
+    assert_eq!(revisions(&store), (1..=69).collect::<Vec<_>>());
 }
 
 #[test]
 fn open_store_is_locked() {
-    let (_store, dir) = fresh();
-    assert!(matches!(refusal(dir.path()), OpenError::Locked { .. }));
+    let (_store, dir) = new_store();
+    assert!(matches!(open_error(dir.path()), OpenError::Locked { .. }));
 }
 
 /// If CURRENT is missing or invalid, the store does not guess and removes nothing.
 #[test]
 fn missing_or_invalid_current_file_is_rejected() {
-    let (store, dir) = fresh();
+    let (store, dir) = new_store();
     store.write(vec![put(1)], applied(1)).unwrap();
     drop(store);
 
@@ -154,14 +154,14 @@ fn missing_or_invalid_current_file_is_rejected() {
     for invalid in [&b""[..], b"state-0000", b"state-7\n", b"../state-0000\n", b"\xff\xfe\n", b"state-0007\n"]
     {
         fs::write(&current, invalid).unwrap();
-        assert!(matches!(refusal(dir.path()), OpenError::Rebuildable { .. }), "{invalid:?}");
+        assert!(matches!(open_error(dir.path()), OpenError::Rebuildable { .. }), "{invalid:?}");
     }
 
     fs::remove_file(&current).unwrap();
-    assert!(matches!(refusal(dir.path()), OpenError::Rebuildable { .. }));
+    assert!(matches!(open_error(dir.path()), OpenError::Rebuildable { .. }));
 
     fs::write(&current, b"state-0000\n").unwrap();
-    assert_eq!(mains(&open(dir.path())), [1]);
+    assert_eq!(revisions(&open(dir.path())), [1]);
 }
 
 /// After a crash during the creation of the first database there is no CURRENT, and the remains are
@@ -178,7 +178,7 @@ fn unfinished_first_database_is_recreated() {
     drop(store);
 
     assert!(!dir.path().join("state-0000.unfinished").exists());
-    assert_eq!(mains(&open(dir.path())), [1]);
+    assert_eq!(revisions(&open(dir.path())), [1]);
 }
 
 /// Any file missing from the database counts as damage.
@@ -193,7 +193,7 @@ fn missing_database_file_is_rebuildable() {
             fs::remove_file(path).unwrap()
         }
 
-        assert!(matches!(refusal(dir.path()), OpenError::Rebuildable { .. }), "{file}");
+        assert!(matches!(open_error(dir.path()), OpenError::Rebuildable { .. }), "{file}");
     }
 }
 
@@ -226,9 +226,9 @@ fn corrupt_block_fails_the_store() {
 
     assert_eq!(store.health(), Err(fatal.clone()));
     assert_eq!(store.write(vec![put(last + 1)], applied(9999)), Err(fatal.clone()));
-    assert_eq!(store.record(place(1)), Err(fatal.clone()));
+    assert_eq!(store.record(record_id(1)), Err(fatal.clone()));
     assert_eq!(store.meta(b"").unwrap_err(), fatal);
-    assert_eq!(block_on(store.room()), Err(fatal.clone()));
+    assert_eq!(block_on(store.capacity()), Err(fatal.clone()));
     assert_eq!(block_on(store.settled()), Err(fatal.clone()));
     assert_eq!(store.settled().wait(), Err(fatal.clone()));
     assert_eq!(store.sync(), Err(fatal.clone()));
@@ -241,12 +241,12 @@ fn corrupt_block_fails_the_store() {
 /// forever.
 #[test]
 fn table_write_failure_fails_the_store() {
-    let (store, dir) = fresh();
+    let (store, dir) = new_store();
     fs::remove_dir_all(dir.path().join("state-0000/keyspaces/1/tables")).unwrap();
 
     let fatal = (1..=10_000).find_map(|main| {
-        let write = Write::Record { at: place(main), bytes: vec![b'x'; 10_000].into() };
-        block_on(store.room()).and_then(|()| store.write(vec![write], applied(main as u64))).err()
+        let write = Write::Record { at: record_id(main), bytes: vec![b'x'; 10_000].into() };
+        block_on(store.capacity()).and_then(|()| store.write(vec![write], applied(main as u64))).err()
     });
 
     let fatal = fatal.unwrap();
@@ -258,7 +258,7 @@ fn table_write_failure_fails_the_store() {
 /// commit. Writing it is a bug, and the store stops.
 #[test]
 fn reserved_metadata_key_is_rejected() {
-    let (store, _dir) = fresh();
+    let (store, _dir) = new_store();
     store
         .write(
             vec![Write::Meta { key: Bytes::from_static(b"applied"), value: Some(Bytes::new()) }],

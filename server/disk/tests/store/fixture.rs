@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tempfile::TempDir;
 use tenure_disk::store::{Observer, Store, StoreEvent, StoreOptions};
-use tenure_state::{Place, Write};
+use tenure_state::{RecordId, Write};
 
-pub const FIRST: Place = Place { main: 1, sub: 0, tombstone: false };
-pub const END: Place = Place { main: i64::MAX, sub: 0, tombstone: false };
+pub const FIRST: RecordId = RecordId { main: 1, sub: 0, tombstone: false };
+pub const END: RecordId = RecordId { main: i64::MAX, sub: 0, tombstone: false };
 
-pub fn place(main: i64) -> Place {
-    Place { main, sub: 0, tombstone: false }
+pub fn record_id(main: i64) -> RecordId {
+    RecordId { main, sub: 0, tombstone: false }
 }
 
 pub fn record(main: i64) -> Bytes {
@@ -27,11 +27,11 @@ pub fn record(main: i64) -> Bytes {
 }
 
 pub fn put(main: i64) -> Write {
-    Write::Record { at: place(main), bytes: record(main) }
+    Write::Record { at: record_id(main), bytes: record(main) }
 }
 
 pub fn remove(main: i64) -> Write {
-    Write::DropRecord { at: place(main) }
+    Write::DropRecord { at: record_id(main) }
 }
 
 pub fn set(key: &'static str, value: Option<&'static str>) -> Write {
@@ -59,18 +59,18 @@ pub fn open(dir: &Path) -> Store {
     Store::open(dir, options()).unwrap()
 }
 
-pub fn fresh() -> (Store, TempDir) {
+pub fn new_store() -> (Store, TempDir) {
     let dir = TempDir::new().unwrap();
     (open(dir.path()), dir)
 }
 
-pub fn fresh_with(observer: Observer) -> (Store, TempDir) {
+pub fn new_store_with(observer: Observer) -> (Store, TempDir) {
     let dir = TempDir::new().unwrap();
     (Store::open(dir.path(), StoreOptions { observer, ..options() }).unwrap(), dir)
 }
 
 /// Returns the main revisions of all records that a scan finds.
-pub fn mains(store: &Store) -> Vec<i64> {
+pub fn revisions(store: &Store) -> Vec<i64> {
     store.scanner(FIRST, END).unwrap().map(|item| item.unwrap().0.main).collect()
 }
 
@@ -101,9 +101,9 @@ impl Gate {
     /// result releases the thread. That must happen before the store is dropped, even if the test
     /// fails, so bind the result after the store.
     #[must_use]
-    pub fn hold(self: &Arc<Gate>, store: &Store, write: Write) -> Held {
+    pub fn hold(self: &Arc<Gate>, store: &Store, write: Write) -> GateGuard {
         *self.closed.lock().unwrap() = true;
-        let held = Held(Arc::clone(self));
+        let held = GateGuard(Arc::clone(self));
 
         let before = self.commits.lock().unwrap().len();
         store.write(vec![write], Bytes::from_static(b"held")).unwrap();
@@ -114,9 +114,9 @@ impl Gate {
     }
 }
 
-pub struct Held(Arc<Gate>);
+pub struct GateGuard(Arc<Gate>);
 
-impl Drop for Held {
+impl Drop for GateGuard {
     fn drop(&mut self) {
         *self.0.closed.lock().unwrap() = false;
         self.0.opened.notify_all();
@@ -124,18 +124,18 @@ impl Drop for Held {
 }
 
 /// A waker that unparks a thread and counts its calls.
-pub struct Counter {
+pub struct CountingWaker {
     pub woken: AtomicUsize,
     thread: Thread,
 }
 
-impl Counter {
-    pub fn new() -> Arc<Counter> {
-        Arc::new(Counter { woken: AtomicUsize::new(0), thread: thread::current() })
+impl CountingWaker {
+    pub fn new() -> Arc<CountingWaker> {
+        Arc::new(CountingWaker { woken: AtomicUsize::new(0), thread: thread::current() })
     }
 }
 
-impl Wake for Counter {
+impl Wake for CountingWaker {
     fn wake(self: Arc<Self>) {
         self.woken.fetch_add(1, Ordering::SeqCst);
         self.thread.unpark();
@@ -145,7 +145,7 @@ impl Wake for Counter {
 /// Runs a future on this thread until it is ready. Panics if it is not woken for a minute.
 pub fn block_on<F: Future>(future: F) -> F::Output {
     let deadline = Instant::now() + Duration::from_secs(60);
-    let waker = Waker::from(Counter::new());
+    let waker = Waker::from(CountingWaker::new());
     let mut future = pin!(future);
 
     loop {

@@ -34,7 +34,7 @@ fn install(store: &Store, last: i64) {
     let mut installer = store.begin_install().unwrap();
     installer.meta(Bytes::from_static(b"alarm"), Bytes::from_static(b"1")).unwrap();
     for main in 101..=last {
-        installer.record(place(main), record(main)).unwrap();
+        installer.record(record_id(main), record(main)).unwrap();
     }
     installer.meta(Bytes::from_static(b"user"), Bytes::from_static(b"2")).unwrap();
     installer.finish(applied(500)).unwrap();
@@ -44,15 +44,15 @@ fn install(store: &Store, last: i64) {
 /// and a restart changes nothing.
 #[test]
 fn install_replaces_all_content() {
-    let (store, dir) = fresh();
+    let (store, dir) = new_store();
     store.write((1..=50).map(put).chain([set("old", Some("x"))]).collect(), applied(1)).unwrap();
-    assert_eq!(store.record(place(1)).unwrap(), Some(record(1)));
+    assert_eq!(store.record(record_id(1)).unwrap(), Some(record(1)));
     install(&store, 30_000);
 
     let check = |store: &Store, last: i64, index: u64| {
-        assert_eq!(mains(store), (101..=last).collect::<Vec<_>>());
-        assert_eq!(store.record(place(1)).unwrap(), None);
-        assert_eq!(store.record(place(777)).unwrap(), Some(record(777)));
+        assert_eq!(revisions(store), (101..=last).collect::<Vec<_>>());
+        assert_eq!(store.record(record_id(1)).unwrap(), None);
+        assert_eq!(store.record(record_id(777)).unwrap(), Some(record(777)));
         assert_eq!(store.meta(b"").unwrap().len(), 2);
         assert_eq!(store.applied(), Some(applied(index)));
     };
@@ -73,15 +73,15 @@ fn install_replaces_all_content() {
 /// An empty snapshot is valid.
 #[test]
 fn empty_install_empties_the_store() {
-    let (store, dir) = fresh();
+    let (store, dir) = new_store();
     store.write(vec![put(1)], applied(1)).unwrap();
 
     store.begin_install().unwrap().finish(applied(9)).unwrap();
-    assert!(mains(&store).is_empty());
+    assert!(revisions(&store).is_empty());
 
     drop(store);
     let store = open(dir.path());
-    assert!(mains(&store).is_empty());
+    assert!(revisions(&store).is_empty());
     assert_eq!(store.applied(), Some(applied(9)));
 }
 
@@ -90,38 +90,38 @@ fn empty_install_empties_the_store() {
 #[test]
 fn install_drops_pending_writes() {
     let gate = Gate::new();
-    let (store, _dir) = fresh_with(gate.observer());
+    let (store, _dir) = new_store_with(gate.observer());
     let held = gate.hold(&store, put(1));
     store.write(vec![put(2)], applied(2)).unwrap();
     let settled = store.settled();
 
     let mut installer = store.begin_install().unwrap();
-    installer.record(place(101), record(101)).unwrap();
+    installer.record(record_id(101), record(101)).unwrap();
     installer.finish(applied(500)).unwrap();
     block_on(settled).unwrap();
-    assert_eq!(mains(&store), [101]);
+    assert_eq!(revisions(&store), [101]);
 
     drop(held);
     store.write(vec![put(102)], applied(501)).unwrap();
     store.settled().wait().unwrap();
-    assert_eq!(mains(&store), [101, 102]);
+    assert_eq!(revisions(&store), [101, 102]);
     assert_eq!(store.snapshot().unwrap().applied(), Some(&applied(501)));
 }
 
 /// Readers of the old store can read it to the end. Its files are removed with the last reader.
 #[test]
 fn readers_keep_the_old_store() {
-    let (store, dir) = fresh();
+    let (store, dir) = new_store();
     for main in 1..=3000 {
         store
-            .write(vec![Write::Record { at: place(main), bytes: vec![b'x'; 1000].into() }], applied(1))
+            .write(vec![Write::Record { at: record_id(main), bytes: vec![b'x'; 1000].into() }], applied(1))
             .unwrap();
     }
     store.settled().wait().unwrap();
 
     let snapshot = store.snapshot().unwrap();
     let mut scan = store.scanner(FIRST, END).unwrap();
-    assert_eq!(scan.next().unwrap().unwrap().0, place(1));
+    assert_eq!(scan.next().unwrap().unwrap().0, record_id(1));
 
     install(&store, 200);
     assert_eq!(databases(dir.path()), ["state-0000", "state-0001"]);
@@ -137,23 +137,23 @@ fn readers_keep_the_old_store() {
 /// behind.
 #[test]
 fn abandoned_install_leaves_no_files() {
-    let (store, dir) = fresh();
+    let (store, dir) = new_store();
     store.write(vec![put(1)], applied(1)).unwrap();
 
     let mut installer = store.begin_install().unwrap();
     assert!(store.begin_install().is_err(), "one at a time");
     for main in 101..=20_000 {
-        installer.record(place(main), record(main)).unwrap();
+        installer.record(record_id(main), record(main)).unwrap();
     }
-    assert!(installer.record(place(20_000), record(1)).is_err());
-    assert!(installer.record(place(5), record(5)).is_err());
+    assert!(installer.record(record_id(20_000), record(1)).is_err());
+    assert!(installer.record(record_id(5), record(5)).is_err());
     installer.meta(Bytes::from_static(b"b"), Bytes::new()).unwrap();
     assert!(installer.meta(Bytes::from_static(b"a"), Bytes::new()).is_err());
     assert!(installer.meta(Bytes::from_static(b"applied"), Bytes::new()).is_err());
 
     drop(installer);
     assert_eq!(databases(dir.path()), ["state-0000"]);
-    assert_eq!(mains(&store), [1]);
+    assert_eq!(revisions(&store), [1]);
 
     install(&store, 110);
     install(&store, 120);
@@ -164,7 +164,7 @@ fn abandoned_install_leaves_no_files() {
 /// later, the old database is. In both cases it is removed.
 #[test]
 fn crash_during_install_leaves_old_or_new_store() {
-    let (store, dir) = fresh();
+    let (store, dir) = new_store();
     store.write(vec![put(1)], applied(1)).unwrap();
     drop(store);
 
@@ -172,7 +172,7 @@ fn crash_during_install_leaves_old_or_new_store() {
     fs::write(dir.path().join("state-0001/0.jnl"), b"half").unwrap();
     fs::write(dir.path().join("CURRENT.tmp"), b"state-00").unwrap();
     let store = open(dir.path());
-    assert_eq!(mains(&store), [1]);
+    assert_eq!(revisions(&store), [1]);
     assert_eq!(databases(dir.path()), ["state-0000"]);
     assert!(!dir.path().join("CURRENT.tmp").exists());
 
@@ -180,6 +180,6 @@ fn crash_during_install_leaves_old_or_new_store() {
     drop(store);
     fs::create_dir_all(dir.path().join("state-0000/keyspaces")).unwrap();
     let store = open(dir.path());
-    assert_eq!(mains(&store), (101..=110).collect::<Vec<_>>());
+    assert_eq!(revisions(&store), (101..=110).collect::<Vec<_>>());
     assert_eq!(databases(dir.path()), ["state-0001"]);
 }

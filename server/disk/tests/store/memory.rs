@@ -16,11 +16,11 @@ fn in_memory_writes_commit_immediately() {
 
     store.write(vec![put(1), put(2), set("a", Some("x"))], applied(1)).unwrap();
     store.write(vec![put(3), remove(1)], applied(2)).unwrap();
-    assert_eq!(store.figures().pending_batches, 0);
-    block_on(store.room()).unwrap();
+    assert_eq!(store.stats().pending_batches, 0);
+    block_on(store.capacity()).unwrap();
     block_on(store.settled()).unwrap();
     store.settled().wait().unwrap();
-    assert_eq!(mains(&store), [2, 3]);
+    assert_eq!(revisions(&store), [2, 3]);
     assert_eq!(store.meta(b"").unwrap().len(), 1);
 
     let snapshot = store.snapshot().unwrap();
@@ -31,7 +31,7 @@ fn in_memory_writes_commit_immediately() {
     assert_eq!(store.sync().unwrap(), Some(applied(3)));
     store.compact_disk().unwrap();
     drop(store);
-    assert_eq!(mains(&in_memory(&memory)), [2, 3, 4]);
+    assert_eq!(revisions(&in_memory(&memory)), [2, 3, 4]);
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn power_cut_keeps_synced_writes_and_a_prefix() {
         drop(store);
         let store = in_memory(&memory);
         assert_eq!(store.applied(), Some(applied(1 + kept as u64)));
-        assert_eq!(mains(&store), (1..=1 + kept as i64).collect::<Vec<_>>());
+        assert_eq!(revisions(&store), (1..=1 + kept as i64).collect::<Vec<_>>());
     }
 }
 
@@ -65,13 +65,13 @@ fn in_memory_install_is_durable() {
     drop(store.begin_install().unwrap());
 
     let mut installer = store.begin_install().unwrap();
-    installer.record(place(5), record(5)).unwrap();
-    assert!(installer.record(place(4), record(4)).is_err());
+    installer.record(record_id(5), record(5)).unwrap();
+    assert!(installer.record(record_id(4), record(4)).is_err());
     assert!(store.begin_install().is_err());
     installer.finish(applied(7)).unwrap();
-    assert_eq!((mains(&store), store.meta(b"").unwrap().len()), (vec![5], 0));
+    assert_eq!((revisions(&store), store.meta(b"").unwrap().len()), (vec![5], 0));
 
     memory.cut_power(0);
     let store = in_memory(&memory);
-    assert_eq!((mains(&store), store.applied()), (vec![5], Some(applied(7))));
+    assert_eq!((revisions(&store), store.applied()), (vec![5], Some(applied(7))));
 }

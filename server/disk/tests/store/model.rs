@@ -7,7 +7,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use tempfile::TempDir;
 use tenure_disk::store::{Memory, Store};
-use tenure_state::{Place, Records, Write};
+use tenure_state::{RecordId, Records, Write};
 
 use crate::fixture::*;
 
@@ -17,29 +17,29 @@ enum Step {
     Settle,
     Sync,
     Reopen,
-    Install(Vec<(Place, Bytes)>),
+    Install(Vec<(RecordId, Bytes)>),
     AbandonInstall,
 }
 
 #[derive(Clone, Debug)]
 enum Change {
-    Put(Place, Bytes),
-    Drop(Place),
+    Put(RecordId, Bytes),
+    Drop(RecordId),
     Set(Bytes, Bytes),
     Unset(Bytes),
 }
 
 #[derive(Default)]
 struct Model {
-    records: BTreeMap<Place, Bytes>,
+    records: BTreeMap<RecordId, Bytes>,
     /// All ids that have ever had a record.
-    used: BTreeSet<Place>,
+    used: BTreeSet<RecordId>,
     meta: BTreeMap<Bytes, Bytes>,
     applied: Option<Bytes>,
 }
 
-fn places() -> impl Strategy<Value = Place> {
-    (1..12i64, 0..3u32, any::<bool>()).prop_map(|(main, sub, tombstone)| Place { main, sub, tombstone })
+fn record_ids() -> impl Strategy<Value = RecordId> {
+    (1..12i64, 0..3u32, any::<bool>()).prop_map(|(main, sub, tombstone)| RecordId { main, sub, tombstone })
 }
 
 fn values() -> impl Strategy<Value = Bytes> {
@@ -54,8 +54,8 @@ fn keys() -> impl Strategy<Value = Bytes> {
 
 fn changes() -> impl Strategy<Value = Change> {
     prop_oneof![
-        5 => (places(), values()).prop_map(|(id, value)| Change::Put(id, value)),
-        3 => places().prop_map(Change::Drop),
+        5 => (record_ids(), values()).prop_map(|(id, value)| Change::Put(id, value)),
+        3 => record_ids().prop_map(Change::Drop),
         1 => (keys(), values()).prop_map(|(key, value)| Change::Set(key, value)),
         1 => keys().prop_map(Change::Unset),
     ]
@@ -67,7 +67,7 @@ fn steps() -> impl Strategy<Value = Step> {
         3 => Just(Step::Settle),
         1 => Just(Step::Sync),
         2 => Just(Step::Reopen),
-        1 => prop::collection::btree_map(places(), values(), 0..9).prop_map(|map| Step::Install(map.into_iter().collect())),
+        1 => prop::collection::btree_map(record_ids(), values(), 0..9).prop_map(|map| Step::Install(map.into_iter().collect())),
         1 => Just(Step::AbandonInstall),
     ]
 }
@@ -95,7 +95,7 @@ impl Model {
         }
     }
 
-    fn check(&self, store: &Store, from: Place, to: Place) -> Result<(), TestCaseError> {
+    fn check(&self, store: &Store, from: RecordId, to: RecordId) -> Result<(), TestCaseError> {
         prop_assert_eq!(store.applied(), self.applied.clone());
         let scanned = store.scanner(FIRST, END).unwrap().map(|item| item.unwrap()).collect::<Vec<_>>();
         let expected = self.records.clone().into_iter().collect::<Vec<_>>();
@@ -115,7 +115,7 @@ impl Model {
     }
 }
 
-fn install(store: &Store, records: &[(Place, Bytes)], applied: Bytes) -> Model {
+fn install(store: &Store, records: &[(RecordId, Bytes)], applied: Bytes) -> Model {
     let mut installer = store.begin_install().unwrap();
     for (id, bytes) in records {
         installer.record(*id, bytes.clone()).unwrap();
@@ -133,7 +133,7 @@ proptest! {
 
     #[test]
     fn store_matches_map_model(
-        steps in prop::collection::vec((steps(), places(), places()), 1..40),
+        steps in prop::collection::vec((steps(), record_ids(), record_ids()), 1..40),
         in_memory in any::<bool>(),
     ) {
         let dir = TempDir::new().unwrap();

@@ -20,23 +20,23 @@ use crate::fixture::*;
 #[test]
 fn write_is_readable_before_commit() {
     let gate = Gate::new();
-    let (store, _dir) = fresh_with(gate.observer());
+    let (store, _dir) = new_store_with(gate.observer());
     let held = gate.hold(&store, put(1));
     store.write(vec![put(2), set("lease", Some("on"))], applied(2)).unwrap();
 
-    assert_eq!(store.record(place(2)).unwrap(), Some(record(2)));
-    assert_eq!(mains(&store), [1, 2]);
+    assert_eq!(store.record(record_id(2)).unwrap(), Some(record(2)));
+    assert_eq!(revisions(&store), [1, 2]);
     assert_eq!(store.meta(b"lease").unwrap().len(), 1);
     assert_eq!(store.applied(), Some(applied(2)));
     let before = store.snapshot().unwrap();
     assert_eq!(before.records().count(), 1, "a snapshot shows only what is committed");
     assert_eq!(before.applied(), Some(&Bytes::from_static(b"held")));
-    assert_eq!(store.figures().pending_batches, 2);
+    assert_eq!(store.stats().pending_batches, 2);
 
     drop(held);
     block_on(store.settled()).unwrap();
-    assert_eq!(store.figures().pending_batches, 0);
-    assert_eq!(store.record(place(2)).unwrap(), Some(record(2)));
+    assert_eq!(store.stats().pending_batches, 0);
+    assert_eq!(store.record(record_id(2)).unwrap(), Some(record(2)));
     assert_eq!(store.snapshot().unwrap().applied(), Some(&applied(2)));
 }
 
@@ -45,7 +45,7 @@ fn write_is_readable_before_commit() {
 #[test]
 fn waiting_batches_are_committed_together() {
     let gate = Gate::new();
-    let (store, _dir) = fresh_with(gate.observer());
+    let (store, _dir) = new_store_with(gate.observer());
     let held = gate.hold(&store, put(1));
 
     for main in 2..=50 {
@@ -57,7 +57,7 @@ fn waiting_batches_are_committed_together() {
     store.settled().wait().unwrap();
 
     assert_eq!(*gate.commits.lock().unwrap(), [1, 49]);
-    assert_eq!(mains(&store), [50]);
+    assert_eq!(revisions(&store), [50]);
     assert_eq!(store.snapshot().unwrap().applied(), Some(&applied(50)));
 }
 
@@ -69,24 +69,24 @@ fn full_backlog_blocks_the_writer() {
     let dir = TempDir::new().unwrap();
     let small = StoreOptions { pending_bytes_max: 30, observer: gate.observer(), ..options() };
     let store = Store::open(dir.path(), small).unwrap();
-    block_on(store.room()).unwrap();
+    block_on(store.capacity()).unwrap();
     let held = gate.hold(&store, put(1));
     store.write(vec![put(2)], applied(2)).unwrap();
     store.write(vec![put(3)], applied(3)).unwrap();
 
-    let counter = Counter::new();
+    let counter = CountingWaker::new();
     let waker = Waker::from(Arc::clone(&counter));
     {
-        let mut abandoned = pin!(store.room());
+        let mut abandoned = pin!(store.capacity());
         assert_eq!(abandoned.as_mut().poll(&mut Context::from_waker(&waker)), Poll::Pending);
     }
-    let mut capacity = pin!(store.room());
+    let mut capacity = pin!(store.capacity());
     assert_eq!(capacity.as_mut().poll(&mut Context::from_waker(&waker)), Poll::Pending);
     assert_eq!(counter.woken.load(Ordering::SeqCst), 0);
 
     drop(held);
     block_on(capacity).unwrap();
-    block_on(store.room()).unwrap();
+    block_on(store.capacity()).unwrap();
 }
 
 /// A sync covers everything written before it and reports how far that is.
@@ -94,7 +94,7 @@ fn full_backlog_blocks_the_writer() {
 fn sync_returns_covered_position() {
     let events = Arc::new(Mutex::new(Vec::new()));
     let recorded = Arc::clone(&events);
-    let (store, _dir) = fresh_with(Arc::new(move |event| recorded.lock().unwrap().push(event)));
+    let (store, _dir) = new_store_with(Arc::new(move |event| recorded.lock().unwrap().push(event)));
     assert_eq!(store.sync().unwrap(), None, "nothing was ever written");
 
     store.write(vec![put(1)], applied(1)).unwrap();
@@ -113,7 +113,7 @@ fn sync_returns_covered_position() {
 /// returned.
 #[test]
 fn metadata_is_listed_by_prefix() {
-    let (store, _dir) = fresh();
+    let (store, _dir) = new_store();
     store
         .write(vec![set("a/1", Some("x")), set("a/2", Some("y")), set("b/1", Some("z"))], applied(1))
         .unwrap();
@@ -139,7 +139,7 @@ fn metadata_is_listed_by_prefix() {
 /// Closing the store commits everything written.
 #[test]
 fn close_commits_pending_writes() {
-    let (store, dir) = fresh();
+    let (store, dir) = new_store();
     for main in 1..=100 {
         store.write(vec![put(main)], applied(main as u64)).unwrap();
     }
@@ -147,8 +147,8 @@ fn close_commits_pending_writes() {
     drop(store);
     let store = open(dir.path());
     assert_eq!(store.applied(), Some(applied(100)));
-    assert_eq!(mains(&store), (1..=100).collect::<Vec<_>>());
-    assert!(store.figures().size_on_disk > 0);
+    assert_eq!(revisions(&store), (1..=100).collect::<Vec<_>>());
+    assert!(store.stats().size_on_disk > 0);
 }
 
 /// Records hold clients' data, and metadata may hold password hashes. Other users must have no
@@ -165,12 +165,12 @@ fn store_directory_is_private() {
 #[test]
 fn compaction_reclaims_space_of_dropped_records() {
     let (sender, receiver) = channel();
-    let (store, _dir) = fresh_with(Arc::new(move |event| drop(sender.send(event))));
+    let (store, _dir) = new_store_with(Arc::new(move |event| drop(sender.send(event))));
     let large = |main: i64| Bytes::from((0..1000).map(|byte| (byte * main % 251) as u8).collect::<Vec<_>>());
     for main in 1..=8000 {
         store
             .write(
-                vec![tenure_state::Write::Record { at: place(main), bytes: large(main) }],
+                vec![tenure_state::Write::Record { at: record_id(main), bytes: large(main) }],
                 applied(main as u64),
             )
             .unwrap();
@@ -186,6 +186,6 @@ fn compaction_reclaims_space_of_dropped_records() {
     let Some(StoreEvent::Reclaimed { before, after, .. }) = reclaimed else { panic!("{reclaimed:?}") };
 
     assert!(after < before / 4, "{before} -> {after}");
-    assert_eq!(mains(&store), (1..=800).map(|tenth| tenth * 10).collect::<Vec<_>>());
-    assert_eq!(store.record(place(8000)).unwrap(), Some(large(8000)));
+    assert_eq!(revisions(&store), (1..=800).map(|tenth| tenth * 10).collect::<Vec<_>>());
+    assert_eq!(store.record(record_id(8000)).unwrap(), Some(large(8000)));
 }

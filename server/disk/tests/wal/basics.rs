@@ -108,7 +108,7 @@ fn committed_hint_is_written_with_next_batch() {
 #[test]
 fn replaced_entry_is_readable_before_it_is_written() {
     let disk = FakeDisk::default();
-    let options = WalOptions { batch_bytes_max: 1000, tail_bytes_max: 100, ..small() };
+    let options = WalOptions { batch_bytes_max: 1000, tail_bytes_max: 100, ..small_options() };
     let wal = Wal::open(Arc::new(disk), Path::new(DIR), options).unwrap();
 
     let handle = wal.clone();
@@ -181,7 +181,7 @@ fn append_threaded(wal: &Wal) -> io::ErrorKind {
 #[test]
 fn reads_are_consistent_during_purge_and_recycling() {
     let disk = FakeDisk::default();
-    let options = WalOptions { workers: Workers::Threads, spares_max: 2, ..small() };
+    let options = WalOptions { workers: Workers::Threads, spares_max: 2, ..small_options() };
     let wal = Wal::open(Arc::new(disk.clone()), Path::new(DIR), options).unwrap();
 
     std::thread::scope(|scope| {
@@ -216,7 +216,7 @@ fn reads_are_consistent_during_purge_and_recycling() {
 #[test]
 fn writes_do_not_wait_for_the_next_segment() {
     let disk = FakeDisk::default();
-    let options = WalOptions { workers: Workers::Threads, ..small() };
+    let options = WalOptions { workers: Workers::Threads, ..small_options() };
     let wal = Wal::open(Arc::new(disk.clone()), Path::new(DIR), options).unwrap();
     let put = |index| {
         let (done, receiver) = channel();

@@ -24,7 +24,7 @@ fn interrupt(disk: FakeDisk, changes: u64, last: impl Fn(&Wal)) -> Interrupted {
     last(&open(&uninterrupted));
     let complete = content(&open(&uninterrupted));
 
-    disk.die_after(changes);
+    disk.fail_after(changes);
     last(&wal);
     assert!(wal.stopped().is_some(), "the last batch was interrupted");
     assert!(disk.unsynced_bytes() > 0, "part of the batch was written");
@@ -37,10 +37,10 @@ impl Interrupted {
     fn check(&self, loss: Loss) -> bool {
         let disk = self.disk.fork();
         disk.cut_power(loss);
-        self.check_remains(&disk, &format!("{loss:?}"))
+        self.check_recovery(&disk, &format!("{loss:?}"))
     }
 
-    fn check_remains(&self, disk: &FakeDisk, case: &str) -> bool {
+    fn check_recovery(&self, disk: &FakeDisk, case: &str) -> bool {
         let wal = try_open(disk).unwrap_or_else(|error| panic!("{case}: {error}"));
         let found = content(&wal);
         let has_last_batch = found == self.complete;
@@ -58,7 +58,7 @@ impl Interrupted {
 }
 
 /// Creates a log with a few segments. Some are recycled, so that new sectors overwrite old ones.
-fn worn(entries: u64) -> FakeDisk {
+fn recycled_disk(entries: u64) -> FakeDisk {
     let disk = FakeDisk::default();
     let wal = open(&disk);
     for index in 1..=entries {
@@ -74,7 +74,7 @@ fn worn(entries: u64) -> FakeDisk {
 /// Returns new and recycled disks with different amounts of content. A batch of a few sectors fits
 /// into the current segment on some, and opens the next one on others.
 fn disks() -> Vec<FakeDisk> {
-    [0, 1, 100, 101, 102, 103, 104].map(worn).into()
+    [0, 1, 100, 101, 102, 103, 104].map(recycled_disk).into()
 }
 
 /// The batch is cut at every byte. After the cut there are zeros or remains of the file's earlier
@@ -131,8 +131,8 @@ fn truncated_file_loses_only_the_last_batch() {
 
         for cut in first / 512 * 512..=last {
             let disk = written.fork();
-            disk.shorten(path, cut as u64);
-            assert!(!interrupted.check_remains(&disk, &format!("cut at {cut}")));
+            disk.truncate(path, cut as u64);
+            assert!(!interrupted.check_recovery(&disk, &format!("cut at {cut}")));
         }
     }
 }
@@ -142,7 +142,7 @@ fn truncated_file_loses_only_the_last_batch() {
 #[test]
 fn lost_pages_affect_only_the_last_batch() {
     let mut interrupted_writes = 0;
-    for start in [worn(0), worn(100)] {
+    for start in [recycled_disk(0), recycled_disk(100)] {
         let wal = open(&start);
         let next = wal.state().last.map_or(1, |last| last.index + 1);
         drop(wal);
@@ -150,7 +150,7 @@ fn lost_pages_affect_only_the_last_batch() {
         for changes in 0.. {
             let disk = start.fork();
             let wal = open(&disk);
-            disk.die_after(changes);
+            disk.fail_after(changes);
             let mut possible = vec![content(&wal)];
             for (indexes, size) in [(next..next + 1, 10), (next + 1..next + 2, 40_000)] {
                 let done = append(&wal, 4, indexes, size).is_ok();
@@ -187,7 +187,7 @@ fn lost_pages_affect_only_the_last_batch() {
 
 /// Creates a log that contains everything: segments, several records in a batch, votes,
 /// truncations, a purge and a committed hint.
-fn varied() -> (FakeDisk, Content) {
+fn log_with_all_record_kinds() -> (FakeDisk, Content) {
     let disk = FakeDisk::default();
     let wal = open(&disk);
     append(&wal, 1, 1..3, 300).unwrap();
@@ -216,7 +216,7 @@ fn varied() -> (FakeDisk, Content) {
 /// with less or with other content.
 #[test]
 fn any_flipped_bit_is_harmless_or_refused() {
-    let (disk, before) = varied();
+    let (disk, before) = log_with_all_record_kinds();
     let mut refused = 0;
     let mut harmless = 0;
 
@@ -246,7 +246,7 @@ fn any_flipped_bit_is_harmless_or_refused() {
 /// Bits are flipped in recycled files, in new sectors as well as in remains of earlier generations.
 #[test]
 fn flipped_bits_in_recycled_files_are_harmless_or_refused() {
-    let disk = worn(100);
+    let disk = recycled_disk(100);
     let before = content(&open(&disk));
     let mut refused = 0;
 
@@ -268,7 +268,7 @@ fn flipped_bits_in_recycled_files_are_harmless_or_refused() {
 #[test]
 fn damage_in_acknowledged_batches_is_rejected() {
     let disk = FakeDisk::default();
-    let options = WalOptions { segment_bytes: 64 << 10, first_segment_bytes: 64 << 10, ..small() };
+    let options = WalOptions { segment_bytes: 64 << 10, first_segment_bytes: 64 << 10, ..small_options() };
     let reopen = |disk: &FakeDisk| Wal::open(Arc::new(disk.clone()), Path::new(DIR), options.clone());
     let wal = reopen(&disk).unwrap();
     for index in 1..20 {

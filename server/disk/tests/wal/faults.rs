@@ -55,12 +55,13 @@ fn failed_segment_preparation_is_not_fatal() {
     let warnings = Arc::new(Mutex::new(Vec::new()));
     let recorded = warnings.clone();
     let observer = Observer::new(move |event| {
-        if let WalEvent::Trouble(text) = event {
+        if let WalEvent::Warning(text) = event {
             recorded.lock().push(text.to_owned());
         }
     });
     let disk = FakeDisk::default();
-    let wal = Wal::open(Arc::new(disk.clone()), Path::new(DIR), WalOptions { observer, ..small() }).unwrap();
+    let wal = Wal::open(Arc::new(disk.clone()), Path::new(DIR), WalOptions { observer, ..small_options() })
+        .unwrap();
 
     disk.limit_space(Some(1 << 10));
     append(&wal, 1, 1..2, 800).unwrap();
@@ -80,7 +81,7 @@ fn short_writes_are_completed() {
     let wal = open(&disk);
     append(&wal, 1, 1..4, 700).unwrap();
 
-    disk.die_after(10);
+    disk.fail_after(10);
     assert!(append(&wal, 1, 4..6, 700).is_err());
     assert!(disk.unsynced_bytes() == 1000);
 
@@ -183,7 +184,7 @@ fn half_prepared_segment_is_synced_before_use() {
     for changes in 0..30 {
         let disk = FakeDisk::default();
         let wal = open(&disk);
-        disk.die_after(changes);
+        disk.fail_after(changes);
         let _ = append(&wal, 1, 1..2, 600);
         drop(wal);
         disk.end_faults();
@@ -205,7 +206,7 @@ fn torn_segments_are_removed() {
     let disk = FakeDisk::default();
     for seed in 0..100 {
         let wal = open(&disk);
-        disk.die_after(1);
+        disk.fail_after(1);
         assert!(append(&wal, 1, 1..2, 3000).is_err());
         drop(wal);
         disk.cut_power(Loss::After(600 + seed));

@@ -20,7 +20,7 @@ const DIR: &str = "/data/log";
 
 /// Segments and batches are small, so that little content reaches every boundary. There are no
 /// threads, so that every run is the same.
-fn small() -> WalOptions {
+fn small_options() -> WalOptions {
     WalOptions {
         segment_bytes: 4 << 10,
         first_segment_bytes: 2 << 10,
@@ -37,7 +37,7 @@ fn open(disk: &FakeDisk) -> Wal {
 }
 
 fn try_open(disk: &FakeDisk) -> Result<Wal, OpenError> {
-    Wal::open(Arc::new(disk.clone()), Path::new(DIR), small())
+    Wal::open(Arc::new(disk.clone()), Path::new(DIR), small_options())
 }
 
 fn id(term: u64, index: u64) -> LogId {

@@ -7,13 +7,13 @@ use super::*;
 
 #[derive(Clone, Debug)]
 enum Step {
-    Do(Ask),
+    Single(Request),
     /// Several requests that are made together, so that they are written as one batch.
-    Together(Vec<Ask>),
+    Batch(Vec<Request>),
     Reopen,
     /// The disk fails after this many further changes. Then the process dies, and with a `loss` the
     /// power fails too.
-    Die {
+    Crash {
         after: u64,
         loss: Option<Loss>,
     },
@@ -22,7 +22,7 @@ enum Step {
 }
 
 #[derive(Clone, Debug)]
-enum Ask {
+enum Request {
     Append {
         count: u64,
         size: usize,
@@ -36,14 +36,14 @@ enum Ask {
     Commit,
 }
 
-fn ask() -> impl Strategy<Value = Ask> {
+fn request() -> impl Strategy<Value = Request> {
     prop_oneof![
         6 => (1..5u64, prop_oneof![0..40usize, 300..600usize, 0..3000usize], 0..2u64)
-            .prop_map(|(count, size, term)| Ask::Append { count, size, term }),
-        2 => (1..9u64).prop_map(Ask::Vote),
-        1 => (0..6u64).prop_map(Ask::Truncate),
-        2 => (-2..6i64).prop_map(Ask::Purge),
-        1 => Just(Ask::Commit),
+            .prop_map(|(count, size, term)| Request::Append { count, size, term }),
+        2 => (1..9u64).prop_map(Request::Vote),
+        1 => (0..6u64).prop_map(Request::Truncate),
+        2 => (-2..6i64).prop_map(Request::Purge),
+        1 => Just(Request::Commit),
     ]
 }
 
@@ -60,10 +60,10 @@ fn loss() -> impl Strategy<Value = Option<Loss>> {
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        10 => ask().prop_map(Step::Do),
-        4 => prop::collection::vec(ask(), 1..6).prop_map(Step::Together),
+        10 => request().prop_map(Step::Single),
+        4 => prop::collection::vec(request(), 1..6).prop_map(Step::Batch),
         1 => Just(Step::Reopen),
-        3 => (0..25u64, loss()).prop_map(|(after, loss)| Step::Die { after, loss }),
+        3 => (0..25u64, loss()).prop_map(|(after, loss)| Step::Crash { after, loss }),
         1 => Just(Step::FailSync),
     ]
 }
@@ -71,7 +71,7 @@ fn step() -> impl Strategy<Value = Step> {
 /// The expected content of the log, and the alternatives if a crash interrupts pending requests.
 #[derive(Clone)]
 struct Model {
-    now: Content,
+    current: Content,
     term: u64,
     /// Contents that are possible after a crash: the last acknowledged one and all later ones, in
     /// order.
@@ -82,66 +82,66 @@ struct Model {
 impl Model {
     fn new() -> Model {
         let current = Content { vote: None, purged: None, last: None, entries: Vec::new() };
-        Model { possible: vec![current.clone()], now: current, term: 1, committed: vec![None] }
+        Model { possible: vec![current.clone()], current, term: 1, committed: vec![None] }
     }
 
     /// Sends a request to the log, and changes the model accordingly.
-    fn ask(&mut self, wal: &Wal, next_request: Ask) {
+    fn request(&mut self, wal: &Wal, next_request: Request) {
         match next_request {
-            Ask::Append { count, size, term } => {
+            Request::Append { count, size, term } => {
                 self.term += term;
-                let next = self.now.last.map_or(1, |last| last.index + 1);
+                let next = self.current.last.map_or(1, |last| last.index + 1);
                 let entries: Vec<_> =
                     (next..next + count).map(|index| entry(id(self.term, index), size)).collect();
                 wal.append(entries.clone(), |_| {});
                 // A long append may take several batches.
                 for (id, payload) in entries {
-                    self.now.last = Some(id);
-                    self.now.entries.push((id, payload));
-                    self.possible.push(self.now.clone());
+                    self.current.last = Some(id);
+                    self.current.entries.push((id, payload));
+                    self.possible.push(self.current.clone());
                 }
             }
-            Ask::Vote(term) => {
+            Request::Vote(term) => {
                 wal.save_vote(vote(term), |_| {});
-                self.now.vote = Some(vote(term));
+                self.current.vote = Some(vote(term));
             }
-            Ask::Truncate(back) => {
-                let keep = self.now.entries.len().saturating_sub(back as usize);
-                self.now.entries.truncate(keep);
-                self.now.last = self.now.entries.last().map(|(id, _)| *id).or(self.now.purged);
-                wal.truncate_after(self.now.last.map(|last| last.index));
+            Request::Truncate(back) => {
+                let keep = self.current.entries.len().saturating_sub(back as usize);
+                self.current.entries.truncate(keep);
+                self.current.last = self.current.entries.last().map(|(id, _)| *id).or(self.current.purged);
+                wal.truncate_after(self.current.last.map(|last| last.index));
             }
-            Ask::Purge(kept) => {
-                let Some(last) = self.now.last else { return };
+            Request::Purge(kept) => {
+                let Some(last) = self.current.last else { return };
                 let upto = last.index.saturating_add_signed(-kept);
-                let known = self.now.entries.iter().find(|(id, _)| id.index == upto);
+                let known = self.current.entries.iter().find(|(id, _)| id.index == upto);
                 let upto = known.map_or(id(self.term, upto), |(id, _)| *id);
-                if self.now.purged.is_some_and(|purged| purged.index >= upto.index) {
+                if self.current.purged.is_some_and(|purged| purged.index >= upto.index) {
                     return;
                 }
 
                 wal.purge(upto);
-                self.now.purged = Some(upto);
-                self.now.entries.retain(|(id, _)| id.index > upto.index);
-                self.now.last = self.now.entries.last().map(|(id, _)| *id).or(Some(upto));
+                self.current.purged = Some(upto);
+                self.current.entries.retain(|(id, _)| id.index > upto.index);
+                self.current.last = self.current.entries.last().map(|(id, _)| *id).or(Some(upto));
             }
-            Ask::Commit => {
-                self.committed.push(self.now.last);
-                wal.save_committed(self.now.last);
+            Request::Commit => {
+                self.committed.push(self.current.last);
+                wal.save_committed(self.current.last);
             }
         }
 
-        self.possible.push(self.now.clone());
+        self.possible.push(self.current.clone());
     }
 
     /// Records that all requests so far have been acknowledged.
     fn acknowledged(&mut self) {
-        self.possible = vec![self.now.clone()];
+        self.possible = vec![self.current.clone()];
     }
 
     fn check(&self, wal: &Wal) {
-        assert_eq!(content(wal), self.now);
-        for (id, _) in &self.now.entries {
+        assert_eq!(content(wal), self.current);
+        for (id, _) in &self.current.entries {
             assert_eq!(wal.id(id.index), Some(*id));
         }
     }
@@ -151,7 +151,7 @@ impl Model {
         let found = content(wal);
         assert!(self.possible.contains(&found), "found {found:?}\npossible {:?}", self.possible);
         assert!(self.committed.contains(&wal.committed()));
-        self.now = found;
+        self.current = found;
         self.acknowledged();
     }
 }
@@ -168,15 +168,15 @@ fn run(steps: Vec<Step>, direct: bool, options: WalOptions) {
 
     for step in steps {
         match step {
-            Step::Do(next_request) => model.ask(&wal, next_request),
-            Step::Together(requests) => {
+            Step::Single(next_request) => model.request(&wal, next_request),
+            Step::Batch(requests) => {
                 // Requests made in a callback wait in the queue until it returns.
                 let shared = Arc::new(Mutex::new(model));
                 let handle = wal.clone();
                 let shared_model = shared.clone();
                 wal.append(Vec::new(), move |_| {
                     for next_request in requests {
-                        shared_model.lock().ask(&handle, next_request);
+                        shared_model.lock().request(&handle, next_request);
                     }
                 });
                 model = shared.lock().clone();
@@ -191,8 +191,8 @@ fn run(steps: Vec<Step>, direct: bool, options: WalOptions) {
                 });
                 model.recovered(&wal);
             }
-            Step::Die { after, loss } => {
-                disk.die_after(after);
+            Step::Crash { after, loss } => {
+                disk.fail_after(after);
                 pending_loss = Some(loss);
             }
             Step::FailSync => disk.fail_sync_after(0),
@@ -226,6 +226,6 @@ proptest! {
     fn log_matches_list_model_across_crashes(steps in prop::collection::vec(step(), 1..40), split: bool, large: bool, direct: bool) {
         let batch_bytes_max = if split { 1500 } else { 4 << 20 };
         let segment_bytes = if large { 32 << 10 } else { 4 << 10 };
-        run(steps, direct, WalOptions { batch_bytes_max, segment_bytes, ..small() });
+        run(steps, direct, WalOptions { batch_bytes_max, segment_bytes, ..small_options() });
     }
 }

@@ -9,19 +9,19 @@ use tenure_proto::internal::command::Operation;
 use tenure_state::{LeaseId, Response};
 
 use super::{put, simulate};
-use crate::member::Desk;
+use crate::member::MemberHandles;
 use crate::trio::Trio;
 
 /// Runs a call on a member. Returns `None` if it has not ended after 300 simulated milliseconds.
-fn call<F>(trio: &mut Trio, member: usize, call: impl FnOnce(Desk) -> F) -> Option<F::Output>
+fn call<F>(trio: &mut Trio, member: usize, call: impl FnOnce(MemberHandles) -> F) -> Option<F::Output>
 where
     F: Future<Output: Send> + Send + 'static,
 {
     let (respond, response) = mpsc::sync_channel(1);
-    let call = call(trio.members[member].desk().unwrap());
+    let call = call(trio.members[member].handles().unwrap());
     trio.spawn(member, |_| async move { drop(respond.send(call.await)) }).unwrap();
 
-    trio.live(300);
+    trio.advance(300);
     response.try_recv().ok()
 }
 
@@ -31,12 +31,13 @@ fn grant(trio: &mut Trio, member: usize, ttl_s: i64) -> LeaseId {
 }
 
 fn renew(trio: &mut Trio, member: usize, lease: LeaseId) -> Option<i64> {
-    call(trio, member, |handles| async move { handles.leases.renew_patiently(&[lease]).await.unwrap()[0] })
+    call(trio, member, |handles| async move { handles.leases.renew_waiting(&[lease]).await.unwrap()[0] })
 }
 
 fn can_report(trio: &mut Trio, member: usize, session: LeaseId, known_revision: i64) -> bool {
-    let report =
-        |handles: Desk| async move { handles.store.for_reports(&[session], known_revision).await.is_ok() };
+    let report = |handles: MemberHandles| async move {
+        handles.store.for_reports(&[session], known_revision).await.is_ok()
+    };
     call(trio, member, report) == Some(true)
 }
 
@@ -56,10 +57,10 @@ fn puts(keys: impl IntoIterator<Item = String>, lease: i64) -> Operation {
 fn renewals_and_reports_continue_while_no_member_applies() {
     simulate(|trio, members @ [leader, ..]| {
         let checkpointed = grant(trio, leader, 10);
-        trio.live(5_500);
+        trio.advance(5_500);
         let lease = grant(trio, leader, 3);
-        let views = members.map(|member| trio.members[member].desk().unwrap().view);
-        assert!(views[0].machine().leases().get(checkpointed).unwrap().remembered_s() < 10);
+        let views = members.map(|member| trio.members[member].handles().unwrap().view);
+        assert!(views[0].machine().leases().get(checkpointed).unwrap().logged_remaining_s() < 10);
 
         let _paused = views.each_ref().map(|view| view.try_pause().unwrap());
         let unapplied = trio.send(leader, put());
@@ -76,7 +77,7 @@ fn renewals_and_reports_continue_while_no_member_applies() {
 fn lagging_leader_respects_unapplied_grants_and_revokes() {
     simulate(|trio, [leader, follower, _]| {
         let revoked = grant(trio, leader, 30);
-        let view = trio.members[leader].desk().unwrap().view;
+        let view = trio.members[leader].handles().unwrap().view;
         let paused = view.try_pause().unwrap();
 
         let granted = grant(trio, follower, 30);
@@ -96,7 +97,7 @@ fn lagging_member_returns_no_stale_session_report() {
     simulate(|trio, [leader, follower, _]| {
         let notified = grant(trio, leader, 30);
         let other = grant(trio, leader, 30);
-        let view = trio.members[follower].desk().unwrap().view;
+        let view = trio.members[follower].handles().unwrap().view;
         let paused = view.try_pause().unwrap();
 
         let revision = write(trio, leader, puts(["/_tenure/notice/a".into()], notified.0)).revision.0;

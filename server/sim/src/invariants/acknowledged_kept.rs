@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Invariant, Scene};
-use crate::journal::{Ask, Exchange, Told};
+use super::{CheckContext, Invariant};
+use crate::journal::{ClientRequest, Exchange, Reply};
 
 pub struct AcknowledgedKept;
 
 impl Invariant for AcknowledgedKept {
-    fn law(&self) -> &'static str {
+    fn name(&self) -> &'static str {
         "acknowledged writes are durable"
     }
 
-    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
+    fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         let mut puts: BTreeMap<Bytes, Vec<i64>> = BTreeMap::new();
-        for (revision, commit) in context.truth.revisions() {
-            for event in commit.events.iter().filter(|event| !event.place.tombstone) {
+        for (revision, commit) in context.history.revisions() {
+            for event in commit.events.iter().filter(|event| !event.position.tombstone) {
                 puts.entry(event.kv.value.clone()).or_default().push(revision);
             }
         }
@@ -38,19 +38,19 @@ impl Invariant for AcknowledgedKept {
 }
 
 fn check(
-    context: &Scene<'_>,
+    context: &CheckContext<'_>,
     puts: &mut BTreeMap<Bytes, Vec<i64>>,
     exchange: &Exchange,
 ) -> Result<(), String> {
-    let reply = exchange.told.as_ref().map(|(_, reply)| reply);
-    match &exchange.ask {
-        Ask::Put { value, .. } | Ask::Swap { value, .. } => {
+    let reply = exchange.reply.as_ref().map(|(_, reply)| reply);
+    match &exchange.request {
+        ClientRequest::Put { value, .. } | ClientRequest::Swap { value, .. } => {
             let revisions = puts.remove(value).unwrap_or_default();
             let consistent = match reply {
-                Some(Told::Put { at: revision } | Told::Swapped { at: revision, done: true, .. }) => {
+                Some(Reply::Put { at: revision } | Reply::Swapped { at: revision, succeeded: true, .. }) => {
                     revisions == [*revision]
                 }
-                Some(Told::Refused(_) | Told::Swapped { done: false, .. }) => revisions.is_empty(),
+                Some(Reply::Refused(_) | Reply::Swapped { succeeded: false, .. }) => revisions.is_empty(),
                 _ => revisions.len() <= 1,
             };
             if consistent {
@@ -59,10 +59,10 @@ fn check(
                 Err(format!("{exchange}; but it was applied at revisions {revisions:?}"))
             }
         }
-        Ask::Delete { key } => {
-            let Some(Told::Deleted { at: revision, count: 1 }) = reply else { return Ok(()) };
-            let deleted = context.truth.at(*revision).is_some_and(|commit| {
-                commit.events.iter().any(|event| event.place.tombstone && event.kv.key == *key)
+        ClientRequest::Delete { key } => {
+            let Some(Reply::Deleted { at: revision, count: 1 }) = reply else { return Ok(()) };
+            let deleted = context.history.at(*revision).is_some_and(|commit| {
+                commit.events.iter().any(|event| event.position.tombstone && event.kv.key == *key)
             });
             if deleted { Ok(()) } else { Err(format!("{exchange}; but the key was not deleted")) }
         }

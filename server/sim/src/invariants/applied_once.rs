@@ -5,25 +5,25 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Invariant, Scene};
+use super::{CheckContext, Invariant};
 
 #[derive(Default)]
 pub struct AppliedOnce {
     /// Revision at which each value was put.
-    put: BTreeMap<Bytes, i64>,
-    looked: i64,
+    puts: BTreeMap<Bytes, i64>,
+    checked_revision: i64,
 }
 
 impl Invariant for AppliedOnce {
-    fn law(&self) -> &'static str {
+    fn name(&self) -> &'static str {
         "each proposal is applied at most once"
     }
 
-    fn look(&mut self, context: &Scene<'_>) -> Result<(), String> {
-        for revision in self.looked + 1..=context.truth.last() {
-            let events = context.truth.at(revision).map_or(&[][..], |commit| &commit.events);
-            for event in events.iter().filter(|event| !event.place.tombstone) {
-                if let Some(first) = self.put.insert(event.kv.value.clone(), revision) {
+    fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        for revision in self.checked_revision + 1..=context.history.last() {
+            let events = context.history.at(revision).map_or(&[][..], |commit| &commit.events);
+            for event in events.iter().filter(|event| !event.position.tombstone) {
+                if let Some(first) = self.puts.insert(event.kv.value.clone(), revision) {
                     return Err(format!(
                         "{:?} was put to {:?} at revision {first}, and again at {revision}",
                         event.kv.value, event.kv.key
@@ -32,7 +32,7 @@ impl Invariant for AppliedOnce {
             }
         }
 
-        self.looked = context.truth.last();
+        self.checked_revision = context.history.last();
         Ok(())
     }
 }

@@ -5,47 +5,47 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Invariant, Scene};
+use super::{CheckContext, Invariant};
 
 #[derive(Default)]
 pub struct ElectionSafety {
     /// Term and id of the leader that wrote each entry, by index.
     writers: BTreeMap<u64, (u64, u64)>,
     /// Last index examined, by member and run.
-    looked: BTreeMap<(usize, u64), u64>,
-    led: BTreeSet<(u64, usize)>,
+    checked: BTreeMap<(usize, u64), u64>,
+    leaders: BTreeSet<(u64, usize)>,
 }
 
 impl Invariant for ElectionSafety {
-    fn law(&self) -> &'static str {
+    fn name(&self) -> &'static str {
         "log entries are ordered by leader"
     }
 
-    fn look(&mut self, context: &Scene<'_>) -> Result<(), String> {
-        for probe in context.living() {
-            let leadership = *probe.desk.consensus.leadership().borrow();
-            if leadership.here {
-                self.led.insert((leadership.term, probe.member));
+    fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        for probe in context.running() {
+            let leadership = *probe.handles.consensus.leadership().borrow();
+            if leadership.is_leader {
+                self.leaders.insert((leadership.term, probe.member));
             }
 
             let last = probe.applied();
-            let checked = self.looked.entry((probe.member, probe.life)).or_insert(0);
+            let checked = self.checked.entry((probe.member, probe.run)).or_insert(0);
             let from = std::mem::replace(checked, last.max(*checked)) + 1;
             for index in from..=last {
                 let Some(id) = probe.wal.id(index) else { continue };
-                self.place(index, (id.term, id.node))?;
+                self.record_writer(index, (id.term, id.node))?;
             }
         }
         Ok(())
     }
 
     fn leaders(&self) -> usize {
-        self.led.len()
+        self.leaders.len()
     }
 }
 
 impl ElectionSafety {
-    fn place(&mut self, index: u64, writer: (u64, u64)) -> Result<(), String> {
+    fn record_writer(&mut self, index: u64, writer: (u64, u64)) -> Result<(), String> {
         let before = self.writers.range(..index).next_back().map(|(index, writer)| (*index, *writer));
         let after = self.writers.range(index + 1..).next().map(|(index, writer)| (*index, *writer));
         self.writers.insert(index, writer);

@@ -4,57 +4,57 @@
 use bytes::Bytes;
 use tenure_state::{Interval, prefix_end};
 
-use super::{Invariant, Scene, Sight};
+use super::{CheckContext, Invariant, MemberProbe};
 use crate::clients::LEASED;
-use crate::journal::Held;
-use crate::truth::State;
+use crate::history::State;
+use crate::journal::KeyState;
 
 /// Interval between two checks of the members, in milliseconds.
-const OFTEN_MS: u64 = 50;
+const INTERVAL_MS: u64 = 50;
 
 #[derive(Default)]
 pub struct LeaseKeysTogether {
-    /// All keys at the revision `looked`.
+    /// All keys at the revision `checked_revision`.
     state: State,
-    looked: i64,
+    checked_revision: i64,
 }
 
 impl Invariant for LeaseKeysTogether {
-    fn law(&self) -> &'static str {
+    fn name(&self) -> &'static str {
         "the keys of a lease are deleted atomically"
     }
 
-    fn look(&mut self, context: &Scene<'_>) -> Result<(), String> {
-        if context.now_ms.is_multiple_of(OFTEN_MS) {
-            self.follow(context)?;
-            context.living().try_for_each(leases_are_there)?;
+    fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        if context.now_ms.is_multiple_of(INTERVAL_MS) {
+            self.check_new_revisions(context)?;
+            context.running().try_for_each(check_keys_attached)?;
         }
         Ok(())
     }
 
-    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
-        self.follow(context)
+    fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        self.check_new_revisions(context)
     }
 }
 
 impl LeaseKeysTogether {
-    fn follow(&mut self, context: &Scene<'_>) -> Result<(), String> {
-        while let Some(commit) = context.truth.at(self.looked.max(1) + 1) {
-            self.looked = self.looked.max(1) + 1;
+    fn check_new_revisions(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        while let Some(commit) = context.history.at(self.checked_revision.max(1) + 1) {
+            self.checked_revision = self.checked_revision.max(1) + 1;
             let deleted: Vec<&Bytes> = commit
                 .events
                 .iter()
-                .filter(|event| event.place.tombstone && event.kv.key.starts_with(LEASED))
+                .filter(|event| event.position.tombstone && event.kv.key.starts_with(LEASED))
                 .map(|event| &event.kv.key)
                 .collect();
             let ended_leases: Vec<i64> =
                 deleted.iter().filter_map(|key| Some(self.state.get(*key)?.lease)).collect();
 
-            let survives = |(key, entry): &(&Bytes, &Held)| {
+            let survives = |(key, entry): &(&Bytes, &KeyState)| {
                 ended_leases.contains(&entry.lease) && !deleted.contains(key)
             };
             if let Some((key, entry)) = self.state.iter().find(survives) {
-                let revision = self.looked;
+                let revision = self.checked_revision;
                 return Err(format!(
                     "{key:?} of lease {:x} survived the deletion of its other keys at revision {revision}",
                     entry.lease
@@ -67,8 +67,8 @@ impl LeaseKeysTogether {
     }
 }
 
-fn leases_are_there(probe: &Sight) -> Result<(), String> {
-    let machine = probe.desk.view.machine();
+fn check_keys_attached(probe: &MemberProbe) -> Result<(), String> {
+    let machine = probe.handles.view.machine();
     let keys = machine.leases().iter().flat_map(|(_, lease)| &lease.keys);
     let attached = keys.filter(|key| key.starts_with(LEASED)).count();
 

@@ -8,37 +8,37 @@
 //! These are sufficient. Ordering the operations by revision, with the write of a revision before
 //! its reads, is consistent with real time, and every response is correct in that order.
 
-use super::{Invariant, Scene};
-use crate::journal::{Ask, Exchange, Told};
-use crate::truth::State;
+use super::{CheckContext, Invariant};
+use crate::history::State;
+use crate::journal::{ClientRequest, Exchange, Reply};
 
 pub struct Linearizable;
 
 impl Invariant for Linearizable {
-    fn law(&self) -> &'static str {
+    fn name(&self) -> &'static str {
         "responses are linearizable"
     }
 
-    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
+    fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         let exchanges = context.journal.exchanges();
-        in_time(&exchanges)?;
-        right(context, &exchanges)
+        check_real_time_order(&exchanges)?;
+        check_replies(context, &exchanges)
     }
 }
 
 /// Returns false for serializable reads, which may be outdated and promise nothing to other
 /// clients.
-fn counts(exchange: &Exchange) -> bool {
-    !matches!(exchange.ask, Ask::Get { serializable: true, .. })
+fn is_linearizable(exchange: &Exchange) -> bool {
+    !matches!(exchange.request, ClientRequest::Get { serializable: true, .. })
 }
 
-fn in_time(exchanges: &[Exchange]) -> Result<(), String> {
+fn check_real_time_order(exchanges: &[Exchange]) -> Result<(), String> {
     let mut moments = Vec::new();
-    for (number, exchange) in exchanges.iter().enumerate().filter(|(_, exchange)| counts(exchange)) {
-        if let Some((moment, reply)) = &exchange.told
-            && let Some(revision) = reply.at()
+    for (number, exchange) in exchanges.iter().enumerate().filter(|(_, exchange)| is_linearizable(exchange)) {
+        if let Some((moment, reply)) = &exchange.reply
+            && let Some(revision) = reply.revision()
         {
-            moments.push((exchange.asked, number, None));
+            moments.push((exchange.sent, number, None));
             moments.push((*moment, number, Some(revision)));
         }
     }
@@ -55,7 +55,7 @@ fn in_time(exchanges: &[Exchange]) -> Result<(), String> {
 
         let exchange = &exchanges[number];
         let floor = floors[number];
-        let min_revision = if changed(exchange) { floor + 1 } else { floor };
+        let min_revision = if created_revision(exchange) { floor + 1 } else { floor };
         if revision < min_revision {
             return Err(format!("{exchange}; but a client had received revision {floor} before it was sent"));
         }
@@ -65,20 +65,20 @@ fn in_time(exchanges: &[Exchange]) -> Result<(), String> {
 }
 
 /// Returns true if the request created a revision.
-fn changed(exchange: &Exchange) -> bool {
-    match exchange.told.as_ref().map(|(_, reply)| reply) {
-        Some(Told::Put { .. } | Told::Swapped { done: true, .. }) => true,
-        Some(Told::Deleted { count, .. }) => *count > 0,
+fn created_revision(exchange: &Exchange) -> bool {
+    match exchange.reply.as_ref().map(|(_, reply)| reply) {
+        Some(Reply::Put { .. } | Reply::Swapped { succeeded: true, .. }) => true,
+        Some(Reply::Deleted { count, .. }) => *count > 0,
         _ => false,
     }
 }
 
 /// Checks that each response matches the state at its revision.
-fn right(context: &Scene<'_>, exchanges: &[Exchange]) -> Result<(), String> {
-    let mut replies: Vec<(i64, &Exchange, &Told)> = Vec::new();
+fn check_replies(context: &CheckContext<'_>, exchanges: &[Exchange]) -> Result<(), String> {
+    let mut replies: Vec<(i64, &Exchange, &Reply)> = Vec::new();
     for exchange in exchanges {
-        if let Some((_, reply)) = &exchange.told
-            && let Some(revision) = reply.at()
+        if let Some((_, reply)) = &exchange.reply
+            && let Some(revision) = reply.revision()
         {
             replies.push((revision, exchange, reply));
         }
@@ -88,7 +88,7 @@ fn right(context: &Scene<'_>, exchanges: &[Exchange]) -> Result<(), String> {
     let mut before = State::new();
     let mut state = State::new();
     let mut state_revision = 1;
-    let mut revisions = context.truth.revisions().peekable();
+    let mut revisions = context.history.revisions().peekable();
     for (revision, exchange, reply) in replies {
         while state_revision < revision {
             let Some((next, commit)) = revisions.next() else {
@@ -98,37 +98,46 @@ fn right(context: &Scene<'_>, exchanges: &[Exchange]) -> Result<(), String> {
             commit.apply(&mut state);
             state_revision = next;
         }
-        check(exchange, reply, &before, &state)?;
+        check_reply(exchange, reply, &before, &state)?;
     }
     Ok(())
 }
 
-fn check(exchange: &Exchange, reply: &Told, before: &State, state: &State) -> Result<(), String> {
-    let consistent = match (&exchange.ask, reply) {
-        (Ask::Get { key, .. }, Told::Got { held: entry, .. }) => state.get(key) == entry.as_ref(),
-        (Ask::Swap { key, at: revision, .. }, Told::Swapped { done: true, .. }) => {
-            before.get(key).map_or(0, |entry| entry.at) == *revision
+fn check_reply(exchange: &Exchange, reply: &Reply, before: &State, state: &State) -> Result<(), String> {
+    let consistent = match (&exchange.request, reply) {
+        (ClientRequest::Get { key, .. }, Reply::Got { held: entry, .. }) => state.get(key) == entry.as_ref(),
+        (ClientRequest::Swap { key, at: revision, .. }, Reply::Swapped { succeeded: true, .. }) => {
+            before.get(key).map_or(0, |entry| entry.revision) == *revision
         }
-        (Ask::Swap { key, at: revision, .. }, Told::Swapped { done: false, held: entry, .. }) => {
-            state.get(key) == entry.as_ref() && state.get(key).map_or(0, |entry| entry.at) != *revision
+        (
+            ClientRequest::Swap { key, at: revision, .. },
+            Reply::Swapped { succeeded: false, held: entry, .. },
+        ) => {
+            state.get(key) == entry.as_ref() && state.get(key).map_or(0, |entry| entry.revision) != *revision
         }
-        (Ask::Delete { key }, Told::Deleted { count: 0, .. }) => !state.contains_key(key),
-        (Ask::Delete { key }, Told::Deleted { .. }) => before.contains_key(key) && !state.contains_key(key),
+        (ClientRequest::Delete { key }, Reply::Deleted { count: 0, .. }) => !state.contains_key(key),
+        (ClientRequest::Delete { key }, Reply::Deleted { .. }) => {
+            before.contains_key(key) && !state.contains_key(key)
+        }
         _ => true,
     };
 
     if consistent {
         Ok(())
     } else {
-        Err(format!("{exchange}; but the key was {:?} at that revision", key_in(exchange, state)))
+        Err(format!(
+            "{exchange}; but the key was {:?} at that revision",
+            requested_key_state(exchange, state)
+        ))
     }
 }
 
-fn key_in<'a>(exchange: &Exchange, state: &'a State) -> Option<&'a crate::journal::Held> {
-    match &exchange.ask {
-        Ask::Put { key, .. } | Ask::Get { key, .. } | Ask::Swap { key, .. } | Ask::Delete { key } => {
-            state.get(key)
-        }
+fn requested_key_state<'a>(exchange: &Exchange, state: &'a State) -> Option<&'a crate::journal::KeyState> {
+    match &exchange.request {
+        ClientRequest::Put { key, .. }
+        | ClientRequest::Get { key, .. }
+        | ClientRequest::Swap { key, .. }
+        | ClientRequest::Delete { key } => state.get(key),
         _ => None,
     }
 }

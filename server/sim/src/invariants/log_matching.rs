@@ -5,34 +5,34 @@ use std::collections::BTreeMap;
 
 use tenure_disk::wal::{LogId, Wal};
 
-use super::{Invariant, Scene, Sight};
+use super::{CheckContext, Invariant, MemberProbe};
 
 /// Interval between two comparisons of whole logs, in milliseconds.
-const OFTEN_MS: u64 = 100;
+const INTERVAL_MS: u64 = 100;
 
 #[derive(Default)]
 pub struct LogMatching {
     /// Applied entries, by index.
     applied: BTreeMap<u64, LogId>,
     /// Last index examined, by member and run.
-    looked: BTreeMap<(usize, u64), u64>,
+    checked: BTreeMap<(usize, u64), u64>,
 }
 
 impl Invariant for LogMatching {
-    fn law(&self) -> &'static str {
+    fn name(&self) -> &'static str {
         "logs match"
     }
 
-    fn look(&mut self, context: &Scene<'_>) -> Result<(), String> {
-        for probe in context.living() {
+    fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        for probe in context.running() {
             self.compare_applied(probe)?;
         }
 
-        if !context.now_ms.is_multiple_of(OFTEN_MS) {
+        if !context.now_ms.is_multiple_of(INTERVAL_MS) {
             return Ok(());
         }
 
-        let running: Vec<&Sight> = context.living().collect();
+        let running: Vec<&MemberProbe> = context.running().collect();
         for (index, one) in running.iter().enumerate() {
             for other in &running[index + 1..] {
                 compare(&one.wal, &other.wal).map_err(|error| {
@@ -45,9 +45,9 @@ impl Invariant for LogMatching {
 }
 
 impl LogMatching {
-    fn compare_applied(&mut self, probe: &Sight) -> Result<(), String> {
+    fn compare_applied(&mut self, probe: &MemberProbe) -> Result<(), String> {
         let last = probe.applied();
-        let checked = self.looked.entry((probe.member, probe.life)).or_insert(0);
+        let checked = self.checked.entry((probe.member, probe.run)).or_insert(0);
         let from = std::mem::replace(checked, last.max(*checked)) + 1;
 
         for index in from..=last {

@@ -4,22 +4,22 @@
 
 use std::collections::BTreeMap;
 
-use super::{Invariant, Scene};
-use crate::journal::{Ask, Exchange, Told};
-use crate::truth::{State, Truth};
+use super::{CheckContext, Invariant};
+use crate::history::{History, State};
+use crate::journal::{ClientRequest, Exchange, Reply};
 
 pub struct NoEarlyExpiry;
 
 /// Returns the time at which each lease's keys were deleted: when the first member applied the
 /// deletion.
-pub fn ends(history: &Truth) -> BTreeMap<i64, crate::journal::Moment> {
+pub fn lease_end_times(history: &History) -> BTreeMap<i64, crate::journal::Moment> {
     let mut state = State::new();
     let mut ends = BTreeMap::new();
 
     for (_, commit) in history.revisions() {
-        for event in commit.events.iter().filter(|event| event.place.tombstone) {
+        for event in commit.events.iter().filter(|event| event.position.tombstone) {
             if let Some(entry) = state.get(&event.kv.key).filter(|entry| entry.lease != 0) {
-                ends.entry(entry.lease).or_insert(commit.seen);
+                ends.entry(entry.lease).or_insert(commit.applied_at);
             }
         }
         commit.apply(&mut state);
@@ -28,19 +28,21 @@ pub fn ends(history: &Truth) -> BTreeMap<i64, crate::journal::Moment> {
 }
 
 impl Invariant for NoEarlyExpiry {
-    fn law(&self) -> &'static str {
+    fn name(&self) -> &'static str {
         "no lease expires early"
     }
 
-    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
-        let ends = ends(context.truth);
+    fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        let ends = lease_end_times(context.history);
         context.journal.read(0, |exchanges| {
-            let revoked = |lease: i64| exchanges.iter().any(|exchange| exchange.ask == Ask::Revoke { lease });
+            let revoked = |lease: i64| {
+                exchanges.iter().any(|exchange| exchange.request == ClientRequest::Revoke { lease })
+            };
 
             for exchange in exchanges {
-                let Some((lease, ttl_s)) = promised(exchange) else { continue };
-                let Some(end) = ends.get(&lease).filter(|end| **end > exchange.asked) else { continue };
-                let due_ms = exchange.asked.ms + ttl_s.unsigned_abs() * 1_000;
+                let Some((lease, ttl_s)) = confirmed_ttl(exchange) else { continue };
+                let Some(end) = ends.get(&lease).filter(|end| **end > exchange.sent) else { continue };
+                let due_ms = exchange.sent.ms + ttl_s.unsigned_abs() * 1_000;
                 if end.ms < due_ms && !revoked(lease) {
                     return Err(format!(
                         "{exchange}; but the lease expired at {} ms, before {due_ms} ms",
@@ -54,10 +56,10 @@ impl Invariant for NoEarlyExpiry {
 }
 
 /// Returns the lease and the TTL in seconds that its holder can rely on.
-pub fn promised(exchange: &Exchange) -> Option<(i64, i64)> {
-    match (&exchange.ask, &exchange.told.as_ref()?.1) {
-        (Ask::Grant { .. }, Told::Granted { lease, ttl_s, .. }) => Some((*lease, *ttl_s)),
-        (Ask::Renew { lease }, Told::Renewed { ttl_s }) if *ttl_s > 0 => Some((*lease, *ttl_s)),
+pub fn confirmed_ttl(exchange: &Exchange) -> Option<(i64, i64)> {
+    match (&exchange.request, &exchange.reply.as_ref()?.1) {
+        (ClientRequest::Grant { .. }, Reply::Granted { lease, ttl_s, .. }) => Some((*lease, *ttl_s)),
+        (ClientRequest::Renew { lease }, Reply::Renewed { ttl_s }) if *ttl_s > 0 => Some((*lease, *ttl_s)),
         _ => None,
     }
 }

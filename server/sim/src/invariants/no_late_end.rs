@@ -3,76 +3,79 @@
 //! all members were up and had complete records of renewals since the last use. A member that was
 //! paused learns of grants and renewals late and counts the TTL from its return.
 
-use super::no_early_expiry::{ends, promised};
-use super::{Invariant, Scene};
-use crate::journal::{Ask, Exchange, Told};
+use super::no_early_expiry::{confirmed_ttl, lease_end_times};
+use super::{CheckContext, Invariant};
+use crate::journal::{ClientRequest, Exchange, Reply};
 use crate::member::ELECTION;
 
 /// Deliberate delay of the leader after a lease's deadline, plus the interval at which it retries a
 /// failed expiry.
 const SLACK_MS: u64 = 200 + 500;
-/// If the cluster writes for `AT_WORK_MS` without a pause longer than `PAUSE_MS`, its leader was
+/// If the cluster writes for `STEADY_WRITES_MS` without a pause longer than `MAX_PAUSE_MS`, its leader was
 /// able to remove expired leases, however slow disks and links are.
-const AT_WORK_MS: u64 = 1_500;
-const PAUSE_MS: u64 = 300;
+const STEADY_WRITES_MS: u64 = 1_500;
+const MAX_PAUSE_MS: u64 = 300;
 
 #[derive(Default)]
 pub struct NoLateEnd {
     /// Time at which each leader was first seen, with its term and member.
-    led: Vec<(u64, (u64, usize))>,
+    leaders: Vec<(u64, (u64, usize))>,
     /// Times at which not every member had complete records of renewals.
-    unknowing_ms: Vec<u64>,
+    incomplete_ms: Vec<u64>,
     /// Times at which a member was paused.
     paused_ms: Vec<u64>,
     checked_leases: usize,
 }
 
 impl Invariant for NoLateEnd {
-    fn law(&self) -> &'static str {
+    fn name(&self) -> &'static str {
         "abandoned leases expire on time"
     }
 
-    fn look(&mut self, context: &Scene<'_>) -> Result<(), String> {
-        for probe in context.living() {
-            let leadership = *probe.desk.consensus.leadership().borrow();
+    fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        for probe in context.running() {
+            let leadership = *probe.handles.consensus.leadership().borrow();
             let leader = (leadership.term, probe.member);
-            if leadership.here && !self.led.iter().any(|(_, other)| *other == leader) {
-                self.led.push((context.now_ms, leader));
+            if leadership.is_leader && !self.leaders.iter().any(|(_, other)| *other == leader) {
+                self.leaders.push((context.now_ms, leader));
             }
         }
 
-        let complete = context.living().filter(|probe| probe.desk.leases.record_status().complete).count();
-        if complete < context.sights.len() && self.unknowing_ms.last() != Some(&context.now_ms) {
-            self.unknowing_ms.push(context.now_ms);
+        let complete =
+            context.running().filter(|probe| probe.handles.leases.record_status().complete).count();
+        if complete < context.probes.len() && self.incomplete_ms.last() != Some(&context.now_ms) {
+            self.incomplete_ms.push(context.now_ms);
         }
 
-        if context.living().any(|probe| probe.paused) && self.paused_ms.last() != Some(&context.now_ms) {
+        if context.running().any(|probe| probe.paused) && self.paused_ms.last() != Some(&context.now_ms) {
             self.paused_ms.push(context.now_ms);
         }
         Ok(())
     }
 
-    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
-        let write_times_ms: Vec<u64> = context.truth.revisions().map(|(_, commit)| commit.seen.ms).collect();
-        for (lease, end) in ends(context.truth) {
+    fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        let write_times_ms: Vec<u64> =
+            context.history.revisions().map(|(_, commit)| commit.applied_at.ms).collect();
+        for (lease, end) in lease_end_times(context.history) {
             let Some((used_ms, ttl_s)) = context.journal.read(0, |exchanges| last_use(exchanges, lease))
             else {
                 continue;
             };
             let since_last_use = |ms: &u64| (used_ms..=end.ms).contains(ms);
-            if self.unknowing_ms.iter().any(since_last_use) {
+            if self.incomplete_ms.iter().any(since_last_use) {
                 continue;
             }
 
             let paused_ms = self.paused_ms.iter().rfind(|ms| since_last_use(ms)).copied();
             let due_ms = paused_ms.unwrap_or(used_ms) + ttl_s.unsigned_abs() * 1_000;
-            let elected_ms = self.led.iter().map(|(ms, _)| *ms).filter(|ms| *ms <= end.ms).max().unwrap_or(0);
+            let elected_ms =
+                self.leaders.iter().map(|(ms, _)| *ms).filter(|ms| *ms <= end.ms).max().unwrap_or(0);
             self.checked_leases += usize::from(elected_ms > used_ms);
 
             // A late expiry is a violation only if the cluster was able to write in the meantime.
             let latest_ms = due_ms.max(elected_ms) + ELECTION.as_millis() as u64 + SLACK_MS;
             let later_writes = write_times_ms.iter().copied().filter(|ms| latest_ms < *ms && *ms < end.ms);
-            if let Some(start_ms) = at_work(later_writes) {
+            if let Some(start_ms) = steady_writes_start(later_writes) {
                 return Err(format!(
                     "lease {lease:x} was due at {due_ms} ms, but expired at {} ms; the last election was \
                      at {elected_ms} ms, and writes succeeded from {start_ms} ms on",
@@ -83,22 +86,22 @@ impl Invariant for NoLateEnd {
         Ok(())
     }
 
-    fn judged(&self) -> usize {
+    fn abandoned_leases(&self) -> usize {
         self.checked_leases
     }
 }
 
 /// Returns the start of the first period of writes that lasted long enough.
-fn at_work(write_times_ms: impl Iterator<Item = u64>) -> Option<u64> {
+fn steady_writes_start(write_times_ms: impl Iterator<Item = u64>) -> Option<u64> {
     let mut start_ms = 0;
     let mut last_ms = 0;
 
     for ms in write_times_ms {
-        if ms > last_ms + PAUSE_MS {
+        if ms > last_ms + MAX_PAUSE_MS {
             start_ms = ms;
         }
         last_ms = ms;
-        if last_ms - start_ms >= AT_WORK_MS {
+        if last_ms - start_ms >= STEADY_WRITES_MS {
             return Some(start_ms);
         }
     }
@@ -110,16 +113,16 @@ fn at_work(write_times_ms: impl Iterator<Item = u64>) -> Option<u64> {
 fn last_use(exchanges: &[Exchange], lease: i64) -> Option<(u64, i64)> {
     let mut last = None;
     for exchange in exchanges {
-        match (&exchange.ask, exchange.told.as_ref()) {
-            (Ask::Revoke { lease: revoked }, _) if *revoked == lease => return None,
-            (Ask::Renew { lease: renewed }, reply) if *renewed == lease => match reply {
-                None | Some((_, Told::Unknown(_))) => return None,
+        match (&exchange.request, exchange.reply.as_ref()) {
+            (ClientRequest::Revoke { lease: revoked }, _) if *revoked == lease => return None,
+            (ClientRequest::Renew { lease: renewed }, reply) if *renewed == lease => match reply {
+                None | Some((_, Reply::Unknown(_))) => return None,
                 Some(_) => {}
             },
             _ => {}
         }
 
-        if let (Some((confirmed, ttl_s)), Some((received, _))) = (promised(exchange), &exchange.told)
+        if let (Some((confirmed, ttl_s)), Some((received, _))) = (confirmed_ttl(exchange), &exchange.reply)
             && confirmed == lease
         {
             last = last.max(Some((received.ms, ttl_s)));

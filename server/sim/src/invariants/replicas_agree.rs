@@ -1,4 +1,4 @@
-//! Two members that have applied the same log entry last have exactly the same state. `Truth`
+//! Two members that have applied the same log entry last have exactly the same state. `History`
 //! already compares their revisions while it collects them.
 
 use std::collections::BTreeMap;
@@ -7,42 +7,42 @@ use futures::FutureExt;
 use tenure_state::Revision;
 use tenured::node::hash;
 
-use super::{Invariant, Scene, Sight};
+use super::{CheckContext, Invariant, MemberProbe};
 use crate::journal::Hash;
 
 /// Interval between two comparisons, in milliseconds.
-const OFTEN_MS: u64 = 50;
+const INTERVAL_MS: u64 = 50;
 
 #[derive(Default)]
 pub struct ReplicasAgree {
     /// State after each log index, and the first member that reached it.
     states: BTreeMap<u64, (String, usize)>,
-    looked: BTreeMap<(usize, u64), u64>,
+    checked: BTreeMap<(usize, u64), u64>,
 }
 
 impl Invariant for ReplicasAgree {
-    fn law(&self) -> &'static str {
+    fn name(&self) -> &'static str {
         "replicas agree"
     }
 
-    fn look(&mut self, context: &Scene<'_>) -> Result<(), String> {
-        if context.now_ms.is_multiple_of(OFTEN_MS) { self.compare(context) } else { Ok(()) }
+    fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        if context.now_ms.is_multiple_of(INTERVAL_MS) { self.compare(context) } else { Ok(()) }
     }
 
-    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
+    fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         self.compare(context)
     }
 }
 
 impl ReplicasAgree {
-    fn compare(&mut self, context: &Scene<'_>) -> Result<(), String> {
-        for probe in context.living() {
+    fn compare(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        for probe in context.running() {
             let index = probe.applied();
-            if index == 0 || self.looked.insert((probe.member, probe.life), index) == Some(index) {
+            if index == 0 || self.checked.insert((probe.member, probe.run), index) == Some(index) {
                 continue;
             }
 
-            let state = state(probe)?;
+            let state = state_summary(probe)?;
             let (known, first_member) =
                 self.states.entry(index).or_insert_with(|| (state.clone(), probe.member));
             if *known != state {
@@ -58,17 +58,17 @@ impl ReplicasAgree {
 }
 
 /// Returns a summary of a member's state: hashes of the readable history and of all other state.
-fn state(probe: &Sight) -> Result<String, String> {
-    let history = hash::history(probe.desk.view.clone(), Revision(0)).now_or_never();
+fn state_summary(probe: &MemberProbe) -> Result<String, String> {
+    let history = hash::history(probe.handles.view.clone(), Revision(0)).now_or_never();
     let history = history
         .ok_or("the history hash was not computed synchronously")?
         .map_err(|error| format!("{error:?}"))?;
 
     let mut metadata = Hash::default();
-    for (key, value) in probe.desk.view.store().meta(b"").map_err(|fatal| fatal.0)? {
+    for (key, value) in probe.handles.view.store().meta(b"").map_err(|fatal| fatal.0)? {
         if *key != *b"applied" {
-            metadata.fold(&key);
-            metadata.fold(&value);
+            metadata.update(&key);
+            metadata.update(&value);
         }
     }
 

@@ -2,21 +2,21 @@
 //! progress. Header revisions within a stream never decrease.
 
 use bytes::Bytes;
-use tenure_state::Place;
+use tenure_state::RecordId;
 
-use super::{Invariant, Scene};
-use crate::watching::{Stretch, Watching};
+use super::{CheckContext, Invariant};
+use crate::watcher::{Segment, Watcher};
 
 pub struct WatchComplete;
 
 impl Invariant for WatchComplete {
-    fn law(&self) -> &'static str {
+    fn name(&self) -> &'static str {
         "watchers receive all events in order"
     }
 
-    fn conclude(&mut self, context: &Scene<'_>) -> Result<(), String> {
+    fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         for (number, watcher) in context.watchers.iter().enumerate() {
-            for segment in &watcher.stretches {
+            for segment in &watcher.segments {
                 check(context, watcher, &segment.lock())
                     .map_err(|error| format!("watcher {number}: {error}"))?;
             }
@@ -25,26 +25,30 @@ impl Invariant for WatchComplete {
     }
 }
 
-fn check(context: &Scene<'_>, watcher: &Watching, segment: &Stretch) -> Result<(), String> {
-    if let Some((before, after)) = segment.went_back {
+fn check(context: &CheckContext<'_>, watcher: &Watcher, segment: &Segment) -> Result<(), String> {
+    if let Some((before, after)) = segment.regression {
         return Err(format!("the header revision decreased from {before} to {after}"));
     }
 
     let Some(from) = segment.from else { return Ok(()) };
-    let last = segment.heard.last().map_or(0, |(position, ..)| position.main).max(segment.promised);
-    let commits = context.truth.revisions().filter(|(revision, _)| (from..=last).contains(revision));
-    let mut expected: Vec<(Place, Bytes, Bytes)> = Vec::new();
+    let last = segment.received.last().map_or(0, |(position, ..)| position.main).max(segment.progress);
+    let commits = context.history.revisions().filter(|(revision, _)| (from..=last).contains(revision));
+    let mut expected: Vec<(RecordId, Bytes, Bytes)> = Vec::new();
     for (_, commit) in commits {
         let matching = commit.events.iter().filter(|event| event.kv.key.starts_with(watcher.prefix()));
-        expected.extend(matching.map(|event| (event.place, event.kv.key.clone(), event.kv.value.clone())));
+        expected.extend(matching.map(|event| (event.position, event.kv.key.clone(), event.kv.value.clone())));
     }
-    if segment.heard == expected {
+    if segment.received == expected {
         return Ok(());
     }
 
-    let mismatch =
-        segment.heard.iter().zip(&expected).take_while(|(received, expected)| received == expected).count();
-    let received = segment.heard.get(mismatch);
+    let mismatch = segment
+        .received
+        .iter()
+        .zip(&expected)
+        .take_while(|(received, expected)| received == expected)
+        .count();
+    let received = segment.received.get(mismatch);
     let expected = expected.get(mismatch);
     Err(format!("revisions {from} to {last}: event {mismatch} is {received:?}, expected {expected:?}"))
 }

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::{Parcel, Socket, WINDOW};
+use super::{Packet, Socket, WINDOW};
 
 impl AsyncRead for Socket {
     fn poll_read(
@@ -15,7 +15,7 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let mut state = self.network.web.lock();
+        let mut state = self.network.state.lock();
         let Some(pipe) = state.pipes.get_mut(&self.reads) else { return Poll::Ready(Ok(())) };
         if pipe.reset {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
@@ -34,7 +34,7 @@ impl AsyncRead for Socket {
         if first.is_empty() {
             pipe.arrived.pop_front();
         }
-        pipe.held -= count;
+        pipe.unread_bytes -= count;
 
         let waker = pipe.writer.take();
         drop(state);
@@ -47,21 +47,21 @@ impl AsyncRead for Socket {
 
 impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut state = self.network.web.lock();
+        let mut state = self.network.state.lock();
         let Some(pipe) = state.pipes.get_mut(&self.writes) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
         if pipe.reset {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        if pipe.held >= WINDOW {
+        if pipe.unread_bytes >= WINDOW {
             pipe.writer = Some(context.waker().clone());
             return Poll::Pending;
         }
 
-        let count = bytes.len().min(WINDOW - pipe.held);
-        pipe.held += count;
-        state.send(self.writes, Parcel::Bytes(Bytes::copy_from_slice(&bytes[..count])));
+        let count = bytes.len().min(WINDOW - pipe.unread_bytes);
+        pipe.unread_bytes += count;
+        state.send(self.writes, Packet::Bytes(Bytes::copy_from_slice(&bytes[..count])));
         Poll::Ready(Ok(count))
     }
 
@@ -70,14 +70,14 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.network.web.lock().send(self.writes, Parcel::End);
+        self.network.state.lock().send(self.writes, Packet::End);
         Poll::Ready(Ok(()))
     }
 }
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        let mut state = self.network.web.lock();
+        let mut state = self.network.state.lock();
         state.end_writing(self.writes);
         state.end_reading(self.reads);
     }

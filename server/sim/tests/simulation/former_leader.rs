@@ -10,6 +10,6 @@ fn former_leader_returns_no_stale_read() {
         // On a separate thread, because libraries keep state per thread.
         let reads = thread::spawn(move || read_at_former_leaders(seed, 20)).join().unwrap().unwrap();
         assert!(reads.stale.is_empty(), "seed {seed}: {:#?}", reads.stale);
-        assert!(reads.answered >= 15, "seed {seed}: only {} of 20 reads succeeded", reads.answered);
+        assert!(reads.succeeded >= 15, "seed {seed}: only {} of 20 reads succeeded", reads.succeeded);
     }
 }

@@ -4,10 +4,10 @@ use std::env;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
-use tenure_sim::{live_among_resets, replace_killed_leader};
+use tenure_sim::{replace_killed_leader, run_with_resets};
 
 /// Runs on a separate thread, because libraries keep state per thread.
-fn alone<T: Send + 'static>(run: impl FnOnce() -> Result<T, String> + Send + 'static) -> T {
+fn on_new_thread<T: Send + 'static>(run: impl FnOnce() -> Result<T, String> + Send + 'static) -> T {
     thread::spawn(run).join().unwrap().unwrap()
 }
 
@@ -20,9 +20,9 @@ fn connection_resets_do_not_depose_leader() {
         while let seed = next.fetch_add(1, Ordering::Relaxed)
             && seed <= seeds
         {
-            let report = alone(move || live_among_resets(seed, 20_000));
+            let report = on_new_thread(move || run_with_resets(seed, 20_000));
             assert_eq!(report.terms.len(), 1, "seed {seed}: the leader changed: {:?}", report.terms);
-            assert!(report.answered > 200, "seed {seed}: too few requests succeeded: {report:?}");
+            assert!(report.succeeded > 200, "seed {seed}: too few requests succeeded: {report:?}");
         }
     };
 
@@ -38,7 +38,7 @@ fn connection_resets_do_not_depose_leader() {
 fn killed_leader_is_replaced_before_election_timeout() {
     for (seed, round_trip_ms, max_ms) in [(1, 2, 300), (2, 2, 300), (3, 2, 300), (4, 100, 800), (5, 100, 800)]
     {
-        let replaced_ms = alone(move || replace_killed_leader(seed, round_trip_ms));
+        let replaced_ms = on_new_thread(move || replace_killed_leader(seed, round_trip_ms));
         eprintln!("seed {seed}, RTT {round_trip_ms} ms: replaced after {replaced_ms} ms");
         assert!(replaced_ms <= max_ms, "seed {seed}: failover took {replaced_ms} ms");
     }

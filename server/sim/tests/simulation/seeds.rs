@@ -4,33 +4,33 @@
 use std::thread;
 use std::time::Duration;
 
-use tenure_sim::{Broken, Lived, Plan, Planted, live};
+use tenure_sim::{Plan, Planted, RunReport, Violation, simulate};
 
 fn plan(seed: u64, members: usize, faults_ms: u64) -> Plan {
-    Plan { seed, members, trouble_ms: faults_ms, planted: None, tell: None }
+    Plan { seed, members, faults_ms, planted: None, on_event: None }
 }
 
 /// Runs on a separate thread, because libraries keep state per thread.
-fn lived(plan: Plan) -> Result<Lived, Broken> {
-    thread::spawn(move || live(&plan)).join().unwrap()
+fn run(plan: Plan) -> Result<RunReport, Violation> {
+    thread::spawn(move || simulate(&plan)).join().unwrap()
 }
 
-fn all_hold(seeds: impl Iterator<Item = u64>, members: usize) {
+fn assert_invariants_hold(seeds: impl Iterator<Item = u64>, members: usize) {
     for plan in seeds.map(|seed| plan(seed, members, 8_000)) {
-        let command = plan.again();
-        let report = lived(plan).unwrap_or_else(|violation| panic!("{violation}\n  {command}"));
-        assert!(report.answered > 100, "too few requests succeeded: {report:?}\n  {command}");
+        let command = plan.repro_command();
+        let report = run(plan).unwrap_or_else(|violation| panic!("{violation}\n  {command}"));
+        assert!(report.succeeded > 100, "too few requests succeeded: {report:?}\n  {command}");
     }
 }
 
 #[test]
 fn single_member_keeps_invariants_under_crashes() {
-    all_hold(1..=4, 1);
+    assert_invariants_hold(1..=4, 1);
 }
 
 #[test]
 fn three_members_keep_invariants_under_faults() {
-    all_hold(101..=104, 3);
+    assert_invariants_hold(101..=104, 3);
 }
 
 /// The order in which the runtime wakes waiters matters. Seed 303 would
@@ -44,59 +44,62 @@ fn same_seed_gives_same_run() {
 /// Checks that each pair of seed and cluster size gives the same result regardless of other
 /// simulations in the process and of the machine's speed.
 fn assert_repeatable(seeds: &[(u64, usize)]) {
-    fn dawdle(_: u64, _: &str) {
+    fn stall(_: u64, _: &str) {
         // Longer than the second for which the HTTP/2 library keeps a reset stream.
         thread::sleep(Duration::from_millis(1_100));
     }
 
     for &(seed, members) in seeds {
         let plan = plan(seed, members, 5_000);
-        let first = lived(plan.clone()).unwrap();
+        let first = run(plan.clone()).unwrap();
 
         let repeated = thread::scope(|scope| {
-            let slow = Plan { tell: Some(dawdle), ..plan.clone() };
+            let slow = Plan { on_event: Some(stall), ..plan.clone() };
             let others = (1..=3).map(|offset| Plan { seed: seed + offset, ..plan.clone() });
-            let others: Vec<_> = others.map(|plan| scope.spawn(|| lived(plan))).collect();
-            let slow = scope.spawn(|| lived(slow)).join().unwrap();
+            let others: Vec<_> = others.map(|plan| scope.spawn(|| run(plan))).collect();
+            let slow = scope.spawn(|| run(slow)).join().unwrap();
             for other in others {
                 assert_ne!(other.join().unwrap().unwrap().hash, first.hash);
             }
             slow.unwrap()
         });
 
-        assert_eq!(first, repeated, "{}", plan.again());
+        assert_eq!(first, repeated, "{}", plan.repro_command());
     }
 }
 
 /// Runs seeds with a planted bug until an invariant is violated.
-fn caught(planted: Planted, members: usize) -> Broken {
+fn first_violation(planted: Planted, members: usize) -> Violation {
     let violation =
-        (1..=12).find_map(|seed| lived(Plan { planted: Some(planted), ..plan(seed, members, 12_000) }).err());
+        (1..=12).find_map(|seed| run(Plan { planted: Some(planted), ..plan(seed, members, 12_000) }).err());
     violation.unwrap_or_else(|| panic!("no invariant detected {planted:?}"))
 }
 
 #[test]
 fn ignored_fsync_is_detected() {
-    let violation = caught(Planted::LyingDisks, 1);
-    assert_ne!(violation.law, "the cluster is available", "{violation}");
+    let violation = first_violation(Planted::IgnoredFsync, 1);
+    assert_ne!(violation.invariant, "the cluster is available", "{violation}");
 }
 
 #[test]
 fn lost_watch_event_is_detected() {
-    assert_eq!(caught(Planted::LostEvent, 1).law, "watchers receive all events in order");
+    assert_eq!(first_violation(Planted::LostEvent, 1).invariant, "watchers receive all events in order");
 }
 
 #[test]
 fn stale_local_reads_are_detected() {
-    assert_eq!(caught(Planted::LocalReads, 3).law, "responses are linearizable");
+    assert_eq!(first_violation(Planted::LocalReads, 3).invariant, "responses are linearizable");
 }
 
 #[test]
 fn fast_clock_is_detected() {
-    assert_eq!(caught(Planted::RacingClock, 1).law, "no lease expires early");
+    assert_eq!(first_violation(Planted::FastClock, 1).invariant, "no lease expires early");
 }
 
 #[test]
 fn duplicate_proposal_is_detected() {
-    assert_eq!(caught(Planted::ProposedAnew, 3).law, "each proposal is applied at most once");
+    assert_eq!(
+        first_violation(Planted::DuplicateProposal, 3).invariant,
+        "each proposal is applied at most once"
+    );
 }

@@ -10,7 +10,7 @@ use serde_json::Value as Json;
 use tonic::body::Body;
 use tonic::{Request, Status};
 
-use super::{Origin, is_refusal};
+use super::{Origin, is_auth_failure};
 use crate::transport::{Caller, RequestOrigin};
 
 /// Logs denied requests in an open stream. Does nothing without an audit log.
@@ -23,7 +23,7 @@ impl StreamAudit {
     }
 
     /// Returns the log for the stream that a request opens.
-    pub fn of<T>(request: &Request<T>) -> StreamAudit {
+    pub fn for_request<T>(request: &Request<T>) -> StreamAudit {
         let extensions = request.extensions();
         match extensions.get::<Arc<Origin>>() {
             Some(origin) => {
@@ -35,9 +35,9 @@ impl StreamAudit {
     }
 
     /// Logs that one request of the stream was refused.
-    pub fn refused(&self, request: impl FnOnce() -> Json, status: &Status) {
+    pub fn log_denial(&self, request: impl FnOnce() -> Json, status: &Status) {
         if let Some((origin, caller)) = self.0.as_deref()
-            && is_refusal(status)
+            && is_auth_failure(status)
         {
             origin.audit.write(origin, caller.as_ref(), request(), status);
         }
@@ -45,12 +45,12 @@ impl StreamAudit {
 }
 
 /// The body of a response that has begun. Its end is logged if it is a refusal.
-pub(super) struct Watched {
+pub(super) struct AuditedBody {
     pub body: Body,
-    pub late: StreamAudit,
+    pub audit: StreamAudit,
 }
 
-impl http_body::Body for Watched {
+impl http_body::Body for AuditedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -62,7 +62,7 @@ impl http_body::Body for Watched {
 
         let trailers = frame.as_ref().and_then(|frame| frame.as_ref().ok()).and_then(Frame::trailers_ref);
         if let Some(status) = trailers.and_then(Status::from_header_map) {
-            self.late.refused(|| Json::Null, &status);
+            self.audit.log_denial(|| Json::Null, &status);
         }
 
         Poll::Ready(frame)

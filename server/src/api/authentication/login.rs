@@ -44,7 +44,7 @@ impl Credentials {
         }
 
         let hash = user.map(|(hash, _)| hash);
-        if !self.passwords.verify(&name, password, hash).await.map_err(unusable)? {
+        if !self.passwords.verify(&name, password, hash).await.map_err(password_status)? {
             return Err(Status::invalid_argument(
                 "etcdserver: authentication failed, invalid user ID or password",
             ));
@@ -55,9 +55,9 @@ impl Credentials {
 }
 
 /// Returns etcd's status for a password that cannot be hashed or compared.
-pub fn unusable(error: PasswordError) -> Status {
+pub fn password_status(error: PasswordError) -> Status {
     match error {
         PasswordError::TooLong => Status::unknown("bcrypt: password length exceeds 72 bytes"),
-        PasswordError::Busy => status::of(Unavailable::Busy.into()),
+        PasswordError::Busy => status::from_error(Unavailable::Busy.into()),
     }
 }

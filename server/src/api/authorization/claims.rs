@@ -16,7 +16,7 @@ use tenure_recipes::etcd::line;
 use tonic::Status;
 
 use crate::api::status;
-use crate::api::streams::Answers;
+use crate::api::streams::ResponseStream;
 use crate::node::LocalStore;
 
 /// Kinds of names. Each is the first segment of its keys.
@@ -26,12 +26,12 @@ pub const SERVICE: &str = "registry";
 
 /// Returns the permission to read everything about a name.
 pub fn to_read(kind: &str, name: &str) -> Claims {
-    below(kind, name, false)
+    for_name(kind, name, false)
 }
 
 /// Returns the permission to use a name.
 pub fn to_write(kind: &str, name: &str) -> Claims {
-    below(kind, name, true)
+    for_name(kind, name, true)
 }
 
 /// Returns the permission to use several names.
@@ -42,7 +42,7 @@ pub fn to_write_all<'a>(kind: &str, names: impl IntoIterator<Item = &'a str>) ->
 
 /// Returns the permission to read about all names with a prefix.
 pub fn to_list(kind: &str, prefix: &str) -> Claims {
-    keys(Root::server().starting(&[kind], prefix), false)
+    for_range(Root::server().starting(&[kind], prefix), false)
 }
 
 /// Returns the permission to act against other users.
@@ -52,14 +52,14 @@ pub fn to_administer() -> Claims {
 
 /// Returns the permissions that etcd's Lock and Election services need for a name: to read and
 /// write the keys below it.
-pub fn to_line_up(name: &[u8]) -> Claims {
+pub fn to_join_queue(name: &[u8]) -> Claims {
     let (key, range_end) = line::keys(name);
     let claim = |write| KeyClaim { key: key.clone(), range_end: range_end.clone(), write };
     Claims { keys: vec![claim(false), claim(true)], ..Claims::default() }
 }
 
 /// Returns the permission that reading an election of etcd's service needs.
-pub fn to_see_line(name: &[u8]) -> Claims {
+pub fn to_read_queue(name: &[u8]) -> Claims {
     let (key, range_end) = line::keys(name);
     Claims { keys: vec![KeyClaim { key, range_end, write: false }], ..Claims::default() }
 }
@@ -75,11 +75,11 @@ pub fn with_session(claims: Claims, session: i64) -> Claims {
     Claims { leases: vec![session], ..claims }
 }
 
-fn below(kind: &str, name: &str, write: bool) -> Claims {
-    keys(Root::server().below(&[kind, name]), write)
+fn for_name(kind: &str, name: &str, write: bool) -> Claims {
+    for_range(Root::server().below(&[kind, name]), write)
 }
 
-fn keys((start, end): (Vec<u8>, Vec<u8>), write: bool) -> Claims {
+fn for_range((start, end): (Vec<u8>, Vec<u8>), write: bool) -> Claims {
     let claim = KeyClaim { key: start.into(), range_end: end.into(), write };
     Claims { keys: vec![claim], ..Claims::default() }
 }
@@ -90,20 +90,20 @@ pub async fn on_behalf<'a>(
     author: &Author,
     claims: Claims,
 ) -> Result<Cow<'a, LocalStore>, Status> {
-    store.on_behalf(author, claims).await.map_err(status::of)
+    store.on_behalf(author, claims).await.map_err(status::from_error)
 }
 
 /// Runs a call that only reads. The permission is checked before it and again when its
 /// result is known, because a member that is behind catches up during the call.
-pub async fn reading<T>(
+pub async fn authorized_read<T>(
     store: &LocalStore,
     author: &Author,
     claims: &Claims,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    store.permits().claims(author, claims).await.map_err(status::of)?;
+    store.authorizer().check_claims(author, claims).await.map_err(status::from_error)?;
     let response = call.await?;
-    store.permits().claims(author, claims).await.map_err(status::of)?;
+    store.authorizer().check_claims(author, claims).await.map_err(status::from_error)?;
     Ok(response)
 }
 
@@ -117,7 +117,7 @@ pub async fn while_permitted<T>(
 ) -> Result<T, Status> {
     tokio::select! {
         biased;
-        denied = denial(store, author, claims) => Err(denied),
+        denied = wait_for_denial(store, author, claims) => Err(denied),
         response = call => response,
     }
 }
@@ -128,9 +128,9 @@ pub fn stream_while_permitted<T: Send + 'static>(
     author: Author,
     claims: Claims,
     responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
-) -> Answers<T> {
+) -> ResponseStream<T> {
     let store = store.clone();
-    let denied = Box::pin(async move { denial(&store, &author, &claims).await });
+    let denied = Box::pin(async move { wait_for_denial(&store, &author, &claims).await });
 
     let state = Some((Box::pin(responses), denied));
     Box::pin(stream::unfold(state, |state| async move {
@@ -144,11 +144,11 @@ pub fn stream_while_permitted<T: Send + 'static>(
 }
 
 /// Waits until a change of users or roles takes the permission away, and returns the refusal.
-async fn denial(store: &LocalStore, author: &Author, claims: &Claims) -> Status {
+async fn wait_for_denial(store: &LocalStore, author: &Author, claims: &Claims) -> Status {
     let mut changes = store.auth_changes();
     loop {
-        if let Err(error) = store.permits().claims(author, claims).await {
-            return status::of(error);
+        if let Err(error) = store.authorizer().check_claims(author, claims).await {
+            return status::from_error(error);
         }
 
         if changes.changed().await.is_err() {

@@ -13,16 +13,16 @@ use crate::offload::{self, Lane};
 
 /// Maximum number of attempts to dequeue a disconnected caller, and the delay between them.
 /// Together they cover a leader outage. After that, the waiter is removed with its session.
-const TRIES: usize = 120;
-const PAUSE: Duration = Duration::from_millis(500);
+const DEQUEUE_ATTEMPTS_MAX: usize = 120;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub struct PendingAcquire {
-    here: LocalStore,
+    store: LocalStore,
     request: LockRequest,
     queue: bool,
     pub keep_place: bool,
     /// The queue entry, removed on drop unless `keep_place` is set.
-    place: Option<QueuePlace>,
+    waiter: Option<QueuePlace>,
 }
 
 /// Result of an acquisition.
@@ -37,13 +37,13 @@ pub enum Outcome {
     },
     /// The wait timed out; the request is still queued.
     TimedOut {
-        place: QueuePlace,
+        waiter: QueuePlace,
     },
 }
 
 impl PendingAcquire {
     pub fn new(store: &LocalStore, request: LockRequest, queue: bool, keep_place: bool) -> PendingAcquire {
-        PendingAcquire { here: store.clone(), request, queue, keep_place, place: None }
+        PendingAcquire { store: store.clone(), request, queue, keep_place, waiter: None }
     }
 
     /// Requests the locks and waits until they are granted, at most for `wait`; `None` waits
@@ -58,22 +58,22 @@ impl PendingAcquire {
         });
 
         loop {
-            let waiter = match self.ask().await? {
+            let waiter = match self.request_detached().await? {
                 Acquired::Granted { grants, revision } => return Ok(Outcome::Granted { grants, revision }),
                 Acquired::Busy { obstacle, revision } => return Ok(Outcome::Busy { obstacle, revision }),
                 Acquired::Queued(waiter) => waiter,
             };
 
-            self.place = Some(waiter.clone());
+            self.waiter = Some(waiter.clone());
             let outcome = tokio::select! {
                 biased;
-                outcome = lock::wait_unless_left(&self.here, &root, &waiter) => outcome,
-                () = &mut timeout => return Ok(Outcome::TimedOut { place: waiter }),
+                outcome = lock::wait_unless_left(&self.store, &root, &waiter) => outcome,
+                () = &mut timeout => return Ok(Outcome::TimedOut { waiter }),
             };
 
             // The caller gets a response now, so the waiter is not removed on drop. After a
             // failure, the caller retries and keeps its queue position.
-            self.place = None;
+            self.waiter = None;
             match outcome? {
                 Waited::Granted { grants, revision } => return Ok(Outcome::Granted { grants, revision }),
                 // The session has ended, which the next request reports, or another call of the
@@ -84,19 +84,19 @@ impl PendingAcquire {
     }
 
     /// Leaves the queue. Returns the grant if it was made in the meantime.
-    pub async fn give_up(&mut self) -> Result<Waited, Failure> {
-        let Some(waiter) = self.place.clone() else { return Ok(Waited::Gone { revision: 0 }) };
+    pub async fn leave_queue(&mut self) -> Result<Waited, Failure> {
+        let Some(waiter) = self.waiter.clone() else { return Ok(Waited::Gone { revision: 0 }) };
         let outcome =
-            lock::abandon(&self.here.of_cluster(), &Root::server(), &waiter, self.here.unix_ms()).await;
-        self.place = None;
+            lock::abandon(&self.store.as_system(), &Root::server(), &waiter, self.store.unix_ms()).await;
+        self.waiter = None;
         outcome
     }
 
     /// Requests the locks in a task of its own. If the caller disconnected while its own task
     /// joined the queue, the waiter would be left behind.
-    async fn ask(&self) -> Result<Acquired, Error> {
+    async fn request_detached(&self) -> Result<Acquired, Error> {
         let (sender, receiver) = oneshot::channel();
-        let store = self.here.clone();
+        let store = self.store.clone();
         let request = self.request.clone();
         let queue = self.queue;
         // Without an acquisition id, the caller's Leave may have overtaken this request.
@@ -109,7 +109,7 @@ impl PendingAcquire {
             if let Err(Ok(Acquired::Queued(waiter))) = sender.send(acquired)
                 && !keep_place
             {
-                dequeue_with_retries(store.of_cluster(), waiter).await;
+                dequeue_with_retries(store.as_system(), waiter).await;
             }
         }));
 
@@ -120,20 +120,20 @@ impl PendingAcquire {
 
 impl Drop for PendingAcquire {
     fn drop(&mut self) {
-        let Some(waiter) = self.place.take().filter(|_| !self.keep_place) else { return };
+        let Some(waiter) = self.waiter.take().filter(|_| !self.keep_place) else { return };
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        runtime.spawn(offload::run(Lane::Urgent, dequeue_with_retries(self.here.of_cluster(), waiter)));
+        runtime.spawn(offload::run(Lane::Urgent, dequeue_with_retries(self.store.as_system(), waiter)));
     }
 }
 
 async fn dequeue_with_retries(store: LocalStore, waiter: QueuePlace) {
-    for _ in 0..TRIES {
+    for _ in 0..DEQUEUE_ATTEMPTS_MAX {
         match lock::abandon(&store, &Root::server(), &waiter, store.unix_ms()).await {
             Ok(_) => return,
             Err(failure) => {
                 tracing::debug!(%failure, "cannot remove a disconnected caller from the lock queue")
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

@@ -13,25 +13,25 @@ use tenure_state::Revision;
 
 use crate::api::header::Headers;
 use crate::api::reason;
-use crate::api::streams::Answers;
+use crate::api::streams::ResponseStream;
 use crate::node::LocalStore;
 
 /// Maximum time between two messages of a `Follow` stream.
-const PROGRESS: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 pub fn follow(
     headers: Headers,
     store: LocalStore,
     name: String,
     acquisition: AcquireProgress<LocalStore>,
-) -> Answers<LockEvent> {
+) -> ResponseStream<LockEvent> {
     let state = Some((headers, store, name, acquisition));
     Box::pin(stream::unfold(state, |state| async move {
         let (headers, store, name, mut acquisition) = state?;
         let next = tokio::select! {
             biased;
             next = acquisition.next() => next,
-            () = tokio::time::sleep(PROGRESS) => {
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => {
                 let header = header(&headers, store.revision().0);
                 let progress = LockEvent { header, event: Some(Event::Progress(Progress {})) };
                 return Some((Ok(progress), Some((headers, store, name, acquisition))));
@@ -40,9 +40,9 @@ pub fn follow(
 
         match next {
             Ok(None) => None,
-            Err(failure) => Some((Err(reason::failed(failure)), None)),
-            Ok(Some((acquire_state, revision))) => match event(&store, &name, acquire_state).await {
-                Err(failure) => Some((Err(reason::failed(failure)), None)),
+            Err(failure) => Some((Err(reason::from_failure(failure)), None)),
+            Ok(Some((acquire_state, revision))) => match to_event(&store, &name, acquire_state).await {
+                Err(failure) => Some((Err(reason::from_failure(failure)), None)),
                 Ok(event) => {
                     let event = LockEvent { header: header(&headers, revision), event: Some(event) };
                     Some((Ok(event), Some((headers, store, name, acquisition))))
@@ -52,7 +52,7 @@ pub fn follow(
     }))
 }
 
-async fn event(store: &LocalStore, name: &str, acquire_state: AcquireState) -> Result<Event, Failure> {
+async fn to_event(store: &LocalStore, name: &str, acquire_state: AcquireState) -> Result<Event, Failure> {
     let root = Root::server();
     Ok(match acquire_state {
         AcquireState::Queued(waiter) => {
@@ -66,11 +66,11 @@ async fn event(store: &LocalStore, name: &str, acquire_state: AcquireState) -> R
     })
 }
 
-pub fn watch(headers: Headers, watch: LocksWatch<LocalStore>) -> Answers<WatchLocksResponse> {
+pub fn watch(headers: Headers, watch: LocksWatch<LocalStore>) -> ResponseStream<WatchLocksResponse> {
     Box::pin(stream::unfold(Some((headers, watch)), |state| async move {
         let (headers, mut watch) = state?;
         match watch.next().await {
-            Err(failure) => Some((Err(reason::failed(failure)), None)),
+            Err(failure) => Some((Err(reason::from_failure(failure)), None)),
             Ok(update) => {
                 let lock::LockUpdate { locks, complete, reset, revision } = update;
                 let response =
@@ -81,11 +81,11 @@ pub fn watch(headers: Headers, watch: LocksWatch<LocalStore>) -> Answers<WatchLo
     }))
 }
 
-pub fn floor(headers: Headers, floor: Floor<LocalStore>) -> Answers<LockTokenFloorResponse> {
+pub fn floor(headers: Headers, floor: Floor<LocalStore>) -> ResponseStream<LockTokenFloorResponse> {
     Box::pin(stream::unfold(Some((headers, floor)), |state| async move {
         let (headers, mut floor) = state?;
         match floor.next().await {
-            Err(failure) => Some((Err(reason::failed(failure)), None)),
+            Err(failure) => Some((Err(reason::from_failure(failure)), None)),
             Ok((min_token, revision)) => {
                 let response =
                     LockTokenFloorResponse { header: header(&headers, revision), floor: min_token };

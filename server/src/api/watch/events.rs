@@ -22,7 +22,7 @@ use crate::bulk;
 use crate::node::View;
 
 /// Maximum number of events of a response that is built on the runtime thread.
-const IN_PLACE_MAX: usize = 256;
+const INLINE_EVENTS_MAX: usize = 256;
 /// Encoded size of the events that one step measures or encodes.
 const STEP_BYTES: usize = 64 << 10;
 /// Number of the field `WatchResponse.events`, which is its last.
@@ -43,7 +43,7 @@ pub fn respond(
     };
 
     let needs_disk = |event: &Event| delivery.prev_kv && matches!(event.previous, Previous::At(_));
-    if delivery.count() <= IN_PLACE_MAX && !delivery.events().any(needs_disk) {
+    if delivery.count() <= INLINE_EVENTS_MAX && !delivery.events().any(needs_disk) {
         let events = delivery.events().map(|event| convert(event, floors, view.store()));
         return Ok(Item::Ready(WatchResponse { events: events.collect::<Result<_, _>>()?, ..head }));
     }
@@ -167,9 +167,9 @@ impl Encoder {
 
 /// Converts an event. With `floors`, it includes the replaced value unless that is compacted.
 fn convert(event: &Event, floors: Option<Floors>, records: &impl Records) -> Result<mvccpb::Event, Status> {
-    let to_status = |fatal: Fatal| status::of(fatal.into());
+    let to_status = |fatal: Fatal| status::from_error(fatal.into());
     let previous = match &event.previous {
-        _ if floors.is_none_or(|floors| event.place.revision() <= floors.of(&event.key)) => None,
+        _ if floors.is_none_or(|floors| event.record_id.revision() <= floors.of(&event.key)) => None,
         Previous::Nothing => None,
         Previous::Record(record) => Some(record.clone()),
         Previous::At(record_id) => records.record(*record_id).map_err(to_status)?,
@@ -177,6 +177,6 @@ fn convert(event: &Event, floors: Option<Floors>, records: &impl Records) -> Res
 
     let prev_kv = previous.map(KeyValue::decode).transpose();
     let prev_kv = prev_kv.map_err(|error| to_status(Fatal(format!("cannot decode a record: {error}"))))?;
-    let r#type = if event.place.tombstone { EventType::Delete } else { EventType::Put };
+    let r#type = if event.record_id.tombstone { EventType::Delete } else { EventType::Put };
     Ok(mvccpb::Event { r#type: r#type.into(), kv: Some(event.key_value()), prev_kv })
 }

@@ -8,7 +8,7 @@ use tenure_proto::tenure::v1::{Endpoint, HealthCheck, Registration};
 use super::*;
 
 const MEMBERS: [u64; 3] = [1, 2, 3];
-const EVERY_MS: u64 = 10_000;
+const INTERVAL_MS: u64 = 10_000;
 
 fn policies(deregister_after_s: i64) -> BTreeMap<String, ServicePolicy> {
     let check = Some(HealthCheck { question: Some(Question::Tcp(true)), ..HealthCheck::default() });
@@ -41,18 +41,18 @@ fn result(health: Health) -> Option<CheckResult> {
 }
 
 /// Runs the checks of one interval with the results of `probe`. Returns the reported health by id.
-fn round(
+fn run_interval(
     schedule: &mut Schedule,
     start_ms: u64,
     probe: impl Fn(u64, &str) -> Option<CheckResult>,
 ) -> BTreeMap<String, Health> {
     let mut reported = BTreeMap::new();
-    for now_ms in (start_ms..start_ms + EVERY_MS).step_by(100) {
+    for now_ms in (start_ms..start_ms + INTERVAL_MS).step_by(100) {
         for (mut member, mut check) in schedule.take_checks(&MEMBERS, usize::MAX, now_ms) {
             loop {
                 let outcome = probe(member, &check.target.host);
-                match schedule.hear(check, outcome, &MEMBERS, now_ms) {
-                    Next::Ask(other, recheck) => (member, check) = (other, recheck),
+                match schedule.record_result(check, outcome, &MEMBERS, now_ms) {
+                    Next::Recheck(other, recheck) => (member, check) = (other, recheck),
                     Next::Report(heartbeat) => {
                         reported.insert(heartbeat.id.clone(), heartbeat.health());
                         break;
@@ -70,13 +70,13 @@ fn checks_are_spread_over_the_interval_and_members() {
     let mut schedule = schedule(300, 0);
     for interval in 0..3 {
         let mut checks_by_member = BTreeMap::new();
-        for now_ms in (interval * EVERY_MS..(interval + 1) * EVERY_MS).step_by(100) {
+        for now_ms in (interval * INTERVAL_MS..(interval + 1) * INTERVAL_MS).step_by(100) {
             let due = schedule.take_checks(&MEMBERS, usize::MAX, now_ms);
             assert!(due.len() < 20, "{} at once", due.len());
             for (member, check) in due {
                 *checks_by_member.entry(member).or_insert(0) += 1;
                 assert!(matches!(
-                    schedule.hear(check, result(Health::Passing), &MEMBERS, now_ms),
+                    schedule.record_result(check, result(Health::Passing), &MEMBERS, now_ms),
                     Next::Report(_)
                 ));
             }
@@ -97,11 +97,11 @@ fn new_instances_are_checked_immediately_then_staggered() {
     }
 
     for (_, check) in schedule.take_checks(&MEMBERS, 100, 1_234) {
-        schedule.hear(check, result(Health::Passing), &MEMBERS, 1_234);
+        schedule.record_result(check, result(Health::Passing), &MEMBERS, 1_234);
     }
 
     let mut total = 0;
-    for now_ms in (1_300..=1_300 + EVERY_MS).step_by(100) {
+    for now_ms in (1_300..=1_300 + INTERVAL_MS).step_by(100) {
         let due = schedule.take_checks(&MEMBERS, usize::MAX, now_ms).len();
         assert!(due < 20, "{due} at once");
         total += due;
@@ -115,13 +115,13 @@ fn failure_needs_confirmation_by_a_second_member() {
     let partitioned =
         |member: u64, _: &str| result(if member == 1 { Health::Critical } else { Health::Passing });
     for interval in 0..5 {
-        let reported = round(&mut schedule, interval * EVERY_MS, partitioned);
+        let reported = run_interval(&mut schedule, interval * INTERVAL_MS, partitioned);
         assert!(reported.values().all(|health| *health == Health::Passing), "{reported:?}");
     }
 
     let broken =
         |_: u64, host: &str| result(if host == "10.0.0.7" { Health::Critical } else { Health::Passing });
-    let reported = round(&mut schedule, 5 * EVERY_MS, broken);
+    let reported = run_interval(&mut schedule, 5 * INTERVAL_MS, broken);
     let critical: Vec<&String> =
         reported.iter().filter(|(_, health)| **health == Health::Critical).map(|(id, _)| id).collect();
     assert_eq!(critical, ["7"]);
@@ -136,9 +136,9 @@ fn latest_result_names_the_checking_member() {
         let health = if member == 1 || host == "10.0.0.7" { Health::Critical } else { Health::Passing };
         Some(CheckResult { health: health.into(), reason: member.to_string(), latency_us: 250 })
     };
-    round(&mut schedule, 0, probe);
+    run_interval(&mut schedule, 0, probe);
 
-    let now_ms = EVERY_MS;
+    let now_ms = INTERVAL_MS;
     let unix_ms = 1_000_000;
     let all = schedule.latest("db", &[], now_ms, unix_ms);
     assert_eq!(all.len(), 30);
@@ -158,22 +158,23 @@ fn latest_result_names_the_checking_member() {
 fn unresponsive_members_are_skipped() {
     let mut schedule = schedule(30, 0);
     let only_member_2 = |member: u64, _: &str| result(Health::Critical).filter(|_| member == 2);
-    let reported = round(&mut schedule, 0, only_member_2);
+    let reported = run_interval(&mut schedule, 0, only_member_2);
     assert!(reported.values().filter(|health| **health == Health::Critical).count() >= 2, "{reported:?}");
-    assert!(round(&mut schedule, EVERY_MS, |_, _| None).is_empty());
+    assert!(run_interval(&mut schedule, INTERVAL_MS, |_, _| None).is_empty());
 }
 
 #[test]
 fn mass_failure_is_ignored_temporarily() {
     let mut schedule = schedule(100, 0);
-    round(&mut schedule, 0, |_, _| result(Health::Passing));
-    round(&mut schedule, EVERY_MS, |_, _| result(Health::Critical));
+    run_interval(&mut schedule, 0, |_, _| result(Health::Passing));
+    run_interval(&mut schedule, INTERVAL_MS, |_, _| result(Health::Critical));
 
-    let suspect_intervals = DOUBT_MS / EVERY_MS;
-    let reported = round(&mut schedule, 2 * EVERY_MS, |_, _| result(Health::Critical));
+    let suspect_intervals = SUSPECT_MS / INTERVAL_MS;
+    let reported = run_interval(&mut schedule, 2 * INTERVAL_MS, |_, _| result(Health::Critical));
     assert!(reported.is_empty(), "{reported:?}");
 
-    let reported = round(&mut schedule, (suspect_intervals + 2) * EVERY_MS, |_, _| result(Health::Critical));
+    let reported =
+        run_interval(&mut schedule, (suspect_intervals + 2) * INTERVAL_MS, |_, _| result(Health::Critical));
     assert_eq!(reported.len(), 100);
     assert!(reported.values().all(|health| *health == Health::Critical));
 }
@@ -188,7 +189,8 @@ fn unhealthy_instances_do_not_make_a_member_suspect() {
         schedule.update(&instance(10, Health::Passing), 0);
 
         for interval in 0..3 {
-            let reported = round(&mut schedule, interval * EVERY_MS, |_, _| result(Health::Critical));
+            let reported =
+                run_interval(&mut schedule, interval * INTERVAL_MS, |_, _| result(Health::Critical));
             assert_eq!(reported.len(), 11, "{before:?}: {reported:?}");
         }
     }
@@ -203,7 +205,7 @@ fn critical_instance_is_removed_only_by_policy() {
         let mut removals = Vec::new();
         for now_ms in (0..100_000).step_by(1_000) {
             for (_, check) in schedule.take_checks(&MEMBERS[..1], usize::MAX, now_ms) {
-                let next = schedule.hear(check, result(Health::Critical), &MEMBERS[..1], now_ms);
+                let next = schedule.record_result(check, result(Health::Critical), &MEMBERS[..1], now_ms);
                 if let Next::Remove(request) = next {
                     removals.push((now_ms, request.id));
                 }
@@ -220,13 +222,13 @@ fn heartbeats_continue_without_results() {
     let mut schedule = schedule(10, 0);
     assert!(schedule.take_heartbeats(100, 0).is_empty());
 
-    let heartbeats = schedule.take_heartbeats(100, FIRST_BEAT_MS);
+    let heartbeats = schedule.take_heartbeats(100, FIRST_HEARTBEAT_MS);
     assert_eq!(heartbeats.len(), 10);
     assert!(heartbeats.iter().all(|heartbeat| heartbeat.health() == Health::Unspecified));
 
     let alive = HeartbeatResult { outcome: Outcome::Alive.into(), ttl_s: 15, ..HeartbeatResult::default() };
     for heartbeat in heartbeats {
-        schedule.heard(heartbeat, &alive, 1_000);
+        schedule.record_heartbeat(heartbeat, &alive, 1_000);
     }
     assert!(schedule.take_heartbeats(100, 8_499).is_empty());
     assert_eq!(schedule.take_heartbeats(100, 8_500).len(), 10);
@@ -242,16 +244,16 @@ fn unchanged_result_is_reported_when_heartbeat_is_due() {
 
     let mut reports = Vec::new();
     for (interval, health) in (0..).zip(results) {
-        let now_ms = interval * EVERY_MS;
+        let now_ms = interval * INTERVAL_MS;
         // The first check is somewhere within the interval.
-        for now_ms in (now_ms..now_ms + EVERY_MS).step_by(100) {
+        for now_ms in (now_ms..now_ms + INTERVAL_MS).step_by(100) {
             for (_, check) in schedule.take_checks(&[1], usize::MAX, now_ms) {
-                if let Next::Report(heartbeat) = schedule.hear(check, result(health), &[1], now_ms) {
+                if let Next::Report(heartbeat) = schedule.record_result(check, result(health), &[1], now_ms) {
                     reports.push((interval, heartbeat.health()));
-                    schedule.heard(heartbeat, &alive, now_ms);
+                    schedule.record_heartbeat(heartbeat, &alive, now_ms);
                 }
             }
-            assert!(now_ms < EVERY_MS || schedule.take_heartbeats(1, now_ms).is_empty());
+            assert!(now_ms < INTERVAL_MS || schedule.take_heartbeats(1, now_ms).is_empty());
         }
     }
 
@@ -264,7 +266,7 @@ fn schedule_drops_removed_and_non_remote_instances() {
     let mut local = instance(3, Health::Passing);
     local.registration.as_mut().unwrap().remote = false;
     schedule.update(&local, 0);
-    schedule.forget_instance("db".into(), "4".into());
+    schedule.remove_instance("db".into(), "4".into());
     assert_eq!(schedule.take_heartbeats(100, 1_000).len(), 8);
 
     assert!(schedule.set_policies(&policies(7)).is_empty(), "the check is the same");

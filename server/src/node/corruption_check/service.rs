@@ -16,12 +16,12 @@ pub struct Service {
     view: Arc<View>,
     peers: Peers,
     /// Allows one checksum at a time, because each may read the whole store.
-    turn: Semaphore,
+    semaphore: Semaphore,
 }
 
 impl Service {
     pub fn new(view: Arc<View>, peers: Peers) -> AuditServer<Service> {
-        AuditServer::new(Service { view, peers, turn: Semaphore::new(1) })
+        AuditServer::new(Service { view, peers, semaphore: Semaphore::new(1) })
     }
 }
 
@@ -34,8 +34,8 @@ impl Audit for Service {
         self.peers.caller(request.metadata())?;
         let window = Window::from_request(request.into_inner());
 
-        let _permit = self.turn.acquire().await;
-        let outcome = sum::of(&self.view, window).await;
+        let _permit = self.semaphore.acquire().await;
+        let outcome = sum::compute(&self.view, window).await;
         let outcome = outcome.map_err(|fatal| {
             Status::internal(format!("tenure: cannot compute the history checksum: {fatal}"))
         })?;

@@ -78,7 +78,7 @@ impl Outcome {
 }
 
 /// Computes the checksum of a window. Reads the store in steps, concurrently with other work.
-pub async fn of(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal> {
+pub async fn compute(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal> {
     let (current, auth) = {
         let machine = view.machine();
         let auth = machine.auth();
@@ -89,7 +89,7 @@ pub async fn of(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal> {
         return Ok(Outcome::Behind(current));
     }
 
-    let mut sum = Checksum::begin();
+    let mut sum = Checksum::start();
     sum.add_bytes(&auth.unwrap_or_default());
 
     // Read first: the machine must not be locked while a pin is taken.
@@ -140,7 +140,7 @@ mod tests {
     use tenure_state::level::AUTH;
     use tenure_state::{Machine, Position, Records, Write};
 
-    use tenure_state::Place;
+    use tenure_state::RecordId;
 
     use super::*;
 
@@ -191,7 +191,7 @@ mod tests {
             let command = Command { operation: Some(operation), ..Command::default() };
             let at = Position { term: 1, index: index as u64 + 1 };
             let applied = machine.apply(at, &command, &store).unwrap();
-            applied.answer.unwrap();
+            applied.result.unwrap();
             store.write(applied.writes, Bytes::from_static(b"applied")).unwrap();
         }
 
@@ -211,10 +211,10 @@ mod tests {
             internal_values: false,
             auth_revision: 0,
         };
-        of(&replica.view, window).await.unwrap()
+        compute(&replica.view, window).await.unwrap()
     }
 
-    fn summed(outcome: Outcome) -> HistorySum {
+    fn expect_checksum(outcome: Outcome) -> HistorySum {
         match outcome {
             Outcome::Sum(sum) => sum,
             other => panic!("expected a checksum, got {other:?}"),
@@ -234,8 +234,8 @@ mod tests {
                             continue;
                         }
                         let window = (after, upto, floor);
-                        let expected = summed(sum(&reference, after, upto, floor).await);
-                        let actual = summed(sum(&other, after, upto, floor).await);
+                        let expected = expect_checksum(sum(&reference, after, upto, floor).await);
+                        let actual = expect_checksum(sum(&other, after, upto, floor).await);
                         assert_eq!(
                             actual, expected,
                             "window {window:?}, compacted at {compacted}, swept: {swept}"
@@ -248,7 +248,7 @@ mod tests {
 
     #[tokio::test]
     async fn checksum_detects_lost_and_modified_records() {
-        let at = Place { main: 30, sub: 0, tombstone: false };
+        let at = RecordId { main: 30, sub: 0, tombstone: false };
         let reference = replica(0, false, |_| {});
         let lost = replica(0, false, |store| {
             store.write(vec![Write::DropRecord { at }], Bytes::from_static(b"applied")).unwrap();
@@ -260,12 +260,12 @@ mod tests {
             store.write(vec![write], Bytes::from_static(b"applied")).unwrap();
         });
 
-        let expected = summed(sum(&reference, 20, 40, 0).await);
+        let expected = expect_checksum(sum(&reference, 20, 40, 0).await);
         for other in [lost, changed] {
-            assert_ne!(summed(sum(&other, 20, 40, 0).await), expected);
+            assert_ne!(expect_checksum(sum(&other, 20, 40, 0).await), expected);
             assert_eq!(
-                summed(sum(&other, 30, 40, 0).await),
-                summed(sum(&reference, 30, 40, 0).await),
+                expect_checksum(sum(&other, 30, 40, 0).await),
+                expect_checksum(sum(&reference, 30, 40, 0).await),
                 "the corrupt record is outside this window"
             );
         }
@@ -285,7 +285,7 @@ mod tests {
         let window =
             Window { after: last, upto: last, floor: last, internal_values: false, auth_revision: 2 };
         let checksum = async |replica: &Replica, auth_revision| {
-            of(&replica.view, Window { auth_revision, ..window }).await.unwrap()
+            compute(&replica.view, Window { auth_revision, ..window }).await.unwrap()
         };
 
         assert_eq!(checksum(&ann, 2).await, checksum(&with_user("ann"), 2).await);

@@ -14,43 +14,43 @@ use crate::raft::{LeaderTerm, Unavailable};
 
 /// Stream that is kept between requests. A new one is needed for another leader or after a failure.
 pub struct LeaderStream<Q, A> {
-    with: Option<Conversation<Q, A>>,
+    open: Option<OpenStream<Q, A>>,
 }
 
-struct Conversation<Q, A> {
+struct OpenStream<Q, A> {
     leader_term: LeaderTerm,
-    questions: mpsc::Sender<Q>,
-    answers: Streaming<A>,
+    requests: mpsc::Sender<Q>,
+    responses: Streaming<A>,
 }
 
 impl<Q, A> Default for LeaderStream<Q, A> {
     fn default() -> Self {
-        LeaderStream { with: None }
+        LeaderStream { open: None }
     }
 }
 
 impl<Q: Send + 'static, A> LeaderStream<Q, A> {
     /// Returns whether a stream to this leader is open.
-    pub fn is_with(&self, leader_term: LeaderTerm) -> bool {
-        self.with.as_ref().is_some_and(|open| open.leader_term == leader_term)
+    pub fn is_open_to(&self, leader_term: LeaderTerm) -> bool {
+        self.open.as_ref().is_some_and(|open| open.leader_term == leader_term)
     }
 
-    pub fn begin(&mut self, leader_term: LeaderTerm, requests: mpsc::Sender<Q>, responses: Streaming<A>) {
-        self.with = Some(Conversation { leader_term, questions: requests, answers: responses });
+    pub fn attach(&mut self, leader_term: LeaderTerm, requests: mpsc::Sender<Q>, responses: Streaming<A>) {
+        self.open = Some(OpenStream { leader_term, requests, responses });
     }
 
     /// Sends a request and waits for its response. Not cancel-safe: dropping the future closes the
     /// stream, since the next response on it would belong to the earlier request.
-    pub async fn ask(&mut self, request: Q) -> Result<A, Status> {
-        let mut open = self.with.take().ok_or_else(ended)?;
-        open.questions.try_send(request).map_err(|_| ended())?;
-        let response = open.answers.message().await?.ok_or_else(ended)?;
-        self.with = Some(open);
+    pub async fn request(&mut self, request: Q) -> Result<A, Status> {
+        let mut open = self.open.take().ok_or_else(stream_closed)?;
+        open.requests.try_send(request).map_err(|_| stream_closed())?;
+        let response = open.responses.message().await?.ok_or_else(stream_closed)?;
+        self.open = Some(open);
         Ok(response)
     }
 }
 
-fn ended() -> Status {
+fn stream_closed() -> Status {
     Status::unavailable("the peer closed the stream")
 }
 
@@ -62,41 +62,41 @@ pub fn request_channel<Q: Send + 'static>() -> (mpsc::Sender<Q>, BoxStream<'stat
 
 /// Asks a leader on another member for the read index: the log index that a member must have
 /// applied before it reads from its own state.
-pub struct ReadIndexes {
+pub struct RemoteReadIndex {
     peers: Peers,
-    asking: LeaderStream<ReadIndexRequest, ReadIndexResponse>,
+    stream: LeaderStream<ReadIndexRequest, ReadIndexResponse>,
 }
 
-impl ReadIndexes {
-    pub fn new(peers: Peers) -> ReadIndexes {
-        ReadIndexes { peers, asking: LeaderStream::default() }
+impl RemoteReadIndex {
+    pub fn new(peers: Peers) -> RemoteReadIndex {
+        RemoteReadIndex { peers, stream: LeaderStream::default() }
     }
 
-    pub fn own(&self) -> u64 {
-        self.peers.own().0
+    pub fn local_id(&self) -> u64 {
+        self.peers.local_id().0
     }
 
     /// Returns the leader's read index. The leader proves its leadership after it receives the
     /// request. An error means only that another attempt is needed.
-    pub async fn ask(&mut self, leader: LeaderTerm) -> Result<u64, Unavailable> {
+    pub async fn fetch(&mut self, leader: LeaderTerm) -> Result<u64, Unavailable> {
         let on_error = |status: Status| {
-            self.peers.note_refusal(&status);
+            self.peers.detect_removal(&status);
             tracing::debug!(%status, member = leader.member, "read index request to the leader failed");
             Unavailable::LeaderChanged
         };
 
-        if !self.asking.is_with(leader) {
+        if !self.stream.is_open_to(leader) {
             let channel = self.peers.channel(leader.member, Lane::Forwarding).ok_or(Unavailable::NoLeader)?;
             let (requests, receiver) = request_channel();
-            let request = self.peers.address(leader.member, receiver);
+            let request = self.peers.request_to(leader.member, receiver);
             let mut client = ForwardingClient::new(channel);
             // Boxed, because the compiler otherwise cannot resolve the lifetimes when this is
             // spawned.
             let call: BoxFuture<'_, _> = Box::pin(client.read_index(request));
             let responses = call.await.map_err(on_error)?.into_inner();
-            self.asking.begin(leader, requests, responses);
+            self.stream.attach(leader, requests, responses);
         }
 
-        Ok(self.asking.ask(ReadIndexRequest {}).await.map_err(on_error)?.index)
+        Ok(self.stream.request(ReadIndexRequest {}).await.map_err(on_error)?.index)
     }
 }

@@ -24,18 +24,18 @@ pub struct RemoteLeases {
     peers: Peers,
     leadership: watch::Receiver<Leadership>,
     /// Timeout for requests that the leader ca response at once.
-    patience: Duration,
+    short_timeout: Duration,
     /// Timeout for requests that may have to wait at the leader.
     timeout: Duration,
-    waiting: Arc<Mutex<Waiting>>,
+    queue: Arc<Mutex<RenewalQueue>>,
 }
 
 #[derive(Default)]
-struct Waiting {
-    gathered: RenewalBatch<Ttls>,
-    under_way: bool,
+struct RenewalQueue {
+    batch: RenewalBatch<Ttls>,
+    in_flight: bool,
     /// Stream to the leader. The request in flight takes it out.
-    asking: LeaderStream<RenewRequest, RenewResponse>,
+    stream: LeaderStream<RenewRequest, RenewResponse>,
 }
 
 type Ttls = Vec<Option<i64>>;
@@ -48,15 +48,15 @@ impl RemoteLeases {
         short_timeout: Duration,
         timeout: Duration,
     ) -> RemoteLeases {
-        RemoteLeases { peers, leadership, patience: short_timeout, timeout, waiting: Arc::default() }
+        RemoteLeases { peers, leadership, short_timeout, timeout, queue: Arc::default() }
     }
 
     /// Renews leases. Returns each TTL in seconds: 0 if the lease does not exist, `None` if the
     /// renewal has to wait for something.
     pub async fn renew(&self, ids: &[LeaseId]) -> Result<Ttls, Unavailable> {
         let (receiver, was_idle) = {
-            let mut queue = self.waiting.lock();
-            (queue.gathered.add(ids), !std::mem::replace(&mut queue.under_way, true))
+            let mut queue = self.queue.lock();
+            (queue.batch.add(ids), !std::mem::replace(&mut queue.in_flight, true))
         };
 
         if was_idle {
@@ -67,14 +67,14 @@ impl RemoteLeases {
 
     async fn run(self) {
         let mut leadership = self.leadership.clone();
-        let mut stream = std::mem::take(&mut self.waiting.lock().asking);
+        let mut stream = std::mem::take(&mut self.queue.lock().stream);
         loop {
             let batch = {
-                let mut queue = self.waiting.lock();
-                let batch = queue.gathered.take();
-                queue.under_way = !batch.is_empty();
+                let mut queue = self.queue.lock();
+                let batch = queue.batch.take();
+                queue.in_flight = !batch.is_empty();
                 if batch.is_empty() {
-                    queue.asking = stream;
+                    queue.stream = stream;
                     return;
                 }
                 batch
@@ -83,7 +83,8 @@ impl RemoteLeases {
             let ids: Vec<i64> = batch.iter().flat_map(|renewals| &renewals.ids).map(|id| id.0).collect();
             let count = ids.len();
             let current = *leadership.borrow_and_update();
-            let call = tokio::time::timeout(self.patience, self.ask(current, ids, &mut stream));
+            let call =
+                tokio::time::timeout(self.short_timeout, self.send_renewals(current, ids, &mut stream));
             let response = tokio::select! {
                 biased;
                 // The member that was asked no longer leads.
@@ -95,44 +96,41 @@ impl RemoteLeases {
                 let is_valid = ttls.len() == count && ttls.iter().all(|ttl| *ttl >= -1);
                 if is_valid { Ok(ttls) } else { Err(Unavailable::LeaderChanged) }
             });
-            share(batch, response);
+            distribute(batch, response);
         }
     }
 
-    async fn ask(
+    async fn send_renewals(
         &self,
         current: Leadership,
         ids: Vec<i64>,
         stream: &mut LeaderStream<RenewRequest, RenewResponse>,
     ) -> Result<Vec<i64>, Unavailable> {
-        let leader = current.leader_term().filter(|_| !current.here).ok_or(Unavailable::LeaderChanged)?;
-        if !stream.is_with(leader) {
+        let leader =
+            current.leader_term().filter(|_| !current.is_leader).ok_or(Unavailable::LeaderChanged)?;
+        if !stream.is_open_to(leader) {
             let (requests, receiver) = request_channel();
-            let request = self.peers.address(leader.member, receiver);
+            let request = self.peers.request_to(leader.member, receiver);
             let mut client = self.client(leader, Lane::Forwarding)?;
             // Boxed, because the compiler otherwise cannot resolve the lifetimes when this is
             // spawned.
             let call: BoxFuture<'_, _> = Box::pin(client.renew(request));
-            let responses = answered(call.await)?;
-            stream.begin(leader, requests, responses);
+            let responses = into_message(call.await)?;
+            stream.attach(leader, requests, responses);
         }
 
-        let response = stream.ask(RenewRequest { ids }).await;
-        Ok(response.map_err(|status| unanswered(&status))?.ttls)
+        let response = stream.request(RenewRequest { ids }).await;
+        Ok(response.map_err(|status| to_unavailable(&status))?.ttls)
     }
 
     /// Renews leases and waits for whatever delays them. Returns each TTL in seconds, 0 if the
     /// lease does not exist.
-    pub async fn renew_patiently(
-        &self,
-        leader: LeaderTerm,
-        ids: &[LeaseId],
-    ) -> Result<Vec<i64>, Unavailable> {
+    pub async fn renew_waiting(&self, leader: LeaderTerm, ids: &[LeaseId]) -> Result<Vec<i64>, Unavailable> {
         let ids: Vec<i64> = ids.iter().map(|id| id.0).collect();
         let count = ids.len();
         let mut client = self.client(leader, Lane::Forwarding)?;
-        let request = self.address(leader, RenewRequest { ids }, self.timeout);
-        let ttls = answered(client.renew_patiently(request).await)?.ttls;
+        let request = self.request_to(leader, RenewRequest { ids }, self.timeout);
+        let ttls = into_message(client.renew_patiently(request).await)?.ttls;
 
         let is_valid = ttls.len() == count && ttls.iter().all(|ttl| *ttl >= 0);
         if is_valid { Ok(ttls) } else { Err(Unavailable::LeaderChanged) }
@@ -141,16 +139,16 @@ impl RemoteLeases {
     /// Returns the remaining seconds of a lease, or `None` if it does not exist.
     pub async fn remaining(&self, leader: LeaderTerm, id: LeaseId) -> Result<Option<i64>, Unavailable> {
         let mut client = self.client(leader, Lane::Forwarding)?;
-        let request = self.address(leader, LeaseTimeRequest { id: id.0 }, self.patience);
-        let response = answered(client.lease_time(request).await)?;
+        let request = self.request_to(leader, LeaseTimeRequest { id: id.0 }, self.short_timeout);
+        let response = into_message(client.lease_time(request).await)?;
         Ok(response.known.then_some(response.remaining_s))
     }
 
     /// Returns all leases, the earliest deadline first.
-    pub async fn order(&self, leader: LeaderTerm) -> Result<Vec<LeaseId>, Unavailable> {
+    pub async fn list_by_deadline(&self, leader: LeaderTerm) -> Result<Vec<LeaseId>, Unavailable> {
         let mut client = self.client(leader, Lane::Bulk)?;
-        let request = self.address(leader, LeaseOrderRequest {}, self.timeout);
-        Ok(answered(client.lease_order(request).await)?.ids.into_iter().map(LeaseId).collect())
+        let request = self.request_to(leader, LeaseOrderRequest {}, self.timeout);
+        Ok(into_message(client.lease_order(request).await)?.ids.into_iter().map(LeaseId).collect())
     }
 
     fn client(&self, leader: LeaderTerm, lane: Lane) -> Result<ForwardingClient<Channel>, Unavailable> {
@@ -159,35 +157,35 @@ impl RemoteLeases {
         Ok(ForwardingClient::new(channel).max_decoding_message_size(usize::MAX))
     }
 
-    fn address<T>(&self, leader: LeaderTerm, message: T, timeout: Duration) -> Request<T> {
-        let mut request = self.peers.address(leader.member, message);
+    fn request_to<T>(&self, leader: LeaderTerm, message: T, timeout: Duration) -> Request<T> {
+        let mut request = self.peers.request_to(leader.member, message);
         request.set_timeout(timeout);
         request
     }
 }
 
-fn answered<T>(response: Result<Response<T>, Status>) -> Result<T, Unavailable> {
-    response.map(Response::into_inner).map_err(|status| unanswered(&status))
+fn into_message<T>(response: Result<Response<T>, Status>) -> Result<T, Unavailable> {
+    response.map(Response::into_inner).map_err(|status| to_unavailable(&status))
 }
 
-fn unanswered(status: &Status) -> Unavailable {
+fn to_unavailable(status: &Status) -> Unavailable {
     tracing::debug!(%status, "lease request to the leader failed");
     Unavailable::LeaderChanged
 }
 
 /// Gives each caller its part of the response.
-fn share(batch: Vec<Renewals<Ttls>>, response: Result<Vec<i64>, Unavailable>) {
+fn distribute(batch: Vec<Renewals<Ttls>>, response: Result<Vec<i64>, Unavailable>) {
     match response {
         Ok(ttls) => {
             let mut ttls = ttls.into_iter().map(|ttl| (ttl >= 0).then_some(ttl));
             for renewals in batch {
                 let caller_ttls = ttls.by_ref().take(renewals.ids.len()).collect();
-                renewals.tell(Ok(caller_ttls));
+                renewals.complete(Ok(caller_ttls));
             }
         }
         Err(unavailable) => {
             for renewals in batch {
-                renewals.tell(Err(unavailable));
+                renewals.complete(Err(unavailable));
             }
         }
     }
@@ -204,7 +202,7 @@ mod tests {
         let mut empty = batch.add(&[]);
         let mut second = batch.add(&[LeaseId(3)]);
 
-        share(batch.take(), Ok(vec![10, -1, 0]));
+        distribute(batch.take(), Ok(vec![10, -1, 0]));
 
         assert_eq!(first.try_recv(), Ok(Ok(vec![Some(10), None])));
         assert_eq!(empty.try_recv(), Ok(Ok(Vec::new())));
@@ -215,7 +213,7 @@ mod tests {
     fn failure_is_reported_as_an_error() {
         let mut batch = RenewalBatch::default();
         let mut receiver = batch.add(&[LeaseId(1)]);
-        share(batch.take(), Err(Unavailable::LeaderChanged));
+        distribute(batch.take(), Err(Unavailable::LeaderChanged));
         assert_eq!(receiver.try_recv(), Ok(Err(Unavailable::LeaderChanged)));
     }
 }

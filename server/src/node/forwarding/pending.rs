@@ -11,7 +11,7 @@ use tenure_state::ProposalId;
 use tokio::sync::oneshot;
 
 use crate::planted::{self, Bug};
-use crate::raft::{Held, LeaderTerm, Reply, SkipReason, Unavailable};
+use crate::raft::{LeaderTerm, Reply, Reservation, SkipReason, Unavailable};
 
 /// Size in bytes at which a batch is full. A single larger proposal still fits.
 const BATCH_BYTES: usize = 256 << 10;
@@ -38,7 +38,7 @@ pub struct PendingProposals {
 
 struct Table {
     /// The feature level is active at which proposals are recognised by run and number.
-    recognised: bool,
+    deduplicated: bool,
     /// Number of the first slot.
     first: u64,
     /// Slots ordered by number; `None` if the outcome is known already.
@@ -47,9 +47,9 @@ struct Table {
     unsent: u64,
     /// Numbers below `unsent` to send again, because the previous recipient certainly did not write
     /// them.
-    again: VecDeque<u64>,
+    retries: VecDeque<u64>,
     /// Latest leadership of which an entry was applied here.
-    led: LeaderTerm,
+    applied_term: LeaderTerm,
     sender: Option<Waker>,
     /// Pairs of a time in milliseconds and the next free number at that time. Slots with lower
     /// numbers are older than the mark.
@@ -71,8 +71,8 @@ struct Slot {
     /// Leadership for which the proposal was last sent. `None` if it was certainly not written
     /// there.
     sent: Option<LeaderTerm>,
-    tell: oneshot::Sender<Outcome>,
-    held: Held,
+    responder: oneshot::Sender<Outcome>,
+    reservation: Reservation,
 }
 
 impl Slot {
@@ -87,9 +87,9 @@ impl Slot {
     }
 
     /// Reports the outcome. The receiver may be gone, which is not an error.
-    fn answer(self, outcome: Outcome) {
-        drop(self.held);
-        let _ = self.tell.send(outcome);
+    fn complete(self, outcome: Outcome) {
+        drop(self.reservation);
+        let _ = self.responder.send(outcome);
     }
 }
 
@@ -100,12 +100,12 @@ impl PendingProposals {
         // Halved, so that the numbers cannot overflow.
         let first = (first >> 1).max(1);
         let table = Table {
-            recognised: deduplicated,
+            deduplicated,
             first,
             slots: VecDeque::new(),
             unsent: first,
-            again: VecDeque::new(),
-            led: LeaderTerm::default(),
+            retries: VecDeque::new(),
+            applied_term: LeaderTerm::default(),
             sender: None,
             marks: VecDeque::new(),
         };
@@ -113,19 +113,19 @@ impl PendingProposals {
     }
 
     /// Queues an encoded proposal for sending. Its outcome arrives within about the timeout.
-    pub fn add(&self, proposal: Vec<u8>, reservation: Held) -> oneshot::Receiver<Outcome> {
+    pub fn add(&self, proposal: Vec<u8>, reservation: Reservation) -> oneshot::Receiver<Outcome> {
         self.queue(proposal, reservation, false)
     }
 
     /// Does the same for a proposal that the leader may delay for a moment.
-    pub fn add_deferrable(&self, proposal: Vec<u8>, reservation: Held) -> oneshot::Receiver<Outcome> {
+    pub fn add_deferrable(&self, proposal: Vec<u8>, reservation: Reservation) -> oneshot::Receiver<Outcome> {
         self.queue(proposal, reservation, true)
     }
 
     fn queue(
         &self,
         mut proposal: Vec<u8>,
-        reservation: Held,
+        reservation: Reservation,
         deferrable: bool,
     ) -> oneshot::Receiver<Outcome> {
         let (responder, receiver) = oneshot::channel();
@@ -134,14 +134,14 @@ impl PendingProposals {
             let number = table.first + table.slots.len() as u64;
             ProposalTrailer::put(self.id(&table, number), &mut proposal);
             let proposal = proposal.into();
-            let has_run = table.recognised;
+            let has_run = table.deduplicated;
             table.slots.push_back(Some(Slot {
                 proposal,
                 deferrable,
                 has_run,
                 sent: None,
-                tell: responder,
-                held: reservation,
+                responder,
+                reservation,
             }));
             table.sender.take()
         };
@@ -153,7 +153,7 @@ impl PendingProposals {
     }
 
     fn id(&self, table: &Table, number: u64) -> ProposalId {
-        let (run, floor) = if table.recognised { (self.run, table.first) } else { (0, 0) };
+        let (run, floor) = if table.deduplicated { (self.run, table.first) } else { (0, 0) };
         ProposalId { member: self.member, run, number, floor }
     }
 
@@ -161,7 +161,7 @@ impl PendingProposals {
     /// the order in which they were made.
     pub fn poll_batch(&self, leader_term: LeaderTerm, context: &mut Context<'_>) -> Poll<Vec<Outgoing>> {
         let mut table = self.table.lock();
-        let batch = table.take(leader_term);
+        let batch = table.take_batch(leader_term);
         if batch.is_empty() {
             if !table.sender.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
                 table.sender = Some(context.waker().clone());
@@ -173,15 +173,15 @@ impl PendingProposals {
     }
 
     /// Completes a proposal that was applied here.
-    pub fn answer(&self, number: u64, reply: Reply) {
+    pub fn complete(&self, number: u64, reply: Reply) {
         let slot = self.table.lock().remove(number);
         if let Some(slot) = slot {
-            slot.answer(Ok(reply));
+            slot.complete(Ok(reply));
         }
     }
 
     /// Handles a log entry with this proposal that no member applied.
-    pub fn skipped(&self, number: u64, reason: SkipReason) {
+    pub fn on_skipped(&self, number: u64, reason: SkipReason) {
         let mut table = self.table.lock();
         match reason {
             // If the first entry had been applied here, the proposal would have been answered then.
@@ -190,18 +190,18 @@ impl PendingProposals {
                 let slot = table.remove(number);
                 drop(table);
                 if let Some(slot) = slot {
-                    slot.answer(Err(Unavailable::LeaderChanged));
+                    slot.complete(Err(Unavailable::LeaderChanged));
                 }
             }
             SkipReason::WithoutRun => {
-                table.recognised = true;
+                table.deduplicated = true;
                 let id = self.id(&table, number);
                 let Some(slot) = table.slot(number).filter(|slot| !slot.has_run) else { return };
                 slot.set_run(id);
 
                 // An unsent proposal is still queued.
                 if slot.sent.take().is_some() {
-                    table.again.push_back(number);
+                    table.retries.push_back(number);
                 }
 
                 let waker = table.sender.take();
@@ -221,13 +221,13 @@ impl PendingProposals {
         match refusal {
             Refusal::NotLeader => {
                 slot.sent = None;
-                table.again.push_back(number);
+                table.retries.push_back(number);
             }
             Refusal::Busy => {
                 let slot = table.remove(number);
                 drop(table);
                 if let Some(slot) = slot {
-                    slot.answer(Err(Unavailable::Busy));
+                    slot.complete(Err(Unavailable::Busy));
                 }
             }
         }
@@ -235,10 +235,10 @@ impl PendingProposals {
 
     /// Records that an entry of this leadership was applied here. Proposals sent for earlier ones
     /// can no longer be written, so they are sent again.
-    pub fn leader_term_began(&self, leader_term: LeaderTerm) {
+    pub fn on_new_term(&self, leader_term: LeaderTerm) {
         let waker = {
             let mut table = self.table.lock();
-            table.led = leader_term;
+            table.applied_term = leader_term;
 
             let first = table.first;
             let mut lost = Vec::new();
@@ -250,7 +250,7 @@ impl PendingProposals {
                     lost.push(number);
                 }
             }
-            table.again.extend(lost);
+            table.retries.extend(lost);
             table.sender.take()
         };
 
@@ -260,7 +260,7 @@ impl PendingProposals {
     }
 
     /// Returns the unanswered proposals sent for this leadership. Call it before starting a new
-    /// stream, and pass the result to [`PendingProposals::send_again`] once the entries of the
+    /// stream, and pass the result to [`PendingProposals::resend`] once the entries of the
     /// previous stream are applied.
     pub fn sent_to(&self, leader_term: LeaderTerm) -> Vec<u64> {
         let table = self.table.lock();
@@ -272,7 +272,7 @@ impl PendingProposals {
 
     /// Sends those of these proposals again that are still unanswered. The leader `leader`
     /// certainly did not write them.
-    pub fn send_again(&self, numbers: &[u64], leader: LeaderTerm) {
+    pub fn resend(&self, numbers: &[u64], leader: LeaderTerm) {
         let waker = {
             let mut table = self.table.lock();
             for number in numbers {
@@ -280,7 +280,7 @@ impl PendingProposals {
                     continue;
                 };
                 slot.sent = None;
-                table.again.push_back(*number);
+                table.retries.push_back(*number);
             }
             table.sender.take()
         };
@@ -292,17 +292,17 @@ impl PendingProposals {
 
     /// Fails all proposals that were sent. A snapshot has replaced log entries, so it is unknown
     /// whether they were written.
-    pub fn restored(&self) {
+    pub fn on_restored(&self) {
         let sent: Vec<Slot> = {
             let mut table = self.table.lock();
             let sent = table.slots.iter_mut().filter_map(|slot| slot.take_if(|slot| slot.sent.is_some()));
             let sent = sent.collect();
-            table.close_up();
+            table.trim_front();
             sent
         };
 
         for slot in sent {
-            slot.answer(Err(Unavailable::LeaderChanged));
+            slot.complete(Err(Unavailable::LeaderChanged));
         }
     }
 
@@ -328,11 +328,11 @@ impl PendingProposals {
                     expired.extend(slot);
                 }
             }
-            table.close_up();
+            table.trim_front();
         }
 
         for slot in expired {
-            slot.answer(Err(Unavailable::TimedOut));
+            slot.complete(Err(Unavailable::TimedOut));
         }
     }
 }
@@ -346,12 +346,12 @@ impl Table {
     fn remove(&mut self, number: u64) -> Option<Slot> {
         let offset = usize::try_from(number.checked_sub(self.first)?).ok()?;
         let slot = self.slots.get_mut(offset)?.take();
-        self.close_up();
+        self.trim_front();
         slot
     }
 
     /// Drops the slots at the front whose outcome is known.
-    fn close_up(&mut self) {
+    fn trim_front(&mut self) {
         while let Some(None) = self.slots.front() {
             self.slots.pop_front();
             self.first += 1;
@@ -359,18 +359,18 @@ impl Table {
         self.unsent = self.unsent.max(self.first);
     }
 
-    fn take(&mut self, leader_term: LeaderTerm) -> Vec<Outgoing> {
+    fn take_batch(&mut self, leader_term: LeaderTerm) -> Vec<Outgoing> {
         let mut batch = Vec::new();
         let mut bytes = 0;
         // A leader with a successor gets no more proposals: it would be impossible to tell which of
         // them it wrote.
-        if leader_term < self.led {
+        if leader_term < self.applied_term {
             return batch;
         }
 
         let end = self.first + self.slots.len() as u64;
         while bytes < BATCH_BYTES {
-            let number = match self.again.pop_front() {
+            let number = match self.retries.pop_front() {
                 Some(number) => number,
                 None if self.unsent < end => {
                     self.unsent += 1;
@@ -380,7 +380,7 @@ impl Table {
             };
 
             let Some(slot) = self.slot(number) else { continue };
-            if slot.tell.is_closed() {
+            if slot.responder.is_closed() {
                 // The proposal was not written, and its caller is gone.
                 drop(self.remove(number));
                 continue;
@@ -391,7 +391,7 @@ impl Table {
             bytes += slot.proposal.len();
             batch.push(Outgoing { proposal: slot.proposal.clone(), deferrable: slot.deferrable });
             if is_first && has_run && (planted::is(Bug::SendTwice) || planted::is(Bug::ApplyTwice)) {
-                self.again.push_back(number);
+                self.retries.push_back(number);
             }
         }
         batch

@@ -8,18 +8,18 @@ use tokio::sync::oneshot;
 use crate::raft::Unavailable;
 
 /// Approximate maximum number of leases per request.
-const AT_ONCE: usize = 32_768;
+const LEASES_PER_REQUEST: usize = 32_768;
 
 /// Renewals from one client's stream, or from the clients of one member. The receiver of the
 /// outcome may be gone.
 pub struct Renewals<T> {
     pub ids: Vec<LeaseId>,
-    told: oneshot::Sender<Result<T, Unavailable>>,
+    responder: oneshot::Sender<Result<T, Unavailable>>,
 }
 
 impl<T> Renewals<T> {
-    pub fn tell(self, outcome: Result<T, Unavailable>) {
-        let _ = self.told.send(outcome);
+    pub fn complete(self, outcome: Result<T, Unavailable>) {
+        let _ = self.responder.send(outcome);
     }
 }
 
@@ -36,12 +36,12 @@ impl<T> RenewalBatch<T> {
     /// Adds renewals, and returns the receiver of their outcome.
     pub fn add(&mut self, ids: &[LeaseId]) -> oneshot::Receiver<Result<T, Unavailable>> {
         let (responder, outcome) = oneshot::channel();
-        self.0.push(Renewals { ids: ids.to_vec(), told: responder });
+        self.0.push(Renewals { ids: ids.to_vec(), responder });
         outcome
     }
 
     /// Puts renewals back for the next request, after one whose result does not count.
-    pub fn add_again(&mut self, renewals: Vec<Renewals<T>>) {
+    pub fn requeue(&mut self, renewals: Vec<Renewals<T>>) {
         self.0.extend(renewals);
     }
 
@@ -54,7 +54,7 @@ impl<T> RenewalBatch<T> {
         let mut count = 0;
         let last_included = self.0.iter().position(|renewals| {
             count += renewals.ids.len();
-            count >= AT_ONCE
+            count >= LEASES_PER_REQUEST
         });
 
         match last_included {
@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn take_limits_the_batch_and_keeps_the_rest() {
         let mut batch = RenewalBatch::<()>::default();
-        for count in [1, AT_ONCE, 1] {
+        for count in [1, LEASES_PER_REQUEST, 1] {
             batch.add(&vec![LeaseId(7); count]);
         }
 

@@ -25,9 +25,9 @@ use crate::peers::{Lane, Peers};
 use crate::raft::{Consensus, LeaderTerm, Leadership, Unavailable};
 
 /// Delay after a leader was unreachable or refused proposals.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Interval between two checks for expired proposals.
-const EXPIRY_LOOK: Duration = Duration::from_millis(250);
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct Sender {
     pub pending: Arc<PendingProposals>,
@@ -50,7 +50,7 @@ impl Sender {
     async fn expire(&self) {
         loop {
             self.pending.expire(self.clock.now_ms());
-            tokio::time::sleep(EXPIRY_LOOK).await;
+            tokio::time::sleep(EXPIRY_INTERVAL).await;
         }
     }
 
@@ -60,20 +60,20 @@ impl Sender {
             let current = *leadership.borrow_and_update();
             let sending = async {
                 match current.leader_term() {
-                    Some(leader_term) if current.here => self.propose(leader_term).await,
-                    Some(leader_term) if leader_term.member != self.peers.own().0 => {
+                    Some(leader_term) if current.is_leader => self.propose(leader_term).await,
+                    Some(leader_term) if leader_term.member != self.peers.local_id().0 => {
                         let Err(status) = self.stay_connected(leader_term, failed == Some(leader_term)).await;
                         failed = Some(leader_term);
-                        self.peers.note_refusal(&status);
+                        self.peers.detect_removal(&status);
                         self.consensus.link_failed(leader_term.member, root_cause(&status));
                     }
                     _ => std::future::pending().await,
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             };
 
             let has_changed = |other: &Leadership| {
-                (other.leader_term(), other.here) != (current.leader_term(), current.here)
+                (other.leader_term(), other.is_leader) != (current.leader_term(), current.is_leader)
             };
             tokio::select! {
                 biased;
@@ -87,7 +87,7 @@ impl Sender {
     /// one for renewals and reads, so that the stream of proposals tells the leader that both work.
     async fn stay_connected(&self, leader_term: LeaderTerm, is_retry: bool) -> Result<Infallible, Status> {
         let (_open, requests) = request_channel();
-        let request = self.peers.address(leader_term.member, requests);
+        let request = self.peers.request_to(leader_term.member, requests);
         let mut client = self.client(leader_term, Lane::Forwarding)?;
         let mut idle: BoxFuture<'_, _> = Box::pin(client.read_index(request));
 
@@ -128,7 +128,7 @@ impl Sender {
 
         // The connection owns the stream, which must end with this call.
         let (_open, closed) = oneshot::channel::<()>();
-        let request = self.peers.address(leader_term.member, batches.take_until(closed));
+        let request = self.peers.request_to(leader_term.member, batches.take_until(closed));
         let mut refusals = client.propose(request).await?.into_inner();
 
         let handshake = refusals.message().await?.filter(|first| first.term == leader_term.term);
@@ -138,7 +138,7 @@ impl Sender {
 
         let refused = async {
             while let Some(RefusedProposals { refused, .. }) = refusals.message().await? {
-                if !self.refuse(refused, leader_term) {
+                if !self.handle_refusals(refused, leader_term) {
                     break;
                 }
             }
@@ -147,12 +147,12 @@ impl Sender {
         tokio::select! {
             biased;
             failure = refused => failure,
-            never = self.resolve_doubtful(unconfirmed, leader_term, end) => match never {},
+            never = self.resend_lost(unconfirmed, leader_term, end) => match never {},
         }
     }
 
     /// Handles refusals. Returns false if the member does not lead.
-    fn refuse(&self, refused: Vec<RefusedProposal>, leader: LeaderTerm) -> bool {
+    fn handle_refusals(&self, refused: Vec<RefusedProposal>, leader: LeaderTerm) -> bool {
         let mut is_leader = true;
         for proposal in refused {
             let refusal = match proposal.reason() {
@@ -170,9 +170,9 @@ impl Sender {
     /// Waits until this member has applied the log up to `end`, then sends again what an earlier
     /// stream sent without effect. Never returns, so that the caller's `select!` goes on with its
     /// other branches.
-    async fn resolve_doubtful(&self, unconfirmed: Vec<u64>, leader_term: LeaderTerm, end: u64) -> Infallible {
+    async fn resend_lost(&self, unconfirmed: Vec<u64>, leader_term: LeaderTerm, end: u64) -> Infallible {
         if !unconfirmed.is_empty() && self.consensus.applied().wait_for(|index| *index >= end).await.is_ok() {
-            self.pending.send_again(&unconfirmed, leader_term);
+            self.pending.resend(&unconfirmed, leader_term);
         }
         std::future::pending().await
     }
@@ -220,7 +220,7 @@ impl Sender {
                     self.pending.refuse(number, leader_term, Refusal::NotLeader);
                 }
             }
-            never = self.resolve_doubtful(unconfirmed, leader_term, end) => match never {},
+            never = self.resend_lost(unconfirmed, leader_term, end) => match never {},
             () = proposing => {}
         }
     }

@@ -20,19 +20,19 @@ use tonic::{Request, Response, Status, Streaming};
 use super::REFUSALS_MAX;
 use crate::node::{Error, Leases, ReadIndex, Writer};
 use crate::peers::Peers;
-use crate::raft::{Consensus, Held, LeaderTerm, Link, Unavailable};
+use crate::raft::{Consensus, LeaderTerm, Link, Reservation, Unavailable};
 
 /// Clones share their state.
 #[derive(Clone)]
 pub struct Service {
     parts: Arc<Parts>,
-    turns: Arc<Mutex<BTreeMap<u64, Arc<Turn>>>>,
+    generations: Arc<Mutex<BTreeMap<u64, Arc<StreamGeneration>>>>,
 }
 
 /// Number of proposal streams that a member has started. A stream locks it while it proposes a
 /// batch, and a new stream while it reads the end of the log. So earlier streams propose nothing
 /// after that end. Held for at most one batch.
-type Turn = tokio::sync::Mutex<u64>;
+type StreamGeneration = tokio::sync::Mutex<u64>;
 
 pub struct Parts {
     pub peers: Peers,
@@ -42,11 +42,11 @@ pub struct Parts {
     pub leases: Leases,
 }
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl Service {
     pub fn new(parts: Parts) -> Service {
-        Service { parts: Arc::new(parts), turns: Arc::default() }
+        Service { parts: Arc::new(parts), generations: Arc::default() }
     }
 
     /// Returns the gRPC service for the peer port. `message_bytes_max` is the size of the largest
@@ -60,13 +60,13 @@ impl Service {
     }
 }
 
-fn unanswered(error: impl Into<Error>) -> Status {
+fn unavailable_status(error: impl Into<Error>) -> Status {
     Status::unavailable(format!("tenure: the leader cannot serve the forwarded request: {:?}", error.into()))
 }
 
 #[tonic::async_trait]
 impl Forwarding for Service {
-    type ProposeStream = Answers<RefusedProposals>;
+    type ProposeStream = ResponseStream<RefusedProposals>;
 
     /// Starts no task: the connection polls the response stream.
     async fn propose(
@@ -74,26 +74,26 @@ impl Forwarding for Service {
         request: Request<Streaming<ForwardedProposals>>,
     ) -> Result<Response<Self::ProposeStream>, Status> {
         let from = self.caller(&request)?;
-        let latest_generation = self.turns.lock().entry(from).or_default().clone();
+        let latest_generation = self.generations.lock().entry(from).or_default().clone();
         let (generation, (term, end)) = {
             let mut latest = latest_generation.lock().await;
             *latest += 1;
-            (*latest, self.parts.consensus.leader_log_end().await.map_err(unanswered)?)
+            (*latest, self.parts.consensus.leader_log_end().await.map_err(unavailable_status)?)
         };
 
         let (refusal_sender, refused) = mpsc::channel(REFUSALS_MAX);
         let parts = self.parts.clone();
         let batches = request.into_inner();
         let _link = parts.consensus.link(from);
-        let proposals = Proposing {
+        let proposals = ProposalStream {
             parts,
             _link,
             from,
-            turn: latest_generation,
-            number: generation,
+            latest_generation,
+            generation,
             batches,
-            refuse: refusal_sender,
-            refused,
+            refusal_sender,
+            refusals,
         };
 
         let first = RefusedProposals { earlier_end: Some(end), term, ..RefusedProposals::default() };
@@ -111,7 +111,7 @@ impl Forwarding for Service {
         Ok(Response::new(Box::pin(stream::iter([Ok(first)]).chain(refusals))))
     }
 
-    type ReadIndexStream = Answers<ReadIndexResponse>;
+    type ReadIndexStream = ResponseStream<ReadIndexResponse>;
 
     async fn read_index(
         &self,
@@ -124,14 +124,14 @@ impl Forwarding for Service {
             let parts = parts.clone();
             async move {
                 message?;
-                let index = parts.read_index.index_here().await.map_err(unanswered)?;
+                let index = parts.read_index.index_as_leader().await.map_err(unavailable_status)?;
                 Ok(ReadIndexResponse { index })
             }
         });
         Ok(Response::new(Box::pin(responses)))
     }
 
-    type RenewStream = Answers<RenewResponse>;
+    type RenewStream = ResponseStream<RenewResponse>;
 
     async fn renew(
         &self,
@@ -144,7 +144,7 @@ impl Forwarding for Service {
             let parts = parts.clone();
             async move {
                 let ids: Vec<LeaseId> = message?.ids.into_iter().map(LeaseId).collect();
-                let ttls = parts.leases.renew_here(&ids).await.map_err(unanswered)?;
+                let ttls = parts.leases.renew_as_leader(&ids).await.map_err(unavailable_status)?;
                 Ok(RenewResponse { ttls: ttls.into_iter().map(|ttl| ttl.unwrap_or(-1)).collect() })
             }
         });
@@ -157,7 +157,7 @@ impl Forwarding for Service {
     ) -> Result<Response<RenewResponse>, Status> {
         self.caller(&request)?;
         let ids: Vec<LeaseId> = request.into_inner().ids.into_iter().map(LeaseId).collect();
-        let ttls = self.parts.leases.renew_patiently_here(&ids).await.map_err(unanswered)?;
+        let ttls = self.parts.leases.renew_waiting_as_leader(&ids).await.map_err(unavailable_status)?;
         Ok(Response::new(RenewResponse { ttls }))
     }
 
@@ -167,7 +167,7 @@ impl Forwarding for Service {
     ) -> Result<Response<LeaseTimeResponse>, Status> {
         self.caller(&request)?;
         let id = LeaseId(request.into_inner().id);
-        let remaining = self.parts.leases.remaining_here(id).await.map_err(unanswered)?;
+        let remaining = self.parts.leases.remaining_as_leader(id).await.map_err(unavailable_status)?;
         let remaining_s = remaining.unwrap_or_default();
         Ok(Response::new(LeaseTimeResponse { known: remaining.is_some(), remaining_s }))
     }
@@ -177,26 +177,26 @@ impl Forwarding for Service {
         request: Request<LeaseOrderRequest>,
     ) -> Result<Response<LeaseOrderResponse>, Status> {
         self.caller(&request)?;
-        let ids = self.parts.leases.order_here().await.map_err(unanswered)?;
+        let ids = self.parts.leases.list_as_leader().await.map_err(unavailable_status)?;
         Ok(Response::new(LeaseOrderResponse { ids: ids.into_iter().map(|id| id.0).collect() }))
     }
 }
 
 /// State of one stream of proposals from another member.
-struct Proposing {
+struct ProposalStream {
     parts: Arc<Parts>,
     _link: Link,
     from: u64,
-    turn: Arc<Turn>,
+    latest_generation: Arc<StreamGeneration>,
     /// Number of this stream among those of the member.
-    number: u64,
+    generation: u64,
     batches: Streaming<ForwardedProposals>,
     /// Sends the numbers of proposals that the consensus refused.
-    refuse: mpsc::Sender<u64>,
-    refused: mpsc::Receiver<u64>,
+    refusal_sender: mpsc::Sender<u64>,
+    refusals: mpsc::Receiver<u64>,
 }
 
-impl Proposing {
+impl ProposalStream {
     /// Proposes batches until a proposal is refused, and returns the refusals. Returns `None` when
     /// the other member closes the stream.
     async fn next(&mut self) -> Result<Option<Vec<RefusedProposal>>, Status> {
@@ -204,9 +204,9 @@ impl Proposing {
         loop {
             tokio::select! {
                 biased;
-                Some(number) = self.refused.recv() => {
+                Some(number) = self.refusals.recv() => {
                     let mut refused = vec![refusal(number, Reason::NotLeader)];
-                    while let Ok(number) = self.refused.try_recv() {
+                    while let Ok(number) = self.refusals.try_recv() {
                         refused.push(refusal(number, Reason::NotLeader));
                     }
                     return Ok(Some(refused));
@@ -225,16 +225,16 @@ impl Proposing {
 
     /// Proposes a batch. Returns the numbers of the proposals that exceed the limits.
     async fn propose(&self, batch: ForwardedProposals) -> Result<Vec<u64>, Status> {
-        let latest = self.turn.lock().await;
-        if *latest != self.number {
+        let latest = self.latest_generation.lock().await;
+        if *latest != self.generation {
             return Err(Status::aborted("tenure: the proposal stream was replaced by a newer one"));
         }
 
-        let leader_term = LeaderTerm { term: batch.term, member: self.parts.peers.own().0 };
+        let leader_term = LeaderTerm { term: batch.term, member: self.parts.peers.local_id().0 };
         let mut busy = Vec::new();
         for (payload, position) in batch.payloads.into_iter().zip(0..) {
-            let number = self.trailer(&payload)?;
-            let Ok(reservation) = self.parts.writer.hold(Proposal(payload.clone())) else {
+            let number = self.proposal_number(&payload)?;
+            let Ok(reservation) = self.parts.writer.reserve(Proposal(payload.clone())) else {
                 busy.push(number);
                 continue;
             };
@@ -248,12 +248,12 @@ impl Proposing {
                 leader_term,
                 Proposal(payload),
                 number,
-                &self.refuse,
+                &self.refusal_sender,
                 reservation,
             );
             match proposed {
                 Err(Unavailable::Busy) => busy.push(number),
-                proposed => proposed.map_err(unanswered)?,
+                proposed => proposed.map_err(unavailable_status)?,
             }
         }
         Ok(busy)
@@ -266,12 +266,12 @@ impl Proposing {
         leader_term: LeaderTerm,
         proposal: Proposal,
         number: u64,
-        reservation: Held,
+        reservation: Reservation,
     ) -> impl Future<Output = ()> + use<> {
         let parts = self.parts.clone();
-        let latest_generation = self.turn.clone();
-        let generation = self.number;
-        let refusal_sender = self.refuse.clone();
+        let latest_generation = self.latest_generation.clone();
+        let generation = self.generation;
+        let refusal_sender = self.refusal_sender.clone();
 
         async move {
             parts.writer.linger().await;
@@ -286,7 +286,7 @@ impl Proposing {
 
     /// Returns the number of a forwarded proposal. Rejects payloads that are not a command with the
     /// sender's trailer, because applying them would stop every member.
-    fn trailer(&self, payload: &Bytes) -> Result<u64, Status> {
+    fn proposal_number(&self, payload: &Bytes) -> Result<u64, Status> {
         let trailer = ProposalTrailer::of(payload).filter(|trailer| trailer.member == self.from);
         let trailer = trailer.filter(|_| Proposal::is_command(payload)).ok_or_else(|| {
             Status::invalid_argument(

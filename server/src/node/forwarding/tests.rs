@@ -44,7 +44,7 @@ fn names(sent: &[(Vec<u8>, u64)]) -> Vec<&str> {
 }
 
 fn reply(index: u64) -> Reply {
-    Reply { answer: Ok(Response::MemberPublished), revision: Revision(1), index, deferred: None }
+    Reply { result: Ok(Response::MemberPublished), revision: Revision(1), index, deferred: None }
 }
 
 fn index(receiver: &mut oneshot::Receiver<Outcome>) -> Option<Result<u64, Unavailable>> {
@@ -61,15 +61,15 @@ fn proposals_are_sent_once_in_order_and_completed_by_number() {
     assert_eq!(names(&batch), ["a", "b"]);
     assert!(sent(&pending, FIRST).is_empty());
 
-    pending.answer(batch[1].1, reply(8));
+    pending.complete(batch[1].1, reply(8));
     assert_eq!((index(&mut a), index(&mut b)), (None, Some(Ok(8))));
-    pending.answer(batch[0].1, reply(9));
+    pending.complete(batch[0].1, reply(9));
     assert_eq!(index(&mut a), Some(Ok(9)));
 
     // An old entry that is applied again matches no proposal.
-    pending.answer(batch[0].1, reply(10));
-    pending.answer(7, reply(11));
-    pending.answer(u64::MAX, reply(12));
+    pending.complete(batch[0].1, reply(10));
+    pending.complete(7, reply(11));
+    pending.complete(u64::MAX, reply(12));
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn deferrable_flag_survives_a_resend() {
     };
 
     assert_eq!(deferrable_flags(FIRST), [false, true, false]);
-    pending.leader_term_began(SECOND);
+    pending.on_new_term(SECOND);
     assert_eq!(deferrable_flags(SECOND), [false, true, false]);
     drop(receiver);
 }
@@ -96,14 +96,14 @@ fn new_term_resends_only_lost_proposals() {
     let mut b = add(&pending, b"b");
     let mut c = add(&pending, b"c");
     let batch = sent(&pending, FIRST);
-    pending.answer(batch[0].1, reply(5));
+    pending.complete(batch[0].1, reply(5));
 
     // The first leader may still write the others, so they are not sent yet.
     assert!(sent(&pending, SECOND).is_empty());
     let _d = add(&pending, b"d");
     assert_eq!(names(&sent(&pending, SECOND)), ["d"]);
 
-    pending.leader_term_began(SECOND);
+    pending.on_new_term(SECOND);
     assert!(sent(&pending, FIRST).is_empty(), "nothing is sent to the previous leader");
     let resent = sent(&pending, SECOND);
     assert_eq!(names(&resent), ["b", "c"]);
@@ -113,8 +113,8 @@ fn new_term_resends_only_lost_proposals() {
     pending.refuse(batch[1].1, FIRST, Refusal::Busy);
     assert!(sent(&pending, SECOND).is_empty());
 
-    pending.answer(resent[0].1, reply(6));
-    pending.answer(resent[1].1, reply(7));
+    pending.complete(resent[0].1, reply(6));
+    pending.complete(resent[1].1, reply(7));
     assert_eq!((index(&mut a), index(&mut b), index(&mut c)), (Some(Ok(5)), Some(Ok(6)), Some(Ok(7))));
 }
 
@@ -130,15 +130,15 @@ fn broken_stream_resends_only_unapplied_proposals() {
     let _c = add(&pending, b"c");
     assert_eq!(names(&sent(&pending, FIRST)), ["c"]);
 
-    pending.answer(batch[1].1, reply(4));
-    pending.send_again(&unconfirmed, FIRST);
+    pending.complete(batch[1].1, reply(4));
+    pending.resend(&unconfirmed, FIRST);
     assert_eq!(index(&mut b), Some(Ok(4)));
     assert_eq!(names(&sent(&pending, FIRST)), ["a"]);
 
     // The proposals may have gone to another leader meanwhile, which this does not affect.
-    pending.leader_term_began(SECOND);
+    pending.on_new_term(SECOND);
     assert_eq!(names(&sent(&pending, SECOND)), ["a", "c"]);
-    pending.send_again(&unconfirmed, FIRST);
+    pending.resend(&unconfirmed, FIRST);
     assert!(sent(&pending, SECOND).is_empty());
 }
 
@@ -171,7 +171,7 @@ fn snapshot_restore_fails_only_sent_proposals() {
     assert_eq!(names(&sent(&pending, FIRST)), ["a"]);
     let mut b = add(&pending, b"b");
 
-    pending.restored();
+    pending.on_restored();
     assert_eq!((index(&mut a), index(&mut b)), (Some(Err(Unavailable::LeaderChanged)), None));
     assert_eq!(names(&sent(&pending, FIRST)), ["b"]);
 }
@@ -205,9 +205,9 @@ fn skipped_duplicate_fails_a_still_pending_proposal() {
     let mut b = add(&pending, b"b");
     let batch = sent(&pending, FIRST);
 
-    pending.answer(batch[0].1, reply(5));
+    pending.complete(batch[0].1, reply(5));
     for (_, number) in &batch {
-        pending.skipped(*number, SkipReason::Repeated);
+        pending.on_skipped(*number, SkipReason::Repeated);
     }
 
     assert_eq!((index(&mut a), index(&mut b)), (Some(Ok(5)), Some(Err(Unavailable::LeaderChanged))));
@@ -227,23 +227,23 @@ fn proposal_without_run_id_is_resent_once_with_one() {
     let numbers: Vec<u64> =
         first.iter().map(|proposal| ProposalTrailer::of(proposal).unwrap().number).collect();
 
-    pending.skipped(numbers[0], SkipReason::WithoutRun);
+    pending.on_skipped(numbers[0], SkipReason::WithoutRun);
     let resent = poll();
     assert_eq!(resent.len(), 1);
     assert_eq!(resent[0].len(), 1 + ProposalTrailer::ID_BYTES);
     assert_eq!(ProposalTrailer::of(&resent[0]).unwrap().number, numbers[0]);
 
     // Another copy without a run does not affect the proposal that has one.
-    pending.skipped(numbers[0], SkipReason::WithoutRun);
+    pending.on_skipped(numbers[0], SkipReason::WithoutRun);
     assert!(poll().is_empty());
 
     let _c = add(&pending, b"c");
     assert_eq!(poll()[0].len(), 1 + ProposalTrailer::ID_BYTES);
 }
 
-struct Count(AtomicUsize);
+struct WakeCounter(AtomicUsize);
 
-impl ArcWake for Count {
+impl ArcWake for WakeCounter {
     fn wake_by_ref(count: &Arc<Self>) {
         count.0.fetch_add(1, Ordering::SeqCst);
     }
@@ -252,7 +252,7 @@ impl ArcWake for Count {
 #[test]
 fn sender_is_woken_once_per_batch() {
     let pending = pending();
-    let woken = Arc::new(Count(AtomicUsize::new(0)));
+    let woken = Arc::new(WakeCounter(AtomicUsize::new(0)));
     let waker = futures::task::waker(woken.clone());
     assert!(pending.poll_batch(FIRST, &mut Context::from_waker(&waker)).is_pending());
 
@@ -271,6 +271,6 @@ fn reservation_is_held_until_the_outcome_is_known() {
     drop(receiver);
     assert_eq!(Arc::strong_count(&reservation), 2, "a cancelled proposal may still be written");
 
-    pending.answer(batch[0].1, reply(5));
+    pending.complete(batch[0].1, reply(5));
     assert_eq!(Arc::strong_count(&reservation), 1);
 }

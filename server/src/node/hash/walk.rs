@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use tenure_data::checksum::{Checksum, Selection};
 use tenure_disk::store::Scan;
-use tenure_state::{Fatal, Place, Revision, changed_by};
+use tenure_state::{Fatal, RecordId, Revision, changed_by};
 
 use crate::node::history::step;
 use crate::raft::View;
 
 /// Maximum number of records and bytes per step.
-const RECORDS_AT_ONCE: usize = 2_048;
-const BYTES_AT_ONCE: usize = 2 << 20;
+const RECORDS_PER_STEP: usize = 2_048;
+const BYTES_PER_STEP: usize = 2 << 20;
 
 /// A pass over the selected records, as they were when it was opened.
 pub struct Walk {
@@ -39,7 +39,8 @@ impl Walk {
         sum: Checksum,
     ) -> Result<Walk, Fatal> {
         step(move || {
-            let scan = view.store().scanner(Place::first_of(from), Place::first_of(selection.upto.next()))?;
+            let scan =
+                view.store().scanner(RecordId::first_of(from), RecordId::first_of(selection.upto.next()))?;
             Ok(Walk { view, selection, scan, sum, records: 0 })
         })
         .await
@@ -58,9 +59,9 @@ impl Walk {
 
     /// Returns whether there is more.
     fn add_chunk(&mut self, users: Users) -> Result<bool, Fatal> {
-        let chunk = self.scan.chunk(RECORDS_AT_ONCE, BYTES_AT_ONCE)?;
+        let chunk = self.scan.chunk(RECORDS_PER_STEP, BYTES_PER_STEP)?;
         for (record_id, record) in chunk.records {
-            if !self.selection.counts(&self.view.machine(), record_id, &record)? {
+            if !self.selection.includes(&self.view.machine(), record_id, &record)? {
                 continue;
             }
 

@@ -16,7 +16,7 @@ use crate::raft::Unavailable;
 const APPLY_WAIT: Duration = Duration::from_millis(10);
 
 /// Renewals whose proof of leadership has succeeded.
-struct Proven<'a> {
+struct ConfirmedRenewals<'a> {
     ids: &'a [LeaseId],
     /// The TTLs to report, as far as they are decided.
     ttls: Vec<Option<i64>>,
@@ -28,7 +28,7 @@ struct Proven<'a> {
 
 /// The events that undecided renewals wait for.
 #[derive(Default)]
-struct Obstacles {
+struct Blockers {
     /// This index must be applied.
     index: Option<u64>,
     /// These checkpoints must be reset to the full TTL.
@@ -38,24 +38,24 @@ struct Obstacles {
 
 impl Leases {
     /// Renews leases as the leader. Returns `None` for each lease that has to wait for something.
-    pub(in crate::node) async fn renew_here(&self, ids: &[LeaseId]) -> Result<Vec<Option<i64>>, Error> {
-        let mut renewals = self.prove(ids).await?;
+    pub(in crate::node) async fn renew_as_leader(&self, ids: &[LeaseId]) -> Result<Vec<Option<i64>>, Error> {
+        let mut renewals = self.confirm_with_quorum(ids).await?;
 
-        if let Some(index) = self.decide(&mut renewals)?.index
+        if let Some(index) = self.try_renew(&mut renewals)?.index
             && tokio::time::timeout(APPLY_WAIT, self.read_index.wait_applied(index)).await.is_ok()
         {
-            self.decide(&mut renewals)?;
+            self.try_renew(&mut renewals)?;
         }
         Ok(renewals.ttls)
     }
 
     /// Renews leases as the leader, and waits for whatever delays them.
-    pub(in crate::node) async fn renew_patiently_here(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Error> {
+    pub(in crate::node) async fn renew_waiting_as_leader(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Error> {
         let renew = async {
-            let mut renewals = self.prove(ids).await?;
+            let mut renewals = self.confirm_with_quorum(ids).await?;
             loop {
-                let settled = self.counting.settled.notified();
-                let blockers = self.decide(&mut renewals)?;
+                let settled = self.shared_lessor.settled.notified();
+                let blockers = self.try_renew(&mut renewals)?;
 
                 if !blockers.checkpoints.is_empty() {
                     self.reset_checkpoints(renewals.term, blockers.checkpoints).await?;
@@ -77,33 +77,34 @@ impl Leases {
 
     /// Proves that this member leads, and has a majority record that these leases may be renewed.
     /// Both start after this call and must be complete before a renewal counts.
-    async fn prove<'a>(&self, ids: &'a [LeaseId]) -> Result<Proven<'a>, Error> {
-        let arrived_at = self.counting.stalled_since().unwrap_or_else(|| self.counting.now());
-        self.counted().await?;
+    async fn confirm_with_quorum<'a>(&self, ids: &'a [LeaseId]) -> Result<ConfirmedRenewals<'a>, Error> {
+        let arrived_at = self.shared_lessor.stalled_since().unwrap_or_else(|| self.shared_lessor.now());
+        self.wait_until_promoted().await?;
 
         let term = {
-            let mut lessor = self.counting.lessor.lock();
-            lessor.renewals_arrived(ids, arrived_at, self.counting.now());
+            let mut lessor = self.shared_lessor.lessor.lock();
+            lessor.renewals_arrived(ids, arrived_at, self.shared_lessor.now());
             lessor.term().ok_or(Unavailable::LeaderChanged)?
         };
         let mut read_index = 0;
         if !planted::is(Bug::RenewUnproven) {
-            (read_index, ()) = tokio::try_join!(self.read_index.prove_here(), self.broadcast.tell(ids))?;
+            (read_index, ()) =
+                tokio::try_join!(self.read_index.prove_leadership(), self.broadcast.replicate(ids))?;
         }
 
-        Ok(Proven { ids, ttls: vec![None; ids.len()], term, arrived_at, read_index })
+        Ok(ConfirmedRenewals { ids, ttls: vec![None; ids.len()], term, arrived_at, read_index })
     }
 
     /// Decides the renewals that can be decided now.
-    fn decide(&self, renewals: &mut Proven<'_>) -> Result<Obstacles, Unavailable> {
+    fn try_renew(&self, renewals: &mut ConfirmedRenewals<'_>) -> Result<Blockers, Unavailable> {
         let applied = self.read_index.applied();
-        let mut lessor = self.counting.lessor.lock();
+        let mut lessor = self.shared_lessor.lessor.lock();
         if lessor.term() != Some(renewals.term) {
             return Err(Unavailable::LeaderChanged);
         }
 
-        let now = self.counting.now();
-        let mut blockers = Obstacles::default();
+        let now = self.shared_lessor.now();
+        let mut blockers = Blockers::default();
         let mut renewed = 0;
         for (id, ttl) in renewals.ids.iter().zip(&mut renewals.ttls).filter(|(_, ttl)| ttl.is_none()) {
             if applied < renewals.read_index && self.may_be_outdated(&lessor, *id, applied) {
@@ -117,22 +118,22 @@ impl Leases {
                     renewed += 1;
                 }
                 Renewal::Unknown => *ttl = Some(0),
-                Renewal::Leaving => blockers.removals = true,
-                Renewal::ForgetCheckpoint { epoch, ttl_s } => {
+                Renewal::Expiring => blockers.removals = true,
+                Renewal::ResetCheckpoint { epoch, ttl_s } => {
                     blockers.checkpoints.push(LeaseRemaining { id: id.0, epoch, remaining_ttl: ttl_s });
                 }
                 Renewal::NotLeader => return Err(Unavailable::LeaderChanged),
             }
         }
 
-        self.counting.meters.leases.renewed(renewed);
+        self.shared_lessor.meters.leases.renewed(renewed);
         Ok(blockers)
     }
 
     /// Returns whether an unapplied entry may grant or revoke the lease. A follower that applies
     /// faster may have acknowledged it already.
     fn may_be_outdated(&self, lessor: &Lessor, id: LeaseId, applied: u64) -> bool {
-        !lessor.counts(id) || self.consensus.revocations().last(id) > applied
+        !lessor.tracks(id) || self.consensus.revocations().last(id) > applied
     }
 
     /// Resets the checkpoints of these leases to the full TTL. Uses one log entry for all, because
@@ -145,7 +146,7 @@ impl Leases {
         }
 
         let are_all_reset = {
-            let mut lessor = self.counting.lessor.lock();
+            let mut lessor = self.shared_lessor.lessor.lock();
             let reset =
                 leases.iter().filter(|lease| lessor.reset_committed(term, LeaseId(lease.id), lease.epoch));
             reset.count() == leases.len()

@@ -17,11 +17,11 @@ mod service;
 use tenure_proto::internal::LeaseLasting;
 use tenure_state::{LeaseId, MaxRemaining};
 
-pub use revocations::{last_revocation_at, last_revocation_here};
+pub use revocations::{last_revocation_as_leader, last_revocation_at};
 pub use service::Service;
 
 /// Maximum number of leases per message, so that the lessor is never locked for long.
-const LEASES_AT_ONCE: usize = 4_096;
+const LEASES_PER_MESSAGE: usize = 4_096;
 
 fn to_wire(remaining: &MaxRemaining) -> LeaseLasting {
     LeaseLasting { id: remaining.id.0, left_ms: remaining.left_ms }

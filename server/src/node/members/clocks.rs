@@ -14,7 +14,7 @@ use crate::peers::Lane;
 /// Interval between two comparisons.
 const INTERVAL: Duration = Duration::from_secs(30);
 /// Difference that causes a warning, as in etcd.
-const DIFFERENCE_MS: u64 = 1_000;
+const SKEW_MAX_MS: u64 = 1_000;
 
 /// A member's clock compared with this member's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ struct Reading {
     /// Milliseconds by which it is ahead.
     ahead_ms: i64,
     /// Round-trip time in milliseconds. The clock was read at an unknown moment during it.
-    took_ms: u64,
+    round_trip_ms: u64,
 }
 
 impl Members {
@@ -33,12 +33,13 @@ impl Members {
         let mut reported = BTreeSet::new();
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let mut readings = vec![Reading { member: self.following.own.0, ahead_ms: 0, took_ms: 0 }];
+            let mut readings =
+                vec![Reading { member: self.membership.local_id.0, ahead_ms: 0, round_trip_ms: 0 }];
             for other in self.list() {
                 readings.extend(self.read_clock(other.id).await);
             }
 
-            let skewed = off(&readings);
+            let skewed = skewed_clocks(&readings);
             for reading in &readings {
                 let skew = skewed.iter().find(|(member, _)| *member == reading.member);
                 let member = MemberId(reading.member);
@@ -69,39 +70,40 @@ impl Members {
     }
 
     fn name(&self, id: u64) -> String {
-        let machine = self.following.view.machine();
+        let machine = self.membership.view.machine();
         machine.members().get(id).map(|member| member.name.clone()).unwrap_or_default()
     }
 
     /// Returns `None` if the member does not respond, or if its version does not report the time.
     async fn read_clock(&self, member: u64) -> Option<Reading> {
-        if member == self.following.own.0 {
+        if member == self.membership.local_id.0 {
             return None;
         }
 
-        let mut client = JoiningClient::new(self.following.peers.channel(member, Lane::Forwarding)?);
+        let mut client = JoiningClient::new(self.membership.peers.channel(member, Lane::Forwarding)?);
         let sent_ms = self.clock.now_ms();
         let sent_unix_ms = self.clock.unix_ms();
         let response =
-            tokio::time::timeout(self.terms.patience, client.describe(DescribeRequest::default())).await;
+            tokio::time::timeout(self.settings.election_timeout, client.describe(DescribeRequest::default()))
+                .await;
         let description = response.ok()?.ok()?.into_inner();
 
         let round_trip_ms = self.clock.now_ms() - sent_ms;
         let local_ms = i64::try_from(sent_unix_ms + round_trip_ms / 2).ok()?;
         let remote_ms = i64::try_from(description.unix_ms).ok().filter(|remote_ms| *remote_ms > 0)?;
-        Some(Reading { member, ahead_ms: remote_ms - local_ms, took_ms: round_trip_ms })
+        Some(Reading { member, ahead_ms: remote_ms - local_ms, round_trip_ms })
     }
 }
 
 /// Returns the members whose clocks are certainly wrong, and the differences in milliseconds. With
 /// three or more members, the median is right. With two, the other member is reported.
-fn off(readings: &[Reading]) -> Vec<(u64, i64)> {
+fn skewed_clocks(readings: &[Reading]) -> Vec<(u64, i64)> {
     let mut offsets: Vec<i64> = readings.iter().map(|reading| reading.ahead_ms).collect();
     offsets.sort_unstable();
     let reference = if offsets.len() < 3 { 0 } else { offsets[offsets.len() / 2] };
 
     let is_skewed = |reading: &&Reading| {
-        (reading.ahead_ms - reference).unsigned_abs() > DIFFERENCE_MS + reading.took_ms.div_ceil(2)
+        (reading.ahead_ms - reference).unsigned_abs() > SKEW_MAX_MS + reading.round_trip_ms.div_ceil(2)
     };
     readings.iter().filter(is_skewed).map(|reading| (reading.member, reading.ahead_ms - reference)).collect()
 }
@@ -114,7 +116,7 @@ mod tests {
         let reading = |(member, ahead_ms): (usize, &i64)| Reading {
             member: member as u64,
             ahead_ms: *ahead_ms,
-            took_ms: 100,
+            round_trip_ms: 100,
         };
         ahead_ms.iter().enumerate().map(reading).collect()
     }
@@ -122,18 +124,18 @@ mod tests {
     #[test]
     fn every_member_identifies_the_skewed_clock() {
         const HOURS: i64 = 3 * 3_600_000;
-        assert_eq!(off(&readings(&[0, 30, -900])), []);
-        assert_eq!(off(&readings(&[0, 30, HOURS])), [(2, HOURS - 30)]);
+        assert_eq!(skewed_clocks(&readings(&[0, 30, -900])), []);
+        assert_eq!(skewed_clocks(&readings(&[0, 30, HOURS])), [(2, HOURS - 30)]);
 
         // Seen from the member whose own clock is wrong: both others are behind.
-        assert_eq!(off(&readings(&[0, -HOURS, -HOURS])), [(0, HOURS)]);
-        assert_eq!(off(&readings(&[0, -2_000])), [(1, -2_000)]);
-        assert_eq!(off(&readings(&[0])), []);
+        assert_eq!(skewed_clocks(&readings(&[0, -HOURS, -HOURS])), [(0, HOURS)]);
+        assert_eq!(skewed_clocks(&readings(&[0, -2_000])), [(1, -2_000)]);
+        assert_eq!(skewed_clocks(&readings(&[0])), []);
     }
 
     #[test]
     fn round_trip_time_is_not_reported_as_skew() {
-        let slow = Reading { member: 1, ahead_ms: 1_400, took_ms: 1_000 };
-        assert_eq!(off(&[Reading { member: 0, ahead_ms: 0, took_ms: 0 }, slow]), []);
+        let slow = Reading { member: 1, ahead_ms: 1_400, round_trip_ms: 1_000 };
+        assert_eq!(skewed_clocks(&[Reading { member: 0, ahead_ms: 0, round_trip_ms: 0 }, slow]), []);
     }
 }

@@ -18,7 +18,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 impl Members {
     /// Runs the task that sends the known incarnations to each member that may lack some.
     pub async fn spread_incarnations(self) {
-        let incarnations = self.following.peers.incarnations();
+        let incarnations = self.membership.peers.incarnations();
         incarnations.reached(Stage::Admitted).await;
 
         let mut known = incarnations.known();
@@ -28,7 +28,9 @@ impl Members {
             delivered.retain(|_, sent| *sent == table);
 
             let mut due = self.list();
-            due.retain(|member| member.id != self.following.own.0 && !delivered.contains_key(&member.id));
+            due.retain(|member| {
+                member.id != self.membership.local_id.0 && !delivered.contains_key(&member.id)
+            });
             let reached = join_all(due.into_iter().map(|member| self.exchange(member.id))).await;
             delivered.extend(reached.into_iter().flatten().map(|member| (member, table.clone())));
 
@@ -38,10 +40,11 @@ impl Members {
 
     /// Exchanges tables with a member, and returns its id if they agree.
     async fn exchange(&self, member: u64) -> Option<u64> {
-        let peers = &self.following.peers;
+        let peers = &self.membership.peers;
         let mut client = JoiningClient::new(peers.channel(member, Lane::Forwarding)?);
         let call = client.describe(joining::introduction(peers));
-        let response = tokio::time::timeout(self.terms.patience, call).await.ok()?.ok()?.into_inner();
+        let response =
+            tokio::time::timeout(self.settings.election_timeout, call).await.ok()?.ok()?.into_inner();
 
         if response.cluster != peers.cluster().0 {
             return None;
@@ -51,6 +54,6 @@ impl Members {
 
     /// Waits until another member turns out to know this one with another log. It must stop then.
     pub async fn expelled(&self) {
-        self.following.peers.incarnations().reached(Stage::Refused).await;
+        self.membership.peers.incarnations().reached(Stage::Refused).await;
     }
 }

@@ -43,11 +43,11 @@ pub struct MemberStatus {
     /// Reported to clients as a learner. False for a new voter that is still catching up.
     pub learner: bool,
     /// Its vote already counts.
-    pub votes: bool,
+    pub is_voter: bool,
     pub started: bool,
     /// It responded recently, or it is the leader itself.
     pub connected: bool,
-    pub own: bool,
+    pub is_local: bool,
     /// Last index at which its log matches the leader's.
     pub matched: u64,
 }
@@ -58,9 +58,9 @@ pub struct ClusterStatus {
     pub members: Vec<MemberStatus>,
     pub removed: BTreeSet<u64>,
     /// Index of the entry that decided this membership.
-    pub decided_at: u64,
+    pub membership_index: u64,
     /// Last index in the leader's log.
-    pub last: u64,
+    pub last_index: u64,
 }
 
 /// Next step of a change.
@@ -95,8 +95,9 @@ impl ClusterStatus {
     /// addition, and lack at most `lag` entries.
     pub fn ready_to_vote(&self, lag: u64) -> Option<u64> {
         let ready = |member: &&MemberStatus| {
-            let caught_up = member.matched >= self.decided_at && member.matched + lag >= self.last;
-            !member.votes && !member.learner && member.connected && caught_up
+            let caught_up =
+                member.matched >= self.membership_index && member.matched + lag >= self.last_index;
+            !member.is_voter && !member.learner && member.connected && caught_up
         };
         self.members.iter().find(ready).map(|member| member.id)
     }
@@ -144,7 +145,7 @@ impl ClusterStatus {
             self.check_removal(member)?;
         }
 
-        let has_other_voter = self.members.iter().any(|other| other.votes && other.id != id);
+        let has_other_voter = self.members.iter().any(|other| other.is_voter && other.id != id);
         if has_other_voter {
             return Ok(Step::Last(Change::Remove { id }));
         }
@@ -164,7 +165,7 @@ impl ClusterStatus {
         }
 
         // Removing a disconnected member does not weaken the working quorum.
-        if !member.connected && !member.own {
+        if !member.connected && !member.is_local {
             return Ok(());
         }
 
@@ -195,7 +196,7 @@ impl ClusterStatus {
         if !member.learner {
             return if repeated { Ok(Step::Done) } else { Err(Refused::NotALearner) };
         }
-        if !member.connected || member.matched * 10 < self.last * READY_TENTHS {
+        if !member.connected || member.matched * 10 < self.last_index * READY_TENTHS {
             return Err(Refused::LearnerNotReady);
         }
 
@@ -254,7 +255,7 @@ mod tests {
         MemberStatus {
             id,
             peer_urls: vec![url(id)],
-            votes: true,
+            is_voter: true,
             started: true,
             connected: true,
             matched: 100,
@@ -267,18 +268,18 @@ mod tests {
     }
 
     fn unstarted(id: u64) -> MemberStatus {
-        MemberStatus { votes: false, started: false, connected: false, matched: 0, ..voter(id) }
+        MemberStatus { is_voter: false, started: false, connected: false, matched: 0, ..voter(id) }
     }
 
     fn learner(id: u64, matched: u64) -> MemberStatus {
-        MemberStatus { learner: true, votes: false, matched, ..voter(id) }
+        MemberStatus { learner: true, is_voter: false, matched, ..voter(id) }
     }
 
     /// Returns a cluster that member 1 leads.
     fn cluster(others: impl IntoIterator<Item = MemberStatus>) -> ClusterStatus {
-        let leader = MemberStatus { own: true, ..voter(1) };
+        let leader = MemberStatus { is_local: true, ..voter(1) };
         let members = std::iter::once(leader).chain(others).collect();
-        ClusterStatus { members, removed: BTreeSet::from([99]), decided_at: 50, last: 100 }
+        ClusterStatus { members, removed: BTreeSet::from([99]), membership_index: 50, last_index: 100 }
     }
 
     fn add(id: u64) -> Operation {
@@ -362,7 +363,7 @@ mod tests {
     /// done.
     #[test]
     fn last_voter_is_removed_only_after_a_promotion() {
-        let catching_up = |matched| MemberStatus { votes: false, matched, ..voter(2) };
+        let catching_up = |matched| MemberStatus { is_voter: false, matched, ..voter(2) };
         let step = cluster([catching_up(100)]).step(STRICT, &Operation::Remove(1), false);
         assert_eq!(step, Ok(Step::First(Change::Promote { id: 2 })));
         assert_eq!(refused(&cluster([catching_up(99)]), &Operation::Remove(1)), Some(Refused::Unhealthy));
@@ -385,11 +386,11 @@ mod tests {
 
     #[test]
     fn pending_voter_is_ready_once_caught_up() {
-        let pending_voter = |matched| MemberStatus { votes: false, started: false, matched, ..voter(2) };
+        let pending_voter = |matched| MemberStatus { is_voter: false, started: false, matched, ..voter(2) };
         assert_eq!(cluster([pending_voter(95)]).ready_to_vote(10), Some(2));
         assert_eq!(cluster([pending_voter(89)]).ready_to_vote(10), None);
 
-        let short_log = ClusterStatus { decided_at: 3, last: 5, ..cluster([pending_voter(2)]) };
+        let short_log = ClusterStatus { membership_index: 3, last_index: 5, ..cluster([pending_voter(2)]) };
         assert_eq!(short_log.ready_to_vote(10), None, "the member lacks the entry that added it");
         assert_eq!(cluster([learner(2, 100), voter(3)]).ready_to_vote(10), None);
 

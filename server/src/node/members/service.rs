@@ -12,7 +12,7 @@ use tenure_proto::internal::{
 use tenure_state::Member;
 use tonic::{Request, Response, Status};
 
-use super::{ChangeResult, Members, MembershipFollower, Refused};
+use super::{ChangeResult, Members, MembershipTracker, Refused};
 use crate::node::error::Error;
 use crate::peers::{Lane, Peers};
 use crate::raft::Unavailable;
@@ -37,10 +37,10 @@ impl Reconfiguration for ChangeService {
         &self,
         request: Request<MembershipChange>,
     ) -> Result<Response<MembershipOutcome>, Status> {
-        self.members.following.peers.caller(request.metadata())?;
-        let change = self.members.make(request.get_ref());
-        let result = tokio::time::timeout(self.members.terms.timeout, change).await;
-        outcome(result.unwrap_or(Err(Unavailable::TimedOut.into()))).map(Response::new)
+        self.members.membership.peers.caller(request.metadata())?;
+        let change = self.members.change_as_leader(request.get_ref());
+        let result = tokio::time::timeout(self.members.settings.timeout, change).await;
+        encode_outcome(result.unwrap_or(Err(Unavailable::TimedOut.into()))).map(Response::new)
     }
 }
 
@@ -54,13 +54,8 @@ impl Joining for DescribeService {
         &self,
         request: Request<DescribeRequest>,
     ) -> Result<Response<ClusterDescription>, Status> {
-        let Members {
-            following: MembershipFollower { view, peers, .. },
-            consensus,
-            clock,
-            terms: settings,
-            ..
-        } = &self.members;
+        let Members { membership: MembershipTracker { view, peers, .. }, consensus, clock, settings, .. } =
+            &self.members;
 
         let DescribeRequest { cluster, member, incarnations } = request.into_inner();
         let is_member = cluster == peers.cluster().0 && !view.machine().members().is_removed(member);
@@ -77,11 +72,11 @@ impl Joining for DescribeService {
         Ok(Response::new(ClusterDescription {
             cluster: peers.cluster().0,
             token: settings.token.clone(),
-            members: machine.members().iter().map(stored).collect(),
+            members: machine.members().iter().map(encode_member).collect(),
             removed: machine.members().removed().collect(),
             applied,
             unix_ms: clock.unix_ms(),
-            member: peers.own().0,
+            member: peers.local_id().0,
             incarnations,
             voters,
         }))
@@ -89,7 +84,7 @@ impl Joining for DescribeService {
 }
 
 /// Returns whether the member `peer` knows that this one has been removed.
-pub async fn says_removed(peers: &Peers, peer: u64, local_id: MemberId) -> bool {
+pub async fn reports_removed(peers: &Peers, peer: u64, local_id: MemberId) -> bool {
     let Some(channel) = peers.channel(peer, Lane::Forwarding) else { return false };
     let response = JoiningClient::new(channel).describe(DescribeRequest::default()).await;
 
@@ -100,14 +95,14 @@ pub async fn says_removed(peers: &Peers, peer: u64, local_id: MemberId) -> bool 
 }
 
 /// Encodes the leader's response. An unknown outcome becomes a gRPC error.
-fn outcome(result: Result<ChangeResult, Error>) -> Result<MembershipOutcome, Status> {
+fn encode_outcome(result: Result<ChangeResult, Error>) -> Result<MembershipOutcome, Status> {
     let refused = |refusal: Refusal| MembershipOutcome { refusal: refusal as i32, ..Default::default() };
     match result {
         Ok((applied, members)) => {
-            let members = members.iter().map(stored).collect();
+            let members = members.iter().map(encode_member).collect();
             Ok(MembershipOutcome { refusal: Refusal::None as i32, applied, members })
         }
-        Err(Error::Membership(reason)) => Ok(refused(said(reason))),
+        Err(Error::Membership(reason)) => Ok(refused(encode_refusal(reason))),
         Err(Error::Unavailable(Unavailable::NoLeader)) => Ok(refused(Refusal::NotLeader)),
         Err(error) => Err(Status::unavailable(format!(
             "tenure: the outcome of the membership change is unknown: {error:?}"
@@ -116,10 +111,10 @@ fn outcome(result: Result<ChangeResult, Error>) -> Result<MembershipOutcome, Sta
 }
 
 /// Decodes the leader's response.
-pub fn made(outcome: MembershipOutcome) -> Result<ChangeResult, Error> {
+pub fn decode_outcome(outcome: MembershipOutcome) -> Result<ChangeResult, Error> {
     let refused = match outcome.refusal() {
         Refusal::None => {
-            return Ok((outcome.applied, outcome.members.into_iter().map(read).collect()));
+            return Ok((outcome.applied, outcome.members.into_iter().map(decode_member).collect()));
         }
         Refusal::NotLeader => return Err(Unavailable::NoLeader.into()),
         Refusal::IdExists => Refused::IdExists,
@@ -135,7 +130,7 @@ pub fn made(outcome: MembershipOutcome) -> Result<ChangeResult, Error> {
     Err(refused.into())
 }
 
-fn said(refused: Refused) -> Refusal {
+fn encode_refusal(refused: Refused) -> Refusal {
     match refused {
         Refused::IdExists => Refusal::IdExists,
         Refused::PeerUrlsExist => Refusal::PeerUrlsExist,
@@ -149,12 +144,12 @@ fn said(refused: Refused) -> Refusal {
     }
 }
 
-fn stored(member: &Member) -> StoredMember {
+fn encode_member(member: &Member) -> StoredMember {
     let Member { id, name, peer_urls, client_urls, is_learner } = member.clone();
     StoredMember { id, name, client_urls, peer_urls, is_learner }
 }
 
-fn read(stored: StoredMember) -> Member {
+fn decode_member(stored: StoredMember) -> Member {
     let StoredMember { id, name, client_urls, peer_urls, is_learner } = stored;
     Member { id, name, peer_urls, client_urls, is_learner }
 }

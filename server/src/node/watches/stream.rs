@@ -209,7 +209,7 @@ impl WatchStream {
 
 /// Returns how an event changes the number of keys.
 fn growth(event: &Event) -> isize {
-    if event.place.tombstone { -1 } else { isize::from(event.previous == Previous::Nothing) }
+    if event.record_id.tombstone { -1 } else { isize::from(event.previous == Previous::Nothing) }
 }
 
 async fn read_history(watches: Watches, request: HistoryRequest) -> Result<(), Fatal> {

@@ -15,7 +15,7 @@ use crate::raft::types::{Deferred, LogId, Reply, StoredMembership, TypeConfig};
 use crate::{bulk, simulation};
 
 /// Work after which the apply task lets others run.
-pub(super) const TURN: Effort = Effort(2 * Effort::STEP.0);
+pub(super) const YIELD_BUDGET: Effort = Effort(2 * Effort::STEP.0);
 
 /// An entry's log position and the recipient of its response.
 struct Origin {
@@ -56,13 +56,13 @@ impl Origin {
 impl StateMachine {
     pub(super) async fn apply_entries(&mut self, entries: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let view = self.view.clone();
-        let _guard = view.changes.lock().await;
+        let _guard = view.write_lock.lock().await;
 
         let mut entries = entries.into_iter();
         while entries.len() > 0 {
-            if self.turn.is_spent() {
+            if self.budget.is_spent() {
                 tokio::task::yield_now().await;
-                self.turn = TURN;
+                self.budget = YIELD_BUDGET;
             }
             if let Some(large) = self.apply_batch(&mut entries)? {
                 Box::pin(self.apply_large(large)).await?;
@@ -87,7 +87,7 @@ impl StateMachine {
                 Progress::Done(entry) => applied.push(entry),
                 Progress::Unfinished(entry) => large = Some(entry),
             }
-            if large.is_some() || self.turn.is_spent() {
+            if large.is_some() || self.budget.is_spent() {
                 break;
             }
         }
@@ -140,7 +140,7 @@ impl StateMachine {
         let mut execution = Execution::new(position(&origin.log_id), command);
         let mut effort = Effort::STEP;
         let is_ready = batch.step(&mut execution, &mut effort).map_err(io::Error::other)?;
-        self.turn.spend(Effort::STEP.0 - effort.0);
+        self.budget.spend(Effort::STEP.0 - effort.0);
         if is_ready {
             return Ok(origin.applied(batch.finish(execution)));
         }
@@ -186,23 +186,23 @@ impl StateMachine {
     /// Passes an entry's effects to the listener, and then its response to the proposer.
     fn report(&mut self, Applied { origin, result }: Applied) {
         self.enter_leader_term(&origin.log_id);
-        let reply = result.map(|Outcome { answer, revision, effects, deferred: reads }| {
+        let reply = result.map(|Outcome { result: answer, revision, effects, deferred: reads }| {
             if !effects.is_empty() {
-                self.listener.follow(position(&origin.log_id), effects);
+                self.listener.on_applied(position(&origin.log_id), effects);
             }
 
             // A later compaction in the same batch is reported after this, so the history is
             // intact.
             let deferred = (!reads.scans.is_empty())
                 .then(|| Box::new(Deferred { reads, history: self.view.retain_history() }));
-            Reply { answer, revision, index: origin.log_id.index, deferred }
+            Reply { result: answer, revision, index: origin.log_id.index, deferred }
         });
 
         match (origin.proposal, reply, origin.responder) {
             // The proposal was made for another member, so no caller waits for it here.
             (Some(id), ..) if id.member != self.sole_voter.member => {}
-            (Some(id), Ok(reply), _) => self.listener.answer(id.number, reply),
-            (Some(id), Err(reason), _) => self.listener.skipped(id.number, reason),
+            (Some(id), Ok(reply), _) => self.listener.on_reply(id.number, reply),
+            (Some(id), Err(reason), _) => self.listener.on_skipped(id.number, reason),
             (None, Ok(reply), Some(responder)) => responder.send(reply),
             (None, ..) => {}
         }

@@ -31,7 +31,7 @@ fn open(dir: &Path) -> StateMachine {
         CACHE_BYTES,
         OutgoingSnapshots::default(),
         DurabilityRecorder::new(u64::MAX, LeaderTerm::default()).durable(),
-        Meters::unread(),
+        Meters::unregistered(),
     )
     .unwrap()
 }
@@ -69,7 +69,7 @@ async fn large_forwarded_entry_is_applied_once_across_a_restart() {
     state.apply_entries((2..=KEYS).map(put).collect()).await.unwrap();
 
     // The put's batch reaches the store, and the deletion stops after its first step.
-    state.turn = entries::TURN;
+    state.budget = entries::YIELD_BUDGET;
     assert!(state.apply_entries(vec![put(KEYS + 1), delete_all(KEYS + 2)]).now_or_never().is_none());
     state.view.store().settled().await.unwrap();
     drop(state);

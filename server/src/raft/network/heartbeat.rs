@@ -6,8 +6,8 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult
 use tenure_data::ids::MemberId;
 use tenure_proto::internal::{AppendRequest, AppendResponse};
 
-use super::exchange::Exchange;
-use super::{Answers, Connection, Heartbeats, message};
+use super::heartbeat_stream::HeartbeatStream;
+use super::{AppendResponses, Connection, Heartbeats, message};
 use crate::metrics::Stopwatch;
 use crate::peers::Lane;
 use crate::raft::contacts::HeartbeatResponse;
@@ -15,17 +15,20 @@ use crate::raft::types::TypeConfig;
 
 impl Connection {
     /// Sends a heartbeat, unless heartbeats are suspended.
-    pub(super) async fn beat<S>(&mut self, mut input: S) -> Result<Answers<'static>, RPCError<TypeConfig>>
+    pub(super) async fn send_heartbeat<S>(
+        &mut self,
+        mut input: S,
+    ) -> Result<AppendResponses<'static>, RPCError<TypeConfig>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         let Some(request) = input.next().await else { return Ok(stream::empty().boxed()) };
-        if self.heartbeats.contacts.lock().muted == Some(request.vote.leader_id.term) {
+        if self.heartbeats.contacts.lock().muted_term == Some(request.vote.leader_id.term) {
             return Err(self.unreachable("heartbeats are suspended without a quorum").into());
         }
 
         let result = self.round_trip(request).await.map_err(RPCError::from);
-        self.note(result.as_ref().err());
+        self.log_connectivity(result.as_ref().err());
         Ok(stream::iter([Ok(result?)]).boxed())
     }
 
@@ -41,23 +44,23 @@ impl Connection {
         }
 
         let stopwatch = Stopwatch::start();
-        let timeout = self.peers.answer_timeout();
+        let timeout = self.peers.response_timeout();
         let response = tokio::time::timeout(timeout, self.heartbeat(message::append_request(request), term))
             .await
             .map_err(|_| self.unreachable("the request timed out"))??;
-        let round_trip = stopwatch.read();
-        self.meter.answered(round_trip);
+        let round_trip = stopwatch.elapsed();
+        self.meter.record_response(round_trip);
 
         let record = HeartbeatResponse {
             age_ms: 0,
             round_trip_ms: round_trip.as_millis() as u64,
             disks: response.disks,
         };
-        let result = message::take_append_response(response).map_err(|error| self.unreachable(error))?;
+        let result = message::decode_append_response(response).map_err(|error| self.unreachable(error))?;
         self.heartbeats.contacts.lock().member(self.target).response = result.is_ok().then_some(record);
         if result.is_err() {
             // The peer ends the stream after it has refused a request.
-            self.exchange = None;
+            self.heartbeat_stream = None;
         }
 
         match result {
@@ -86,23 +89,23 @@ impl Connection {
         // Repetitions would otherwise make the voters reject the next leader.
         let is_still_leader = || {
             let table = contacts.lock();
-            table.transferred != term && table.muted != Some(term)
+            table.transferred_term != term && table.muted_term != Some(term)
         };
 
-        if let Some(stream) = &mut self.exchange
-            && let Ok(response) = stream.ask(request.clone(), interval, is_still_leader).await
+        if let Some(stream) = &mut self.heartbeat_stream
+            && let Ok(response) = stream.round_trip(request.clone(), interval, is_still_leader).await
         {
             return Ok(response);
         }
 
-        self.exchange = None;
+        self.heartbeat_stream = None;
         let client = self.client(Lane::Control)?;
-        let opened = Exchange::open(client, &self.peers, self.target, request.clone(), acks).await;
-        let stream = self.exchange.insert(opened.map_err(|status| self.refused(&status))?);
-        let response = stream.answer(request, interval, is_still_leader).await;
+        let opened = HeartbeatStream::open(client, &self.peers, self.target, request.clone(), acks).await;
+        let stream = self.heartbeat_stream.insert(opened.map_err(|status| self.status_error(&status))?);
+        let response = stream.wait_for_response(request, interval, is_still_leader).await;
         response.map_err(|status| {
-            self.exchange = None;
-            self.refused(&status)
+            self.heartbeat_stream = None;
+            self.status_error(&status)
         })
     }
 }

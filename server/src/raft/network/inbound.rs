@@ -32,7 +32,7 @@ pub struct Inbound {
     raft: Raft,
     pub(super) guard: LogGuard,
     contacts: Contacts,
-    election: Duration,
+    election_timeout: Duration,
     /// The latest heartbeat for openraft.
     latest: watch::Sender<Option<Request>>,
 }
@@ -41,12 +41,12 @@ impl Inbound {
     pub fn start(raft: Raft, guard: LogGuard, contacts: Contacts, election_timeout: Duration) -> Inbound {
         let (latest, heartbeats) = watch::channel(None);
         tokio::spawn(relay(raft.clone(), heartbeats, election_timeout / RELAYS_PER_TIMEOUT));
-        Inbound { raft, guard, contacts, election: election_timeout, latest }
+        Inbound { raft, guard, contacts, election_timeout, latest }
     }
 
     /// Returns whether this member should not become the leader.
     pub fn is_stalled(&self) -> bool {
-        Disk::stalled(&self.contacts.lock().disks, self.election.as_millis() as u64).is_some()
+        Disk::stalled(&self.contacts.lock().disks, self.election_timeout.as_millis() as u64).is_some()
     }
 
     /// Checks a request for openraft, and records the contact with the leader.
@@ -59,7 +59,9 @@ impl Inbound {
             self.guard.check_append(request)?;
             let leader =
                 LeaderTerm { term: request.vote.leader_id.term, member: request.vote.leader_id.node_id };
-            self.contacts.lock().heard_from(leader, request.leader_commit.map_or(0, |id| id.index));
+            self.contacts
+                .lock()
+                .record_leader_contact(leader, request.leader_commit.map_or(0, |id| id.index));
         }
         Ok(())
     }

@@ -29,7 +29,7 @@ pub fn vote(encoded: Option<RaftVote>) -> io::Result<Vote> {
 }
 
 /// Decodes the vote of a leader. Only an elected leader may send entries.
-pub fn leaders_vote(encoded: Option<RaftVote>) -> io::Result<Vote> {
+pub fn leader_vote(encoded: Option<RaftVote>) -> io::Result<Vote> {
     let vote = vote(encoded)?;
     if vote.committed { Ok(vote) } else { Err(malformed("the sender is not an elected leader")) }
 }
@@ -66,11 +66,11 @@ pub fn next_append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendR
     AppendRequest { silent, ..append_request(request) }
 }
 
-pub fn take_append_request(message: AppendRequest) -> io::Result<AppendEntriesRequest<TypeConfig>> {
-    let vote = leaders_vote(message.vote)?;
+pub fn decode_append_request(message: AppendRequest) -> io::Result<AppendEntriesRequest<TypeConfig>> {
+    let vote = leader_vote(message.vote)?;
     let previous = message.previous.as_ref().map(position);
     let mut next = match previous {
-        Some(previous) => successor(previous.index)?,
+        Some(previous) => next_index(previous.index)?,
         None => 0,
     };
 
@@ -86,7 +86,7 @@ pub fn take_append_request(message: AppendRequest) -> io::Result<AppendEntriesRe
         for payload in run.payloads {
             let id = disk::LogId { term: run.term, node: run.node, index: next };
             entries.push(codec::entry(id, payload)?);
-            next = successor(next)?;
+            next = next_index(next)?;
         }
     }
 
@@ -101,7 +101,7 @@ pub fn take_append_request(message: AppendRequest) -> io::Result<AppendEntriesRe
     Ok(AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit: committed })
 }
 
-fn successor(index: u64) -> io::Result<u64> {
+fn next_index(index: u64) -> io::Result<u64> {
     index.checked_add(1).ok_or_else(|| malformed("the log index overflows"))
 }
 
@@ -115,7 +115,7 @@ pub fn append_response(result: &StreamAppendResult<TypeConfig>) -> AppendRespons
     AppendResponse { outcome: Some(outcome), disks: None }
 }
 
-pub fn take_append_response(message: AppendResponse) -> io::Result<StreamAppendResult<TypeConfig>> {
+pub fn decode_append_response(message: AppendResponse) -> io::Result<StreamAppendResult<TypeConfig>> {
     match message.outcome {
         Some(Outcome::Durable(id)) => Ok(Ok(Some(position(&id)))),
         Some(Outcome::Nothing(_)) => Ok(Ok(None)),
@@ -134,7 +134,7 @@ pub fn ballot_request(request: &VoteRequest<TypeConfig>, is_pre_vote: bool) -> B
     }
 }
 
-pub fn take_ballot_request(message: BallotRequest) -> io::Result<VoteRequest<TypeConfig>> {
+pub fn decode_ballot_request(message: BallotRequest) -> io::Result<VoteRequest<TypeConfig>> {
     let mut request = VoteRequest::new(vote(message.vote)?, message.last.as_ref().map(position));
     request.leadership_transfer = message.transfer;
     Ok(request)
@@ -148,7 +148,7 @@ pub fn ballot_response(response: &VoteResponse<TypeConfig>) -> BallotResponse {
     }
 }
 
-pub fn take_ballot_response(message: BallotResponse) -> io::Result<VoteResponse<TypeConfig>> {
+pub fn decode_ballot_response(message: BallotResponse) -> io::Result<VoteResponse<TypeConfig>> {
     Ok(VoteResponse::new(vote(message.vote)?, message.last.as_ref().map(position), message.granted))
 }
 
@@ -160,8 +160,8 @@ pub fn transfer_request(request: &TransferLeaderRequest<TypeConfig>) -> Transfer
     }
 }
 
-pub fn take_transfer_request(message: TransferRequest) -> io::Result<TransferLeaderRequest<TypeConfig>> {
-    let from = leaders_vote(message.from)?;
+pub fn decode_transfer_request(message: TransferRequest) -> io::Result<TransferLeaderRequest<TypeConfig>> {
+    let from = leader_vote(message.from)?;
     Ok(TransferLeaderRequest::new(from, message.to, message.last.as_ref().map(position)))
 }
 
@@ -177,7 +177,7 @@ pub fn transfer_response(response: &TransferLeaderResponse<TypeConfig>) -> Trans
 }
 
 /// Decodes the response to `request`, which openraft expects to be repeated in the result.
-pub fn take_transfer_response(
+pub fn decode_transfer_response(
     message: TransferResponse,
     request: &TransferLeaderRequest<TypeConfig>,
 ) -> io::Result<TransferLeaderResponse<TypeConfig>> {

@@ -21,7 +21,7 @@ use tenure_proto::internal::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::pieces::{Assembled, SnapshotAssembler, malformed};
+use super::chunks::{Assembled, SnapshotAssembler, malformed};
 use super::{HEARTBEATS, Inbound, message};
 use crate::background::Background;
 use crate::peers::Peers;
@@ -42,7 +42,7 @@ const MESSAGE_BYTES_MAX: usize = tenure_disk::wal::PAYLOAD_BYTES_MAX + (1 << 20)
 pub struct Service {
     raft: Raft,
     peers: Peers,
-    taker: SnapshotReceiver,
+    snapshot_receiver: SnapshotReceiver,
     inbound: Inbound,
     detector: FailureDetector,
 }
@@ -62,7 +62,7 @@ impl Service {
         inbound: Inbound,
         detector: FailureDetector,
     ) -> ReplicationServer<Service> {
-        let service = Service { raft, peers, taker: snapshot_receiver, inbound, detector };
+        let service = Service { raft, peers, snapshot_receiver, inbound, detector };
         ReplicationServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
@@ -77,7 +77,7 @@ impl Service {
             let Some((service, mut requests, guard)) = state else { return Ok(None) };
             let Some(message) = requests.message().await? else { return Ok(None) };
 
-            let (request, _) = take(message, caller)?;
+            let (request, _) = decode_request(message, caller)?;
             let (response, accepted) =
                 service.inbound.heartbeat(request).await.map_err(|error| service.stopped(error))?;
             Ok(Some((response, accepted.then_some((service, requests, guard)))))
@@ -85,7 +85,7 @@ impl Service {
     }
 
     fn stopped<E: std::fmt::Display>(&self, error: E) -> Status {
-        Status::unavailable(format!("Raft has stopped on member {}: {error}", self.peers.own()))
+        Status::unavailable(format!("Raft has stopped on member {}: {error}", self.peers.local_id()))
     }
 }
 
@@ -102,7 +102,7 @@ impl Replication for Service {
             return Ok(Response::new(self.heartbeats(request.into_inner(), caller).boxed()));
         }
 
-        let window = Arc::new(Waiting::default());
+        let window = Arc::new(AppendWindow::default());
         let input = incoming(request.into_inner(), caller, window.clone(), self);
 
         let service = self.clone();
@@ -118,7 +118,7 @@ impl Replication for Service {
 
         // An invalid request is reported after the responses to all earlier ones.
         let trailing_error = futures::stream::iter([()])
-            .filter_map(move |()| future::ready(window.spoiled.lock().take().map(Err)));
+            .filter_map(move |()| future::ready(window.error.lock().take().map(Err)));
         Ok(Response::new(responses.chain(trailing_error).boxed()))
     }
 
@@ -126,7 +126,7 @@ impl Replication for Service {
         let caller = self.peers.caller(request.metadata())?;
         let message = request.into_inner();
         let is_pre_vote = message.pre;
-        let request = message::take_ballot_request(message).map_err(invalid_snapshot)?;
+        let request = message::decode_ballot_request(message).map_err(invalid_argument)?;
         check_voter(request.vote.leader_id.node_id, caller)?;
         if let Some(failure) = self.inbound.guard.failure() {
             return Err(self.stopped(failure));
@@ -158,12 +158,12 @@ impl Replication for Service {
         request: Request<TransferRequest>,
     ) -> Result<Response<TransferResponse>, Status> {
         let caller = self.peers.caller_or_removed(request.metadata())?;
-        let request = message::take_transfer_request(request.into_inner()).map_err(invalid_snapshot)?;
+        let request = message::decode_transfer_request(request.into_inner()).map_err(invalid_argument)?;
         check_voter(request.from_leader().leader_id.node_id, caller)?;
 
         if *request.to_node_id() == caller.0 {
             self.detector.resigned(*request.from_leader());
-        } else if *request.to_node_id() == self.peers.own().0 && self.inbound.is_stalled() {
+        } else if *request.to_node_id() == self.peers.local_id().0 && self.inbound.is_stalled() {
             return Err(Status::unavailable("tenure: this member cannot lead while its disk is stalled"));
         }
 
@@ -180,26 +180,26 @@ impl Service {
         caller: MemberId,
     ) -> Result<Vote, Status> {
         let Some(SnapshotPiece { piece: Some(Piece::Head(head)) }) = chunks.message().await? else {
-            return Err(invalid_snapshot(malformed("the header is missing")));
+            return Err(invalid_argument(malformed("the header is missing")));
         };
-        let vote = message::leaders_vote(head.vote).map_err(invalid_snapshot)?;
+        let vote = message::leader_vote(head.vote).map_err(invalid_argument)?;
         check_voter(vote.leader_id.node_id, caller)?;
         let applied = head.applied.unwrap_or_default();
-        let meta = snapshot::meta(&applied).map_err(invalid_snapshot)?;
-        if let Some(higher_vote) = self.judge(&vote, &meta)? {
+        let meta = snapshot::meta(&applied).map_err(invalid_argument)?;
+        if let Some(higher_vote) = self.check_snapshot(&vote, &meta)? {
             return Ok(higher_vote);
         }
 
         tracing::info!(from = %caller, index = meta.last_log_id.map_or(0, |id| id.index), "receiving a snapshot");
-        let SnapshotReceiver { view, record_bytes_max } = self.taker.clone();
-        let background = Background::start("snapshot-take").map_err(failed)?;
+        let SnapshotReceiver { view, record_bytes_max } = self.snapshot_receiver.clone();
+        let background = Background::start("snapshot-take").map_err(io_status)?;
         let loader =
             run_in_background(&background, move || StateLoader::begin(&view, applied, record_bytes_max))
                 .await?;
-        let received = join(chunks, SnapshotAssembler::new(loader), &background).await?;
+        let received = receive_chunks(chunks, SnapshotAssembler::new(loader), &background).await?;
 
         // The term or the log may have changed meanwhile.
-        if let Some(higher_vote) = self.judge(&vote, &meta)? {
+        if let Some(higher_vote) = self.check_snapshot(&vote, &meta)? {
             return Ok(higher_vote);
         }
 
@@ -214,7 +214,7 @@ impl Service {
     /// # Errors
     /// No leader of this cluster can have sent this snapshot, and openraft would fail if it were
     /// installed.
-    fn judge(&self, vote: &Vote, meta: &Meta) -> Result<Option<Vote>, Status> {
+    fn check_snapshot(&self, vote: &Vote, meta: &Meta) -> Result<Option<Vote>, Status> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let rank = |vote: &Vote| (vote.leader_id, vote.committed);
         if rank(&metrics.vote) > rank(vote) {
@@ -222,7 +222,7 @@ impl Service {
         }
 
         let Some(last) = meta.last_log_id else {
-            return Err(invalid_snapshot(malformed("it has no last log ID")));
+            return Err(invalid_argument(malformed("it has no last log ID")));
         };
         let is_from_later_leader =
             *last.committed_leader_id() > CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
@@ -230,14 +230,14 @@ impl Service {
             .local_committed
             .is_some_and(|committed| last > committed && last.index <= committed.index);
         if is_from_later_leader || overwrites_committed {
-            return Err(invalid_snapshot(malformed("it conflicts with the local log")));
+            return Err(invalid_argument(malformed("it conflicts with the local log")));
         }
         Ok(None)
     }
 }
 
 /// Receives the chunks until the snapshot is complete.
-async fn join(
+async fn receive_chunks(
     mut chunks: Streaming<SnapshotPiece>,
     mut assembler: Box<SnapshotAssembler>,
     background: &Background,
@@ -252,14 +252,14 @@ async fn join(
                 })
                 .await?;
                 return Err(result.err().unwrap_or_else(|| {
-                    invalid_snapshot(malformed("the stream ended before the last chunk"))
+                    invalid_argument(malformed("the stream ended before the last chunk"))
                 }));
             }
         };
 
-        match run_in_background(background, move || assembler.take(chunk)).await? {
-            Assembled::More(incomplete) => assembler = incomplete,
-            Assembled::Whole(received) => return Ok(received),
+        match run_in_background(background, move || assembler.add(chunk)).await? {
+            Assembled::Incomplete(incomplete) => assembler = incomplete,
+            Assembled::Complete(received) => return Ok(received),
         }
     }
 }
@@ -269,48 +269,48 @@ async fn run_in_background<T: Send + 'static>(
     background: &Background,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
-    background.work(work).await.map_err(io::Error::other).flatten().map_err(failed)
+    background.run(work).await.map_err(io::Error::other).flatten().map_err(io_status)
 }
 
-fn failed(error: io::Error) -> Status {
+fn io_status(error: io::Error) -> Status {
     let code =
         if error.kind() == io::ErrorKind::InvalidData { Code::InvalidArgument } else { Code::Unavailable };
     Status::new(code, format!("tenure: {error}"))
 }
 
 /// State shared by a stream's requests and their responses.
-struct Waiting {
-    room: Arc<Semaphore>,
-    held: Mutex<VecDeque<Held>>,
+struct AppendWindow {
+    capacity: Arc<Semaphore>,
+    in_flight: Mutex<VecDeque<InFlightAppend>>,
     /// The error that ended the stream of requests.
-    spoiled: Mutex<Option<Status>>,
+    error: Mutex<Option<Status>>,
 }
 
 /// A request that has no outcome yet.
-struct Held {
-    /// The request's share of [`Waiting::room`].
-    _share: Option<OwnedSemaphorePermit>,
+struct InFlightAppend {
+    /// The request's share of [`AppendWindow::capacity`].
+    _permit: Option<OwnedSemaphorePermit>,
     silent: bool,
 }
 
-impl Default for Waiting {
-    fn default() -> Waiting {
+impl Default for AppendWindow {
+    fn default() -> AppendWindow {
         let capacity = Arc::new(Semaphore::new(UNWRITTEN_BYTES_MAX as usize));
-        Waiting { room: capacity, held: Mutex::default(), spoiled: Mutex::default() }
+        AppendWindow { capacity, in_flight: Mutex::default(), error: Mutex::default() }
     }
 }
 
-impl Waiting {
-    async fn hold(&self, bytes: usize, silent: bool) {
+impl AppendWindow {
+    async fn acquire(&self, bytes: usize, silent: bool) {
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNWRITTEN_BYTES_MAX);
         let permit =
-            if permits == 0 { None } else { self.room.clone().acquire_many_owned(permits).await.ok() };
-        self.held.lock().push_back(Held { _share: permit, silent });
+            if permits == 0 { None } else { self.capacity.clone().acquire_many_owned(permits).await.ok() };
+        self.in_flight.lock().push_back(InFlightAppend { _permit: permit, silent });
     }
 
     /// Releases the oldest request, and returns whether its success needs no response.
     fn release(&self) -> bool {
-        self.held.lock().pop_front().is_some_and(|append| append.silent)
+        self.in_flight.lock().pop_front().is_some_and(|append| append.silent)
     }
 }
 
@@ -318,7 +318,7 @@ impl Waiting {
 fn incoming(
     requests: Streaming<AppendRequest>,
     caller: MemberId,
-    window: Arc<Waiting>,
+    window: Arc<AppendWindow>,
     service: &Service,
 ) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + use<> {
     let state = (requests, window, service.clone(), service.detector.watch_stream());
@@ -326,7 +326,7 @@ fn incoming(
         let decoded = match requests.message().await {
             Ok(Some(message)) => {
                 let silent = message.silent;
-                take(message, caller).and_then(|(request, bytes)| {
+                decode_request(message, caller).and_then(|(request, bytes)| {
                     service.inbound.admit(&request).map_err(|error| service.stopped(error))?;
                     Ok(Some((request, bytes, silent)))
                 })
@@ -337,22 +337,22 @@ fn incoming(
 
         match decoded {
             Ok(Some((request, bytes, silent))) => {
-                window.hold(bytes, silent).await;
+                window.acquire(bytes, silent).await;
                 return Some((request, (requests, window, service, guard)));
             }
             Ok(None) => {}
-            Err(status) => *window.spoiled.lock() = Some(status),
+            Err(status) => *window.error.lock() = Some(status),
         }
         None
     })
 }
 
-fn take(
+fn decode_request(
     message: AppendRequest,
     caller: MemberId,
 ) -> Result<(AppendEntriesRequest<TypeConfig>, usize), Status> {
     let bytes = message.runs.iter().flat_map(|run| &run.payloads).map(bytes::Bytes::len).sum();
-    let request = message::take_append_request(message).map_err(invalid_snapshot)?;
+    let request = message::decode_append_request(message).map_err(invalid_argument)?;
     check_voter(request.vote.leader_id.node_id, caller)?;
     Ok((request, bytes))
 }
@@ -365,6 +365,6 @@ fn check_voter(voter: u64, caller: MemberId) -> Result<(), Status> {
     Err(Status::invalid_argument(format!("tenure: member {caller} sent the vote of member {voter:x}")))
 }
 
-fn invalid_snapshot(error: io::Error) -> Status {
+fn invalid_argument(error: io::Error) -> Status {
     Status::invalid_argument(format!("tenure: {error}"))
 }

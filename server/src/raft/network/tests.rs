@@ -21,10 +21,10 @@ use tenure_proto::internal::{
     append_response::Outcome, snapshot_piece::Piece,
 };
 use tenure_proto::mvccpb::KeyValue;
-use tenure_state::{Machine, Place, Revision, Write};
+use tenure_state::{Machine, RecordId, Revision, Write};
 
+use super::chunks::{Assembled, SnapshotAssembler, SnapshotSplitter};
 use super::message;
-use super::pieces::{Assembled, SnapshotAssembler, SnapshotSplitter};
 use crate::peers::Peers;
 use crate::raft::snapshot::{self, Data, StateLoader};
 use crate::raft::suite::NoListener;
@@ -55,7 +55,7 @@ fn request() -> AppendRequest {
 #[test]
 fn entries_round_trip_without_copying() {
     let sent = request();
-    let decoded: AppendEntriesRequest<TypeConfig> = message::take_append_request(sent.clone()).unwrap();
+    let decoded: AppendEntriesRequest<TypeConfig> = message::decode_append_request(sent.clone()).unwrap();
 
     let indexes: Vec<_> =
         decoded.entries.iter().map(|entry| (entry.log_id.leader_id.term, entry.log_id.index)).collect();
@@ -69,7 +69,7 @@ fn entries_round_trip_without_copying() {
 
 #[test]
 fn only_requests_without_entries_are_silent() {
-    let decode = |request| message::take_append_request(request).unwrap();
+    let decode = |request| message::decode_append_request(request).unwrap();
     assert!(!message::next_append_request(decode(request())).silent);
     assert!(message::next_append_request(decode(AppendRequest { runs: Vec::new(), ..request() })).silent);
 }
@@ -96,7 +96,7 @@ fn invalid_append_request_is_rejected() {
     for (case, corrupt) in cases {
         let mut request = request();
         corrupt(&mut request);
-        assert!(message::take_append_request(request).is_err(), "{case}");
+        assert!(message::decode_append_request(request).is_err(), "{case}");
     }
 }
 
@@ -110,13 +110,13 @@ fn applied(index: u64, revision: i64, installed: bool) -> Applied {
 }
 
 /// Returns a store that holds keys of the revisions 2 to `last`.
-async fn filled(dir: &tempfile::TempDir, last: i64) -> Store {
+async fn populated_store(dir: &tempfile::TempDir, last: i64) -> Store {
     let store = store(dir, "source");
     let record = |main| {
         let key = Bytes::from(format!("key {main}"));
         let value = Bytes::from(vec![0; 1000]);
         let record = KeyValue { key, value, create_revision: main, mod_revision: main, version: 1, lease: 0 };
-        let at = Place::first_of(Revision(main));
+        let at = RecordId::first_of(Revision(main));
         Write::Record { at, bytes: record.encode_to_vec().into() }
     };
 
@@ -128,18 +128,18 @@ async fn filled(dir: &tempfile::TempDir, last: i64) -> Store {
 
 fn split(source: &Store) -> (Applied, Vec<SnapshotPiece>) {
     let mut splitter = SnapshotSplitter::new(&source.snapshot().unwrap(), VOTE).unwrap();
-    let Some(SnapshotPiece { piece: Some(Piece::Head(head)) }) = splitter.piece().unwrap() else {
+    let Some(SnapshotPiece { piece: Some(Piece::Head(head)) }) = splitter.next_chunk().unwrap() else {
         panic!("the first chunk must be the header")
     };
-    (head.applied.unwrap(), std::iter::from_fn(|| splitter.piece().unwrap()).collect())
+    (head.applied.unwrap(), std::iter::from_fn(|| splitter.next_chunk().unwrap()).collect())
 }
 
-fn join(view: &View, applied: Applied, chunks: Vec<SnapshotPiece>) -> std::io::Result<bool> {
+fn assemble_and_install(view: &View, applied: Applied, chunks: Vec<SnapshotPiece>) -> std::io::Result<bool> {
     let mut assembler = SnapshotAssembler::new(StateLoader::begin(view, applied, 1 << 20)?);
     for chunk in chunks {
-        match assembler.take(chunk)? {
-            Assembled::More(incomplete) => assembler = incomplete,
-            Assembled::Whole(received) => {
+        match assembler.add(chunk)? {
+            Assembled::Incomplete(incomplete) => assembler = incomplete,
+            Assembled::Complete(received) => {
                 snapshot::install(view, Data::Received(received), 1 << 20)?;
                 return Ok(true);
             }
@@ -151,7 +151,7 @@ fn join(view: &View, applied: Applied, chunks: Vec<SnapshotPiece>) -> std::io::R
 #[tokio::test]
 async fn snapshot_is_installed_atomically() {
     let dir = tempfile::tempdir().unwrap();
-    let (head, sent) = split(&filled(&dir, 2_000).await);
+    let (head, sent) = split(&populated_store(&dir, 2_000).await);
     assert!(sent.len() > 4, "expected more than 4 chunks, got {}", sent.len());
     let target = View::new(Machine::new(1 << 20), store(&dir, "target"));
     let untouched = |view: &View| view.machine().revision() < Revision(2) && view.store().applied().is_none();
@@ -173,11 +173,14 @@ async fn snapshot_is_installed_atomically() {
     for (case, corrupt) in cases {
         let mut chunks = sent.clone();
         corrupt(&mut chunks);
-        assert!(!join(&target, head.clone(), chunks).is_ok_and(|is_complete| is_complete), "{case}");
+        assert!(
+            !assemble_and_install(&target, head.clone(), chunks).is_ok_and(|is_complete| is_complete),
+            "{case}"
+        );
         assert!(untouched(&target), "{case}");
     }
 
-    assert!(join(&target, head, sent).unwrap());
+    assert!(assemble_and_install(&target, head, sent).unwrap());
     assert_eq!(target.machine().revision(), Revision(2_000));
     assert_eq!(target.store().snapshot().unwrap().records().count(), 1_999);
 }
@@ -215,7 +218,7 @@ async fn silent_request_gets_a_response_only_if_rejected() {
         AppendRequest { vote, silent, ..AppendRequest::default() }
     };
     let requests = [request(7, false), request(7, true), request(7, false), request(6, true)];
-    let sent = peers(VOTE.node).address(2, futures::stream::iter(requests));
+    let sent = peers(VOTE.node).request_to(2, futures::stream::iter(requests));
     let responses = ReplicationClient::new(follower.replication()).append(sent).await.unwrap().into_inner();
 
     let outcomes: Vec<_> = responses.map(|response| response.unwrap().outcome.unwrap()).collect().await;
@@ -239,6 +242,6 @@ fn options() -> Options {
         kept_entries: 100,
         pre_vote: true,
         record_bytes_max: 1 << 20,
-        meters: crate::metrics::Meters::unread(),
+        meters: crate::metrics::Meters::unregistered(),
     }
 }

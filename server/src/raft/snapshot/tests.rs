@@ -39,7 +39,7 @@ fn open_log(disk: &FakeDisk, workers: Workers) -> Wal {
 }
 
 /// Returns a log whose entries up to 150 are of the first term.
-fn followed_log(disk: &FakeDisk, workers: Workers) -> Wal {
+fn follower_log(disk: &FakeDisk, workers: Workers) -> Wal {
     let wal = open_log(disk, workers);
     let blank = codec::entry_bytes(&codec::entry(id(1, 1), vec![0x08, 1].into()).unwrap());
     wal.append((0..=150).map(|index| (id(1, index), blank.clone())).collect(), |outcome| outcome.unwrap());
@@ -49,7 +49,7 @@ fn followed_log(disk: &FakeDisk, workers: Workers) -> Wal {
 }
 
 /// Returns the leader's state as of entry 100 of the second term.
-fn leaders_snapshot(dir: &Path) -> Snapshot {
+fn leader_snapshot(dir: &Path) -> Snapshot {
     let store = Store::open(dir, StoreOptions::default()).unwrap();
     let position = internal::LogPosition { term: 2, node: 2, index: 100 };
     let applied = internal::Applied {
@@ -66,7 +66,7 @@ fn leaders_snapshot(dir: &Path) -> Snapshot {
     let write = Write::Meta { key: Bytes::from_static(b"~"), value: None };
     store.write(vec![write], applied.encode_to_vec().into()).unwrap();
     store.settled().wait().unwrap();
-    Snapshot { meta: meta(&applied).unwrap(), snapshot: Data::Kept(store.snapshot().unwrap()) }
+    Snapshot { meta: meta(&applied).unwrap(), snapshot: Data::Local(store.snapshot().unwrap()) }
 }
 
 fn view(dir: &Path) -> Arc<View> {
@@ -77,7 +77,7 @@ fn view(dir: &Path) -> Arc<View> {
 
 fn machine(view: &Arc<View>, log: &Log) -> StateMachine {
     let outgoing = OutgoingSnapshots::default();
-    let meters = Meters::unread();
+    let meters = Meters::unregistered();
     let view = view.clone();
 
     StateMachine::new(
@@ -102,7 +102,7 @@ async fn start(disk: &FakeDisk, state: &Path) -> Consensus {
         kept_entries: 10,
         pre_vote: true,
         record_bytes_max: RECORD_BYTES_MAX,
-        meters: Meters::unread(),
+        meters: Meters::unregistered(),
     };
 
     let wal = open_log(disk, Workers::Threads);
@@ -110,7 +110,7 @@ async fn start(disk: &FakeDisk, state: &Path) -> Consensus {
 }
 
 /// Returns the index of the last log entry, once consensus has reported one.
-async fn last(consensus: &Consensus) -> u64 {
+async fn last_log_index(consensus: &Consensus) -> u64 {
     for _ in 0..1_000 {
         match consensus.progress().last {
             0 => tokio::time::sleep(Duration::from_millis(10)).await,
@@ -126,8 +126,8 @@ async fn install_waits_for_the_preceding_truncation() {
     let disk = FakeDisk::default();
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("state");
-    let snapshot = leaders_snapshot(&dir.path().join("leader"));
-    let mut log = Log::new(followed_log(&disk, Workers::Hand), SoleVoter::new(MEMBER));
+    let snapshot = leader_snapshot(&dir.path().join("leader"));
+    let mut log = Log::new(follower_log(&disk, Workers::Manual), SoleVoter::new(MEMBER));
 
     {
         let view = view(&state);
@@ -144,7 +144,7 @@ async fn install_waits_for_the_preceding_truncation() {
     crashed.cut_power(Loss::Everything);
 
     let consensus = start(&crashed, &state).await;
-    assert_eq!(last(&consensus).await, 150);
+    assert_eq!(last_log_index(&consensus).await, 150);
     consensus.stop().await;
     drop(log);
 }
@@ -155,15 +155,15 @@ async fn log_conflicting_with_installed_snapshot_is_truncated() {
     let disk = FakeDisk::default();
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("state");
-    let snapshot = leaders_snapshot(&dir.path().join("leader"));
-    let log = Log::new(followed_log(&disk, Workers::Caller), SoleVoter::new(MEMBER));
+    let snapshot = leader_snapshot(&dir.path().join("leader"));
+    let log = Log::new(follower_log(&disk, Workers::Caller), SoleVoter::new(MEMBER));
     machine(&view(&state), &log).install_snapshot(&snapshot.meta, snapshot.snapshot).await.unwrap();
 
     drop(log);
     disk.cut_power(Loss::Everything);
 
     let consensus = start(&disk, &state).await;
-    assert_eq!((last(&consensus).await, *consensus.applied().borrow()), (100, 100));
+    assert_eq!((last_log_index(&consensus).await, *consensus.applied().borrow()), (100, 100));
     assert_eq!(consensus.voters(), [MEMBER, 2]);
     consensus.stop().await;
 }

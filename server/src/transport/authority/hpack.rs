@@ -3,47 +3,47 @@
 
 use tonic::codegen::http::uri::Authority;
 
-pub enum Verdict {
+pub enum AuthorityCheck {
     /// The authority is valid, refers to the table, or is absent.
-    Sound,
+    Valid,
     /// The authority was invalid. Contains the corrected block.
-    Bad(Vec<u8>),
+    Rewritten(Vec<u8>),
     /// The block could not be decoded.
-    Unclear,
+    Undecodable,
 }
 
 /// Checks the authority in a header block, and replaces it if it is invalid.
-pub fn fix_authority(block: &[u8]) -> Verdict {
+pub fn fix_authority(block: &[u8]) -> AuthorityCheck {
     let mut rest = block;
     while !rest.is_empty() {
         match next_field(&mut rest) {
             Some(None) => {}
             Some(Some(value)) => {
-                let Some(authority) = value.decoded() else { return Verdict::Unclear };
+                let Some(authority) = value.decoded() else { return AuthorityCheck::Undecodable };
                 if Authority::try_from(authority.as_slice()).is_ok() {
-                    return Verdict::Sound;
+                    return AuthorityCheck::Valid;
                 }
 
-                let offset = block.len() - rest.len() - value.written;
-                return Verdict::Bad([&block[..offset], &well_formed(&authority), rest].concat());
+                let offset = block.len() - rest.len() - value.encoded_len;
+                return AuthorityCheck::Rewritten([&block[..offset], &sanitize(&authority), rest].concat());
             }
-            None => return Verdict::Unclear,
+            None => return AuthorityCheck::Undecodable,
         }
     }
-    Verdict::Sound
+    AuthorityCheck::Valid
 }
 
 /// Returns a valid authority with the same decoded length.
-fn well_formed(authority: &[u8]) -> Vec<u8> {
+fn sanitize(authority: &[u8]) -> Vec<u8> {
     let mut literal = Vec::new();
-    put_integer(authority.len(), TEXT_PREFIX, &mut literal);
+    put_integer(authority.len(), STRING_PREFIX_BITS, &mut literal);
     literal.extend(authority.iter().map(|byte| if byte.is_ascii_alphanumeric() { *byte } else { b'-' }));
     literal
 }
 
 /// Decodes one field (section 6). Returns `None` if that fails, and the value if the field is the
 /// authority.
-fn next_field<'a>(rest: &mut &'a [u8]) -> Option<Option<Text<'a>>> {
+fn next_field<'a>(rest: &mut &'a [u8]) -> Option<Option<StringLiteral<'a>>> {
     const AUTHORITY: usize = 1;
     let first = *rest.first()?;
     let name_prefix = match first {
@@ -56,31 +56,31 @@ fn next_field<'a>(rest: &mut &'a [u8]) -> Option<Option<Text<'a>>> {
     };
 
     let name = take_integer(rest, name_prefix)?;
-    let is_authority = if name == 0 { take_text(rest)?.is_authority_name() } else { name == AUTHORITY };
-    let value = take_text(rest)?;
+    let is_authority = if name == 0 { take_string(rest)?.is_authority_name() } else { name == AUTHORITY };
+    let value = take_string(rest)?;
     Some(is_authority.then_some(value))
 }
 
 /// A string literal (section 5.2).
-struct Text<'a> {
+struct StringLiteral<'a> {
     bytes: &'a [u8],
     huffman: bool,
     /// Encoded length, including its own length prefix.
-    written: usize,
+    encoded_len: usize,
 }
 
-const TEXT_PREFIX: u32 = 7;
+const STRING_PREFIX_BITS: u32 = 7;
 
-fn take_text<'a>(rest: &mut &'a [u8]) -> Option<Text<'a>> {
+fn take_string<'a>(rest: &mut &'a [u8]) -> Option<StringLiteral<'a>> {
     let initial_len = rest.len();
     let huffman = rest.first()? & 0x80 != 0;
-    let length = take_integer(rest, TEXT_PREFIX)?;
+    let length = take_integer(rest, STRING_PREFIX_BITS)?;
     let (bytes, after) = rest.split_at_checked(length)?;
     *rest = after;
-    Some(Text { bytes, huffman, written: initial_len - after.len() })
+    Some(StringLiteral { bytes, huffman, encoded_len: initial_len - after.len() })
 }
 
-impl Text<'_> {
+impl StringLiteral<'_> {
     fn is_authority_name(&self) -> bool {
         self.decoded().is_some_and(|name| name == b":authority")
     }
@@ -88,7 +88,7 @@ impl Text<'_> {
     /// Decodes the text, or returns `None` if it contains characters that occur in no authority or
     /// relevant name.
     fn decoded(&self) -> Option<Vec<u8>> {
-        if self.huffman { decode(self.bytes) } else { Some(self.bytes.to_vec()) }
+        if self.huffman { decode_huffman(self.bytes) } else { Some(self.bytes.to_vec()) }
     }
 }
 
@@ -138,7 +138,7 @@ fn put_integer(mut value: usize, prefix: u32, out: &mut Vec<u8>) {
 /// The Huffman code (appendix B) up to 15 bits, which covers printable ASCII except the backslash.
 /// The code is canonical: codes of one length are consecutive, in this order, followed by those of
 /// the next length.
-const CODE: [(u32, &[u8]); 10] = [
+const HUFFMAN_CODE: [(u32, &[u8]); 10] = [
     (5, b"012aceiost"),
     (6, b" %-./3456789=A_bdfghlmnpru"),
     (7, b":BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz"),
@@ -151,7 +151,7 @@ const CODE: [(u32, &[u8]); 10] = [
     (15, b"<`{"),
 ];
 
-fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
+fn decode_huffman(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut bits =
         bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| usize::from(byte >> shift & 1)));
     let mut text = Vec::new();
@@ -161,7 +161,7 @@ fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
         let mut code = 0;
         let mut first_code = 0;
 
-        for (length, symbols) in CODE {
+        for (length, symbols) in HUFFMAN_CODE {
             while bit_count < length {
                 let Some(bit) = bits.next() else {
                     // The rest of the last byte must be padding with ones.

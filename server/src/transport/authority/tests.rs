@@ -52,7 +52,7 @@ fn connection(frames: &[Vec<u8>]) -> Vec<u8> {
 
 /// Returns the output for input in pieces of this size, and whether the filter has switched itself
 /// off.
-fn passed(input: &[u8], chunk_size: usize) -> (Vec<u8>, bool) {
+fn rewrite_in_chunks(input: &[u8], chunk_size: usize) -> (Vec<u8>, bool) {
     let mut rewriter = HeaderRewriter::default();
     let mut out = Vec::new();
     let mut disabled = false;
@@ -61,12 +61,12 @@ fn passed(input: &[u8], chunk_size: usize) -> (Vec<u8>, bool) {
         if disabled {
             out.extend_from_slice(chunk);
         } else {
-            disabled = rewriter.pass(chunk, &mut out);
+            disabled = rewriter.process(chunk, &mut out);
         }
     }
 
     if !disabled {
-        rewriter.give_up(&mut out);
+        rewriter.flush(&mut out);
     }
     (out, disabled)
 }
@@ -74,11 +74,15 @@ fn passed(input: &[u8], chunk_size: usize) -> (Vec<u8>, bool) {
 /// Asserts the output for every way to split the input. Returns whether the filter has switched
 /// itself off.
 #[track_caller]
-fn becomes(input: &[u8], expected: &[u8]) -> bool {
-    let (out, disabled) = passed(input, input.len());
+fn assert_rewrites(input: &[u8], expected: &[u8]) -> bool {
+    let (out, disabled) = rewrite_in_chunks(input, input.len());
     assert_eq!(out.escape_ascii().to_string(), expected.escape_ascii().to_string());
     for chunk_size in 1..input.len() {
-        assert_eq!(passed(input, chunk_size), (out.clone(), disabled), "in pieces of {chunk_size}");
+        assert_eq!(
+            rewrite_in_chunks(input, chunk_size),
+            (out.clone(), disabled),
+            "in pieces of {chunk_size}"
+        );
     }
     disabled
 }
@@ -87,37 +91,37 @@ fn becomes(input: &[u8], expected: &[u8]) -> bool {
 fn valid_authority_disables_the_filter() {
     let input = connection(&[settings(), request(1, ADDRESS), data(1), request(3, URL)]);
     // The second request shows that nothing is examined any more.
-    assert!(becomes(&input, &input));
+    assert!(assert_rewrites(&input, &input));
 
     let named = connection(&[request(1, b"\x40\x0a:authority\x09localhost")]);
-    assert!(becomes(&named, &named));
+    assert!(assert_rewrites(&named, &named));
 }
 
 #[test]
 fn url_authority_is_rewritten() {
     let input = connection(&[settings(), request(1, URL), data(1)]);
     let rewritten = connection(&[settings(), request(1, &raw("http---127-0-0-1-17171")), data(1)]);
-    assert!(!becomes(&input, &rewritten));
+    assert!(!assert_rewrites(&input, &rewritten));
 }
 
 #[test]
 fn endpoint_list_authority_is_rewritten() {
     let input = connection(&[settings(), request(1, LIST), data(1)]);
     let rewritten = connection(&[settings(), request(1, &raw("-initially--127-0-0-1-2379-")), data(1)]);
-    assert!(!becomes(&input, &rewritten));
+    assert!(!assert_rewrites(&input, &rewritten));
 }
 
 #[test]
 fn authority_is_rewritten_in_every_literal_encoding() {
     let rewritten = connection(&[request(1, &raw("http---h"))]);
-    assert!(!becomes(&connection(&[request(1, &raw("http://h"))]), &rewritten));
+    assert!(!assert_rewrites(&connection(&[request(1, &raw("http://h"))]), &rewritten));
 
     // Without adding it to the table, never adding it, or with the field's full name, plain and
     // Huffman-coded.
     for form in [&b"\x01"[..], b"\x11", b"\x40\x0a:authority", b"\x40\x88\xb8\x3b\x53\x39\xec\x32\x7d\x7f"] {
         let input = connection(&[request(1, &[form, b"\x08http://h"].concat())]);
         let rewritten = connection(&[request(1, &[form, b"\x08http---h"].concat())]);
-        assert!(!becomes(&input, &rewritten), "{}", form.escape_ascii());
+        assert!(!assert_rewrites(&input, &rewritten), "{}", form.escape_ascii());
     }
 }
 
@@ -128,7 +132,7 @@ fn filter_stays_active_after_an_invalid_authority() {
     let input = connection(&[request(1, URL), data(1), indexed.clone(), request(5, URL), data(5)]);
     let authority = raw("http---127-0-0-1-17171");
     let rewritten = connection(&[request(1, &authority), data(1), indexed, request(5, &authority), data(5)]);
-    assert!(!becomes(&input, &rewritten));
+    assert!(!assert_rewrites(&input, &rewritten));
 }
 
 #[test]
@@ -149,7 +153,7 @@ fn fragmented_header_block_is_reassembled() {
             frame(CONTINUATION, END_HEADERS, 1, second),
             settings(),
         ]);
-        assert!(!becomes(&input, &expected), "cut at {cut}");
+        assert!(!assert_rewrites(&input, &expected), "cut at {cut}");
     }
 }
 
@@ -157,7 +161,7 @@ fn fragmented_header_block_is_reassembled() {
 fn header_block_with_padding_and_priority_is_rewritten() {
     let padded = [&[3, 0, 0, 0, 0, 7], block(URL).as_slice(), &[0; 3]].concat();
     let input = connection(&[frame(HEADERS, END_HEADERS | PADDED | PRIORITY, 1, &padded)]);
-    assert!(!becomes(&input, &connection(&[request(1, &raw("http---127-0-0-1-17171"))])));
+    assert!(!assert_rewrites(&input, &connection(&[request(1, &raw("http---127-0-0-1-17171"))])));
 }
 
 #[test]
@@ -173,7 +177,7 @@ fn oversized_rewritten_block_is_split_into_frames() {
     let (first, second) = rewritten.split_at(FRAME_BYTES_MAX);
     assert_eq!(second.len(), 6);
     let expected = connection(&[frame(HEADERS, 0, 1, first), frame(CONTINUATION, END_HEADERS, 1, second)]);
-    assert_eq!(passed(&input, 1000), (expected, false));
+    assert_eq!(rewrite_in_chunks(&input, 1000), (expected, false));
 }
 
 #[test]
@@ -191,7 +195,7 @@ fn undecodable_input_passes_unchanged() {
     for input in
         [http1, truncated, padding_only, endless_integer, interrupted, stray_continuation, other_symbols]
     {
-        assert!(becomes(&input, &input), "{}", input.escape_ascii());
+        assert!(assert_rewrites(&input, &input), "{}", input.escape_ascii());
     }
 }
 
@@ -200,14 +204,14 @@ fn header_block_buffering_is_bounded() {
     let chunk = frame(CONTINUATION, 0, 1, &vec![0x80; FRAME_BYTES_MAX]);
     let mut rewriter = HeaderRewriter::default();
     let mut out = Vec::new();
-    assert!(!rewriter.pass(&connection(&[frame(HEADERS, 0, 1, &[])]), &mut out));
+    assert!(!rewriter.process(&connection(&[frame(HEADERS, 0, 1, &[])]), &mut out));
 
-    let frames_buffered = (0..10).position(|_| rewriter.pass(&chunk, &mut out)).unwrap();
+    let frames_buffered = (0..10).position(|_| rewriter.process(&chunk, &mut out)).unwrap();
     assert!(frames_buffered <= BLOCK_BYTES_MAX / FRAME_BYTES_MAX);
 
     // The filter does not wait for a frame whose length is too great.
     let mut rewriter = HeaderRewriter::default();
-    assert!(rewriter.pass(&[PREFACE, b"\xff\xff\xff\x01\x04\0\0\0\x01"].concat(), &mut out));
+    assert!(rewriter.process(&[PREFACE, b"\xff\xff\xff\x01\x04\0\0\0\x01"].concat(), &mut out));
 }
 
 /// Arbitrary input does not panic, and the output does not depend on how the input is split.
@@ -221,8 +225,13 @@ fn random_input_gives_the_same_output_for_any_chunking() {
             input[offset] = rng.random();
         }
 
-        let expected = passed(&input, input.len());
-        assert_eq!(passed(&input, rng.random_range(1..input.len())), expected, "{}", input.escape_ascii());
+        let expected = rewrite_in_chunks(&input, input.len());
+        assert_eq!(
+            rewrite_in_chunks(&input, rng.random_range(1..input.len())),
+            expected,
+            "{}",
+            input.escape_ascii()
+        );
     }
 }
 

@@ -15,16 +15,16 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::oneshot;
 use tokio_rustls::TlsAcceptor;
 
-use super::reload::Reloaded;
+use super::reload::Reloadable;
 use super::socket::{FirstByte, Opened, TlsSocket};
-use super::{Error, callers, files, pair, provider, versions};
+use super::{Error, callers, files, key_pair, provider, versions};
 use crate::bulk;
 use crate::config::{KeyPair, Tls};
 use crate::metrics::Stopwatch;
 use crate::transport::ConnectionInfo;
 
 const CLIENT_PORT: &str = "client";
-const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDSHAKES_MAX: usize = 500;
 /// Minimum interval between two warnings of refused connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ pub struct Schemes {
 
 /// Settings and state of one port.
 pub struct Acceptor {
-    config: Reloaded<ServerConfig>,
+    config: Reloadable<ServerConfig>,
     /// Name of the port in log lines: `client` or `peer`.
     port: &'static str,
     checks_addresses: bool,
@@ -53,19 +53,19 @@ pub struct Acceptor {
 /// The unfinished handshakes, the oldest first.
 #[derive(Default)]
 struct Handshakes {
-    begun: u64,
-    unfinished: VecDeque<(u64, oneshot::Sender<()>)>,
+    last_id: u64,
+    pending: VecDeque<(u64, oneshot::Sender<()>)>,
 }
 
 /// The slot of a pending handshake. Dropping it frees the slot.
-struct Place<'a> {
+struct HandshakeSlot<'a> {
     acceptor: &'a Acceptor,
-    number: u64,
+    id: u64,
 }
 
-impl Drop for Place<'_> {
+impl Drop for HandshakeSlot<'_> {
     fn drop(&mut self) {
-        self.acceptor.handshakes.lock().unfinished.retain(|(id, _)| *id != self.number);
+        self.acceptor.handshakes.lock().pending.retain(|(id, _)| *id != self.id);
     }
 }
 
@@ -73,21 +73,21 @@ impl Drop for Place<'_> {
 struct Warnings {
     last: Option<Stopwatch>,
     /// Number of refused connections since the last warning.
-    more: u64,
+    suppressed: u64,
 }
 
 impl Acceptor {
     /// Reads the files of a port. `hosts` are the names for a self-signed certificate.
     pub fn new(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<Acceptor, Error> {
-        let pair = pair(tls, data_dir, hosts)?;
-        let watched = files::of(tls, &pair);
+        let pair = key_pair(tls, data_dir, hosts)?;
+        let watched = files::watched_paths(tls, &pair);
         let settings = tls.clone();
 
         Ok(Acceptor {
-            config: Reloaded::new(watched, Box::new(move || config(&settings, &pair)))?,
+            config: Reloadable::new(watched, Box::new(move || config(&settings, &pair)))?,
             port: if tls.prefix.is_empty() { CLIENT_PORT } else { "peer" },
             checks_addresses: tls.checks_addresses,
-            names_users: tls.names_users,
+            names_users: tls.common_name_is_user,
             handshakes: Mutex::default(),
             warnings: Mutex::default(),
         })
@@ -118,7 +118,7 @@ impl Acceptor {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let first_byte = self.limited(socket.read_u8()).await?;
+        let first_byte = self.with_limits(socket.read_u8()).await?;
         let socket = FirstByte::new(first_byte, socket);
         if first_byte != HANDSHAKE_RECORD {
             if schemes.plain {
@@ -134,16 +134,16 @@ impl Acceptor {
         if self.port == CLIENT_PORT {
             bulk::turn().await;
         }
-        self.limited(self.handshake(socket, info)).await
+        self.with_limits(self.handshake(socket, info)).await
     }
 
     /// Runs a step that waits for the caller, within the limits of unfinished handshakes.
-    async fn limited<T>(&self, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-        let (_slot, evicted) = self.enter();
+    async fn with_limits<T>(&self, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        let (_slot, evicted) = self.acquire_slot();
         tokio::select! {
             biased;
             result = step => result,
-            () = tokio::time::sleep(HANDSHAKE_MAX) => Err(io::ErrorKind::TimedOut.into()),
+            () = tokio::time::sleep(HANDSHAKE_TIMEOUT) => Err(io::ErrorKind::TimedOut.into()),
             _ = evicted => Err(io::Error::other(format!("too many pending TLS handshakes (limit {HANDSHAKES_MAX})"))),
         }
     }
@@ -158,7 +158,7 @@ impl Acceptor {
         if self.checks_addresses
             && let Some(certificate) = certificate
             && let Some(address) = info.address
-            && !callers::may_call_from(certificate, address.ip()).await
+            && !callers::allows_address(certificate, address.ip()).await
         {
             return Err(io::Error::other(
                 "the certificate is not for the address of the caller; --peer-skip-client-san-verification disables this check",
@@ -172,20 +172,20 @@ impl Acceptor {
     }
 
     /// Takes a slot for a handshake. The receiver is notified if the handshake is evicted.
-    fn enter(&self) -> (Place<'_>, oneshot::Receiver<()>) {
+    fn acquire_slot(&self) -> (HandshakeSlot<'_>, oneshot::Receiver<()>) {
         let (evict, evicted) = oneshot::channel();
         let mut handshakes = self.handshakes.lock();
-        if handshakes.unfinished.len() >= HANDSHAKES_MAX
-            && let Some((_, oldest)) = handshakes.unfinished.pop_front()
+        if handshakes.pending.len() >= HANDSHAKES_MAX
+            && let Some((_, oldest)) = handshakes.pending.pop_front()
         {
             // Fails if that handshake is ending anyway.
             let _ = oldest.send(());
         }
 
-        handshakes.begun += 1;
-        let id = handshakes.begun;
-        handshakes.unfinished.push_back((id, evict));
-        (Place { acceptor: self, number: id }, evicted)
+        handshakes.last_id += 1;
+        let id = handshakes.last_id;
+        handshakes.pending.push_back((id, evict));
+        (HandshakeSlot { acceptor: self, id }, evicted)
     }
 
     /// Logs a refused connection with etcd's message, at most once a second.
@@ -197,11 +197,11 @@ impl Acceptor {
         }
 
         let mut warnings = self.warnings.lock();
-        if warnings.last.is_some_and(|last| last.read() < WARNING_INTERVAL) {
-            warnings.more += 1;
+        if warnings.last.is_some_and(|last| last.elapsed() < WARNING_INTERVAL) {
+            warnings.suppressed += 1;
             return;
         }
-        let suppressed = std::mem::take(&mut warnings.more);
+        let suppressed = std::mem::take(&mut warnings.suppressed);
         warnings.last = Some(Stopwatch::start());
         drop(warnings);
 
@@ -223,7 +223,7 @@ fn config(tls: &Tls, pair: &KeyPair) -> Result<ServerConfig, Error> {
     let chain = files::chain(&pair.certificate)?;
     let key = files::key(&pair.key)?;
     let mut config =
-        builder.with_single_cert(chain, key).map_err(|error| files::refused_pair(pair, &error))?;
+        builder.with_single_cert(chain, key).map_err(|error| files::key_pair_error(pair, &error))?;
 
     // Clients that offer no protocol, or only HTTP/1.1, are served too: the first bytes decide.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

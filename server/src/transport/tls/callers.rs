@@ -21,7 +21,7 @@ pub fn verifier(
     tls: &Tls,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Option<Arc<dyn ClientCertVerifier>>, Error> {
-    let Some(roots) = files::authorities(&tls.trust)? else { return Ok(None) };
+    let Some(roots) = files::root_store(&tls.trust)? else { return Ok(None) };
     let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
     if let Some(path) = &tls.crl_file {
         // Chains without a CRL from their CA are accepted, as in etcd.
@@ -38,7 +38,7 @@ pub fn verifier(
     let parse_hostname = |name: &String| {
         ServerName::try_from(name.clone()).map_err(|_| Error::new(format!("invalid host name {name:?}")))
     };
-    Ok(Some(Arc::new(NamedCallers {
+    Ok(Some(Arc::new(AllowedNamesVerifier {
         verifier,
         hostnames: tls.allowed_hostnames.iter().map(parse_hostname).collect::<Result<_, _>>()?,
         common_names: tls.allowed_names.clone(),
@@ -47,13 +47,13 @@ pub fn verifier(
 
 /// Accepts only callers with certain names.
 #[derive(Debug)]
-struct NamedCallers {
+struct AllowedNamesVerifier {
     verifier: Arc<dyn ClientCertVerifier>,
     hostnames: Vec<ServerName<'static>>,
     common_names: Vec<String>,
 }
 
-impl NamedCallers {
+impl AllowedNamesVerifier {
     fn allows(&self, certificate: &CertificateDer<'_>) -> bool {
         let has_hostname = || self.hostnames.iter().any(|name| is_valid_for(certificate, name));
         let has_common_name =
@@ -62,7 +62,7 @@ impl NamedCallers {
     }
 }
 
-impl ClientCertVerifier for NamedCallers {
+impl ClientCertVerifier for AllowedNamesVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.verifier.root_hint_subjects()
     }
@@ -119,18 +119,18 @@ fn is_valid_for(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool
 /// Returns whether a member's certificate allows a call from this address, by etcd's rules: it is
 /// one of those in the certificate, a host name in it resolves to it, or its own host name matches,
 /// which is how wildcards count. A certificate without addresses and host names allows all.
-pub async fn may_call_from(certificate: &CertificateDer<'_>, address: IpAddr) -> bool {
+pub async fn allows_address(certificate: &CertificateDer<'_>, address: IpAddr) -> bool {
     // Callers at an IPv6 listener can have IPv4 addresses.
     let address = address.to_canonical();
-    let Some(names) = names(certificate) else { return false };
+    let Some(names) = subject_alt_names(certificate) else { return false };
     if names.is_empty()
-        || names.iter().any(|name| matches!(name, Name::Address(listed) if *listed == address))
+        || names.iter().any(|name| matches!(name, SubjectAltName::Address(listed) if *listed == address))
     {
         return true;
     }
 
     for name in names {
-        let Name::Host(host) = name else { continue };
+        let SubjectAltName::Host(host) = name else { continue };
         let resolved = tokio::net::lookup_host((host.as_str(), 0)).await;
         if resolved.is_ok_and(|mut addresses| addresses.any(|resolved| resolved.ip() == address)) {
             return true;
@@ -144,21 +144,21 @@ pub async fn may_call_from(certificate: &CertificateDer<'_>, address: IpAddr) ->
     hostname.is_some_and(|hostname| is_valid_for(certificate, &hostname))
 }
 
-enum Name {
+enum SubjectAltName {
     Address(IpAddr),
     Host(String),
 }
 
 /// Returns the addresses and host names of a certificate, or `None` if it cannot be read.
-fn names(certificate: &CertificateDer<'_>) -> Option<Vec<Name>> {
+fn subject_alt_names(certificate: &CertificateDer<'_>) -> Option<Vec<SubjectAltName>> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
     let Some(extension) = parsed.subject_alternative_name().ok()? else { return Some(Vec::new()) };
 
     let convert = |name: &GeneralName<'_>| match name {
-        GeneralName::DNSName(host) => Some(Name::Host((*host).to_owned())),
+        GeneralName::DNSName(host) => Some(SubjectAltName::Host((*host).to_owned())),
         GeneralName::IPAddress(bytes) => {
             let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
-            v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok().map(Name::Address)
+            v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok().map(SubjectAltName::Address)
         }
         _ => None,
     };

@@ -13,24 +13,24 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::reload::Reloaded;
-use super::{Error, files, pair, provider, versions};
+use super::reload::Reloadable;
+use super::{Error, files, key_pair, provider, versions};
 use crate::config::{Identity, KeyPair, Tls, Trust};
 
 pub struct Connector {
-    config: Reloaded<ClientConfig>,
+    config: Reloadable<ClientConfig>,
 }
 
 impl Connector {
     /// Reads the files of the peer port, which this member also presents when it calls.
     pub fn new(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<Connector, Error> {
-        let identity = match &tls.caller {
+        let identity = match &tls.client_key_pair {
             Some(pair) => pair.clone(),
-            None => pair(tls, data_dir, hosts)?,
+            None => key_pair(tls, data_dir, hosts)?,
         };
-        let watched = files::of(tls, &identity);
+        let watched = files::watched_paths(tls, &identity);
         let settings = tls.clone();
-        Ok(Connector { config: Reloaded::new(watched, Box::new(move || config(&settings, &identity)))? })
+        Ok(Connector { config: Reloadable::new(watched, Box::new(move || config(&settings, &identity)))? })
     }
 
     /// Carries out the handshake with the member at `host`.
@@ -51,8 +51,8 @@ fn config(tls: &Tls, identity: &KeyPair) -> Result<ClientConfig, Error> {
 
     let roots = match (&tls.identity, &tls.trust) {
         (Identity::SelfSigned { .. }, _) => None,
-        (Identity::Files(_), Trust::Anyone) => files::authorities(&Trust::System)?,
-        (Identity::Files(_), trust) => files::authorities(trust)?,
+        (Identity::Files(_), Trust::Anyone) => files::root_store(&Trust::System)?,
+        (Identity::Files(_), trust) => files::root_store(trust)?,
     };
     let builder = match roots {
         Some(roots) => builder.with_root_certificates(roots),
@@ -62,7 +62,7 @@ fn config(tls: &Tls, identity: &KeyPair) -> Result<ClientConfig, Error> {
     let chain = files::chain(&identity.certificate)?;
     let key = files::key(&identity.key)?;
     let mut config =
-        builder.with_client_auth_cert(chain, key).map_err(|error| files::refused_pair(identity, &error))?;
+        builder.with_client_auth_cert(chain, key).map_err(|error| files::key_pair_error(identity, &error))?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)
 }

@@ -12,7 +12,7 @@ use crate::config::{KeyPair, Tls, Trust};
 /// Reads a file without the byte-order mark that editors on Windows write. With it, the first
 /// certificate would be overlooked.
 fn read(path: &Path) -> Result<Vec<u8>, Error> {
-    let bytes = std::fs::read(path).map_err(|error| unusable(path, error))?;
+    let bytes = std::fs::read(path).map_err(|error| file_error(path, error))?;
     Ok(bytes.strip_prefix(b"\xEF\xBB\xBF").map(<[u8]>::to_vec).unwrap_or(bytes))
 }
 
@@ -20,29 +20,29 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
 pub fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     match CertificateDer::pem_slice_iter(&read(path)?).collect::<Result<Vec<_>, _>>() {
         Ok(chain) if !chain.is_empty() => Ok(chain),
-        Ok(_) => Err(unusable(path, "no certificate found; the file must be in PEM format")),
-        Err(error) => Err(unusable(path, error)),
+        Ok(_) => Err(file_error(path, "no certificate found; the file must be in PEM format")),
+        Err(error) => Err(file_error(path, error)),
     }
 }
 
 pub fn key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
     PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|error| match error {
-        rustls::pki_types::pem::Error::NoItemsFound => unusable(
+        rustls::pki_types::pem::Error::NoItemsFound => file_error(
             path,
             "no unencrypted private key found; the file must be in PEM format, without a password",
         ),
-        error => unusable(path, error),
+        error => file_error(path, error),
     })
 }
 
 /// Reads the trusted CA certificates. Returns `None` if clients need no certificate.
-pub fn authorities(trust: &Trust) -> Result<Option<RootCertStore>, Error> {
+pub fn root_store(trust: &Trust) -> Result<Option<RootCertStore>, Error> {
     let mut store = RootCertStore::empty();
     match trust {
         Trust::Anyone => return Ok(None),
-        Trust::Authorities(path) => {
+        Trust::CaFile(path) => {
             for certificate in chain(path)? {
-                store.add(certificate).map_err(|error| unusable(path, error))?;
+                store.add(certificate).map_err(|error| file_error(path, error))?;
             }
         }
         Trust::System => {
@@ -68,9 +68,9 @@ pub fn revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'stat
 }
 
 /// Returns all files whose content the settings depend on.
-pub fn of(tls: &Tls, pair: &KeyPair) -> Vec<std::path::PathBuf> {
+pub fn watched_paths(tls: &Tls, pair: &KeyPair) -> Vec<std::path::PathBuf> {
     let mut files = vec![pair.certificate.clone(), pair.key.clone()];
-    if let Trust::Authorities(path) = &tls.trust {
+    if let Trust::CaFile(path) = &tls.trust {
         files.push(path.clone());
     }
     files.extend(tls.crl_file.clone());
@@ -79,7 +79,7 @@ pub fn of(tls: &Tls, pair: &KeyPair) -> Vec<std::path::PathBuf> {
 
 /// Returns the error for a certificate and a key that rustls does not accept, with advice for the
 /// three cases that are common with etcd.
-pub fn refused_pair(pair: &KeyPair, error: &rustls::Error) -> Error {
+pub fn key_pair_error(pair: &KeyPair, error: &rustls::Error) -> Error {
     let text = error.to_string();
     let hint = if matches!(error, rustls::Error::InconsistentKeys(_)) {
         "the key does not match the certificate"
@@ -98,6 +98,6 @@ pub fn refused_pair(pair: &KeyPair, error: &rustls::Error) -> Error {
     ))
 }
 
-pub fn unusable(path: &Path, reason: impl std::fmt::Display) -> Error {
+pub fn file_error(path: &Path, reason: impl std::fmt::Display) -> Error {
     Error::new(format!("cannot use {}: {reason}", path.display()))
 }

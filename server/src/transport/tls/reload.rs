@@ -12,11 +12,11 @@ use super::Error;
 use crate::metrics::Stopwatch;
 
 /// Minimum interval between two checks of the files.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 type Load<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
 
-pub struct Reloaded<T> {
+pub struct Reloadable<T> {
     files: Vec<PathBuf>,
     load: Load<T>,
     current: Mutex<Current<T>>,
@@ -25,38 +25,38 @@ pub struct Reloaded<T> {
 struct Current<T> {
     value: Arc<T>,
     versions: Vec<FileVersion>,
-    looked: Stopwatch,
+    last_check: Stopwatch,
 }
 
 /// Inode, size, and seconds and nanoseconds of the last change. `None` if the file cannot be read.
 type FileVersion = Option<(u64, u64, i64, i64)>;
 
-impl<T> Reloaded<T> {
+impl<T> Reloadable<T> {
     /// Makes the first value.
     ///
     /// # Errors
     /// The files cannot be used.
-    pub fn new(files: Vec<PathBuf>, load: Load<T>) -> Result<Reloaded<T>, Error> {
+    pub fn new(files: Vec<PathBuf>, load: Load<T>) -> Result<Reloadable<T>, Error> {
         // Taken before the files are read, so that a change in between is noticed.
         let versions = versions(&files);
         let value = Arc::new(load()?);
-        let current = Current { value, versions, looked: Stopwatch::start() };
-        Ok(Reloaded { files, load, current: Mutex::new(current) })
+        let current = Current { value, versions, last_check: Stopwatch::start() };
+        Ok(Reloadable { files, load, current: Mutex::new(current) })
     }
 
     /// Returns the value of the newest files. If they cannot be used, the last value stays, and a
     /// warning says why.
     pub fn get(&self) -> Arc<T> {
-        self.get_after(LOOK)
+        self.get_with_interval(CHECK_INTERVAL)
     }
 
-    pub(super) fn get_after(&self, interval: Duration) -> Arc<T> {
+    pub(super) fn get_with_interval(&self, interval: Duration) -> Arc<T> {
         let mut current = self.current.lock();
-        if current.looked.read() < interval {
+        if current.last_check.elapsed() < interval {
             return current.value.clone();
         }
 
-        current.looked = Stopwatch::start();
+        current.last_check = Stopwatch::start();
         let versions = versions(&self.files);
         if versions != current.versions {
             current.versions = versions;

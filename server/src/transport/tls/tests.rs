@@ -9,18 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tempfile::TempDir;
-use tenure_harness::Authority;
+use tenure_harness::CertificateAuthority;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
-use super::reload::Reloaded;
+use super::reload::Reloadable;
 use super::{Acceptor, Connector, Schemes, callers, files, self_signed};
 use crate::config::{Identity, KeyPair, Protocol, Tls, Trust};
 
 const BOTH: Schemes = Schemes { plain: true, tls: true };
 const ONLY_TLS: Schemes = Schemes { plain: false, tls: true };
 
-fn pair(ca: &Authority, host: &str, serial: u64) -> KeyPair {
-    let (certificate, key) = ca.pair(host, serial);
+fn pair(ca: &CertificateAuthority, host: &str, serial: u64) -> KeyPair {
+    let (certificate, key) = ca.issue(host, serial);
     KeyPair { certificate, key }
 }
 
@@ -28,12 +28,12 @@ fn settings(pair: KeyPair, trust: Trust) -> Tls {
     Tls {
         prefix: "peer-",
         identity: Identity::Files(pair),
-        caller: None,
+        client_key_pair: None,
         trust,
         crl_file: None,
         allowed_hostnames: Vec::new(),
         allowed_names: Vec::new(),
-        names_users: false,
+        common_name_is_user: false,
         checks_addresses: false,
         protocol: Protocol { tls12: true, tls13: true, cipher_suites: Vec::new() },
     }
@@ -43,8 +43,8 @@ fn acceptor(tls: &Tls) -> Arc<Acceptor> {
     Arc::new(Acceptor::new(tls, Path::new("/nonexistent"), &[]).unwrap())
 }
 
-fn connector(pair: KeyPair, ca: &Authority) -> Connector {
-    let tls = settings(pair, Trust::Authorities(ca.file.clone()));
+fn connector(pair: KeyPair, ca: &CertificateAuthority) -> Connector {
+    let tls = settings(pair, Trust::CaFile(ca.file.clone()));
     Connector::new(&tls, Path::new("/nonexistent"), &[]).unwrap()
 }
 
@@ -73,7 +73,7 @@ async fn call(acceptor: &Arc<Acceptor>, connector: &Connector) -> io::Result<[u8
 #[tokio::test]
 async fn address_serves_both_plain_and_tls_connections() {
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new(dir.path(), "ca");
+    let ca = CertificateAuthority::new(dir.path(), "ca");
     let acceptor = acceptor(&settings(pair(&ca, "member", 1), Trust::Anyone));
     let connector = connector(pair(&ca, "caller", 2), &ca);
 
@@ -93,9 +93,9 @@ async fn address_serves_both_plain_and_tls_connections() {
 #[tokio::test]
 async fn certificates_must_be_signed_by_the_trusted_ca() {
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new(dir.path(), "ca");
-    let other_ca = Authority::new(dir.path(), "stranger");
-    let acceptor = acceptor(&settings(pair(&ca, "member", 1), Trust::Authorities(ca.file.clone())));
+    let ca = CertificateAuthority::new(dir.path(), "ca");
+    let other_ca = CertificateAuthority::new(dir.path(), "stranger");
+    let acceptor = acceptor(&settings(pair(&ca, "member", 1), Trust::CaFile(ca.file.clone())));
 
     let trusted = connector(pair(&ca, "caller", 2), &ca);
     assert_eq!(call(&acceptor, &trusted).await.unwrap(), *b"hello");
@@ -111,8 +111,8 @@ async fn certificates_must_be_signed_by_the_trusted_ca() {
 #[tokio::test]
 async fn revoked_certificate_is_rejected() {
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new(dir.path(), "ca");
-    let mut tls = settings(pair(&ca, "member", 1), Trust::Authorities(ca.file.clone()));
+    let ca = CertificateAuthority::new(dir.path(), "ca");
+    let mut tls = settings(pair(&ca, "member", 1), Trust::CaFile(ca.file.clone()));
     tls.crl_file = Some(ca.revoke(&[7]));
     let acceptor = acceptor(&tls);
 
@@ -123,8 +123,8 @@ async fn revoked_certificate_is_rejected() {
 #[tokio::test]
 async fn only_allowed_certificate_names_are_accepted() {
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new(dir.path(), "ca");
-    let tls = settings(pair(&ca, "member", 1), Trust::Authorities(ca.file.clone()));
+    let ca = CertificateAuthority::new(dir.path(), "ca");
+    let tls = settings(pair(&ca, "member", 1), Trust::CaFile(ca.file.clone()));
     let by_hostname = Tls { allowed_hostnames: vec!["a".into(), "b".into()], ..tls.clone() };
     let by_common_name = Tls { allowed_names: vec!["b".into()], ..tls };
     let b = pair(&ca, "b", 2);
@@ -140,7 +140,7 @@ async fn only_allowed_certificate_names_are_accepted() {
 #[tokio::test]
 async fn peer_address_must_match_its_certificate() {
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new(dir.path(), "ca");
+    let ca = CertificateAuthority::new(dir.path(), "ca");
     let cases = [
         ("127.0.0.1", "127.0.0.1", true),
         ("127.0.0.1", "::ffff:127.0.0.1", true),
@@ -152,20 +152,20 @@ async fn peer_address_must_match_its_certificate() {
 
     for (serial, (host, address, expected)) in (1..).zip(cases) {
         let certificate = files::chain(&pair(&ca, host, serial).certificate).unwrap().remove(0);
-        let may_call = callers::may_call_from(&certificate, address.parse().unwrap()).await;
+        let may_call = callers::allows_address(&certificate, address.parse().unwrap()).await;
         assert_eq!(may_call, expected, "{host} from {address}");
     }
-    assert!(!callers::may_call_from(&b"no certificate".to_vec().into(), [127, 0, 0, 1].into()).await);
+    assert!(!callers::allows_address(&b"no certificate".to_vec().into(), [127, 0, 0, 1].into()).await);
 }
 
 #[test]
 fn reload_applies_valid_ca_files_and_ignores_invalid_ones() {
     let dir = TempDir::new().unwrap();
-    let file = Authority::new(dir.path(), "ca").file;
+    let file = CertificateAuthority::new(dir.path(), "ca").file;
     let path = file.clone();
     let load = move || Ok(files::chain(&path)?.len());
-    let loaded = Reloaded::new(vec![file.clone()], Box::new(load)).unwrap();
-    let certificate_count = || *loaded.get_after(Duration::ZERO);
+    let loaded = Reloadable::new(vec![file.clone()], Box::new(load)).unwrap();
+    let certificate_count = || *loaded.get_with_interval(Duration::ZERO);
     assert_eq!(certificate_count(), 1);
 
     let pem = fs::read_to_string(&file).unwrap();
@@ -183,7 +183,7 @@ fn reload_applies_valid_ca_files_and_ignores_invalid_ones() {
 #[tokio::test(start_paused = true)]
 async fn idle_connections_do_not_block_new_handshakes() {
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new(dir.path(), "ca");
+    let ca = CertificateAuthority::new(dir.path(), "ca");
     let acceptor = acceptor(&settings(pair(&ca, "member", 1), Trust::Anyone));
     let mut idle: Vec<DuplexStream> = (0..600).map(|_| echo(&acceptor, ONLY_TLS)).collect();
     tokio::task::yield_now().await;
@@ -202,14 +202,14 @@ async fn idle_connections_do_not_block_new_handshakes() {
 async fn self_signed_certificates_are_kept_and_renewed() {
     let dir = TempDir::new().unwrap();
     let hosts = ["127.0.0.1".to_owned(), "member".to_owned()];
-    let pair = self_signed::pair(dir.path(), &hosts, 1).unwrap();
+    let pair = self_signed::load_or_create(dir.path(), &hosts, 1).unwrap();
     let first = fs::read(&pair.certificate).unwrap();
 
-    assert_eq!(self_signed::pair(dir.path(), &hosts, 1).unwrap(), pair);
+    assert_eq!(self_signed::load_or_create(dir.path(), &hosts, 1).unwrap(), pair);
     assert_eq!(fs::read(&pair.certificate).unwrap(), first);
 
     fs::remove_file(&pair.key).unwrap();
-    self_signed::pair(dir.path(), &hosts, 1).unwrap();
+    self_signed::load_or_create(dir.path(), &hosts, 1).unwrap();
     assert_ne!(fs::read(&pair.certificate).unwrap(), first);
 
     // Members with such certificates accept each other.
@@ -223,7 +223,7 @@ async fn self_signed_certificates_are_kept_and_renewed() {
 #[test]
 fn invalid_key_pair_errors_state_the_cause() {
     let dir = TempDir::new().unwrap();
-    let ca = Authority::new(dir.path(), "ca");
+    let ca = CertificateAuthority::new(dir.path(), "ca");
     let first = pair(&ca, "a", 1);
     let second = pair(&ca, "b", 2);
     let error_for = |pair: KeyPair| {

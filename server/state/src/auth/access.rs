@@ -14,7 +14,7 @@ use crate::internal::{self, is_internal, is_session_record};
 use crate::interval::Interval;
 use crate::lease::{Lease, LeaseOwner, Leases};
 
-type Judged = Result<(), AuthRefusal>;
+type AuthResult = Result<(), AuthRefusal>;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Access<'a> {
@@ -35,12 +35,12 @@ enum Need {
 
 impl Access<'_> {
     /// Requires that the caller is authenticated.
-    pub fn any_user(self) -> Judged {
+    pub fn any_user(self) -> AuthResult {
         if self == Access::Anonymous { Err(AuthRefusal::UserEmpty) } else { Ok(()) }
     }
 
     /// Requires the role `root`.
-    pub fn root(self) -> Judged {
+    pub fn root(self) -> AuthResult {
         match self {
             Access::Full => Ok(()),
             Access::Anonymous => Err(AuthRefusal::UserEmpty),
@@ -49,18 +49,18 @@ impl Access<'_> {
     }
 
     /// Requires that the caller may read the whole interval.
-    pub fn read(self, interval: &Interval) -> Judged {
+    pub fn read(self, interval: &Interval) -> AuthResult {
         let (key, range_end) = interval.as_request();
         self.keys(Need::Read, key, range_end)
     }
 
-    pub fn range(self, request: &RangeRequest) -> Judged {
+    pub fn range(self, request: &RangeRequest) -> AuthResult {
         self.keys(Need::Read, &request.key, &request.range_end)
     }
 
     /// Checks a read-only or a writing transaction. Both branches count, whichever is taken, and
     /// nested transactions too.
-    pub fn txn(self, txn: &TxnRequest, leases: &Leases) -> Judged {
+    pub fn txn(self, txn: &TxnRequest, leases: &Leases) -> AuthResult {
         if self == Access::Full {
             return Ok(());
         }
@@ -82,12 +82,12 @@ impl Access<'_> {
 
     /// Requires that the caller may renew or revoke the lease, or attach keys to it: it must be
     /// allowed to write all attached keys.
-    pub fn lease(self, lease: &Lease) -> Judged {
+    pub fn lease(self, lease: &Lease) -> AuthResult {
         self.lease_keys(lease, Need::Write)
     }
 
     /// Checks a request for a lease's remaining time. Only its keys need a permission.
-    pub fn time_to_live(self, id: LeaseId, with_keys: bool, leases: &Leases) -> Judged {
+    pub fn time_to_live(self, id: LeaseId, with_keys: bool, leases: &Leases) -> AuthResult {
         self.any_user()?;
         match leases.get(id).filter(|_| with_keys) {
             Some(lease) => self.lease_keys(lease, Need::Read),
@@ -96,7 +96,7 @@ impl Access<'_> {
     }
 
     /// Checks the renewal or revocation of a lease. An unknown lease needs no permission.
-    pub fn renew(self, id: LeaseId, leases: &Leases) -> Judged {
+    pub fn renew(self, id: LeaseId, leases: &Leases) -> AuthResult {
         if self == Access::Full {
             return Ok(());
         }
@@ -105,7 +105,7 @@ impl Access<'_> {
     }
 
     /// Checks a request for a list of all leases.
-    pub fn all_leases(self, leases: &Leases) -> Judged {
+    pub fn all_leases(self, leases: &Leases) -> AuthResult {
         self.any_user()?;
         if self == Access::Full {
             return Ok(());
@@ -114,7 +114,7 @@ impl Access<'_> {
     }
 
     /// Checks a command of the server's own services.
-    pub fn claims(self, claims: &Claims, leases: &Leases) -> Judged {
+    pub fn claims(self, claims: &Claims, leases: &Leases) -> AuthResult {
         self.any_user()?;
         if claims.root {
             self.root()?;
@@ -130,7 +130,7 @@ impl Access<'_> {
     }
 
     /// Checks a command with its guards.
-    pub fn command(self, command: &Command, leases: &Leases) -> Judged {
+    pub fn command(self, command: &Command, leases: &Leases) -> AuthResult {
         let Some(operation) = command.operation.as_ref().filter(|_| self != Access::Full) else {
             return Ok(());
         };
@@ -158,7 +158,7 @@ impl Access<'_> {
         }
     }
 
-    fn put(self, put: &PutRequest, leases: &Leases) -> Judged {
+    fn put(self, put: &PutRequest, leases: &Leases) -> AuthResult {
         self.keys(Need::Write, &put.key, &[])?;
         if put.prev_kv {
             self.keys(Need::Read, &put.key, &[])?;
@@ -170,14 +170,14 @@ impl Access<'_> {
         }
     }
 
-    fn delete_range(self, delete: &DeleteRangeRequest) -> Judged {
+    fn delete_range(self, delete: &DeleteRangeRequest) -> AuthResult {
         self.keys(Need::Write, &delete.key, &delete.range_end)?;
         if delete.prev_kv { self.keys(Need::Read, &delete.key, &delete.range_end) } else { Ok(()) }
     }
 
     /// Checks the caller's permission for a guard. Write access to a lock also allows guarding on
     /// it.
-    fn guard(self, guard: &Compare) -> Judged {
+    fn guard(self, guard: &Compare) -> AuthResult {
         let may_write =
             is_internal(&guard.key) && self.keys(Need::Write, &guard.key, &guard.range_end).is_ok();
         if may_write { Ok(()) } else { self.keys(Need::Read, &guard.key, &guard.range_end) }
@@ -185,7 +185,7 @@ impl Access<'_> {
 
     /// Checks a lease by its keys. Only the lease's owner may change one that has keys of the
     /// server's own services.
-    fn lease_keys(self, lease: &Lease, need: Need) -> Judged {
+    fn lease_keys(self, lease: &Lease, need: Need) -> AuthResult {
         let Access::Limited(name, _) = self else { return self.any_user() };
         let is_owner = match &lease.owner {
             LeaseOwner::User(owner) => **owner == *name,
@@ -214,7 +214,7 @@ impl Access<'_> {
     }
 
     /// Checks the keys of a lease within the bounds, with one lookup per permission that they need.
-    fn client_keys(self, need: Need, lease: &Lease, start: &[u8], end: Bound<&[u8]>) -> Judged {
+    fn client_keys(self, need: Need, lease: &Lease, start: &[u8], end: Bound<&[u8]>) -> AuthResult {
         let Access::Limited(_, rights) = self else { return self.any_user() };
         let first_from = |start: &[u8]| {
             let key = lease.keys.range::<[u8], _>((Included(start), Unbounded)).next();
@@ -229,7 +229,7 @@ impl Access<'_> {
         Ok(())
     }
 
-    fn keys(self, need: Need, key: &[u8], range_end: &[u8]) -> Judged {
+    fn keys(self, need: Need, key: &[u8], range_end: &[u8]) -> AuthResult {
         let allowed = match (self, need) {
             (Access::Full, _) => true,
             (Access::Anonymous, _) => return Err(AuthRefusal::UserEmpty),

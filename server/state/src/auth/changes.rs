@@ -11,11 +11,11 @@ use tenure_proto::internal::{AuthEnable, PasswordChange, UserAdd};
 use super::{Auth, AuthRefusal, ROOT, Role, Secret, User};
 use crate::change::Write;
 
-type Changed = Result<Vec<Write>, AuthRefusal>;
+type ChangeResult = Result<Vec<Write>, AuthRefusal>;
 
 impl Auth {
     /// Applies a change and returns the writes for the store. A refused one changes nothing.
-    pub(crate) fn change(&mut self, change: &Change) -> Changed {
+    pub(crate) fn change(&mut self, change: &Change) -> ChangeResult {
         let mut writes = match change {
             Change::Enable(enable) => return self.enable(enable),
             Change::Disable(_) if !self.enabled => return Ok(Vec::new()),
@@ -43,7 +43,7 @@ impl Auth {
         Ok(writes)
     }
 
-    fn enable(&mut self, enable: &AuthEnable) -> Changed {
+    fn enable(&mut self, enable: &AuthEnable) -> ChangeResult {
         if !self.enabled {
             let root = self.users.get(ROOT).ok_or(AuthRefusal::RootUserMissing)?;
             if !root.roles.contains(ROOT) {
@@ -63,7 +63,7 @@ impl Auth {
         Ok(writes)
     }
 
-    fn add_user(&mut self, add: &UserAdd) -> Changed {
+    fn add_user(&mut self, add: &UserAdd) -> ChangeResult {
         if add.name.is_empty() {
             return Err(AuthRefusal::UserEmpty);
         }
@@ -85,7 +85,7 @@ impl Auth {
         Ok(vec![self.stored_user(&add.name)])
     }
 
-    fn delete_user(&mut self, name: &str) -> Changed {
+    fn delete_user(&mut self, name: &str) -> ChangeResult {
         if self.enabled && name == ROOT {
             return Err(AuthRefusal::InvalidManagement);
         }
@@ -94,7 +94,7 @@ impl Auth {
     }
 
     /// Changes a password. A user without one still has none afterwards, except after a recovery.
-    fn change_password(&mut self, change: &PasswordChange) -> Changed {
+    fn change_password(&mut self, change: &PasswordChange) -> ChangeResult {
         let credential = self.revision + 1;
         let user = self.users.get_mut(&change.name).ok_or(AuthRefusal::UserNotFound)?;
 
@@ -120,7 +120,7 @@ impl Auth {
         Ok(Some(vec![self.stored_user(&grant.user)]))
     }
 
-    fn revoke_role(&mut self, revoke: &AuthUserRevokeRoleRequest) -> Changed {
+    fn revoke_role(&mut self, revoke: &AuthUserRevokeRoleRequest) -> ChangeResult {
         if self.enabled && revoke.name == ROOT && revoke.role == ROOT {
             return Err(AuthRefusal::InvalidManagement);
         }
@@ -134,7 +134,7 @@ impl Auth {
         Ok(vec![self.stored_user(&revoke.name)])
     }
 
-    fn add_role(&mut self, name: &str) -> Changed {
+    fn add_role(&mut self, name: &str) -> ChangeResult {
         if name.is_empty() {
             return Err(AuthRefusal::RoleEmpty);
         }
@@ -147,7 +147,7 @@ impl Auth {
     }
 
     /// Deletes a role and takes it from all users.
-    fn delete_role(&mut self, name: &str) -> Changed {
+    fn delete_role(&mut self, name: &str) -> ChangeResult {
         if self.enabled && name == ROOT {
             return Err(AuthRefusal::InvalidManagement);
         }
@@ -165,7 +165,7 @@ impl Auth {
     }
 
     /// Grants a permission. One for the same interval is replaced, even if it allowed more.
-    fn grant_permission(&mut self, grant: &AuthRoleGrantPermissionRequest) -> Changed {
+    fn grant_permission(&mut self, grant: &AuthRoleGrantPermissionRequest) -> ChangeResult {
         let permission = grant.perm.as_ref().ok_or(AuthRefusal::PermissionNotGiven)?;
         let key = &permission.key;
         let range_end = &permission.range_end;
@@ -179,7 +179,7 @@ impl Auth {
         Ok(self.role_changed(&grant.name))
     }
 
-    fn revoke_permission(&mut self, revoke: &AuthRoleRevokePermissionRequest) -> Changed {
+    fn revoke_permission(&mut self, revoke: &AuthRoleRevokePermissionRequest) -> ChangeResult {
         let role = self.roles.get_mut(&revoke.role).ok_or(AuthRefusal::RoleNotFound)?;
         let interval = (revoke.key.clone(), revoke.range_end.clone());
         role.permissions.remove(&interval).ok_or(AuthRefusal::PermissionNotGranted)?;

@@ -28,23 +28,23 @@ impl Rights {
             }
         }
 
-        Rights { read: Spans::unite(read), write: Spans::unite(write) }
+        Rights { read: Spans::merge(read), write: Spans::merge(write) }
     }
 
     /// Returns whether the whole interval may be read. It is given as in a request.
     pub fn may_read(&self, key: &[u8], range_end: &[u8]) -> bool {
-        self.read.cover(key, range_end)
+        self.read.covers(key, range_end)
     }
 
     /// Returns whether the whole interval may be written.
     pub fn may_write(&self, key: &[u8], range_end: &[u8]) -> bool {
-        self.write.cover(key, range_end)
+        self.write.covers(key, range_end)
     }
 
     /// Returns the first key after a permitted one that is not permitted, if there is any.
     pub(super) fn end_of_permission(&self, key: &[u8], writes: bool) -> Option<&[u8]> {
         let spans = if writes { &self.write } else { &self.read };
-        spans.starting_by(key)?.end.as_deref()
+        spans.last_starting_at_or_before(key)?.end.as_deref()
     }
 }
 
@@ -73,7 +73,7 @@ impl Span {
 struct Spans(Box<[Span]>);
 
 impl Spans {
-    fn unite(mut spans: Vec<Span>) -> Spans {
+    fn merge(mut spans: Vec<Span>) -> Spans {
         spans.sort_unstable();
 
         let mut merged: Vec<Span> = Vec::with_capacity(spans.len());
@@ -92,14 +92,14 @@ impl Spans {
     }
 
     /// Returns the last interval that starts at or before the key.
-    fn starting_by(&self, key: &[u8]) -> Option<&Span> {
+    fn last_starting_at_or_before(&self, key: &[u8]) -> Option<&Span> {
         self.0[..self.0.partition_point(|span| &span.start[..] <= key)].last()
     }
 
     /// Returns whether one of the intervals contains all of the requested one. An empty interval
     /// counts as its key, as in etcd.
-    fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
-        let Some(span) = self.starting_by(key) else { return false };
+    fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
+        let Some(span) = self.last_starting_at_or_before(key) else { return false };
         let Some(end) = &span.end else { return true };
 
         match range_end {

@@ -84,7 +84,7 @@ impl Auth {
     }
 
     /// Computes the rights of all users once everything is restored.
-    pub(crate) fn restored(&mut self) {
+    pub(crate) fn finish_restore(&mut self) {
         for name in self.users.keys().cloned().collect::<Vec<_>>() {
             self.refresh(&name);
         }

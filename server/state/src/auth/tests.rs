@@ -16,31 +16,31 @@ use tenure_proto::internal::{
 };
 
 use super::*;
-use crate::answer::Refusal;
 use crate::level;
+use crate::outcome::Refusal;
 use crate::solo::{Settings, Solo};
 
-type Answer = Result<(), Refusal>;
+type Outcome = Result<(), Refusal>;
 
 fn author(user: &str, auth_revision: u64) -> Author {
     Author { user: user.to_owned(), auth_revision }
 }
 
-fn as_author(solo: &mut Solo, author: Option<Author>, operation: Operation) -> Answer {
-    solo.apply(&Command { author, operation: Some(operation), ..Command::default() }).answer.map(drop)
+fn as_author(solo: &mut Solo, author: Option<Author>, operation: Operation) -> Outcome {
+    solo.apply(&Command { author, operation: Some(operation), ..Command::default() }).result.map(drop)
 }
 
 /// Runs an operation as a user who authenticated at the newest revision.
-fn run(solo: &mut Solo, user: &str, operation: Operation) -> Answer {
+fn run(solo: &mut Solo, user: &str, operation: Operation) -> Outcome {
     let revision = solo.machine().auth().revision();
     as_author(solo, Some(author(user, revision)), operation)
 }
 
-fn change(solo: &mut Solo, user: &str, change: Change) -> Answer {
+fn change(solo: &mut Solo, user: &str, change: Change) -> Outcome {
     run(solo, user, Operation::AuthChange(AuthChange { change: Some(change) }))
 }
 
-fn denied(refusal: AuthRefusal) -> Answer {
+fn denied(refusal: AuthRefusal) -> Outcome {
     Err(Refusal::Auth(refusal))
 }
 
@@ -54,11 +54,11 @@ fn delete(key: &str, range_end: &str) -> Operation {
     Operation::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
 }
 
-fn add(name: &str) -> Change {
+fn add_user(name: &str) -> Change {
     Change::UserAdd(UserAdd { name: name.to_owned(), password_hash: "hash".into(), no_password: false })
 }
 
-fn give(user: &str, role: &str) -> Change {
+fn grant_role(user: &str, role: &str) -> Change {
     Change::UserGrantRole(AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() })
 }
 
@@ -68,25 +68,25 @@ fn permission(perm_type: Type, key: &str, range_end: &str) -> Permission {
     Permission { perm_type: perm_type.into(), key, range_end }
 }
 
-fn allow(role: &str, perm: Permission) -> Change {
+fn grant_permission(role: &str, perm: Permission) -> Change {
     Change::RoleGrantPermission(AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(perm) })
 }
 
 /// Starts a server that has every feature, with the users `root` and `app`. The latter may read
 /// and write `/app/` and read `shared`.
-fn secured() -> Solo {
+fn server_with_auth() -> Solo {
     let mut solo = Solo::default();
     let raise = LevelRaise { level: level::LATEST, members: Vec::new() };
     as_author(&mut solo, None, Operation::LevelRaise(raise)).unwrap();
 
     for setup in [
-        add("root"),
-        give("root", "root"),
-        add("app"),
+        add_user("root"),
+        grant_role("root", "root"),
+        add_user("app"),
         Change::RoleAdd("app".to_owned()),
-        allow("app", permission(Type::Readwrite, "/app/", "/app0")),
-        allow("app", permission(Type::Read, "shared", "")),
-        give("app", "app"),
+        grant_permission("app", permission(Type::Readwrite, "/app/", "/app0")),
+        grant_permission("app", permission(Type::Read, "shared", "")),
+        grant_role("app", "app"),
         Change::Enable(AuthEnable { signing_key: "key".into() }),
     ] {
         change(&mut solo, "", setup).unwrap();
@@ -96,7 +96,7 @@ fn secured() -> Solo {
 
 #[test]
 fn command_requires_user_with_permission() {
-    let mut solo = secured();
+    let mut solo = server_with_auth();
 
     assert_eq!(run(&mut solo, "", put("/app/a")), denied(AuthRefusal::UserEmpty));
     assert_eq!(run(&mut solo, "app", put("/app/a")), Ok(()));
@@ -107,18 +107,18 @@ fn command_requires_user_with_permission() {
 
     let compact = Operation::Compact(CompactionRequest { revision: 2, physical: false });
     assert_eq!(run(&mut solo, "app", compact), denied(AuthRefusal::PermissionDenied));
-    assert_eq!(change(&mut solo, "app", add("friend")), denied(AuthRefusal::PermissionDenied));
+    assert_eq!(change(&mut solo, "app", add_user("friend")), denied(AuthRefusal::PermissionDenied));
     assert_eq!(run(&mut solo, "", Operation::Txn(TxnRequest::default())), Ok(()), "it touches nothing");
 }
 
 #[test]
 fn token_is_invalidated_only_by_change_of_its_user() {
-    let mut solo = secured();
+    let mut solo = server_with_auth();
     let issued = solo.machine().auth().revision();
     let put_with_old_token = |solo: &mut Solo| as_author(solo, Some(author("app", issued)), put("/app/a"));
 
-    change(&mut solo, "root", add("other")).unwrap();
-    change(&mut solo, "root", give("other", "app")).unwrap();
+    change(&mut solo, "root", add_user("other")).unwrap();
+    change(&mut solo, "root", grant_role("other", "app")).unwrap();
     assert_eq!(put_with_old_token(&mut solo), Ok(()));
 
     let password = PasswordChange { name: "app".to_owned(), password_hash: "new".into(), recovery: false };
@@ -130,8 +130,8 @@ fn token_is_invalidated_only_by_change_of_its_user() {
     change(&mut solo, "root", Change::UserDelete("app".to_owned())).unwrap();
     assert_eq!(run(&mut solo, "app", put("/app/a")), denied(AuthRefusal::InvalidToken));
 
-    change(&mut solo, "root", add("app")).unwrap();
-    change(&mut solo, "root", give("app", "app")).unwrap();
+    change(&mut solo, "root", add_user("app")).unwrap();
+    change(&mut solo, "root", grant_role("app", "app")).unwrap();
     let stale = as_author(&mut solo, Some(author("app", issued)), put("/app/a"));
     assert_eq!(stale, denied(AuthRefusal::InvalidToken), "another user of the same name");
 
@@ -143,7 +143,7 @@ fn token_is_invalidated_only_by_change_of_its_user() {
 
 #[test]
 fn disabling_authentication_invalidates_tokens() {
-    let mut solo = secured();
+    let mut solo = server_with_auth();
     let issued = solo.machine().auth().revision();
 
     change(&mut solo, "root", Change::Disable(true)).unwrap();
@@ -156,7 +156,7 @@ fn disabling_authentication_invalidates_tokens() {
 
 #[test]
 fn permissions_are_checked_before_alarms() {
-    let mut solo = secured();
+    let mut solo = server_with_auth();
     run(&mut solo, "root", put("secret")).unwrap();
     let alarm =
         AlarmRequest { action: AlarmAction::Activate.into(), member_id: 0, alarm: AlarmType::Nospace.into() };
@@ -169,7 +169,7 @@ fn permissions_are_checked_before_alarms() {
 
 #[test]
 fn lease_change_requires_write_access_to_its_keys() {
-    let mut solo = secured();
+    let mut solo = server_with_auth();
     let grant = |id| Operation::LeaseGrant(LeaseGrant { id, ttl: 60 });
     let attach = |key: &str, lease| {
         Operation::Put(PutRequest { key: key.to_owned().into(), lease, ..PutRequest::default() })
@@ -197,14 +197,18 @@ fn lease_change_requires_write_access_to_its_keys() {
     run(&mut solo, "app", grant(5)).unwrap();
     as_author(&mut solo, None, attach("/_tenure/lock/a/state", 5)).unwrap();
     assert_eq!(run(&mut solo, "app", revoke(5)), denied(AuthRefusal::PermissionDenied));
-    change(&mut solo, "root", allow("app", permission(Type::Write, "/_tenure/lock/a/", "/_tenure/lock/a0")))
-        .unwrap();
+    change(
+        &mut solo,
+        "root",
+        grant_permission("app", permission(Type::Write, "/_tenure/lock/a/", "/_tenure/lock/a0")),
+    )
+    .unwrap();
     assert_eq!(run(&mut solo, "app", revoke(5)), Ok(()));
 }
 
 #[test]
 fn claims_replace_the_permissions_for_keys() {
-    let mut solo = secured();
+    let mut solo = server_with_auth();
     let claiming = |key: &str, write| Command {
         author: Some(author("app", u64::MAX)),
         claims: Some(Claims {
@@ -215,15 +219,15 @@ fn claims_replace_the_permissions_for_keys() {
         ..Command::default()
     };
 
-    assert_eq!(solo.apply(&claiming("/app/a", true)).answer.map(drop), Ok(()));
-    assert_eq!(solo.apply(&claiming("shared", false)).answer.map(drop), Ok(()));
-    let refused = solo.apply(&claiming("shared", true)).answer.map(drop);
+    assert_eq!(solo.apply(&claiming("/app/a", true)).result.map(drop), Ok(()));
+    assert_eq!(solo.apply(&claiming("shared", false)).result.map(drop), Ok(()));
+    let refused = solo.apply(&claiming("shared", true)).result.map(drop);
     assert_eq!(refused, denied(AuthRefusal::PermissionDenied));
 }
 
 #[test]
 fn root_cannot_be_locked_out() {
-    let mut solo = secured();
+    let mut solo = server_with_auth();
     let invalid = denied(AuthRefusal::InvalidManagement);
     let revoke = AuthUserRevokeRoleRequest { name: "root".to_owned(), role: "root".to_owned() };
 
@@ -238,11 +242,11 @@ fn root_cannot_be_locked_out() {
 
 #[test]
 fn users_and_roles_survive_a_restart() {
-    let mut solo = secured();
+    let mut solo = server_with_auth();
     change(&mut solo, "root", Change::RoleAdd("spare".to_owned())).unwrap();
-    change(&mut solo, "root", give("app", "spare")).unwrap();
+    change(&mut solo, "root", grant_role("app", "spare")).unwrap();
     change(&mut solo, "root", Change::RoleDelete("spare".to_owned())).unwrap();
-    change(&mut solo, "root", add("gone")).unwrap();
+    change(&mut solo, "root", add_user("gone")).unwrap();
     change(&mut solo, "root", Change::UserDelete("gone".to_owned())).unwrap();
 
     let restarted = Solo::restore(Settings::default(), solo.memory().clone(), solo.now());
@@ -269,7 +273,7 @@ fn empty_auth_changes_do_not_panic() {
         Change::RoleRevokePermission(Default::default()),
     ];
 
-    let mut solo = secured();
+    let mut solo = server_with_auth();
     for change in empty.map(Some).into_iter().chain([None]) {
         let operation = Operation::AuthChange(AuthChange { change });
         assert!(run(&mut solo, "", operation.clone()).is_err());
@@ -280,12 +284,12 @@ fn empty_auth_changes_do_not_panic() {
 #[test]
 fn auth_changes_require_feature_level() {
     let mut solo = Solo::default();
-    assert_eq!(change(&mut solo, "", add("root")), Err(Refusal::AuthNotKnownByAll));
+    assert_eq!(change(&mut solo, "", add_user("root")), Err(Refusal::AuthUnsupported));
 }
 
 #[test]
 fn secrets_are_not_printed() {
-    let solo = secured();
+    let solo = server_with_auth();
     let printed = format!("{:?}", solo.machine().auth());
     assert!(!printed.contains("hash\"") && printed.contains("secret of 4 bytes"), "{printed}");
 }
@@ -299,7 +303,7 @@ fn range_end() -> impl Strategy<Value = String> {
     prop_oneof![Just(String::new()), Just("\0".to_owned()), key()]
 }
 
-fn granted() -> impl Strategy<Value = Vec<Permission>> {
+fn any_permissions() -> impl Strategy<Value = Vec<Permission>> {
     let one = (0..3_i32, key(), range_end());
     let one = one.prop_map(|(kind, key, end)| permission(Type::try_from(kind).unwrap(), &key, &end));
     prop::collection::vec(one, 0..6)
@@ -313,7 +317,7 @@ fn all_keys() -> Vec<String> {
     short.iter().flat_map(|key| [key.clone(), format!("{key}\0")]).chain(["zz".to_owned()]).collect()
 }
 
-fn lies_in(key: &str, start: &str, end: &str) -> bool {
+fn in_range(key: &str, start: &str, end: &str) -> bool {
     match end {
         "" => key == start,
         "\0" => key >= start,
@@ -346,11 +350,11 @@ fn operation(depth: u32) -> BoxedStrategy<RequestOp> {
 }
 
 /// Returns the simple operations within one operation, and the keys that are compared.
-fn parts(op: &RequestOp, compared: &mut Vec<Bytes>) -> Vec<RequestOp> {
+fn flatten(op: &RequestOp, compared: &mut Vec<Bytes>) -> Vec<RequestOp> {
     match &op.request {
         Some(Request::RequestTxn(txn)) => {
             compared.extend(txn.compare.iter().map(|compare| compare.key.clone()));
-            txn.success.iter().chain(&txn.failure).flat_map(|op| parts(op, compared)).collect()
+            txn.success.iter().chain(&txn.failure).flat_map(|op| flatten(op, compared)).collect()
         }
         _ => vec![op.clone()],
     }
@@ -359,7 +363,7 @@ fn parts(op: &RequestOp, compared: &mut Vec<Bytes>) -> Vec<RequestOp> {
 proptest! {
     #[test]
     fn rights_cover_an_interval_if_they_cover_each_key(
-        permissions in granted(), key in key(), end in range_end()
+        permissions in any_permissions(), key in key(), end in range_end()
     ) {
         let rights = Rights::of(permissions.clone().into_iter());
         let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
@@ -368,12 +372,12 @@ proptest! {
                               (false, rights.may_write(key.as_bytes(), end.as_bytes()))] {
             let is_empty = !end.is_empty() && end != "\0" && end <= key;
             let requested = |candidate: &String| {
-                if is_empty { *candidate == key } else { lies_in(candidate, &key, &end) }
+                if is_empty { *candidate == key } else { in_range(candidate, &key, &end) }
             };
             let covered = |candidate: &String| permissions.iter().any(|permission| {
                 let (can_read, can_write) = allows(permission.perm_type);
                 let applies = if reads { can_read } else { can_write };
-                applies && lies_in(candidate, &text(&permission.key), &text(&permission.range_end))
+                applies && in_range(candidate, &text(&permission.key), &text(&permission.range_end))
             });
 
             let all = all_keys();
@@ -382,7 +386,7 @@ proptest! {
     }
 
     #[test]
-    fn txn_is_allowed_if_every_operation_is(permissions in granted(), op in operation(3)) {
+    fn txn_is_allowed_if_every_operation_is(permissions in any_permissions(), op in operation(3)) {
         let rights = Rights::of(permissions.into_iter());
         let access = Access::Limited("app", &rights);
         let leases = crate::lease::Leases::default();
@@ -391,7 +395,7 @@ proptest! {
         };
 
         let mut compared = Vec::new();
-        let each = parts(&op, &mut compared).into_iter().all(|part| authorize(part).is_ok())
+        let each = flatten(&op, &mut compared).into_iter().all(|part| authorize(part).is_ok())
             && compared.iter().all(|key| rights.may_read(key, &[]));
         prop_assert_eq!(authorize(op).is_ok(), each);
     }

@@ -100,7 +100,7 @@ impl Actions {
         machine: &Machine,
         records: &dyn Records,
     ) -> Result<RangeResponse, Fatal> {
-        let mut scan = Scan::until(range, self.draft.next_place(), machine);
+        let mut scan = Scan::until(range, self.draft.next_record_id(), machine);
         if self.read_allowance.0 > Effort::STEP.0 {
             scan.admit();
         }

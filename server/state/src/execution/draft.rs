@@ -7,15 +7,15 @@ use bytes::Bytes;
 use tenure_proto::etcdserverpb::{PutRequest, PutResponse, ResponseHeader};
 use tenure_proto::mvccpb::KeyValue;
 
-use crate::answer::{Applied, Response};
 use crate::change::{Change, Effect, Event, Key, LeaseId, Previous, Write};
 use crate::effort::{self, Effort};
 use crate::index::Newest;
 use crate::lease::Lease;
 use crate::machine::Machine;
+use crate::outcome::{Applied, Response};
 use crate::record_cache::CachedRecord;
-use crate::records::{Fatal, Records, must_have};
-use crate::revision::{Place, Revision};
+use crate::records::{Fatal, Records, require_record};
+use crate::revision::{RecordId, Revision};
 use crate::scan::decode;
 use crate::{changed_by, stored};
 
@@ -67,9 +67,9 @@ impl Draft {
         Draft { base, user, full_chunks: Vec::new(), events: Vec::new(), effects: Vec::new(), commit }
     }
 
-    pub fn next_place(&self) -> Place {
+    pub fn next_record_id(&self) -> RecordId {
         let sub = self.full_chunks.len() * CHUNK_EVENTS + self.events.len();
-        Place { main: self.base.next().0, sub: sub as u32, tombstone: false }
+        RecordId { main: self.base.next().0, sub: sub as u32, tombstone: false }
     }
 
     /// Returns the records for reads within this command, including its own writes, which are not
@@ -143,13 +143,13 @@ impl Draft {
         effort.spend(effort::of_record(newest.size as usize, newest.record.get().is_some()));
         match newest.record.get() {
             Some(record) => decode(record.clone()),
-            None => decode(must_have(&self.records(records), newest.place())?),
+            None => decode(require_record(&self.records(records), newest.record_id())?),
         }
     }
 
     /// Records one change in the index and as an event. Version 0 deletes the key.
     fn change(&mut self, kv: &KeyValue, before: Option<&Newest>, machine: &mut Machine, effort: &mut Effort) {
-        let record_id = Place { tombstone: kv.version == 0, ..self.next_place() };
+        let record_id = RecordId { tombstone: kv.version == 0, ..self.next_record_id() };
         let record = changed_by::record(kv, &self.user);
         effort.spend(effort::CHANGE + effort::of_bytes(record.len()));
 
@@ -158,7 +158,7 @@ impl Draft {
                 machine.previous(&kv.key, record_id.main, kv.version == 1)
             }
             Some(newest) if !newest.is_tombstone() => {
-                newest.record.get().cloned().map_or(Previous::At(newest.place()), Previous::Record)
+                newest.record.get().cloned().map_or(Previous::At(newest.record_id()), Previous::Record)
             }
             _ => Previous::Nothing,
         };
@@ -178,7 +178,7 @@ impl Draft {
         if self.events.len() == CHUNK_EVENTS {
             self.full_chunks.push(std::mem::replace(&mut self.events, Vec::with_capacity(CHUNK_EVENTS)));
         }
-        self.events.push(Event { place: record_id, key, record, previous });
+        self.events.push(Event { record_id, key, record, previous });
         self.commit.revision = Some(record_id.revision());
     }
 
@@ -197,7 +197,7 @@ impl Draft {
     }
 
     pub fn finish(self, response: Response) -> (Applied, Commit) {
-        let count = self.next_place().sub as usize;
+        let count = self.next_record_id().sub as usize;
         let Draft { base, full_chunks, mut events, mut effects, commit, .. } = self;
         if !full_chunks.is_empty() {
             let last = std::mem::replace(&mut events, Vec::with_capacity(count));
@@ -205,7 +205,7 @@ impl Draft {
         }
 
         let records =
-            events.iter().map(|event| Write::Record { at: event.place, bytes: event.record.clone() });
+            events.iter().map(|event| Write::Record { at: event.record_id, bytes: event.record.clone() });
         let leases =
             commit.removed_leases.iter().map(|id| Write::Meta { key: stored::lease_key(*id), value: None });
         let writes = records.chain(leases).collect();
@@ -214,7 +214,7 @@ impl Draft {
             effects.insert(0, Effect::Changed(Change { revision, events: events.into() }.into()));
         }
         let revision = commit.revision.unwrap_or(base);
-        (Applied { answer: Ok(response), revision, effects, writes }, commit)
+        (Applied { result: Ok(response), revision, effects, writes }, commit)
     }
 }
 
@@ -225,7 +225,7 @@ struct DraftRecords<'a> {
 }
 
 impl Records for DraftRecords<'_> {
-    fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal> {
+    fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
         if record_id.revision() <= self.draft.base {
             return self.past.record(record_id);
         }

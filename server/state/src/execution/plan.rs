@@ -7,11 +7,11 @@ use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use tenure_proto::internal::LeaseExpire;
 
-use crate::answer::{Refusal, Response};
 use crate::change::LeaseId;
 use crate::compare::Comparison;
 use crate::effort::Effort;
 use crate::machine::{Machine, Position};
+use crate::outcome::{Refusal, Response};
 use crate::records::{Fatal, Records};
 use crate::scan;
 
@@ -39,7 +39,7 @@ pub(super) struct Plan {
 
 impl Plan {
     pub fn put(put: PutRequest, machine: &Machine) -> Result<Plan, Refusal> {
-        check_lease(&put, machine).and(check_kept(&put, machine))?;
+        check_lease(&put, machine).and(check_key_exists(&put, machine))?;
         Ok(Plan { actions: [Action::Put(put)].into(), response: None })
     }
 
@@ -135,7 +135,7 @@ impl Planner {
 /// Checks a transaction's actions against the state: first all puts, then all reads, as in etcd.
 fn check(actions: &VecDeque<Action>, machine: &Machine) -> Result<(), Refusal> {
     actions.iter().try_for_each(|action| match action {
-        Action::Put(put) => check_kept(put, machine).and(check_lease(put, machine)),
+        Action::Put(put) => check_key_exists(put, machine).and(check_lease(put, machine)),
         Action::Empty => Err(Refusal::KeyNotFound),
         _ => Ok(()),
     })?;
@@ -156,7 +156,7 @@ fn check_lease(put: &PutRequest, machine: &Machine) -> Result<(), Refusal> {
 }
 
 /// Checks that the key exists if the put keeps its value or lease.
-fn check_kept(put: &PutRequest, machine: &Machine) -> Result<(), Refusal> {
+fn check_key_exists(put: &PutRequest, machine: &Machine) -> Result<(), Refusal> {
     let needs_existing_key = put.ignore_value || put.ignore_lease;
     if needs_existing_key && machine.index().get(&put.key).and_then(|history| history.live()).is_none() {
         return Err(Refusal::KeyNotFound);

@@ -3,7 +3,7 @@
 use tenure_proto::etcdserverpb::response_op::Response as OpResponse;
 use tenure_proto::etcdserverpb::{RangeResponse, ResponseHeader, ResponseOp, TxnResponse};
 
-use crate::answer::Response;
+use crate::outcome::Response;
 use crate::scan::Scan;
 
 pub(super) struct ResponseBuilder {

@@ -1,6 +1,6 @@
 //! The leader's timer for one lease: its deadline, and when to replicate its remaining time.
 
-use super::{Millis, Pace};
+use super::{LessorLimits, Millis};
 use crate::lease::Lease;
 
 #[derive(Debug)]
@@ -10,107 +10,114 @@ pub(super) struct Countdown {
     pub deadline: Millis,
     /// Deadline without the time added by a change of leader. Only this is replicated, so that such
     /// additions do not accumulate.
-    pub owed: Millis,
+    pub base_deadline: Millis,
     /// The lease was found to have expired. Only its removal or the end of the leadership changes
     /// this.
-    pub leaving: bool,
+    pub expiring: bool,
     /// The log may contain a remaining time shorter than the TTL, from which the next leader would
     /// count.
-    pub undercut: bool,
+    pub checkpointed: bool,
     /// A checkpoint for this epoch was handed out, and may be in the log.
     pub checkpoint_pending: bool,
     /// The deadline is provisional, counted from this member's election, until a majority has
     /// reported.
-    pub guessed: bool,
+    pub provisional: bool,
     /// End of the lease if the renewal in progress is confirmed.
-    pub told: Millis,
+    pub announced_deadline: Millis,
     /// The next checkpoint is due when this many seconds are left; 0: none.
-    pub mark_s: i64,
+    pub checkpoint_at_s: i64,
     /// Key in the queue of deadlines; `None` while the removal is being decided.
     pub queued: Option<Millis>,
     pub checkpoint_queued: Option<Millis>,
 }
 
 impl Countdown {
-    pub fn granted(ttl_s: i64, epoch: u64, now: Millis, limits: &Pace) -> Countdown {
+    pub fn granted(ttl_s: i64, epoch: u64, now: Millis, limits: &LessorLimits) -> Countdown {
         let deadline = now.plus(to_ms(ttl_s));
         Countdown {
             ttl_s,
             epoch,
             deadline,
-            owed: deadline,
-            leaving: false,
-            undercut: false,
+            base_deadline: deadline,
+            expiring: false,
+            checkpointed: false,
             checkpoint_pending: false,
-            guessed: false,
-            told: Millis(0),
-            mark_s: first_mark_s(ttl_s, limits),
+            provisional: false,
+            announced_deadline: Millis(0),
+            checkpoint_at_s: first_checkpoint_s(ttl_s, limits),
             queued: None,
             checkpoint_queued: None,
         }
     }
 
     /// Creates the timer from the remaining time in the log, as if that had been written now.
-    pub fn remembered(lease: &Lease, now: Millis, extension_ms: u64, limits: &Pace) -> Countdown {
-        let remaining_s = lease.remembered_s();
+    pub fn from_log(lease: &Lease, now: Millis, extension_ms: u64, limits: &LessorLimits) -> Countdown {
+        let remaining_s = lease.logged_remaining_s();
         let mut countdown = Countdown::granted(lease.ttl_s, lease.epoch, now, limits);
-        countdown.undercut = remaining_s < lease.ttl_s;
-        if countdown.undercut {
-            countdown.mark_s = next_mark_s(lease.ttl_s, remaining_s, limits);
+        countdown.checkpointed = remaining_s < lease.ttl_s;
+        if countdown.checkpointed {
+            countdown.checkpoint_at_s = next_checkpoint_s(lease.ttl_s, remaining_s, limits);
         }
 
-        countdown.count_from(now.plus(to_ms(remaining_s)), now, extension_ms);
+        countdown.set_deadline(now.plus(to_ms(remaining_s)), now, extension_ms);
         countdown
     }
 
     /// Replaces a provisional deadline by `base_deadline`, the latest time that a majority knows.
     /// `leader_since` is the start of this member's leadership.
-    pub fn reported(&mut self, base_deadline: Millis, leader_since: Millis, extension_ms: u64, now: Millis) {
-        self.guessed = false;
-        if base_deadline < self.owed {
-            self.count_from(base_deadline, leader_since, extension_ms);
+    pub fn apply_report(
+        &mut self,
+        base_deadline: Millis,
+        leader_since: Millis,
+        extension_ms: u64,
+        now: Millis,
+    ) {
+        self.provisional = false;
+        if base_deadline < self.base_deadline {
+            self.set_deadline(base_deadline, leader_since, extension_ms);
 
             // Leave the holder time to find the new leader, and allow for replicated times being
             // rounded up to a second.
             let reconnected_by = leader_since.plus(extension_ms).max(now);
-            self.mark_s = self.mark_s.min((base_deadline.since(reconnected_by) / 1_000) as i64);
+            self.checkpoint_at_s =
+                self.checkpoint_at_s.min((base_deadline.since(reconnected_by) / 1_000) as i64);
         }
     }
 
     /// Sets the deadline to `base_deadline`, but gives the holder some time to find the new leader.
-    fn count_from(&mut self, base_deadline: Millis, leader_since: Millis, extension_ms: u64) {
-        self.owed = base_deadline;
+    fn set_deadline(&mut self, base_deadline: Millis, leader_since: Millis, extension_ms: u64) {
+        self.base_deadline = base_deadline;
         self.deadline = base_deadline.max(leader_since).plus(extension_ms);
     }
 
     /// Records that the lease may be renewed at any moment.
     pub fn renewal_announced(&mut self, now: Millis) {
-        self.guessed = false;
-        self.told = now.plus(to_ms(self.ttl_s));
+        self.provisional = false;
+        self.announced_deadline = now.plus(to_ms(self.ttl_s));
     }
 
     /// Restarts the timer with the full TTL. Never shortens a deadline that a change of leader
     /// extended; the queue relies on this.
-    pub fn restart(&mut self, now: Millis, limits: &Pace) {
+    pub fn restart(&mut self, now: Millis, limits: &LessorLimits) {
         let end = now.plus(to_ms(self.ttl_s));
         self.deadline = self.deadline.max(end);
-        self.owed = self.owed.max(end);
-        self.mark_s = first_mark_s(self.ttl_s, limits);
+        self.base_deadline = self.base_deadline.max(end);
+        self.checkpoint_at_s = first_checkpoint_s(self.ttl_s, limits);
     }
 
     pub fn checkpoint_due(&self) -> Option<Millis> {
-        let due = || Millis(self.owed.0.saturating_sub(to_ms(self.mark_s)));
-        (self.mark_s > 0 && !self.leaving).then(due)
+        let due = || Millis(self.base_deadline.0.saturating_sub(to_ms(self.checkpoint_at_s)));
+        (self.checkpoint_at_s > 0 && !self.expiring).then(due)
     }
 
     /// Returns the remaining time to replicate, in seconds rounded up; `None` if the full TTL or
     /// nothing is left.
-    pub fn checkpoint(&mut self, now: Millis, limits: &Pace) -> Option<i64> {
-        let remaining_s = self.owed.since(now).div_ceil(1_000) as i64;
-        self.mark_s = next_mark_s(self.ttl_s, remaining_s, limits);
+    pub fn checkpoint(&mut self, now: Millis, limits: &LessorLimits) -> Option<i64> {
+        let remaining_s = self.base_deadline.since(now).div_ceil(1_000) as i64;
+        self.checkpoint_at_s = next_checkpoint_s(self.ttl_s, remaining_s, limits);
 
         let is_needed = 0 < remaining_s && remaining_s < self.ttl_s;
-        self.undercut |= is_needed;
+        self.checkpointed |= is_needed;
         self.checkpoint_pending |= is_needed;
         is_needed.then_some(remaining_s)
     }
@@ -120,7 +127,7 @@ impl Countdown {
 /// the TTL, and some check only twice per second. If a lease was not renewed within two fifths, and
 /// a second more than a third, its holder has probably gone. Long leases have a checkpoint at each
 /// interval, even if they are renewed.
-fn first_mark_s(ttl_s: i64, limits: &Pace) -> i64 {
+fn first_checkpoint_s(ttl_s: i64, limits: &LessorLimits) -> i64 {
     let Some(interval_s) = limits.checkpoint_interval_s() else { return 0 };
     let two_fifths = ttl_s.saturating_mul(2) / 5;
     let third_and_one = ttl_s.saturating_add(2) / 3 + 1;
@@ -130,7 +137,7 @@ fn first_mark_s(ttl_s: i64, limits: &Pace) -> i64 {
 /// Returns the remaining time of the next checkpoint: when half of the rest or the interval has
 /// passed, but not below an eighth of the TTL. An abandoned lease causes at most three checkpoints,
 /// and one more per interval that it lasts.
-fn next_mark_s(ttl_s: i64, remaining_s: i64, limits: &Pace) -> i64 {
+fn next_checkpoint_s(ttl_s: i64, remaining_s: i64, limits: &LessorLimits) -> i64 {
     let Some(interval_s) = limits.checkpoint_interval_s() else { return 0 };
     let next_s = (remaining_s / 2).max(remaining_s.saturating_sub(interval_s));
     if next_s > ttl_s / 8 { next_s } else { 0 }

@@ -16,7 +16,7 @@ impl QuorumReport {
     /// Returns until when a lease may last: the earliest of the latest times known to any majority,
     /// or `None` if too few voters know the lease. Every majority includes a voter that was
     /// notified of the last renewal, so none of these times is too early.
-    pub(super) fn until(&self, id: LeaseId, local: Option<Millis>) -> Option<Millis> {
+    pub(super) fn deadline(&self, id: LeaseId, local: Option<Millis>) -> Option<Millis> {
         let lookup = |report: &Vec<(LeaseId, Millis)>| {
             let index = report.binary_search_by_key(&id, |(id, _)| *id).ok()?;
             Some(report[index].1)

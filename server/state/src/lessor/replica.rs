@@ -16,7 +16,7 @@ use crate::lease::Lease;
 #[derive(Debug, Default)]
 pub(super) struct LeaseReplica {
     leases: BTreeMap<LeaseId, ReplicaRecord>,
-    standing: RecordStatus,
+    status: RecordStatus,
 }
 
 #[derive(Debug)]
@@ -25,20 +25,20 @@ struct ReplicaRecord {
     /// Index of the entry that last set the lease's time.
     epoch: u64,
     /// Latest end of the lease, unless other members were notified of a later renewal.
-    until: Millis,
+    deadline: Millis,
 }
 
 impl LeaseReplica {
     pub fn status(&self) -> RecordStatus {
-        self.standing
+        self.status
     }
 
     /// Discards all records, which are lost or outdated. Any lease may have been renewed a moment
     /// ago.
     pub fn restored<'a>(&mut self, now: Millis, leases: impl IntoIterator<Item = (LeaseId, &'a Lease)>) {
         let to_record = |(id, lease): (LeaseId, &Lease)| {
-            let deadline = now.plus(to_ms(lease.remembered_s()));
-            (id, ReplicaRecord { ttl_s: lease.ttl_s, epoch: lease.epoch, until: deadline })
+            let deadline = now.plus(to_ms(lease.logged_remaining_s()));
+            (id, ReplicaRecord { ttl_s: lease.ttl_s, epoch: lease.epoch, deadline })
         };
 
         self.leases = leases.into_iter().map(to_record).collect();
@@ -49,20 +49,20 @@ impl LeaseReplica {
     /// notified of earlier renewals.
     pub fn voters_changed(&mut self, now: Millis) {
         for record in self.leases.values_mut() {
-            record.until = now.plus(to_ms(record.ttl_s));
+            record.deadline = now.plus(to_ms(record.ttl_s));
         }
         self.reset();
     }
 
     fn reset(&mut self) {
-        self.standing = RecordStatus { resets: self.standing.resets + 1, complete: false };
+        self.status = RecordStatus { resets: self.status.resets + 1, complete: false };
     }
 
     pub fn granted(&mut self, id: LeaseId, ttl_s: i64, epoch: u64, now: Millis) {
-        self.leases.insert(id, ReplicaRecord { ttl_s, epoch, until: now.plus(to_ms(ttl_s)) });
+        self.leases.insert(id, ReplicaRecord { ttl_s, epoch, deadline: now.plus(to_ms(ttl_s)) });
     }
 
-    pub fn gone(&mut self, id: LeaseId) {
+    pub fn remove(&mut self, id: LeaseId) {
         self.leases.remove(&id);
     }
 
@@ -72,13 +72,16 @@ impl LeaseReplica {
         let Some(record) = self.leases.get_mut(&id) else { return };
         record.epoch = epoch;
         let deadline = now.plus(to_ms(remaining_s));
-        record.until =
-            if remaining_s < record.ttl_s { record.until.min(deadline) } else { record.until.max(deadline) };
+        record.deadline = if remaining_s < record.ttl_s {
+            record.deadline.min(deadline)
+        } else {
+            record.deadline.max(deadline)
+        };
     }
 
     pub fn renewal_announced(&mut self, id: LeaseId, now: Millis) {
         if let Some(record) = self.leases.get_mut(&id) {
-            record.until = record.until.max(now.plus(to_ms(record.ttl_s)));
+            record.deadline = record.deadline.max(now.plus(to_ms(record.ttl_s)));
         }
     }
 
@@ -92,27 +95,27 @@ impl LeaseReplica {
         is_last: bool,
         now: Millis,
     ) {
-        if resets != self.standing.resets {
+        if resets != self.status.resets {
             return;
         }
 
         for MaxRemaining { id, left_ms } in times {
             if let Some(record) = self.leases.get_mut(id).filter(|record| record.epoch <= applied) {
-                record.until = record.until.min(now.plus(*left_ms));
+                record.deadline = record.deadline.min(now.plus(*left_ms));
             }
         }
-        self.standing.complete |= is_last;
+        self.status.complete |= is_last;
     }
 
-    pub fn until(&self, id: LeaseId) -> Option<Millis> {
-        self.leases.get(&id).map(|record| record.until)
+    pub fn deadline(&self, id: LeaseId) -> Option<Millis> {
+        self.leases.get(&id).map(|record| record.deadline)
     }
 
     /// Returns up to `limit` records after `after`, ordered by lease id.
     pub fn report(&self, after: Option<LeaseId>, limit: usize, now: Millis) -> Vec<MaxRemaining> {
         let max_remaining = |(id, record): (&LeaseId, &ReplicaRecord)| MaxRemaining {
             id: *id,
-            left_ms: record.until.since(now),
+            left_ms: record.deadline.since(now),
         };
         super::leases_after(&self.leases, after).take(limit).map(max_remaining).collect()
     }

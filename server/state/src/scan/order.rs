@@ -8,7 +8,7 @@ use tenure_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use tenure_proto::mvccpb::KeyValue;
 
 use crate::index::Newest;
-use crate::revision::Place;
+use crate::revision::RecordId;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Order {
@@ -54,7 +54,7 @@ impl Order {
 
     /// Returns a record's sort key, the smallest first, if the index knows it and the limit makes it
     /// useful. Clients that keep a queue repeatedly ask for its first or last key.
-    pub fn rank(self, place: Place, newest: Option<&Newest>) -> Option<i64> {
+    pub fn rank(self, place: RecordId, newest: Option<&Newest>) -> Option<i64> {
         let number = match self.target {
             _ if self.stops_early || self.wanted == usize::MAX => return None,
             SortTarget::Key | SortTarget::Value => return None,

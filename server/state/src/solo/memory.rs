@@ -11,18 +11,18 @@ use crate::change::Write;
 use crate::load::Load;
 use crate::machine::{Machine, Position};
 use crate::records::{Fatal, Records};
-use crate::revision::{Place, Revision};
+use crate::revision::{RecordId, Revision};
 use crate::stored;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Memory {
-    records: BTreeMap<Place, Bytes>,
+    records: BTreeMap<RecordId, Bytes>,
     meta: BTreeMap<Bytes, Bytes>,
 }
 
 impl Memory {
     /// Applies all of these writes.
-    pub fn take(&mut self, writes: impl IntoIterator<Item = Write>) {
+    pub fn write(&mut self, writes: impl IntoIterator<Item = Write>) {
         for write in writes {
             match write {
                 Write::Record { at, bytes } => self.records.insert(at, bytes),
@@ -43,13 +43,13 @@ impl Memory {
 
     /// Returns the position of the last applied entry, or zeros.
     pub fn applied(&self) -> Position {
-        let LogPosition { term, index, .. } = self.note().position.unwrap_or_default();
+        let LogPosition { term, index, .. } = self.applied_record().position.unwrap_or_default();
         Position { term, index }
     }
 
     /// Returns a machine with the stored state. The caller must sweep it.
     pub fn load(&self, record_bytes_max: usize) -> Result<Machine, Fatal> {
-        let Applied { revision, compacted, .. } = self.note();
+        let Applied { revision, compacted, .. } = self.applied_record();
         let mut load = Load::new(record_bytes_max, Revision(revision), Revision(compacted));
 
         for (record_id, record) in &self.records {
@@ -62,11 +62,11 @@ impl Memory {
     }
 
     /// Returns all records in the order of their ids.
-    pub fn records(&self) -> impl Iterator<Item = (Place, &Bytes)> {
+    pub fn records(&self) -> impl Iterator<Item = (RecordId, &Bytes)> {
         self.records.iter().map(|(record_id, record)| (*record_id, record))
     }
 
-    fn note(&self) -> Applied {
+    fn applied_record(&self) -> Applied {
         self.meta.get(stored::APPLIED).map_or_else(Applied::default, |bytes| {
             Applied::decode(bytes.clone()).expect("set_applied encoded this record")
         })
@@ -74,7 +74,7 @@ impl Memory {
 }
 
 impl Records for Memory {
-    fn record(&self, record_id: Place) -> Result<Option<Bytes>, Fatal> {
+    fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
         Ok(self.records.get(&record_id).cloned())
     }
 }

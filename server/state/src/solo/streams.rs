@@ -14,23 +14,23 @@ use super::Memory;
 use crate::change::{Change, Effect, Event, Previous};
 use crate::machine::Machine;
 use crate::records::Records;
-use crate::revision::{Place, Revision};
+use crate::revision::{RecordId, Revision};
 use crate::watchers::{Delivery, HistoryRequest, Limits, Pull, StreamId, WatchId, WatchSpec, Watchers};
 
 #[derive(Debug)]
 pub struct Streams {
     watchers: Watchers,
     /// Responses to requests, sent before anything that is pulled later.
-    answers: BTreeMap<StreamId, Vec<WatchResponse>>,
+    responses: BTreeMap<StreamId, Vec<WatchResponse>>,
 }
 
 impl Streams {
     pub fn new(limits: Limits, machine: &Machine) -> Streams {
         let watchers = Watchers::new(limits, machine.revision(), machine.compacted());
-        Streams { watchers, answers: BTreeMap::new() }
+        Streams { watchers, responses: BTreeMap::new() }
     }
 
-    pub fn follow(&mut self, effect: &Effect) {
+    pub fn apply_effect(&mut self, effect: &Effect) {
         match effect {
             Effect::Changed(change) => {
                 self.watchers.publish(change.clone());
@@ -54,17 +54,17 @@ impl Streams {
 
     pub fn open(&mut self) -> StreamId {
         let id = self.watchers.open_stream();
-        self.answers.insert(id, Vec::new());
+        self.responses.insert(id, Vec::new());
         id
     }
 
     pub fn close(&mut self, id: StreamId) {
         self.watchers.close_stream(id);
-        self.answers.remove(&id);
+        self.responses.remove(&id);
     }
 
     /// Handles a client's request.
-    pub fn take(&mut self, id: StreamId, request: &WatchRequest) {
+    pub fn handle_request(&mut self, id: StreamId, request: &WatchRequest) {
         let current = self.watchers.current();
         let reply = match &request.request_union {
             None => None,
@@ -92,19 +92,19 @@ impl Streams {
             }
         };
 
-        self.answers.entry(id).or_default().extend(reply);
+        self.responses.entry(id).or_default().extend(reply);
     }
 
     /// Triggers the regular progress reports.
     pub fn tick_progress(&mut self) {
-        for id in self.answers.keys() {
+        for id in self.responses.keys() {
             self.watchers.tick_progress(*id);
         }
     }
 
     /// Returns all responses that are due on this stream.
     pub fn pull(&mut self, id: StreamId, machine: &Machine, memory: &Memory) -> Vec<WatchResponse> {
-        let mut responses = self.answers.get_mut(&id).map(std::mem::take).unwrap_or_default();
+        let mut responses = self.responses.get_mut(&id).map(std::mem::take).unwrap_or_default();
         loop {
             match self.watchers.pull(id) {
                 Pull::Events(delivery) => responses.push(events(&delivery, machine, memory)),
@@ -125,7 +125,7 @@ impl Streams {
 
     fn read_history(&mut self, request: &HistoryRequest, machine: &Machine, memory: &Memory) {
         let mut changes: Vec<Arc<Change>> = Vec::new();
-        let records: Vec<(Place, &bytes::Bytes)> = memory
+        let records: Vec<(RecordId, &bytes::Bytes)> = memory
             .records()
             .filter(|(record_id, _)| (request.from..=request.upto).contains(&record_id.revision()))
             .collect();
@@ -146,16 +146,16 @@ impl Streams {
     }
 }
 
-fn past_event(record_id: Place, record: &bytes::Bytes, machine: &Machine) -> Event {
+fn past_event(record_id: RecordId, record: &bytes::Bytes, machine: &Machine) -> Event {
     let kv = decode(record);
     let creates = !record_id.tombstone && kv.version == 1;
     let previous = machine.previous(&kv.key, record_id.main, creates);
-    Event { place: record_id, key: (&kv.key[..]).into(), record: record.clone(), previous }
+    Event { record_id, key: (&kv.key[..]).into(), record: record.clone(), previous }
 }
 
 fn events(delivery: &Delivery, machine: &Machine, memory: &Memory) -> WatchResponse {
     let event = |event: &Event| mvccpb::Event {
-        r#type: if event.place.tombstone { EventType::Delete } else { EventType::Put } as i32,
+        r#type: if event.record_id.tombstone { EventType::Delete } else { EventType::Put } as i32,
         kv: Some(event.key_value()),
         prev_kv: if delivery.prev_kv { previous(event, machine, memory) } else { None },
     };
@@ -169,7 +169,7 @@ fn events(delivery: &Delivery, machine: &Machine, memory: &Memory) -> WatchRespo
 
 /// Returns what the event replaced; `None` if there was nothing, or if it was compacted.
 fn previous(event: &Event, machine: &Machine, memory: &Memory) -> Option<KeyValue> {
-    if event.place.revision() <= machine.compacted() {
+    if event.record_id.revision() <= machine.compacted() {
         return None;
     }
 

@@ -82,7 +82,7 @@ pub enum CreateError {
     EmptyRange,
     DuplicateId,
     TooMany {
-        most: usize,
+        limit: usize,
     },
     /// The stream's user may not read the range.
     Denied(AuthRefusal),
@@ -126,7 +126,7 @@ impl Watchers {
             return Err(CreateError::DuplicateId);
         }
         if used >= limit {
-            return Err(CreateError::TooMany { most: limit });
+            return Err(CreateError::TooMany { limit });
         }
 
         let watch_id = match spec.watch_id {
@@ -151,7 +151,7 @@ impl Watchers {
         let state = match spec.start {
             Revision(0) => State::Synced,
             start if start > self.current => State::Synced,
-            start if start < self.compacted => State::Overtaken,
+            start if start < self.compacted => State::Compacted,
             _ => State::Behind,
         };
         let options = WatcherOptions {
@@ -169,13 +169,13 @@ impl Watchers {
                 stream: id.slot,
                 id: watch_id,
                 group,
-                seat: group_index,
+                group_index,
                 start: spec.start,
                 cursor: if spec.start == Revision(0) { current.next() } else { spec.start },
                 pending: VecDeque::new(),
                 state,
-                asked: 0,
-                operations: options,
+                history_request: 0,
+                options,
                 queued: false,
                 quiet: true,
                 progress_due: false,

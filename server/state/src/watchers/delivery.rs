@@ -48,7 +48,7 @@ impl Delivery {
     }
 
     /// Returns the number of leading events whose estimated size is below `bytes_max`.
-    pub fn fitting(&self, bytes_max: usize) -> usize {
+    pub fn count_within(&self, bytes_max: usize) -> usize {
         let mut bytes = 0;
         let fits = |event: &&Event| {
             bytes += wire_size(event, self.prev_kv);
@@ -69,8 +69,8 @@ pub struct Piece {
 
 impl Piece {
     /// Selects the events of a change that match a watcher, or returns `None`.
-    pub(super) fn pick(indexed: &IndexedChange, interval: &Interval, watcher: &Watcher) -> Option<Piece> {
-        Piece::of(&indexed.change, indexed.find(interval, watcher.operations.kinds))
+    pub(super) fn select(indexed: &IndexedChange, interval: &Interval, watcher: &Watcher) -> Option<Piece> {
+        Piece::of(&indexed.change, indexed.find(interval, watcher.options.kinds))
     }
 
     fn of(change: &Arc<Change>, ranges: impl IntoIterator<Item = Range<usize>>) -> Option<Piece> {
@@ -113,7 +113,7 @@ impl Piece {
 fn wire_size(event: &Event, prev_kv: bool) -> usize {
     const OVERHEAD: usize = 24;
 
-    let record = if event.place.tombstone { event.key.len() } else { event.record.len() };
+    let record = if event.record_id.tombstone { event.key.len() } else { event.record.len() };
     let previous = match &event.previous {
         Previous::Record(previous) => previous.len(),
         Previous::At(_) => event.record.len(),
@@ -142,10 +142,10 @@ impl Batch {
     }
 
     /// Adds the events of a change that match the watcher.
-    pub fn look(&mut self, change: &IndexedChange, interval: &Interval, watcher: &Watcher) {
-        let Some(piece) = Piece::pick(change, interval, watcher) else { return };
+    pub fn add_matching(&mut self, change: &IndexedChange, interval: &Interval, watcher: &Watcher) {
+        let Some(piece) = Piece::select(change, interval, watcher) else { return };
         for event in piece.events() {
-            self.bytes += wire_size(event, watcher.operations.prev_kv);
+            self.bytes += wire_size(event, watcher.options.prev_kv);
             if self.bytes >= self.bytes_max {
                 break;
             }

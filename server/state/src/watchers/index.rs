@@ -21,10 +21,10 @@ pub(super) struct Kinds {
 
 impl Kinds {
     pub fn of(event: &Event) -> Kinds {
-        Kinds { puts: !event.place.tombstone, deletes: event.place.tombstone }
+        Kinds { puts: !event.record_id.tombstone, deletes: event.record_id.tombstone }
     }
 
-    pub fn any_of(self, other: Kinds) -> bool {
+    pub fn intersects(self, other: Kinds) -> bool {
         (self.puts && other.puts) || (self.deletes && other.deletes)
     }
 }
@@ -39,15 +39,15 @@ pub(super) struct Index {
     /// Ranges that are neither a single key nor a prefix. They are rare, so every event is compared
     /// with each.
     others: BTreeMap<Interval, Group>,
-    concerned: Vec<(Group, Kinds)>,
+    matched: Vec<(Group, Kinds)>,
 }
 
 #[derive(Debug)]
 struct Members {
     interval: Interval,
     watchers: Vec<u32>,
-    /// Last revision that matched, and the group's index in `concerned` at that time.
-    seen: (Revision, usize),
+    /// Last revision that matched, and the group's index in `matched` at that time.
+    last_match: (Revision, usize),
 }
 
 impl Index {
@@ -55,7 +55,7 @@ impl Index {
     pub fn add(&mut self, interval: &Interval, watcher: u32) -> (Group, u32) {
         let group = match self.find(interval) {
             Some(group) => group,
-            None => self.found(interval),
+            None => self.create_group(interval),
         };
 
         let members = self.groups.get_mut(group.0).expect("the group was just found or created");
@@ -71,7 +71,7 @@ impl Index {
         let members = self.groups.get_mut(group.0).expect("a watcher's group exists");
         members.watchers.swap_remove(group_index as usize);
         if members.watchers.is_empty() {
-            self.dissolve(group);
+            self.remove_group(group);
             return None;
         }
         members.watchers.get(group_index as usize).copied()
@@ -91,12 +91,12 @@ impl Index {
             return None;
         }
 
-        self.concerned.clear();
+        self.matched.clear();
         for event in &change.events {
             let key: &[u8] = &event.key;
-            let mut collector = Touched {
+            let mut collector = MatchCollector {
                 groups: &mut self.groups,
-                concerned: &mut self.concerned,
+                matched: &mut self.matched,
                 revision: change.revision,
                 kinds: Kinds::of(event),
             };
@@ -115,10 +115,10 @@ impl Index {
             }
         }
 
-        let groups = self.concerned.iter().filter_map(|(group, _)| self.groups.get(group.0));
+        let groups = self.matched.iter().filter_map(|(group, _)| self.groups.get(group.0));
         let watchers: usize = groups.map(|members| members.watchers.len()).sum();
         *cost += lookups + watchers.min(cost_max);
-        (watchers <= cost_max).then_some(Matches { groups: &self.groups, list: &self.concerned })
+        (watchers <= cost_max).then_some(Matches { groups: &self.groups, list: &self.matched })
     }
 
     fn find(&self, interval: &Interval) -> Option<Group> {
@@ -130,8 +130,9 @@ impl Index {
         .copied()
     }
 
-    fn found(&mut self, interval: &Interval) -> Group {
-        let members = Members { interval: interval.clone(), watchers: Vec::new(), seen: (Revision(0), 0) };
+    fn create_group(&mut self, interval: &Interval) -> Group {
+        let members =
+            Members { interval: interval.clone(), watchers: Vec::new(), last_match: (Revision(0), 0) };
         let group = Group(self.groups.insert_with(|_| members));
 
         match shape(interval) {
@@ -149,7 +150,7 @@ impl Index {
         group
     }
 
-    fn dissolve(&mut self, group: Group) {
+    fn remove_group(&mut self, group: Group) {
         let members = self.groups.remove(group.0).expect("a watcher's group exists");
         match shape(&members.interval) {
             Shape::Key(key) => {
@@ -188,23 +189,23 @@ impl Matches<'_> {
 }
 
 /// Collects the groups that one event matches.
-struct Touched<'a> {
+struct MatchCollector<'a> {
     groups: &'a mut Slab<Members>,
-    concerned: &'a mut Vec<(Group, Kinds)>,
+    matched: &'a mut Vec<(Group, Kinds)>,
     revision: Revision,
     kinds: Kinds,
 }
 
-impl Touched<'_> {
+impl MatchCollector<'_> {
     fn add(&mut self, group: Group) {
         let members = self.groups.get_mut(group.0).expect("a watched interval has a group");
-        if members.seen.0 == self.revision {
-            let kinds = &mut self.concerned[members.seen.1].1;
+        if members.last_match.0 == self.revision {
+            let kinds = &mut self.matched[members.last_match.1].1;
             kinds.puts |= self.kinds.puts;
             kinds.deletes |= self.kinds.deletes;
         } else {
-            members.seen = (self.revision, self.concerned.len());
-            self.concerned.push((group, self.kinds));
+            members.last_match = (self.revision, self.matched.len());
+            self.matched.push((group, self.kinds));
         }
     }
 }

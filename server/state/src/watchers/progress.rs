@@ -37,10 +37,10 @@ impl Watchers {
 
         let has_watchers = live_watchers().next().is_some();
         if has_watchers {
-            if stream.progress_owed == 0 {
+            if stream.progress_requests == 0 {
                 stream.turns.push_back(Turn::Progress);
             }
-            stream.progress_owed = stream.progress_owed.saturating_add(1);
+            stream.progress_requests = stream.progress_requests.saturating_add(1);
             stream.progress_from = current;
         }
         has_watchers
@@ -112,8 +112,8 @@ impl Watchers {
         }
 
         if upto >= stream.progress_from {
-            stream.progress_owed -= 1;
-            if stream.progress_owed > 0 {
+            stream.progress_requests -= 1;
+            if stream.progress_requests > 0 {
                 stream.turns.push_front(Turn::Progress);
             }
             return Some(Pull::Progress { watch_id: WatchId::ALL, header_revision: upto });

@@ -55,11 +55,11 @@ impl Watchers {
         }
 
         let indexed = self.queued.pop_front().expect("there is a backlog");
-        if let Some(matches) = self.index.matches(&indexed.change, self.limits.looks, &mut cost) {
+        if let Some(matches) = self.index.matches(&indexed.change, self.limits.step_cost, &mut cost) {
             for (slot, kinds) in matches.watchers() {
                 let watcher = self.watchers.get_mut(slot).expect("an indexed watcher exists");
-                if watcher.operations.kinds.any_of(kinds)
-                    && watcher.note(indexed.change.revision, self.limits.pending)
+                if watcher.options.kinds.intersects(kinds)
+                    && watcher.mark(indexed.change.revision, self.limits.pending)
                 {
                     self.woken.extend(schedule(&mut self.streams, slot, watcher));
                 }
@@ -87,8 +87,8 @@ impl Watchers {
         };
 
         let indexed = self.ring.get(revision).expect("the newest change stays in the ring");
-        let found = indexed.find(self.index.interval(watcher.group), watcher.operations.kinds).next();
-        if found.is_some() && watcher.note(revision, self.limits.pending) {
+        let found = indexed.find(self.index.interval(watcher.group), watcher.options.kinds).next();
+        if found.is_some() && watcher.mark(revision, self.limits.pending) {
             self.woken.extend(schedule(&mut self.streams, slot, watcher));
         }
         indexed.runs()

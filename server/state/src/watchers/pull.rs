@@ -53,7 +53,7 @@ impl Watchers {
     /// after being woken and after each call for the stream (create, cancel, history, progress),
     /// then wait to be woken.
     pub fn pull(&mut self, id: StreamId) -> Pull {
-        let mut budget = self.limits.looks;
+        let mut budget = self.limits.step_cost;
         let fragment_bytes = self.limits.fragment_bytes;
 
         loop {
@@ -99,11 +99,11 @@ impl Watchers {
                 batches.push(Batch::new(&self.limits));
             }
             let batch = batches.last_mut().expect("there is at least one batch");
-            batch.look(change, &request.interval, watcher);
+            batch.add_matching(change, &request.interval, watcher);
         }
 
         for batch in batches {
-            self.put_out(slot, self.ring.last(), batch.pieces);
+            self.push_to_outbox(slot, self.ring.last(), batch.pieces);
         }
     }
 
@@ -112,7 +112,7 @@ impl Watchers {
     pub fn history_compacted(&mut self, request: &HistoryRequest, compacted: Revision) {
         let Some(slot) = self.take_reader(request) else { return };
         let watcher = self.watchers.get_mut(slot).expect("the watcher was just found");
-        watcher.state = State::Overtaken;
+        watcher.state = State::Compacted;
         watcher.cursor = compacted;
     }
 
@@ -123,7 +123,7 @@ impl Watchers {
             self.streams.get_mut(request.stream.slot).filter(|stream| stream.id == request.stream)?;
         let slot = *stream.watchers.get(&request.watch_id)?;
         let watcher = self.watchers.get_mut(slot).expect("a stream's watcher exists");
-        if watcher.state != State::Reading || watcher.asked != request.number {
+        if watcher.state != State::Reading || watcher.history_request != request.number {
             return None;
         }
 
@@ -143,9 +143,9 @@ impl Watchers {
 
         match watcher.state {
             State::Synced => self.next_pending(slot),
-            State::Behind if watcher.cursor < ring_first => Some(self.ask_history(slot)),
+            State::Behind if watcher.cursor < ring_first => Some(self.request_history(slot)),
             State::Behind => self.scan_ring(slot, budget),
-            State::Overtaken => Some(self.end(slot)),
+            State::Compacted => Some(self.end(slot)),
             State::Reading | State::Ended => None,
         }
     }
@@ -160,7 +160,7 @@ impl Watchers {
         };
 
         let change = self.ring.get(revision).expect("the front of a synced watcher is in the ring");
-        let piece = Piece::pick(change, self.index.interval(watcher.group), watcher);
+        let piece = Piece::select(change, self.index.interval(watcher.group), watcher);
         if !watcher.pending.is_empty() {
             let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
             stream.queue(slot, watcher);
@@ -177,7 +177,7 @@ impl Watchers {
 
         let mut batch = Batch::new(&self.limits);
         while let Some(change) = self.ring.get(watcher.cursor) {
-            batch.look(change, interval, watcher);
+            batch.add_matching(change, interval, watcher);
             watcher.cursor = watcher.cursor.next();
             *budget = budget.saturating_sub(change.runs());
             // Checked after the first change, so that every turn makes progress.
@@ -196,14 +196,14 @@ impl Watchers {
         self.send(slot, self.ring.last(), batch.pieces)
     }
 
-    fn ask_history(&mut self, slot: u32) -> Pull {
+    fn request_history(&mut self, slot: u32) -> Pull {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         if watcher.cursor < self.compacted {
             return self.end(slot);
         }
 
-        self.asked += 1;
-        watcher.asked = self.asked;
+        self.history_requests += 1;
+        watcher.history_request = self.history_requests;
         watcher.state = State::Reading;
         let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
         stream.reading += 1;
@@ -214,7 +214,7 @@ impl Watchers {
             interval: self.index.interval(watcher.group).clone(),
             from: watcher.cursor,
             upto: Revision(self.ring.first().0 - 1),
-            number: self.asked,
+            number: self.history_requests,
         })
     }
 
@@ -225,18 +225,18 @@ impl Watchers {
         let compact_revision = self.compacted.max(watcher.cursor);
         let watch_id = watcher.id;
         let group = watcher.group;
-        let group_index = watcher.seat;
-        self.leave_index(group, group_index);
+        let group_index = watcher.group_index;
+        self.remove_from_index(group, group_index);
         Pull::Canceled { watch_id, compact_revision }
     }
 
     /// Returns the first response with these events and queues the rest; `None` if there are none.
     fn send(&mut self, slot: u32, header_revision: Revision, pieces: Vec<Piece>) -> Option<Pull> {
-        let stream = self.put_out(slot, header_revision, pieces);
+        let stream = self.push_to_outbox(slot, header_revision, pieces);
         self.streams.get_mut(stream)?.next_response(self.limits.fragment_bytes).map(Pull::Events)
     }
 
-    fn put_out(&mut self, slot: u32, header_revision: Revision, pieces: Vec<Piece>) -> u32 {
+    fn push_to_outbox(&mut self, slot: u32, header_revision: Revision, pieces: Vec<Piece>) -> u32 {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         if !pieces.is_empty() {
             watcher.quiet = false;
@@ -247,8 +247,8 @@ impl Watchers {
             stream.outbox.push_back(Delivery {
                 watch_id: watcher.id,
                 header_revision,
-                prev_kv: watcher.operations.prev_kv,
-                may_split: watcher.operations.fragment,
+                prev_kv: watcher.options.prev_kv,
+                may_split: watcher.options.fragment,
                 fragment: false,
                 pieces,
             });
@@ -263,7 +263,7 @@ impl super::Stream {
     fn next_response(&mut self, fragment_bytes: usize) -> Option<Delivery> {
         let delivery = self.outbox.front_mut()?;
         if delivery.may_split {
-            let count = delivery.fitting(fragment_bytes).max(1);
+            let count = delivery.count_within(fragment_bytes).max(1);
             if count < delivery.count() {
                 return Some(delivery.take_front(count));
             }

@@ -64,10 +64,9 @@ mod tests {
     use crate::change::{Change, Event, Previous};
 
     fn change(revision: i64, bytes: usize) -> IndexedChange {
-        let record_id = crate::Place::first_of(Revision(revision));
+        let record_id = crate::RecordId::first_of(Revision(revision));
         let record = Bytes::from(vec![0; bytes]);
-        let event =
-            Event { place: record_id, key: Arc::from(&b"k"[..]), record, previous: Previous::Nothing };
+        let event = Event { record_id, key: Arc::from(&b"k"[..]), record, previous: Previous::Nothing };
         IndexedChange::new(Arc::new(Change { revision: Revision(revision), events: Box::new([event]) }))
     }
 

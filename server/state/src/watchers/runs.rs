@@ -42,7 +42,7 @@ impl IndexedChange {
 
         for (position, event) in (self.indexed..).zip(&events[self.indexed..][..count]) {
             if let Some(previous) = events[..position].last()
-                && (previous.key > event.key || previous.place.tombstone != event.place.tombstone)
+                && (previous.key > event.key || previous.record_id.tombstone != event.record_id.tombstone)
             {
                 self.starts.push(position);
             }
@@ -72,7 +72,7 @@ impl IndexedChange {
 
         starts.zip(ends).filter_map(move |(start, end)| {
             let run = &self.change.events[start..end];
-            if !kinds.any_of(Kinds::of(run.first()?)) {
+            if !kinds.intersects(Kinds::of(run.first()?)) {
                 return None;
             }
 

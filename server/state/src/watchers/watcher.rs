@@ -13,7 +13,7 @@ pub(super) enum State {
     Behind,
     Reading,
     /// The requested revisions were compacted. To be cancelled in its turn.
-    Overtaken,
+    Compacted,
     Ended,
 }
 
@@ -31,7 +31,7 @@ pub(super) struct Watcher {
     pub id: WatchId,
     pub group: Group,
     /// Position in its group's list.
-    pub seat: u32,
+    pub group_index: u32,
     /// Requested start revision; 0: from the creation on.
     pub start: Revision,
     pub cursor: Revision,
@@ -39,8 +39,8 @@ pub(super) struct Watcher {
     pub pending: VecDeque<Revision>,
     pub state: State,
     /// Reading: number of the request that it waits for.
-    pub asked: u64,
-    pub operations: WatcherOptions,
+    pub history_request: u64,
+    pub options: WatcherOptions,
     /// True while it is queued for a turn of its stream.
     pub queued: bool,
     /// No event was sent since the last progress tick.
@@ -60,7 +60,7 @@ impl Watcher {
     }
 
     /// Adds a matching change. Returns false if it is before the cursor or the scan will find it.
-    pub fn note(&mut self, revision: Revision, pending_max: usize) -> bool {
+    pub fn mark(&mut self, revision: Revision, pending_max: usize) -> bool {
         if !self.expects(revision) {
             return false;
         }
@@ -96,7 +96,7 @@ impl Watcher {
     pub fn tick(&mut self, ring_first: Revision, current: Revision) -> bool {
         let quiet = std::mem::replace(&mut self.quiet, true);
         let due =
-            self.operations.progress_notify && quiet && self.is_synced(ring_first) && self.start <= current;
+            self.options.progress_notify && quiet && self.is_synced(ring_first) && self.start <= current;
         self.progress_due |= due;
         due
     }

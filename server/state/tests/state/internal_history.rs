@@ -9,7 +9,7 @@ use tenure_proto::etcdserverpb::{
 };
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Author, Command, CompactInternal, LevelRaise};
-use tenure_state::{Applied, Machine, Place, Position, Records, Refusal, Response, Write};
+use tenure_state::{Applied, Machine, Position, RecordId, Records, Refusal, Response, Write};
 
 const LOCK: &str = "/_tenure/lock/a";
 
@@ -21,10 +21,10 @@ struct Member {
 }
 
 #[derive(Default)]
-struct Memory(std::collections::BTreeMap<[u8; Place::ENCODED_LEN], Bytes>);
+struct Memory(std::collections::BTreeMap<[u8; RecordId::ENCODED_LEN], Bytes>);
 
 impl Records for Memory {
-    fn record(&self, record_id: Place) -> Result<Option<Bytes>, tenure_state::Fatal> {
+    fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, tenure_state::Fatal> {
         Ok(self.0.get(&record_id.encode()).cloned())
     }
 }
@@ -35,10 +35,10 @@ impl Member {
     }
 
     fn apply(&mut self, operation: Operation) -> Applied {
-        self.apply_of(None, operation)
+        self.apply_as(None, operation)
     }
 
-    fn apply_of(&mut self, author: Option<Author>, operation: Operation) -> Applied {
+    fn apply_as(&mut self, author: Option<Author>, operation: Operation) -> Applied {
         self.index += 1;
         let position = Position { term: 1, index: self.index };
         let command = Command { author, operation: Some(operation), ..Command::default() };
@@ -97,7 +97,7 @@ fn internal_compaction_keeps_client_history() {
         let floor = member.put(LOCK, "held by another");
         member.put("a", "3");
         let applied = member.apply(Operation::CompactInternal(CompactInternal { revision: floor }));
-        assert_eq!(applied.answer, Ok(Response::Compacted { physical: false }));
+        assert_eq!(applied.result, Ok(Response::Compacted { physical: false }));
     }
 
     let (writes, rest) = swept.machine.sweep(None, usize::MAX);
@@ -125,7 +125,7 @@ fn internal_compaction_rejects_old_and_future_revisions() {
     member.put(LOCK, "1");
     let last = member.put(LOCK, "2");
     let mut compact =
-        |revision| member.apply(Operation::CompactInternal(CompactInternal { revision })).answer;
+        |revision| member.apply(Operation::CompactInternal(CompactInternal { revision })).result;
 
     assert_eq!(compact(last + 1), Err(Refusal::FutureRevision));
     assert!(compact(last).is_ok());
@@ -145,12 +145,12 @@ fn internal_writes_succeed_during_nospace_alarm() {
         Operation::Txn(TxnRequest { success: vec![RequestOp { request }], ..Default::default() })
     };
 
-    assert_eq!(member.apply(handoff()).answer, Err(Refusal::NoSpace), "rejected below the feature level");
+    assert_eq!(member.apply(handoff()).result, Err(Refusal::NoSpace), "rejected below the feature level");
 
     let level = tenure_state::level::INTERNAL_HISTORY;
     member.apply(Operation::LevelRaise(LevelRaise { level, members: Vec::new() }));
-    assert!(member.apply(handoff()).answer.is_ok());
+    assert!(member.apply(handoff()).result.is_ok());
 
-    let client_write = member.apply_of(Some(Author::default()), handoff());
-    assert_eq!(client_write.answer, Err(Refusal::NoSpace));
+    let client_write = member.apply_as(Some(Author::default()), handoff());
+    assert_eq!(client_write.result, Err(Refusal::NoSpace));
 }

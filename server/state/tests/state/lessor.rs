@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_state::{
-    Checkpoint, Effect, Lease, LeaseId, LeaseOwner, Lessor, MaxRemaining, Millis, Pace, QuorumReport,
+    Checkpoint, Effect, Lease, LeaseId, LeaseOwner, Lessor, LessorLimits, MaxRemaining, Millis, QuorumReport,
     RecordStatus, Remaining, Renewal,
 };
 
 const EXTENSION_MS: u64 = 1_000;
-const UNHURRIED: Pace =
-    Pace { expiries_per_second: 1_000, spread_ms_max: 10_000, checkpoint_interval_ms: None };
-const CHECKPOINTING: Pace = Pace { checkpoint_interval_ms: Some(300_000), ..UNHURRIED };
+const NO_CHECKPOINTS: LessorLimits =
+    LessorLimits { expiries_per_second: 1_000, spread_ms_max: 10_000, checkpoint_interval_ms: None };
+const CHECKPOINTING: LessorLimits = LessorLimits { checkpoint_interval_ms: Some(300_000), ..NO_CHECKPOINTS };
 
-fn leader(pace: Pace) -> Lessor {
+fn leader(pace: LessorLimits) -> Lessor {
     let mut lessor = Lessor::new(pace);
     promote(&mut lessor, 1, 0, []);
     lessor
@@ -49,8 +49,8 @@ fn renew(lessor: &mut Lessor, id: i64, requested_at: u64, now: u64) -> Renewal {
 
 #[test]
 fn only_leader_tracks_deadlines() {
-    let mut lessor = Lessor::new(UNHURRIED);
-    lessor.follow(&granted(1, 10, 5), Millis(0));
+    let mut lessor = Lessor::new(NO_CHECKPOINTS);
+    lessor.apply_effect(&granted(1, 10, 5), Millis(0));
     assert_eq!((lessor.term(), lessor.len(), lessor.next_due()), (None, 0, None));
     assert_eq!(renew(&mut lessor, 1, 0, 0), Renewal::NotLeader);
 
@@ -65,8 +65,8 @@ fn only_leader_tracks_deadlines() {
 
 #[test]
 fn lease_expires_once_and_not_before_deadline() {
-    let mut lessor = leader(UNHURRIED);
-    lessor.follow(&granted(1, 10, 5), Millis(700));
+    let mut lessor = leader(NO_CHECKPOINTS);
+    lessor.apply_effect(&granted(1, 10, 5), Millis(700));
     assert_eq!(lessor.next_due(), Some(Millis(10_700)));
 
     assert_eq!(expired(&mut lessor, 10_699), vec![]);
@@ -80,8 +80,8 @@ fn lease_expires_once_and_not_before_deadline() {
 
 #[test]
 fn renewal_counts_from_leadership_confirmation() {
-    let mut lessor = leader(UNHURRIED);
-    lessor.follow(&granted(1, 10, 5), Millis(0));
+    let mut lessor = leader(NO_CHECKPOINTS);
+    lessor.apply_effect(&granted(1, 10, 5), Millis(0));
 
     assert_eq!(renew(&mut lessor, 1, 3_000, 3_200), Renewal::Renewed { ttl_s: 10 });
     assert_eq!(lessor.next_due(), Some(Millis(13_200)));
@@ -91,11 +91,11 @@ fn renewal_counts_from_leadership_confirmation() {
 
 #[test]
 fn renewal_of_unknown_lease_returns_unknown() {
-    let mut lessor = leader(UNHURRIED);
+    let mut lessor = leader(NO_CHECKPOINTS);
     assert_eq!(renew(&mut lessor, 1, 0, 0), Renewal::Unknown);
 
-    lessor.follow(&granted(1, 10, 5), Millis(0));
-    lessor.follow(&gone(1), Millis(0));
+    lessor.apply_effect(&granted(1, 10, 5), Millis(0));
+    lessor.apply_effect(&gone(1), Millis(0));
     assert_eq!(renew(&mut lessor, 1, 0, 0), Renewal::Unknown);
     assert_eq!(lessor.remaining(LeaseId(1), Millis(0)), None);
     assert_eq!(lessor.next_due(), None, "a removed lease leaves the queue");
@@ -103,36 +103,36 @@ fn renewal_of_unknown_lease_returns_unknown() {
 
 #[test]
 fn expiring_lease_cannot_be_renewed() {
-    let mut lessor = leader(UNHURRIED);
-    lessor.follow(&granted(1, 10, 5), Millis(0));
+    let mut lessor = leader(NO_CHECKPOINTS);
+    lessor.apply_effect(&granted(1, 10, 5), Millis(0));
     assert_eq!(expired(&mut lessor, 10_000), vec![(1, 5)]);
-    assert_eq!(renew(&mut lessor, 1, 9_999, 10_001), Renewal::Leaving);
+    assert_eq!(renew(&mut lessor, 1, 9_999, 10_001), Renewal::Expiring);
 
     lessor.expiry_failed([LeaseId(1)], Millis(10_002));
-    assert_eq!(renew(&mut lessor, 1, 9_999, 10_002), Renewal::Leaving);
-    lessor.follow(&Effect::ExpiryDropped { id: LeaseId(1) }, Millis(10_003));
-    assert_eq!(renew(&mut lessor, 1, 9_999, 10_003), Renewal::Leaving);
+    assert_eq!(renew(&mut lessor, 1, 9_999, 10_002), Renewal::Expiring);
+    lessor.apply_effect(&Effect::ExpiryDropped { id: LeaseId(1) }, Millis(10_003));
+    assert_eq!(renew(&mut lessor, 1, 9_999, 10_003), Renewal::Expiring);
 
-    lessor.follow(&gone(1), Millis(10_004));
+    lessor.apply_effect(&gone(1), Millis(10_004));
     assert_eq!(renew(&mut lessor, 1, 9_999, 10_004), Renewal::Unknown);
 }
 
 #[test]
 fn renewal_requested_after_deadline_is_rejected() {
-    let mut lessor = leader(UNHURRIED);
-    lessor.follow(&granted(1, 10, 5), Millis(0));
+    let mut lessor = leader(NO_CHECKPOINTS);
+    lessor.apply_effect(&granted(1, 10, 5), Millis(0));
 
-    assert_eq!(renew(&mut lessor, 1, 10_000, 10_050), Renewal::Leaving);
+    assert_eq!(renew(&mut lessor, 1, 10_000, 10_050), Renewal::Expiring);
     // The first caller waits for the removal, so a second renewal that was sent in time must not
     // prevent it.
-    assert_eq!(renew(&mut lessor, 1, 9_000, 10_060), Renewal::Leaving);
+    assert_eq!(renew(&mut lessor, 1, 9_000, 10_060), Renewal::Expiring);
     assert_eq!(expired(&mut lessor, 10_060), vec![(1, 5)]);
 }
 
 #[test]
 fn renewal_requested_before_deadline_succeeds() {
-    let mut lessor = leader(UNHURRIED);
-    lessor.follow(&granted(1, 10, 5), Millis(0));
+    let mut lessor = leader(NO_CHECKPOINTS);
+    lessor.apply_effect(&granted(1, 10, 5), Millis(0));
 
     assert_eq!(renew(&mut lessor, 1, 9_999, 10_050), Renewal::Renewed { ttl_s: 10 });
     assert_eq!(expired(&mut lessor, 20_049), vec![]);
@@ -141,13 +141,13 @@ fn renewal_requested_before_deadline_succeeds() {
 
 #[test]
 fn failed_expiry_is_retried_with_current_epoch() {
-    let mut lessor = leader(UNHURRIED);
-    lessor.follow(&granted(1, 10, 5), Millis(0));
+    let mut lessor = leader(NO_CHECKPOINTS);
+    lessor.apply_effect(&granted(1, 10, 5), Millis(0));
     assert_eq!(expired(&mut lessor, 10_000), vec![(1, 5)]);
 
     let checkpointed = Effect::LeaseCheckpointed { id: LeaseId(1), remaining_s: 10, epoch: 8 };
-    lessor.follow(&checkpointed, Millis(10_100));
-    lessor.follow(&Effect::ExpiryDropped { id: LeaseId(1) }, Millis(10_100));
+    lessor.apply_effect(&checkpointed, Millis(10_100));
+    lessor.apply_effect(&Effect::ExpiryDropped { id: LeaseId(1) }, Millis(10_100));
     lessor.expiry_failed([LeaseId(1)], Millis(10_200));
 
     assert_eq!(lessor.next_due(), Some(Millis(10_100)));
@@ -156,13 +156,13 @@ fn failed_expiry_is_retried_with_current_epoch() {
 
 #[test]
 fn stale_expiry_failure_does_not_affect_reused_id() {
-    let mut lessor = leader(UNHURRIED);
-    lessor.follow(&granted(1, 10, 5), Millis(0));
+    let mut lessor = leader(NO_CHECKPOINTS);
+    lessor.apply_effect(&granted(1, 10, 5), Millis(0));
     assert_eq!(expired(&mut lessor, 10_000), vec![(1, 5)]);
 
-    lessor.follow(&gone(1), Millis(10_100));
-    lessor.follow(&granted(1, 10, 9), Millis(10_200));
-    lessor.follow(&Effect::ExpiryDropped { id: LeaseId(1) }, Millis(10_300));
+    lessor.apply_effect(&gone(1), Millis(10_100));
+    lessor.apply_effect(&granted(1, 10, 9), Millis(10_200));
+    lessor.apply_effect(&Effect::ExpiryDropped { id: LeaseId(1) }, Millis(10_300));
     lessor.expiry_failed([LeaseId(1)], Millis(10_300));
 
     assert_eq!(renew(&mut lessor, 1, 10_400, 10_400), Renewal::Renewed { ttl_s: 10 });
@@ -171,7 +171,7 @@ fn stale_expiry_failure_does_not_affect_reused_id() {
 
 #[test]
 fn promotion_uses_checkpoint_plus_extension() {
-    let mut lessor = Lessor::new(UNHURRIED);
+    let mut lessor = Lessor::new(NO_CHECKPOINTS);
     let leases = [(1, 10, 0), (2, 600, 120), (3, 5, 0)];
     promote(&mut lessor, 4, 50_000, leases);
 
@@ -188,7 +188,7 @@ fn promotion_uses_checkpoint_plus_extension() {
 
 #[test]
 fn expiries_are_rate_limited_after_promotion() {
-    let pace = Pace { expiries_per_second: 100, spread_ms_max: 10_000, checkpoint_interval_ms: None };
+    let pace = LessorLimits { expiries_per_second: 100, spread_ms_max: 10_000, checkpoint_interval_ms: None };
     // The first number of leases fits the pace. With the second, the limit on the extra time
     // requires a higher rate.
     for (leases, per_second) in [(950, 100), (5_000, 500)] {
@@ -216,16 +216,16 @@ fn expiries_are_rate_limited_after_promotion() {
 
 #[test]
 fn expiries_below_rate_limit_are_not_spread() {
-    let mut lessor = Lessor::new(UNHURRIED);
+    let mut lessor = Lessor::new(NO_CHECKPOINTS);
     promote(&mut lessor, 1, 0, (1..=1_000).map(|id| (id, 10, 0)));
     assert_eq!(expired(&mut lessor, 11_000).len(), 1_000);
 }
 
 #[test]
 fn simultaneous_expiries_are_batched() {
-    let mut lessor = leader(UNHURRIED);
+    let mut lessor = leader(NO_CHECKPOINTS);
     for id in 1..=20_000 {
-        lessor.follow(&granted(id, 5, id as u64), Millis(0));
+        lessor.apply_effect(&granted(id, 5, id as u64), Millis(0));
     }
     assert_eq!(expired(&mut lessor, 4_999), vec![]);
 
@@ -244,12 +244,12 @@ fn simultaneous_expiries_are_batched() {
 
 #[test]
 fn expiry_scan_does_bounded_work_per_call() {
-    let mut lessor = leader(UNHURRIED);
+    let mut lessor = leader(NO_CHECKPOINTS);
     for id in 1..=10_000 {
-        lessor.follow(&granted(id, 10, 1), Millis(0));
+        lessor.apply_effect(&granted(id, 10, 1), Millis(0));
         renew(&mut lessor, id, 9_000, 9_000);
     }
-    lessor.follow(&granted(10_001, 10, 1), Millis(0));
+    lessor.apply_effect(&granted(10_001, 10, 1), Millis(0));
 
     let mut calls = 0;
     while expired(&mut lessor, 10_000).is_empty() {
@@ -263,9 +263,9 @@ fn expiry_scan_does_bounded_work_per_call() {
 fn renewed_leases_cause_few_wakeups() {
     // 100 leases of 10 s are renewed every 3 s for an hour. A caller that sleeps until `next_due`
     // may wake about once per TTL minus the interval, not once per lease or renewal.
-    let mut lessor = leader(UNHURRIED);
+    let mut lessor = leader(NO_CHECKPOINTS);
     for id in 1..=100 {
-        lessor.follow(&granted(id, 10, 1), Millis(0));
+        lessor.apply_effect(&granted(id, 10, 1), Millis(0));
     }
 
     let mut wakes = 0;
@@ -285,8 +285,8 @@ fn renewed_leases_cause_few_wakeups() {
 
 #[test]
 fn remaining_time_is_rounded_down_and_never_negative() {
-    let mut lessor = leader(UNHURRIED);
-    lessor.follow(&granted(1, 10, 5), Millis(0));
+    let mut lessor = leader(NO_CHECKPOINTS);
+    lessor.apply_effect(&granted(1, 10, 5), Millis(0));
     let remaining_s = |now| lessor.remaining(LeaseId(1), Millis(now)).unwrap().remaining_s;
     assert_eq!(
         (remaining_s(0), remaining_s(1), remaining_s(9_000), remaining_s(9_001), remaining_s(20_000)),
@@ -296,9 +296,9 @@ fn remaining_time_is_rounded_down_and_never_negative() {
 
 #[test]
 fn leases_are_listed_by_deadline() {
-    let mut lessor = leader(UNHURRIED);
+    let mut lessor = leader(NO_CHECKPOINTS);
     for (id, ttl_s) in [(1, 30), (-2, 10), (3, 20), (4, 10)] {
-        lessor.follow(&granted(id, ttl_s, 1), Millis(0));
+        lessor.apply_effect(&granted(id, ttl_s, 1), Millis(0));
     }
     renew(&mut lessor, 4, 5_000, 5_000);
 
@@ -309,14 +309,17 @@ fn leases_are_listed_by_deadline() {
 #[test]
 fn idle_lease_is_checkpointed_periodically() {
     let mut lessor = leader(CHECKPOINTING);
-    lessor.follow(&granted(1, 900, 5), Millis(0));
+    lessor.apply_effect(&granted(1, 900, 5), Millis(0));
     assert_eq!(lessor.next_due(), Some(Millis(300_000)));
     assert_eq!(lessor.checkpoints_due(Millis(299_999), 10), vec![]);
 
     let first = Checkpoint { id: LeaseId(1), epoch: 5, remaining_s: 600 };
     assert_eq!(lessor.checkpoints_due(Millis(300_001), 10), vec![first], "rounded up");
     assert_eq!(lessor.checkpoints_due(Millis(300_001), 10), vec![]);
-    lessor.follow(&Effect::LeaseCheckpointed { id: LeaseId(1), remaining_s: 600, epoch: 7 }, Millis(300_010));
+    lessor.apply_effect(
+        &Effect::LeaseCheckpointed { id: LeaseId(1), remaining_s: 600, epoch: 7 },
+        Millis(300_010),
+    );
 
     let second = Checkpoint { id: LeaseId(1), epoch: 7, remaining_s: 300 };
     assert_eq!(lessor.checkpoints_due(Millis(600_001), 10), vec![second]);
@@ -336,7 +339,7 @@ fn idle_lease_is_checkpointed_periodically() {
 #[test]
 fn regularly_renewed_lease_needs_no_checkpoint() {
     let mut lessor = leader(CHECKPOINTING);
-    lessor.follow(&granted(1, 900, 5), Millis(0));
+    lessor.apply_effect(&granted(1, 900, 5), Millis(0));
 
     for now in (0..3_600_000).step_by(200_000) {
         assert_eq!(renew(&mut lessor, 1, now, now), Renewal::Renewed { ttl_s: 900 });
@@ -348,7 +351,7 @@ fn regularly_renewed_lease_needs_no_checkpoint() {
 fn checkpoints_are_batched() {
     let mut lessor = leader(CHECKPOINTING);
     for id in 1..=25 {
-        lessor.follow(&granted(id, 900, 5), Millis(0));
+        lessor.apply_effect(&granted(id, 900, 5), Millis(0));
     }
 
     let sizes = [(); 4].map(|()| lessor.checkpoints_due(Millis(300_000), 10).len());
@@ -360,15 +363,21 @@ fn renewal_waits_for_checkpoint_reset() {
     // Otherwise the next leader would start from the checkpoint and end the lease earlier than the
     // client was told.
     let mut lessor = leader(CHECKPOINTING);
-    lessor.follow(&granted(1, 900, 5), Millis(0));
+    lessor.apply_effect(&granted(1, 900, 5), Millis(0));
     assert_eq!(lessor.checkpoints_due(Millis(300_000), 10).len(), 1);
 
     // Returning the checkpoint is enough for this, because it may be in the log already.
-    assert_eq!(renew(&mut lessor, 1, 300_100, 300_200), Renewal::ForgetCheckpoint { epoch: 5, ttl_s: 900 });
-    lessor.follow(&Effect::LeaseCheckpointed { id: LeaseId(1), remaining_s: 600, epoch: 7 }, Millis(300_300));
-    assert_eq!(renew(&mut lessor, 1, 300_100, 300_300), Renewal::ForgetCheckpoint { epoch: 7, ttl_s: 900 });
+    assert_eq!(renew(&mut lessor, 1, 300_100, 300_200), Renewal::ResetCheckpoint { epoch: 5, ttl_s: 900 });
+    lessor.apply_effect(
+        &Effect::LeaseCheckpointed { id: LeaseId(1), remaining_s: 600, epoch: 7 },
+        Millis(300_300),
+    );
+    assert_eq!(renew(&mut lessor, 1, 300_100, 300_300), Renewal::ResetCheckpoint { epoch: 7, ttl_s: 900 });
 
-    lessor.follow(&Effect::LeaseCheckpointed { id: LeaseId(1), remaining_s: 900, epoch: 8 }, Millis(300_400));
+    lessor.apply_effect(
+        &Effect::LeaseCheckpointed { id: LeaseId(1), remaining_s: 900, epoch: 8 },
+        Millis(300_400),
+    );
     assert_eq!(renew(&mut lessor, 1, 300_100, 300_400), Renewal::Renewed { ttl_s: 900 });
     assert_eq!(lessor.remaining(LeaseId(1), Millis(300_400)).unwrap().remaining_s, 900);
 }
@@ -377,17 +386,23 @@ fn renewal_waits_for_checkpoint_reset() {
 fn new_leader_resets_checkpoint_before_renewing() {
     let mut lessor = Lessor::new(CHECKPOINTING);
     promote(&mut lessor, 2, 0, [(1, 900, 100)]);
-    assert_eq!(renew(&mut lessor, 1, 10, 20), Renewal::ForgetCheckpoint { epoch: 1, ttl_s: 900 });
+    assert_eq!(renew(&mut lessor, 1, 10, 20), Renewal::ResetCheckpoint { epoch: 1, ttl_s: 900 });
 }
 
 /// Returns another member's records of these leases, with deadlines by the clock of the member that
 /// asks.
-fn said(deadlines: &[(i64, u64)]) -> Vec<(LeaseId, Millis)> {
+fn records(deadlines: &[(i64, u64)]) -> Vec<(LeaseId, Millis)> {
     deadlines.iter().map(|(id, deadline)| (LeaseId(*id), Millis(*deadline))).collect()
 }
 
 /// Processes other members' records, two leases at a time.
-fn recall(lessor: &mut Lessor, term: u64, others: Vec<Vec<(LeaseId, Millis)>>, majority: usize, now: u64) {
+fn apply_report(
+    lessor: &mut Lessor,
+    term: u64,
+    others: Vec<Vec<(LeaseId, Millis)>>,
+    majority: usize,
+    now: u64,
+) {
     let report = QuorumReport { others, majority };
     let mut after = None;
     loop {
@@ -398,25 +413,25 @@ fn recall(lessor: &mut Lessor, term: u64, others: Vec<Vec<(LeaseId, Millis)>>, m
     }
 }
 
-fn left(lessor: &Lessor, id: i64, now: u64) -> i64 {
+fn remaining_seconds(lessor: &Lessor, id: i64, now: u64) -> i64 {
     lessor.remaining(LeaseId(id), Millis(now)).unwrap().remaining_s
 }
 
 #[test]
 fn new_leader_uses_deadline_reported_by_quorum() {
     for (others, majority, expected) in [
-        (vec![said(&[(1, 70_000)])], 2, 80),
-        (vec![said(&[(1, 99_000)])], 2, 99),
+        (vec![records(&[(1, 70_000)])], 2, 80),
+        (vec![records(&[(1, 99_000)])], 2, 99),
         // Any three of five members include one that was told of the last renewal, so the latest of
         // three times counts. Of four members at least two were told, so the second latest counts.
-        (vec![said(&[(1, 90_000)]), said(&[(1, 70_000)])], 3, 90),
-        (vec![said(&[(1, 90_000)]), said(&[(1, 70_000)]), said(&[(1, 60_000)])], 3, 80),
+        (vec![records(&[(1, 90_000)]), records(&[(1, 70_000)])], 3, 90),
+        (vec![records(&[(1, 90_000)]), records(&[(1, 70_000)]), records(&[(1, 60_000)])], 3, 80),
         // Too few members know the lease. It may have been renewed a moment ago.
-        (vec![said(&[(2, 70_000)])], 2, 150),
+        (vec![records(&[(2, 70_000)])], 2, 150),
         (vec![], 1, 80),
     ] {
-        let mut lessor = Lessor::new(UNHURRIED);
-        lessor.follow(&granted(1, 60, 1), Millis(20_000));
+        let mut lessor = Lessor::new(NO_CHECKPOINTS);
+        lessor.apply_effect(&granted(1, 60, 1), Millis(20_000));
         lessor.promote(
             2,
             1,
@@ -433,47 +448,51 @@ fn new_leader_uses_deadline_reported_by_quorum() {
             )],
             0,
         );
-        assert_eq!((left(&lessor, 1, 0), lessor.has_report()), (150, false));
+        assert_eq!((remaining_seconds(&lessor, 1, 0), lessor.has_report()), (150, false));
 
-        recall(&mut lessor, 2, others.clone(), majority, 90_000);
+        apply_report(&mut lessor, 2, others.clone(), majority, 90_000);
         // A deadline is never earlier than the promotion.
-        assert_eq!((left(&lessor, 1, 0), lessor.has_report()), (expected.max(90), true), "{others:?}");
+        assert_eq!(
+            (remaining_seconds(&lessor, 1, 0), lessor.has_report()),
+            (expected.max(90), true),
+            "{others:?}"
+        );
     }
 }
 
 #[test]
 fn quorum_report_does_not_shorten_newer_renewal() {
-    let mut lessor = Lessor::new(UNHURRIED);
+    let mut lessor = Lessor::new(NO_CHECKPOINTS);
     for id in 1..=4 {
-        lessor.follow(&granted(id, 60, id as u64), Millis(0));
+        lessor.apply_effect(&granted(id, 60, id as u64), Millis(0));
     }
     promote(&mut lessor, 2, 30_000, [(1, 60, 0), (2, 60, 0), (3, 60, 0)]);
 
     // Members are being told of a renewal, which may not have been confirmed to the client yet.
     lessor.renewal_announced([LeaseId(1)], Millis(31_000));
-    lessor.follow(&granted(2, 60, 9), Millis(31_000));
+    lessor.apply_effect(&granted(2, 60, 9), Millis(31_000));
 
-    recall(&mut lessor, 2, vec![], 1, 32_000);
-    assert_eq!([1, 2, 3].map(|id| left(&lessor, id, 0)), [91, 91, 61]);
+    apply_report(&mut lessor, 2, vec![], 1, 32_000);
+    assert_eq!([1, 2, 3].map(|id| remaining_seconds(&lessor, id, 0)), [91, 91, 61]);
 
     // Deadlines are shortened only once, and only in that term.
-    recall(&mut lessor, 2, vec![said(&[(1, 0)])], 1, 32_000);
-    recall(&mut lessor, 3, vec![said(&[(1, 0)])], 1, 32_000);
-    assert_eq!(left(&lessor, 1, 0), 91);
+    apply_report(&mut lessor, 2, vec![records(&[(1, 0)])], 1, 32_000);
+    apply_report(&mut lessor, 3, vec![records(&[(1, 0)])], 1, 32_000);
+    assert_eq!(remaining_seconds(&lessor, 1, 0), 91);
 }
 
 #[test]
 fn quorum_report_ignores_newer_lease_with_same_id() {
-    let mut lessor = Lessor::new(UNHURRIED);
-    lessor.follow(&granted(1, 60, 1), Millis(0));
+    let mut lessor = Lessor::new(NO_CHECKPOINTS);
+    lessor.apply_effect(&granted(1, 60, 1), Millis(0));
 
     // The state machine already has the newer lease. Its effects have yet to be followed here.
     let newer =
         Lease { ttl_s: 60, epoch: 8, remaining_s: 0, keys: BTreeSet::new(), owner: LeaseOwner::Unknown };
     lessor.promote(2, 7, Millis(50_000), [(LeaseId(1), &newer)], 0);
 
-    recall(&mut lessor, 2, vec![], 1, 50_000);
-    assert_eq!(left(&lessor, 1, 50_000), 60);
+    apply_report(&mut lessor, 2, vec![], 1, 50_000);
+    assert_eq!(remaining_seconds(&lessor, 1, 50_000), 60);
 }
 
 #[test]
@@ -481,27 +500,27 @@ fn follower_deadline_tracks_renewals_and_checkpoints() {
     let mut lessor = Lessor::new(CHECKPOINTING);
     let reported_ms =
         |lessor: &Lessor, now| lessor.report(None, 10, Millis(now)).first().map(|entry| entry.left_ms);
-    lessor.follow(&granted(1, 60, 1), Millis(0));
+    lessor.apply_effect(&granted(1, 60, 1), Millis(0));
     lessor.renewal_announced([LeaseId(1), LeaseId(2)], Millis(10_000));
     assert_eq!(reported_ms(&lessor, 11_000), Some(59_000));
 
     let checkpoint = |remaining_s| Effect::LeaseCheckpointed { id: LeaseId(1), remaining_s, epoch: 2 };
-    lessor.follow(&checkpoint(59), Millis(20_000));
+    lessor.apply_effect(&checkpoint(59), Millis(20_000));
     assert_eq!(reported_ms(&lessor, 20_000), Some(50_000), "the recorded deadline is earlier");
-    lessor.follow(&checkpoint(20), Millis(20_000));
+    lessor.apply_effect(&checkpoint(20), Millis(20_000));
     assert_eq!(reported_ms(&lessor, 21_000), Some(19_000));
 
-    lessor.follow(&checkpoint(60), Millis(30_000));
+    lessor.apply_effect(&checkpoint(60), Millis(30_000));
     assert_eq!(reported_ms(&lessor, 30_000), Some(60_000), "a renewal resets the checkpoint");
     assert_eq!(reported_ms(&lessor, 100_000), Some(0));
 
-    lessor.follow(&gone(1), Millis(100_000));
+    lessor.apply_effect(&gone(1), Millis(100_000));
     assert_eq!(reported_ms(&lessor, 100_000), None);
 }
 
 #[test]
 fn stale_sync_is_ignored_and_later_renewals_are_kept() {
-    let mut lessor = Lessor::new(UNHURRIED);
+    let mut lessor = Lessor::new(NO_CHECKPOINTS);
     let lease =
         Lease { ttl_s: 60, epoch: 1, remaining_s: 0, keys: BTreeSet::new(), owner: LeaseOwner::Unknown };
     let checkpointed = Lease { remaining_s: 20, ..lease.clone() };
@@ -525,29 +544,29 @@ fn stale_sync_is_ignored_and_later_renewals_are_kept() {
     assert_eq!((reported_ms(&lessor), lessor.record_status().complete), (vec![60_000, 20_000], true));
 
     // A leader that has applied less may mean an older lease with the same id.
-    lessor.follow(&granted(1, 60, 10), Millis(1_000));
+    lessor.apply_effect(&granted(1, 60, 10), Millis(1_000));
     lessor.apply_sync(resets, 9, &sync(1), true, Millis(1_000));
     assert_eq!(reported_ms(&lessor), [60_000, 1]);
 
     // A moved member changes nothing. After a change of voters, it is possible that none of them
     // was told of the last renewal.
-    lessor.follow(&Effect::MembersChanged { voters: false }, Millis(1_000));
+    lessor.apply_effect(&Effect::MembersChanged { voters: false }, Millis(1_000));
     assert_eq!(reported_ms(&lessor), [60_000, 1]);
-    lessor.follow(&Effect::MembersChanged { voters: true }, Millis(1_000));
+    lessor.apply_effect(&Effect::MembersChanged { voters: true }, Millis(1_000));
     assert_eq!(reported_ms(&lessor), [60_000, 60_000]);
     assert_eq!(lessor.record_status(), RecordStatus { resets: resets + 1, complete: false });
 }
 
 #[test]
 fn sync_waits_for_quorum_report_and_omits_extension() {
-    let mut lessor = Lessor::new(UNHURRIED);
+    let mut lessor = Lessor::new(NO_CHECKPOINTS);
     for id in 1..=3 {
-        lessor.follow(&granted(id, 60, id as u64), Millis(0));
+        lessor.apply_effect(&granted(id, 60, id as u64), Millis(0));
     }
     promote(&mut lessor, 2, 30_000, [(1, 60, 0), (2, 60, 0), (3, 60, 0)]);
     assert_eq!(lessor.lease_sync(None, 10, Millis(30_000)), None);
 
-    recall(&mut lessor, 2, vec![], 1, 30_000);
+    apply_report(&mut lessor, 2, vec![], 1, 30_000);
     // Lease 1 is being renewed, lease 2 has been renewed, and lease 3 is idle.
     lessor.renewal_announced([LeaseId(1), LeaseId(2)], Millis(40_000));
     assert_eq!(renew(&mut lessor, 2, 40_000, 41_000), Renewal::Renewed { ttl_s: 60 });
@@ -563,9 +582,9 @@ fn sync_waits_for_quorum_report_and_omits_extension() {
 #[test]
 fn reported_deadline_is_checkpointed_after_extension() {
     let mut lessor = Lessor::new(CHECKPOINTING);
-    lessor.follow(&granted(1, 60, 1), Millis(0));
+    lessor.apply_effect(&granted(1, 60, 1), Millis(0));
     promote(&mut lessor, 2, 40_000, [(1, 60, 0)]);
-    recall(&mut lessor, 2, vec![], 1, 40_000);
+    apply_report(&mut lessor, 2, vec![], 1, 40_000);
 
     assert_eq!(lessor.checkpoints_due(Millis(40_999), 10), vec![]);
     let checkpoint = Checkpoint { id: LeaseId(1), epoch: 1, remaining_s: 19 };
@@ -575,8 +594,8 @@ fn reported_deadline_is_checkpointed_after_extension() {
 #[test]
 fn maximum_ttl_does_not_overflow() {
     let mut lessor = leader(CHECKPOINTING);
-    lessor.follow(&granted(1, i64::MAX, 5), Millis(u64::MAX / 2));
-    lessor.follow(&granted(2, -1, 5), Millis(0));
+    lessor.apply_effect(&granted(1, i64::MAX, 5), Millis(u64::MAX / 2));
+    lessor.apply_effect(&granted(2, -1, 5), Millis(0));
     assert_eq!(renew(&mut lessor, 1, 0, u64::MAX), Renewal::Renewed { ttl_s: i64::MAX });
     assert_eq!(expired(&mut lessor, 0), vec![(2, 5)]);
 }

@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use tenure_state::{
-    Checkpoint, Effect, Lease, LeaseId, LeaseOwner, Lessor, Millis, Pace, QuorumReport, Renewal,
+    Checkpoint, Effect, Lease, LeaseId, LeaseOwner, Lessor, LessorLimits, Millis, QuorumReport, Renewal,
 };
 
-const PACE: Pace =
-    Pace { expiries_per_second: 1_000, spread_ms_max: 10_000, checkpoint_interval_ms: Some(300_000) };
+const PACE: LessorLimits =
+    LessorLimits { expiries_per_second: 1_000, spread_ms_max: 10_000, checkpoint_interval_ms: Some(300_000) };
 const ELECTION_MS: u64 = 1_000;
 const LEASE: LeaseId = LeaseId(1);
 /// Interval at which the members check their lessors.
@@ -30,7 +30,7 @@ struct Cluster {
     index: u64,
     lease: Option<Lease>,
     checkpoints: usize,
-    forgotten: usize,
+    checkpoint_resets: usize,
     /// Members are killed from time to time.
     killed: bool,
 }
@@ -48,12 +48,12 @@ impl Cluster {
             index: 1,
             lease: Some(lease),
             checkpoints: 0,
-            forgotten: 0,
+            checkpoint_resets: 0,
             killed: false,
         };
 
         cluster.emit(&Effect::LeaseGranted { id: LEASE, ttl_s, epoch: 1 });
-        cluster.lead(0, 0);
+        cluster.promote(0, 0);
         cluster
     }
 
@@ -61,7 +61,7 @@ impl Cluster {
         Millis(self.now + 1_000_000 * (member as u64 + 1))
     }
 
-    fn lead(&mut self, member: usize, extension_ms: u64) {
+    fn promote(&mut self, member: usize, extension_ms: u64) {
         self.term += 1;
         self.leader = Some(member);
         let term = self.term;
@@ -88,7 +88,7 @@ impl Cluster {
     }
 
     /// Sends the leader's lease times to the members whose records are incomplete.
-    fn teach(&mut self) {
+    fn sync_members(&mut self) {
         let Some(leader) = self.leader else { return };
         for member in 0..self.members.len() {
             let status = self.members[member].record_status();
@@ -105,7 +105,7 @@ impl Cluster {
         for member in 0..self.members.len() {
             let lag_ms = if self.leader == Some(member) { 0 } else { LAG_MS };
             let now = self.clock(member).plus(lag_ms);
-            self.members[member].follow(effect, now);
+            self.members[member].apply_effect(effect, now);
         }
     }
 
@@ -118,7 +118,7 @@ impl Cluster {
     }
 
     /// Does the periodic work of the leader's lease task.
-    fn look(&mut self) {
+    fn tick(&mut self) {
         let Some(leader) = self.leader else { return };
         let now = self.clock(leader);
 
@@ -143,8 +143,8 @@ impl Cluster {
             self.members[member].renewal_announced([LEASE], now);
         }
 
-        if let Renewal::ForgetCheckpoint { epoch, ttl_s } = self.members[leader].renew(LEASE, now, now) {
-            self.forgotten += 1;
+        if let Renewal::ResetCheckpoint { epoch, ttl_s } = self.members[leader].renew(LEASE, now, now) {
+            self.checkpoint_resets += 1;
             self.checkpoint(epoch, ttl_s);
         }
         assert!(matches!(self.members[leader].renew(LEASE, now, now), Renewal::Renewed { .. }));
@@ -152,17 +152,17 @@ impl Cluster {
 }
 
 /// Duration of a leadership, and of the time without a leader before it, in milliseconds.
-type Reign = (u64, u64);
+type LeaderTerm = (u64, u64);
 
 /// Runs one leader after the other until the lease has ended; the last one stays. The holder renews
 /// the lease until `abandon_ms` and then disappears. With `killed`, each leader is restarted at the
 /// end of its leadership and loses its records. Returns three times: of the last renewal, of the
 /// lease's end, and of the last change of leader before that.
-fn abandoned(
+fn run_until_expiry(
     ttl_s: i64,
     abandon_ms: u64,
     first_ms: u64,
-    terms: &[Reign],
+    terms: &[LeaderTerm],
     killed: bool,
 ) -> (Cluster, [u64; 3]) {
     let mut cluster = Cluster { killed, ..Cluster::with_lease_of(ttl_s) };
@@ -176,7 +176,7 @@ fn abandoned(
         cluster.now += TICK_MS;
         if let Some(((duration, pause), member)) = next {
             if cluster.now >= term_end + pause {
-                cluster.lead(member, ELECTION_MS);
+                cluster.promote(member, ELECTION_MS);
                 term_end = cluster.now + duration;
                 elected = cluster.now;
                 next = terms.next();
@@ -192,20 +192,20 @@ fn abandoned(
             }
         }
 
-        cluster.teach();
+        cluster.sync_members();
         let due = renewed + ttl_s as u64 * 1_000 / 3;
         if cluster.leader.is_some() && cluster.now >= due && cluster.now <= abandon_ms {
             cluster.renew();
             renewed = cluster.now;
         }
-        cluster.look();
+        cluster.tick();
     }
 
     let ended = cluster.now;
     (cluster, [renewed, ended, elected])
 }
 
-fn reigns() -> impl Strategy<Value = Vec<Reign>> {
+fn leader_terms() -> impl Strategy<Value = Vec<LeaderTerm>> {
     let duration = prop_oneof![0..2_000u64, 0..60_000u64];
     prop::collection::vec((duration, 0..5_000u64), 0..12)
 }
@@ -218,10 +218,10 @@ proptest! {
         ttl_s in prop_oneof![2..20i64, 20..400i64],
         abandon_ms in 0..60_000u64,
         first_ms in 100..100_000u64,
-        terms in reigns(),
+        terms in leader_terms(),
         killed in any::<bool>(),
     ) {
-        let (_, [renewed, ended, elected]) = abandoned(ttl_s, abandon_ms, first_ms, &terms, killed);
+        let (_, [renewed, ended, elected]) = run_until_expiry(ttl_s, abandon_ms, first_ms, &terms, killed);
         let due = renewed + ttl_s as u64 * 1_000;
         prop_assert!(ended >= due, "ended after {ended} ms, due at {due}");
         prop_assert!(ended <= due.max(elected) + ELECTION_MS + SLACK_MS, "ended at {ended}, due at {due}, {elected}");
@@ -231,9 +231,9 @@ proptest! {
     fn abandoned_lease_needs_at_most_three_checkpoints(
         ttl_s in 2..700i64,
         first_ms in 0..100_000u64,
-        terms in reigns(),
+        terms in leader_terms(),
     ) {
-        let (cluster, _) = abandoned(ttl_s, 0, first_ms, &terms, false);
+        let (cluster, _) = run_until_expiry(ttl_s, 0, first_ms, &terms, false);
         prop_assert!(cluster.checkpoints <= 3, "{} checkpoints", cluster.checkpoints);
     }
 
@@ -241,7 +241,7 @@ proptest! {
     fn regular_renewals_write_no_log_entries(
         ttl_s in 2..700i64,
         late_ms in 0..500u64,
-        terms in reigns(),
+        terms in leader_terms(),
     ) {
         let mut cluster = Cluster::with_lease_of(ttl_s);
         let interval_ms = ttl_s as u64 * 1_000 / 3 + late_ms;
@@ -257,17 +257,17 @@ proptest! {
                 changes.remove(0);
                 let next = (cluster.leader.unwrap() + 1) % 3;
                 cluster.members[cluster.leader.unwrap()].demote();
-                cluster.lead(next, ELECTION_MS);
+                cluster.promote(next, ELECTION_MS);
             }
             if cluster.now >= renewed + interval_ms {
                 cluster.renew();
                 renewed = cluster.now;
             }
-            cluster.look();
+            cluster.tick();
         }
 
         prop_assert!(cluster.lease.is_some());
-        prop_assert_eq!((cluster.checkpoints, cluster.forgotten), (0, 0));
+        prop_assert_eq!((cluster.checkpoints, cluster.checkpoint_resets), (0, 0));
     }
 }
 
@@ -276,7 +276,7 @@ fn leader_changes_after_checkpoint_extend_lease_once() {
     // The first checkpoint is written after 24 s. From 25 s on the leader changes every 3 s, while
     // the lease has time left.
     let terms = [(3_000, 0); 10];
-    let (cluster, [_, ended, _]) = abandoned(60, 0, 25_000, &terms, false);
+    let (cluster, [_, ended, _]) = run_until_expiry(60, 0, 25_000, &terms, false);
     assert!((60_000 + ELECTION_MS..=60_000 + ELECTION_MS + SLACK_MS).contains(&ended), "{ended}");
     assert_eq!(cluster.checkpoints, 3);
 }
@@ -286,7 +286,7 @@ fn leader_changes_before_checkpoint_extend_lease_once() {
     // No leader lasts long enough to notice that the holder is gone, and each one loses its records
     // at the end.
     let terms = [(3_000, 500); 30];
-    let (cluster, [_, ended, _]) = abandoned(60, 0, 3_000, &terms, true);
+    let (cluster, [_, ended, _]) = run_until_expiry(60, 0, 3_000, &terms, true);
     assert!((60_000 + ELECTION_MS..=60_000 + ELECTION_MS + SLACK_MS).contains(&ended), "{ended}");
     assert_eq!(cluster.checkpoints, 3);
 }
@@ -295,13 +295,13 @@ fn leader_changes_before_checkpoint_extend_lease_once() {
 fn full_restart_resumes_lease_from_checkpoint() {
     let mut cluster = Cluster::with_lease_of(60);
     cluster.now = 25_000;
-    cluster.look();
+    cluster.tick();
 
     for member in 0..3 {
         cluster.restart(member);
     }
     cluster.now = 30_000;
-    cluster.lead(1, ELECTION_MS);
+    cluster.promote(1, ELECTION_MS);
 
     let remaining = cluster.members[1].remaining(LEASE, cluster.clock(1)).unwrap();
     // The log recorded 35 s at 25 s. Now 30 s remain, plus one election timeout.
@@ -311,8 +311,8 @@ fn full_restart_resumes_lease_from_checkpoint() {
 #[test]
 fn holder_has_one_election_timeout_to_reach_new_leader() {
     let mut lessor = Lessor::new(PACE);
-    lessor.follow(&Effect::LeaseGranted { id: LEASE, ttl_s: 10, epoch: 1 }, Millis(0));
-    lessor.follow(&Effect::LeaseCheckpointed { id: LEASE, remaining_s: 5, epoch: 7 }, Millis(5_000));
+    lessor.apply_effect(&Effect::LeaseGranted { id: LEASE, ttl_s: 10, epoch: 1 }, Millis(0));
+    lessor.apply_effect(&Effect::LeaseCheckpointed { id: LEASE, remaining_s: 5, epoch: 7 }, Millis(5_000));
 
     let lease =
         Lease { ttl_s: 10, epoch: 7, remaining_s: 5, keys: BTreeSet::new(), owner: LeaseOwner::Unknown };
@@ -322,7 +322,7 @@ fn holder_has_one_election_timeout_to_reach_new_leader() {
     assert_eq!(lessor.expired(Millis(60_999), 10), vec![]);
     assert_eq!(
         lessor.renew(LEASE, Millis(60_500), Millis(60_500)),
-        Renewal::ForgetCheckpoint { epoch: 7, ttl_s: 10 }
+        Renewal::ResetCheckpoint { epoch: 7, ttl_s: 10 }
     );
     assert_eq!(lessor.expired(Millis(61_000), 10), vec![(LEASE, 7)]);
 }
@@ -332,7 +332,7 @@ fn checkpoint_batches_respect_size_limit() {
     let mut lessor = Lessor::new(PACE);
     lessor.promote(1, 0, Millis(0), [], 0);
     for id in 1..=100_000 {
-        lessor.follow(&Effect::LeaseGranted { id: LeaseId(id), ttl_s: 10, epoch: 1 }, Millis(0));
+        lessor.apply_effect(&Effect::LeaseGranted { id: LeaseId(id), ttl_s: 10, epoch: 1 }, Millis(0));
     }
     assert_eq!(lessor.next_due(), Some(Millis(5_000)));
 

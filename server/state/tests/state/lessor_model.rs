@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use proptest::prelude::*;
 use tenure_state::{
-    Checkpoint, Effect, Lease, LeaseId, LeaseOwner, Lessor, MaxRemaining, Millis, Pace, QuorumReport,
+    Checkpoint, Effect, Lease, LeaseId, LeaseOwner, Lessor, LessorLimits, MaxRemaining, Millis, QuorumReport,
     RecordStatus, Renewal,
 };
 
-const PACE: Pace =
-    Pace { expiries_per_second: 1_000, spread_ms_max: 10_000, checkpoint_interval_ms: Some(7_000) };
+const PACE: LessorLimits =
+    LessorLimits { expiries_per_second: 1_000, spread_ms_max: 10_000, checkpoint_interval_ms: Some(7_000) };
 const MEMBERS: usize = 3;
 
 #[derive(Clone, Debug)]
@@ -23,21 +23,21 @@ enum Step {
     Revoke(i64),
     /// A renewal arrives. It is answered at some later time, after the proof of leadership has
     /// arrived and a majority has been notified.
-    Ask(i64),
-    Prove(usize),
+    RequestRenewal(i64),
+    ConfirmLeadership(usize),
     /// The renewal with this index is sent to a member.
-    Tell(usize, usize),
-    Answer(usize),
+    Announce(usize, usize),
+    Respond(usize),
     /// The next message to this member arrives.
     Deliver(usize),
     /// A member gives its vote to the leader, if it has not done so.
     Vote(usize),
     /// A member is asked for its records.
-    Recall(usize),
-    Recalled,
+    CollectReport(usize),
+    ApplyReports,
     /// The leader sends its lease times to a member. With `true`, it uses an outdated status of
     /// that member.
-    Teach(usize, bool),
+    Sync(usize, bool),
     MembersChanged,
     /// Proposes the removal of expired leases, at most this many at once.
     ProposeExpired(usize),
@@ -65,15 +65,15 @@ fn step() -> impl Strategy<Value = Step> {
         5 => (0..6_000u64).prop_map(Step::WaitMs),
         3 => (id.clone(), 1..30i64).prop_map(|(id, ttl_s)| Step::Grant(id, ttl_s)),
         1 => id.clone().prop_map(Step::Revoke),
-        8 => id.prop_map(Step::Ask),
-        6 => (0..3usize).prop_map(Step::Prove),
-        10 => (0..3usize, 0..MEMBERS).prop_map(|(index, member)| Step::Tell(index, member)),
-        8 => (0..3usize).prop_map(Step::Answer),
+        8 => id.prop_map(Step::RequestRenewal),
+        6 => (0..3usize).prop_map(Step::ConfirmLeadership),
+        10 => (0..3usize, 0..MEMBERS).prop_map(|(index, member)| Step::Announce(index, member)),
+        8 => (0..3usize).prop_map(Step::Respond),
         12 => (0..MEMBERS).prop_map(Step::Deliver),
         3 => (0..MEMBERS).prop_map(Step::Vote),
-        4 => (0..MEMBERS).prop_map(Step::Recall),
-        4 => Just(Step::Recalled),
-        4 => (0..MEMBERS, any::<bool>()).prop_map(|(member, stale)| Step::Teach(member, stale)),
+        4 => (0..MEMBERS).prop_map(Step::CollectReport),
+        4 => Just(Step::ApplyReports),
+        4 => (0..MEMBERS, any::<bool>()).prop_map(|(member, stale)| Step::Sync(member, stale)),
         1 => Just(Step::MembersChanged),
         3 => (1..4usize).prop_map(Step::ProposeExpired),
         3 => Just(Step::ProposeCheckpoints),
@@ -100,37 +100,37 @@ struct Member {
     /// Offset of the member's clock, which has its own origin.
     clock_offset: u64,
     /// Effects that have been applied but not followed by this member.
-    behind: Vec<Effect>,
+    backlog: Vec<Effect>,
     /// The state that the member has reached, and its log index.
-    remembered: BTreeMap<LeaseId, Lease>,
-    followed: u64,
+    leases: BTreeMap<LeaseId, Lease>,
+    applied_index: u64,
     /// Term of the leader to which the member has given its vote.
     vote: u64,
     /// Messages to the member that have not arrived, in order, each with the sender's term.
-    lane: VecDeque<(u64, Said)>,
+    inbox: VecDeque<(u64, Message)>,
     /// The member's record status when the leader last asked for it.
-    standing: RecordStatus,
+    status: RecordStatus,
 }
 
 #[derive(Clone, Debug)]
-enum Said {
-    /// A renewal, with the number of its [`Question`].
+enum Message {
+    /// A renewal, with the number of its [`PendingRenewal`].
     Renewal(u64, LeaseId),
-    Lesson(u64, u64, Vec<MaxRemaining>),
+    Sync(u64, u64, Vec<MaxRemaining>),
 }
 
 /// A renewal that waits for its proof of leadership, and until enough members have been notified.
-struct Question {
+struct PendingRenewal {
     number: u64,
     lease: LeaseId,
     /// Distinguishes successive leases with the same id.
-    birth: u64,
-    asked: u64,
+    generation: u64,
+    requested_ms: u64,
     /// The member that was asked, and the term in which it led.
     leader: usize,
     term: u64,
     proven: bool,
-    told: BTreeSet<usize>,
+    acked: BTreeSet<usize>,
 }
 
 /// A cluster with one leader, and former ones that have not noticed their replacement. `now` is the
@@ -141,21 +141,21 @@ struct Cluster {
     leader: usize,
     term: u64,
     index: u64,
-    remembered: BTreeMap<LeaseId, Lease>,
+    leases: BTreeMap<LeaseId, Lease>,
     in_flight: Vec<Proposal>,
-    questions: Vec<Question>,
+    renewals: Vec<PendingRenewal>,
     number: u64,
     /// Records of the other members, with deadlines by the leader's clock.
-    answers: BTreeMap<usize, Vec<(LeaseId, Millis)>>,
+    reports: BTreeMap<usize, Vec<(LeaseId, Millis)>>,
     /// Number of leases granted so far with each id.
-    births: BTreeMap<LeaseId, u64>,
+    generations: BTreeMap<LeaseId, u64>,
     /// Time at which the last lease of each id was removed because it had expired.
     ended: BTreeMap<LeaseId, u64>,
     /// Time up to which each client can rely on its lease.
     promised: BTreeMap<LeaseId, u64>,
     /// Leases whose removal has been proposed, or reported to a client. This leader must not renew
     /// them.
-    leaving: BTreeSet<LeaseId>,
+    expiring: BTreeSet<LeaseId>,
 }
 
 impl Cluster {
@@ -163,12 +163,12 @@ impl Cluster {
         let member = |number: usize| Member {
             lessor: Lessor::new(PACE),
             clock_offset: number as u64 * 12_345,
-            behind: Vec::new(),
-            remembered: BTreeMap::new(),
-            followed: 0,
+            backlog: Vec::new(),
+            leases: BTreeMap::new(),
+            applied_index: 0,
             vote: 1,
-            lane: VecDeque::new(),
-            standing: RecordStatus::default(),
+            inbox: VecDeque::new(),
+            status: RecordStatus::default(),
         };
         let mut members: Vec<_> = (0..MEMBERS).map(member).collect();
         members[0].lessor.promote(1, 0, Millis(0), [], 1_000);
@@ -179,15 +179,15 @@ impl Cluster {
             leader: 0,
             term: 1,
             index: 0,
-            remembered: BTreeMap::new(),
+            leases: BTreeMap::new(),
             in_flight: Vec::new(),
-            questions: Vec::new(),
+            renewals: Vec::new(),
             number: 0,
-            answers: BTreeMap::new(),
-            births: BTreeMap::new(),
+            reports: BTreeMap::new(),
+            generations: BTreeMap::new(),
             ended: BTreeMap::new(),
             promised: BTreeMap::new(),
-            leaving: BTreeSet::new(),
+            expiring: BTreeSet::new(),
         }
     }
 
@@ -206,7 +206,7 @@ impl Cluster {
     /// Applies an effect. The leader follows it at once, the other members later.
     fn emit(&mut self, effect: Effect) {
         for member in &mut self.members {
-            member.behind.push(effect.clone());
+            member.backlog.push(effect.clone());
         }
         self.catch_up(self.leader);
     }
@@ -216,19 +216,19 @@ impl Cluster {
         let Member { lessor, behind: backlog, remembered: leases, followed: applied_index, .. } =
             &mut self.members[member];
         for effect in backlog.drain(..) {
-            lessor.follow(&effect, clock);
+            lessor.apply_effect(&effect, clock);
         }
-        *leases = self.remembered.clone();
+        *leases = self.leases.clone();
         *applied_index = self.index;
     }
 
     fn restore(&mut self, member: usize) {
         let clock = self.clock_of(member);
-        let leases = self.remembered.iter().map(|(id, lease)| (*id, lease));
-        self.members[member].behind.clear();
+        let leases = self.leases.iter().map(|(id, lease)| (*id, lease));
+        self.members[member].backlog.clear();
         self.members[member].lessor.restored(clock, leases);
-        self.members[member].remembered = self.remembered.clone();
-        self.members[member].followed = self.index;
+        self.members[member].leases = self.leases.clone();
+        self.members[member].applied_index = self.index;
     }
 
     fn crash(&mut self, member: usize) {
@@ -239,10 +239,10 @@ impl Cluster {
         *status = RecordStatus::default();
         lessor.demote();
         lessor.restored(clock, leases.iter().map(|(id, lease)| (*id, lease)));
-        self.questions.retain(|renewal| renewal.leader != member);
+        self.renewals.retain(|renewal| renewal.leader != member);
     }
 
-    fn ask(&mut self, lease: LeaseId) {
+    fn request_renewal(&mut self, lease: LeaseId) {
         self.number += 1;
         let number = self.number;
         let requested_ms = self.now;
@@ -252,16 +252,16 @@ impl Cluster {
         let clock = self.clock();
         self.lessor().renewal_announced([lease], clock);
         let acked = BTreeSet::from([leader]);
-        let generation = self.births.get(&lease).copied().unwrap_or_default();
-        self.questions.push(Question {
+        let generation = self.generations.get(&lease).copied().unwrap_or_default();
+        self.renewals.push(PendingRenewal {
             number,
             lease,
-            birth: generation,
-            asked: requested_ms,
+            generation,
+            requested_ms,
             leader,
             term,
             proven: false,
-            told: acked,
+            acked,
         });
     }
 
@@ -269,36 +269,36 @@ impl Cluster {
     /// sender's term.
     fn deliver(&mut self, member: usize) {
         let clock = self.clock_of(member);
-        let Some((term, message)) = self.members[member].lane.pop_front() else { return };
+        let Some((term, message)) = self.members[member].inbox.pop_front() else { return };
         if self.members[member].vote != term {
             return;
         }
 
         match message {
-            Said::Renewal(number, lease) => {
+            Message::Renewal(number, lease) => {
                 self.members[member].lessor.renewal_announced([lease], clock);
-                if let Some(renewal) = self.questions.iter_mut().find(|renewal| renewal.number == number) {
-                    renewal.told.insert(member);
+                if let Some(renewal) = self.renewals.iter_mut().find(|renewal| renewal.number == number) {
+                    renewal.acked.insert(member);
                 }
             }
-            Said::Lesson(resets, applied, sync) => {
+            Message::Sync(resets, applied, sync) => {
                 self.members[member].lessor.apply_sync(resets, applied, &sync, true, clock);
             }
         }
     }
 
-    fn teach(&mut self, member: usize, stale: bool) {
+    fn send_sync(&mut self, member: usize, stale: bool) {
         let clock = self.clock();
         let current = self.members[member].lessor.record_status();
-        let previous = std::mem::replace(&mut self.members[member].standing, current);
+        let previous = std::mem::replace(&mut self.members[member].status, current);
         let resets = if stale { previous.resets } else { current.resets };
 
         let Some(sync) = self.lessor().lease_sync(None, 10, clock) else { return };
-        let message = (self.term, Said::Lesson(resets, self.members[self.leader].followed, sync));
-        self.members[member].lane.push_back(message);
+        let message = (self.term, Message::Sync(resets, self.members[self.leader].applied_index, sync));
+        self.members[member].inbox.push_back(message);
     }
 
-    fn recall(&mut self, member: usize) {
+    fn collect_report(&mut self, member: usize) {
         if member == self.leader || self.members[member].vote != self.term {
             return;
         }
@@ -307,10 +307,10 @@ impl Cluster {
         let records = self.members[member].lessor.report(None, 10, self.clock_of(member));
         let clock = self.clock();
         let records = records.iter().map(|entry| (entry.id, clock.plus(entry.left_ms))).collect();
-        self.answers.entry(member).or_insert(records);
+        self.reports.entry(member).or_insert(records);
     }
 
-    fn take(&mut self, index: usize) -> Option<Proposal> {
+    fn take_proposal(&mut self, index: usize) -> Option<Proposal> {
         (index < self.in_flight.len()).then(|| self.in_flight.remove(index))
     }
 
@@ -319,8 +319,8 @@ impl Cluster {
             Step::WaitMs(ms) => self.now += ms,
             Step::Grant(id, ttl_s) => self.grant(LeaseId(id), ttl_s),
             Step::Revoke(id) => {
-                if self.remembered.contains_key(&LeaseId(id)) {
-                    self.forget(LeaseId(id));
+                if self.leases.contains_key(&LeaseId(id)) {
+                    self.remove_lease(LeaseId(id));
                 }
             }
             Step::ProposeExpired(limit) => self.propose_expired(limit),
@@ -331,7 +331,7 @@ impl Cluster {
                 }
             }
             Step::Apply(index) => {
-                if let Some(proposal) = self.take(index) {
+                if let Some(proposal) = self.take_proposal(index) {
                     self.apply(proposal);
                 }
             }
@@ -342,7 +342,7 @@ impl Cluster {
                 }
             }
             Step::Lose(index) => {
-                if let Some(Proposal::Expire { leases, .. }) = self.take(index) {
+                if let Some(Proposal::Expire { leases, .. }) = self.take_proposal(index) {
                     let clock = self.clock();
                     self.members[self.leader].lessor.expiry_failed(leases.iter().map(|(id, _)| *id), clock);
                 }
@@ -358,46 +358,46 @@ impl Cluster {
 
     fn renewal_step(&mut self, step: Step) {
         match step {
-            Step::Ask(id) => self.ask(LeaseId(id)),
-            Step::Prove(index) => {
+            Step::RequestRenewal(id) => self.request_renewal(LeaseId(id)),
+            Step::ConfirmLeadership(index) => {
                 let term = self.term;
-                if let Some(renewal) = self.questions.get_mut(index).filter(|renewal| renewal.term == term) {
+                if let Some(renewal) = self.renewals.get_mut(index).filter(|renewal| renewal.term == term) {
                     renewal.proven = true;
                 }
             }
-            Step::Tell(index, member) => {
-                if let Some(renewal) = self.questions.get(index).filter(|renewal| renewal.leader != member) {
-                    let message = (renewal.term, Said::Renewal(renewal.number, renewal.lease));
-                    self.members[member].lane.push_back(message);
+            Step::Announce(index, member) => {
+                if let Some(renewal) = self.renewals.get(index).filter(|renewal| renewal.leader != member) {
+                    let message = (renewal.term, Message::Renewal(renewal.number, renewal.lease));
+                    self.members[member].inbox.push_back(message);
                 }
             }
-            Step::Answer(index) => {
-                let renewal = self.questions.get(index);
-                if renewal.is_some_and(|renewal| renewal.proven && renewal.told.len() > MEMBERS / 2) {
-                    let renewal = self.questions.remove(index);
+            Step::Respond(index) => {
+                let renewal = self.renewals.get(index);
+                if renewal.is_some_and(|renewal| renewal.proven && renewal.acked.len() > MEMBERS / 2) {
+                    let renewal = self.renewals.remove(index);
                     self.renew(&renewal);
                 }
             }
             Step::Deliver(member) => self.deliver(member),
             Step::Vote(member) => self.members[member].vote = self.term,
-            Step::Recall(member) => self.recall(member),
-            Step::Recalled => {
-                if !self.answers.is_empty() {
+            Step::CollectReport(member) => self.collect_report(member),
+            Step::ApplyReports => {
+                if !self.reports.is_empty() {
                     let term = self.term;
                     let clock = self.clock();
-                    let others = self.answers.values().cloned().collect();
+                    let others = self.reports.values().cloned().collect();
                     let report = QuorumReport { others, majority: MEMBERS / 2 + 1 };
                     self.lessor().apply_report(term, &report, None, 10, clock);
                 }
             }
-            Step::Teach(member, stale) => self.teach(member, stale),
+            Step::Sync(member, stale) => self.send_sync(member, stale),
             Step::MembersChanged => self.emit(Effect::MembersChanged { voters: true }),
             _ => unreachable!("`step` handles the other steps"),
         }
     }
 
     fn grant(&mut self, id: LeaseId, ttl_s: i64) {
-        if self.remembered.contains_key(&id) {
+        if self.leases.contains_key(&id) {
             return;
         }
 
@@ -409,9 +409,9 @@ impl Cluster {
             keys: BTreeSet::new(),
             owner: LeaseOwner::Unknown,
         };
-        self.remembered.insert(id, lease);
+        self.leases.insert(id, lease);
 
-        *self.births.entry(id).or_default() += 1;
+        *self.generations.entry(id).or_default() += 1;
         self.ended.remove(&id);
         self.promised.insert(id, self.now + ttl_s as u64 * 1_000);
         self.emit(Effect::LeaseGranted { id, ttl_s, epoch: self.index });
@@ -419,14 +419,14 @@ impl Cluster {
 
     /// Answers a renewal at the member that was asked. That member may have been replaced
     /// meanwhile, but its earlier proof of leadership is still valid.
-    fn renew(&mut self, renewal: &Question) {
-        let Question { lease: id, asked: requested_ms, leader, .. } = *renewal;
+    fn renew(&mut self, renewal: &PendingRenewal) {
+        let PendingRenewal { lease: id, asked: requested_ms, leader, .. } = *renewal;
         let requested_at = Millis(requested_ms + self.members[leader].clock_offset);
         let clock = self.clock_of(leader);
         let mut response = self.members[leader].lessor.renew(id, requested_at, clock);
 
         let is_leader = (leader, renewal.term) == (self.leader, self.term);
-        if let Renewal::ForgetCheckpoint { epoch, ttl_s } = response
+        if let Renewal::ResetCheckpoint { epoch, ttl_s } = response
             && is_leader
         {
             self.apply(Proposal::Checkpoint { term: self.term, id, epoch, remaining_s: ttl_s });
@@ -436,16 +436,16 @@ impl Cluster {
         match response {
             Renewal::Renewed { ttl_s } => {
                 assert!(
-                    !is_leader || !self.leaving.contains(&id),
+                    !is_leader || !self.expiring.contains(&id),
                     "renewed although its removal was decided"
                 );
                 let until = requested_ms + ttl_s as u64 * 1_000;
                 // A former leader may not know yet that the lease is gone. If another lease with
                 // this id has been granted since, its response could mean either and is not
                 // checked.
-                let same_lease = is_leader || self.births.get(&id) == Some(&renewal.birth);
+                let same_lease = is_leader || self.generations.get(&id) == Some(&renewal.generation);
                 if let Some(ended) =
-                    self.ended.get(&id).filter(|_| same_lease && !self.remembered.contains_key(&id))
+                    self.ended.get(&id).filter(|_| same_lease && !self.leases.contains_key(&id))
                 {
                     assert!(until <= *ended, "renewed until {until}, but removed at {ended}");
                 } else if same_lease {
@@ -453,11 +453,11 @@ impl Cluster {
                     *promised = (*promised).max(until);
                 }
             }
-            Renewal::Leaving if is_leader => {
+            Renewal::Expiring if is_leader => {
                 assert!(self.promised[&id] <= self.now, "reported as expiring before its deadline");
-                self.leaving.insert(id);
+                self.expiring.insert(id);
             }
-            Renewal::Unknown if is_leader => assert!(!self.remembered.contains_key(&id)),
+            Renewal::Unknown if is_leader => assert!(!self.leases.contains_key(&id)),
             _ if is_leader => panic!("unexpected {response:?} after the checkpoint was reset"),
             _ => {}
         }
@@ -469,8 +469,8 @@ impl Cluster {
         assert!(leases.len() <= limit);
 
         for (id, epoch) in &leases {
-            assert_eq!(self.remembered[id].epoch, *epoch);
-            self.leaving.insert(*id);
+            assert_eq!(self.leases[id].epoch, *epoch);
+            self.expiring.insert(*id);
         }
         if !leases.is_empty() {
             self.in_flight.push(Proposal::Expire { term: self.term, leases });
@@ -483,11 +483,10 @@ impl Cluster {
         match proposal {
             Proposal::Expire { term, leases } => {
                 for (id, epoch) in leases {
-                    if term == self.term && self.remembered.get(&id).is_some_and(|lease| lease.epoch == epoch)
-                    {
+                    if term == self.term && self.leases.get(&id).is_some_and(|lease| lease.epoch == epoch) {
                         assert!(self.promised[&id] <= self.now, "removed before its deadline");
                         self.ended.insert(id, self.now);
-                        self.forget(id);
+                        self.remove_lease(id);
                     } else {
                         self.emit(Effect::ExpiryDropped { id });
                     }
@@ -495,7 +494,7 @@ impl Cluster {
             }
             Proposal::Checkpoint { term, id, epoch, remaining_s } => {
                 let index = self.index;
-                let Some(lease) = self.remembered.get_mut(&id).filter(|lease| lease.epoch == epoch) else {
+                let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.epoch == epoch) else {
                     return;
                 };
                 if term == self.term {
@@ -507,22 +506,22 @@ impl Cluster {
         }
     }
 
-    fn forget(&mut self, id: LeaseId) {
-        self.remembered.remove(&id);
-        self.leaving.remove(&id);
+    fn remove_lease(&mut self, id: LeaseId) {
+        self.leases.remove(&id);
+        self.expiring.remove(&id);
         self.emit(Effect::LeaseGone { id });
     }
 
     fn change_leader(&mut self, pause_ms: u64, to: usize, late: bool, voter: usize) {
         self.now += pause_ms;
         self.term += 1;
-        self.leaving.clear();
-        self.answers.clear();
+        self.expiring.clear();
+        self.reports.clear();
 
         // The former leader continues to count until it learns of the change. Its proposals have no
         // effect.
         self.leader = to;
-        self.questions.retain(|renewal| renewal.leader != to);
+        self.renewals.retain(|renewal| renewal.leader != to);
         self.members[to].vote = self.term;
         self.members[(to + voter) % MEMBERS].vote = self.term;
         if !late {
@@ -530,8 +529,8 @@ impl Cluster {
         }
 
         let clock = self.clock();
-        let applied_index = self.members[to].followed;
-        let leases = self.remembered.iter().map(|(id, lease)| (*id, lease));
+        let applied_index = self.members[to].applied_index;
+        let leases = self.leases.iter().map(|(id, lease)| (*id, lease));
         self.members[to].lessor.promote(self.term, applied_index, clock, leases, 1_000);
         self.catch_up(to);
     }
@@ -541,34 +540,34 @@ impl Cluster {
         for _ in 0..3 {
             self.now += 60_000;
             let clock = self.clock();
-            let ids = self.remembered.keys().copied().collect::<Vec<_>>();
+            let ids = self.leases.keys().copied().collect::<Vec<_>>();
             self.lessor().expiry_failed(ids, clock);
             self.propose_expired(100);
-            while let Some(proposal) = self.take(0) {
+            while let Some(proposal) = self.take_proposal(0) {
                 self.apply(proposal);
             }
         }
 
-        assert!(self.remembered.is_empty() && self.lessor().is_empty(), "{:?}", self.remembered);
+        assert!(self.leases.is_empty() && self.lessor().is_empty(), "{:?}", self.leases);
     }
 }
 
 /// The naive model. `due` is the lease's deadline, or `None` while its removal is being decided.
 #[derive(Default)]
-struct Naive {
-    leases: BTreeMap<LeaseId, NaiveLease>,
+struct Model {
+    leases: BTreeMap<LeaseId, ModelLease>,
 }
 
-struct NaiveLease {
+struct ModelLease {
     ttl_ms: u64,
     deadline: u64,
     due: Option<u64>,
-    leaving: bool,
+    expiring: bool,
 }
 
-impl Naive {
+impl Model {
     fn due(&self, now: u64) -> BTreeSet<LeaseId> {
-        let due = |lease: &NaiveLease| lease.due.is_some_and(|due| due <= now);
+        let due = |lease: &ModelLease| lease.due.is_some_and(|due| due <= now);
         self.leases.iter().filter(|(_, lease)| due(lease)).map(|(id, _)| *id).collect()
     }
 
@@ -588,10 +587,10 @@ impl Naive {
     }
 }
 
-fn run_naive(steps: Vec<Step>) {
-    let mut lessor = Lessor::new(Pace { checkpoint_interval_ms: None, ..PACE });
+fn compare_with_model(steps: Vec<Step>) {
+    let mut lessor = Lessor::new(LessorLimits { checkpoint_interval_ms: None, ..PACE });
     lessor.promote(1, 0, Millis(0), [], 0);
-    let mut model = Naive::default();
+    let mut model = Model::default();
     let mut now = 0;
     let mut pending = Vec::new();
 
@@ -602,15 +601,17 @@ fn run_naive(steps: Vec<Step>) {
                 let id = LeaseId(id);
                 let ttl_ms = ttl_s as u64 * 1_000;
                 let deadline = now + ttl_ms;
-                lessor.follow(&Effect::LeaseGranted { id, ttl_s, epoch: 1 }, Millis(now));
-                model.leases.insert(id, NaiveLease { ttl_ms, deadline, due: Some(deadline), leaving: false });
+                lessor.apply_effect(&Effect::LeaseGranted { id, ttl_s, epoch: 1 }, Millis(now));
+                model
+                    .leases
+                    .insert(id, ModelLease { ttl_ms, deadline, due: Some(deadline), expiring: false });
             }
             Step::Revoke(id) => {
-                lessor.follow(&Effect::LeaseGone { id: LeaseId(id) }, Millis(now));
+                lessor.apply_effect(&Effect::LeaseGone { id: LeaseId(id) }, Millis(now));
                 model.leases.remove(&LeaseId(id));
             }
-            Step::Ask(id) => pending.push((LeaseId(id), now)),
-            Step::Answer(index) => {
+            Step::RequestRenewal(id) => pending.push((LeaseId(id), now)),
+            Step::Respond(index) => {
                 if index >= pending.len() {
                     continue;
                 }
@@ -621,9 +622,9 @@ fn run_naive(steps: Vec<Step>) {
                     continue;
                 };
 
-                lease.leaving |= lease.deadline <= requested_ms;
-                if lease.leaving {
-                    assert_eq!(response, Renewal::Leaving);
+                lease.expiring |= lease.deadline <= requested_ms;
+                if lease.expiring {
+                    assert_eq!(response, Renewal::Expiring);
                 } else {
                     assert_eq!(response, Renewal::Renewed { ttl_s: lease.ttl_ms as i64 / 1_000 });
                     lease.deadline = lease.deadline.max(now + lease.ttl_ms);
@@ -636,7 +637,7 @@ fn run_naive(steps: Vec<Step>) {
                 assert_eq!(expired.iter().copied().collect::<BTreeSet<_>>(), model.due(now));
                 for id in expired {
                     let lease = model.leases.get_mut(&id).unwrap();
-                    lease.leaving = true;
+                    lease.expiring = true;
                     lease.due = None;
                 }
             }
@@ -644,7 +645,7 @@ fn run_naive(steps: Vec<Step>) {
                 let id = LeaseId(index as i64);
                 lessor.expiry_failed([id], Millis(now));
                 if let Some(lease) =
-                    model.leases.get_mut(&id).filter(|lease| lease.leaving && lease.due.is_none())
+                    model.leases.get_mut(&id).filter(|lease| lease.expiring && lease.due.is_none())
                 {
                     lease.due = Some(now);
                 }
@@ -661,7 +662,7 @@ proptest! {
 
     #[test]
     fn single_leader_matches_model(steps in prop::collection::vec(step(), 1..150)) {
-        run_naive(steps);
+        compare_with_model(steps);
     }
 
     #[test]

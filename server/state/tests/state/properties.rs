@@ -3,6 +3,6 @@
 mod duplicates;
 mod history;
 mod hostile;
-mod naive;
+mod model;
+mod replicas;
 mod steps;
-mod twins;

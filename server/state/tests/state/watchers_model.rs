@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use prost::Message;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_state::{
-    Change, Delivery, Event, HistoryRequest, Interval, Limits, Place, Previous, Pull, Revision, StreamId,
+    Change, Delivery, Event, HistoryRequest, Interval, Limits, Previous, Pull, RecordId, Revision, StreamId,
     WatchId, WatchSpec, Watchers, prefix_end,
 };
 
@@ -21,7 +21,7 @@ const KEYS: [&str; 6] = ["a", "aa", "ab", "b", "ba", "c"];
 #[derive(Clone, Debug)]
 enum Step {
     /// Changes keys, given by their numbers. The value tells whether the key is deleted.
-    Happen(BTreeMap<usize, bool>),
+    Publish(BTreeMap<usize, bool>),
     /// Does the same, but leaves the change in the backlog.
     Enqueue(BTreeMap<usize, bool>),
     /// Processes the backlog with this credit.
@@ -34,12 +34,12 @@ enum Step {
     /// Pulls from a stream at most this many times.
     Pull(usize, usize),
     /// Answers the oldest request for history with at most this many revisions.
-    Answer(i64),
+    ServeHistory(i64),
     /// Compacts at a revision relative to the current one.
     Compact(i64),
     /// Installs a snapshot that contains several new changes.
     Restore(Vec<BTreeMap<usize, bool>>),
-    Request(usize),
+    RequestProgress(usize),
     Tick(usize),
 }
 
@@ -81,7 +81,7 @@ fn step() -> impl Strategy<Value = Step> {
     let stream = 0..3usize;
     let start = prop_oneof![2 => Just(None), 5 => (-20..1i64).prop_map(Some), 1 => (1..5i64).prop_map(Some)];
     prop_oneof![
-        5 => ops().prop_map(Step::Happen),
+        5 => ops().prop_map(Step::Publish),
         7 => ops().prop_map(Step::Enqueue),
         12 => (1..6usize).prop_map(Step::Advance),
         2 => Just(Step::Open),
@@ -89,10 +89,10 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (stream.clone(), -1..5i64).prop_map(|(stream, id)| Step::Cancel(stream, id)),
         1 => stream.clone().prop_map(Step::Close),
         8 => (stream.clone(), 1..6usize).prop_map(|(stream, times)| Step::Pull(stream, times)),
-        5 => (1..8i64).prop_map(Step::Answer),
+        5 => (1..8i64).prop_map(Step::ServeHistory),
         1 => (-12..1i64).prop_map(Step::Compact),
         1 => prop::collection::vec(ops(), 0..6).prop_map(Step::Restore),
-        1 => stream.clone().prop_map(Step::Request),
+        1 => stream.clone().prop_map(Step::RequestProgress),
         1 => stream.prop_map(Step::Tick),
     ]
 }
@@ -105,7 +105,7 @@ fn limits() -> impl Strategy<Value = Limits> {
             pending,
             batch_revisions,
             batch_bytes: 400,
-            looks: step_cost,
+            step_cost,
             fragment_bytes,
             watchers: 1_000,
         },
@@ -119,48 +119,48 @@ struct Expectation {
     /// All relevant events before this revision have been delivered.
     next: Revision,
     /// Events received so far of a response that arrives in fragments.
-    partial: Vec<Place>,
+    partial: Vec<RecordId>,
     ended: bool,
 }
 
-struct World {
+struct Harness {
     hub: Watchers,
     history: Vec<Arc<Change>>,
     compacted: Revision,
     streams: Vec<StreamId>,
     expected: BTreeMap<(StreamId, WatchId), Expectation>,
-    questions: Vec<HistoryRequest>,
+    history_requests: Vec<HistoryRequest>,
     /// Streams that must pull, because they were woken or had a request processed.
     due: BTreeSet<StreamId>,
     /// Number of progress responses that each stream has yet to get.
-    requests: BTreeMap<StreamId, u32>,
+    progress_requests: BTreeMap<StreamId, u32>,
 }
 
-impl World {
-    fn new(limits: Limits) -> World {
-        World {
+impl Harness {
+    fn new(limits: Limits) -> Harness {
+        Harness {
             hub: Watchers::new(limits, Revision(1), Revision(0)),
             history: Vec::new(),
             compacted: Revision(0),
             streams: Vec::new(),
             expected: BTreeMap::new(),
-            questions: Vec::new(),
+            history_requests: Vec::new(),
             due: BTreeSet::new(),
-            requests: BTreeMap::new(),
+            progress_requests: BTreeMap::new(),
         }
     }
 
-    fn now(&self) -> Revision {
+    fn revision(&self) -> Revision {
         Revision(1 + self.history.len() as i64)
     }
 
     fn record(&mut self, ops: BTreeMap<usize, bool>) -> Arc<Change> {
-        let revision = self.now().next();
+        let revision = self.revision().next();
         let event = |(sub, (key, tombstone)): (usize, (usize, bool))| {
             let key = KEYS[key];
             let kv = KeyValue { key: Bytes::from(key), mod_revision: revision.0, ..KeyValue::default() };
             Event {
-                place: Place { main: revision.0, sub: sub as u32, tombstone },
+                record_id: RecordId { main: revision.0, sub: sub as u32, tombstone },
                 key: key.as_bytes().into(),
                 record: kv.encode_to_vec().into(),
                 previous: Previous::Nothing,
@@ -180,7 +180,7 @@ impl World {
     fn step(&mut self, step: Step) {
         let stream_at = |streams: &[StreamId], number: usize| streams.get(number).copied();
         match step {
-            Step::Happen(ops) => {
+            Step::Publish(ops) => {
                 let change = self.record(ops);
                 let woken = self.hub.publish(change).to_vec();
                 self.wake(woken);
@@ -209,7 +209,7 @@ impl World {
                 self.hub.close_stream(stream);
                 self.expected.retain(|(owner, _), _| *owner != stream);
                 self.due.remove(&stream);
-                self.requests.remove(&stream);
+                self.progress_requests.remove(&stream);
             }
             Step::Pull(number, times) => {
                 let Some(stream) = stream_at(&self.streams, number) else { return };
@@ -217,9 +217,9 @@ impl World {
                     self.pull(stream);
                 }
             }
-            Step::Answer(limit) => self.answer(limit),
+            Step::ServeHistory(limit) => self.serve_history(limit),
             Step::Compact(distance) => {
-                let revision = Revision(self.now().0 + distance);
+                let revision = Revision(self.revision().0 + distance);
                 if revision > self.compacted {
                     self.compacted = revision;
                     self.hub.compacted(revision);
@@ -229,13 +229,13 @@ impl World {
                 for ops in changes {
                     self.record(ops);
                 }
-                let woken = self.hub.restored(self.now(), self.compacted).to_vec();
+                let woken = self.hub.restored(self.revision(), self.compacted).to_vec();
                 self.wake(woken);
             }
-            Step::Request(number) => {
+            Step::RequestProgress(number) => {
                 let Some(stream) = stream_at(&self.streams, number) else { return };
                 if self.hub.progress_request(stream) {
-                    *self.requests.entry(stream).or_default() += 1;
+                    *self.progress_requests.entry(stream).or_default() += 1;
                     self.due.insert(stream);
                 }
             }
@@ -260,7 +260,7 @@ impl World {
     }
 
     fn create(&mut self, stream: StreamId, mut spec: WatchSpec, start: Option<i64>) {
-        let current = self.now();
+        let current = self.revision();
         spec.start = Revision(start.map_or(0, |distance| current.0 + distance));
         let id_in_use = spec.watch_id.0 != 0 && self.expected.contains_key(&(stream, spec.watch_id));
         let created = self.hub.create(stream, &spec);
@@ -279,7 +279,7 @@ impl World {
 
     /// Pulls once. Returns false if the stream was idle.
     fn pull(&mut self, stream: StreamId) -> bool {
-        let current = self.now();
+        let current = self.revision();
         let pulled = self.hub.pull(stream);
         if pulled != Pull::Idle {
             assert!(self.due.contains(&stream), "{pulled:?} for a stream that was not woken");
@@ -300,11 +300,11 @@ impl World {
             }
             Pull::Progress { watch_id: WatchId::ALL, header_revision } => {
                 assert!(header_revision <= current);
-                let outstanding = self.requests.get_mut(&stream).unwrap();
+                let outstanding = self.progress_requests.get_mut(&stream).unwrap();
                 *outstanding = outstanding.checked_sub(1).unwrap();
                 for ((owner, _), expectation) in &mut self.expected {
                     if *owner == stream && !expectation.ended {
-                        expectation.told_up_to(&self.history, header_revision);
+                        expectation.assert_delivered_up_to(&self.history, header_revision);
                     }
                 }
             }
@@ -312,11 +312,11 @@ impl World {
                 assert!((current.0 - self.hub.backlog() as i64..=current.0).contains(&header_revision.0));
                 let expectation = self.expected.get_mut(&(stream, watch_id)).unwrap();
                 assert!(expectation.spec.progress_notify);
-                expectation.told_up_to(&self.history, header_revision);
+                expectation.assert_delivered_up_to(&self.history, header_revision);
             }
             Pull::NeedHistory(request) => {
                 assert!(request.from <= request.upto && request.upto <= current);
-                self.questions.push(request);
+                self.history_requests.push(request);
             }
         }
         true
@@ -326,7 +326,7 @@ impl World {
         let expectation =
             self.expected.get_mut(&(stream, delivery.watch_id)).expect("a canceled watcher received events");
         assert!(!expectation.ended);
-        expectation.partial.extend(delivery.events().map(|event| event.place));
+        expectation.partial.extend(delivery.events().map(|event| event.record_id));
         if delivery.fragment {
             assert!(expectation.spec.fragment);
             return;
@@ -334,17 +334,21 @@ impl World {
 
         let delivered = std::mem::take(&mut expectation.partial);
         let last = delivered.last().expect("no response is empty").revision();
-        assert_eq!(delivered, expectation.wanted(&self.history, last), "events up to revision {last} differ");
+        assert_eq!(
+            delivered,
+            expectation.undelivered(&self.history, last),
+            "events up to revision {last} differ"
+        );
         assert!(last <= delivery.header_revision && delivery.header_revision <= self.hub.current());
         expectation.next = last.next();
     }
 
-    fn answer(&mut self, limit: i64) {
-        if self.questions.is_empty() {
+    fn serve_history(&mut self, limit: i64) {
+        if self.history_requests.is_empty() {
             return;
         }
 
-        let request = self.questions.remove(0);
+        let request = self.history_requests.remove(0);
         let from = request.from;
         // The stream may have been closed meanwhile. The hub must then ignore the answer.
         if self.streams.contains(&request.stream) {
@@ -371,18 +375,18 @@ impl World {
             while let Some(stream) = self.due.first().copied() {
                 assert!((0..100_000).any(|_| !self.pull(stream)), "a stream never becomes idle");
             }
-            if self.questions.is_empty() {
+            if self.history_requests.is_empty() {
                 break;
             }
-            self.answer(5);
+            self.serve_history(5);
         }
 
-        let current = self.now();
+        let current = self.revision();
         for expectation in self.expected.values_mut().filter(|expectation| !expectation.ended) {
-            expectation.told_up_to(&self.history, current);
+            expectation.assert_delivered_up_to(&self.history, current);
         }
         assert!(
-            self.requests.values().all(|outstanding| *outstanding == 0),
+            self.progress_requests.values().all(|outstanding| *outstanding == 0),
             "a progress request got no response"
         );
         assert_eq!((self.hub.stats().slow, self.hub.stats().pending), (0, 0));
@@ -394,18 +398,22 @@ impl World {
 
 impl Expectation {
     /// Returns the events up to this revision that have yet to be delivered.
-    fn wanted(&self, history: &[Arc<Change>], upto: Revision) -> Vec<Place> {
+    fn undelivered(&self, history: &[Arc<Change>], upto: Revision) -> Vec<RecordId> {
         let changes = history.iter().filter(|change| self.next <= change.revision && change.revision <= upto);
         let is_watched = |event: &&Event| {
-            let filtered = if event.place.tombstone { self.spec.no_delete } else { self.spec.no_put };
+            let filtered = if event.record_id.tombstone { self.spec.no_delete } else { self.spec.no_put };
             !filtered && self.spec.interval.contains(&event.key)
         };
-        changes.flat_map(|change| change.events.iter()).filter(is_watched).map(|event| event.place).collect()
+        changes
+            .flat_map(|change| change.events.iter())
+            .filter(is_watched)
+            .map(|event| event.record_id)
+            .collect()
     }
 
-    fn told_up_to(&mut self, history: &[Arc<Change>], upto: Revision) {
+    fn assert_delivered_up_to(&mut self, history: &[Arc<Change>], upto: Revision) {
         assert!(self.partial.is_empty());
-        assert_eq!(self.wanted(history, upto), [], "progress was reported at {upto} before all events");
+        assert_eq!(self.undelivered(history, upto), [], "progress was reported at {upto} before all events");
         self.next = self.next.max(upto.next());
     }
 }
@@ -418,7 +426,7 @@ proptest! {
         limits in limits(),
         steps in prop::collection::vec(step(), 1..200),
     ) {
-        let mut harness = World::new(limits);
+        let mut harness = Harness::new(limits);
         for step in steps {
             harness.step(step);
         }

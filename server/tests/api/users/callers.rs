@@ -18,14 +18,14 @@ pub struct User {
 }
 
 impl User {
-    pub async fn nobody(server: &Server) -> User {
+    pub async fn anonymous(server: &Server) -> User {
         let channel = Channel::from_shared(server.endpoint()).unwrap().connect().await.unwrap();
         User { channel, token: None }
     }
 
     /// Logs in. Every user of these tests has its name as password.
     pub async fn login(server: &Server, name: &str) -> User {
-        let anonymous = User::nobody(server).await;
+        let anonymous = User::anonymous(server).await;
         let login = AuthenticateRequest { name: name.to_owned(), password: name.to_owned() };
         let token = AuthClient::new(anonymous.channel.clone()).authenticate(login).await.unwrap();
         User { token: Some(token.into_inner().token.parse().unwrap()), ..anonymous }
@@ -36,11 +36,11 @@ impl User {
     }
 
     /// Returns this user with a connection to another member.
-    pub async fn at(&self, server: &Server) -> User {
-        User { token: self.token.clone(), ..User::nobody(server).await }
+    pub async fn connect_to(&self, server: &Server) -> User {
+        User { token: self.token.clone(), ..User::anonymous(server).await }
     }
 
-    pub fn says<T>(&self, message: T) -> Request<T> {
+    pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
             request.metadata_mut().insert("authorization", token.clone());
@@ -50,7 +50,7 @@ impl User {
 
     pub async fn put(&self, key: &str) -> Result<(), Status> {
         let put = PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
-        KvClient::new(self.channel.clone()).put(self.says(put)).await.map(drop)
+        KvClient::new(self.channel.clone()).put(self.request(put)).await.map(drop)
     }
 
     pub async fn change(&self, change: Change) {
@@ -59,7 +59,7 @@ impl User {
             Change::User(name) => {
                 let add =
                     AuthUserAddRequest { name: name.into(), password: name.into(), ..Default::default() };
-                auth.user_add(self.says(add)).await.map(drop)
+                auth.user_add(self.request(add)).await.map(drop)
             }
             Change::Password(name, password) => {
                 let change = AuthUserChangePasswordRequest {
@@ -67,14 +67,14 @@ impl User {
                     password: password.into(),
                     ..Default::default()
                 };
-                auth.user_change_password(self.says(change)).await.map(drop)
+                auth.user_change_password(self.request(change)).await.map(drop)
             }
             Change::Role(name) => {
-                auth.role_add(self.says(AuthRoleAddRequest { name: name.into() })).await.map(drop)
+                auth.role_add(self.request(AuthRoleAddRequest { name: name.into() })).await.map(drop)
             }
             Change::Grant(user, role) => {
                 let grant = AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
-                auth.user_grant_role(self.says(grant)).await.map(drop)
+                auth.user_grant_role(self.request(grant)).await.map(drop)
             }
             Change::Allow(role, key, range_end) => {
                 let perm = Permission {
@@ -83,7 +83,7 @@ impl User {
                     range_end: range_end.into(),
                 };
                 let grant = AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(perm) };
-                auth.role_grant_permission(self.says(grant)).await.map(drop)
+                auth.role_grant_permission(self.request(grant)).await.map(drop)
             }
             Change::Forbid(role, key, range_end) => {
                 let revoke = AuthRoleRevokePermissionRequest {
@@ -91,9 +91,9 @@ impl User {
                     key: key.into(),
                     range_end: range_end.into(),
                 };
-                auth.role_revoke_permission(self.says(revoke)).await.map(drop)
+                auth.role_revoke_permission(self.request(revoke)).await.map(drop)
             }
-            Change::Enable => auth.auth_enable(self.says(AuthEnableRequest {})).await.map(drop),
+            Change::Enable => auth.auth_enable(self.request(AuthEnableRequest {})).await.map(drop),
         };
         result.unwrap();
     }
@@ -121,16 +121,16 @@ const SETUP: [Change; 8] = [
     Change::Enable,
 ];
 
-pub async fn set_up(server: &Server) {
-    let anonymous = User::nobody(server).await;
+pub async fn enable_auth(server: &Server) {
+    let anonymous = User::anonymous(server).await;
     for change in SETUP {
         anonymous.change(change).await;
     }
 }
 
-pub fn started(extra: &[&str]) -> Server {
+pub fn start_server(extra: &[&str]) -> Server {
     let home = tempfile::tempdir().unwrap();
-    let mut launch = Launch::alone(Launch::program_under_test(), home.path());
-    launch.extra = ["--bcrypt-cost=4"].iter().chain(extra).map(ToString::to_string).collect();
+    let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+    launch.extra_flags = ["--bcrypt-cost=4"].iter().chain(extra).map(ToString::to_string).collect();
     Server::start_as(launch, home)
 }

@@ -9,14 +9,14 @@ use tenure_proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, LeaseRev
 use tenure_proto::tenure::v1::LastChangesRequest;
 use tonic::Code;
 
-use super::callers::{Change, User, set_up, started};
-use super::{BOUND, next, watch, watching};
+use super::callers::{Change, User, enable_auth, start_server};
+use super::{TIMEOUT, next, open_watch_stream, watch};
 
 #[tokio::test]
 async fn last_changes_reports_the_author_of_each_key() {
-    let mut server = started(&[]);
-    User::nobody(&server).await.put("/app/early").await.unwrap();
-    set_up(&server).await;
+    let mut server = start_server(&[]);
+    User::anonymous(&server).await.put("/app/early").await.unwrap();
+    enable_auth(&server).await;
     let root = User::login(&server, "root").await;
     let app = User::login(&server, "app").await;
 
@@ -25,22 +25,22 @@ async fn last_changes_reports_the_author_of_each_key() {
     }
     root.put("/app/b").await.unwrap();
     let delete = DeleteRangeRequest { key: "/app/c".into(), ..DeleteRangeRequest::default() };
-    KvClient::new(root.channel.clone()).delete_range(root.says(delete)).await.unwrap();
+    KvClient::new(root.channel.clone()).delete_range(root.request(delete)).await.unwrap();
     let mut leases = LeaseClient::new(app.channel.clone());
-    leases.lease_grant(app.says(LeaseGrantRequest { id: 7, ttl: 600 })).await.unwrap();
+    leases.lease_grant(app.request(LeaseGrantRequest { id: 7, ttl: 600 })).await.unwrap();
     let put = PutRequest { key: "/app/d".into(), lease: 7, ..PutRequest::default() };
-    KvClient::new(app.channel.clone()).put(app.says(put)).await.unwrap();
-    leases.lease_revoke(app.says(LeaseRevokeRequest { id: 7 })).await.unwrap();
+    KvClient::new(app.channel.clone()).put(app.request(put)).await.unwrap();
+    leases.lease_revoke(app.request(LeaseRevokeRequest { id: 7 })).await.unwrap();
 
     for _ in 0..2 {
-        let mut keys = KeysClient::new(app.at(&server).await.channel);
+        let mut keys = KeysClient::new(app.connect_to(&server).await.channel);
         let request = |key: &str, limit| LastChangesRequest {
             key: key.to_owned().into(),
             range_end: "/app0".into(),
             limit,
         };
 
-        let response = keys.last_changes(app.says(request("/app/", 0))).await.unwrap().into_inner();
+        let response = keys.last_changes(app.request(request("/app/", 0))).await.unwrap().into_inner();
         let changes: Vec<_> =
             response.changes.iter().map(|change| (&change.key[..], &*change.user, change.deleted)).collect();
         let expected: [(&[u8], &str, bool); 5] = [
@@ -52,9 +52,9 @@ async fn last_changes_reports_the_author_of_each_key() {
         ];
         assert_eq!((changes, response.more), (expected.to_vec(), false));
 
-        let page = keys.last_changes(app.says(request("/app/", 2))).await.unwrap().into_inner();
+        let page = keys.last_changes(app.request(request("/app/", 2))).await.unwrap().into_inner();
         assert_eq!((page.changes.len(), page.more), (2, true));
-        let error = keys.last_changes(app.says(request("/", 0))).await.unwrap_err();
+        let error = keys.last_changes(app.request(request("/", 0))).await.unwrap_err();
         assert_eq!(error.code(), Code::PermissionDenied);
 
         // The second round reads the authors from disk.
@@ -66,12 +66,12 @@ async fn last_changes_reports_the_author_of_each_key() {
 #[tokio::test]
 async fn denials_in_open_streams_are_audited() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let server = started(&["--audit-log", file.path().to_str().unwrap()]);
-    set_up(&server).await;
+    let server = start_server(&["--audit-log", file.path().to_str().unwrap()]);
+    enable_auth(&server).await;
     let root = User::login(&server, "root").await;
     let app = User::login(&server, "app").await;
 
-    let (requests, mut stream) = watching(&app).await;
+    let (requests, mut stream) = open_watch_stream(&app).await;
     requests.send(watch("/app/a")).await.unwrap();
     assert!(next(&mut stream).await.created);
     requests.send(watch("other")).await.unwrap();
@@ -80,7 +80,7 @@ async fn denials_in_open_streams_are_audited() {
     assert!(next(&mut stream).await.canceled);
 
     for request in [r#""request":{"key":"other","range_end":""}"#, r#""request":{"watch_id":0}"#] {
-        eventually("the refusal is logged", BOUND, || {
+        eventually("the refusal is logged", TIMEOUT, || {
             let log = std::fs::read_to_string(file.path()).unwrap();
             let line = log.lines().find(|line| line.contains(request))?;
             assert!(line.contains(r#""user":"app""#) && line.contains("PermissionDenied"), "{line}");

@@ -16,12 +16,12 @@ pub struct Differences(Vec<Difference>);
 
 pub struct Difference {
     command: String,
-    pub says: String,
+    pub expected_text: String,
 }
 
 impl Differences {
     /// Returns the differences that apply to this client release.
-    pub fn of(client: Etcd) -> Differences {
+    pub fn for_client(client: Etcd) -> Differences {
         let paragraphs = include_str!("differences.txt").split("\n\n");
         let entries = paragraphs.map(fields).filter(|fields| !fields.is_empty());
 
@@ -42,14 +42,16 @@ impl Differences {
             );
 
             if clients.any(|version| version == client.version) {
-                differences
-                    .push(Difference { command: field("command").clone(), says: field("says").clone() });
+                differences.push(Difference {
+                    command: field("command").clone(),
+                    expected_text: field("says").clone(),
+                });
             }
         }
         Differences(differences)
     }
 
-    pub fn reason(&self, command: &str) -> Option<&Difference> {
+    pub fn find(&self, command: &str) -> Option<&Difference> {
         self.0.iter().find(|difference| difference.command == command)
     }
 }

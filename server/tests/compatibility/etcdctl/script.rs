@@ -23,12 +23,12 @@ pub struct Step {
     pub line: usize,
     /// The line without its leading marker.
     pub text: String,
-    pub deed: Deed,
+    pub action: Action,
 }
 
-pub enum Deed {
-    Run { words: Vec<String>, input: String, until: Option<usize> },
-    Begin { name: String, lines: usize, words: Vec<String>, input: String },
+pub enum Action {
+    Run { words: Vec<String>, input_mut: String, until: Option<usize> },
+    Spawn { name: String, lines: usize, words: Vec<String>, input_mut: String },
     Interrupt { name: String, lines: usize },
     Await { name: String },
     RememberRevision { name: String },
@@ -47,53 +47,58 @@ impl Script {
                 let step = steps
                     .last_mut()
                     .unwrap_or_else(|| panic!("line {}: input without a command", number + 1));
-                step.deed.input().push_str(&parse_input(rest));
+                step.action.input_mut().push_str(&parse_input(rest));
                 continue;
             }
 
             let (marker, rest) = line.split_once(' ').unwrap_or((line, ""));
             let action = parse_action(marker, rest)
                 .unwrap_or_else(|| panic!("line {}: invalid step: {line}", number + 1));
-            steps.push(Step { line: number + 1, text: rest.to_owned(), deed: action });
+            steps.push(Step { line: number + 1, text: rest.to_owned(), action });
         }
         Script { steps }
     }
 }
 
-impl Deed {
-    fn input(&mut self) -> &mut String {
+impl Action {
+    fn input_mut(&mut self) -> &mut String {
         match self {
-            Deed::Run { input, .. } | Deed::Begin { input, .. } => input,
-            Deed::Interrupt { .. }
-            | Deed::Await { .. }
-            | Deed::RememberRevision { .. }
-            | Deed::RememberId { .. } => {
+            Action::Run { input_mut: input, .. } | Action::Spawn { input_mut: input, .. } => input,
+            Action::Interrupt { .. }
+            | Action::Await { .. }
+            | Action::RememberRevision { .. }
+            | Action::RememberId { .. } => {
                 panic!("only a command takes input")
             }
         }
     }
 }
 
-fn parse_action(marker: &str, rest: &str) -> Option<Deed> {
+fn parse_action(marker: &str, rest: &str) -> Option<Action> {
     let name = rest.to_owned();
     match marker {
-        ">" => Some(Deed::Run { words: split_words(rest), input: String::new(), until: None }),
+        ">" => Some(Action::Run { words: split_words(rest), input_mut: String::new(), until: None }),
         "&" => {
             let (name, rest) = rest.split_once(' ')?;
             let (lines, rest) = rest.split_once(' ')?;
             let lines = lines.parse().ok()?;
-            Some(Deed::Begin { name: name.to_owned(), lines, words: split_words(rest), input: String::new() })
+            Some(Action::Spawn {
+                name: name.to_owned(),
+                lines,
+                words: split_words(rest),
+                input_mut: String::new(),
+            })
         }
         "!" => {
             let (name, lines) = rest.split_once(' ')?;
-            Some(Deed::Interrupt { name: name.to_owned(), lines: lines.parse().ok()? })
+            Some(Action::Interrupt { name: name.to_owned(), lines: lines.parse().ok()? })
         }
-        "^" => Some(Deed::Await { name }),
-        "@" => Some(Deed::RememberRevision { name }),
-        "$" => Some(Deed::RememberId { name }),
+        "^" => Some(Action::Await { name }),
+        "@" => Some(Action::RememberRevision { name }),
+        "$" => Some(Action::RememberId { name }),
         _ => {
             let until = marker.strip_prefix('>')?.parse().ok()?;
-            Some(Deed::Run { words: split_words(rest), input: String::new(), until: Some(until) })
+            Some(Action::Run { words: split_words(rest), input_mut: String::new(), until: Some(until) })
         }
     }
 }

@@ -19,11 +19,11 @@ use std::path::Path;
 struct Entry {
     reason: String,
     lines: Vec<String>,
-    asked: bool,
-    not_to_be_asked: bool,
+    was_run: bool,
+    skip: bool,
 }
 
-const NOT_ASKED: &str = " (not asked)";
+const SKIP_SUFFIX: &str = " (not asked)";
 
 #[derive(Default)]
 pub struct Differences {
@@ -41,10 +41,10 @@ impl Differences {
         let mut entries = BTreeMap::new();
         for section in page.split("\n## ").skip(1) {
             let (name, body) = section.split_once('\n').unwrap_or((section, ""));
-            let skip = name.ends_with(NOT_ASKED);
-            let name = name.trim_end_matches(NOT_ASKED).trim();
+            let skip = name.ends_with(SKIP_SUFFIX);
+            let name = name.trim_end_matches(SKIP_SUFFIX).trim();
 
-            let mut entry = Entry { not_to_be_asked: skip, ..Entry::default() };
+            let mut entry = Entry { skip, ..Entry::default() };
             for line in body.lines() {
                 match line.strip_prefix("    ") {
                     Some(difference) => entry.lines.push(difference.to_string()),
@@ -59,17 +59,17 @@ impl Differences {
     }
 
     /// Returns false if the page says that the script cannot be run against etcd.
-    pub fn can_ask(&self, name: &str) -> bool {
-        self.entries.get(name).is_none_or(|entry| !entry.not_to_be_asked)
+    pub fn is_runnable(&self, name: &str) -> bool {
+        self.entries.get(name).is_none_or(|entry| !entry.skip)
     }
 
     /// Returns an error text for a difference that is not listed, or for a listed one that does not
     /// exist. Returns `None` if page and outputs agree.
-    pub fn judge(&mut self, name: &str, ours: &str, theirs: &str) -> Option<String> {
-        let found = differing(ours, theirs);
+    pub fn check(&mut self, name: &str, ours: &str, theirs: &str) -> Option<String> {
+        let found = diff_lines(ours, theirs);
         let listed = match self.entries.get_mut(name) {
             Some(entry) => {
-                entry.asked = true;
+                entry.was_run = true;
                 entry.lines.as_slice()
             }
             None => &[],
@@ -89,15 +89,15 @@ impl Differences {
     }
 
     /// Returns errors for entries whose script does not exist or was not run.
-    pub fn unasked(&self) -> impl Iterator<Item = String> {
-        let unused = self.entries.iter().filter(|(_, entry)| !entry.asked && !entry.not_to_be_asked);
+    pub fn unused_entries(&self) -> impl Iterator<Item = String> {
+        let unused = self.entries.iter().filter(|(_, entry)| !entry.was_run && !entry.skip);
         unused.map(|(name, _)| format!("## {name}\nis listed as a difference, but no such script was run"))
     }
 }
 
 /// Returns the lines that are only in one of the two texts, in order. Where a line changed, ours
 /// comes first.
-fn differing(ours: &str, theirs: &str) -> Vec<String> {
+fn diff_lines(ours: &str, theirs: &str) -> Vec<String> {
     let ours: Vec<&str> = ours.lines().collect();
     let theirs: Vec<&str> = theirs.lines().collect();
 
@@ -134,7 +134,7 @@ fn differing(ours: &str, theirs: &str) -> Vec<String> {
 #[test]
 fn differences_must_match_the_list_exactly() {
     let page = "# Page\n\n## a/listed\nWhy.\n\n    - ours\n    + theirs\n\n## a/never (not asked)\nWhy.\n\n## a/gone\nWhy.\n";
-    let check = |name, ours, theirs| Differences::parse(page).judge(name, ours, theirs);
+    let check = |name, ours, theirs| Differences::parse(page).check(name, ours, theirs);
     assert_eq!(check("a/listed", "x\nours\ny", "x\ntheirs\ny"), None);
     assert_eq!(check("a/plain", "x", "x"), None);
     assert!(check("a/plain", "x", "y").unwrap().contains("    - x\n    + y"));
@@ -142,7 +142,7 @@ fn differences_must_match_the_list_exactly() {
     assert!(check("a/listed", "ours", "others").unwrap().contains("listed otherwise"));
 
     let mut differences = Differences::parse(page);
-    assert!(!differences.can_ask("a/never") && differences.can_ask("a/gone"));
-    differences.judge("a/listed", "ours", "theirs");
-    assert_eq!(differences.unasked().count(), 1, "there is no script a/gone");
+    assert!(!differences.is_runnable("a/never") && differences.is_runnable("a/gone"));
+    differences.check("a/listed", "ours", "theirs");
+    assert_eq!(differences.unused_entries().count(), 1, "there is no script a/gone");
 }

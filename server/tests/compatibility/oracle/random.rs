@@ -20,7 +20,7 @@ use tenure_proto::mvccpb::Event;
 use tenure_state::check;
 
 use super::remote::Remote;
-use super::{ANSWER_BOUND, at_once, start};
+use super::{RESPONSE_TIMEOUT, map_parallel, start};
 use tenure_harness::commands;
 use tenure_harness::script::{InMemory, Peer, show};
 use tenure_harness::{Launch, NEW, long, seed};
@@ -46,10 +46,10 @@ fn compare_with(program: &Path) {
     let seed = seed();
     let seeds: Vec<u64> = (0..SERVERS).map(|n| seed.wrapping_add(n)).collect();
     let commands = if long() { 3_000 } else { 400 };
-    let differences = at_once(&seeds, |runtime, seed| {
+    let differences = map_parallel(&seeds, |runtime, seed| {
         let server = start(program);
-        let remote = runtime.block_on(Remote::connect(server.endpoint(), ANSWER_BOUND));
-        Conversation::new(remote).first_difference(*seed, commands)
+        let remote = runtime.block_on(Remote::connect(server.endpoint(), RESPONSE_TIMEOUT));
+        Comparison::new(remote).first_difference(*seed, commands)
     });
 
     for (seed, difference) in differences {
@@ -57,16 +57,16 @@ fn compare_with(program: &Path) {
     }
 }
 
-struct Conversation {
+struct Comparison {
     core: InMemory,
     server: Remote,
     revision: i64,
     compacted: i64,
 }
 
-impl Conversation {
-    fn new(server: Remote) -> Conversation {
-        Conversation { core: InMemory::new(1_000), server, revision: 1, compacted: 0 }
+impl Comparison {
+    fn new(server: Remote) -> Comparison {
+        Comparison { core: InMemory::new(1_000), server, revision: 1, compacted: 0 }
     }
 
     fn first_difference(mut self, seed: u64, commands_max: usize) -> Option<String> {
@@ -77,7 +77,7 @@ impl Conversation {
         let commands = commands::well_formed();
         let ranges = commands::ranges();
 
-        for (_, create) in live() {
+        for (_, create) in live_watches() {
             let difference = self.watch(create);
             if difference.is_some() {
                 return difference;
@@ -88,32 +88,33 @@ impl Conversation {
         while executed < commands_max {
             let offset = (self.revision - REVISIONS).max(0);
             let command = commands.new_tree(&mut runner).unwrap().current();
-            let Some(operation) = command.operation.and_then(|operation| askable(operation, offset)) else {
+            let Some(operation) = command.operation.and_then(|operation| adapt_operation(operation, offset))
+            else {
                 continue;
             };
 
             executed += 1;
-            let difference = self.ask(&operation);
+            let difference = self.execute(&operation);
             if difference.is_some() {
                 return difference;
             }
 
             let mut range = ranges.new_tree(&mut runner).unwrap().current();
-            aim_range(&mut range, offset);
-            let difference = self.both("a read", &range, |peer| show::get(&peer.range(range.clone())));
+            shift_range(&mut range, offset);
+            let difference = self.compare("a read", &range, |peer| show::get(&peer.range(range.clone())));
             if difference.is_some() {
                 return difference;
             }
         }
 
         let from = self.compacted + 1;
-        let difference = self.both("history", &from, |peer| history(peer, from));
-        difference.or_else(|| self.lived())
+        let difference = self.compare("history", &from, |peer| history(peer, from));
+        difference.or_else(|| self.compare_live_watches())
     }
 
     fn watch(&mut self, create: WatchCreateRequest) -> Option<String> {
         let stream = format!("{create:?}");
-        self.both("a watch", &create, |peer| {
+        self.compare("a watch", &create, |peer| {
             peer.send(
                 &stream,
                 WatchRequest { request_union: Some(RequestUnion::CreateRequest(create.clone())) },
@@ -123,25 +124,26 @@ impl Conversation {
     }
 
     /// Compares the events received by the watchers that were opened at the start.
-    fn lived(&mut self) -> Option<String> {
+    fn compare_live_watches(&mut self) -> Option<String> {
         // A last put and a last deletion give each watcher a last event to wait for.
         let key = Bytes::from_static(b"b");
         let range_end = Bytes::new();
         let put = PutRequest { key: key.clone(), ..Default::default() };
         let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
-        let difference = self.ask(&Operation::Put(put)).or_else(|| self.ask(&Operation::DeleteRange(delete)));
+        let difference =
+            self.execute(&Operation::Put(put)).or_else(|| self.execute(&Operation::DeleteRange(delete)));
 
         let last = self.revision;
         difference.or_else(|| {
-            live().into_iter().find_map(|(before_last, create)| {
+            live_watches().into_iter().find_map(|(before_last, create)| {
                 let stream = format!("{create:?}");
-                self.both("live", &create, |peer| events_up_to(peer, &stream, last - before_last))
+                self.compare("live", &create, |peer| events_up_to(peer, &stream, last - before_last))
             })
         })
     }
 
-    fn ask(&mut self, operation: &Operation) -> Option<String> {
-        let difference = self.both("a command", operation, |peer| match operation.clone() {
+    fn execute(&mut self, operation: &Operation) -> Option<String> {
+        let difference = self.compare("a command", operation, |peer| match operation.clone() {
             Operation::Put(put) => show::put(&peer.put(put)),
             Operation::DeleteRange(delete) => show::del(&peer.delete_range(delete)),
             Operation::Txn(txn) => show::txn(&peer.txn(txn)),
@@ -169,7 +171,7 @@ impl Conversation {
         difference
     }
 
-    fn both(
+    fn compare(
         &mut self,
         description: &str,
         request: &dyn std::fmt::Debug,
@@ -183,7 +185,7 @@ impl Conversation {
 
 /// Returns the watches to open at the start. The number is the distance from the last revision to
 /// the watch's last event.
-fn live() -> [(i64, WatchCreateRequest); 3] {
+fn live_watches() -> [(i64, WatchCreateRequest); 3] {
     let everything = || WatchCreateRequest { range_end: Bytes::from_static(&[0]), ..Default::default() };
     let puts = WatchCreateRequest {
         key: Bytes::from_static(b"ab"),
@@ -226,19 +228,19 @@ fn history(peer: &mut dyn Peer, from: i64) -> String {
 
 /// Shifts the command to the current revisions. Returns `None` if clients cannot send it or if etcd
 /// is known to answer differently.
-fn askable(operation: Operation, offset: i64) -> Option<Operation> {
+fn adapt_operation(operation: Operation, offset: i64) -> Option<Operation> {
     match operation {
         Operation::Put(_) | Operation::DeleteRange(_) => Some(operation),
         Operation::Txn(mut txn) => {
-            aim_txn(&mut txn, offset);
-            if deletes(&txn) {
-                keep_nothing(&mut txn);
+            shift_txn(&mut txn, offset);
+            if has_delete(&txn) {
+                clear_ignore_flags(&mut txn);
             }
             // Most generated transactions have duplicate keys and would be refused at once.
             check::txn(&txn, 128).is_ok().then_some(Operation::Txn(txn))
         }
         Operation::Compact(mut compact) => {
-            aim(&mut compact.revision, offset);
+            shift_revision(&mut compact.revision, offset);
             (compact.revision > 0).then_some(Operation::Compact(compact))
         }
         Operation::LeaseGrant(mut grant) => {
@@ -257,59 +259,59 @@ fn askable(operation: Operation, offset: i64) -> Option<Operation> {
     }
 }
 
-fn aim_txn(txn: &mut TxnRequest, offset: i64) {
+fn shift_txn(txn: &mut TxnRequest, offset: i64) {
     for compare in &mut txn.compare {
         let operand = &mut compare.target_union;
         if let Some(TargetUnion::CreateRevision(revision) | TargetUnion::ModRevision(revision)) = operand {
-            aim(revision, offset);
+            shift_revision(revision, offset);
         }
     }
 
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
             Some(Request::RequestRange(range)) => {
-                aim_range(range, offset);
+                shift_range(range, offset);
                 range.revision = range.revision.max(0);
             }
-            Some(Request::RequestTxn(nested)) => aim_txn(nested, offset),
+            Some(Request::RequestTxn(nested)) => shift_txn(nested, offset),
             _ => {}
         }
     }
 }
 
-fn deletes(txn: &TxnRequest) -> bool {
+fn has_delete(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Request::RequestDeleteRange(_)) => true,
-        Some(Request::RequestTxn(nested)) => deletes(nested),
+        Some(Request::RequestTxn(nested)) => has_delete(nested),
         _ => false,
     })
 }
 
 /// Clears `ignore_value` and `ignore_lease` in all puts. etcd crashes if a put keeps the value or
 /// lease of a key that the same transaction deletes.
-fn keep_nothing(txn: &mut TxnRequest) {
+fn clear_ignore_flags(txn: &mut TxnRequest) {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
             Some(Request::RequestPut(put)) => (put.ignore_value, put.ignore_lease) = (false, false),
-            Some(Request::RequestTxn(nested)) => keep_nothing(nested),
+            Some(Request::RequestTxn(nested)) => clear_ignore_flags(nested),
             _ => {}
         }
     }
 }
 
-fn aim_range(range: &mut RangeRequest, offset: i64) {
-    aim(&mut range.revision, offset);
-    aim(&mut range.min_mod_revision, offset);
-    aim(&mut range.max_mod_revision, offset);
-    aim(&mut range.min_create_revision, offset);
-    aim(&mut range.max_create_revision, offset);
+fn shift_range(range: &mut RangeRequest, offset: i64) {
+    shift_revision(&mut range.revision, offset);
+    shift_revision(&mut range.min_mod_revision, offset);
+    shift_revision(&mut range.max_mod_revision, offset);
+    shift_revision(&mut range.min_create_revision, offset);
+    shift_revision(&mut range.max_create_revision, offset);
 
     // Tenure refuses unknown numbers here, but etcd 3.5.1 crashes.
     range.sort_order %= 3;
     range.sort_target %= 5;
 }
 
-fn aim(revision: &mut i64, offset: i64) {
+fn shift_revision(revision: &mut i64, offset: i64) {
     if *revision > 0 {
         *revision += offset;
     }

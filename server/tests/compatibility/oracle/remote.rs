@@ -7,7 +7,7 @@ use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_grpc::etcdserverpb::lease_client::LeaseClient;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_grpc::etcdserverpb::watch_client::WatchClient;
-use tenure_harness::script::{Answer, Peer};
+use tenure_harness::script::{Peer, PeerResult};
 use tenure_proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest,
     DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
@@ -22,13 +22,13 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
 /// Time limit for an expected watch response.
-const WATCH_BOUND: Duration = Duration::from_secs(5);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without a response after which none is expected any more. etcd serves its slow watchers ten
 /// times a second.
 const SILENCE: Duration = Duration::from_millis(200);
 /// Time to wait for surplus responses after the expected ones. Later ones show at the end of the
 /// script at the latest.
-const BREATH: Duration = Duration::from_millis(5);
+const SURPLUS_WAIT: Duration = Duration::from_millis(5);
 
 pub struct Remote {
     runtime: Handle,
@@ -79,55 +79,55 @@ impl Remote {
 }
 
 impl Peer for Remote {
-    fn range(&mut self, request: RangeRequest) -> Answer<RangeResponse> {
-        answer(self.runtime.block_on(self.kv().range(request)))
+    fn range(&mut self, request: RangeRequest) -> PeerResult<RangeResponse> {
+        unwrap_response(self.runtime.block_on(self.kv().range(request)))
     }
 
-    fn put(&mut self, request: PutRequest) -> Answer<PutResponse> {
-        answer(self.runtime.block_on(self.kv().put(request)))
+    fn put(&mut self, request: PutRequest) -> PeerResult<PutResponse> {
+        unwrap_response(self.runtime.block_on(self.kv().put(request)))
     }
 
-    fn delete_range(&mut self, request: DeleteRangeRequest) -> Answer<DeleteRangeResponse> {
-        answer(self.runtime.block_on(self.kv().delete_range(request)))
+    fn delete_range(&mut self, request: DeleteRangeRequest) -> PeerResult<DeleteRangeResponse> {
+        unwrap_response(self.runtime.block_on(self.kv().delete_range(request)))
     }
 
-    fn txn(&mut self, request: TxnRequest) -> Answer<TxnResponse> {
-        answer(self.runtime.block_on(self.kv().txn(request)))
+    fn txn(&mut self, request: TxnRequest) -> PeerResult<TxnResponse> {
+        unwrap_response(self.runtime.block_on(self.kv().txn(request)))
     }
 
-    fn compact(&mut self, request: CompactionRequest) -> Answer<CompactionResponse> {
-        answer(self.runtime.block_on(self.kv().compact(request)))
+    fn compact(&mut self, request: CompactionRequest) -> PeerResult<CompactionResponse> {
+        unwrap_response(self.runtime.block_on(self.kv().compact(request)))
     }
 
-    fn alarm(&mut self, request: AlarmRequest) -> Answer<AlarmResponse> {
+    fn alarm(&mut self, request: AlarmRequest) -> PeerResult<AlarmResponse> {
         let mut client = MaintenanceClient::new(self.channel.clone());
-        answer(self.runtime.block_on(client.alarm(request)))
+        unwrap_response(self.runtime.block_on(client.alarm(request)))
     }
 
-    fn lease_grant(&mut self, request: LeaseGrantRequest) -> Answer<LeaseGrantResponse> {
-        answer(self.runtime.block_on(self.lease().lease_grant(request)))
+    fn lease_grant(&mut self, request: LeaseGrantRequest) -> PeerResult<LeaseGrantResponse> {
+        unwrap_response(self.runtime.block_on(self.lease().lease_grant(request)))
     }
 
-    fn lease_revoke(&mut self, request: LeaseRevokeRequest) -> Answer<LeaseRevokeResponse> {
-        answer(self.runtime.block_on(self.lease().lease_revoke(request)))
+    fn lease_revoke(&mut self, request: LeaseRevokeRequest) -> PeerResult<LeaseRevokeResponse> {
+        unwrap_response(self.runtime.block_on(self.lease().lease_revoke(request)))
     }
 
-    fn keep_alive(&mut self, id: i64) -> Answer<LeaseKeepAliveResponse> {
+    fn keep_alive(&mut self, id: i64) -> PeerResult<LeaseKeepAliveResponse> {
         let request = tokio_stream::once(LeaseKeepAliveRequest { id });
         let mut client = self.lease();
         self.runtime.block_on(async {
-            let mut stream = answer(client.lease_keep_alive(request).await)?;
-            let response = stream.message().await.map_err(text)?;
+            let mut stream = unwrap_response(client.lease_keep_alive(request).await)?;
+            let response = stream.message().await.map_err(error_text)?;
             response.ok_or_else(|| "the stream ended without an answer".to_string())
         })
     }
 
-    fn time_to_live(&mut self, request: LeaseTimeToLiveRequest) -> Answer<LeaseTimeToLiveResponse> {
-        answer(self.runtime.block_on(self.lease().lease_time_to_live(request)))
+    fn time_to_live(&mut self, request: LeaseTimeToLiveRequest) -> PeerResult<LeaseTimeToLiveResponse> {
+        unwrap_response(self.runtime.block_on(self.lease().lease_time_to_live(request)))
     }
 
-    fn leases(&mut self) -> Answer<LeaseLeasesResponse> {
-        answer(self.runtime.block_on(self.lease().lease_leases(LeaseLeasesRequest {})))
+    fn leases(&mut self) -> PeerResult<LeaseLeasesResponse> {
+        unwrap_response(self.runtime.block_on(self.lease().lease_leases(LeaseLeasesRequest {})))
     }
 
     fn send(&mut self, stream: &str, request: WatchRequest) {
@@ -145,8 +145,8 @@ impl Peer for Remote {
             loop {
                 let timeout = match count {
                     0 => SILENCE,
-                    _ if received.len() < count => WATCH_BOUND,
-                    _ => BREATH,
+                    _ if received.len() < count => WATCH_TIMEOUT,
+                    _ => SURPLUS_WAIT,
                 };
                 match tokio::time::timeout(timeout, stream.responses.recv()).await {
                     Ok(Some(Ok(response))) => received.push(response),
@@ -179,11 +179,11 @@ impl Peer for Remote {
     }
 }
 
-fn answer<T>(result: Result<Response<T>, Status>) -> Answer<T> {
-    result.map(Response::into_inner).map_err(text)
+fn unwrap_response<T>(result: Result<Response<T>, Status>) -> PeerResult<T> {
+    result.map(Response::into_inner).map_err(error_text)
 }
 
-fn text(status: Status) -> String {
+fn error_text(status: Status) -> String {
     let text = status.message();
     text.strip_prefix("etcdserver: ").unwrap_or(text).to_string()
 }

@@ -11,7 +11,7 @@ use tenure_proto::etcdserverpb::{
 };
 use tenure_proto::mvccpb::{Event, KeyValue};
 
-use super::BOUND;
+use super::TIMEOUT;
 use super::journal::{Entries, Journal, Read};
 use super::model::{self, Pairs, Write};
 use super::watcher::{self, Change, Watcher};
@@ -24,7 +24,7 @@ pub struct Audit {
 }
 
 /// Statistics of an audit, for the log.
-pub struct Found {
+pub struct AuditStats {
     acknowledged: usize,
     unanswered: usize,
     matched: usize,
@@ -38,9 +38,9 @@ impl Audit {
         Audit { revision: 1, pairs: Pairs::new(), leases: BTreeMap::new() }
     }
 
-    pub async fn run(&mut self, endpoint: &str, journal: &Journal, watchers: &mut [Watcher]) -> Found {
+    pub async fn run(&mut self, endpoint: &str, journal: &Journal, watchers: &mut [Watcher]) -> AuditStats {
         let mut entries = std::mem::take(&mut *journal.entries());
-        let mut stats = Found {
+        let mut stats = AuditStats {
             acknowledged: entries.acknowledged.len(),
             unanswered: entries.unanswered.len(),
             matched: 0,
@@ -49,7 +49,7 @@ impl Audit {
             revision: 0,
         };
 
-        let (revision, pairs) = everything(endpoint, 0).await;
+        let (revision, pairs) = read_all(endpoint, 0).await;
         let history = history(endpoint, self.revision, revision).await;
         let middle = self.revision + (revision - self.revision) / 2;
         let mut middle_pairs = self.pairs.clone();
@@ -63,7 +63,7 @@ impl Audit {
         self.check_reads(reads.remove(&self.revision));
         for (change_revision, events) in &history {
             assert_eq!(*change_revision, self.revision + 1, "a revision is missing");
-            stats.matched += usize::from(self.explain(&mut entries, *change_revision, events));
+            stats.matched += usize::from(self.match_revision(&mut entries, *change_revision, events));
             model::apply(&mut self.pairs, events);
             self.revision = *change_revision;
             self.check_reads(reads.remove(change_revision));
@@ -80,7 +80,7 @@ impl Audit {
             pairs.iter().collect::<Vec<_>>(),
             "the current keys"
         );
-        let (_, pairs) = everything(endpoint, middle).await;
+        let (_, pairs) = read_all(endpoint, middle).await;
         assert_eq!(
             middle_pairs.values().collect::<Vec<_>>(),
             pairs.iter().collect::<Vec<_>>(),
@@ -88,7 +88,7 @@ impl Audit {
         );
 
         for watcher in watchers {
-            watcher.must_have_seen(&history).await;
+            watcher.assert_received(&history).await;
         }
         self.check_leases(endpoint, entries).await;
 
@@ -113,8 +113,8 @@ impl Audit {
     /// Checks that the events of a revision are exactly what one request makes of the previous
     /// state. Returns true if the clients did not know that this request happened, or at which
     /// revision.
-    fn explain(&self, entries: &mut Entries, revision: i64, events: &[Event]) -> bool {
-        let events: Vec<Event> = events.iter().cloned().map(|event| self.without_before(event)).collect();
+    fn match_revision(&self, entries: &mut Entries, revision: i64, events: &[Event]) -> bool {
+        let events: Vec<Event> = events.iter().cloned().map(|event| self.strip_prev_kv(event)).collect();
         if let Some(write) = entries.acknowledged.remove(&revision) {
             assert_eq!(
                 write.events(&self.pairs, revision),
@@ -127,7 +127,7 @@ impl Audit {
         // The response to a revoke does not contain the revision at which it happened. The same
         // revoke cannot match twice, because it leaves no keys.
         if let Some(lease) = self.lease_of_first(&events)
-            && (entries.revoked.contains(&lease) || entries.revoked_perhaps.contains(&lease))
+            && (entries.revoked.contains(&lease) || entries.maybe_revoked.contains(&lease))
             && (Write::Revoke { lease }).events(&self.pairs, revision) == events
         {
             return true;
@@ -152,7 +152,7 @@ impl Audit {
 
     /// Checks the event's previous key-value pair and removes it, because not all event sources
     /// include one.
-    fn without_before(&self, mut event: Event) -> Event {
+    fn strip_prev_kv(&self, mut event: Event) -> Event {
         let key = &event.kv.as_ref().expect("every event has its pair").key;
         assert_eq!(event.prev_kv.as_ref(), self.pairs.get(key), "the pair before {event:?}");
         event.prev_kv = None;
@@ -173,9 +173,9 @@ impl Audit {
 
         let mut certain = std::mem::take(&mut self.leases);
         certain.extend(entries.granted);
-        let mut uncertain = entries.granted_perhaps;
+        let mut uncertain = entries.maybe_granted;
         certain.retain(|lease, _| !entries.revoked.contains(lease));
-        for lease in &entries.revoked_perhaps {
+        for lease in &entries.maybe_revoked {
             uncertain.extend(certain.remove_entry(lease));
         }
         let lost: Vec<_> = certain.keys().filter(|lease| !listed.contains(lease)).collect();
@@ -202,12 +202,12 @@ impl Audit {
 
             let mut keys = info.keys;
             keys.sort();
-            assert_eq!(keys, self.keys_on(lease), "the keys of lease {lease}");
+            assert_eq!(keys, self.keys_of_lease(lease), "the keys of lease {lease}");
             self.leases.insert(lease, info.granted_ttl);
         }
 
         assert!(
-            unknown_leases <= entries.granted_perhaps_somehow,
+            unknown_leases <= entries.maybe_granted_without_id,
             "{unknown_leases} leases match no request"
         );
         let orphan =
@@ -215,14 +215,14 @@ impl Audit {
         assert_eq!(orphan, None, "a key is attached to a missing lease");
     }
 
-    fn keys_on(&self, lease: i64) -> Vec<Bytes> {
+    fn keys_of_lease(&self, lease: i64) -> Vec<Bytes> {
         self.pairs.values().filter(|pair| pair.lease == lease).map(|pair| pair.key.clone()).collect()
     }
 }
 
-impl fmt::Display for Found {
+impl fmt::Display for AuditStats {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Found { acknowledged, unanswered, matched, reads, leases, revision } = self;
+        let AuditStats { acknowledged, unanswered, matched, reads, leases, revision } = self;
         write!(
             out,
             "{acknowledged} writes acknowledged, {unanswered} unanswered, {matched} revisions of those or of revokes, \
@@ -232,7 +232,7 @@ impl fmt::Display for Found {
 }
 
 /// Returns all key-value pairs at a revision (0 for the latest), and the latest revision.
-async fn everything(endpoint: &str, revision: i64) -> (i64, Vec<KeyValue>) {
+async fn read_all(endpoint: &str, revision: i64) -> (i64, Vec<KeyValue>) {
     let client = KvClient::connect(endpoint.to_owned()).await.expect("the server is ready");
     let zero = Bytes::from_static(b"\0");
     let request = RangeRequest { key: zero.clone(), range_end: zero, revision, ..Default::default() };
@@ -248,7 +248,7 @@ async fn history(endpoint: &str, from: i64, to: i64) -> Vec<Change> {
     let mut stream = watcher::open(endpoint, b"\0", b"\0", from + 1).await;
 
     while last < to {
-        let response = tokio::time::timeout(BOUND, stream.message()).await;
+        let response = tokio::time::timeout(TIMEOUT, stream.message()).await;
         let response =
             response.unwrap_or_else(|_| panic!("timed out reading the history from {last} to {to}"));
         let response = response.expect("the server is running").expect("a watch does not end");

@@ -16,16 +16,16 @@ pub struct Journal(Mutex<Entries>);
 pub struct Entries {
     pub acknowledged: BTreeMap<i64, Write>,
     /// Writes without a response, which may have happened. Revokes are recorded in
-    /// `revoked_perhaps` instead.
+    /// `maybe_revoked` instead.
     pub unanswered: Vec<Write>,
     pub reads: Vec<Read>,
     /// TTL of each lease in seconds.
     pub granted: BTreeMap<i64, i64>,
-    pub granted_perhaps: BTreeMap<i64, i64>,
+    pub maybe_granted: BTreeMap<i64, i64>,
     /// Number of grants without a response for which the server was to choose the ID.
-    pub granted_perhaps_somehow: usize,
+    pub maybe_granted_without_id: usize,
     pub revoked: Vec<i64>,
-    pub revoked_perhaps: Vec<i64>,
+    pub maybe_revoked: Vec<i64>,
 }
 
 /// Response of a linearizable read of one key, and its revision.
@@ -48,7 +48,7 @@ impl Journal {
         );
     }
 
-    pub fn leave_unanswered(&self, write: Write) {
+    pub fn record_unanswered(&self, write: Write) {
         self.entries().unanswered.push(write);
     }
 }

@@ -18,12 +18,12 @@ use super::model::{self, Write};
 
 /// Small enough that clients often use the same key.
 const SHARED_KEYS: u32 = 60;
-const OWN_KEYS: u32 = 20;
-const LEASES_HELD: usize = 12;
+const PRIVATE_KEYS: u32 = 20;
+const MAX_LEASES: usize = 12;
 
 pub struct Worker {
     number: usize,
-    chance: StdRng,
+    rng: StdRng,
     /// Number of values made so far. It makes every value unique, so that each revision can be
     /// traced to its write.
     writes: u64,
@@ -31,9 +31,9 @@ pub struct Worker {
 }
 
 /// Error if the server is gone and the outcome of the last request is unknown.
-struct Gone;
+struct Disconnected;
 
-struct Desk {
+struct RecordingClient {
     kv: KvClient<Channel>,
     lease: LeaseClient<Channel>,
     journal: Arc<Journal>,
@@ -41,22 +41,25 @@ struct Desk {
 
 impl Worker {
     pub fn new(number: usize, seed: u64) -> Worker {
-        Worker { number, chance: StdRng::seed_from_u64(seed), writes: 0, leases: Vec::new() }
+        Worker { number, rng: StdRng::seed_from_u64(seed), writes: 0, leases: Vec::new() }
     }
 
-    pub async fn work(mut self, endpoint: String, journal: Arc<Journal>) -> Worker {
+    pub async fn run(mut self, endpoint: String, journal: Arc<Journal>) -> Worker {
         let endpoint = Endpoint::from_shared(endpoint).expect("the endpoint is a valid URL");
         // The server may be killed before the first connection.
         if let Ok(channel) = endpoint.connect().await {
-            let mut client =
-                Desk { kv: KvClient::new(channel.clone()), lease: LeaseClient::new(channel), journal };
-            while self.one(&mut client).await.is_ok() {}
+            let mut client = RecordingClient {
+                kv: KvClient::new(channel.clone()),
+                lease: LeaseClient::new(channel),
+                journal,
+            };
+            while self.send_random_request(&mut client).await.is_ok() {}
         }
         self
     }
 
-    async fn one(&mut self, client: &mut Desk) -> Result<(), Gone> {
-        match self.chance.random_range(0..100) {
+    async fn send_random_request(&mut self, client: &mut RecordingClient) -> Result<(), Disconnected> {
+        match self.rng.random_range(0..100) {
             0..40 => {
                 let write = self.put();
                 client.put(write).await
@@ -74,11 +77,11 @@ impl Worker {
     }
 
     fn shared_key(&mut self) -> Bytes {
-        format!("shared/{:02}", self.chance.random_range(0..SHARED_KEYS)).into()
+        format!("shared/{:02}", self.rng.random_range(0..SHARED_KEYS)).into()
     }
 
-    fn own_key(&mut self) -> Bytes {
-        format!("own/{}/{:02}", self.number, self.chance.random_range(0..OWN_KEYS)).into()
+    fn private_key(&mut self) -> Bytes {
+        format!("own/{}/{:02}", self.number, self.rng.random_range(0..PRIVATE_KEYS)).into()
     }
 
     fn value(&mut self) -> Bytes {
@@ -88,88 +91,88 @@ impl Worker {
 
         // Long values span many pages of a file. They are random, so that they cannot be
         // compressed.
-        let size = match self.chance.random_range(0..100) {
-            0 => self.chance.random_range(0..500_000),
-            1..20 => self.chance.random_range(0..40_000),
+        let size = match self.rng.random_range(0..100) {
+            0 => self.rng.random_range(0..500_000),
+            1..20 => self.rng.random_range(0..40_000),
             _ => 0,
         };
 
         value.resize(prefix_len + size, 0);
-        self.chance.fill(&mut value[prefix_len..]);
+        self.rng.fill(&mut value[prefix_len..]);
         value.into()
     }
 
     /// Returns one of this worker's leases, or 0 for none.
-    fn some_lease(&mut self) -> i64 {
+    fn random_lease(&mut self) -> i64 {
         match self.leases.len() {
             0 => 0,
-            held if self.chance.random_bool(0.5) => self.leases[self.chance.random_range(0..held)],
+            held if self.rng.random_bool(0.5) => self.leases[self.rng.random_range(0..held)],
             _ => 0,
         }
     }
 
     fn put(&mut self) -> Write {
-        let key = if self.chance.random_bool(0.5) { self.shared_key() } else { self.own_key() };
-        Write::Put { key, value: self.value(), lease: self.some_lease() }
+        let key = if self.rng.random_bool(0.5) { self.shared_key() } else { self.private_key() };
+        Write::Put { key, value: self.value(), lease: self.random_lease() }
     }
 
     /// Writes several keys in a transaction, whose condition another client may have invalidated.
-    async fn txn(&mut self, client: &mut Desk) -> Result<(), Gone> {
+    async fn txn(&mut self, client: &mut RecordingClient) -> Result<(), Disconnected> {
         let key = self.shared_key();
         let unchanged_since = client.read(key.clone()).await?;
 
-        let pairs = self.chance.random_range(1..5);
-        let first = self.chance.random_range(0..OWN_KEYS);
-        let mut then = vec![Write::Put { key: key.clone(), value: self.value(), lease: self.some_lease() }];
+        let pairs = self.rng.random_range(1..5);
+        let first = self.rng.random_range(0..PRIVATE_KEYS);
+        let mut then = vec![Write::Put { key: key.clone(), value: self.value(), lease: self.random_lease() }];
         for next in 0..pairs {
-            let private_key = format!("own/{}/{:02}", self.number, (first + next) % OWN_KEYS).into();
-            then.push(Write::Put { key: private_key, value: self.value(), lease: self.some_lease() });
+            let private_key = format!("own/{}/{:02}", self.number, (first + next) % PRIVATE_KEYS).into();
+            then.push(Write::Put { key: private_key, value: self.value(), lease: self.random_lease() });
         }
-        let deleted_key = format!("own/{}/{:02}", self.number, (first + pairs) % OWN_KEYS).into();
+        let deleted_key = format!("own/{}/{:02}", self.number, (first + pairs) % PRIVATE_KEYS).into();
         then.push(Write::Delete { from: deleted_key, to: Bytes::new() });
 
         let otherwise = vec![Write::Put { key: "shared/lost".into(), value: self.value(), lease: 0 }];
         client.txn(Write::Txn { key, unchanged_since, then, otherwise }).await
     }
 
-    async fn grant(&mut self, client: &mut Desk) -> Result<(), Gone> {
-        if self.leases.len() >= LEASES_HELD {
+    async fn grant(&mut self, client: &mut RecordingClient) -> Result<(), Disconnected> {
+        if self.leases.len() >= MAX_LEASES {
             return self.revoke(client).await;
         }
 
-        let id = if self.chance.random_bool(0.5) { self.chance.random_range(1..i64::MAX) } else { 0 };
-        let lease = client.grant(id, self.chance.random_range(3_000..9_000)).await?;
+        let id = if self.rng.random_bool(0.5) { self.rng.random_range(1..i64::MAX) } else { 0 };
+        let lease = client.grant(id, self.rng.random_range(3_000..9_000)).await?;
         self.leases.push(lease);
-        client.put(Write::Put { key: self.own_key(), value: self.value(), lease }).await
+        client.put(Write::Put { key: self.private_key(), value: self.value(), lease }).await
     }
 
-    async fn revoke(&mut self, client: &mut Desk) -> Result<(), Gone> {
+    async fn revoke(&mut self, client: &mut RecordingClient) -> Result<(), Disconnected> {
         if self.leases.is_empty() {
             return Ok(());
         }
-        let lease = self.leases.swap_remove(self.chance.random_range(0..self.leases.len()));
+        let lease = self.leases.swap_remove(self.rng.random_range(0..self.leases.len()));
         client.revoke(lease).await
     }
 }
 
-impl Desk {
-    async fn put(&mut self, write: Write) -> Result<(), Gone> {
+impl RecordingClient {
+    async fn put(&mut self, write: Write) -> Result<(), Disconnected> {
         let Write::Put { key, value, lease } = &write else { panic!("not a put: {write:?}") };
-        let Some(response) = answered(self.kv.put(model::put(key, value, *lease)).await) else {
-            self.journal.leave_unanswered(write);
-            return Err(Gone);
+        let Some(response) = response_if_known(self.kv.put(model::put(key, value, *lease)).await) else {
+            self.journal.record_unanswered(write);
+            return Err(Disconnected);
         };
 
         self.journal.acknowledge(revision(response.header), write);
         Ok(())
     }
 
-    async fn delete(&mut self, from: Bytes, to: Bytes) -> Result<(), Gone> {
+    async fn delete(&mut self, from: Bytes, to: Bytes) -> Result<(), Disconnected> {
         let request = DeleteRangeRequest { key: from.clone(), range_end: to.clone(), ..Default::default() };
         let write = Write::Delete { from, to };
-        let Some(response) = answered(self.kv.delete_range(request).await) else {
-            self.journal.leave_unanswered(write);
-            return Err(Gone);
+        let Some(response) = response_if_known(self.kv.delete_range(request).await) else {
+            self.journal.record_unanswered(write);
+            return Err(Disconnected);
         };
 
         if response.deleted > 0 {
@@ -178,15 +181,15 @@ impl Desk {
         Ok(())
     }
 
-    async fn txn(&mut self, write: Write) -> Result<(), Gone> {
+    async fn txn(&mut self, write: Write) -> Result<(), Disconnected> {
         let Write::Txn { key, unchanged_since, then, otherwise } = &write else {
             panic!("not a txn: {write:?}")
         };
 
         let request = model::txn(key, *unchanged_since, then, otherwise);
-        let Some(response) = answered(self.kv.txn(request).await) else {
-            self.journal.leave_unanswered(write);
-            return Err(Gone);
+        let Some(response) = response_if_known(self.kv.txn(request).await) else {
+            self.journal.record_unanswered(write);
+            return Err(Disconnected);
         };
 
         self.journal.acknowledge(revision(response.header), write);
@@ -194,9 +197,9 @@ impl Desk {
     }
 
     /// Returns the revision of the key's last change, or 0 if it does not exist.
-    async fn read(&mut self, key: Bytes) -> Result<i64, Gone> {
+    async fn read(&mut self, key: Bytes) -> Result<i64, Disconnected> {
         let request = RangeRequest { key: key.clone(), ..Default::default() };
-        let response = answered(self.kv.range(request).await).ok_or(Gone)?;
+        let response = response_if_known(self.kv.range(request).await).ok_or(Disconnected)?;
 
         let pair = response.kvs.into_iter().next();
         let mod_revision = pair.as_ref().map_or(0, |pair| pair.mod_revision);
@@ -204,15 +207,16 @@ impl Desk {
         Ok(mod_revision)
     }
 
-    async fn grant(&mut self, id: i64, ttl: i64) -> Result<i64, Gone> {
-        let Some(response) = answered(self.lease.lease_grant(LeaseGrantRequest { ttl, id }).await) else {
+    async fn grant(&mut self, id: i64, ttl: i64) -> Result<i64, Disconnected> {
+        let Some(response) = response_if_known(self.lease.lease_grant(LeaseGrantRequest { ttl, id }).await)
+        else {
             let mut entries = self.journal.entries();
             if id == 0 {
-                entries.granted_perhaps_somehow += 1;
+                entries.maybe_granted_without_id += 1;
             } else {
-                entries.granted_perhaps.insert(id, ttl);
+                entries.maybe_granted.insert(id, ttl);
             }
-            return Err(Gone);
+            return Err(Disconnected);
         };
 
         assert!(id == 0 || response.id == id, "requested lease {id}, got {}", response.id);
@@ -221,13 +225,13 @@ impl Desk {
         Ok(response.id)
     }
 
-    async fn revoke(&mut self, lease: i64) -> Result<(), Gone> {
-        let response = answered(self.lease.lease_revoke(LeaseRevokeRequest { id: lease }).await);
+    async fn revoke(&mut self, lease: i64) -> Result<(), Disconnected> {
+        let response = response_if_known(self.lease.lease_revoke(LeaseRevokeRequest { id: lease }).await);
 
         let mut entries = self.journal.entries();
         if response.is_none() {
-            entries.revoked_perhaps.push(lease);
-            return Err(Gone);
+            entries.maybe_revoked.push(lease);
+            return Err(Disconnected);
         }
         entries.revoked.push(lease);
         Ok(())
@@ -240,7 +244,7 @@ fn revision(header: Option<ResponseHeader>) -> i64 {
 
 /// Returns the response, or `None` if the outcome is unknown. Panics on any other error, because
 /// these clients send no request that a running server may refuse.
-fn answered<T>(outcome: Result<Response<T>, Status>) -> Option<T> {
+fn response_if_known<T>(outcome: Result<Response<T>, Status>) -> Option<T> {
     match outcome {
         Ok(response) => Some(response.into_inner()),
         // A broken connection causes any of these codes, depending on where it broke. So does a

@@ -55,9 +55,11 @@ impl Write {
                 };
                 vec![Event { r#type: EventType::Put.into(), kv: Some(pair), prev_kv: None }]
             }
-            Write::Delete { from, to } => {
-                pairs.keys().filter(|key| covers(from, to, key)).map(|key| deleted(key, revision)).collect()
-            }
+            Write::Delete { from, to } => pairs
+                .keys()
+                .filter(|key| covers(from, to, key))
+                .map(|key| delete_event(key, revision))
+                .collect(),
             Write::Txn { key, unchanged_since, then, otherwise } => {
                 let is_unchanged = pairs.get(key).map_or(0, |pair| pair.mod_revision) == *unchanged_since;
                 let branch = if is_unchanged { then } else { otherwise };
@@ -66,7 +68,7 @@ impl Write {
             Write::Revoke { lease } => pairs
                 .values()
                 .filter(|pair| pair.lease == *lease)
-                .map(|pair| deleted(&pair.key, revision))
+                .map(|pair| delete_event(&pair.key, revision))
                 .collect(),
         }
     }
@@ -118,7 +120,7 @@ pub fn apply(pairs: &mut Pairs, events: &[Event]) {
     }
 }
 
-fn deleted(key: &Bytes, revision: i64) -> Event {
+fn delete_event(key: &Bytes, revision: i64) -> Event {
     let tombstone = KeyValue { key: key.clone(), mod_revision: revision, ..Default::default() };
     Event { r#type: EventType::Delete.into(), kv: Some(tombstone), prev_kv: None }
 }

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio_stream::StreamExt;
 use tonic::Streaming;
 
-use super::BOUND;
+use super::TIMEOUT;
 use super::model::covers;
 
 /// A revision and its events, including the previous key-value pairs.
@@ -23,59 +23,61 @@ pub type Change = (i64, Vec<Event>);
 pub struct Watcher {
     from: &'static [u8],
     to: &'static [u8],
-    seen: Arc<Mutex<Seen>>,
-    following: Option<JoinHandle<()>>,
+    received: Arc<Mutex<Received>>,
+    task: Option<JoinHandle<()>>,
 }
 
-struct Seen {
-    next: i64,
+struct Received {
+    next_revision: i64,
     changes: Vec<Change>,
 }
 
 impl Watcher {
     pub fn new(from: &'static [u8], to: &'static [u8]) -> Watcher {
-        let received = Seen { next: 1, changes: Vec::new() };
-        Watcher { from, to, seen: Arc::new(Mutex::new(received)), following: None }
+        let received = Received { next_revision: 1, changes: Vec::new() };
+        Watcher { from, to, received: Arc::new(Mutex::new(received)), task: None }
     }
 
     /// Resumes the watch unless it is already running.
-    pub async fn follow(&mut self, endpoint: &str) {
-        if self.following.is_some() {
+    pub async fn resume(&mut self, endpoint: &str) {
+        if self.task.is_some() {
             return;
         }
 
-        let start = self.seen.lock().unwrap_or_else(PoisonError::into_inner).next;
+        let start = self.received.lock().unwrap_or_else(PoisonError::into_inner).next_revision;
         let stream = open(endpoint, self.from, self.to, start).await;
-        self.following = Some(tokio::spawn(receive(stream, self.seen.clone())));
+        self.task = Some(tokio::spawn(receive(stream, self.received.clone())));
     }
 
     /// Waits until the watch has noticed that the server is gone.
-    pub async fn lost(&mut self) {
-        if let Some(task) = self.following.take() {
-            let result = tokio::time::timeout(BOUND, task).await.expect("a watch outlived its server");
+    pub async fn wait_for_disconnect(&mut self) {
+        if let Some(task) = self.task.take() {
+            let result = tokio::time::timeout(TIMEOUT, task).await.expect("a watch outlived its server");
             result.expect("a watch found a fault; see above");
         }
     }
 
     /// Checks that the events received since the last call are exactly those of `history` in this
     /// watch's range.
-    pub async fn must_have_seen(&mut self, history: &[Change]) {
-        let expected: Vec<Change> = history.iter().filter_map(|change| self.part(change)).collect();
+    pub async fn assert_received(&mut self, history: &[Change]) {
+        let expected: Vec<Change> =
+            history.iter().filter_map(|change| self.filter_to_range(change)).collect();
         let last = expected.last().map_or(0, |(revision, _)| *revision);
 
-        let deadline = tokio::time::Instant::now() + BOUND;
-        while self.seen.lock().unwrap_or_else(PoisonError::into_inner).next <= last {
-            let task = self.following.as_ref().expect("the watch is running");
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        while self.received.lock().unwrap_or_else(PoisonError::into_inner).next_revision <= last {
+            let task = self.task.as_ref().expect("the watch is running");
             assert!(!task.is_finished(), "the watch of {:?} ended unexpectedly", self.from.escape_ascii());
             assert!(tokio::time::Instant::now() < deadline, "the watch did not reach revision {last}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
 
         let received = {
-            let mut received = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
             // There are no more events in range up to this point. The watch must not resume from
             // before it, because the history may be compacted.
-            received.next = received.next.max(history.last().map_or(0, |(revision, _)| revision + 1));
+            received.next_revision =
+                received.next_revision.max(history.last().map_or(0, |(revision, _)| revision + 1));
             std::mem::take(&mut received.changes)
         };
 
@@ -85,7 +87,7 @@ impl Watcher {
         assert_eq!(received.len(), expected.len(), "the watch received a wrong number of revisions");
     }
 
-    fn part(&self, (revision, events): &Change) -> Option<Change> {
+    fn filter_to_range(&self, (revision, events): &Change) -> Option<Change> {
         let in_range =
             |event: &&Event| event.kv.as_ref().is_some_and(|pair| covers(self.from, self.to, &pair.key));
         let events: Vec<Event> = events.iter().filter(in_range).cloned().collect();
@@ -140,12 +142,12 @@ pub fn changes(response: WatchResponse, mut last: i64) -> Vec<Change> {
     changes
 }
 
-async fn receive(mut stream: Streaming<WatchResponse>, received: Arc<Mutex<Seen>>) {
+async fn receive(mut stream: Streaming<WatchResponse>, received: Arc<Mutex<Received>>) {
     while let Ok(Some(response)) = stream.message().await {
         let mut received = received.lock().unwrap_or_else(PoisonError::into_inner);
-        let changes = changes(response, received.next - 1);
+        let changes = changes(response, received.next_revision - 1);
         if let Some((last, _)) = changes.last() {
-            received.next = last + 1;
+            received.next_revision = last + 1;
         }
         received.changes.extend(changes);
     }

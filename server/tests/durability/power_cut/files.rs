@@ -19,7 +19,7 @@ const SYNCED: u32 = 5;
 const SYNC_FAILED: u32 = 6;
 const LISTED: u32 = 7;
 const WRITTEN_THROUGH: u32 = 8;
-const HEAD_BYTES: usize = 24;
+const HEADER_BYTES: usize = 24;
 const PAGE: usize = 4096;
 
 /// Data directory of a server that runs under the recorder.
@@ -61,7 +61,7 @@ impl RecordedFiles {
     }
 
     /// Replays the records of the server's last run on the fake disk.
-    pub fn follow(&mut self) {
+    pub fn replay(&mut self) {
         let Ok(record) = fs::read(&self.record) else { return };
         fs::remove_file(&self.record).unwrap();
         let records: Vec<(u32, u64, u64, &[u8])> = records(&record).collect();
@@ -92,9 +92,9 @@ impl RecordedFiles {
                     self.disk.end_faults();
                 }
                 LISTED => {
-                    let (path, entries) = listing(bytes);
+                    let (path, entries) = parse_listing(bytes);
                     if path.starts_with(&self.root) {
-                        self.arrange(&path, entries);
+                        self.reconcile_dir(&path, entries);
                         self.disk.sync_dir(&path).unwrap();
                     }
                 }
@@ -102,7 +102,7 @@ impl RecordedFiles {
             }
         }
 
-        self.arrange_all(&self.root.clone());
+        self.reconcile_tree(&self.root.clone());
     }
 
     /// Drops unsynced data in every file as `loss` says, and replaces the server's files with the
@@ -123,7 +123,7 @@ impl RecordedFiles {
         }
 
         // Rewriting the files gives them new inodes.
-        self.put(&self.root.clone());
+        self.write_to(&self.root.clone());
         self.open.clear();
         let names = std::mem::take(&mut self.names);
         let allocated = std::mem::take(&mut self.allocated);
@@ -137,7 +137,7 @@ impl RecordedFiles {
     }
 
     /// Writes the current state of all files to `target`, and removes what was there.
-    pub fn put(&self, target: &Path) {
+    pub fn write_to(&self, target: &Path) {
         let _ = fs::remove_dir_all(target);
         fs::create_dir_all(target).unwrap();
 
@@ -194,7 +194,7 @@ impl RecordedFiles {
         };
 
         if (self.disk.contents(path).len() as u64) > length {
-            self.disk.shorten(path, length);
+            self.disk.truncate(path, length);
         }
         self.allocated.insert(inode, length);
     }
@@ -206,7 +206,7 @@ impl RecordedFiles {
     }
 
     /// Updates the names in a directory to match `entries`.
-    fn arrange(&mut self, directory: &Path, entries: Vec<Entry>) {
+    fn reconcile_dir(&mut self, directory: &Path, entries: Vec<Entry>) {
         let mut found = BTreeSet::new();
         let existing = self.disk.paths();
         for Entry { inode, is_directory, name } in entries {
@@ -248,7 +248,7 @@ impl RecordedFiles {
         }
     }
 
-    fn arrange_all(&mut self, directory: &Path) {
+    fn reconcile_tree(&mut self, directory: &Path) {
         let Ok(entries) = fs::read_dir(directory) else { return };
         let entries: Vec<Entry> = entries
             .map(|entry| {
@@ -263,9 +263,9 @@ impl RecordedFiles {
             .map(|entry| directory.join(&entry.name))
             .collect();
 
-        self.arrange(directory, entries);
+        self.reconcile_dir(directory, entries);
         for directory in &subdirectories {
-            self.arrange_all(directory);
+            self.reconcile_tree(directory);
         }
     }
 }
@@ -274,7 +274,7 @@ impl RecordedFiles {
 /// end is left out.
 fn records(mut bytes: &[u8]) -> impl Iterator<Item = (u32, u64, u64, &[u8])> {
     std::iter::from_fn(move || {
-        let (header, rest) = bytes.split_at_checked(HEAD_BYTES)?;
+        let (header, rest) = bytes.split_at_checked(HEADER_BYTES)?;
         let read_u64 = |offset: usize| u64::from_le_bytes(header[offset..offset + 8].try_into().unwrap());
         let (contents, rest) = rest.split_at_checked((read_u64(0) >> 32) as usize)?;
         bytes = rest;
@@ -282,7 +282,7 @@ fn records(mut bytes: &[u8]) -> impl Iterator<Item = (u32, u64, u64, &[u8])> {
     })
 }
 
-fn listing(bytes: &[u8]) -> (PathBuf, Vec<Entry>) {
+fn parse_listing(bytes: &[u8]) -> (PathBuf, Vec<Entry>) {
     let read_c_string = |bytes: &[u8]| {
         let length = bytes.iter().position(|byte| *byte == 0).unwrap();
         std::str::from_utf8(&bytes[..length]).unwrap().to_owned()

@@ -8,24 +8,24 @@ use std::collections::{BTreeMap, HashMap};
 use prost::bytes::Bytes;
 use tenure_proto::mvccpb::{KeyValue, event::EventType};
 
-use super::{Finding, Law};
-use crate::chronicle::Chronicle;
-use crate::history::{Action, Answer, Moment, Operation, Outcome, Recording};
+use super::{Finding, Guarantee};
+use crate::final_history::FinalHistory;
+use crate::history::{Action, Operation, Outcome, Recording, Response, Timestamp};
 
 /// Returns the findings, and the number of writes that happened although their outcome was unknown.
-pub fn check(recording: &Recording, history: &Chronicle) -> (Vec<Finding>, usize) {
+pub fn check(recording: &Recording, history: &FinalHistory) -> (Vec<Finding>, usize) {
     let operations = &recording.operations;
     let mut findings = Findings(Vec::new());
 
-    let applied = attribute(operations, history, &mut findings);
+    let applied = attribute_events(operations, history, &mut findings);
     for operation in operations {
-        if let Some((header, response)) = operation.done() {
-            truth(operation, header.revision, response, history, &mut findings);
+        if let Some((header, response)) = operation.response() {
+            check_response(operation, header.revision, response, history, &mut findings);
         }
     }
-    order(recording, &applied, &mut findings);
+    check_order(recording, &applied, &mut findings);
 
-    let unknown = applied.iter().filter(|(index, _)| operations[**index].done().is_none()).count();
+    let unknown = applied.iter().filter(|(index, _)| operations[**index].response().is_none()).count();
     (findings.0, unknown)
 }
 
@@ -33,14 +33,18 @@ struct Findings(Vec<Finding>);
 
 impl Findings {
     fn add(&mut self, message: String) {
-        self.0.push(Finding { law: Law::Linearizability, what: message });
+        self.0.push(Finding { guarantee: Guarantee::Linearizability, message });
     }
 }
 
 /// Finds the operation behind each event, and returns the revision of each operation that happened.
 /// Deletions of keys attached to a lease are skipped: the cluster makes them itself, and the lease
 /// check covers them.
-fn attribute(operations: &[Operation], history: &Chronicle, findings: &mut Findings) -> BTreeMap<usize, i64> {
+fn attribute_events(
+    operations: &[Operation],
+    history: &FinalHistory,
+    findings: &mut Findings,
+) -> BTreeMap<usize, i64> {
     // Index the writes by their unique values, and the acknowledged ones by revision.
     let mut writers: HashMap<&Bytes, usize> = HashMap::new();
     let mut acknowledged: HashMap<i64, usize> = HashMap::new();
@@ -48,8 +52,8 @@ fn attribute(operations: &[Operation], history: &Chronicle, findings: &mut Findi
         if let Action::Put { value, .. } | Action::Swap { value, .. } = &operation.action {
             writers.insert(value, index);
         }
-        if let Some((header, response)) = operation.done()
-            && matches!(response, Answer::Put | Answer::Swapped | Answer::Deleted(true))
+        if let Some((header, response)) = operation.response()
+            && matches!(response, Response::Put | Response::Swapped | Response::Deleted(true))
             && let Some(other) = acknowledged.insert(header.revision, index)
         {
             let other = &operations[other];
@@ -84,8 +88,8 @@ fn attribute(operations: &[Operation], history: &Chronicle, findings: &mut Findi
 
     // Every acknowledged write must have an event.
     for (index, operation) in operations.iter().enumerate() {
-        let written = operation.done().is_some_and(|(_, response)| {
-            matches!(response, Answer::Put | Answer::Swapped | Answer::Deleted(true))
+        let written = operation.response().is_some_and(|(_, response)| {
+            matches!(response, Response::Put | Response::Swapped | Response::Deleted(true))
         });
         if written && !applied.contains_key(&index) {
             findings.add(format!("an acknowledged write is lost: {operation:?}"));
@@ -136,7 +140,7 @@ fn claim(
 
 /// Assigns deletions that were not acknowledged to deletes of unknown outcome. Any delete that was
 /// requested early enough can explain a deletion. The earliest is taken, which leaves the best
-/// choice for later deletions; `order` then checks the times.
+/// choice for later deletions; `check_order` then checks the times.
 fn claim_deletions(
     unclaimed: &[(i64, &KeyValue)],
     operations: &[Operation],
@@ -161,14 +165,14 @@ fn claim_deletions(
 }
 
 /// Checks that a response matches the key's state at its revision.
-fn truth(
+fn check_response(
     operation: &Operation,
     revision: i64,
-    response: &Answer,
-    history: &Chronicle,
+    response: &Response,
+    history: &FinalHistory,
     findings: &mut Findings,
 ) {
-    let last = history.last();
+    let last = history.last_revision();
     if revision > last {
         findings.add(format!(
             "a response is from revision {revision}, but history ends at {last}: {operation:?}"
@@ -186,12 +190,12 @@ fn truth(
 
     let current = history.at(key, revision);
     let is_wrong = match (response, &operation.action) {
-        (Answer::Got(kv), _) => current != kv.as_ref(),
-        (Answer::Deleted(false), _) => current.is_some(),
-        (Answer::NotSwapped(kv), Action::Swap { unchanged_since, .. }) => {
+        (Response::Got(kv), _) => current != kv.as_ref(),
+        (Response::Deleted(false), _) => current.is_some(),
+        (Response::NotSwapped(kv), Action::Swap { unchanged_since, .. }) => {
             current != kv.as_ref() || current.map_or(0, |kv| kv.mod_revision) == *unchanged_since
         }
-        (Answer::Swapped, Action::Swap { unchanged_since, .. }) => {
+        (Response::Swapped, Action::Swap { unchanged_since, .. }) => {
             history.at(key, revision - 1).map_or(0, |kv| kv.mod_revision) != *unchanged_since
         }
         _ => false,
@@ -207,12 +211,16 @@ fn truth(
 /// Checks that the order of revisions agrees with the clients' clocks. Once any client has seen a
 /// revision, later linearizable requests must not return an older one, and later writes must get a
 /// higher one.
-fn order(recording: &Recording, applied: &BTreeMap<usize, i64>, findings: &mut Findings) {
-    let mut invocations: Vec<(Moment, usize)> =
-        recording.operations.iter().enumerate().map(|(index, operation)| (operation.asked, index)).collect();
+fn check_order(recording: &Recording, applied: &BTreeMap<usize, i64>, findings: &mut Findings) {
+    let mut invocations: Vec<(Timestamp, usize)> = recording
+        .operations
+        .iter()
+        .enumerate()
+        .map(|(index, operation)| (operation.invoked_at, index))
+        .collect();
     invocations.sort_unstable();
 
-    let mut observations = recording.sightings().into_iter().peekable();
+    let mut observations = recording.observations().into_iter().peekable();
     let mut max_observed = 0;
     for (invoked_at, index) in invocations {
         while let Some(observation) = observations.next_if(|observation| observation.at < invoked_at) {
@@ -220,7 +228,7 @@ fn order(recording: &Recording, applied: &BTreeMap<usize, i64>, findings: &mut F
         }
 
         let operation = &recording.operations[index];
-        let (revision, is_write) = match (applied.get(&index), operation.done()) {
+        let (revision, is_write) = match (applied.get(&index), operation.response()) {
             (Some(revision), _) => (*revision, true),
             (None, Some((header, _))) if is_linearizable(&operation.action) => (header.revision, false),
             _ => continue,
@@ -247,15 +255,15 @@ fn is_linearizable(action: &Action) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::made_up::{Story, pair};
+    use super::super::scenario::{Scenario, pair};
     use super::*;
 
-    fn verdict(scenario: &Story) -> Vec<String> {
-        check(&scenario.recording, &scenario.chronicle()).0.into_iter().map(|finding| finding.what).collect()
+    fn findings(scenario: &Scenario) -> Vec<String> {
+        check(&scenario.recording, &scenario.history()).0.into_iter().map(|finding| finding.message).collect()
     }
 
-    fn must_find(scenario: &Story, expected: &str) {
-        let found = verdict(scenario);
+    fn assert_detects(scenario: &Scenario, expected: &str) {
+        let found = findings(scenario);
         assert!(
             found.iter().any(|finding| finding.contains(expected)),
             "looked for {expected:?} in {found:#?}"
@@ -263,141 +271,141 @@ mod tests {
     }
 
     /// `a` is set to 1 at revision 2, swapped to 2 at revision 3, and deleted at revision 4.
-    fn honest() -> Story {
-        let mut scenario = Story::default();
+    fn valid_scenario() -> Scenario {
+        let mut scenario = Scenario::default();
         scenario.put(10, 20, "a", "1", Some(2));
         scenario.get(30, 40, "a", false, 2, Some(pair("a", "1", 2, 2, 1)));
         scenario.swap(50, 60, "a", 2, "2", Some(3));
         scenario.delete(70, 80, "a", Some(4));
         scenario.get(90, 95, "a", false, 4, None);
-        scenario.happened(2, "a", Some("1"));
-        scenario.happened(3, "a", Some("2"));
-        scenario.happened(4, "a", None);
+        scenario.event(2, "a", Some("1"));
+        scenario.event(3, "a", Some("2"));
+        scenario.event(4, "a", None);
         scenario
     }
 
     #[test]
     fn valid_history_is_accepted() {
-        assert_eq!(verdict(&honest()), Vec::<String>::new());
+        assert_eq!(findings(&valid_scenario()), Vec::<String>::new());
     }
 
     #[test]
     fn lost_write_is_detected() {
-        let mut scenario = honest();
+        let mut scenario = valid_scenario();
         scenario.put(100, 110, "b", "lost", Some(5));
         scenario.put(100, 110, "c", "kept", Some(6));
-        scenario.happened(6, "c", Some("kept"));
-        must_find(&scenario, "an acknowledged write is lost");
+        scenario.event(6, "c", Some("kept"));
+        assert_detects(&scenario, "an acknowledged write is lost");
     }
 
     #[test]
     fn stale_read_is_detected() {
-        let mut scenario = honest();
+        let mut scenario = valid_scenario();
         scenario.get(100, 110, "a", false, 3, Some(pair("a", "2", 2, 3, 2)));
-        must_find(&scenario, "revision 4 had been seen before");
+        assert_detects(&scenario, "revision 4 had been seen before");
 
-        let mut scenario = honest();
+        let mut scenario = valid_scenario();
         scenario.get(100, 110, "a", true, 3, Some(pair("a", "2", 2, 3, 2)));
-        assert_eq!(verdict(&scenario), Vec::<String>::new(), "a serializable read may be old");
+        assert_eq!(findings(&scenario), Vec::<String>::new(), "a serializable read may be old");
     }
 
     #[test]
     fn read_concurrent_with_write_may_see_either_value() {
-        let mut scenario = honest();
+        let mut scenario = valid_scenario();
         scenario.put(100, 200, "a", "3", Some(5));
-        scenario.happened(5, "a", Some("3"));
+        scenario.event(5, "a", Some("3"));
         scenario.get(110, 120, "a", false, 4, None);
         scenario.get(130, 140, "a", false, 5, Some(pair("a", "3", 5, 5, 1)));
-        assert_eq!(verdict(&scenario), Vec::<String>::new());
+        assert_eq!(findings(&scenario), Vec::<String>::new());
 
         scenario.get(150, 160, "a", false, 4, None);
-        must_find(&scenario, "revision 5 had been seen before");
+        assert_detects(&scenario, "revision 5 had been seen before");
     }
 
     #[test]
     fn wrong_read_value_is_detected() {
-        let mut scenario = honest();
+        let mut scenario = valid_scenario();
         scenario.get(100, 110, "a", false, 4, Some(pair("a", "2", 2, 3, 2)));
-        must_find(&scenario, "not true at revision 4");
+        assert_detects(&scenario, "not true at revision 4");
 
-        let mut scenario = honest();
+        let mut scenario = valid_scenario();
         scenario.get(100, 110, "a", true, 3, Some(pair("a", "1", 2, 2, 1)));
-        must_find(&scenario, "not true at revision 3");
+        assert_detects(&scenario, "not true at revision 3");
     }
 
     #[test]
     fn response_beyond_last_revision_is_detected() {
-        let mut scenario = honest();
+        let mut scenario = valid_scenario();
         scenario.get(100, 110, "a", true, 9, None);
-        must_find(&scenario, "history ends at 4");
+        assert_detects(&scenario, "history ends at 4");
     }
 
     #[test]
     fn write_observed_before_its_request_is_detected() {
-        let mut scenario = honest();
+        let mut scenario = valid_scenario();
         scenario.get(100, 110, "z", true, 5, None);
         scenario.put(120, 130, "a", "3", Some(5));
-        scenario.happened(5, "a", Some("3"));
-        must_find(&scenario, "revision 5 had been seen before");
+        scenario.event(5, "a", Some("3"));
+        assert_detects(&scenario, "revision 5 had been seen before");
     }
 
     #[test]
     fn write_of_unknown_outcome_may_apply_at_most_once() {
-        let mut scenario = honest();
+        let mut scenario = valid_scenario();
         scenario.put(100, 110, "a", "maybe", None);
-        assert_eq!(verdict(&scenario), Vec::<String>::new());
+        assert_eq!(findings(&scenario), Vec::<String>::new());
 
         scenario.put(200, 210, "a", "other", Some(5));
-        scenario.happened(5, "a", Some("other"));
-        scenario.happened(6, "a", Some("maybe"));
-        assert_eq!(verdict(&scenario), Vec::<String>::new());
-        assert_eq!(check(&scenario.recording, &scenario.chronicle()).1, 1);
+        scenario.event(5, "a", Some("other"));
+        scenario.event(6, "a", Some("maybe"));
+        assert_eq!(findings(&scenario), Vec::<String>::new());
+        assert_eq!(check(&scenario.recording, &scenario.history()).1, 1);
 
-        scenario.happened(7, "a", Some("maybe"));
-        must_find(&scenario, "happened twice, at 6 and 7");
+        scenario.event(7, "a", Some("maybe"));
+        assert_detects(&scenario, "happened twice, at 6 and 7");
     }
 
     #[test]
     fn applied_write_that_was_rejected_is_detected() {
-        let mut scenario = honest();
+        let mut scenario = valid_scenario();
         scenario.refused_put(100, 110, "a", "no");
-        scenario.happened(5, "a", Some("no"));
-        must_find(&scenario, "refused (no), yet it happened");
+        scenario.event(5, "a", Some("no"));
+        assert_detects(&scenario, "refused (no), yet it happened");
     }
 
     #[test]
     fn event_without_request_is_detected() {
-        let mut scenario = honest();
-        scenario.happened(5, "a", Some("ghost"));
-        must_find(&scenario, "no request explains the put at 5");
+        let mut scenario = valid_scenario();
+        scenario.event(5, "a", Some("ghost"));
+        assert_detects(&scenario, "no request explains the put at 5");
 
-        let mut scenario = honest();
+        let mut scenario = valid_scenario();
         scenario.put(100, 110, "a", "3", Some(5));
-        scenario.happened(5, "a", Some("3"));
-        scenario.happened(6, "a", None);
-        must_find(&scenario, "no request explains the deletion at 6");
+        scenario.event(5, "a", Some("3"));
+        scenario.event(6, "a", None);
+        assert_detects(&scenario, "no request explains the deletion at 6");
 
         scenario.delete(120, 130, "a", None);
-        assert_eq!(verdict(&scenario), Vec::<String>::new(), "a delete of unknown outcome explains it");
+        assert_eq!(findings(&scenario), Vec::<String>::new(), "a delete of unknown outcome explains it");
     }
 
     #[test]
     fn swap_despite_failed_comparison_is_detected() {
-        let mut scenario = honest();
+        let mut scenario = valid_scenario();
         scenario.put(100, 110, "a", "3", Some(5));
-        scenario.happened(5, "a", Some("3"));
+        scenario.event(5, "a", Some("3"));
         scenario.swap(120, 130, "a", 3, "4", Some(6));
-        scenario.happened(6, "a", Some("4"));
-        must_find(&scenario, "not true at revision 6");
+        scenario.event(6, "a", Some("4"));
+        assert_detects(&scenario, "not true at revision 6");
     }
 
     #[test]
     fn two_writes_at_one_revision_are_detected() {
-        let mut scenario = honest();
+        let mut scenario = valid_scenario();
         scenario.put(100, 110, "a", "3", Some(5));
         scenario.put(100, 110, "a", "4", Some(5));
-        scenario.happened(5, "a", Some("3"));
-        must_find(&scenario, "two writes got revision 5");
-        must_find(&scenario, "an acknowledged write is lost");
+        scenario.event(5, "a", Some("3"));
+        assert_detects(&scenario, "two writes got revision 5");
+        assert_detects(&scenario, "an acknowledged write is lost");
     }
 }

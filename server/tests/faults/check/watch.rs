@@ -5,33 +5,37 @@
 use prost::bytes::Bytes;
 use tenure_proto::mvccpb::{Event, event::EventType};
 
-use super::{Finding, Law};
-use crate::chronicle::Chronicle;
-use crate::history::{Piece, Recording, Watch};
+use super::{Finding, Guarantee};
+use crate::final_history::FinalHistory;
+use crate::history::{Recording, Segment, Watch};
 
-pub fn check(recording: &Recording, history: &Chronicle) -> Vec<Finding> {
+pub fn check(recording: &Recording, history: &FinalHistory) -> Vec<Finding> {
     let mut findings = Vec::new();
     for watch in &recording.watches {
-        let changes: Vec<Told> = history.changes().iter().filter_map(|change| part(watch, change)).collect();
-        for segment in &watch.pieces {
-            if let Err(message) = follow(segment, &changes, history) {
+        let changes: Vec<ChangeInRange> =
+            history.changes().iter().filter_map(|change| filter_to_range(watch, change)).collect();
+        for segment in &watch.segments {
+            if let Err(message) = check_segment(segment, &changes, history) {
                 let name = &watch.name;
                 let member = segment.member;
                 findings.push(Finding {
-                    law: Law::Watch,
-                    what: format!("{name} from {} at member {member}: {message}", segment.from),
+                    guarantee: Guarantee::Watch,
+                    message: format!("{name} from {} at member {member}: {message}", segment.from),
                 });
             }
         }
-        findings.extend(resumption(watch));
+        findings.extend(check_resumption(watch));
     }
     findings
 }
 
 /// A revision and those of its events that are in a watch's range.
-type Told<'a> = (i64, Vec<&'a Event>);
+type ChangeInRange<'a> = (i64, Vec<&'a Event>);
 
-fn part<'a>(watch: &Watch, (revision, events): &'a (i64, Vec<Event>)) -> Option<Told<'a>> {
+fn filter_to_range<'a>(
+    watch: &Watch,
+    (revision, events): &'a (i64, Vec<Event>),
+) -> Option<ChangeInRange<'a>> {
     let in_range: Vec<&Event> = events.iter().filter(|event| watch.covers(key(event))).collect();
     (!in_range.is_empty()).then_some((*revision, in_range))
 }
@@ -45,7 +49,11 @@ fn revision(event: &Event) -> i64 {
 }
 
 /// Compares the responses of one connection with the history.
-fn follow(segment: &Piece, changes: &[Told<'_>], history: &Chronicle) -> Result<(), String> {
+fn check_segment(
+    segment: &Segment,
+    changes: &[ChangeInRange<'_>],
+    history: &FinalHistory,
+) -> Result<(), String> {
     let mut next = changes.partition_point(|(revision, _)| *revision < segment.from);
     for delivery in &segment.deliveries {
         let header_revision = delivery.header.revision;
@@ -111,12 +119,12 @@ fn follow(segment: &Piece, changes: &[Told<'_>], history: &Chronicle) -> Result<
 
 /// Checks that each connection resumed where the previous one ended. A violation is an error of the
 /// recording client, not of the server.
-fn resumption(watch: &Watch) -> Option<Finding> {
-    let mut next = watch.pieces.first()?.from;
-    for segment in &watch.pieces {
+fn check_resumption(watch: &Watch) -> Option<Finding> {
+    let mut next = watch.segments.first()?.from;
+    for segment in &watch.segments {
         if segment.from != next {
             let message = format!("{} resumed at {} instead of {next}", watch.name, segment.from);
-            return Some(Finding { law: Law::Watch, what: message });
+            return Some(Finding { guarantee: Guarantee::Watch, message });
         }
         let last = segment.deliveries.iter().flat_map(|delivery| &delivery.events).map(revision).max();
         next = last.map_or(next, |last| last + 1);
@@ -125,17 +133,17 @@ fn resumption(watch: &Watch) -> Option<Finding> {
 }
 
 /// Returns the last revision that a watch received, or 0 if there is none.
-pub fn told_up_to(segments: &[Piece]) -> i64 {
+pub fn last_received(segments: &[Segment]) -> i64 {
     let deliveries = segments.iter().flat_map(|segment| &segment.deliveries);
     deliveries.flat_map(|delivery| &delivery.events).map(revision).max().unwrap_or(0)
 }
 
 /// Returns the first revision in the watch's range that it never received, or `None` if it received
 /// all.
-pub fn left_out(watch: &Watch, history: &Chronicle) -> Option<i64> {
-    let last = told_up_to(&watch.pieces);
+pub fn first_missed(watch: &Watch, history: &FinalHistory) -> Option<i64> {
+    let last = last_received(&watch.segments);
     let later = history.changes().iter().filter(|(revision, _)| *revision > last);
-    later.filter_map(|change| part(watch, change)).map(|(revision, _)| revision).next()
+    later.filter_map(|change| filter_to_range(watch, change)).map(|(revision, _)| revision).next()
 }
 
 /// Returns the keys that the events delete.
@@ -146,23 +154,23 @@ pub fn deleted(events: &[Event]) -> impl Iterator<Item = &Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::made_up::{Story, text};
+    use super::super::scenario::{Scenario, text};
     use super::*;
     use crate::history::{Delivery, Header};
 
-    fn story() -> Story {
-        let mut scenario = Story::default();
-        scenario.happened(2, "a", Some("1"));
-        scenario.happened(3, "b", Some("1"));
-        scenario.happened(4, "a", None);
-        scenario.happened(4, "b", None);
-        scenario.happened(5, "a", Some("2"));
+    fn base_scenario() -> Scenario {
+        let mut scenario = Scenario::default();
+        scenario.event(2, "a", Some("1"));
+        scenario.event(3, "b", Some("1"));
+        scenario.event(4, "a", None);
+        scenario.event(4, "b", None);
+        scenario.event(5, "a", Some("2"));
         scenario
     }
 
     /// Returns the correct responses of a watch, one for each revision.
-    fn deliveries(scenario: &Story) -> Vec<Delivery> {
-        let history = scenario.chronicle();
+    fn deliveries(scenario: &Scenario) -> Vec<Delivery> {
+        let history = scenario.history();
         let deliver = |(revision, events): &(i64, Vec<Event>)| {
             let mut events = events.clone();
             for event in &mut events {
@@ -173,20 +181,20 @@ mod tests {
         history.changes().iter().map(deliver).collect()
     }
 
-    fn verdict(change: impl FnOnce(&mut Vec<Delivery>)) -> Vec<String> {
-        let scenario = story();
+    fn findings_after(change: impl FnOnce(&mut Vec<Delivery>)) -> Vec<String> {
+        let scenario = base_scenario();
         let mut deliveries = deliveries(&scenario);
         change(&mut deliveries);
-        verdict_of(vec![Piece { member: 0, from: 1, deliveries }])
+        findings_of(vec![Segment { member: 0, from: 1, deliveries }])
     }
 
-    fn verdict_of(segments: Vec<Piece>) -> Vec<String> {
-        let watch = Watch { name: "all".into(), from: text("\0"), to: text("\0"), pieces: segments };
+    fn findings_of(segments: Vec<Segment>) -> Vec<String> {
+        let watch = Watch { name: "all".into(), from: text("\0"), to: text("\0"), segments };
         let recording = Recording { operations: Vec::new(), watches: vec![watch] };
-        check(&recording, &story().chronicle()).into_iter().map(|finding| finding.what).collect()
+        check(&recording, &base_scenario().history()).into_iter().map(|finding| finding.message).collect()
     }
 
-    fn must_find(findings: Vec<String>, expected: &str) {
+    fn assert_detects(findings: Vec<String>, expected: &str) {
         assert!(
             findings.iter().any(|finding| finding.contains(expected)),
             "looked for {expected:?} in {findings:#?}"
@@ -195,29 +203,32 @@ mod tests {
 
     #[test]
     fn complete_delivery_is_accepted() {
-        assert_eq!(verdict(|_| {}), Vec::<String>::new());
+        assert_eq!(findings_after(|_| {}), Vec::<String>::new());
 
         // One response may contain several revisions.
         let merge = |deliveries: &mut Vec<Delivery>| {
             let events = deliveries.iter().flat_map(|delivery| delivery.events.clone()).collect();
             *deliveries = vec![Delivery { at: 0, header: Header { revision: 5, term: 1 }, events }];
         };
-        assert_eq!(verdict(merge), Vec::<String>::new());
+        assert_eq!(findings_after(merge), Vec::<String>::new());
     }
 
     #[test]
     fn dropped_event_is_detected() {
-        must_find(verdict(|deliveries| drop(deliveries.remove(1))), "when 3 was due");
+        assert_detects(findings_after(|deliveries| drop(deliveries.remove(1))), "when 3 was due");
     }
 
     #[test]
     fn repeated_event_is_detected() {
-        must_find(verdict(|deliveries| deliveries.insert(1, deliveries[0].clone())), "received 2 once more");
+        assert_detects(
+            findings_after(|deliveries| deliveries.insert(1, deliveries[0].clone())),
+            "received 2 once more",
+        );
     }
 
     #[test]
     fn reordered_events_are_detected() {
-        must_find(verdict(|deliveries| deliveries.swap(0, 1)), "when 2 was due");
+        assert_detects(findings_after(|deliveries| deliveries.swap(0, 1)), "when 2 was due");
     }
 
     #[test]
@@ -228,7 +239,7 @@ mod tests {
             deliveries[2].events.truncate(1);
             deliveries.insert(3, half);
         };
-        must_find(verdict(tear), "1 events of 4, which has 2");
+        assert_detects(findings_after(tear), "1 events of 4, which has 2");
     }
 
     #[test]
@@ -236,10 +247,10 @@ mod tests {
         let change_value = |deliveries: &mut Vec<Delivery>| {
             deliveries[0].events[0].kv.as_mut().unwrap().value = text("lie");
         };
-        must_find(verdict(change_value), "but the history has");
+        assert_detects(findings_after(change_value), "but the history has");
 
         let drop_prev_kv = |deliveries: &mut Vec<Delivery>| deliveries[2].events[0].prev_kv = None;
-        must_find(verdict(drop_prev_kv), "with the previous value None");
+        assert_detects(findings_after(drop_prev_kv), "with the previous value None");
     }
 
     #[test]
@@ -251,36 +262,36 @@ mod tests {
             }
         };
 
-        assert_eq!(verdict(progress(2, 3)), Vec::<String>::new());
-        must_find(verdict(progress(2, 4)), "4 was never delivered");
+        assert_eq!(findings_after(progress(2, 3)), Vec::<String>::new());
+        assert_detects(findings_after(progress(2, 4)), "4 was never delivered");
     }
 
     #[test]
     fn gap_at_resumption_is_detected() {
         let segments = |from| {
-            let mut first = deliveries(&story());
+            let mut first = deliveries(&base_scenario());
             let second = first.split_off(2);
             vec![
-                Piece { member: 0, from: 1, deliveries: first },
-                Piece { member: 1, from, deliveries: second },
+                Segment { member: 0, from: 1, deliveries: first },
+                Segment { member: 1, from, deliveries: second },
             ]
         };
 
-        assert_eq!(verdict_of(segments(4)), Vec::<String>::new());
-        must_find(verdict_of(segments(5)), "resumed at 5 instead of 4");
+        assert_eq!(findings_of(segments(4)), Vec::<String>::new());
+        assert_detects(findings_of(segments(5)), "resumed at 5 instead of 4");
 
         let mut lost = segments(4);
         lost[1].deliveries.remove(0);
-        must_find(verdict_of(lost), "when 4 was due");
+        assert_detects(findings_of(lost), "when 4 was due");
     }
 
     #[test]
     fn undelivered_last_revision_is_reported() {
-        let scenario = story();
+        let scenario = base_scenario();
         let mut deliveries = deliveries(&scenario);
         deliveries.pop();
-        let segments = vec![Piece { member: 0, from: 1, deliveries }];
-        let watch = Watch { name: "all".into(), from: text("\0"), to: text("\0"), pieces: segments };
-        assert_eq!(left_out(&watch, &scenario.chronicle()), Some(5));
+        let segments = vec![Segment { member: 0, from: 1, deliveries }];
+        let watch = Watch { name: "all".into(), from: text("\0"), to: text("\0"), segments };
+        assert_eq!(first_missed(&watch, &scenario.history()), Some(5));
     }
 }

@@ -6,7 +6,7 @@ use std::fmt;
 
 /// State of an element. The variants' names are part of the journal format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum ElementState {
     /// The holder has the lock and has read the set.
     Holds,
     /// The write was acknowledged.
@@ -20,7 +20,7 @@ pub enum What {
 /// A line of a holder's journal.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    pub what: What,
+    pub state: ElementState,
     pub set: usize,
     pub element: String,
     pub token: i64,
@@ -34,41 +34,41 @@ pub struct Verdict {
     /// Acknowledged elements that are missing.
     pub lost: Vec<String>,
     /// Other violations.
-    pub wrong: Vec<String>,
+    pub violations: Vec<String>,
     pub acknowledged: usize,
     pub refused: usize,
-    unsure: usize,
-    unsure_there: usize,
+    unknown: usize,
+    unknown_present: usize,
 }
 
-pub fn judge(entries: &[Entry], sets: &[BTreeSet<String>], guarded: bool) -> Verdict {
+pub fn check_sets(entries: &[Entry], sets: &[BTreeSet<String>], guarded: bool) -> Verdict {
     let mut verdict = Verdict::default();
     for Entry { what: state, set, element, .. } in entries {
         let present = sets[*set].contains(element);
         match state {
-            What::Holds => {}
-            What::Wrote => {
+            ElementState::Holds => {}
+            ElementState::Wrote => {
                 verdict.acknowledged += 1;
                 if !present {
                     verdict.lost.push(element.clone());
                 }
             }
-            What::Refused => {
+            ElementState::Refused => {
                 verdict.refused += 1;
                 if present {
-                    verdict.wrong.push(format!("{element} was refused and is in set {set}"));
+                    verdict.violations.push(format!("{element} was refused and is in set {set}"));
                 }
             }
-            What::Unsure => {
-                verdict.unsure += 1;
-                verdict.unsure_there += usize::from(present);
+            ElementState::Unsure => {
+                verdict.unknown += 1;
+                verdict.unknown_present += usize::from(present);
             }
         }
     }
 
     if guarded {
         for set in 0..sets.len() {
-            verdict.wrong.extend(overlaps(entries, set));
+            verdict.violations.extend(overlaps(entries, set));
         }
     }
     verdict
@@ -80,7 +80,7 @@ fn overlaps(entries: &[Entry], set: usize) -> Vec<String> {
     let of_set = || entries.iter().filter(|entry| entry.set == set);
     let tokens: BTreeSet<i64> = of_set().map(|entry| entry.token).collect();
 
-    let written = of_set().filter(|entry| entry.what == What::Wrote);
+    let written = of_set().filter(|entry| entry.state == ElementState::Wrote);
     let overlapped = written.filter_map(|entry| {
         let other = tokens.range(entry.token + 1..entry.revision).next()?;
         Some(format!("{entry} was written though {other} had been granted set {set}"))
@@ -100,9 +100,9 @@ impl Entry {
     pub fn parse(line: &str) -> Option<Entry> {
         let words: Vec<&str> = line.split(' ').collect();
         let [state, set, element, token, revision] = words[..] else { return None };
-        let all = [What::Holds, What::Wrote, What::Refused, What::Unsure];
+        let all = [ElementState::Holds, ElementState::Wrote, ElementState::Refused, ElementState::Unsure];
         Some(Entry {
-            what: all.into_iter().find(|candidate| format!("{candidate:?}") == state)?,
+            state: all.into_iter().find(|candidate| format!("{candidate:?}") == state)?,
             set: set.parse().ok()?,
             element: element.to_owned(),
             token: token.parse().ok()?,
@@ -134,7 +134,7 @@ impl fmt::Display for Verdict {
 #[test]
 fn checker_detects_lost_refused_and_overlapping_writes() {
     let entry = |state, element: &str, token, revision| Entry {
-        what: state,
+        state,
         set: 0,
         element: element.to_owned(),
         token,
@@ -142,16 +142,16 @@ fn checker_detects_lost_refused_and_overlapping_writes() {
     };
     let present: BTreeSet<String> = ["a", "refused", "b"].map(str::to_owned).into();
 
-    let valid = [entry(What::Wrote, "a", 3, 4), entry(What::Wrote, "b", 6, 7)];
-    let verdict = judge(&valid, std::slice::from_ref(&present), true);
-    assert!(verdict.lost.is_empty() && verdict.wrong.is_empty());
+    let valid = [entry(ElementState::Wrote, "a", 3, 4), entry(ElementState::Wrote, "b", 6, 7)];
+    let verdict = check_sets(&valid, std::slice::from_ref(&present), true);
+    assert!(verdict.lost.is_empty() && verdict.violations.is_empty());
 
     let invalid = [
-        entry(What::Wrote, "a", 3, 9),
-        entry(What::Wrote, "b", 6, 7),
-        entry(What::Refused, "refused", 10, 0),
-        entry(What::Wrote, "lost", 12, 13),
+        entry(ElementState::Wrote, "a", 3, 9),
+        entry(ElementState::Wrote, "b", 6, 7),
+        entry(ElementState::Refused, "refused", 10, 0),
+        entry(ElementState::Wrote, "lost", 12, 13),
     ];
-    let verdict = judge(&invalid, &[present], true);
-    assert_eq!((verdict.lost, verdict.wrong.len()), (vec!["lost".to_owned()], 2));
+    let verdict = check_sets(&invalid, &[present], true);
+    assert_eq!((verdict.lost, verdict.violations.len()), (vec!["lost".to_owned()], 2));
 }

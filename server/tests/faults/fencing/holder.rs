@@ -26,26 +26,26 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::SETS;
-use super::checker::{Entry, What};
+use super::checker::{ElementState, Entry};
 use crate::caller::connect;
 
-/// Environment variable with the holder's parameters; see [`Orders`].
-pub const ORDERS: &str = "TENURE_HOLDER";
-/// Name of the test that calls [`run`] instead of testing if [`ORDERS`] is set.
-pub const NAME: &str = "fencing::no_acknowledged_element_is_lost_with_the_guard";
+/// Environment variable with the holder's parameters; see [`HolderConfig`].
+pub const CONFIG_VARIABLE: &str = "TENURE_HOLDER";
+/// Name of the test that calls [`run`] instead of testing if [`CONFIG_VARIABLE`] is set.
+pub const TEST_NAME: &str = "fencing::no_acknowledged_element_is_lost_with_the_guard";
 /// Shortest TTL that the servers grant at their election timeout.
 const TTL_S: i64 = 2;
 /// Time limit for one call. A killed member never responds.
-const CALL_BOUND: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RENEWAL_PAUSE: Duration = Duration::from_millis(400);
 /// Maximum time between reading and writing a set.
-const THOUGHT_MAX_MS: u64 = 60;
+const MAX_HOLD_MS: u64 = 60;
 
 /// Parameters of a holder.
-pub struct Orders {
+pub struct HolderConfig {
     pub number: usize,
     /// Number of times that this holder was killed before.
-    pub life: usize,
+    pub restarts: usize,
     pub seed: u64,
     pub guarded: bool,
     pub journal: String,
@@ -56,9 +56,9 @@ pub fn key(set: usize) -> String {
     format!("set {set}")
 }
 
-/// Runs a holder until its standard input is closed. `config` is the value of [`ORDERS`].
+/// Runs a holder until its standard input is closed. `config` is the value of [`CONFIG_VARIABLE`].
 pub async fn run(config: &str) {
-    let config = Orders::parse(config);
+    let config = HolderConfig::parse(config);
     let stop = Arc::new(AtomicBool::new(false));
     let stop_signal = stop.clone();
     // The parent process closes this input to end the holder. It is also closed if the parent dies.
@@ -68,37 +68,37 @@ pub async fn run(config: &str) {
     });
 
     let journal = File::options().append(true).open(&config.journal).unwrap();
-    let rng = StdRng::seed_from_u64(config.seed ^ (config.number as u64) << 32 ^ config.life as u64);
+    let rng = StdRng::seed_from_u64(config.seed ^ (config.number as u64) << 32 ^ config.restarts as u64);
     let endpoint_index = config.number;
-    let mut holder = Holder { orders: config, journal, chance: rng, at: endpoint_index, channel: None };
+    let mut holder = Holder { config, journal, rng, endpoint_index, channel: None };
 
     let mut sequence = 0;
     while !stop.load(Ordering::Relaxed) {
         sequence += 1;
         if holder.add(sequence).await.is_none() {
             // Tries another member, which may be reachable.
-            holder.at += 1;
+            holder.endpoint_index += 1;
             holder.channel = None;
             sleep(Duration::from_millis(20)).await;
         }
     }
 }
 
-impl Orders {
+impl HolderConfig {
     /// Returns the parameters as text for the environment variable.
-    pub fn text(&self) -> String {
-        let Orders { number, life: restarts, seed, guarded, journal, endpoints } = self;
+    pub fn encode(&self) -> String {
+        let HolderConfig { number, life: restarts, seed, guarded, journal, endpoints } = self;
         format!("{number} {restarts} {seed} {guarded} {journal} {}", endpoints.join(" "))
     }
 
-    fn parse(text: &str) -> Orders {
+    fn parse(text: &str) -> HolderConfig {
         let words: Vec<&str> = text.split(' ').collect();
         let [number, restarts, seed, guarded, journal, ref endpoints @ ..] = words[..] else {
-            panic!("{ORDERS} is too short: {text}");
+            panic!("{CONFIG_VARIABLE} is too short: {text}");
         };
-        Orders {
+        HolderConfig {
             number: number.parse().unwrap(),
-            life: restarts.parse().unwrap(),
+            restarts: restarts.parse().unwrap(),
             seed: seed.parse().unwrap(),
             guarded: guarded.parse().unwrap(),
             journal: journal.to_owned(),
@@ -108,11 +108,11 @@ impl Orders {
 }
 
 struct Holder {
-    orders: Orders,
+    config: HolderConfig,
     journal: File,
-    chance: StdRng,
+    rng: StdRng,
     /// Index of the endpoint in use, modulo their number.
-    at: usize,
+    endpoint_index: usize,
     channel: Option<Channel>,
 }
 
@@ -121,71 +121,72 @@ impl Holder {
     /// unless a call fails.
     async fn add(&mut self, sequence: usize) -> Option<()> {
         let channel = self.channel().await?;
-        let element = format!("{}.{}-{sequence}", self.orders.number, self.orders.life);
-        let session = i64::from(self.chance.random_range(1..i32::MAX)) << 8 | self.orders.number as i64;
+        let element = format!("{}.{}-{sequence}", self.config.number, self.config.restarts);
+        let session = i64::from(self.rng.random_range(1..i32::MAX)) << 8 | self.config.number as i64;
         let mut lease = LeaseClient::new(channel.clone());
-        answered(lease.lease_grant(LeaseGrantRequest { id: session, ttl: TTL_S })).await?;
+        try_call(lease.lease_grant(LeaseGrantRequest { id: session, ttl: TTL_S })).await?;
 
         let renewal = tokio::spawn(renew(lease.clone(), session));
         let added = self.hold(channel, session, element).await;
         renewal.abort();
 
         // About one in ten sessions is left to expire.
-        if self.chance.random_bool(0.9) {
-            let _ = answered(lease.lease_revoke(LeaseRevokeRequest { id: session })).await;
+        if self.rng.random_bool(0.9) {
+            let _ = try_call(lease.lease_revoke(LeaseRevokeRequest { id: session })).await;
         }
         added
     }
 
     async fn hold(&mut self, channel: Channel, session: i64, element: String) -> Option<()> {
-        let set = self.chance.random_range(0..SETS);
+        let set = self.rng.random_range(0..SETS);
         let mut locks = LocksClient::new(channel.clone());
         let grant = acquire(&mut locks, set, session).await?;
 
         let mut kv = KvClient::new(channel);
-        let read = answered(kv.range(RangeRequest { key: key(set).into(), ..Default::default() })).await?;
+        let read = try_call(kv.range(RangeRequest { key: key(set).into(), ..Default::default() })).await?;
         let before = read.kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).unwrap());
-        let mut entry = Entry { what: What::Holds, set, element, token: grant.token, revision: 0 };
-        self.note(&entry);
-        sleep(Duration::from_millis(self.chance.random_range(0..THOUGHT_MAX_MS))).await;
+        let mut entry = Entry { state: ElementState::Holds, set, element, token: grant.token, revision: 0 };
+        self.record(&entry);
+        sleep(Duration::from_millis(self.rng.random_range(0..MAX_HOLD_MS))).await;
 
         let mut request = Request::new(PutRequest {
             key: key(set).into(),
             value: format!("{} {}", before.unwrap_or_default(), entry.element).into(),
             ..PutRequest::default()
         });
-        if self.orders.guarded {
+        if self.config.guarded {
             request.metadata_mut().insert("tenure-guard", grant.guard?.text.parse().ok()?);
         }
 
-        entry.what = match timeout(CALL_BOUND, kv.put(request)).await {
+        entry.state = match timeout(CALL_TIMEOUT, kv.put(request)).await {
             Ok(Ok(response)) => {
                 entry.revision = response.into_inner().header.unwrap_or_default().revision;
-                What::Wrote
+                ElementState::Wrote
             }
-            Ok(Err(status)) if status.code() == Code::FailedPrecondition => What::Refused,
+            Ok(Err(status)) if status.code() == Code::FailedPrecondition => ElementState::Refused,
             // The element may have been written or not.
-            Ok(Err(_)) | Err(_) => What::Unsure,
+            Ok(Err(_)) | Err(_) => ElementState::Unsure,
         };
-        self.note(&entry);
-        if entry.what == What::Unsure {
+        self.record(&entry);
+        if entry.state == ElementState::Unsure {
             return None;
         }
 
         let release = ReleaseLockRequest { name: key(set), token: grant.token, ..Default::default() };
-        answered(locks.release(release)).await.map(|_| ())
+        try_call(locks.release(release)).await.map(|_| ())
     }
 
     async fn channel(&mut self) -> Option<Channel> {
         if self.channel.is_none() {
-            self.channel = connect(&self.orders.endpoints[self.at % self.orders.endpoints.len()]).await;
+            self.channel =
+                connect(&self.config.endpoints[self.endpoint_index % self.config.endpoints.len()]).await;
         }
         self.channel.clone()
     }
 
     /// Appends an entry to the journal in a single write, so that a killed holder leaves no partial
     /// line.
-    fn note(&mut self, entry: &Entry) {
+    fn record(&mut self, entry: &Entry) {
         self.journal.write_all(format!("{entry}\n").as_bytes()).unwrap();
     }
 }
@@ -207,12 +208,12 @@ async fn renew(mut lease: LeaseClient<Channel>, id: i64) {
     loop {
         sleep(RENEWAL_PAUSE).await;
         let requests = tokio_stream::iter([LeaseKeepAliveRequest { id }]);
-        if let Ok(Ok(responses)) = timeout(CALL_BOUND, lease.lease_keep_alive(requests)).await {
-            let _ = timeout(CALL_BOUND, responses.into_inner().message()).await;
+        if let Ok(Ok(responses)) = timeout(CALL_TIMEOUT, lease.lease_keep_alive(requests)).await {
+            let _ = timeout(CALL_TIMEOUT, responses.into_inner().message()).await;
         }
     }
 }
 
-async fn answered<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Option<T> {
-    Some(timeout(CALL_BOUND, call).await.ok()?.ok()?.into_inner())
+async fn try_call<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Option<T> {
+    Some(timeout(CALL_TIMEOUT, call).await.ok()?.ok()?.into_inner())
 }

@@ -9,14 +9,14 @@ use rcgen::{
 };
 
 /// A CA. Its certificate is in `file`.
-pub struct Authority {
+pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     pub file: PathBuf,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates a CA. All its files are in `dir` and begin with `name`.
-    pub fn new(dir: &Path, name: &str) -> Authority {
+    pub fn new(dir: &Path, name: &str) -> CertificateAuthority {
         let mut parameters = CertificateParams::default();
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -25,12 +25,12 @@ impl Authority {
         let key = KeyPair::generate().unwrap();
         let file = dir.join(format!("{name}.pem"));
         fs::write(&file, parameters.self_signed(&key).unwrap().pem()).unwrap();
-        Authority { issuer: Issuer::new(parameters, key), file }
+        CertificateAuthority { issuer: Issuer::new(parameters, key), file }
     }
 
     /// Signs a certificate for a host name or an address, which is also its common name. Returns
     /// the files of the certificate and of its key.
-    pub fn pair(&self, host: &str, serial: u64) -> (PathBuf, PathBuf) {
+    pub fn issue(&self, host: &str, serial: u64) -> (PathBuf, PathBuf) {
         let mut parameters = CertificateParams::new([host.to_owned()]).unwrap();
         parameters.distinguished_name.push(DnType::CommonName, host);
         parameters.serial_number = Some(serial.into());

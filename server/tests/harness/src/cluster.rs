@@ -9,10 +9,10 @@ use tenure_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use super::server::{Launch, Server};
 
 /// Time limit for anything that a healthy cluster does within one or two elections.
-const BOUND: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time limit for a status request: a frozen server accepts connections but never responds.
-const ANSWER_BOUND: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Members by number, counted from 0. Member 0 is named `m0`.
 pub struct Cluster {
@@ -29,7 +29,7 @@ impl Cluster {
     pub fn start_with(size: usize, extra_flags: &[&str]) -> Cluster {
         let mut cluster = Cluster::prepared(size, extra_flags);
         for member in &mut cluster.members {
-            member.begin();
+            member.spawn();
         }
         for member in &mut cluster.members {
             member.wait_until_ready();
@@ -42,10 +42,10 @@ impl Cluster {
         let dirs: Vec<_> =
             (0..size).map(|_| tempfile::tempdir().expect("cannot create a temporary directory")).collect();
         let mut launches: Vec<Launch> =
-            dirs.iter().map(|dir| Launch::alone(Launch::program_under_test(), dir.path())).collect();
+            dirs.iter().map(|dir| Launch::single_member(Launch::program_under_test(), dir.path())).collect();
         for (number, launch) in launches.iter_mut().enumerate() {
             launch.name = format!("m{number}");
-            launch.extra = extra_flags.iter().map(ToString::to_string).collect();
+            launch.extra_flags = extra_flags.iter().map(ToString::to_string).collect();
         }
 
         let peers = launches.iter().map(|launch| format!("{}={}", launch.name, launch.peer_url()));
@@ -59,16 +59,16 @@ impl Cluster {
 
     /// Prepares another member, which will join the members in `existing`, and returns its number.
     /// The cluster must have added it before it is started.
-    pub fn newcomer(&mut self, existing: &[usize], extra_flags: &[&str]) -> usize {
+    pub fn prepare_member(&mut self, existing: &[usize], extra_flags: &[&str]) -> usize {
         let number = self.members.len();
         let dir = tempfile::tempdir().expect("cannot create a temporary directory");
-        let mut launch = Launch::alone(Launch::program_under_test(), dir.path());
+        let mut launch = Launch::single_member(Launch::program_under_test(), dir.path());
         launch.name = format!("m{number}");
 
         let others = existing.iter().map(|member| &self.members[*member].launch);
         let peers = others.chain([&launch]).map(|launch| format!("{}={}", launch.name, launch.peer_url()));
         launch.initial_cluster = Some(peers.collect::<Vec<_>>().join(","));
-        launch.extra = ["--initial-cluster-state", "existing"]
+        launch.extra_flags = ["--initial-cluster-state", "existing"]
             .iter()
             .chain(extra_flags)
             .map(ToString::to_string)
@@ -88,7 +88,7 @@ impl Cluster {
             let mut client = MaintenanceClient::connect(self.members[member].endpoint()).await.ok()?;
             client.status(StatusRequest {}).await.ok()
         };
-        Some(tokio::time::timeout(ANSWER_BOUND, request).await.ok()??.into_inner())
+        Some(tokio::time::timeout(STATUS_TIMEOUT, request).await.ok()??.into_inner())
     }
 
     /// Waits for a member that reports itself as the leader. If several do, the one with the
@@ -111,25 +111,25 @@ impl Cluster {
                 }
                 match leading {
                     Some((_, member)) => return member,
-                    None => tokio::time::sleep(PAUSE).await,
+                    None => tokio::time::sleep(POLL_INTERVAL).await,
                 }
             }
         };
 
-        tokio::time::timeout(BOUND, search).await.expect("no leader was elected in time")
+        tokio::time::timeout(TIMEOUT, search).await.expect("no leader was elected in time")
     }
 
     /// Waits until a member has applied everything that the leader had applied at the time of the
     /// call.
-    pub async fn caught_up(&self, member: usize) {
+    pub async fn wait_until_caught_up(&self, member: usize) {
         let caught_up = async {
             let leader = self.leader().await;
             let target_index = self.status(leader).await.map_or(u64::MAX, |status| status.raft_applied_index);
             while self.status(member).await.is_none_or(|status| status.raft_applied_index < target_index) {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
 
-        tokio::time::timeout(BOUND, caught_up).await.expect("the member did not catch up");
+        tokio::time::timeout(TIMEOUT, caught_up).await.expect("the member did not catch up");
     }
 }

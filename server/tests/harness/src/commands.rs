@@ -18,7 +18,7 @@ use tenure_proto::internal::{
 
 /// Generators for the values in a command.
 #[derive(Clone)]
-struct Palette {
+struct ValueStrategies {
     key: BoxedStrategy<Bytes>,
     value: BoxedStrategy<Bytes>,
     revision: BoxedStrategy<i64>,
@@ -26,22 +26,22 @@ struct Palette {
     lease: BoxedStrategy<i64>,
     ttl: BoxedStrategy<i64>,
     index: BoxedStrategy<u64>,
-    choice: BoxedStrategy<i32>,
+    enum_value: BoxedStrategy<i32>,
     /// Commands and operations may be empty.
-    silent: bool,
+    allows_empty: bool,
 }
 
 pub fn well_formed() -> impl Strategy<Value = Command> {
-    command(Palette {
-        key: words(&["a", "ab", "b", "c", "d"]),
-        value: words(&["", "x", "y", "z"]),
+    command(ValueStrategies {
+        key: one_of(&["a", "ab", "b", "c", "d"]),
+        value: one_of(&["", "x", "y", "z"]),
         revision: prop_oneof![3 => Just(0), 4 => 1..40i64, 1 => -1..1i64].boxed(),
         limit: prop_oneof![2 => Just(0), 1 => 1..4i64].boxed(),
         lease: prop_oneof![3 => Just(0), 2 => 1..4i64].boxed(),
         ttl: (1..5i64).boxed(),
         index: (0..60u64).boxed(),
-        choice: (0..5i32).boxed(),
-        silent: false,
+        enum_value: (0..5i32).boxed(),
+        allows_empty: false,
     })
 }
 
@@ -51,11 +51,11 @@ pub fn hostile() -> impl Strategy<Value = Command> {
         prop_oneof![2 => 0..20i64, 2 => extreme, 1 => any::<i64>()].boxed()
     };
     let bytes = || {
-        let common = words(&["", "a", "b", "\0", "\0\0", "c"]);
+        let common = one_of(&["", "a", "b", "\0", "\0\0", "c"]);
         prop_oneof![3 => common, 1 => prop::collection::vec(any::<u8>(), 0..6).prop_map(Bytes::from)].boxed()
     };
 
-    command(Palette {
+    command(ValueStrategies {
         key: bytes(),
         value: bytes(),
         revision: number(),
@@ -63,13 +63,13 @@ pub fn hostile() -> impl Strategy<Value = Command> {
         lease: number(),
         ttl: number(),
         index: prop_oneof![0..20u64, Just(u64::MAX), any::<u64>()].boxed(),
-        choice: prop_oneof![4 => 0..6i32, 1 => any::<i32>()].boxed(),
-        silent: true,
+        enum_value: prop_oneof![4 => 0..6i32, 1 => any::<i32>()].boxed(),
+        allows_empty: true,
     })
 }
 
-fn command(values: Palette) -> impl Strategy<Value = Command> {
-    let empty_weight = if values.silent { 1 } else { 0 };
+fn command(values: ValueStrategies) -> impl Strategy<Value = Command> {
+    let empty_weight = if values.allows_empty { 1 } else { 0 };
     let guards = prop_oneof![
         9 => Just(Vec::new()),
         1 => prop::collection::vec(compare(&values), 1..3),
@@ -78,8 +78,8 @@ fn command(values: Palette) -> impl Strategy<Value = Command> {
     (guards, operation).prop_map(|(guards, operation)| Command { guards, operation, ..Command::default() })
 }
 
-fn operation(values: &Palette) -> impl Strategy<Value = Operation> + use<> {
-    let Palette { lease, ttl, index, choice, revision, .. } = values.clone();
+fn operation(values: &ValueStrategies) -> impl Strategy<Value = Operation> + use<> {
+    let ValueStrategies { lease, ttl, index, enum_value: choice, revision, .. } = values.clone();
     let expired = (lease.clone(), index.clone()).prop_map(|(id, epoch)| ExpiredLease { id, epoch });
     let remaining = (lease.clone(), index.clone(), ttl.clone())
         .prop_map(|(id, epoch, remaining_ttl)| LeaseRemaining { id, epoch, remaining_ttl });
@@ -104,8 +104,8 @@ fn operation(values: &Palette) -> impl Strategy<Value = Operation> + use<> {
     ]
 }
 
-fn put(values: &Palette) -> impl Strategy<Value = PutRequest> + use<> {
-    let Palette { key, value, lease, .. } = values.clone();
+fn put(values: &ValueStrategies) -> impl Strategy<Value = PutRequest> + use<> {
+    let ValueStrategies { key, value, lease, .. } = values.clone();
     let rarely = || prop::bool::weighted(0.2);
     (key, value, lease, any::<bool>(), rarely(), rarely()).prop_map(
         |(key, value, lease, prev_kv, ignore_value, ignore_lease)| PutRequest {
@@ -121,14 +121,14 @@ fn put(values: &Palette) -> impl Strategy<Value = PutRequest> + use<> {
 
 /// Returns a key and a range end: mostly a single key, otherwise a range up to another key or to
 /// the end, or an inverted one.
-fn interval(values: &Palette) -> impl Strategy<Value = (Bytes, Bytes)> + use<> {
+fn interval(values: &ValueStrategies) -> impl Strategy<Value = (Bytes, Bytes)> + use<> {
     let key = values.key.clone();
     let end =
         prop_oneof![4 => Just(Bytes::new()), 1 => Just(Bytes::from_static(&[0])), 3 => key.clone()].boxed();
     (key, end)
 }
 
-fn delete(values: &Palette) -> impl Strategy<Value = DeleteRangeRequest> + use<> {
+fn delete(values: &ValueStrategies) -> impl Strategy<Value = DeleteRangeRequest> + use<> {
     (interval(values), any::<bool>()).prop_map(|((key, range_end), prev_kv)| DeleteRangeRequest {
         key,
         range_end,
@@ -136,8 +136,8 @@ fn delete(values: &Palette) -> impl Strategy<Value = DeleteRangeRequest> + use<>
     })
 }
 
-fn range(values: &Palette) -> impl Strategy<Value = RangeRequest> + use<> {
-    let Palette { revision, limit, choice, .. } = values.clone();
+fn range(values: &ValueStrategies) -> impl Strategy<Value = RangeRequest> + use<> {
+    let ValueStrategies { revision, limit, enum_value: choice, .. } = values.clone();
     let filter = || prop_oneof![5 => Just(0), 1 => revision.clone()];
 
     (
@@ -193,21 +193,21 @@ pub fn writing_txns() -> impl Strategy<Value = TxnRequest> {
 
 /// Reads of a state that random commands have produced.
 pub fn ranges() -> impl Strategy<Value = RangeRequest> {
-    range(&Palette {
-        key: words(&["a", "ab", "b", "c", "d"]),
-        value: words(&["", "x", "y", "z"]),
+    range(&ValueStrategies {
+        key: one_of(&["a", "ab", "b", "c", "d"]),
+        value: one_of(&["", "x", "y", "z"]),
         revision: prop_oneof![1 => Just(0), 2 => 1..40i64].boxed(),
         limit: prop_oneof![2 => Just(0), 1 => 1..4i64].boxed(),
         lease: Just(0).boxed(),
         ttl: Just(0).boxed(),
         index: Just(0).boxed(),
-        choice: (0..5i32).boxed(),
-        silent: false,
+        enum_value: (0..5i32).boxed(),
+        allows_empty: false,
     })
 }
 
-fn compare(values: &Palette) -> impl Strategy<Value = Compare> + use<> {
-    let Palette { value, revision, lease, choice, .. } = values.clone();
+fn compare(values: &ValueStrategies) -> impl Strategy<Value = Compare> + use<> {
+    let ValueStrategies { value, revision, lease, enum_value: choice, .. } = values.clone();
     let operand = prop_oneof![
         revision.clone().prop_map(TargetUnion::Version),
         revision.clone().prop_map(TargetUnion::CreateRevision),
@@ -227,8 +227,8 @@ fn compare(values: &Palette) -> impl Strategy<Value = Compare> + use<> {
     )
 }
 
-fn txn(values: &Palette) -> impl Strategy<Value = TxnRequest> + use<> {
-    let empty_weight = if values.silent { 1 } else { 0 };
+fn txn(values: &ValueStrategies) -> impl Strategy<Value = TxnRequest> + use<> {
+    let empty_weight = if values.allows_empty { 1 } else { 0 };
     let operation = prop_oneof![
         6 => put(values).prop_map(Request::RequestPut),
         3 => delete(values).prop_map(Request::RequestDeleteRange),
@@ -251,6 +251,6 @@ fn txn(values: &Palette) -> impl Strategy<Value = TxnRequest> + use<> {
     nest(nested.boxed())
 }
 
-fn words(words: &'static [&'static str]) -> BoxedStrategy<Bytes> {
+fn one_of(words: &'static [&'static str]) -> BoxedStrategy<Bytes> {
     prop::sample::select(words).prop_map(|word| Bytes::from_static(word.as_bytes())).boxed()
 }

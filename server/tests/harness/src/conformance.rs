@@ -1,5 +1,5 @@
 //! Conformance tests for implementations of `Primitives`: in memory, in a member, or over a
-//! connection. To test one, call [`conforms`]. The tests wait for nothing but the store.
+//! connection. To test one, call [`check_conformance`]. The tests wait for nothing but the store.
 
 use tenure_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use tenure_proto::etcdserverpb::request_op::Request;
@@ -15,7 +15,7 @@ const PREFIX: &str = "conformance/";
 const LEASE: i64 = 0x0c0f_0000;
 
 /// Runs all tests. `compact` must compact the history up to a revision.
-pub async fn conforms<P: Primitives>(store: P, compact: impl AsyncFn(i64)) {
+pub async fn check_conformance<P: Primitives>(store: P, compact: impl AsyncFn(i64)) {
     txn_is_atomic(&store).await;
     several_ranges_are_read_at_one_revision(&store).await;
     deferrable_txn_commits_on_idle_store(&store).await;
@@ -26,7 +26,7 @@ pub async fn conforms<P: Primitives>(store: P, compact: impl AsyncFn(i64)) {
 }
 
 async fn txn_is_atomic<P: Primitives>(store: &P) {
-    let first = done(
+    let first = run_txn(
         store,
         TxnRequest { success: vec![put("a", "1", 0), put("b", "1", 0)], ..TxnRequest::default() },
     )
@@ -40,7 +40,7 @@ async fn txn_is_atomic<P: Primitives>(store: &P) {
         success: vec![put("a", "2", 0)],
         failure: vec![read("a")],
     };
-    let refused = done(store, txn).await;
+    let refused = run_txn(store, txn).await;
     assert!(!refused.succeeded);
     assert_eq!(values(&refused), [["1"]], "nothing was written");
 
@@ -58,20 +58,20 @@ async fn txn_is_atomic<P: Primitives>(store: &P) {
         success: vec![put("a", "2", 0), delete("b"), read("a"), read("b")],
         failure: Vec::new(),
     };
-    let response = done(store, txn).await;
+    let response = run_txn(store, txn).await;
     assert!(response.succeeded && self::revision(&response) > revision);
     assert_eq!(values(&response), [vec!["2"], vec![]], "reads see what was written before them");
 }
 
 async fn several_ranges_are_read_at_one_revision<P: Primitives>(store: &P) {
-    let written = done(
+    let written = run_txn(
         store,
         TxnRequest { success: vec![put("r1", "x", 0), put("r2", "x", 0)], ..TxnRequest::default() },
     )
     .await;
 
     let both = TxnRequest { success: vec![read("r1"), read("r2")], ..TxnRequest::default() };
-    let response = done(store, both).await;
+    let response = run_txn(store, both).await;
     assert_eq!(values(&response), [["x"], ["x"]]);
     assert!(revision(&response) >= revision(&written), "a read must include acknowledged writes");
 
@@ -94,25 +94,26 @@ async fn deferrable_txn_commits_on_idle_store<P: Primitives>(store: &P) {
     let second = store.txn_deferrable(txn("2")).await.unwrap();
     assert!(first.succeeded && revision(&second) > revision(&first));
 
-    let response = done(store, TxnRequest { success: vec![read("deferred")], ..TxnRequest::default() }).await;
+    let response =
+        run_txn(store, TxnRequest { success: vec![read("deferred")], ..TxnRequest::default() }).await;
     assert_eq!(values(&response), [["2"]]);
 }
 
 async fn watch_delivers_whole_revisions_in_order<P: Primitives>(store: &P) {
     let first = revision(
-        &done(store, TxnRequest { success: vec![put("w1", "1", 0)], ..TxnRequest::default() }).await,
+        &run_txn(store, TxnRequest { success: vec![put("w1", "1", 0)], ..TxnRequest::default() }).await,
     );
 
     // One watch starts at a past revision, the other after the next change.
     let both = TxnRequest { success: vec![put("w1", "2", 0), put("w2", "2", 0)], ..TxnRequest::default() };
-    let second = revision(&done(store, both).await);
+    let second = revision(&run_txn(store, both).await);
     let mut range_watch = store.watch(key("w"), key("x"), first).await.unwrap();
     let mut key_watch = store.watch(key("w1"), Vec::new(), second + 1).await.unwrap();
 
     let unwatched = TxnRequest { success: vec![put("elsewhere", "", 0)], ..TxnRequest::default() };
-    done(store, unwatched).await;
+    run_txn(store, unwatched).await;
     let third =
-        revision(&done(store, TxnRequest { success: vec![delete("w1")], ..TxnRequest::default() }).await);
+        revision(&run_txn(store, TxnRequest { success: vec![delete("w1")], ..TxnRequest::default() }).await);
 
     for (expected, events) in [(first, 1), (second, 2), (third, 1)] {
         let change = range_watch.next().await.unwrap();
@@ -132,7 +133,7 @@ async fn revoke_deletes_keys_in_one_revision<P: Primitives>(store: &P) {
 
     let both =
         TxnRequest { success: vec![put("l1", "", LEASE), put("l2", "", LEASE)], ..TxnRequest::default() };
-    let written = revision(&done(store, both).await);
+    let written = revision(&run_txn(store, both).await);
     assert_eq!(store.keep_alive(LEASE).await.unwrap(), Some(ttl_s));
     let ttl = store.time_to_live(LEASE).await.unwrap().unwrap();
     assert!(ttl.granted_s == ttl_s && ttl.remaining_s <= ttl_s);
@@ -154,15 +155,17 @@ async fn invalid_txn_is_rejected_without_effect<P: Primitives>(store: &P) {
         TxnRequest { success: vec![put("n", "1", 0), put("n", "2", 0)], ..TxnRequest::default() };
     assert!(matches!(store.txn(duplicate_key).await, Err(Failure::Invalid(_))));
 
-    let response = done(store, TxnRequest { success: vec![read("n")], ..TxnRequest::default() }).await;
+    let response = run_txn(store, TxnRequest { success: vec![read("n")], ..TxnRequest::default() }).await;
     assert_eq!(values(&response), [Vec::<&str>::new()]);
 }
 
 async fn compacted_revision_is_reported<P: Primitives>(store: &P, compact: impl AsyncFn(i64)) {
-    let first =
-        revision(&done(store, TxnRequest { success: vec![put("c", "1", 0)], ..TxnRequest::default() }).await);
-    let last =
-        revision(&done(store, TxnRequest { success: vec![put("c", "2", 0)], ..TxnRequest::default() }).await);
+    let first = revision(
+        &run_txn(store, TxnRequest { success: vec![put("c", "1", 0)], ..TxnRequest::default() }).await,
+    );
+    let last = revision(
+        &run_txn(store, TxnRequest { success: vec![put("c", "2", 0)], ..TxnRequest::default() }).await,
+    );
     compact(last).await;
 
     let mut changes = store.watch(key("c"), Vec::new(), first).await.unwrap();
@@ -172,7 +175,7 @@ async fn compacted_revision_is_reported<P: Primitives>(store: &P, compact: impl 
     assert_eq!(store.range(range).await, Err(Failure::Compacted { at: last }));
 }
 
-async fn done<P: Primitives>(store: &P, txn: TxnRequest) -> TxnResponse {
+async fn run_txn<P: Primitives>(store: &P, txn: TxnRequest) -> TxnResponse {
     store.txn(txn).await.unwrap()
 }
 

@@ -19,7 +19,7 @@ pub mod conformance;
 #[cfg(feature = "suites")]
 pub mod script;
 
-pub use certificates::Authority;
+pub use certificates::CertificateAuthority;
 pub use cluster::Cluster;
 pub use http::{get, post};
 pub use peers::{Etcd, NEW, OLD};

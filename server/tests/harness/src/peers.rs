@@ -25,7 +25,7 @@ impl Etcd {
 
     /// Returns the path of one of the release's binaries.
     pub fn program(self, name: &str) -> PathBuf {
-        let path = cache().join(format!("etcd-{}", self.version)).join(name);
+        let path = cache_dir().join(format!("etcd-{}", self.version)).join(name);
         assert!(
             path.is_file(),
             "{} does not exist: run `.ci/peers.sh` once (it fetches the etcd binaries that tests compare with), \
@@ -36,7 +36,7 @@ impl Etcd {
     }
 }
 
-fn cache() -> PathBuf {
+fn cache_dir() -> PathBuf {
     match std::env::var_os("TENURE_PEERS") {
         Some(path) => path.into(),
         None => PathBuf::from(std::env::var_os("HOME").expect("HOME or TENURE_PEERS must be set"))

@@ -26,15 +26,15 @@ pub fn write_script(path: &Path, script: &str) {
 pub struct Program {
     child: Child,
     stdin: Option<ChildStdin>,
-    stdout: Collected,
-    stderr: Collected,
+    stdout: CapturedOutput,
+    stderr: CapturedOutput,
 }
 
 /// Exit status and output of a program.
 pub struct Finished {
     pub status: ExitStatus,
     /// The program did not end within its timeout and was killed.
-    pub endless: bool,
+    pub timed_out: bool,
     pub stdout: String,
     pub stderr: String,
 }
@@ -53,14 +53,14 @@ impl Program {
             .unwrap_or_else(|error| panic!("cannot start {}: {error}", path.display()));
 
         let stdin = child.stdin.take();
-        let stdout = Collected::from(child.stdout.take().expect("stdout is piped"));
-        let stderr = Collected::from(child.stderr.take().expect("stderr is piped"));
+        let stdout = CapturedOutput::from(child.stdout.take().expect("stdout is piped"));
+        let stderr = CapturedOutput::from(child.stderr.take().expect("stderr is piped"));
         Program { child, stdin, stdout, stderr }
     }
 
     /// Writes to the program's standard input, which stays open. Errors are ignored, because a
     /// program may stop reading.
-    pub fn say(&mut self, text: &str) {
+    pub fn write_stdin(&mut self, text: &str) {
         let stdin = self.stdin.as_mut().expect("stdin is already closed");
         let _ = stdin.write_all(text.as_bytes()).and_then(|()| stdin.flush());
     }
@@ -85,24 +85,24 @@ impl Program {
     /// Closes the program's input, then waits until it ends.
     pub fn finish(mut self, timeout: Duration) -> Finished {
         self.stdin = None;
-        self.ended(timeout)
+        self.wait_for_exit(timeout)
     }
 
     /// Sends SIGTERM, then waits until the program ends. SIGINT would not do: programs that a
     /// background job starts ignore it.
-    pub fn interrupt(mut self, timeout: Duration) -> Finished {
+    pub fn terminate(mut self, timeout: Duration) -> Finished {
         // Once `try_wait` has seen the exit, the process ID may belong to another process.
         if self.child.try_wait().expect("cannot wait for the child process").is_none() {
             kill_process(Pid::from_child(&self.child), Signal::TERM)
                 .expect("cannot signal the child process");
         }
 
-        let finished = self.ended(timeout);
+        let finished = self.wait_for_exit(timeout);
         self.stdin = None;
         finished
     }
 
-    fn ended(&mut self, timeout: Duration) -> Finished {
+    fn wait_for_exit(&mut self, timeout: Duration) -> Finished {
         let deadline = Deadline::after(timeout);
         let mut timed_out = false;
         let status = loop {
@@ -116,12 +116,7 @@ impl Program {
             }
         };
 
-        Finished {
-            status,
-            endless: timed_out,
-            stdout: self.stdout.complete(),
-            stderr: self.stderr.complete(),
-        }
+        Finished { status, timed_out, stdout: self.stdout.complete(), stderr: self.stderr.complete() }
     }
 }
 
@@ -143,13 +138,13 @@ impl Finished {
 }
 
 /// Output read by a separate thread, so that a full pipe never blocks the program.
-struct Collected {
+struct CapturedOutput {
     bytes: Arc<Mutex<Vec<u8>>>,
     reader: Option<JoinHandle<()>>,
 }
 
-impl Collected {
-    fn from(mut stream: impl Read + Send + 'static) -> Collected {
+impl CapturedOutput {
+    fn from(mut stream: impl Read + Send + 'static) -> CapturedOutput {
         let bytes = Arc::new(Mutex::new(Vec::new()));
         let sink = bytes.clone();
         let reader = std::thread::spawn(move || {
@@ -159,7 +154,7 @@ impl Collected {
             }
         });
 
-        Collected { bytes, reader: Some(reader) }
+        CapturedOutput { bytes, reader: Some(reader) }
     }
 
     fn text(&self) -> String {

@@ -34,18 +34,18 @@ use tenure_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, RangeRequest, TxnRequest,
 };
 
-mod building;
+mod args;
 mod in_memory;
 mod peer;
 mod request;
 pub mod show;
-mod words;
+mod txn_builder;
 
 pub use in_memory::InMemory;
-pub use peer::{Answer, Peer};
+pub use peer::{Peer, PeerResult};
 
-use building::Building;
-use words::Words;
+use args::Args;
+use txn_builder::TxnBuilder;
 
 /// Returns the path and the text of each script below a folder, in order. Paths are relative to the
 /// folder.
@@ -74,17 +74,17 @@ type Output = Result<String, Box<dyn Error>>;
 /// A running script with its own peer.
 pub struct Script<P> {
     peer: P,
-    building: Option<Building>,
+    txn_builder: Option<TxnBuilder>,
     /// Watch streams that the script has used. At its end none may have responses left.
     streams: BTreeSet<String>,
 }
 
 impl<P: Peer> Script<P> {
     pub fn new(peer: P) -> Script<P> {
-        Script { peer, building: None, streams: BTreeSet::new() }
+        Script { peer, txn_builder: None, streams: BTreeSet::new() }
     }
 
-    fn key_value(&mut self, name: &str, args: &mut Words) -> Output {
+    fn key_value(&mut self, name: &str, args: &mut Args) -> Output {
         Ok(match name {
             "put" => show::put(&self.peer.put(request::put(args)?)),
             "get" => show::get(&self.peer.range(request::range(args)?)),
@@ -96,27 +96,30 @@ impl<P: Peer> Script<P> {
         })
     }
 
-    fn txn(&mut self, name: &str, args: &mut Words) -> Output {
+    fn txn(&mut self, name: &str, args: &mut Args) -> Output {
         if name == "txn" {
-            self.building = Some(Building::default());
+            self.txn_builder = Some(TxnBuilder::default());
             return Ok(String::new());
         }
 
-        let builder = self.building.as_mut().ok_or("no transaction is open; start one with `txn`")?;
+        let builder = self.txn_builder.as_mut().ok_or("no transaction is open; start one with `txn`")?;
         match name {
             "if" => builder.compare(request::compare(args)?),
             "then" | "else" => builder.operation(name == "then", args)?,
             "end" => builder.close()?,
             _ => {
-                let txn: TxnRequest =
-                    self.building.take().ok_or("no transaction is open; start one with `txn`")?.finish()?;
+                let txn: TxnRequest = self
+                    .txn_builder
+                    .take()
+                    .ok_or("no transaction is open; start one with `txn`")?
+                    .finish()?;
                 return Ok(show::txn(&self.peer.txn(txn)));
             }
         }
         Ok(String::new())
     }
 
-    fn lease(&mut self, name: &str, args: &mut Words) -> Output {
+    fn lease(&mut self, name: &str, args: &mut Args) -> Output {
         if name == "leases" {
             return Ok(show::leases(&self.peer.leases()));
         }
@@ -134,7 +137,7 @@ impl<P: Peer> Script<P> {
         })
     }
 
-    fn watch(&mut self, stream: &str, name: &str, args: &mut Words) -> Output {
+    fn watch(&mut self, stream: &str, name: &str, args: &mut Args) -> Output {
         self.streams.insert(stream.to_string());
         if name == "poll" {
             let count = args.number()? as usize;
@@ -150,7 +153,7 @@ impl<P: Peer> Script<P> {
         Ok(String::new())
     }
 
-    fn in_memory(&mut self, name: &str, args: &mut Words) -> Output {
+    fn in_memory(&mut self, name: &str, args: &mut Args) -> Output {
         match name {
             "advance" => self.peer.advance(u64::try_from(args.number()?)?),
             "restart" => self.peer.restart()?,
@@ -187,7 +190,7 @@ impl<P: Peer> Runner for Script<P> {
     fn run(&mut self, command: &Command, context: &Context) -> Output {
         let stream = context.prefix.as_deref().unwrap_or_default();
         let name = command.name.as_str();
-        let mut args = Words::of(command);
+        let mut args = Args::from_command(command);
 
         let output = match name {
             "txn" | "if" | "then" | "else" | "end" | "commit" => self.txn(name, &mut args),
@@ -197,12 +200,12 @@ impl<P: Peer> Runner for Script<P> {
             _ => self.key_value(name, &mut args),
         }?;
 
-        args.done()?;
+        args.finish()?;
         Ok(output)
     }
 
     fn end_script(&mut self) -> Result<(), Box<dyn Error>> {
-        if self.building.is_some() {
+        if self.txn_builder.is_some() {
             return Err("a txn was opened and not committed".into());
         }
 

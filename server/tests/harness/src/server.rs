@@ -18,7 +18,7 @@ const READY: &str = "ready to serve client requests";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of bytes of a server's log that a failed test prints.
-const LOG_SHOWN: usize = 6 * 1024;
+const LOG_TAIL_BYTES: usize = 6 * 1024;
 
 /// Program, directory, ports and flags of a server.
 #[derive(Clone)]
@@ -32,7 +32,7 @@ pub struct Launch {
     /// only.
     pub initial_cluster: Option<String>,
     /// Flags added after the default ones.
-    pub extra: Vec<String>,
+    pub extra_flags: Vec<String>,
 }
 
 /// A server, running or stopped.
@@ -40,10 +40,10 @@ pub struct Server {
     pub launch: Launch,
     log: PathBuf,
     /// Length of the log in bytes when the server was last started.
-    begun: usize,
+    log_offset: usize,
     child: Option<Child>,
     /// Removes the directory when the server is dropped.
-    _home: TempDir,
+    _dir: TempDir,
 }
 
 impl Launch {
@@ -69,7 +69,7 @@ impl Launch {
     }
 
     /// Describes a one-member cluster in `dir`, on free ports.
-    pub fn alone(program: PathBuf, dir: &Path) -> Launch {
+    pub fn single_member(program: PathBuf, dir: &Path) -> Launch {
         let client_port = free_port();
         let peer_port = free_port();
         Launch {
@@ -79,7 +79,7 @@ impl Launch {
             peer_port,
             name: "default".to_owned(),
             initial_cluster: None,
-            extra: Vec::new(),
+            extra_flags: Vec::new(),
         }
     }
 
@@ -107,7 +107,7 @@ impl Launch {
         .into_iter()
         .flat_map(|(flag, value)| [flag.to_owned(), value.to_owned()])
         .collect();
-        arguments.extend(self.extra.iter().cloned());
+        arguments.extend(self.extra_flags.iter().cloned());
         arguments
     }
 }
@@ -120,7 +120,7 @@ impl Server {
 
     pub fn start_program(program: PathBuf) -> Server {
         let dir = tempfile::tempdir().expect("cannot create a temporary directory");
-        let launch = Launch::alone(program, dir.path());
+        let launch = Launch::single_member(program, dir.path());
         Server::start_as(launch, dir)
     }
 
@@ -133,7 +133,7 @@ impl Server {
     /// Creates a server without starting it.
     pub fn prepared(launch: Launch, dir: TempDir) -> Server {
         let log = dir.path().join("server.log");
-        Server { launch, log, begun: 0, child: None, _home: dir }
+        Server { launch, log, log_offset: 0, child: None, _dir: dir }
     }
 
     pub fn endpoint(&self) -> String {
@@ -142,17 +142,17 @@ impl Server {
 
     /// Starts the stopped server on its directory and waits until it is ready.
     pub fn restart(&mut self) {
-        self.begin();
+        self.spawn();
         self.wait_until_ready();
     }
 
     /// Starts the stopped server without waiting.
-    pub fn begin(&mut self) {
+    pub fn spawn(&mut self) {
         assert!(self.child.is_none(), "the server is already running");
 
         let log =
             File::options().create(true).append(true).open(&self.log).expect("cannot open the server log");
-        self.begun = log.metadata().expect("cannot read the size of the server log").len() as usize;
+        self.log_offset = log.metadata().expect("cannot read the size of the server log").len() as usize;
         let stdout = log.try_clone().expect("cannot duplicate the log's file descriptor");
 
         let child = Command::new(&self.launch.program)
@@ -194,7 +194,7 @@ impl Server {
     }
 
     /// Waits until the server has ended by itself, and returns its exit code.
-    pub fn wait_until_ended(&mut self) -> Option<i32> {
+    pub fn wait_for_exit(&mut self) -> Option<i32> {
         let child = self.child.as_mut().expect("the server is not running");
         let deadline = Deadline::after(STOP_TIMEOUT);
 
@@ -209,7 +209,7 @@ impl Server {
 
     /// Returns the log since the last start.
     pub fn latest_log(&self) -> String {
-        self.log_from(self.begun)
+        self.log_from(self.log_offset)
     }
 
     pub fn is_running(&mut self) -> bool {
@@ -218,13 +218,13 @@ impl Server {
             .is_some_and(|child| child.try_wait().expect("cannot wait for the server").is_none())
     }
 
-    /// Stops the process with SIGSTOP until [`Server::go_on`] is called. It keeps its memory and
+    /// Stops the process with SIGSTOP until [`Server::resume`] is called. It keeps its memory and
     /// connections.
     pub fn freeze(&self) {
         self.signal(Signal::STOP);
     }
 
-    pub fn go_on(&self) {
+    pub fn resume(&self) {
         self.signal(Signal::CONT);
     }
 
@@ -250,7 +250,7 @@ impl Server {
     /// Waits until a server that was started is ready.
     pub fn wait_until_ready(&mut self) {
         let deadline = Deadline::after(START_TIMEOUT);
-        while !self.log_from(self.begun).contains(READY) {
+        while !self.log_from(self.log_offset).contains(READY) {
             let child = self.child.as_mut().expect("the server is not running");
             if let Some(status) = child.try_wait().expect("cannot wait for the server") {
                 panic!("the server exited with {status} before it was ready");
@@ -269,7 +269,7 @@ impl Drop for Server {
 
         if std::thread::panicking() {
             let log = self.log();
-            let mut from = log.len().saturating_sub(LOG_SHOWN);
+            let mut from = log.len().saturating_sub(LOG_TAIL_BYTES);
             while !log.is_char_boundary(from) {
                 from += 1;
             }

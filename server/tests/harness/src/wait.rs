@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-const PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Time at which a wait fails.
 #[derive(Clone, Copy)]
@@ -17,7 +17,7 @@ impl Deadline {
     /// Sleeps briefly between two checks of a condition. Returns false once the deadline has
     /// passed.
     pub fn pause(self) -> bool {
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
         Instant::now() < self.0
     }
 }

@@ -9,12 +9,12 @@ use tenure_recipes::tracking::revocation;
 use tenure_recipes::{Primitives, Reason};
 
 use super::*;
-use crate::lock::ground::Ground;
+use crate::lock::fixture::Fixture;
 use crate::support::Fault;
 
 /// Returns a store with a holder and a waiter, and the holder's token.
-fn contended(kind: Kind, delay_s: i64) -> (Ground, i64) {
-    let fixture = Ground::with_sessions(&[1, 2]);
+fn contended(kind: Kind, delay_s: i64) -> (Fixture, i64) {
+    let fixture = Fixture::with_sessions(&[1, 2]);
     fixture.run(|store| async move {
         lock::set_policy(&store, &root(), NAME, &LockPolicy { delay_s, ..Default::default() }).await.unwrap();
         let set = Some(ElectionPolicy { lock_delay_s: delay_s, ..Default::default() });
@@ -29,13 +29,13 @@ fn contended(kind: Kind, delay_s: i64) -> (Ground, i64) {
     (fixture, token)
 }
 
-fn report(fixture: &Ground, session: i64) -> Vec<Acquisition> {
+fn report(fixture: &Fixture, session: i64) -> Vec<Acquisition> {
     let report = fixture.run(|store| async move { acquisitions::report(&store, &root(), session).await });
     report.unwrap().unwrap().acquisitions
 }
 
 /// Lets time pass while both sessions are renewed. Returns the waiter's state afterwards.
-fn waiter_after(fixture: &Ground, seconds: u64) -> State {
+fn waiter_after(fixture: &Fixture, seconds: u64) -> State {
     for _ in 0..seconds {
         fixture.store.advance(1_000);
         fixture.run(|store| async move { store.keep_alive_all(&[1, 2]).await.unwrap() });
@@ -44,7 +44,7 @@ fn waiter_after(fixture: &Ground, seconds: u64) -> State {
     report(fixture, 2)[0].state()
 }
 
-fn refusal(fixture: &Ground, kind: Kind, session: i64, id: i64) -> Reason {
+fn refusal(fixture: &Fixture, kind: Kind, session: i64, id: i64) -> Reason {
     match fixture.run(|store| kind.acquire(store, session, id)) {
         Err(Error::Refused(refusal)) => refusal.reason,
         other => panic!("{kind:?} was not refused: {other:?}"),
@@ -53,7 +53,7 @@ fn refusal(fixture: &Ground, kind: Kind, session: i64, id: i64) -> Reason {
 
 /// Runs `check` for each kind, with a function that revokes the grant and with one that kills its
 /// session. That function takes `skip_delay`.
-fn each_revocation(delay_s: i64, check: impl Fn(&Ground, &dyn Fn(bool))) {
+fn each_revocation(delay_s: i64, check: impl Fn(&Fixture, &dyn Fn(bool))) {
     for kind in KINDS {
         let (fixture, token) = contended(kind, delay_s);
         check(&fixture, &|skip| fixture.run(|store| kind.revoke(store, token, skip)).unwrap());
@@ -204,7 +204,7 @@ fn live_identity_refuses_a_second_id() {
 
 #[test]
 fn loss_of_one_lock_revokes_the_whole_acquisition() {
-    let fixture = Ground::with_sessions(&[1]);
+    let fixture = Fixture::with_sessions(&[1]);
     let both = LockRequest { acquisition_id: 1, ..request(1, "o", &[exclusive("a"), exclusive("b")]) };
     let token = fixture.hold(both).token;
     assert_eq!(report(&fixture, 1)[0].state(), State::Granted);
@@ -218,7 +218,7 @@ fn loss_of_one_lock_revokes_the_whole_acquisition() {
 
 #[test]
 fn untracked_leader_learns_on_reconnect_that_it_was_deposed() {
-    let fixture = Ground::with_sessions(&[1]);
+    let fixture = Fixture::with_sessions(&[1]);
     let first_event = || {
         fixture.run(|store| async move {
             let request = CampaignRequest {
@@ -240,7 +240,7 @@ fn untracked_leader_learns_on_reconnect_that_it_was_deposed() {
 
 #[test]
 fn many_waiters_are_removed_in_few_revisions() {
-    let fixture = Ground::with_sessions(&[1, 2, 3]);
+    let fixture = Fixture::with_sessions(&[1, 2, 3]);
     let locks = ["a", "b", "c", "d", "e", "f", "g", "h"].map(exclusive);
     fixture.hold(request(1, "holder", &locks[..1]));
     let ids: Vec<i64> = (1..=100).collect();
@@ -252,9 +252,9 @@ fn many_waiters_are_removed_in_few_revisions() {
     let before = fixture.store.revision();
     fixture.run(|store| async move { acquisitions::end(&store, &root(), 2, &ids, 0).await }).unwrap();
     assert!(fixture.store.revision() - before <= 10);
-    assert_eq!(fixture.picture("b").holder_ids(), ["last"]);
+    assert_eq!(fixture.snapshot("b").holder_ids(), ["last"]);
     for spec in &locks {
-        fixture.picture(&spec.name).check(&spec.name, true);
+        fixture.snapshot(&spec.name).check(&spec.name, true);
     }
 }
 
@@ -278,7 +278,7 @@ fn revocation_invalidates_token_immediately() {
 
 #[test]
 fn release_of_revoked_grant_keeps_next_request() {
-    let fixture = Ground::with_sessions(&[1]);
+    let fixture = Fixture::with_sessions(&[1]);
     let token = fixture.run(|store| Kind::Mutex.acquire(store, 1, 1)).unwrap().unwrap();
     fixture.run(|store| Kind::Mutex.revoke(store, token, false)).unwrap();
     assert_eq!(fixture.run(|store| Kind::Mutex.acquire(store, 1, 2)), Ok(None));

@@ -16,8 +16,8 @@ use tenure_recipes::tracking::revocation;
 use tenure_recipes::{Primitives, TimeLeft};
 
 use super::*;
-use crate::lock::ground::Ground;
-use crate::support::{Started, Store};
+use crate::lock::fixture::Fixture;
+use crate::support::{Store, TaskHandle};
 
 const SESSIONS: [i64; 3] = [1, 2, 3];
 
@@ -86,17 +86,17 @@ struct Holder {
     deadline_ms: u64,
 }
 
-struct World {
-    ground: Ground,
+struct Simulation {
+    fixture: Fixture,
     kind: Kind,
     now_ms: u64,
     holders: Rc<RefCell<BTreeMap<i64, Holder>>>,
-    calls: Vec<Started<()>>,
+    calls: Vec<TaskHandle<()>>,
 }
 
-impl World {
+impl Simulation {
     fn start<T>(&mut self, call: impl Future<Output = Result<T, Error>> + 'static) {
-        self.calls.push(self.ground.tasks.start(async {
+        self.calls.push(self.fixture.tasks.start(async {
             if let Err(Error::Failed(failure)) = call.await {
                 panic!("{failure}");
             }
@@ -104,7 +104,7 @@ impl World {
     }
 
     fn act(&mut self, step: usize, action: u8, choice: usize) {
-        let store = Yielding(self.ground.store.clone());
+        let store = Yielding(self.fixture.store.clone());
         let session = SESSIONS[choice % SESSIONS.len()];
         let holder = *self.holders.borrow_mut().entry(session).or_default();
         let id = holder.finished + 1;
@@ -118,20 +118,20 @@ impl World {
             25..28 => {
                 self.holders.borrow_mut().insert(session, Holder { finished: id, ..Holder::default() });
                 // Not among `calls`, since a client retries this until it succeeds.
-                let ending = self.ground.tasks.start(async move { end(store, session, id).await.unwrap() });
+                let ending = self.fixture.tasks.start(async move { end(store, session, id).await.unwrap() });
                 for _ in 0..choice % 32 {
-                    self.ground.tasks.step(&ending);
+                    self.fixture.tasks.step(&ending);
                 }
             }
             28..32 => self.start(async move { Ok(reconcile(store).await?) }),
             32 => self.start(async move { Ok(revocation::start_timers(&store, &root(), session).await?) }),
             33..38 => {
                 self.now_ms += 1_300;
-                self.ground.store.advance(1_300);
+                self.fixture.store.advance(1_300);
             }
             _ if self.calls.is_empty() => {}
-            38 => self.ground.tasks.stop(&self.calls.remove(choice % self.calls.len())),
-            _ => self.ground.tasks.step(&self.calls[choice % self.calls.len()]),
+            38 => self.fixture.tasks.stop(&self.calls.remove(choice % self.calls.len())),
+            _ => self.fixture.tasks.step(&self.calls[choice % self.calls.len()]),
         }
     }
 
@@ -157,10 +157,10 @@ impl World {
     /// Ends every acquisition while earlier requests are still in flight.
     fn finish(&mut self) {
         for (session, holder) in self.holders.borrow().clone() {
-            self.ground.run(|store| end(store, session, holder.finished + 1)).unwrap();
+            self.fixture.run(|store| end(store, session, holder.finished + 1)).unwrap();
         }
-        self.ground.tasks.settle();
-        self.ground.run(reconcile).unwrap();
+        self.fixture.tasks.settle();
+        self.fixture.run(reconcile).unwrap();
     }
 }
 
@@ -172,8 +172,8 @@ proptest! {
         kind in prop::sample::select(&KINDS[..]),
         actions in prop::collection::vec((0..200u8, 0..960usize), 200..1_500),
     ) {
-        let fixture = Ground::with_sessions(&SESSIONS);
-        let mut simulation = World { ground: fixture, kind, now_ms: 0, holders: Rc::default(), calls: Vec::new() };
+        let fixture = Fixture::with_sessions(&SESSIONS);
+        let mut simulation = Simulation { fixture, kind, now_ms: 0, holders: Rc::default(), calls: Vec::new() };
         for (step, (action, choice)) in actions.into_iter().enumerate() {
             simulation.act(step, action, choice);
             let holders = simulation.holders.borrow();
@@ -182,8 +182,8 @@ proptest! {
         }
 
         simulation.finish();
-        simulation.ground.run(|store| async move { store.grant(9, 10).await.unwrap() });
-        prop_assert!(simulation.ground.run(|store| kind.acquire(store, 9, 1)).unwrap().is_some());
-        prop_assert_eq!(simulation.ground.store.keys(b"/_tenure/revoked/"), []);
+        simulation.fixture.run(|store| async move { store.grant(9, 10).await.unwrap() });
+        prop_assert!(simulation.fixture.run(|store| kind.acquire(store, 9, 1)).unwrap().is_some());
+        prop_assert_eq!(simulation.fixture.store.keys(b"/_tenure/revoked/"), []);
     }
 }

@@ -3,7 +3,7 @@
 //! several clients consists of a store and each client's responses. No client runs in between.
 //!
 //! A client's knowledge consists of its responses since it last started over. It does so where its script
-//! says so ([`Gated::knows`]), and after a conflict in one of its transactions, because recipes
+//! says so ([`Gated::checkpoint`]), and after a conflict in one of its transactions, because recipes
 //! then read again and remember nothing. What it achieved by earlier transactions is never
 //! forgotten. A client that has ended knows only its outcome.
 
@@ -22,7 +22,7 @@ use tenure_recipes::{Change, Changes, Failure, Primitives, TimeLeft};
 
 /// A client's next request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Ask {
+pub enum Call {
     Range(RangeRequest),
     Txn(TxnRequest),
     Grant(i64),
@@ -36,20 +36,20 @@ pub enum Ask {
         from: i64,
     },
     /// Waits until a session has ended.
-    Bell,
+    AwaitExpiry,
 }
 
-/// The response to an [`Ask`].
+/// The response to an [`Call`].
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum Reply {
     Range(Result<RangeResponse, Failure>),
     Txn(Result<TxnResponse, Failure>),
     Granted(Result<i64, Failure>),
     KeptAlive(Option<i64>),
     Revoked(bool),
-    Left(Option<TimeLeft>),
+    TimeToLive(Option<TimeLeft>),
     Change(Change),
-    Rung,
+    Expired,
 }
 
 /// Code of a client. It can be run from the beginning any number of times.
@@ -61,9 +61,9 @@ pub struct Outcome(pub Arc<dyn Any + Send + Sync>, pub String);
 
 /// State of a client.
 #[derive(Clone, Default)]
-pub struct Standing {
+pub struct ClientState {
     /// The next request, or `None` if the client has ended.
-    pub asks: Option<Ask>,
+    pub pending: Option<Call>,
     pub outcome: Option<Outcome>,
     pub knowledge: Knowledge,
     /// The last call was a read.
@@ -74,11 +74,11 @@ pub struct Standing {
 
 #[derive(Clone, Default)]
 pub struct Knowledge {
-    pub told: Vec<u8>,
+    pub received: Vec<u8>,
     /// The part of `received` that remains after a conflict.
-    pub achieved: Vec<u8>,
+    pub committed: Vec<u8>,
     /// Number of conflicts since the last successful transaction.
-    pub overtaken: u32,
+    pub conflicts: u32,
 }
 
 /// The store as a client sees it.
@@ -87,96 +87,96 @@ pub struct Gated(Arc<Mutex<Gate>>);
 
 #[derive(Default)]
 struct Gate {
-    told: Vec<Answer>,
-    at: usize,
-    stands: Standing,
+    responses: Vec<Reply>,
+    cursor: usize,
+    state: ClientState,
     /// The current call waits for a change and has been pending once, which every such call is
     /// before it returns.
     waited: bool,
-    watches_made: usize,
-    forgetful: bool,
+    next_watch: usize,
+    forget_txns: bool,
     /// The client's knowledge when its script last started over.
-    known: Vec<u8>,
+    checkpoint: Vec<u8>,
 }
 
-pub struct GatedWatching {
+pub struct GatedWatch {
     client: Gated,
     number: usize,
 }
 
 /// Returns the state of a client that has received these responses.
-pub fn stand(script: &Script, responses: Vec<Answer>, forget_txns: bool) -> Standing {
-    let client = Gated::told(responses);
-    client.gate().forgetful = forget_txns;
+pub fn state_after(script: &Script, responses: Vec<Reply>, forget_txns: bool) -> ClientState {
+    let client = Gated::with_responses(responses);
+    client.gate().forget_txns = forget_txns;
     let mut future = script(client.clone());
-    match client.go_on(&mut future) {
-        Some(outcome) => Standing { outcome: Some(outcome), ..Standing::default() },
-        None => client.gate().stands.clone(),
+    match client.resume(&mut future) {
+        Some(outcome) => ClientState { outcome: Some(outcome), ..ClientState::default() },
+        None => client.gate().state.clone(),
     }
 }
 
 /// Runs a client to its end, with the responses from `respond`.
-pub fn play<T, F: Future<Output = T> + 'static>(
+pub fn run_to_end<T, F: Future<Output = T> + 'static>(
     action: &impl Fn(Gated) -> F,
-    mut respond: impl FnMut(&Ask) -> Answer,
+    mut respond: impl FnMut(&Call) -> Reply,
 ) -> T {
-    let client = Gated::told(Vec::new());
+    let client = Gated::with_responses(Vec::new());
     let mut future: Pin<Box<dyn Future<Output = T>>> = Box::pin(action(client.clone()));
 
     loop {
-        if let Some(value) = client.go_on(&mut future) {
+        if let Some(value) = client.resume(&mut future) {
             return value;
         }
 
-        let request = client.gate().stands.asks.take().expect("a blocked client has a pending request");
+        let request = client.gate().state.pending.take().expect("a blocked client has a pending request");
         let response = respond(&request);
-        client.gate().told.push(response);
+        client.gate().responses.push(response);
     }
 }
 
-impl Ask {
+impl Call {
     /// Returns whether the request changes nothing that other clients can see.
-    pub fn reads(&self) -> bool {
+    pub fn is_read(&self) -> bool {
         match self {
-            Ask::Range(_) => true,
-            Ask::Txn(txn) => !changes(txn),
+            Call::Range(_) => true,
+            Call::Txn(txn) => !has_writes(txn),
             _ => false,
         }
     }
 
     /// Returns the transaction if it is meant to change something.
-    pub fn attempt(&self) -> Option<&TxnRequest> {
+    pub fn write_txn(&self) -> Option<&TxnRequest> {
         match self {
-            Ask::Txn(txn) if changes(txn) => Some(txn),
+            Call::Txn(txn) if has_writes(txn) => Some(txn),
             _ => None,
         }
     }
 
     /// Returns whether the response depends on actions of other clients.
-    pub fn waits(&self) -> bool {
-        matches!(self, Ask::Next { .. } | Ask::Bell)
+    pub fn is_wait(&self) -> bool {
+        matches!(self, Call::Next { .. } | Call::AwaitExpiry)
     }
 
     pub fn bytes(&self) -> Vec<u8> {
         match self {
-            Ask::Range(range) => range.encode_to_vec(),
-            Ask::Txn(txn) => txn.encode_to_vec(),
+            Call::Range(range) => range.encode_to_vec(),
+            Call::Txn(txn) => txn.encode_to_vec(),
             other => format!("{other:?}").into_bytes(),
         }
     }
 }
 
-fn changes(txn: &TxnRequest) -> bool {
+fn has_writes(txn: &TxnRequest) -> bool {
     let mut operations = txn.success.iter().chain(&txn.failure);
     !operations.all(|operation| matches!(operation.request, Some(Request::RequestRange(_))))
 }
 
-impl Answer {
+impl Reply {
     pub fn bytes(&self) -> Vec<u8> {
         match self {
-            Answer::Range(Ok(response)) => response.encode_to_vec(),
-            Answer::Txn(Ok(response)) => response.encode_to_vec(),
-            Answer::Change(change) => change_bytes(change),
+            Reply::Range(Ok(response)) => response.encode_to_vec(),
+            Reply::Txn(Ok(response)) => response.encode_to_vec(),
+            Reply::Change(change) => change_bytes(change),
             other => format!("{other:?}").into_bytes(),
         }
     }
@@ -185,49 +185,49 @@ impl Answer {
 pub fn change_bytes(change: &Change) -> Vec<u8> {
     let mut bytes = change.revision.to_string().into_bytes();
     for event in &change.events {
-        add(&mut bytes, &event.encode_to_vec());
+        append_field(&mut bytes, &event.encode_to_vec());
     }
     bytes
 }
 
-fn add(buffer: &mut Vec<u8>, field: &[u8]) {
+fn append_field(buffer: &mut Vec<u8>, field: &[u8]) {
     buffer.extend((field.len() as u32).to_be_bytes());
     buffer.extend(field);
 }
 
 impl Gate {
-    fn answer(&mut self, request: &Ask) -> Option<Answer> {
-        if request.waits() && !std::mem::replace(&mut self.waited, true) {
+    fn next_response(&mut self, request: &Call) -> Option<Reply> {
+        if request.is_wait() && !std::mem::replace(&mut self.waited, true) {
             return None;
         }
-        let Some(response) = self.told.get(self.at).cloned() else {
-            self.stands.asks = Some(request.clone());
+        let Some(response) = self.responses.get(self.cursor).cloned() else {
+            self.state.pending = Some(request.clone());
             return None;
         };
 
-        self.at += 1;
+        self.cursor += 1;
         self.waited = false;
-        self.stands.asks = None;
-        self.stands.reading = request.reads();
+        self.state.pending = None;
+        self.state.reading = request.is_read();
         self.learn(request, &response);
         Some(response)
     }
 
-    fn learn(&mut self, request: &Ask, response: &Answer) {
+    fn learn(&mut self, request: &Call, response: &Reply) {
         let Knowledge { told: received, achieved: committed, overtaken: conflicts } =
-            &mut self.stands.knowledge;
-        let (true, Answer::Txn(response)) = (request.attempt().is_some(), response) else {
-            return add(received, &response.bytes());
+            &mut self.state.knowledge;
+        let (true, Reply::Txn(response)) = (request.write_txn().is_some(), response) else {
+            return append_field(received, &response.bytes());
         };
 
         match response {
             Ok(txn) if txn.succeeded => {
-                if self.forgetful {
-                    committed.clone_from(&self.known);
-                    add(committed, b"done");
+                if self.forget_txns {
+                    committed.clone_from(&self.checkpoint);
+                    append_field(committed, b"done");
                 } else {
-                    add(committed, &request.bytes());
-                    add(committed, &txn.encode_to_vec());
+                    append_field(committed, &request.bytes());
+                    append_field(committed, &txn.encode_to_vec());
                 }
                 *conflicts = 0;
                 received.clone_from(committed);
@@ -235,19 +235,19 @@ impl Gate {
             Ok(_) => {
                 *conflicts += 1;
                 received.clone_from(committed);
-                add(received, b"conflict");
+                append_field(received, b"conflict");
             }
             Err(failure) => {
                 received.clone_from(committed);
-                add(received, failure.to_string().as_bytes());
+                append_field(received, failure.to_string().as_bytes());
             }
         }
     }
 }
 
 impl Gated {
-    fn told(responses: Vec<Answer>) -> Gated {
-        Gated(Arc::new(Mutex::new(Gate { told: responses, ..Gate::default() })))
+    fn with_responses(responses: Vec<Reply>) -> Gated {
+        Gated(Arc::new(Mutex::new(Gate { responses, ..Gate::default() })))
     }
 
     fn gate(&self) -> MutexGuard<'_, Gate> {
@@ -255,14 +255,14 @@ impl Gated {
     }
 
     /// Runs the client until it ends or sends its next request.
-    fn go_on<T>(&self, future: &mut Pin<Box<dyn Future<Output = T>>>) -> Option<T> {
+    fn resume<T>(&self, future: &mut Pin<Box<dyn Future<Output = T>>>) -> Option<T> {
         for _ in 0..10_000 {
             if let Poll::Ready(value) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
                 let gate = self.gate();
-                assert!(gate.at == gate.told.len(), "the script is not deterministic");
+                assert!(gate.cursor == gate.responses.len(), "the script is not deterministic");
                 return Some(value);
             }
-            if self.gate().stands.asks.is_some() {
+            if self.gate().state.pending.is_some() {
                 return None;
             }
         }
@@ -271,26 +271,27 @@ impl Gated {
 
     /// Marks the point where the script starts over. Of all earlier responses, only `state` still
     /// matters.
-    pub fn knows(&self, state: &impl fmt::Debug) {
+    pub fn checkpoint(&self, state: &impl fmt::Debug) {
         let mut gate = self.gate();
         let checkpoint = format!("{state:?}").into_bytes();
-        gate.known.clone_from(&checkpoint);
-        gate.stands.knowledge = Knowledge { told: checkpoint.clone(), achieved: checkpoint, overtaken: 0 };
-        gate.stands.reading = false;
+        gate.checkpoint.clone_from(&checkpoint);
+        gate.state.knowledge =
+            Knowledge { received: checkpoint.clone(), committed: checkpoint, conflicts: 0 };
+        gate.state.reading = false;
     }
 
     /// Returns whether the client is about to send a request other than a wait for a change.
-    pub fn is_asking(&self) -> bool {
-        self.gate().stands.asks.as_ref().is_some_and(|request| !request.waits())
+    pub fn has_pending_call(&self) -> bool {
+        self.gate().state.pending.as_ref().is_some_and(|request| !request.is_wait())
     }
 
     /// Waits until a session has ended. All ends since the last call are reported as one.
-    pub async fn rung(&self) {
-        self.call(Ask::Bell).await;
+    pub async fn await_expiry(&self) {
+        self.call(Call::AwaitExpiry).await;
     }
 
-    async fn call(&self, request: Ask) -> Answer {
-        poll_fn(|_| self.gate().answer(&request).map_or(Poll::Pending, Poll::Ready)).await
+    async fn call(&self, request: Call) -> Reply {
+        poll_fn(|_| self.gate().next_response(&request).map_or(Poll::Pending, Poll::Ready)).await
     }
 }
 
@@ -301,7 +302,7 @@ impl fmt::Debug for Gated {
     }
 }
 
-impl fmt::Debug for GatedWatching {
+impl fmt::Debug for GatedWatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("GatedWatch")
     }
@@ -318,58 +319,58 @@ macro_rules! call {
 }
 
 impl Primitives for Gated {
-    type Changes = GatedWatching;
+    type Changes = GatedWatch;
 
     async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Failure> {
-        call!(self, Ask::Txn(txn), Answer::Txn)
+        call!(self, Call::Txn(txn), Reply::Txn)
     }
 
     async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Failure> {
-        call!(self, Ask::Range(range), Answer::Range)
+        call!(self, Call::Range(range), Reply::Range)
     }
 
     /// Registers the watch without a request. Since it starts at a given revision, its events do
     /// not depend on when it is opened.
-    async fn watch(&self, key: Vec<u8>, range_end: Vec<u8>, from: i64) -> Result<GatedWatching, Failure> {
+    async fn watch(&self, key: Vec<u8>, range_end: Vec<u8>, from: i64) -> Result<GatedWatch, Failure> {
         let mut gate = self.gate();
-        let number = gate.watches_made;
-        gate.watches_made += 1;
-        gate.stands.watches.insert(number, (key, range_end, from));
-        Ok(GatedWatching { client: self.clone(), number })
+        let number = gate.next_watch;
+        gate.next_watch += 1;
+        gate.state.watches.insert(number, (key, range_end, from));
+        Ok(GatedWatch { client: self.clone(), number })
     }
 
     async fn grant(&self, lease: i64, _ttl_s: i64) -> Result<i64, Failure> {
-        call!(self, Ask::Grant(lease), Answer::Granted)
+        call!(self, Call::Grant(lease), Reply::Granted)
     }
 
     async fn keep_alive(&self, lease: i64) -> Result<Option<i64>, Failure> {
-        Ok(call!(self, Ask::KeepAlive(lease), Answer::KeptAlive))
+        Ok(call!(self, Call::KeepAlive(lease), Reply::KeptAlive))
     }
 
     async fn revoke(&self, lease: i64) -> Result<bool, Failure> {
-        Ok(call!(self, Ask::Revoke(lease), Answer::Revoked))
+        Ok(call!(self, Call::Revoke(lease), Reply::Revoked))
     }
 
     async fn time_to_live(&self, lease: i64) -> Result<Option<TimeLeft>, Failure> {
-        Ok(call!(self, Ask::TimeToLive(lease), Answer::Left))
+        Ok(call!(self, Call::TimeToLive(lease), Reply::TimeToLive))
     }
 }
 
-impl Changes for GatedWatching {
+impl Changes for GatedWatch {
     async fn next(&mut self) -> Result<Change, Failure> {
-        let (key, range_end, from) = self.client.gate().stands.watches[&self.number].clone();
-        let change = call!(self.client, Ask::Next { key, range_end, from }, Answer::Change);
-        if let Some((_, _, from)) = self.client.gate().stands.watches.get_mut(&self.number) {
+        let (key, range_end, from) = self.client.gate().state.watches[&self.number].clone();
+        let change = call!(self.client, Call::Next { key, range_end, from }, Reply::Change);
+        if let Some((_, _, from)) = self.client.gate().state.watches.get_mut(&self.number) {
             *from = change.revision + 1;
         }
         Ok(change)
     }
 }
 
-impl Drop for GatedWatching {
+impl Drop for GatedWatch {
     fn drop(&mut self) {
         if let Ok(mut gate) = self.client.0.lock() {
-            gate.stands.watches.remove(&self.number);
+            gate.state.watches.remove(&self.number);
         }
     }
 }

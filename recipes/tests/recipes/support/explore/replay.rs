@@ -6,24 +6,24 @@ use std::collections::BTreeSet;
 use tenure_proto::mvccpb::KeyValue;
 use tenure_recipes::Primitives;
 
-use super::client::Ask;
-use super::print::FIRST_REVISION;
-use super::scene::Scene;
-use super::shelf::TTL_S;
-use super::story::Deed;
+use super::client::Call;
+use super::fingerprint::FIRST_REVISION;
+use super::state::SystemState;
+use super::store::TTL_S;
+use super::trace::TraceEvent;
 use crate::support::{Store, run};
 
-pub fn replay(state: &Scene) {
+pub fn replay(state: &SystemState) {
     let store = Store::at(FIRST_REVISION);
-    for event in state.story.deeds() {
+    for event in state.trace.events() {
         match event {
-            Deed::Prepared(request) => repeat(&store, request),
-            Deed::Asked(_, client) => {
-                if let Some(request) = client.asks() {
+            TraceEvent::Prepared(request) => repeat(&store, request),
+            TraceEvent::Called(_, client) => {
+                if let Some(request) = client.pending() {
                     repeat(&store, request.clone());
                 }
             }
-            Deed::Ended(lease) => store.expire(lease),
+            TraceEvent::Expired(lease) => store.expire(lease),
         }
     }
 
@@ -42,14 +42,18 @@ pub fn replay(state: &Scene) {
 }
 
 /// Repeats a request. The response is ignored, because a difference would show in the final keys.
-fn repeat(store: &Store, request: Ask) {
+fn repeat(store: &Store, request: Call) {
     let store = store.clone();
     run(async move {
         match request {
-            Ask::Txn(txn) => drop(store.txn(txn).await),
-            Ask::Grant(lease) => drop(store.grant(lease, TTL_S).await),
-            Ask::Revoke(lease) => drop(store.revoke(lease).await),
-            Ask::Range(_) | Ask::KeepAlive(_) | Ask::TimeToLive(_) | Ask::Next { .. } | Ask::Bell => {}
+            Call::Txn(txn) => drop(store.txn(txn).await),
+            Call::Grant(lease) => drop(store.grant(lease, TTL_S).await),
+            Call::Revoke(lease) => drop(store.revoke(lease).await),
+            Call::Range(_)
+            | Call::KeepAlive(_)
+            | Call::TimeToLive(_)
+            | Call::Next { .. }
+            | Call::AwaitExpiry => {}
         }
     });
 }

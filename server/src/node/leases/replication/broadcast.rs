@@ -20,7 +20,7 @@ use tokio::time::MissedTickBehavior;
 use tonic::Status;
 
 use super::super::SharedLessor;
-use super::{LEASES_AT_ONCE, to_wire};
+use super::{LEASES_PER_MESSAGE, to_wire};
 use crate::bulk;
 use crate::node::forwarding::leader_stream::{LeaderStream, request_channel};
 use crate::node::forwarding::renewals::{RenewalBatch, Renewals};
@@ -28,79 +28,73 @@ use crate::peers::{Lane, Peers};
 use crate::raft::{Consensus, LeaderTerm, Unavailable};
 
 /// Delay before the next request to a voter that failed to respond.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of checks per election timeout for voters with incomplete records and for a round that
 /// takes too long.
-const LOOKS: u32 = 2;
+const CHECKS_PER_TIMEOUT: u32 = 2;
 
 /// Handle for submitting renewals. Clones share their state.
 #[derive(Clone)]
 pub struct RenewalBroadcast {
-    counting: Arc<SharedLessor>,
+    shared_lessor: Arc<SharedLessor>,
     consensus: Consensus,
     peers: Peers,
     batch: Arc<Mutex<RenewalBatch<()>>>,
-    come: Arc<Notify>,
+    submitted: Arc<Notify>,
 }
 
 impl RenewalBroadcast {
     pub fn new(shared_lessor: Arc<SharedLessor>, consensus: Consensus, peers: Peers) -> RenewalBroadcast {
-        RenewalBroadcast {
-            counting: shared_lessor,
-            consensus,
-            peers,
-            batch: Arc::default(),
-            come: Arc::default(),
-        }
+        RenewalBroadcast { shared_lessor, consensus, peers, batch: Arc::default(), submitted: Arc::default() }
     }
 
     /// Waits until a majority of the voters has recorded, after this call, that these leases may
     /// last their TTL from then. Fails if this member does not lead, or is no longer sure to.
-    pub async fn tell(&self, ids: &[LeaseId]) -> Result<(), Unavailable> {
+    pub async fn replicate(&self, ids: &[LeaseId]) -> Result<(), Unavailable> {
         let leader = self.record_locally(ids.iter().copied())?;
         if self.consensus.voters() == [leader.member] {
             return Ok(());
         }
 
         let receiver = self.batch.lock().add(ids);
-        self.come.notify_one();
+        self.submitted.notify_one();
         receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
     /// Records renewals on this member, which is a voter too. Returns the leadership for which it
     /// tracks deadlines.
     fn record_locally(&self, ids: impl IntoIterator<Item = LeaseId>) -> Result<LeaderTerm, Unavailable> {
-        let mut lessor = self.counting.lessor.lock();
+        let mut lessor = self.shared_lessor.lessor.lock();
         let term = lessor.term().ok_or(Unavailable::LeaderChanged)?;
-        let leader = LeaderTerm { term, member: self.peers.own().0 };
+        let leader = LeaderTerm { term, member: self.peers.local_id().0 };
         if self.consensus.vote() != leader {
             return Err(Unavailable::LeaderChanged);
         }
 
-        lessor.renewal_announced(ids, self.counting.now());
+        lessor.renewal_announced(ids, self.shared_lessor.now());
         Ok(leader)
     }
 
     /// Keeps this member's records as a voter complete while it leads. They are separate from its
     /// deadlines as the leader.
-    pub async fn sync_own_records(&self) {
+    pub async fn sync_local_records(&self) {
         loop {
-            tokio::time::sleep(self.peers.answer_timeout() / LOOKS).await;
+            tokio::time::sleep(self.peers.response_timeout() / CHECKS_PER_TIMEOUT).await;
             let Ok(leader) = self.record_locally([]) else { continue };
 
-            let resets = self.counting.lessor.lock().record_status().resets;
-            let mut after = self.sync_own_part(leader, resets, None);
+            let resets = self.shared_lessor.lessor.lock().record_status().resets;
+            let mut after = self.sync_local_batch(leader, resets, None);
             while after.is_some() {
                 bulk::turn().await;
-                after = self.sync_own_part(leader, resets, after);
+                after = self.sync_local_batch(leader, resets, after);
             }
         }
     }
 
     /// Copies the next batch of the leader's deadlines to the records. Returns where to continue.
-    fn sync_own_part(&self, leader: LeaderTerm, resets: u64, after: Option<LeaseId>) -> Option<LeaseId> {
+    fn sync_local_batch(&self, leader: LeaderTerm, resets: u64, after: Option<LeaseId>) -> Option<LeaseId> {
         let applied = *self.consensus.applied().borrow();
-        let mut lessor = self.counting.lessor.lock();
+        let mut lessor = self.shared_lessor.lessor.lock();
         let status = lessor.record_status();
 
         // A later leader may already have sent this member newer times.
@@ -109,24 +103,24 @@ impl RenewalBroadcast {
             return None;
         }
 
-        let now = self.counting.now();
-        let times = lessor.lease_sync(after, LEASES_AT_ONCE, now)?;
+        let now = self.shared_lessor.now();
+        let times = lessor.lease_sync(after, LEASES_PER_MESSAGE, now)?;
         lessor.apply_sync(resets, applied, &times, times.is_empty(), now);
         times.last().map(|last| last.id)
     }
 
     /// Runs the task that sends to the voters.
     pub async fn run(self) {
-        let mut ticks = tokio::time::interval(self.peers.answer_timeout() / LOOKS);
+        let mut ticks = tokio::time::interval(self.peers.response_timeout() / CHECKS_PER_TIMEOUT);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let submitted = self.come.clone();
+        let submitted = self.submitted.clone();
         let mut broadcaster = Broadcaster {
             broadcast: self,
             leader: LeaderTerm::default(),
             voters: Vec::new(),
             idle: BTreeMap::new(),
-            spoken_to: BTreeSet::new(),
-            answers: FuturesUnordered::new(),
+            busy: BTreeSet::new(),
+            responses: FuturesUnordered::new(),
             round: None,
             rounds: 0,
         };
@@ -134,11 +128,11 @@ impl RenewalBroadcast {
         loop {
             tokio::select! {
                 biased;
-                Some((voter, round, result)) = broadcaster.answers.next() => broadcaster.listen(voter, round, result),
+                Some((voter, round, result)) = broadcaster.responses.next() => broadcaster.on_response(voter, round, result),
                 () = submitted.notified() => {}
-                _ = ticks.tick() => broadcaster.look(),
+                _ = ticks.tick() => broadcaster.on_tick(),
             }
-            broadcaster.begin();
+            broadcaster.start_round();
         }
     }
 }
@@ -152,30 +146,30 @@ struct Broadcaster {
     /// Voters without a request in flight.
     idle: BTreeMap<u64, Voter>,
     /// Voters with a request in flight.
-    spoken_to: BTreeSet<u64>,
+    busy: BTreeSet<u64>,
     /// Responses in flight, each with the number of its round. `None` if the request carried no
     /// renewals.
-    answers: FuturesUnordered<BoxFuture<'static, (Voter, Option<u64>, Heard)>>,
+    responses: FuturesUnordered<BoxFuture<'static, (Voter, Option<u64>, VoterResult)>>,
     round: Option<Round>,
     /// Number of rounds started so far.
     rounds: u64,
 }
 
-type Heard = Result<WitnessResponse, Status>;
+type VoterResult = Result<WitnessResponse, Status>;
 
 struct Round {
     waiting: Vec<Renewals<()>>,
     renewed: Vec<i64>,
     /// Other voters to which the round was sent.
-    told: BTreeSet<u64>,
+    sent_to: BTreeSet<u64>,
     /// Number of voters that have recorded the round.
-    noted: usize,
-    until: Millis,
+    acks: usize,
+    deadline: Millis,
 }
 
 impl Broadcaster {
     /// Starts the next round if renewals wait and no round is in flight.
-    fn begin(&mut self) {
+    fn start_round(&mut self) {
         while self.round.is_none() {
             let waiting = self.broadcast.batch.lock().take();
             if waiting.is_empty() {
@@ -186,7 +180,7 @@ impl Broadcaster {
             let leader = match self.broadcast.record_locally(ids()) {
                 Ok(leader) => leader,
                 Err(unavailable) => {
-                    settle(waiting, Err(unavailable));
+                    complete_all(waiting, Err(unavailable));
                     continue;
                 }
             };
@@ -195,10 +189,9 @@ impl Broadcaster {
             self.rounds += 1;
             self.update_voters(leader);
             let acks = usize::from(self.voters.contains(&leader.member));
-            let timeout_ms = self.broadcast.peers.answer_timeout().as_millis() as u64;
-            let deadline = self.broadcast.counting.now().plus(timeout_ms);
-            self.round =
-                Some(Round { waiting, renewed, told: BTreeSet::new(), noted: acks, until: deadline });
+            let timeout_ms = self.broadcast.peers.response_timeout().as_millis() as u64;
+            let deadline = self.broadcast.shared_lessor.now().plus(timeout_ms);
+            self.round = Some(Round { waiting, renewed, sent_to: BTreeSet::new(), acks, deadline });
 
             self.send_round();
             self.complete_if_recorded();
@@ -207,15 +200,15 @@ impl Broadcaster {
 
     /// Runs periodically. Fails a round that takes too long, and finds voters with incomplete
     /// records.
-    fn look(&mut self) {
-        let now = self.broadcast.counting.now();
-        if let Some(round) = self.round.take_if(|round| round.until <= now) {
-            settle(round.waiting, Err(Unavailable::TimedOut));
+    fn on_tick(&mut self) {
+        let now = self.broadcast.shared_lessor.now();
+        if let Some(round) = self.round.take_if(|round| round.deadline <= now) {
+            complete_all(round.waiting, Err(Unavailable::TimedOut));
         }
 
         // Only a leader has deadlines to send.
         let Ok(leader) = self.broadcast.record_locally([]) else { return };
-        if self.round.is_none() && self.broadcast.counting.lessor.lock().has_report() {
+        if self.round.is_none() && self.broadcast.shared_lessor.lessor.lock().has_report() {
             self.update_voters(leader);
             self.send_round();
         }
@@ -228,7 +221,7 @@ impl Broadcaster {
         let voters = &self.voters;
         self.idle.retain(|member, voter| voters.contains(member) && voter.leader == leader);
         for member in voters.iter().filter(|member| **member != leader.member) {
-            if !self.spoken_to.contains(member) {
+            if !self.busy.contains(member) {
                 self.idle.entry(*member).or_insert_with(|| Voter::new(*member, leader));
             }
         }
@@ -238,7 +231,7 @@ impl Broadcaster {
     /// of its records.
     fn send_round(&mut self) {
         for (_, voter) in std::mem::take(&mut self.idle) {
-            if let Some(voter) = self.tell(voter) {
+            if let Some(voter) = self.try_send_round(voter) {
                 self.send_to(voter, Vec::new(), None);
             }
         }
@@ -246,10 +239,10 @@ impl Broadcaster {
 
     /// Sends the current round to a voter. Returns the voter if there is no round or it has been
     /// sent already.
-    fn tell(&mut self, voter: Voter) -> Option<Voter> {
+    fn try_send_round(&mut self, voter: Voter) -> Option<Voter> {
         if let Some(round) = &mut self.round
             && self.voters.contains(&voter.member)
-            && round.told.insert(voter.member)
+            && round.sent_to.insert(voter.member)
         {
             let renewed = round.renewed.clone();
             let round = self.rounds;
@@ -262,28 +255,28 @@ impl Broadcaster {
     fn send_to(&mut self, mut voter: Voter, renewed: Vec<i64>, round: Option<u64>) {
         let sync = voter.next_sync(&self.broadcast);
         let request = WitnessRequest { term: voter.leader.term, renewed, sync };
-        self.spoken_to.insert(voter.member);
+        self.busy.insert(voter.member);
 
         let peers = self.broadcast.peers.clone();
-        self.answers.push(Box::pin(async move {
-            let result = voter.ask(&peers, request).await;
+        self.responses.push(Box::pin(async move {
+            let result = voter.request(&peers, request).await;
             if result.is_err() {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             (voter, round, result)
         }));
     }
 
-    fn listen(&mut self, mut voter: Voter, round: Option<u64>, result: Heard) {
+    fn on_response(&mut self, mut voter: Voter, round: Option<u64>, result: VoterResult) {
         let member = voter.member;
-        self.spoken_to.remove(&member);
+        self.busy.remove(&member);
 
         let is_current_round = round == Some(self.rounds);
         match result {
             Ok(response) => {
-                voter.record_answer(&response, *self.broadcast.consensus.applied().borrow());
+                voter.update_sync(&response, *self.broadcast.consensus.applied().borrow());
                 if is_current_round && let Some(round) = &mut self.round {
-                    round.noted += 1;
+                    round.acks += 1;
                 }
                 self.complete_if_recorded();
             }
@@ -291,7 +284,7 @@ impl Broadcaster {
                 tracing::debug!(member = %MemberId(member), %status, "cannot replicate lease renewals to a voter");
                 voter = Voter::new(member, self.leader);
                 if is_current_round && let Some(round) = &mut self.round {
-                    round.told.remove(&member);
+                    round.sent_to.remove(&member);
                 }
             }
         }
@@ -299,11 +292,11 @@ impl Broadcaster {
         if voter.leader != self.leader {
             voter = Voter::new(member, self.leader);
         }
-        let Some(voter) = self.tell(voter) else { return };
+        let Some(voter) = self.try_send_round(voter) else { return };
 
         let has_queued = !self.broadcast.batch.lock().is_empty();
-        let is_syncing = matches!(voter.sync, SyncProgress::Goes { .. });
-        if is_syncing && !has_queued && self.broadcast.counting.lessor.lock().has_report() {
+        let is_syncing = matches!(voter.sync, SyncProgress::Sending { .. });
+        if is_syncing && !has_queued && self.broadcast.shared_lessor.lessor.lock().has_report() {
             self.send_to(voter, Vec::new(), None);
         } else {
             self.idle.insert(member, voter);
@@ -314,11 +307,11 @@ impl Broadcaster {
     /// meanwhile, the renewals are submitted again.
     fn complete_if_recorded(&mut self) {
         let majority = self.voters.len() / 2 + 1;
-        let Some(round) = self.round.take_if(|round| round.noted >= majority) else { return };
+        let Some(round) = self.round.take_if(|round| round.acks >= majority) else { return };
         if self.broadcast.consensus.voters() == self.voters {
-            settle(round.waiting, Ok(()));
+            complete_all(round.waiting, Ok(()));
         } else {
-            self.broadcast.batch.lock().add_again(round.waiting);
+            self.broadcast.batch.lock().requeue(round.waiting);
         }
     }
 }
@@ -327,7 +320,7 @@ impl Broadcaster {
 struct Voter {
     member: u64,
     leader: LeaderTerm,
-    asking: LeaderStream<WitnessRequest, WitnessResponse>,
+    stream: LeaderStream<WitnessRequest, WitnessResponse>,
     sync: SyncProgress,
 }
 
@@ -338,14 +331,14 @@ enum SyncProgress {
     None,
     /// The voter must first apply the log up to `until`, so that it does not later take old grants
     /// for new ones. `resets` identifies the period of its records.
-    Waits { resets: u64, until: u64 },
+    Waiting { resets: u64, until: u64 },
     /// The next part starts after this lease.
-    Goes { resets: u64, after: Option<LeaseId> },
+    Sending { resets: u64, after: Option<LeaseId> },
 }
 
 impl Voter {
     fn new(member: u64, leader: LeaderTerm) -> Voter {
-        Voter { member, leader, asking: LeaderStream::default(), sync: SyncProgress::None }
+        Voter { member, leader, stream: LeaderStream::default(), sync: SyncProgress::None }
     }
 
     /// Returns the next part of the current lease times. It must be sent before anything that the
@@ -354,61 +347,62 @@ impl Voter {
         &mut self,
         RenewalBroadcast { counting: shared_lessor, consensus, .. }: &RenewalBroadcast,
     ) -> Option<LeaseSync> {
-        let SyncProgress::Goes { resets, after } = self.sync else { return None };
+        let SyncProgress::Sending { resets, after } = self.sync else { return None };
         let applied = *consensus.applied().borrow();
-        let leases = shared_lessor.lessor.lock().lease_sync(after, LEASES_AT_ONCE, shared_lessor.now())?;
+        let leases =
+            shared_lessor.lessor.lock().lease_sync(after, LEASES_PER_MESSAGE, shared_lessor.now())?;
 
-        let is_last = leases.len() < LEASES_AT_ONCE;
+        let is_last = leases.len() < LEASES_PER_MESSAGE;
         self.sync = match leases.last() {
-            Some(lease) if !is_last => SyncProgress::Goes { resets, after: Some(lease.id) },
+            Some(lease) if !is_last => SyncProgress::Sending { resets, after: Some(lease.id) },
             _ => SyncProgress::None,
         };
         Some(LeaseSync { resets, leases: leases.iter().map(to_wire).collect(), last: is_last, applied })
     }
 
-    async fn ask(&mut self, peers: &Peers, message: WitnessRequest) -> Heard {
+    async fn request(&mut self, peers: &Peers, message: WitnessRequest) -> VoterResult {
         let exchange = async {
             let target = LeaderTerm { term: self.leader.term, member: self.member };
-            if !self.asking.is_with(target) {
+            if !self.stream.is_open_to(target) {
                 let unknown = || Status::unavailable("the peer's address is unknown");
                 let channel = peers.channel(self.member, Lane::Forwarding).ok_or_else(unknown)?;
                 let (requests, receiver) = request_channel();
-                let request = peers.address(self.member, receiver);
+                let request = peers.request_to(self.member, receiver);
                 let mut client = WitnessClient::new(channel);
                 // Boxed, because the compiler otherwise cannot resolve the lifetimes.
                 let call: BoxFuture<'_, _> = Box::pin(client.tell(request));
-                self.asking.begin(target, requests, call.await?.into_inner());
+                self.stream.attach(target, requests, call.await?.into_inner());
             }
-            self.asking.ask(message).await
+            self.stream.request(message).await
         };
 
         let timed_out = |_| Err(Status::deadline_exceeded("the peer did not respond in time"));
-        tokio::time::timeout(peers.answer_timeout(), exchange).await.unwrap_or_else(timed_out)
+        tokio::time::timeout(peers.response_timeout(), exchange).await.unwrap_or_else(timed_out)
     }
 
     /// Updates the progress from a response. `applied` is the log index that the leader has
     /// applied.
-    fn record_answer(&mut self, response: &WitnessResponse, applied: u64) {
+    fn update_sync(&mut self, response: &WitnessResponse, applied: u64) {
         self.sync = match self.sync {
             _ if response.complete => SyncProgress::None,
-            progress @ (SyncProgress::Waits { resets, .. } | SyncProgress::Goes { resets, .. })
+            progress @ (SyncProgress::Waiting { resets, .. } | SyncProgress::Sending { resets, .. })
                 if resets == response.resets =>
             {
                 progress
             }
-            _ => SyncProgress::Waits { resets: response.resets, until: applied },
+            _ => SyncProgress::Waiting { resets: response.resets, until: applied },
         };
 
-        if let SyncProgress::Waits { resets, until } = self.sync
+        if let SyncProgress::Waiting { resets, until } = self.sync
             && response.applied >= until
         {
-            self.sync = SyncProgress::Goes { resets, after: None };
+            self.sync = SyncProgress::Sending { resets, after: None };
         }
     }
 }
 
-fn settle(waiting: Vec<Renewals<()>>, outcome: Result<(), Unavailable>) {
+fn complete_all(waiting: Vec<Renewals<()>>, outcome: Result<(), Unavailable>) {
     for renewals in waiting {
-        renewals.tell(outcome);
+        renewals.complete(outcome);
     }
 }

@@ -12,12 +12,12 @@ use tenure_state::{LeaseId, Millis, QuorumReport};
 use tonic::Status;
 
 use super::super::SharedLessor;
-use super::{LEASES_AT_ONCE, from_wire};
+use super::{LEASES_PER_MESSAGE, from_wire};
 use crate::peers::{Lane, Peers};
 use crate::raft::Consensus;
 
 /// Delay before a member is asked again. Its vote may not be on its disk yet.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Records of one member, ordered by lease ID, as times of this member's clock.
 type VoterReport = Vec<(LeaseId, Millis)>;
@@ -33,7 +33,7 @@ pub async fn collect_reports(
     term: u64,
     applied_index: u64,
 ) {
-    let local_id = peers.own().0;
+    let local_id = peers.local_id().0;
     let voters = consensus.voters();
     if !voters.contains(&local_id) {
         return;
@@ -41,17 +41,18 @@ pub async fn collect_reports(
 
     let majority = voters.len() / 2 + 1;
     let others = voters.iter().filter(|voter| **voter != local_id);
-    let mut requests: FuturesUnordered<_> =
-        others.map(|voter| ask_until_answered(shared_lessor, peers, *voter, term, applied_index)).collect();
+    let mut requests: FuturesUnordered<_> = others
+        .map(|voter| fetch_report_with_retry(shared_lessor, peers, *voter, term, applied_index))
+        .collect();
 
     let mut leadership = consensus.leadership();
-    let mut timeout = pin!(tokio::time::sleep(peers.answer_timeout()));
+    let mut timeout = pin!(tokio::time::sleep(peers.response_timeout()));
     let mut reports = Vec::new();
     let mut timed_out = false;
     while !timed_out || reports.len() + 1 < majority {
         tokio::select! {
             biased;
-            _ = leadership.wait_for(|state| !state.here || state.term != term) => return,
+            _ = leadership.wait_for(|state| !state.is_leader || state.term != term) => return,
             response = requests.next() => match response {
                 Some(report) => reports.push(report),
                 None => break,
@@ -73,10 +74,10 @@ pub async fn collect_reports(
             term,
             &quorum_report,
             after,
-            LEASES_AT_ONCE,
+            LEASES_PER_MESSAGE,
             shared_lessor.now(),
         );
-        shared_lessor.nearer.notify_one();
+        shared_lessor.deadline_changed.notify_one();
         if after.is_none() {
             return;
         }
@@ -84,7 +85,7 @@ pub async fn collect_reports(
     }
 }
 
-async fn ask_until_answered(
+async fn fetch_report_with_retry(
     shared_lessor: &SharedLessor,
     peers: &Peers,
     member: u64,
@@ -93,8 +94,8 @@ async fn ask_until_answered(
 ) -> VoterReport {
     loop {
         match tokio::time::timeout(
-            2 * peers.answer_timeout(),
-            ask(shared_lessor, peers, member, term, applied_index),
+            2 * peers.response_timeout(),
+            fetch_report(shared_lessor, peers, member, term, applied_index),
         )
         .await
         {
@@ -104,11 +105,11 @@ async fn ask_until_answered(
             }
             Err(_) => {}
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-async fn ask(
+async fn fetch_report(
     shared_lessor: &SharedLessor,
     peers: &Peers,
     member: u64,
@@ -117,7 +118,7 @@ async fn ask(
 ) -> Result<VoterReport, Status> {
     let unknown = || Status::unavailable("the peer's address is unknown");
     let channel = peers.channel(member, Lane::Forwarding).ok_or_else(unknown)?;
-    let request = peers.address(member, RecallRequest { term, applied: applied_index });
+    let request = peers.request_to(member, RecallRequest { term, applied: applied_index });
     let mut responses = WitnessClient::new(channel).recall(request).await?.into_inner();
 
     let mut report = VoterReport::new();

@@ -10,12 +10,12 @@ use crate::peers::{Lane, Peers};
 use crate::raft::{Consensus, Unavailable};
 
 /// Returns the index as the leader.
-pub async fn last_revocation_here(
+pub async fn last_revocation_as_leader(
     consensus: &Consensus,
     read_index: &ReadIndex,
     ids: &[LeaseId],
 ) -> Result<u64, Unavailable> {
-    let committed = read_index.index_here().await?;
+    let committed = read_index.index_as_leader().await?;
     let last = ids.iter().map(|id| consensus.revocations().last(*id)).max();
     Ok(last.unwrap_or(0).min(committed))
 }
@@ -25,6 +25,6 @@ pub async fn last_revocation_at(peers: &Peers, leader: u64, ids: &[LeaseId]) -> 
     let channel = peers.channel(leader, Lane::Forwarding).ok_or(Unavailable::NoLeader)?;
     let request = LastRevocationRequest { leases: ids.iter().map(|id| id.0).collect() };
 
-    let response = WitnessClient::new(channel).last_revocation(peers.address(leader, request)).await;
+    let response = WitnessClient::new(channel).last_revocation(peers.request_to(leader, request)).await;
     Ok(response.map_err(|_| Unavailable::NoLeader)?.into_inner().index)
 }

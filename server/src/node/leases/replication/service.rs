@@ -15,7 +15,7 @@ use tenure_state::{LeaseId, Lessor};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::super::SharedLessor;
-use super::{LEASES_AT_ONCE, from_wire, last_revocation_here, to_wire};
+use super::{LEASES_PER_MESSAGE, from_wire, last_revocation_as_leader, to_wire};
 use crate::node::read_index::ReadIndex;
 use crate::peers::Peers;
 use crate::raft::{Consensus, LeaderTerm};
@@ -23,7 +23,7 @@ use crate::raft::{Consensus, LeaderTerm};
 /// Clones share their state.
 #[derive(Clone)]
 pub struct Service {
-    counting: Arc<SharedLessor>,
+    shared_lessor: Arc<SharedLessor>,
     consensus: Consensus,
     read_index: ReadIndex,
     peers: Peers,
@@ -32,7 +32,7 @@ pub struct Service {
     streams: Arc<Mutex<BTreeMap<u64, u64>>>,
 }
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl Service {
     pub fn server(
@@ -41,20 +41,14 @@ impl Service {
         read_index: ReadIndex,
         peers: Peers,
     ) -> WitnessServer<Service> {
-        WitnessServer::new(Service {
-            counting: shared_lessor,
-            consensus,
-            read_index,
-            peers,
-            streams: Arc::default(),
-        })
+        WitnessServer::new(Service { shared_lessor, consensus, read_index, peers, streams: Arc::default() })
     }
 
     /// Locks and returns the lessor if this member's vote is for that leadership. The vote may
     /// change while the lock is held, but no other leader can read the lessor before it is
     /// released.
-    fn with(&self, leader: LeaderTerm) -> Result<MutexGuard<'_, Lessor>, Status> {
-        let lessor = self.counting.lessor.lock();
+    fn lock_for_leader(&self, leader: LeaderTerm) -> Result<MutexGuard<'_, Lessor>, Status> {
+        let lessor = self.shared_lessor.lessor.lock();
         let vote = self.consensus.vote();
         if vote == leader {
             return Ok(lessor);
@@ -68,12 +62,12 @@ impl Service {
     }
 
     fn record(&self, caller: u64, stream: u64, message: &WitnessRequest) -> Result<WitnessResponse, Status> {
-        let mut lessor = self.with(LeaderTerm { term: message.term, member: caller })?;
+        let mut lessor = self.lock_for_leader(LeaderTerm { term: message.term, member: caller })?;
         if self.streams.lock().get(&caller) != Some(&stream) {
             return Err(Status::aborted("tenure: the renewal stream was replaced by a newer one"));
         }
 
-        let now = self.counting.now();
+        let now = self.shared_lessor.now();
         lessor.renewal_announced(message.renewed.iter().copied().map(LeaseId), now);
         if let Some(sync) = &message.sync {
             let leases: Vec<_> = sync.leases.iter().map(from_wire).collect();
@@ -86,14 +80,15 @@ impl Service {
     }
 
     fn report(&self, leader: LeaderTerm, after: Option<LeaseId>) -> Result<RecallResponse, Status> {
-        let leases = self.with(leader)?.report(after, LEASES_AT_ONCE, self.counting.now());
+        let leases =
+            self.lock_for_leader(leader)?.report(after, LEASES_PER_MESSAGE, self.shared_lessor.now());
         Ok(RecallResponse { leases: leases.iter().map(to_wire).collect() })
     }
 }
 
 #[tonic::async_trait]
 impl Witness for Service {
-    type TellStream = Answers<WitnessResponse>;
+    type TellStream = ResponseStream<WitnessResponse>;
 
     async fn tell(
         &self,
@@ -102,7 +97,7 @@ impl Witness for Service {
         let caller = self.peers.caller(request.metadata())?.0;
         let stream = {
             // The lessor is locked, so that nothing from an earlier stream is recorded after this.
-            let _lessor = self.counting.lessor.lock();
+            let _lessor = self.shared_lessor.lessor.lock();
             let mut streams = self.streams.lock();
             let generation = streams.entry(caller).or_default();
             *generation += 1;
@@ -121,22 +116,22 @@ impl Witness for Service {
         self.peers.caller(request.metadata())?;
         let ids: Vec<LeaseId> = request.into_inner().leases.into_iter().map(LeaseId).collect();
 
-        let index = last_revocation_here(&self.consensus, &self.read_index, &ids).await;
+        let index = last_revocation_as_leader(&self.consensus, &self.read_index, &ids).await;
         let index = index.map_err(|_| Status::unavailable("tenure: this member is not the leader"))?;
         Ok(Response::new(LastRevocationResponse { index }))
     }
 
-    type RecallStream = Answers<RecallResponse>;
+    type RecallStream = ResponseStream<RecallResponse>;
 
     async fn recall(&self, request: Request<RecallRequest>) -> Result<Response<Self::RecallStream>, Status> {
         let member = self.peers.caller(request.metadata())?.0;
         let RecallRequest { term, applied: index } = request.into_inner();
         let leader = LeaderTerm { term, member };
-        drop(self.with(leader)?);
+        drop(self.lock_for_leader(leader)?);
 
         let mut applied = self.consensus.applied();
         let reached = tokio::time::timeout(
-            self.peers.answer_timeout(),
+            self.peers.response_timeout(),
             applied.wait_for(|applied_index| *applied_index >= index),
         )
         .await;

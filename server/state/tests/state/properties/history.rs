@@ -11,35 +11,35 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_state::solo::Memory;
 use tenure_state::{Applied, Effect, LeaseId, Machine, Position, Previous, Records, Refusal, Response};
 
-use super::naive::{Keys, Naive};
+use super::model::{Keys, Model};
 
 /// Term of all log entries. Commands name this term, the previous one or the next one.
 const TERM: u64 = 2;
 
-struct Both {
+struct Harness {
     machine: Machine,
     memory: Memory,
-    naive: Naive,
+    model: Model,
     index: u64,
 }
 
-impl Both {
-    fn new() -> Both {
+impl Harness {
+    fn new() -> Harness {
         let machine = Machine::new(300);
         let memory = Memory::default();
-        Both { machine, memory, naive: Naive::default(), index: 0 }
+        Harness { machine, memory, model: Model::default(), index: 0 }
     }
 
     fn apply(&mut self, command: &Command) -> Result<(), TestCaseError> {
         self.index += 1;
-        let command = &self.aimed(command);
+        let command = &self.with_current_epochs(command);
         let checkpointed = self.expect_checkpoints(command);
         let expected = self.expect(command);
 
         let position = Position { term: TERM, index: self.index };
         let applied = self.machine.apply(position, command, &self.memory).unwrap();
-        prop_assert_eq!(&applied.answer, &expected);
-        prop_assert_eq!(applied.revision.0, self.naive.revision());
+        prop_assert_eq!(&applied.result, &expected);
+        prop_assert_eq!(applied.revision.0, self.model.revision());
         self.check_events(&applied)?;
         if let Some(checkpointed) = checkpointed {
             prop_assert_eq!(&applied.effects, &checkpointed);
@@ -48,12 +48,12 @@ impl Both {
             prop_assert!(applied.effects.is_empty() && applied.writes.is_empty());
         }
 
-        self.memory.take(applied.writes);
+        self.memory.write(applied.writes);
         self.check_leases()
     }
 
     /// Gives every other expiry and checkpoint the current epoch of its lease.
-    fn aimed(&self, command: &Command) -> Command {
+    fn with_current_epochs(&self, command: &Command) -> Command {
         let set_epoch = |id: i64, epoch: &mut u64| {
             let lease = self.machine.leases().get(LeaseId(id)).filter(|_| epoch.is_multiple_of(2));
             *epoch = lease.map_or(*epoch, |lease| lease.epoch);
@@ -81,7 +81,7 @@ impl Both {
     fn expect_checkpoints(&self, command: &Command) -> Option<Vec<Effect>> {
         let Some(Operation::LeaseCheckpoint(checkpoint)) = &command.operation else { return None };
         let mut accepted = Vec::new();
-        let is_valid = checkpoint.term == TERM && self.naive.holds(&command.guards);
+        let is_valid = checkpoint.term == TERM && self.model.holds(&command.guards);
         for lease in checkpoint.leases.iter().filter(|_| is_valid) {
             let id = LeaseId(lease.id);
             let known = self.machine.leases().get(id).is_some_and(|stored| stored.epoch == lease.epoch);
@@ -98,7 +98,7 @@ impl Both {
 
     /// Applies the command to the naive store and returns the expected response.
     fn expect(&mut self, command: &Command) -> Result<Response, Refusal> {
-        let model = &mut self.naive;
+        let model = &mut self.model;
         if !model.holds(&command.guards) {
             return Err(Refusal::GuardFailed);
         }
@@ -155,7 +155,7 @@ impl Both {
         prop_assert_eq!(changes.len(), 1);
         prop_assert_eq!(change.revision, applied.revision);
 
-        let before = self.naive.keys_at(applied.revision.0 - 1);
+        let before = self.model.keys_at(applied.revision.0 - 1);
         let mut keys: Keys = before.clone();
         for event in &change.events {
             let key = Bytes::copy_from_slice(&event.key);
@@ -165,26 +165,26 @@ impl Both {
                 Previous::At(record_id) => Some(self.memory.record(*record_id).unwrap().unwrap()),
             };
             let previous: Option<KeyValue> = previous.map(|record| prost::Message::decode(record).unwrap());
-            let is_create = !event.place.tombstone && event.key_value().version == 1;
+            let is_create = !event.record_id.tombstone && event.key_value().version == 1;
             prop_assert_eq!(previous.as_ref(), before.get(&key).filter(|_| !is_create));
 
-            if event.place.tombstone {
+            if event.record_id.tombstone {
                 prop_assert!(keys.remove(&key).is_some());
             } else {
                 keys.insert(key, event.key_value());
             }
         }
 
-        prop_assert_eq!(&keys, self.naive.now());
+        prop_assert_eq!(&keys, self.model.current_keys());
         Ok(())
     }
 
     fn check_leases(&self) -> Result<(), TestCaseError> {
         let ids: Vec<i64> = self.machine.leases().iter().map(|(id, _)| id.0).collect();
-        prop_assert_eq!(ids, self.naive.leases.iter().copied().collect::<Vec<_>>());
+        prop_assert_eq!(ids, self.model.leases.iter().copied().collect::<Vec<_>>());
 
         for (id, lease) in self.machine.leases().iter() {
-            let attached = self.naive.now().values().filter(|kv| kv.lease == id.0);
+            let attached = self.model.current_keys().values().filter(|kv| kv.lease == id.0);
             let attached: Vec<&[u8]> = attached.map(|kv| &kv.key[..]).collect();
             prop_assert_eq!(lease.keys.iter().map(|key| &key[..]).collect::<Vec<_>>(), attached);
         }
@@ -194,7 +194,7 @@ impl Both {
     /// Checks that every revision that is not compacted can be read unchanged.
     fn check_history(&self) -> Result<(), TestCaseError> {
         let everything = Bytes::from_static(&[0]);
-        for revision in self.naive.compacted.max(1)..=self.naive.revision() {
+        for revision in self.model.compacted.max(1)..=self.model.revision() {
             let request = RangeRequest {
                 key: everything.clone(),
                 range_end: everything.clone(),
@@ -202,11 +202,11 @@ impl Both {
                 ..Default::default()
             };
             let read = self.machine.range(&request, &self.memory).unwrap().unwrap();
-            let expected: Vec<KeyValue> = self.naive.keys_at(revision).values().cloned().collect();
+            let expected: Vec<KeyValue> = self.model.keys_at(revision).values().cloned().collect();
             prop_assert_eq!(read.kvs, expected, "at revision {}", revision);
         }
 
-        prop_assert_eq!(self.machine.index().live_keys(), self.naive.now().len());
+        prop_assert_eq!(self.machine.index().live_keys(), self.model.current_keys().len());
         prop_assert!(!self.machine.alarms().is_raised(AlarmType::Nospace));
         Ok(())
     }
@@ -225,13 +225,13 @@ proptest! {
         steps in prop::collection::vec((commands(), prop::option::weighted(0.3, 1..4usize)), 1..60),
         ranges in prop::collection::vec(commands::ranges(), 0..20),
     ) {
-        let mut harness = Both::new();
+        let mut harness = Harness::new();
         let mut after = None;
         for (command, sweep) in &steps {
             harness.apply(command)?;
             if let Some(keys) = sweep {
                 let (writes, next) = harness.machine.sweep(after.as_ref(), *keys);
-                harness.memory.take(writes);
+                harness.memory.write(writes);
                 after = next;
             }
         }
@@ -239,7 +239,7 @@ proptest! {
         harness.check_history()?;
         for range in &ranges {
             let read = harness.machine.range(range, &harness.memory).unwrap();
-            prop_assert_eq!(read, harness.naive.range(range), "{:?}", range);
+            prop_assert_eq!(read, harness.model.range(range), "{:?}", range);
         }
     }
 }

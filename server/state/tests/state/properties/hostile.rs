@@ -15,7 +15,7 @@ use tenure_state::{Effort, Scan, check, level, txn};
 use super::steps;
 
 /// Applies a command and everything that follows from it. The test fails by a panic.
-fn survive(solo: &mut Solo, command: &Command) {
+fn apply_and_reload(solo: &mut Solo, command: &Command) {
     // Only a leader of a later version proposes an unknown level, and this version must then stop.
     if matches!(&command.operation, Some(Operation::LevelRaise(raise)) if raise.level > level::LATEST) {
         return;
@@ -36,7 +36,7 @@ fn survive(solo: &mut Solo, command: &Command) {
 
 /// Checks a transaction as the API does before proposing it, and compares reads in steps with reads
 /// at once.
-fn ask(solo: &Solo, command: &Command) {
+fn check_reads(solo: &Solo, command: &Command) {
     let Some(Operation::Txn(request)) = &command.operation else { return };
     let _ = check::txn(request, 128);
     if txn::is_read_only(request) {
@@ -79,8 +79,8 @@ proptest! {
         let mut solo = server(budget);
         let stream = watch_everything(&mut solo);
         for command in &commands {
-            ask(&solo, command);
-            survive(&mut solo, command);
+            check_reads(&solo, command);
+            apply_and_reload(&mut solo, command);
             solo.pull(stream);
         }
 
@@ -93,7 +93,7 @@ proptest! {
         let mut solo = server(0);
         for bytes in &entries {
             if let Ok(command) = Command::decode(&bytes[..]) {
-                survive(&mut solo, &command);
+                apply_and_reload(&mut solo, &command);
             }
         }
     }
@@ -111,7 +111,7 @@ proptest! {
                 bytes[offset] = *byte;
             }
             if let Ok(command) = Command::decode(&bytes[..]) {
-                survive(&mut solo, &command);
+                apply_and_reload(&mut solo, &command);
             }
         }
     }
@@ -124,7 +124,7 @@ fn deepest_accepted_txn_can_be_decoded() {
     while check::txn(&txn, 128).is_ok() {
         let command = Command { operation: Some(Operation::Txn(txn.clone())), ..Default::default() };
         Command::decode(&command.encode_to_vec()[..]).unwrap();
-        survive(&mut server(0), &command);
+        apply_and_reload(&mut server(0), &command);
 
         txn = TxnRequest {
             success: vec![RequestOp { request: Some(Request::RequestTxn(txn)) }],

@@ -11,7 +11,7 @@ use tenure_state::{Comparison, Effort, Execution, Finished, Machine, Position, R
 
 use tenure_harness::commands;
 
-const AT: Position = Position { term: 1, index: 1 };
+const POSITION: Position = Position { term: 1, index: 1 };
 
 /// Completes a scan in steps. Also returns the effort of its selection.
 pub fn read(mut scan: Scan, machine: &Machine, memory: &Memory, step: Effort) -> (RangeResponse, usize) {
@@ -60,9 +60,9 @@ impl Replica {
     }
 
     fn apply(&mut self, operation: Operation) {
-        let applied = self.machine.apply(AT, &command(operation), &self.memory).unwrap();
-        applied.answer.unwrap();
-        self.memory.take(applied.writes);
+        let applied = self.machine.apply(POSITION, &command(operation), &self.memory).unwrap();
+        applied.result.unwrap();
+        self.memory.write(applied.writes);
     }
 
     fn put(&mut self, key: String) {
@@ -91,10 +91,10 @@ impl Replica {
 
         let Finished { mut applied, mut deferred, commit } = execution.finish();
         self.machine.commit(commit);
-        self.memory.take(applied.writes.clone());
+        self.memory.write(applied.writes.clone());
         let ranges =
             deferred.scans.drain(..).map(|scan| read(scan, &self.machine, &self.memory, step).0).collect();
-        if let Ok(response) = &mut applied.answer {
+        if let Ok(response) = &mut applied.result {
             deferred.fill(response, ranges);
         }
 
@@ -143,7 +143,7 @@ fn large_deletions_take_many_steps() {
     for operation in [delete(0, 9_000), Operation::LeaseRevoke(LeaseRevoke { id: 1 })] {
         let mut replica = Replica::with_keys(9_000);
 
-        assert!(replica.apply_in_steps(AT, &command(operation), Effort::STEP) > 10);
+        assert!(replica.apply_in_steps(POSITION, &command(operation), Effort::STEP) > 10);
         assert_eq!(replica.machine.index().live_keys(), 0);
     }
 }
@@ -193,7 +193,7 @@ fn counts_stay_exact_through_deletions_and_sweeps() {
             replica.put(key((round + number * 37) % 6_000));
         }
         replica.apply(Operation::Compact(CompactionRequest { revision: earlier, physical: false }));
-        replica.memory.take(replica.machine.sweep(None, usize::MAX).0);
+        replica.memory.write(replica.machine.sweep(None, usize::MAX).0);
 
         for revision in [0, earlier, earlier + 100] {
             let range = RangeRequest { key: key(round * 100).into(), revision, ..everything() };
@@ -247,7 +247,7 @@ fn long_history_of_one_key_is_swept_in_steps() {
     loop {
         let (writes, next) = replica.machine.sweep(from.as_ref(), 10);
         assert!(writes.len() <= 100);
-        replica.memory.take(writes);
+        replica.memory.write(writes);
         from = next;
         if from.is_none() {
             break;

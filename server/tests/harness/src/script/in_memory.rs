@@ -12,7 +12,7 @@ use tenure_proto::etcdserverpb::{
 use tenure_state::solo::{Settings, Solo};
 use tenure_state::{Refusal, StreamId};
 
-use super::{Answer, Peer};
+use super::{Peer, PeerResult};
 
 pub struct InMemory {
     pub solo: Solo,
@@ -27,47 +27,47 @@ impl InMemory {
 }
 
 impl Peer for InMemory {
-    fn range(&mut self, request: RangeRequest) -> Answer<RangeResponse> {
-        self.solo.range(&request).map_err(text)
+    fn range(&mut self, request: RangeRequest) -> PeerResult<RangeResponse> {
+        self.solo.range(&request).map_err(error_text)
     }
 
-    fn put(&mut self, request: PutRequest) -> Answer<PutResponse> {
-        self.solo.put(&request).map_err(text)
+    fn put(&mut self, request: PutRequest) -> PeerResult<PutResponse> {
+        self.solo.put(&request).map_err(error_text)
     }
 
-    fn delete_range(&mut self, request: DeleteRangeRequest) -> Answer<DeleteRangeResponse> {
-        self.solo.delete_range(&request).map_err(text)
+    fn delete_range(&mut self, request: DeleteRangeRequest) -> PeerResult<DeleteRangeResponse> {
+        self.solo.delete_range(&request).map_err(error_text)
     }
 
-    fn txn(&mut self, request: TxnRequest) -> Answer<TxnResponse> {
-        self.solo.txn(&request).map_err(text)
+    fn txn(&mut self, request: TxnRequest) -> PeerResult<TxnResponse> {
+        self.solo.txn(&request).map_err(error_text)
     }
 
-    fn compact(&mut self, request: CompactionRequest) -> Answer<CompactionResponse> {
-        self.solo.compact(&request).map_err(text)
+    fn compact(&mut self, request: CompactionRequest) -> PeerResult<CompactionResponse> {
+        self.solo.compact(&request).map_err(error_text)
     }
 
-    fn alarm(&mut self, request: AlarmRequest) -> Answer<AlarmResponse> {
-        self.solo.alarm(&request).map_err(text)
+    fn alarm(&mut self, request: AlarmRequest) -> PeerResult<AlarmResponse> {
+        self.solo.alarm(&request).map_err(error_text)
     }
 
-    fn lease_grant(&mut self, request: LeaseGrantRequest) -> Answer<LeaseGrantResponse> {
-        self.solo.lease_grant(&request).map_err(text)
+    fn lease_grant(&mut self, request: LeaseGrantRequest) -> PeerResult<LeaseGrantResponse> {
+        self.solo.lease_grant(&request).map_err(error_text)
     }
 
-    fn lease_revoke(&mut self, request: LeaseRevokeRequest) -> Answer<LeaseRevokeResponse> {
-        self.solo.lease_revoke(&request).map_err(text)
+    fn lease_revoke(&mut self, request: LeaseRevokeRequest) -> PeerResult<LeaseRevokeResponse> {
+        self.solo.lease_revoke(&request).map_err(error_text)
     }
 
-    fn keep_alive(&mut self, id: i64) -> Answer<LeaseKeepAliveResponse> {
+    fn keep_alive(&mut self, id: i64) -> PeerResult<LeaseKeepAliveResponse> {
         Ok(self.solo.lease_keep_alive(&LeaseKeepAliveRequest { id }))
     }
 
-    fn time_to_live(&mut self, request: LeaseTimeToLiveRequest) -> Answer<LeaseTimeToLiveResponse> {
+    fn time_to_live(&mut self, request: LeaseTimeToLiveRequest) -> PeerResult<LeaseTimeToLiveResponse> {
         Ok(self.solo.lease_time_to_live(&request))
     }
 
-    fn leases(&mut self) -> Answer<LeaseLeasesResponse> {
+    fn leases(&mut self) -> PeerResult<LeaseLeasesResponse> {
         Ok(self.solo.leases())
     }
 
@@ -113,7 +113,7 @@ impl Peer for InMemory {
 }
 
 /// Returns etcd's error text without the leading `etcdserver: `.
-fn text(refusal: Refusal) -> String {
+fn error_text(refusal: Refusal) -> String {
     let text = match refusal {
         Refusal::KeyNotProvided => "key is not provided",
         Refusal::KeyNotFound => "key not found",
@@ -132,7 +132,7 @@ fn text(refusal: Refusal) -> String {
         Refusal::MemberNotFound => "member not found",
         Refusal::Auth(refusal) => refusal.text(),
         // etcd has no equivalent.
-        Refusal::GuardFailed | Refusal::UnknownCommand | Refusal::AuthNotKnownByAll => {
+        Refusal::GuardFailed | Refusal::UnknownCommand | Refusal::AuthUnsupported => {
             return format!("{refusal:?}");
         }
     };

@@ -9,20 +9,20 @@ use tenure_proto::etcdserverpb::{
 };
 
 /// A response, or the text of etcd's error without the leading `etcdserver: `.
-pub type Answer<T> = Result<T, String>;
+pub type PeerResult<T> = Result<T, String>;
 
 pub trait Peer {
-    fn range(&mut self, request: RangeRequest) -> Answer<RangeResponse>;
-    fn put(&mut self, request: PutRequest) -> Answer<PutResponse>;
-    fn delete_range(&mut self, request: DeleteRangeRequest) -> Answer<DeleteRangeResponse>;
-    fn txn(&mut self, request: TxnRequest) -> Answer<TxnResponse>;
-    fn compact(&mut self, request: CompactionRequest) -> Answer<CompactionResponse>;
-    fn alarm(&mut self, request: AlarmRequest) -> Answer<AlarmResponse>;
-    fn lease_grant(&mut self, request: LeaseGrantRequest) -> Answer<LeaseGrantResponse>;
-    fn lease_revoke(&mut self, request: LeaseRevokeRequest) -> Answer<LeaseRevokeResponse>;
-    fn keep_alive(&mut self, id: i64) -> Answer<LeaseKeepAliveResponse>;
-    fn time_to_live(&mut self, request: LeaseTimeToLiveRequest) -> Answer<LeaseTimeToLiveResponse>;
-    fn leases(&mut self) -> Answer<LeaseLeasesResponse>;
+    fn range(&mut self, request: RangeRequest) -> PeerResult<RangeResponse>;
+    fn put(&mut self, request: PutRequest) -> PeerResult<PutResponse>;
+    fn delete_range(&mut self, request: DeleteRangeRequest) -> PeerResult<DeleteRangeResponse>;
+    fn txn(&mut self, request: TxnRequest) -> PeerResult<TxnResponse>;
+    fn compact(&mut self, request: CompactionRequest) -> PeerResult<CompactionResponse>;
+    fn alarm(&mut self, request: AlarmRequest) -> PeerResult<AlarmResponse>;
+    fn lease_grant(&mut self, request: LeaseGrantRequest) -> PeerResult<LeaseGrantResponse>;
+    fn lease_revoke(&mut self, request: LeaseRevokeRequest) -> PeerResult<LeaseRevokeResponse>;
+    fn keep_alive(&mut self, id: i64) -> PeerResult<LeaseKeepAliveResponse>;
+    fn time_to_live(&mut self, request: LeaseTimeToLiveRequest) -> PeerResult<LeaseTimeToLiveResponse>;
+    fn leases(&mut self) -> PeerResult<LeaseLeasesResponse>;
 
     /// Sends a request on the watch stream of this name, which is opened by its first request.
     fn send(&mut self, stream: &str, request: WatchRequest);

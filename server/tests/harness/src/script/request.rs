@@ -12,13 +12,13 @@ use tenure_proto::etcdserverpb::{
 };
 use tenure_state::prefix_end;
 
-use super::words::{Words, choice};
+use super::args::{Args, choice};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const TARGETS: [&str; 5] = ["version", "create", "mod", "value", "lease"];
 
-pub fn put(args: &mut Words) -> Result<PutRequest> {
+pub fn put(args: &mut Args) -> Result<PutRequest> {
     Ok(PutRequest {
         key: args.bytes()?,
         value: args.bytes()?,
@@ -29,7 +29,7 @@ pub fn put(args: &mut Words) -> Result<PutRequest> {
     })
 }
 
-pub fn range(args: &mut Words) -> Result<RangeRequest> {
+pub fn range(args: &mut Args) -> Result<RangeRequest> {
     let key = args.bytes()?;
     Ok(RangeRequest {
         range_end: range_end(args, &key)?,
@@ -48,15 +48,15 @@ pub fn range(args: &mut Words) -> Result<RangeRequest> {
     })
 }
 
-pub fn delete_range(args: &mut Words) -> Result<DeleteRangeRequest> {
+pub fn delete_range(args: &mut Args) -> Result<DeleteRangeRequest> {
     let key = args.bytes()?;
     Ok(DeleteRangeRequest { range_end: range_end(args, &key)?, key, prev_kv: args.flag("prev") })
 }
 
-pub fn compare(args: &mut Words) -> Result<Compare> {
-    let target = choice(&args.word()?, &TARGETS)?;
+pub fn compare(args: &mut Args) -> Result<Compare> {
+    let target = choice(&args.string()?, &TARGETS)?;
     let key = args.bytes()?;
-    let result = choice(&args.word()?, &["eq", "gt", "lt", "ne"])?;
+    let result = choice(&args.string()?, &["eq", "gt", "lt", "ne"])?;
     let operand = match target {
         0 => TargetUnion::Version(args.number()?),
         1 => TargetUnion::CreateRevision(args.number()?),
@@ -74,25 +74,25 @@ pub fn compare(args: &mut Words) -> Result<Compare> {
     })
 }
 
-pub fn compact(args: &mut Words) -> Result<CompactionRequest> {
+pub fn compact(args: &mut Args) -> Result<CompactionRequest> {
     Ok(CompactionRequest { revision: args.number()?, physical: args.flag("physical") })
 }
 
-pub fn alarm(args: &mut Words) -> Result<AlarmRequest> {
+pub fn alarm(args: &mut Args) -> Result<AlarmRequest> {
     Ok(AlarmRequest {
-        action: choice(&args.word()?, &["get", "raise", "clear"])?,
+        action: choice(&args.string()?, &["get", "raise", "clear"])?,
         member_id: u64::try_from(args.named_number("member")?)?,
         alarm: args.named_choice("kind", &["none", "nospace", "corrupt"])?,
     })
 }
 
-pub fn watch(args: &mut Words) -> Result<WatchRequest> {
+pub fn watch(args: &mut Args) -> Result<WatchRequest> {
     let key = args.bytes()?;
     let filters = [("no_put", 0), ("no_delete", 1)];
     let filters = filters.into_iter().filter(|(name, _)| args.flag(name)).map(|(_, filter)| filter);
     let filters = filters.collect();
 
-    Ok(say(RequestUnion::CreateRequest(WatchCreateRequest {
+    Ok(watch_request(RequestUnion::CreateRequest(WatchCreateRequest {
         range_end: range_end(args, &key)?,
         key,
         start_revision: args.named_number("from")?,
@@ -105,18 +105,18 @@ pub fn watch(args: &mut Words) -> Result<WatchRequest> {
 }
 
 pub fn cancel(watch_id: i64) -> WatchRequest {
-    say(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
+    watch_request(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
 }
 
 pub fn progress() -> WatchRequest {
-    say(RequestUnion::ProgressRequest(WatchProgressRequest {}))
+    watch_request(RequestUnion::ProgressRequest(WatchProgressRequest {}))
 }
 
-fn say(request: RequestUnion) -> WatchRequest {
+fn watch_request(request: RequestUnion) -> WatchRequest {
     WatchRequest { request_union: Some(request) }
 }
 
-fn range_end(args: &mut Words, key: &[u8]) -> Result<Bytes> {
+fn range_end(args: &mut Args, key: &[u8]) -> Result<Bytes> {
     let end = args.named_bytes("end")?;
     Ok(match (args.flag("prefix"), args.flag("onwards")) {
         (true, _) => prefix_end(key).into(),

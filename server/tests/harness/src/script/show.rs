@@ -12,30 +12,30 @@ use tenure_proto::etcdserverpb::{
 use tenure_proto::mvccpb::event::EventType;
 use tenure_proto::mvccpb::{Event, KeyValue};
 
-use super::peer::Answer;
+use super::peer::PeerResult;
 
-pub fn put(result: &Answer<PutResponse>) -> String {
-    shown("put", result, |response| put_body(response, revision(&response.header)))
+pub fn put(result: &PeerResult<PutResponse>) -> String {
+    format_result("put", result, |response| put_body(response, revision(&response.header)))
 }
 
-pub fn get(result: &Answer<RangeResponse>) -> String {
-    shown("get", result, |response| get_body(response, revision(&response.header)))
+pub fn get(result: &PeerResult<RangeResponse>) -> String {
+    format_result("get", result, |response| get_body(response, revision(&response.header)))
 }
 
-pub fn del(result: &Answer<DeleteRangeResponse>) -> String {
-    shown("del", result, |response| del_body(response, revision(&response.header)))
+pub fn del(result: &PeerResult<DeleteRangeResponse>) -> String {
+    format_result("del", result, |response| del_body(response, revision(&response.header)))
 }
 
-pub fn txn(result: &Answer<TxnResponse>) -> String {
-    shown("txn", result, |response| txn_body(response, revision(&response.header)))
+pub fn txn(result: &PeerResult<TxnResponse>) -> String {
+    format_result("txn", result, |response| txn_body(response, revision(&response.header)))
 }
 
-pub fn compact(result: &Answer<CompactionResponse>) -> String {
-    shown("compact", result, |response| revision(&response.header))
+pub fn compact(result: &PeerResult<CompactionResponse>) -> String {
+    format_result("compact", result, |response| revision(&response.header))
 }
 
-pub fn alarm(result: &Answer<AlarmResponse>) -> String {
-    shown("alarm", result, |response| {
+pub fn alarm(result: &PeerResult<AlarmResponse>) -> String {
+    format_result("alarm", result, |response| {
         let mut alarms: Vec<_> = response.alarms.iter().map(|alarm| (alarm.member_id, alarm.alarm)).collect();
         alarms.sort_unstable();
 
@@ -50,8 +50,8 @@ pub fn alarm(result: &Answer<AlarmResponse>) -> String {
 
 /// Formats the response to a grant. A `server_assigned` id is not shown, because each server
 /// chooses its own.
-pub fn grant(result: &Answer<LeaseGrantResponse>, server_assigned: bool) -> String {
-    shown("grant", result, |response| {
+pub fn grant(result: &PeerResult<LeaseGrantResponse>, server_assigned: bool) -> String {
+    format_result("grant", result, |response| {
         let id = match (server_assigned, response.id > 0) {
             (false, _) => response.id.to_string(),
             (true, true) => "chosen".to_string(),
@@ -61,38 +61,38 @@ pub fn grant(result: &Answer<LeaseGrantResponse>, server_assigned: bool) -> Stri
     })
 }
 
-pub fn revoke(result: &Answer<LeaseRevokeResponse>) -> String {
-    shown("revoke", result, |response| revision(&response.header))
+pub fn revoke(result: &PeerResult<LeaseRevokeResponse>) -> String {
+    format_result("revoke", result, |response| revision(&response.header))
 }
 
-pub fn keep_alive(result: &Answer<LeaseKeepAliveResponse>) -> String {
-    shown("keepalive", result, |response| {
+pub fn keep_alive(result: &PeerResult<LeaseKeepAliveResponse>) -> String {
+    format_result("keepalive", result, |response| {
         format!("{} id={} ttl={}", revision(&response.header), response.id, response.ttl)
     })
 }
 
 /// Formats a lease without its remaining time, which depends on the clock.
-pub fn time_to_live(result: &Answer<LeaseTimeToLiveResponse>) -> String {
-    shown("ttl", result, |response| revision(&response.header) + &lease_body(response))
+pub fn time_to_live(result: &PeerResult<LeaseTimeToLiveResponse>) -> String {
+    format_result("ttl", result, |response| revision(&response.header) + &lease_body(response))
 }
 
-pub fn remaining(result: &Answer<LeaseTimeToLiveResponse>) -> String {
-    shown("remaining", result, |response| format!("{} of {}", response.ttl, response.granted_ttl))
+pub fn remaining(result: &PeerResult<LeaseTimeToLiveResponse>) -> String {
+    format_result("remaining", result, |response| format!("{} of {}", response.ttl, response.granted_ttl))
 }
 
-pub fn leases(result: &Answer<LeaseLeasesResponse>) -> String {
-    shown("leases", result, |response| {
+pub fn leases(result: &PeerResult<LeaseLeasesResponse>) -> String {
+    format_result("leases", result, |response| {
         let ids = response.leases.iter().map(|lease| format!(" {}", lease.id));
         revision(&response.header) + &ids.collect::<String>()
     })
 }
 
-pub fn state(result: &Answer<RangeResponse>) -> String {
-    shown("state", result, |response| revision(&response.header) + &lines("", &response.kvs))
+pub fn state(result: &PeerResult<RangeResponse>) -> String {
+    format_result("state", result, |response| revision(&response.header) + &lines("", &response.kvs))
 }
 
-pub fn lease(result: &Answer<LeaseTimeToLiveResponse>) -> String {
-    shown("  lease", result, |response| lease_body(response).trim_start().to_string())
+pub fn lease(result: &PeerResult<LeaseTimeToLiveResponse>) -> String {
+    format_result("  lease", result, |response| lease_body(response).trim_start().to_string())
 }
 
 /// Formats the responses of a watch stream, and reports if their number differs from `expected`.
@@ -176,16 +176,16 @@ fn txn_body(response: &TxnResponse, header: String) -> String {
 fn operation(operation: &ResponseOp) -> String {
     match &operation.response {
         Some(Response::ResponsePut(response)) => {
-            format!("put {}", put_body(response, within(&response.header)))
+            format!("put {}", put_body(response, nested_header(&response.header)))
         }
         Some(Response::ResponseRange(response)) => {
-            format!("get {}", get_body(response, within(&response.header)))
+            format!("get {}", get_body(response, nested_header(&response.header)))
         }
         Some(Response::ResponseDeleteRange(response)) => {
-            format!("del {}", del_body(response, within(&response.header)))
+            format!("del {}", del_body(response, nested_header(&response.header)))
         }
         Some(Response::ResponseTxn(response)) => {
-            format!("txn {}", txn_body(response, within(&response.header)))
+            format!("txn {}", txn_body(response, nested_header(&response.header)))
         }
         None => "nothing".to_string(),
     }
@@ -202,7 +202,7 @@ fn lease_body(response: &LeaseTimeToLiveResponse) -> String {
     format!(" id={} granted={} keys={}", response.id, response.granted_ttl, keys.join(","))
 }
 
-fn shown<T>(name: &str, result: &Answer<T>, body: impl FnOnce(&T) -> String) -> String {
+fn format_result<T>(name: &str, result: &PeerResult<T>, body: impl FnOnce(&T) -> String) -> String {
     match result {
         Ok(response) => format!("{name} {}\n", body(response)),
         Err(refusal) => format!("{name} refused: {refusal}\n"),
@@ -214,7 +214,7 @@ fn revision(header: &Option<ResponseHeader>) -> String {
 }
 
 /// Formats the header of an operation's response. It may contain only the revision, or nothing.
-fn within(header: &Option<ResponseHeader>) -> String {
+fn nested_header(header: &Option<ResponseHeader>) -> String {
     match header {
         None => "no header".to_string(),
         Some(header) if *header == ResponseHeader::default() => "empty header".to_string(),

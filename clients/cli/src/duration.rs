@@ -1,0 +1,80 @@
+//! Parses and formats durations for people.
+
+use std::time::Duration;
+
+/// Parses a duration such as `1500ms`, `15s` or `1h30m`. A number without a unit is in seconds.
+pub fn parse(text: &str) -> Result<Duration, String> {
+    let has_no_unit = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let duration =
+        if has_no_unit { tenure_units::duration(&format!("{text}s")) } else { tenure_units::duration(text) };
+    duration.map_err(|_| syntax_error())
+}
+
+/// Parses a TTL. It is rounded up to whole seconds and must be at least 1 s.
+pub fn ttl(text: &str) -> Result<Duration, String> {
+    match tenure_client::whole_seconds(parse(text)?) {
+        0 => Err("TTL must be at least 1s".into()),
+        seconds => u64::try_from(seconds).map(Duration::from_secs).map_err(|_| syntax_error()),
+    }
+}
+
+fn syntax_error() -> String {
+    "expected a number with the unit ms, s, m or h, such as 15s or 10m".into()
+}
+
+/// Formats a duration in its two largest units, such as `4m12s`.
+pub fn format_duration(duration: Duration) -> String {
+    let seconds = duration.as_secs();
+    match seconds {
+        0..60 => format!("{seconds}s"),
+        60..3_600 => format!("{}m{}s", seconds / 60, seconds % 60),
+        3_600..86_400 => format!("{}h{}m", seconds / 3_600, seconds / 60 % 60),
+        _ => format!("{}d{}h", seconds / 86_400, seconds / 3_600 % 24),
+    }
+}
+
+/// Formats the time since `unix_ms`, for display only: the clocks of this machine and of the server
+/// may differ. 0 means that the time is unknown.
+pub fn format_age(unix_ms: i64) -> String {
+    if unix_ms == 0 {
+        return "?".into();
+    }
+    format_duration(Duration::from_millis(u64::try_from(now_unix_ms() - unix_ms).unwrap_or_default()))
+}
+
+/// Returns the time of the wall clock in Unix milliseconds.
+pub fn now_unix_ms() -> i64 {
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// Formats a number of seconds. A negative number means that it is unknown.
+pub fn format_seconds(seconds: i64) -> String {
+    u64::try_from(seconds)
+        .map_or_else(|_| "-".into(), |seconds| format_duration(Duration::from_secs(seconds)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_parse_and_format() {
+        for (text, ms) in [("15s", 15_000), ("10m", 600_000), ("2h", 7_200_000), ("250ms", 250), ("7", 7_000)]
+        {
+            assert_eq!(parse(text), Ok(Duration::from_millis(ms)));
+        }
+        assert_eq!(parse("1h30m"), parse("5400"));
+        for text in ["", "s", "-1s", "1d", "99999999999999999999s", "99999999999999999999"] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+
+        assert_eq!(ttl("1500ms"), Ok(Duration::from_secs(2)));
+        assert!(ttl("0").is_err() && ttl("0ms").is_err());
+
+        assert_eq!(format_age(0), "?");
+        for (seconds, text) in [(9, "9s"), (252, "4m12s"), (3_720, "1h2m"), (90_000, "1d1h")] {
+            assert_eq!(format_duration(Duration::from_secs(seconds)), text);
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The last step before a command runs. This process starts itself again, asks the kernel to kill
+//! it when its parent dies, and then replaces itself with the command. That way no code has to run
+//! between fork and exec. The supervisor ends the command's descendants; this mechanism ends the
+//! command itself even if the supervisor and `tenure` are killed together.
+
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+
+use clap::Args;
+use rustix::process::{Pid, Signal, getppid};
+
+use crate::failure::Failure;
+
+/// Hidden subcommand by which `tenure` starts itself for this step.
+pub const SUBCOMMAND: &str = "__leash";
+
+/// The running program's file on Linux. It stays valid after an upgrade has replaced the file.
+const SELF_EXE: &str = "/proc/self/exe";
+
+#[derive(Args)]
+pub struct Exec {
+    /// PID of the parent process
+    parent: i32,
+    /// Command to execute
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+impl Exec {
+    /// Replaces this process with the command. Returns only if the command cannot be started.
+    pub fn run(self) -> Failure {
+        if let Err(failure) = bind(self.parent) {
+            return failure;
+        }
+
+        let (program, arguments) = self.command.split_first().expect("clap requires at least one argument");
+        let error = std::process::Command::new(program).args(arguments).exec();
+        Failure::command_not_started(&program.to_string_lossy(), &error)
+    }
+}
+
+/// Returns the path from which this process can start itself.
+pub fn current_executable() -> Result<PathBuf, Failure> {
+    let link = PathBuf::from(SELF_EXE);
+    if link.exists() {
+        return Ok(link);
+    }
+    std::env::current_exe()
+        .map_err(|error| Failure::command_not_run(format!("cannot locate the tenure executable: {error}")))
+}
+
+/// Returns the failure for a process that the system refused to start.
+pub fn spawn_failure(error: std::io::Error) -> Failure {
+    Failure::command_not_run(format!("cannot spawn a process for the command: {error}"))
+}
+
+#[cfg(target_os = "linux")]
+fn bind(parent: i32) -> Result<(), Failure> {
+    let result = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
+    result.map_err(|error| {
+        Failure::command_not_run(format!("cannot set the command's parent-death signal: {error}"))
+    })?;
+    check_parent_alive(parent)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn bind(parent: i32) -> Result<(), Failure> {
+    check_parent_alive(parent)
+}
+
+/// Checks that the parent is still alive, as it may have died before the kernel was asked.
+fn check_parent_alive(parent: i32) -> Result<(), Failure> {
+    match getppid().map(Pid::as_raw_nonzero) {
+        Some(pid) if pid.get() == parent => Ok(()),
+        _ => Err(Failure::command_not_run("the command was not run: its parent has exited")),
+    }
+}

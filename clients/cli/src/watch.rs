@@ -1,0 +1,292 @@
+//! The subcommand `watch`, which follows changes of keys, locks, an election or a service. On a
+//! terminal, locks and services are shown as a table that is redrawn. Otherwise each change is
+//! printed on its own line.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
+use std::io::{IsTerminal, Write};
+
+use clap::Args;
+use serde_json::json;
+use tenure_client::proto::mvccpb::event::EventType;
+use tenure_client::proto::tenure::v1::service_range::Which;
+use tenure_client::proto::tenure::v1::watch_instances_response::Event;
+use tenure_client::proto::tenure::v1::*;
+use tenure_client::{Client, ObserverEvent};
+
+use crate::endpoints::Endpoints;
+use crate::failure::Failure;
+use crate::instances;
+use crate::keys::{key_bytes, pair_json};
+use crate::ls::{LOCK_HEADER, leader, lock_json, lock_row, term_json, value};
+use crate::output::{self, Format, print_json, print_line};
+
+const EXAMPLES: &str = "\
+Runs until Ctrl-C or until standard output is closed, as by `| head -n 1`. No events are lost when
+members fail.
+
+Examples:
+  tenure watch jobs/ --prefix
+  tenure watch jobs/ --prefix --from 812 -o json
+  tenure watch --locks
+  tenure watch --locks jobs/ | grep delayed
+  tenure watch --election db/main
+  tenure watch --service web";
+
+#[derive(Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Watch {
+    /// Key to watch
+    #[arg(required_unless_present_any = ["locks", "election", "service"])]
+    key: Option<OsString>,
+    /// Watch all keys with the prefix KEY
+    #[arg(long, requires = "key")]
+    prefix: bool,
+    /// Decode KEY from hexadecimal
+    #[arg(long, requires = "key")]
+    hex: bool,
+    /// Start at this revision, which may be in the past
+    #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true, requires = "key")]
+    from: i64,
+    /// Watch the locks with this name prefix, or all locks if it is omitted
+    #[arg(long, value_name = "PREFIX", num_args = 0..=1, default_missing_value = "", conflicts_with = "key")]
+    locks: Option<String>,
+    /// Watch the terms and vacancies of an election
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["key", "locks"])]
+    election: Option<String>,
+    /// Watch the instances of a service
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["key", "locks", "election"])]
+    service: Option<String>,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = Format::Table)]
+    output: Format,
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+impl Watch {
+    pub async fn run(self) -> Result<(), Failure> {
+        let client = self.endpoints.client()?;
+        tokio::select! {
+            result = self.follow(&client) => result,
+            () = output::stdout_closed() => Ok(()),
+        }
+    }
+
+    async fn follow(&self, client: &Client) -> Result<(), Failure> {
+        if let Some(prefix) = &self.locks {
+            return self.locks(client, prefix).await;
+        }
+        if let Some(name) = &self.election {
+            return self.election(client, name).await;
+        }
+        match &self.service {
+            Some(name) => self.service(client, name).await,
+            None => self.keys(client, self.key.as_deref().unwrap_or_default()).await,
+        }
+    }
+
+    async fn keys(&self, client: &Client, key: &OsStr) -> Result<(), Failure> {
+        let builder = client.watch(key_bytes(key, self.hex)?).from(self.from);
+        let mut watch = if self.prefix { builder.prefix().await? } else { builder.await? };
+
+        loop {
+            let change = watch.next().await?;
+            for event in change.events {
+                let put = event.r#type() == EventType::Put;
+                let pair = event.kv.unwrap_or_default();
+                let kind = if put { "put" } else { "del" };
+                let key = output::escape_bytes(&pair.key);
+                print_line(&match self.output {
+                    Format::Json if put => {
+                        output::json_line(&json!({ "revision": change.revision, "put": pair_json(&pair) }))
+                    }
+                    Format::Json => output::json_line(
+                        &json!({ "revision": change.revision, "del": output::json(&pair.key) }),
+                    ),
+                    Format::Table if put => {
+                        format!("{}  {kind}  {key} = {}", change.revision, output::escape_bytes(&pair.value))
+                    }
+                    Format::Table => format!("{}  {kind}  {key}", change.revision),
+                })?;
+            }
+        }
+    }
+
+    /// Returns whether the output is a table that is redrawn.
+    fn is_interactive(&self) -> bool {
+        self.output == Format::Table && std::io::stdout().is_terminal()
+    }
+
+    async fn locks(&self, client: &Client, prefix: &str) -> Result<(), Failure> {
+        let request = WatchLocksRequest { name: prefix.to_owned(), prefix: true };
+        let mut watch = client.admin().watch_locks(request);
+        let mut locks: BTreeMap<String, LockSummary> = BTreeMap::new();
+        let mut synced = false;
+        let mut generation = 0;
+        // Locks from before a reconnect that the new state has not listed yet.
+        let mut missing = BTreeSet::new();
+
+        loop {
+            let mut response = watch.next().await?;
+            if response.reset || generation != watch.openings() {
+                generation = watch.openings();
+                missing = locks.keys().cloned().collect();
+                synced = false;
+            }
+
+            for lock in &response.locks {
+                missing.remove(&lock.name);
+            }
+            if response.complete {
+                let free = |name| LockSummary { name, ..LockSummary::default() };
+                response.locks.extend(std::mem::take(&mut missing).into_iter().map(free));
+            }
+
+            for lock in response.locks {
+                if !self.is_interactive() {
+                    print_line(&match self.output {
+                        Format::Json => output::json_line(&lock_json(&lock)),
+                        Format::Table => output::row(&lock_row(&lock)),
+                    })?;
+                }
+                let free = lock.holder_count == 0 && lock.waiter_count == 0 && lock.delay.is_none();
+                if free {
+                    locks.remove(&lock.name);
+                } else {
+                    locks.insert(lock.name.clone(), lock);
+                }
+            }
+
+            synced |= response.complete;
+            if synced && self.is_interactive() {
+                redraw(&output::table(LOCK_HEADER, locks.values().map(lock_row).collect()))?;
+            }
+        }
+    }
+
+    async fn election(&self, client: &Client, name: &str) -> Result<(), Failure> {
+        let mut observer = client.election(name).observe();
+        loop {
+            let event = observer.next().await?;
+            if self.output == Format::Json {
+                print_json(&election_json(&event))?;
+                continue;
+            }
+
+            print_line(&output::escape(&match &event {
+                ObserverEvent::Started(term) => {
+                    format!(
+                        "epoch {}  led by {} ({})  token {}",
+                        term.epoch,
+                        leader(term),
+                        value(term),
+                        term.token
+                    )
+                }
+                ObserverEvent::Ended(term) => {
+                    let cause = term.end().as_str_name().to_lowercase().replace('_', " ");
+                    format!("epoch {}  ended: {cause} {}", term.epoch, term.note).trim_end().to_owned()
+                }
+                ObserverEvent::Proclaimed(proclamation) => {
+                    format!("epoch {}  proclaims {}", proclamation.epoch, proclamation.value)
+                }
+                ObserverEvent::Vacant(_) => "nobody leads".to_owned(),
+                ObserverEvent::Gap(gap) => {
+                    format!("epochs {} to {} are not on record any more", gap.from, gap.to)
+                }
+                ObserverEvent::Progress(_) => continue,
+            }))?;
+        }
+    }
+
+    async fn service(&self, client: &Client, name: &str) -> Result<(), Failure> {
+        let services = Some(ServiceRange { which: Some(Which::Service(name.to_owned())) });
+        let request = WatchInstancesRequest { services, ..WatchInstancesRequest::default() };
+        let mut watch = client.admin().watch_instances(request);
+        let mut instances: BTreeMap<String, Instance> = BTreeMap::new();
+        let mut snapshot = BTreeMap::new();
+        let mut generation = 0;
+
+        loop {
+            let event = watch.next().await?.event;
+            if matches!(event, Some(Event::Reset(_))) || generation != watch.openings() {
+                generation = watch.openings();
+                snapshot.clear();
+            }
+
+            match event {
+                Some(Event::SnapshotPart(part)) => {
+                    snapshot.extend(part.instances.into_iter().map(|instance| (id(&instance), instance)));
+                    continue;
+                }
+                Some(Event::SnapshotEnd(_)) => {
+                    for id in instances.keys().filter(|id| !snapshot.contains_key(*id)) {
+                        self.print_removal(id)?;
+                    }
+                    instances = std::mem::take(&mut snapshot);
+                    for instance in instances.values() {
+                        self.print_instance(instance)?;
+                    }
+                }
+                Some(Event::Delta(delta)) => {
+                    for instance in delta.upserts {
+                        self.print_instance(&instance)?;
+                        instances.insert(id(&instance), instance);
+                    }
+                    for removal in delta.removals {
+                        self.print_removal(&removal.id)?;
+                        instances.remove(&removal.id);
+                    }
+                }
+                Some(Event::Bookmark(_) | Event::Reset(_)) | None => continue,
+            }
+
+            if self.is_interactive() {
+                redraw(&output::table(instances::HEADER, instances.values().map(instances::row).collect()))?;
+            }
+        }
+    }
+
+    fn print_removal(&self, id: &str) -> Result<(), Failure> {
+        match self.output {
+            _ if self.is_interactive() => Ok(()),
+            Format::Json => print_line(&output::json_line(&json!({ "removed": id }))),
+            Format::Table => print_line(&format!("{}  removed", output::escape(id))),
+        }
+    }
+
+    fn print_instance(&self, instance: &Instance) -> Result<(), Failure> {
+        match self.output {
+            _ if self.is_interactive() => Ok(()),
+            Format::Json => print_json(&instances::to_json(instance)),
+            Format::Table => print_line(&output::row(&instances::row(instance))),
+        }
+    }
+}
+
+fn id(instance: &Instance) -> String {
+    instance.registration.as_ref().map(|registration| registration.id.clone()).unwrap_or_default()
+}
+
+fn election_json(event: &ObserverEvent) -> serde_json::Value {
+    match event {
+        ObserverEvent::Started(term) => json!({ "started": term_json(term) }),
+        ObserverEvent::Ended(term) => json!({ "ended": term_json(term) }),
+        ObserverEvent::Proclaimed(proclamation) => {
+            json!({ "proclaimed": proclamation.value, "epoch": proclamation.epoch })
+        }
+        ObserverEvent::Vacant(vacant) => json!({ "vacantAfter": vacant.epoch }),
+        ObserverEvent::Gap(gap) => json!({ "gap": [gap.from, gap.to] }),
+        ObserverEvent::Progress(_) => json!({}),
+    }
+}
+
+/// Draws the table over the previous one.
+fn redraw(table: &str) -> Result<(), Failure> {
+    let mut out = std::io::stdout().lock();
+    // Move to the top left, clear the rest of each line, and clear everything below the table.
+    let text = format!("\x1b[H{}\x1b[K\n\x1b[J", table.replace('\n', "\x1b[K\n"));
+    let drawn = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+    drawn.map_err(|error| Failure::failed(format!("cannot write to the terminal: {error}")))
+}

@@ -1,0 +1,192 @@
+//! Tests the subcommands for keys, transactions, leases, watches and members.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+
+use crate::fixture::running::{Running, until};
+use crate::fixture::{Cluster, free_ports, run_err, run_ok, tenure};
+
+fn json_of(args: &[&str]) -> Value {
+    serde_json::from_str(&run_ok(args)).unwrap()
+}
+
+#[test]
+fn key_txn_and_lease_subcommands_work() {
+    let home = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
+    let endpoint = cluster.endpoint(0);
+    let endpoint = endpoint.as_str();
+    run_ok(&["put", "jobs/1", "waiting", "--endpoints", endpoint]);
+    let lease = run_ok(&["lease", "grant", "10m", "--endpoints", endpoint]).trim().to_owned();
+    run_ok(&["put", "jobs/2", "running", "--lease", &lease, "--endpoints", endpoint]);
+
+    assert_eq!(run_ok(&["get", "jobs/1", "--endpoints", endpoint]), "waiting\n");
+    let table = run_ok(&["get", "jobs/", "--prefix", "--endpoints", endpoint]);
+    assert!(table.starts_with("KEY     VALUE    REVISION  LEASE\njobs/1  waiting"), "{table}");
+    let pairs = json_of(&["get", "jobs/", "--prefix", "-o", "json", "--endpoints", endpoint]);
+    assert_eq!((&pairs[1]["key"], &pairs[1]["value"]), (&json!("jobs/2"), &json!("running")));
+    let (code, stderr) = run_err(&["get", "nothing", "--endpoints", endpoint]);
+    assert!(code == 1 && stderr.contains("key nothing not found"), "{code}: {stderr}");
+
+    let details = json_of(&["lease", "show", &lease, "-o", "json", "--endpoints", endpoint]);
+    assert_eq!((&details["granted"], &details["keys"]), (&json!(600), &json!(["jobs/2"])));
+    assert!(run_ok(&["lease", "ls", "--endpoints", endpoint]).contains(&lease));
+    run_ok(&["lease", "renew", &lease, "--endpoints", endpoint]);
+    run_ok(&["lease", "revoke", &lease, "--endpoints", endpoint]);
+    assert_eq!(run_err(&["lease", "show", &lease, "--endpoints", endpoint]).0, 1);
+
+    let acquire = [
+        "txn",
+        "--when",
+        "absent(leader)",
+        "--then",
+        "put leader me too",
+        "--else",
+        "get leader",
+        "--endpoints",
+        endpoint,
+    ];
+    run_ok(&acquire);
+    let second = tenure(&acquire);
+    assert_eq!((second.status.code(), &second.stdout[..]), (Some(1), &b"leader = me too\n"[..]));
+    let (code, stderr) = run_err(&["txn", "--when", "nonsense", "--endpoints", endpoint]);
+    assert!(code == 1 && stderr.contains("nonsense"), "{code}: {stderr}");
+    assert_eq!(run_ok(&["del", "jobs/", "--prefix", "--endpoints", endpoint]), "1 removed\n");
+    cluster.stop();
+}
+
+#[test]
+fn piped_watch_prints_one_line_per_event() {
+    let home = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
+    let endpoint = cluster.endpoint(0);
+    run_ok(&["put", "k/1", "one", "--endpoints", &endpoint]);
+
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
+    command.args(["watch", "k/", "--prefix", "--from", "1", "--endpoints", &endpoint]);
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    let mut line = || lines.next().unwrap().unwrap();
+
+    assert!(line().ends_with("put  k/1 = one"));
+    run_ok(&["del", "k/1", "--endpoints", &endpoint]);
+    assert!(line().ends_with("del  k/1"));
+
+    child.kill().unwrap();
+    child.wait().unwrap();
+    cluster.stop();
+}
+
+#[test]
+fn member_list_and_status_report_each_member() {
+    let home = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
+    let endpoint = cluster.endpoint(0);
+    let members = json_of(&["member", "ls", "-o", "json", "--endpoints", &endpoint]);
+    assert_eq!((&members[0]["name"], &members[0]["learner"]), (&json!("m1"), &json!(false)));
+
+    let unreachable = format!("127.0.0.1:{}", free_ports(1));
+    let output = tenure(&["endpoint", "status", "--endpoints", &format!("{endpoint},{unreachable}")]);
+    let table = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(output.status.code(), Some(3));
+    assert!(table.contains("leader") && table.contains("does not answer"), "{table}");
+    cluster.stop();
+}
+
+#[test]
+fn subcommand_help_includes_examples() {
+    let help = run_ok(&["--help"]);
+    assert!(help.contains("Exit codes:") && !help.contains("__leash"));
+
+    for subcommand in [
+        "lock", "sem", "elect", "register", "ls", "show", "why", "queue", "history", "break", "transfer",
+        "drain",
+    ] {
+        assert!(run_ok(&[subcommand, "--help"]).contains("Examples:"), "{subcommand} has no examples");
+    }
+    for subcommand in ["watch", "get", "put", "del", "txn"] {
+        assert!(run_ok(&[subcommand, "--help"]).contains("Examples:"), "{subcommand} has no examples");
+    }
+
+    for shell in ["bash", "zsh", "fish"] {
+        assert!(run_ok(&["completion", shell]).contains("lock"));
+    }
+}
+
+#[test]
+fn no_arguments_prints_help_and_exits_2() {
+    for environment in [None, Some(("TENURE_ENDPOINTS", "127.0.0.1:1"))] {
+        let output =
+            Command::new(env!("CARGO_BIN_EXE_tenure")).env_clear().envs(environment).output().unwrap();
+
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{stderr}");
+        assert!(stderr.contains("Commands:\n") && stderr.contains("Exit codes:"), "{stderr}");
+    }
+}
+
+#[test]
+fn internal_subcommands_are_never_advertised() {
+    let mut texts = vec![run_ok(&["--help"])];
+    for arg in ["supervise", "leash", "manul", "--dial-timeout=1"] {
+        texts.push(run_err(&[arg]).1);
+    }
+    for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
+        texts.push(run_ok(&["completion", shell]));
+    }
+
+    let pages = tempfile::tempdir().unwrap();
+    run_ok(&["manual", pages.path().to_str().unwrap()]);
+    assert!(pages.path().join("tenure-lock.1").exists());
+    for page in std::fs::read_dir(pages.path()).unwrap() {
+        texts.push(std::fs::read_to_string(page.unwrap().path()).unwrap());
+    }
+
+    for text in texts {
+        for internal in ["__supervise", "__leash", "manual"] {
+            assert!(!text.contains(internal), "{internal} appears in:\n{text}");
+        }
+    }
+}
+
+#[test]
+fn render_updates_files_when_keys_change() {
+    let home = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
+    let endpoint = cluster.endpoint(0);
+    let endpoint = endpoint.as_str();
+    let file = |name: &str| home.path().join(name).to_str().unwrap().to_owned();
+    let template = file("app.tpl");
+    let rendered = file("app.ini");
+    let marker = file("told");
+    std::fs::write(
+        &template,
+        "{% for name, value in keys(\"app/\") | items %}\n{{ name }}={{ value }}\r\n{% endfor %}\n",
+    )
+    .unwrap();
+    let pair = format!("{template}={rendered}");
+
+    run_ok(&["put", "app/colour", "red", "--endpoints", endpoint]);
+    assert_eq!(run_ok(&["render", "--once", &pair, "--endpoints", endpoint]), format!("wrote {rendered}\n"));
+    assert_eq!(std::fs::read_to_string(&rendered).unwrap(), "colour=red\r\n");
+    assert_eq!(run_ok(&["render", "--once", &pair, "--endpoints", endpoint]), "", "nothing has changed");
+
+    let count = format!("echo >> {marker}");
+    let renderer = Running::start(&["render", &pair, "--endpoints", endpoint, "--", "sh", "-c", &count]);
+    // The watch may not have started yet, so keep writing until the file changes.
+    until("the file follows", || {
+        run_ok(&["put", "app/colour", "blue", "--endpoints", endpoint]);
+        std::fs::read_to_string(&rendered).unwrap() == "colour=blue\r\n"
+    });
+    until("the command is run", || std::fs::exists(&marker).unwrap());
+    drop(renderer);
+
+    std::fs::write(&template, "{{ key(\"app/size\") }}").unwrap();
+    let (code, stderr) = run_err(&["render", "--once", &pair, "--endpoints", endpoint]);
+    assert!(code == 1 && stderr.contains("line 1") && stderr.contains("default("), "{stderr}");
+    assert_eq!(std::fs::read_to_string(&rendered).unwrap(), "colour=blue\r\n", "the file stays");
+    assert_eq!(run_ok(&["ui", "app", "--endpoints", endpoint]), format!("http://{endpoint}/ui/#/find/app\n"));
+    cluster.stop();
+}

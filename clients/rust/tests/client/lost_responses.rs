@@ -1,0 +1,117 @@
+//! Tests calls whose response is lost. A read is repeated at another member. A write is reported as
+//! unknown and sent only once.
+
+use std::time::Duration;
+
+use tenure_client::{Client, Error, Options, Remote};
+use tenure_recipes::{Failure, Primitives};
+
+use crate::fixture::proxy::{Mode, Proxy};
+use crate::fixture::{Cluster, TIMEOUT, wait_until};
+
+fn short_timeouts() -> Options {
+    Options {
+        request_timeout: Duration::from_secs(20),
+        attempt_timeout: Duration::from_millis(500),
+        ping_interval: Duration::from_millis(200),
+        ping_timeout: Duration::from_millis(200),
+        ..Options::default()
+    }
+}
+
+#[tokio::test]
+async fn write_with_lost_response_is_unknown_and_sent_once() {
+    let cluster = Cluster::single();
+    let proxy = Proxy::start(cluster.endpoint()).await;
+    let direct = cluster.client().kv();
+    // The client knows another member, but must not send a write with an unknown outcome there.
+    let endpoints = format!("{},{}", proxy.endpoint, cluster.endpoint());
+
+    for _ in 0..4 {
+        let client = Client::with_options(&endpoints, short_timeouts()).unwrap();
+        let version = |found: tenure_client::Found| found.first().map_or(0, |pair| pair.version);
+        let before = version(direct.get("k").await.unwrap());
+        proxy.set(Mode::Pass);
+        client.status().await;
+
+        proxy.set(Mode::LoseReplies);
+        match client.kv().put("k", "v").await {
+            Err(Error::Unknown(_)) | Ok(_) => {}
+            Err(other) => panic!("expected success or an unknown outcome, got: {other}"),
+        }
+
+        // The write may still have been in progress when the client stopped waiting.
+        wait_until("the write is applied", || async { version(direct.get("k").await.unwrap()) > before })
+            .await;
+        assert_eq!(version(direct.get("k").await.unwrap()), before + 1);
+        proxy.set(Mode::Cut);
+    }
+}
+
+#[tokio::test]
+async fn reads_fail_over_to_the_next_member() {
+    let cluster = Cluster::single();
+    let proxy = Proxy::start(cluster.endpoint()).await;
+    cluster.client().kv().put("k", "v").await.unwrap();
+    let unreachable = format!("127.0.0.1:{}", tenure_harness::free_port());
+    let endpoints = format!("{unreachable},{},{}", proxy.endpoint, cluster.endpoint());
+
+    for mode in [Mode::LoseReplies, Mode::BlackHole, Mode::Cut] {
+        proxy.set(mode);
+        // Each client starts with a random member, so several are needed to cover all of them.
+        for _ in 0..5 {
+            let client = Client::with_options(&endpoints, short_timeouts()).unwrap();
+            let found =
+                tokio::time::timeout(TIMEOUT, client.kv().get("k").into_future()).await.unwrap().unwrap();
+            assert_eq!(found.first().unwrap().value, "v");
+        }
+    }
+}
+
+#[tokio::test]
+async fn unsent_write_fails_over_or_reports_unavailable() {
+    let cluster = Cluster::single();
+    let unreachable = format!("127.0.0.1:{}", tenure_harness::free_port());
+    let options = Options { request_timeout: Duration::from_millis(500), ..short_timeouts() };
+
+    let error = Client::with_options(&unreachable, options).unwrap().kv().put("k", "v").await.unwrap_err();
+    assert!(matches!(&error, Error::Unavailable(text) if text.contains(&unreachable)), "{error}");
+
+    for _ in 0..5 {
+        let endpoints = format!("{unreachable},{}", cluster.endpoint());
+        Client::with_options(&endpoints, short_timeouts()).unwrap().kv().put("k", "v").await.unwrap();
+    }
+}
+
+/// Recipes rely on this: an unknown outcome is reported as such, and they find out by themselves
+/// what happened.
+#[tokio::test]
+async fn remote_reports_unknown_outcomes_to_recipes() {
+    let cluster = Cluster::single();
+    let proxy = Proxy::start(cluster.endpoint()).await;
+    let options = Options { request_timeout: Duration::from_secs(1), ..short_timeouts() };
+    let remote = Remote::new(Client::with_options(&proxy.endpoint, options).unwrap());
+    assert!(remote.grant(7, 60).await.unwrap() >= 60);
+    assert_eq!(remote.grant(7, 60).await, Err(Failure::LeaseExists));
+
+    proxy.set(Mode::LoseReplies);
+    assert!(matches!(remote.revoke(7).await, Err(Failure::Unknown(_))));
+    assert!(matches!(remote.time_to_live(7).await, Err(Failure::Unavailable(_))));
+
+    proxy.set(Mode::Cut);
+    proxy.set(Mode::Pass);
+    wait_until("the member is reachable again", || async { remote.time_to_live(7).await == Ok(None) }).await;
+    assert_eq!(remote.keep_alive(7).await, Ok(None));
+    assert_eq!(remote.revoke(7).await, Ok(false));
+}
+
+#[tokio::test]
+async fn client_keeps_working_after_a_member_is_killed() {
+    let mut cluster = Cluster::with_members(3);
+    let client = Client::with_options(&cluster.endpoints.join(","), short_timeouts()).unwrap();
+    client.kv().put("k", "before").await.unwrap();
+
+    cluster.kill(0);
+    wait_until("a write succeeds", || async { client.kv().put("k", "after").await.is_ok() }).await;
+    assert_eq!(client.kv().get("k").await.unwrap().first().unwrap().value, "after");
+}

@@ -1,0 +1,108 @@
+//! Validates requests about elections before anything is sent to the store.
+
+use tenure_proto::tenure::v1::{
+    CampaignRequest, ElectionPolicy, ElectionProclaimRequest, ElectionResignRequest, TransferRequest,
+    UpdateCandidateRequest,
+};
+
+use crate::check;
+use crate::refusal::{Reason, Refusal};
+
+/// Maximum number of candidates per election. All of them are read to choose a leader.
+pub const CANDIDATES_MAX: usize = 1_000;
+/// Maximum length of a published value in bytes. The history keeps the last one of each term.
+pub const VALUE_BYTES_MAX: usize = 8 << 10;
+
+const PAUSE_S_MAX: i64 = 3_600;
+const TENURE_S_MAX: i64 = 86_400;
+const HISTORY_TERMS_MAX: i64 = 10_000;
+
+pub(super) fn name(name: &str) -> Result<(), Refusal> {
+    check::name("election", name)
+}
+
+pub(super) fn candidate(name: &str, id: &str, session: i64) -> Result<(), Refusal> {
+    check::name("election", name)?;
+    check::id("candidate", id)?;
+    check::session(session)
+}
+
+pub(super) fn campaign(request: &CampaignRequest) -> Result<(), Refusal> {
+    candidate(&request.name, &request.candidate_id, request.session_id)?;
+    check::labels(&request.labels)?;
+    value(&request.value)
+}
+
+pub(super) fn update(request: &UpdateCandidateRequest) -> Result<(), Refusal> {
+    candidate(&request.name, &request.candidate_id, request.session_id)?;
+    check::labels(&request.labels)?;
+    value(request.value())?;
+    seq(request.seq)
+}
+
+pub(super) fn proclaim(request: &ElectionProclaimRequest) -> Result<(), Refusal> {
+    name(&request.name)?;
+    token(request.token)?;
+    value(&request.value)?;
+    seq(request.seq)
+}
+
+pub(super) fn resign(request: &ElectionResignRequest) -> Result<(), Refusal> {
+    name(&request.name)?;
+    token(request.token)?;
+    check::optional_id("successor", &request.successor_id)?;
+    check::note(&request.note)
+}
+
+pub(super) fn transfer(request: &TransferRequest) -> Result<(), Refusal> {
+    name(&request.name)?;
+    check::id("transfer", &request.transfer_id)?;
+    check::id("candidate", &request.to_candidate_id)?;
+    check::optional_id("requester", &request.requested_by)?;
+    in_range("deadline_s", request.deadline_s, PAUSE_S_MAX)
+}
+
+pub(super) fn token(token: i64) -> Result<(), Refusal> {
+    if token > 0 {
+        return Ok(());
+    }
+    let text = format!("token must be positive, got {token}; use the token of the leader's term");
+    Err(Refusal::new(Reason::Invalid, text))
+}
+
+pub(super) fn policy(policy: &ElectionPolicy) -> Result<(), Refusal> {
+    in_range("settle_s", policy.settle_s, PAUSE_S_MAX)?;
+    in_range("lock_delay_s", policy.lock_delay_s, PAUSE_S_MAX)?;
+    in_range("min_tenure_s", policy.min_tenure_s, TENURE_S_MAX)?;
+    in_range("preemption_grace_s", policy.preemption_grace_s, PAUSE_S_MAX)?;
+    in_range("history_terms", policy.history_terms, HISTORY_TERMS_MAX)?;
+    check::labels(&policy.required_labels)
+}
+
+fn in_range(field: &str, value: i64, max: i64) -> Result<(), Refusal> {
+    if (0..=max).contains(&value) {
+        return Ok(());
+    }
+    Err(Refusal::new(Reason::Invalid, format!("{field} must be between 0 and {max}, got {value}")))
+}
+
+fn seq(seq: i64) -> Result<(), Refusal> {
+    if seq > 0 {
+        return Ok(());
+    }
+    let text =
+        format!("seq must be at least 1, got {seq}; increment it for each update so that retries are safe");
+    Err(Refusal::new(Reason::Invalid, text))
+}
+
+fn value(value: &str) -> Result<(), Refusal> {
+    if value.len() <= VALUE_BYTES_MAX {
+        return Ok(());
+    }
+
+    let text = format!(
+        "value must be at most {VALUE_BYTES_MAX} bytes, got {}; publish a reference to larger data",
+        value.len()
+    );
+    Err(Refusal::new(Reason::Invalid, text))
+}

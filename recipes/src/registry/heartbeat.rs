@@ -1,0 +1,225 @@
+//! Heartbeats. Normally each one costs a read of this member's copy of the record and a share in
+//! one renewal of all leases of the message, and nothing is written. Only instances that were
+//! silent, are unknown or report another health are handled one by one.
+
+use std::collections::BTreeMap;
+
+use futures::{StreamExt, stream};
+use tenure_proto::tenure::v1::heartbeat_result::Outcome;
+use tenure_proto::tenure::v1::{Health, Heartbeat, HeartbeatResult, InstanceRecord};
+
+use super::instance::StoredInstance;
+use super::keys::InstanceKey;
+use super::policy::Policy;
+use super::transition::{Freshness, Read, Transition, read, read_keys};
+use super::validate;
+use super::{Attempts, Registry};
+use crate::attempt::Attempt;
+use crate::primitives::{Failure, Primitives};
+use crate::refusal::Error;
+
+/// Number of records per read transaction.
+const RECORDS_PER_READ: usize = 100;
+/// Number of instances handled one by one at the same time.
+const SLOW_PATH_CONCURRENCY: usize = 32;
+
+/// This member's knowledge of an instance that sent a heartbeat.
+enum LocalInstance {
+    /// There is a record of this incarnation.
+    Known { lease: i64, health: Health, lost: bool },
+    /// There is none, or one of another incarnation. This member may be behind.
+    Unknown,
+}
+
+impl<P: Primitives> Registry<P> {
+    /// Processes heartbeats and returns one result each, in order.
+    pub async fn heartbeat(&self, beats: &[Heartbeat]) -> Result<Vec<HeartbeatResult>, Error> {
+        validate::heartbeats(beats)?;
+
+        let mut instances = Vec::with_capacity(beats.len());
+        for beats in beats.chunks(RECORDS_PER_READ) {
+            self.read_local(beats, &mut instances).await?;
+        }
+        let ttls = self.renew(&instances).await?;
+
+        // Fast path: the lease was renewed and the health is unchanged.
+        let mut results = vec![HeartbeatResult::default(); beats.len()];
+        let mut slow_path = Vec::new();
+        for (index, (beat, instance)) in beats.iter().zip(&instances).enumerate() {
+            match instance {
+                LocalInstance::Known { lease, health, lost: false }
+                    if !self.reports_new_health(beat, *health) =>
+                {
+                    match ttls.get(lease) {
+                        Some(ttl_s) => results[index] = heartbeat_result(Outcome::Alive, *ttl_s, *health),
+                        None => slow_path.push(index),
+                    }
+                }
+                LocalInstance::Known { .. } | LocalInstance::Unknown => slow_path.push(index),
+            }
+        }
+
+        let updates: Vec<_> = slow_path.iter().map(|index| self.apply_heartbeat(&beats[*index])).collect();
+        let outcomes: Vec<_> = stream::iter(updates).buffered(SLOW_PATH_CONCURRENCY).collect().await;
+        for (index, outcome) in slow_path.into_iter().zip(outcomes) {
+            results[index] = outcome?;
+        }
+        Ok(results)
+    }
+
+    async fn read_local(
+        &self,
+        beats: &[Heartbeat],
+        instances: &mut Vec<LocalInstance>,
+    ) -> Result<(), Failure> {
+        let keys: Vec<Vec<u8>> = beats
+            .iter()
+            .map(|beat| self.keys.instance_key(InstanceKey::Instance, &beat.service, &beat.id))
+            .collect();
+        let Read { kvs, .. } = read(&self.primitives, &keys, Freshness::Serializable).await?;
+
+        instances.extend(beats.iter().zip(kvs).map(|(beat, kv)| {
+            let Some(stored) = kv.and_then(StoredInstance::decode) else { return LocalInstance::Unknown };
+            let InstanceRecord { lease, lost, .. } = stored.record;
+            if stored.incarnation() == beat.incarnation {
+                LocalInstance::Known { lease, lost, health: stored.record.health() }
+            } else {
+                LocalInstance::Unknown
+            }
+        }));
+        Ok(())
+    }
+
+    /// Renews each lease once and returns the TTLs of those that exist.
+    async fn renew(&self, instances: &[LocalInstance]) -> Result<BTreeMap<i64, i64>, Failure> {
+        let mut leases: Vec<i64> = instances
+            .iter()
+            .filter_map(|instance| match instance {
+                LocalInstance::Known { lease, lost: false, .. } => Some(*lease),
+                LocalInstance::Known { .. } | LocalInstance::Unknown => None,
+            })
+            .collect();
+        leases.sort_unstable();
+        leases.dedup();
+
+        if leases.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let ttls = self.primitives.keep_alive_all(&leases).await?;
+        Ok(leases.into_iter().zip(ttls).filter_map(|(lease, ttl_s)| Some((lease, ttl_s?))).collect())
+    }
+
+    /// Returns whether the heartbeat reports a health other than the stored one. An equal report
+    /// ends a series of different ones.
+    fn reports_new_health(&self, beat: &Heartbeat, stored_health: Health) -> bool {
+        let reported = beat.health();
+        if reported != Health::Unspecified && reported != stored_health {
+            return true;
+        }
+        if reported == stored_health {
+            self.damping().reset(&beat.service, &beat.id);
+        }
+        false
+    }
+
+    fn damping(&self) -> std::sync::MutexGuard<'_, super::Damping> {
+        self.damping.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
+    /// Reads an instance's latest state and writes what has to change: its health, or that it is
+    /// alive again.
+    async fn apply_heartbeat(&self, beat: &Heartbeat) -> Result<HeartbeatResult, Failure> {
+        let mut store_health = None;
+        let mut attempts = Attempts::default();
+        loop {
+            match self.try_apply_heartbeat(beat, &mut store_health).await {
+                Ok(Attempt::Done(result)) => return Ok(result),
+                Ok(Attempt::Retry) => attempts.record_conflict()?,
+                Err(failure @ (Failure::LeaseUnknown | Failure::Unknown(_))) => {
+                    attempts.record_failure(failure)?
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+
+    /// Makes one attempt. `store_health` caches whether the reported health is to be stored, so
+    /// that damping counts each heartbeat once.
+    async fn try_apply_heartbeat(
+        &self,
+        beat: &Heartbeat,
+        store_health: &mut Option<bool>,
+    ) -> Result<Attempt<HeartbeatResult>, Failure> {
+        let key = |kind| self.keys.instance_key(kind, &beat.service, &beat.id);
+        let instance_key = key(InstanceKey::Instance);
+        let alive_key = key(InstanceKey::Alive);
+        let loss_key = key(InstanceKey::Loss);
+        let policy = self.keys.policy(&beat.service);
+        let (_, [stored, alive_kv, policy]) =
+            read_keys(&self.primitives, [&instance_key, &alive_key, &policy]).await?;
+
+        let stored = match stored.and_then(StoredInstance::decode) {
+            Some(stored) if stored.incarnation() == beat.incarnation => stored,
+            Some(stored) if stored.incarnation() > beat.incarnation => {
+                return Ok(Attempt::Done(heartbeat_result(Outcome::Superseded, 0, Health::Unspecified)));
+            }
+            Some(_) | None => return Ok(Attempt::Done(not_registered())),
+        };
+
+        let mut record = stored.record.clone();
+        let health_changed = self.reports_new_health(beat, record.health());
+        if health_changed
+            && *store_health
+                .get_or_insert_with(|| self.count_report(beat, &stored, &Policy::stored(policy.as_ref())))
+        {
+            record.health = beat.health;
+            record.note.clone_from(&beat.note);
+            record.health_since_unix_ms = self.now_unix_ms();
+        }
+
+        // Renew the lease, or grant it again if the instance has been silent.
+        let ttl_s = match alive_kv {
+            Some(_) => self.primitives.keep_alive(record.lease).await?,
+            // An ended session cannot be renewed.
+            None if !stored.has_own_lease() => return Ok(Attempt::Done(not_registered())),
+            None => match self.primitives.grant(record.lease, record.ttl_s).await {
+                Ok(ttl_s) => Some(ttl_s),
+                Err(Failure::LeaseExists) => self.primitives.keep_alive(record.lease).await?,
+                Err(failure) => return Err(failure),
+            },
+        };
+        let Some(ttl_s) = ttl_s else { return Ok(Attempt::Retry) };
+
+        if record.lost {
+            record.lost = false;
+            record.health_since_unix_ms = self.now_unix_ms();
+        }
+
+        let mut transition = Transition::default().if_unchanged(&instance_key, Some(&stored.kv));
+        let response = heartbeat_result(Outcome::Alive, ttl_s, record.health());
+        transition = match alive_kv {
+            Some(_) if record == stored.record => return Ok(Attempt::Done(response)),
+            Some(_) => transition.if_present(&alive_key),
+            None => transition.if_absent(&alive_key).put_empty(&alive_key, record.lease).delete(&loss_key),
+        };
+        if record != stored.record {
+            transition =
+                transition.put(&instance_key, &record, 0).project(Some(&stored.record), Some(&record));
+        }
+        let committed = transition.commit(&self.primitives).await?.is_some();
+        Ok(if committed { Attempt::Done(response) } else { Attempt::Retry })
+    }
+
+    fn count_report(&self, beat: &Heartbeat, stored: &StoredInstance, policy: &Policy) -> bool {
+        let identity = (beat.service.as_str(), beat.id.as_str(), beat.incarnation);
+        self.damping().record_report(identity, stored.record.health(), beat.health(), policy)
+    }
+}
+
+fn heartbeat_result(outcome: Outcome, ttl_s: i64, health: Health) -> HeartbeatResult {
+    HeartbeatResult { outcome: outcome.into(), ttl_s, health: health.into() }
+}
+
+fn not_registered() -> HeartbeatResult {
+    heartbeat_result(Outcome::NotRegistered, 0, Health::Unspecified)
+}

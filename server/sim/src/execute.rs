@@ -1,0 +1,133 @@
+//! Sends one request to a member's handles, and converts the response for the journal.
+//! Distinguishes errors that mean "not done" from those with an unknown result.
+
+use bytes::Bytes;
+use tenure_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use tenure_proto::etcdserverpb::request_op::Request as TxnOperation;
+use tenure_proto::etcdserverpb::response_op::Response as Outcome;
+use tenure_proto::etcdserverpb::{
+    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use tenure_proto::internal::command::Operation;
+use tenure_proto::internal::{Author, Command};
+use tenure_proto::mvccpb::KeyValue;
+use tenure_state::{LeaseId, Response};
+use tenured::node::{Error, Written};
+use tenured::raft::Unavailable;
+
+use crate::journal::{ClientRequest, KeyState, Reply};
+use crate::member::MemberHandles;
+
+pub async fn run(handles: &MemberHandles, request: ClientRequest) -> Reply {
+    match send(handles, request).await {
+        Ok(reply) => reply,
+        Err(Error::Refused(refusal)) => Reply::Refused(format!("{refusal:?}")),
+        Err(Error::Unavailable(reason @ (Unavailable::NoLeader | Unavailable::Busy))) => {
+            Reply::Refused(format!("{reason:?}"))
+        }
+        Err(Error::Unavailable(reason)) => Reply::Unknown(format!("{reason:?}")),
+        Err(Error::Fatal(fatal)) => Reply::Unknown(fatal.0),
+        Err(
+            error @ (Error::TooLarge
+            | Error::Budget(_)
+            | Error::Membership(_)
+            | Error::NotLeader
+            | Error::BadTransferee
+            | Error::TransferFailed),
+        ) => Reply::Refused(format!("{error:?}")),
+    }
+}
+
+async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, Error> {
+    let MemberHandles { writer, reader, leases, .. } = handles;
+
+    Ok(match request {
+        ClientRequest::Put { key, value, lease } => {
+            let put = PutRequest { key, value, lease, ..PutRequest::default() };
+            Reply::Put { revision: writer.write(command(Operation::Put(put))).await?.revision.0 }
+        }
+        ClientRequest::Get { key, serializable } => {
+            let range = RangeRequest { key, serializable, ..RangeRequest::default() };
+            let (result, revision) = reader.range(None, &range).await?;
+            Reply::Got { revision: revision.0, entry: result.kvs.first().map(key_state) }
+        }
+        ClientRequest::Swap { key, at: revision, value } => {
+            swap_reply(writer.write(command(Operation::Txn(swap_txn(key, revision, value)))).await?)
+        }
+        ClientRequest::Delete { key } => {
+            let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
+            let Written { response, revision, .. } =
+                writer.write(command(Operation::DeleteRange(delete))).await?;
+            let count = if let Response::DeleteRange(result) = response { result.deleted } else { -1 };
+            Reply::Deleted { revision: revision.0, count }
+        }
+        ClientRequest::Compact { at: revision } => {
+            let compact = CompactionRequest { revision, physical: false };
+            writer.write(command(Operation::Compact(compact))).await?;
+            Reply::Compacted
+        }
+        ClientRequest::Grant { ttl_s } => {
+            let (lease, ttl_s, revision) = leases.grant(Some(Author::default()), 0, ttl_s).await?;
+            Reply::Granted { revision: revision.0, lease: lease.0, ttl_s }
+        }
+        ClientRequest::Renew { lease } => {
+            let ids = [LeaseId(lease)];
+            let known = leases.renew(&ids).await?.completed.first().map(|(_, ttl_s)| *ttl_s);
+            let ttl_s = match known {
+                Some(ttl_s) => Some(ttl_s),
+                None => leases.renew_waiting(&ids).await?.first().copied(),
+            };
+            Reply::Renewed { ttl_s: ttl_s.unwrap_or(-1) }
+        }
+        ClientRequest::Revoke { lease } => {
+            Reply::Revoked { revision: leases.revoke(Some(Author::default()), LeaseId(lease)).await?.0 }
+        }
+        ClientRequest::TimeToLive { lease } => {
+            let (remaining, revision) = leases.time_to_live(None, LeaseId(lease), false).await?;
+            Reply::TimeToLive {
+                revision: revision.0,
+                granted_s: remaining.map(|remaining| remaining.granted_s),
+            }
+        }
+    })
+}
+
+fn command(operation: Operation) -> Command {
+    Command { operation: Some(operation), ..Command::default() }
+}
+
+fn swap_txn(key: Bytes, revision: i64, value: Bytes) -> TxnRequest {
+    let compare = Compare {
+        result: CompareResult::Equal as i32,
+        target: CompareTarget::Mod as i32,
+        key: key.clone(),
+        target_union: Some(TargetUnion::ModRevision(revision)),
+        ..Compare::default()
+    };
+    let put = PutRequest { key: key.clone(), value, ..PutRequest::default() };
+    let get = RangeRequest { key, ..RangeRequest::default() };
+
+    TxnRequest {
+        compare: vec![compare],
+        success: vec![RequestOp { request: Some(TxnOperation::RequestPut(put)) }],
+        failure: vec![RequestOp { request: Some(TxnOperation::RequestRange(get)) }],
+    }
+}
+
+fn swap_reply(written: Written) -> Reply {
+    let Written { response, revision, .. } = written;
+    let Response::Txn(txn) = response else {
+        return Reply::Unknown(format!("unexpected response to a transaction: {response:?}"));
+    };
+
+    let first = txn.responses.into_iter().next().and_then(|response| response.response);
+    let entry = match first {
+        Some(Outcome::ResponseRange(range)) => range.kvs.first().map(key_state),
+        _ => None,
+    };
+    Reply::Swapped { revision: revision.0, succeeded: txn.succeeded, entry }
+}
+
+pub fn key_state(kv: &KeyValue) -> KeyState {
+    KeyState { revision: kv.mod_revision, value: kv.value.clone(), lease: kv.lease }
+}

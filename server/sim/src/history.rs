@@ -1,0 +1,165 @@
+//! The actual history: every revision as recorded by the first member that applied it. The other
+//! members, restarted members and the responses to clients are compared with it. It is read from
+//! the members' stores, not from their responses.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use prost::Message;
+use tenure_proto::mvccpb::KeyValue;
+use tenure_state::{RecordId, Revision};
+
+use crate::journal::{KeyState, Moment};
+use crate::member::MemberHandles;
+
+#[derive(Default)]
+pub struct History {
+    revisions: BTreeMap<i64, Commit>,
+    /// Last revision examined, by member and run.
+    checked: BTreeMap<(usize, u64), i64>,
+}
+
+/// A single revision.
+#[derive(Clone, Debug)]
+pub struct Commit {
+    /// Time at which the first member applied it.
+    pub applied_at: Moment,
+    pub events: Vec<Event>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Event {
+    pub position: RecordId,
+    pub record: Bytes,
+    pub kv: KeyValue,
+}
+
+/// All keys at some revision.
+pub type State = BTreeMap<Bytes, KeyState>;
+
+impl History {
+    /// Adds what a member has applied since the last call. Returns an error if it differs from what
+    /// other members applied.
+    pub fn collect(
+        &mut self,
+        member: usize,
+        run: u64,
+        handles: &MemberHandles,
+        now: Moment,
+    ) -> Result<(), String> {
+        let (current, compacted) = {
+            let machine = handles.view.machine();
+            (machine.revision().0, machine.compacted().0)
+        };
+        let checked = self.checked.entry((member, run)).or_insert(1);
+        if current <= *checked {
+            return Ok(());
+        }
+
+        let from = std::mem::replace(checked, current) + 1;
+        let by_revision = read_events(handles, from, current)?;
+        for revision in from..=current {
+            let events = by_revision.get(&revision).map_or(&[][..], Vec::as_slice);
+            if revision > compacted {
+                self.compare_revision(member, revision, events, now)?;
+            } else {
+                self.compare_compacted(member, revision, events)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn compare_revision(
+        &mut self,
+        member: usize,
+        revision: i64,
+        events: &[Event],
+        now: Moment,
+    ) -> Result<(), String> {
+        if events.is_empty() {
+            return Err(format!("member {} has no record of revision {revision}", member + 1));
+        }
+
+        let known = self
+            .revisions
+            .entry(revision)
+            .or_insert_with(|| Commit { applied_at: now, events: events.to_vec() });
+        if known.events == events {
+            return Ok(());
+        }
+
+        Err(format!(
+            "revision {revision} is {:?} on member {} and {:?} on another",
+            describe(events),
+            member + 1,
+            describe(&known.events)
+        ))
+    }
+
+    /// Checks that the records left of a compacted revision were part of it.
+    fn compare_compacted(&self, member: usize, revision: i64, events: &[Event]) -> Result<(), String> {
+        let known = self.revisions.get(&revision).map_or(&[][..], |known| &known.events);
+        match events.iter().find(|event| !known.contains(event)) {
+            None => Ok(()),
+            Some(event) => Err(format!(
+                "member {} has {:?} at the compacted revision {revision}, which contained {:?}",
+                member + 1,
+                event.kv,
+                describe(known)
+            )),
+        }
+    }
+
+    pub fn at(&self, revision: i64) -> Option<&Commit> {
+        self.revisions.get(&revision)
+    }
+
+    pub fn revisions(&self) -> impl Iterator<Item = (i64, &Commit)> {
+        self.revisions.iter().map(|(revision, commit)| (*revision, commit))
+    }
+
+    /// Returns the latest revision. An empty store is at revision 1.
+    pub fn last(&self) -> i64 {
+        self.revisions.last_key_value().map_or(1, |(revision, _)| *revision)
+    }
+}
+
+impl Commit {
+    pub fn apply(&self, state: &mut State) {
+        for Event { place: position, kv, .. } in &self.events {
+            if position.tombstone {
+                state.remove(&kv.key);
+            } else {
+                let entry = KeyState { revision: position.main, value: kv.value.clone(), lease: kv.lease };
+                state.insert(kv.key.clone(), entry);
+            }
+        }
+    }
+}
+
+fn read_events(handles: &MemberHandles, from: i64, last: i64) -> Result<BTreeMap<i64, Vec<Event>>, String> {
+    let mut by_revision: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
+    let mut decode_error = None;
+    let from = RecordId::first_of(Revision(from));
+    let end = RecordId::first_of(Revision(last + 1));
+
+    let scanned = handles.view.store().scan(from, end, &mut |position, record| {
+        match KeyValue::decode(record.clone()) {
+            Ok(kv) => by_revision.entry(position.main).or_default().push(Event { position, record, kv }),
+            Err(error) => decode_error = Some(format!("cannot decode the record at {position:?}: {error}")),
+        }
+        ControlFlow::Continue(())
+    });
+
+    scanned.map_err(|fatal| fatal.0)?;
+    decode_error.map_or(Ok(by_revision), Err)
+}
+
+fn describe(events: &[Event]) -> Vec<String> {
+    let describe_event = |event: &Event| {
+        let operation = if event.position.tombstone { "delete" } else { "put" };
+        format!("{operation} {:?} {:?}", event.kv.key, event.kv.value)
+    };
+    events.iter().map(describe_event).collect()
+}

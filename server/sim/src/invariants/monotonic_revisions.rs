@@ -1,0 +1,65 @@
+//! The revision of a serving member never decreases, neither in its state nor in response headers,
+//! even after restarts.
+
+use std::collections::BTreeMap;
+
+use super::{CheckContext, Invariant};
+
+#[derive(Default)]
+pub struct MonotonicRevisions {
+    /// Highest revision of each member's state while it was serving.
+    applied: BTreeMap<usize, i64>,
+    /// Highest revision that each member has reported to a client.
+    reported: BTreeMap<usize, i64>,
+}
+
+impl Invariant for MonotonicRevisions {
+    fn name(&self) -> &'static str {
+        "revisions never decrease"
+    }
+
+    fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        for probe in context.running().filter(|probe| probe.serving) {
+            let revision = probe.handles.view.machine().revision().0;
+            let highest = self.applied.entry(probe.member).or_insert(revision);
+            if revision < *highest {
+                return Err(format!(
+                    "member {} serves revision {revision} after {highest}",
+                    probe.member + 1
+                ));
+            }
+            *highest = revision;
+        }
+        Ok(())
+    }
+
+    fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
+        let exchanges = context.journal.exchanges();
+        let mut moments = Vec::new();
+        for (number, exchange) in exchanges.iter().enumerate() {
+            moments.push((exchange.sent, number, None));
+            if let Some((moment, reply)) = &exchange.reply {
+                moments.push((*moment, number, reply.revision()));
+            }
+        }
+        moments.sort_unstable_by_key(|(moment, ..)| *moment);
+
+        // A request's floor is the highest revision that its member had reported when it was sent.
+        let mut floors = BTreeMap::new();
+        for (_, number, revision) in moments {
+            let exchange = &exchanges[number];
+            let reported = self.reported.entry(exchange.member).or_insert(0);
+            match revision {
+                None => drop(floors.entry(number).or_insert(*reported)),
+                Some(revision) if revision < floors[&number] => {
+                    return Err(format!(
+                        "{exchange}; but the member had already reported revision {}",
+                        floors[&number]
+                    ));
+                }
+                Some(revision) => *reported = revision.max(*reported),
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,161 @@
+//! Clients that watch. Each follows the keys of one prefix during the whole run, and resumes at
+//! another member after the last event that it received. It only records events; an invariant
+//! checks them afterwards.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tenure_state::{Delivery, Interval, RecordId, Revision, WatchSpec, prefix_end};
+use tenured::ids::Rng;
+use tenured::node::Next;
+
+use crate::member::{Member, MemberHandles};
+
+/// A client that watches.
+pub struct Watcher {
+    prefix: &'static [u8],
+    /// Received events. A new segment starts whenever the watcher could not resume without a gap.
+    pub segments: Vec<Arc<Mutex<Segment>>>,
+    /// Member that it watches, and the number of that member's run.
+    target: Option<(usize, u64)>,
+    retry_ms: u64,
+    rng: Rng,
+    /// Planted bug: drops one event.
+    drops_event: bool,
+}
+
+/// A part of the history that must have been received without gaps.
+#[derive(Clone, Debug, Default)]
+pub struct Segment {
+    /// First revision to receive. `None` until the member has confirmed the watcher.
+    pub from: Option<i64>,
+    pub received: Vec<(RecordId, Bytes, Bytes)>,
+    /// Revision up to which the member has reported that everything was sent.
+    pub progress: i64,
+    pub header: i64,
+    /// The first two successive header revisions that decreased, if any.
+    pub regression: Option<(i64, i64)>,
+    /// Set when the member ended the watch. Contains the earliest available revision if a
+    /// compaction was the reason.
+    ended: Option<Option<i64>>,
+}
+
+impl Segment {
+    /// Returns the revision to resume from.
+    fn resume_revision(&self) -> Option<i64> {
+        let received = self.received.last().map_or(0, |(position, ..)| position.main);
+        Some(self.from?.max(received + 1))
+    }
+}
+
+impl Watcher {
+    pub fn new(prefix: &'static [u8], rng: Rng, drops_event: bool) -> Watcher {
+        Watcher { prefix, segments: vec![Arc::default()], target: None, retry_ms: 0, rng, drops_event }
+    }
+
+    pub fn prefix(&self) -> &'static [u8] {
+        self.prefix
+    }
+
+    fn current_segment(&self) -> &Arc<Mutex<Segment>> {
+        self.segments.last().expect("a watcher starts with one segment")
+    }
+
+    /// Returns the revision up to which it has received everything, as far as it can know.
+    pub fn reached(&self) -> i64 {
+        let segment = self.current_segment().lock();
+        segment.progress.max(segment.received.last().map_or(0, |(position, ..)| position.main))
+    }
+
+    /// Makes sure that it watches a member that serves.
+    pub fn tick(&mut self, now_ms: u64, members: &[Member]) {
+        let alive = |(member, run): (usize, u64)| members[member].serving() && members[member].runs == run;
+        let ended = self.current_segment().lock().ended.take();
+        if ended.is_none() && self.target.is_some_and(alive) {
+            return;
+        }
+
+        self.target = None;
+        if let Some(Some(compacted)) = ended {
+            let segment = Segment { from: Some(compacted), ..Segment::default() };
+            self.segments.push(Arc::new(Mutex::new(segment)));
+        }
+
+        let serving: Vec<&Member> = members.iter().filter(|member| member.serving()).collect();
+        if serving.is_empty() || now_ms < self.retry_ms {
+            return;
+        }
+
+        self.retry_ms = now_ms + 20 + self.rng.below(300);
+        let member = serving[self.rng.below(serving.len() as u64) as usize];
+        let Some(handles) = member.handles() else { return };
+        self.target = Some((member.index, member.runs));
+        let drops_event = self.drops_event && self.rng.below(4) == 0;
+        member.spawn(run_watch(handles, self.prefix, self.current_segment().clone(), drops_event));
+    }
+}
+
+async fn run_watch(
+    handles: MemberHandles,
+    prefix: &'static [u8],
+    segment: Arc<Mutex<Segment>>,
+    mut drops_event: bool,
+) {
+    let stream = handles.watches.open(None);
+    let from = segment.lock().resume_revision();
+    let interval = Interval::new(prefix, &prefix_end(prefix));
+    let mut spec = WatchSpec::new(interval, Revision(from.unwrap_or(0)));
+    spec.progress_notify = true;
+    let Ok(created) = stream.create(&spec) else {
+        segment.lock().ended = Some(None);
+        return;
+    };
+
+    {
+        let mut segment = segment.lock();
+        segment.from.get_or_insert(created.revision.0 + 1);
+        // Headers of another member, or of a restarted one, may start lower.
+        segment.header = 0;
+    }
+
+    loop {
+        let next = stream.next().await;
+        let mut segment = segment.lock();
+        match next {
+            Ok(Next::Events(delivery)) => {
+                let skipped = usize::from(std::mem::take(&mut drops_event));
+                segment.receive(&delivery, skipped);
+            }
+            Ok(Next::Progress { revision, .. }) => {
+                segment.record_header(revision.0);
+                segment.progress = segment.progress.max(revision.0);
+            }
+            Ok(Next::Canceled { compact_revision, .. }) => {
+                segment.ended = Some((compact_revision.0 > 0).then_some(compact_revision.0));
+                return;
+            }
+            _ => {
+                segment.ended = Some(None);
+                return;
+            }
+        }
+    }
+}
+
+impl Segment {
+    fn receive(&mut self, delivery: &Delivery, skipped: usize) {
+        self.record_header(delivery.header_revision.0);
+        for event in delivery.events().skip(skipped) {
+            let kv = event.key_value();
+            self.received.push((event.record_id, kv.key, kv.value));
+        }
+    }
+
+    fn record_header(&mut self, revision: i64) {
+        if revision < self.header {
+            self.regression.get_or_insert((self.header, revision));
+        }
+        self.header = revision;
+    }
+}

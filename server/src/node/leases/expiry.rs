@@ -1,0 +1,299 @@
+//! The leader's work for leases: it tracks their deadlines and removes those that have expired.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tenure_proto::internal::command::Operation;
+use tenure_proto::internal::{ExpiredLease, LeaseCheckpoint, LeaseExpire, LeaseRemaining};
+use tenure_state::{Checkpoint, Effect, LeaseId, LeaseTimers, Lessor, LessorLimits, Millis, Response};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::MissedTickBehavior;
+
+use super::replication::reports::collect_reports;
+use super::stalls::{Stalls, TICK};
+use super::{Leases, command};
+use crate::bulk;
+use crate::clock::Clock;
+use crate::metrics::Meters;
+use crate::peers::Peers;
+use crate::raft::{Consensus, View};
+
+/// Maximum number of expired leases per log entry. Large enough to be fast, small enough to let
+/// other entries pass in between.
+const EXPIRIES_PER_ENTRY: usize = 500;
+/// Maximum number of checkpoints per log entry.
+const CHECKPOINTS_PER_ENTRY: usize = 1_000;
+/// Delay in milliseconds between the expiry of a lease and its removal. It protects clients that
+/// wrongly count the TTL from the response instead of the request, if the response took no longer
+/// than this.
+const GRACE_MS: u64 = 200;
+/// Maximum pause between two batches when many leases are due.
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(200);
+/// Delay after a removal could not be proposed.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The lessor, and the tasks that wait for its changes. Code that also needs the machine's lock
+/// must lock the lessor first.
+pub struct SharedLessor {
+    pub(super) lessor: Mutex<Lessor>,
+    stalls: Mutex<Stalls>,
+    view: Arc<View>,
+    clock: Arc<dyn Clock>,
+    /// Wakes the expiry task when the next deadline may have become earlier.
+    pub(super) deadline_changed: Notify,
+    /// Wakes renewals that wait for the outcome of a removal.
+    pub(super) settled: Notify,
+    pub(in crate::node) meters: Arc<Meters>,
+}
+
+impl SharedLessor {
+    /// Starts with the leases that the view contains. Call it before the effects of any later entry
+    /// are applied.
+    pub fn new(view: Arc<View>, clock: Arc<dyn Clock>, meters: Arc<Meters>) -> SharedLessor {
+        let lessor = Mutex::new(Lessor::new(LessorLimits::default()));
+        let deadline_changed = Notify::new();
+        let settled = Notify::new();
+        let shared_lessor =
+            SharedLessor { lessor, stalls: Mutex::default(), view, clock, deadline_changed, settled, meters };
+        shared_lessor.on_restored();
+        shared_lessor
+    }
+
+    /// Takes over the leases after the whole state was replaced by a newer snapshot.
+    pub fn on_restored(&self) {
+        let mut lessor = self.lessor.lock();
+        lessor.restored(self.now(), self.view.machine().leases().iter());
+    }
+
+    /// Applies the effects of commands, in log order.
+    pub fn on_effect(&self, effect: &Effect) {
+        match effect {
+            Effect::LeaseGranted { .. } | Effect::ExpiryDropped { .. } => {
+                self.lessor.lock().apply_effect(effect, self.now());
+                self.meters.leases.record(effect, None);
+                self.deadline_changed.notify_one();
+            }
+            Effect::LeaseGone { id } => {
+                let now = self.now();
+                let mut lessor = self.lessor.lock();
+                let overdue = lessor.overdue_ms(*id, now).map(Duration::from_millis);
+                lessor.apply_effect(effect, now);
+                drop(lessor);
+                self.meters.leases.record(effect, overdue);
+                self.settled.notify_waiters();
+            }
+            Effect::LeaseCheckpointed { .. } => {
+                self.lessor.lock().apply_effect(effect, self.now());
+                self.settled.notify_waiters();
+            }
+            Effect::MembersChanged { .. } => self.lessor.lock().apply_effect(effect, self.now()),
+            Effect::Changed(_)
+            | Effect::Compacted { .. }
+            | Effect::RevisionRaised { .. }
+            | Effect::InternalCompacted { .. }
+            | Effect::AlarmRaised(_)
+            | Effect::AlarmCleared(_)
+            | Effect::AuthChanged
+            | Effect::MemberPublished { .. } => {}
+        }
+    }
+
+    /// See [`Stalls::stalled_since`].
+    pub(super) fn stalled_since(&self) -> Option<Millis> {
+        self.stalls.lock().stalled_since(self.now())
+    }
+
+    fn demote(&self) {
+        *self.stalls.lock() = Stalls::default();
+        if let Some(count) = self.lessor.lock().demote() {
+            bulk::discard(count);
+        }
+        self.settled.notify_waiters();
+    }
+
+    pub(super) fn now(&self) -> Millis {
+        Millis(self.clock.now_ms())
+    }
+}
+
+/// Runs the task that tracks leases while this member leads. It has expired leases removed and
+/// remaining times written as checkpoints.
+pub async fn run_expiry(leases: Leases, consensus: Consensus, peers: Peers) {
+    let mut leadership = consensus.leadership();
+    let mut batch_semaphore = Arc::new(Semaphore::new(1));
+    let mut ticks = tokio::time::interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    loop {
+        let current = *leadership.borrow_and_update();
+        if !current.is_leader {
+            leases.shared_lessor.demote();
+            if leadership.changed().await.is_err() {
+                return;
+            }
+            continue;
+        }
+
+        if leases.shared_lessor.lessor.lock().term() != Some(current.term) {
+            leases.shared_lessor.demote();
+            if !promote(&leases, &consensus, &peers, current.term).await {
+                // Either the leadership is lost, which the next iteration will notice, or a retry
+                // may succeed.
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            }
+            // A batch of an earlier term may last until its timeout. The new term does not wait for
+            // it.
+            batch_semaphore = Arc::new(Semaphore::new(1));
+        }
+
+        tokio::select! {
+            biased;
+            changed = leadership.changed() => if changed.is_err() { return },
+            _ = ticks.tick() => leases.shared_lessor.stalls.lock().tick(leases.shared_lessor.now()),
+            () = remove_due(&leases, &batch_semaphore) => {}
+        }
+    }
+}
+
+/// Starts tracking once all entries of earlier leaders are applied here, and starts to ask the
+/// other voters for their records. Returns false if the proof of leadership failed.
+async fn promote(leases: &Leases, consensus: &Consensus, peers: &Peers, term: u64) -> bool {
+    if leases.confirm_as_leader().await.is_err() {
+        return false;
+    }
+
+    // Apply is paused meanwhile, so that no effect is missed.
+    let extension_ms = peers.response_timeout().as_millis() as u64;
+    let applied = consensus.applied();
+    let shared_lessor = leases.shared_lessor.clone();
+    let promotion = leases.view.inspect(move |view| {
+        let applied_index = *applied.borrow();
+        let now = shared_lessor.now();
+        let count = LeaseTimers::new(
+            term,
+            applied_index,
+            now,
+            view.machine().leases().iter(),
+            extension_ms,
+            &LessorLimits::default(),
+        );
+
+        *shared_lessor.stalls.lock() = Stalls::starting_at(now);
+        shared_lessor.lessor.lock().promote_with(count);
+        applied_index
+    });
+    let Ok(applied_index) = promotion.await else { return false };
+
+    leases.shared_lessor.settled.notify_waiters();
+    let shared_lessor = leases.shared_lessor.clone();
+    let consensus = consensus.clone();
+    let peers = peers.clone();
+    tokio::spawn(
+        async move { collect_reports(&shared_lessor, &consensus, &peers, term, applied_index).await },
+    );
+    true
+}
+
+/// Waits for the next deadline, then starts one batch: it removes expired leases and writes
+/// checkpoints.
+async fn remove_due(leases: &Leases, batch_semaphore: &Arc<Semaphore>) {
+    let shared_lessor = &leases.shared_lessor;
+    let deadline_changed = shared_lessor.deadline_changed.notified();
+    let next = shared_lessor.lessor.lock().next_due();
+    match next {
+        Some(due) => {
+            let wait = Duration::from_millis(due.plus(GRACE_MS).since(shared_lessor.now()));
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep(wait) => {}
+                () = deadline_changed => {}
+            }
+        }
+        None => deadline_changed.await,
+    }
+
+    let Ok(permit) = batch_semaphore.clone().acquire_owned().await else { return };
+    let now = shared_lessor.now();
+    let stalled_since = shared_lessor.stalls.lock().stalled_since(now);
+    // A renewal would have to wait until its lease's checkpoint is applied.
+    let may_checkpoint = stalled_since.is_none() && !leases.view.is_apply_delayed();
+
+    // No `await` from here on: whatever the lessor returns must be proposed.
+    let (term, expired, checkpoints) = {
+        let mut lessor = shared_lessor.lessor.lock();
+        let Some(term) = lessor.term() else { return };
+        let cutoff = Millis(stalled_since.unwrap_or(now).0.saturating_sub(GRACE_MS));
+        let checkpoints_max = if may_checkpoint { CHECKPOINTS_PER_ENTRY } else { 0 };
+        (term, lessor.expired(cutoff, EXPIRIES_PER_ENTRY), lessor.checkpoints_due(now, checkpoints_max))
+    };
+
+    if !expired.is_empty() || !checkpoints.is_empty() {
+        tokio::spawn(propose_due(leases.clone(), term, expired, checkpoints, permit));
+    } else if !may_checkpoint {
+        tokio::time::sleep(TICK).await;
+    }
+}
+
+/// Proposes one batch's removals and checkpoints. If more may be due, it then pauses for as long as
+/// the proposals took, at most [`BATCH_DELAY_MAX`]. So even if very many leases expire, they take at most
+/// half of the apply task's time, one entry at a time.
+async fn propose_due(
+    leases: Leases,
+    term: u64,
+    expired: Vec<(LeaseId, u64)>,
+    checkpoints: Vec<Checkpoint>,
+    permit: OwnedSemaphorePermit,
+) {
+    let started = leases.shared_lessor.now();
+    let is_full_batch = expired.len() == EXPIRIES_PER_ENTRY || checkpoints.len() == CHECKPOINTS_PER_ENTRY;
+    tokio::join!(write_checkpoints(&leases, term, checkpoints), remove(&leases, term, expired));
+
+    if is_full_batch {
+        let elapsed = Duration::from_millis(leases.shared_lessor.now().since(started));
+        tokio::time::sleep(elapsed.min(BATCH_DELAY_MAX)).await;
+    }
+    drop(permit);
+}
+
+/// Writes checkpoints. A lost checkpoint is replaced by the next one.
+async fn write_checkpoints(leases: &Leases, term: u64, checkpoints: Vec<Checkpoint>) {
+    if checkpoints.is_empty() {
+        return;
+    }
+
+    let remaining = checkpoints.iter().map(|checkpoint| LeaseRemaining {
+        id: checkpoint.id.0,
+        epoch: checkpoint.epoch,
+        remaining_ttl: checkpoint.remaining_s,
+    });
+    let operation = Operation::LeaseCheckpoint(LeaseCheckpoint { term, leases: remaining.collect() });
+    if let Err(error) = leases.writer.write_as_leader(command(operation)).await {
+        tracing::debug!(?error, leases = checkpoints.len(), "cannot write lease checkpoints");
+    }
+}
+
+/// Removes expired leases. If that fails, they become due again.
+async fn remove(leases: &Leases, term: u64, expired: Vec<(LeaseId, u64)>) {
+    if expired.is_empty() {
+        return;
+    }
+
+    let entries = expired.iter().map(|(id, epoch)| ExpiredLease { id: id.0, epoch: *epoch }).collect();
+    let operation = Operation::LeaseExpire(LeaseExpire { term, leases: entries });
+    match leases.writer.write_as_leader(command(operation)).await {
+        Ok(written) => {
+            if let Response::LeasesExpired { removed } = written.response {
+                tracing::debug!(removed, "removed expired leases");
+            }
+        }
+        Err(error) => {
+            tracing::warn!(?error, leases = expired.len(), "cannot remove expired leases; retrying");
+            tokio::time::sleep(RETRY_DELAY).await;
+            let ids = expired.into_iter().map(|(id, _)| id);
+            leases.shared_lessor.lessor.lock().expiry_failed(ids, leases.shared_lessor.now());
+            leases.shared_lessor.deadline_changed.notify_one();
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Records which messages each follower has acknowledged. A leader that serves a read proves with
+//! them that it still led when the read began.
+//!
+//! openraft has such a proof, but 0.10.0-alpha.37 can mistake the response to an earlier message
+//! for one to the latest. A former leader could then return a read that misses the latest writes.
+//! Version 0.10.2 corrects this, and makes this module unnecessary.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+/// The latest message that each follower has acknowledged. Clones share it.
+#[derive(Clone)]
+pub struct FollowerAcks {
+    local_id: u64,
+    /// Number of reads that have begun. It orders reads and messages.
+    reads: Arc<AtomicU64>,
+    latest: watch::Sender<BTreeMap<u64, Sent>>,
+}
+
+/// A message of this member as the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sent {
+    term: u64,
+    /// Number of reads that had begun when the message was sent.
+    reads: u64,
+}
+
+impl FollowerAcks {
+    pub fn new(local_id: u64) -> FollowerAcks {
+        FollowerAcks { local_id, reads: Arc::default(), latest: watch::Sender::default() }
+    }
+
+    /// Returns the number of a read that begins now.
+    pub fn begin_read(&self) -> u64 {
+        self.reads.fetch_add(1, Ordering::AcqRel) + 1
+    }
+
+    /// Describes a message that is sent after this call.
+    pub fn sending(&self, term: u64) -> Sent {
+        Sent { term, reads: self.reads.load(Ordering::Acquire) }
+    }
+
+    /// Records that a follower has acknowledged this message, and knew of no later leader.
+    pub fn add(&self, follower: u64, message: Sent) {
+        self.latest.send_modify(|latest| {
+            let newest = latest.entry(follower).or_insert(message);
+            if (message.term, message.reads) > (newest.term, newest.reads) {
+                *newest = message;
+            }
+        });
+    }
+
+    /// Waits until a majority of each of these sets of voters has acknowledged a message of this
+    /// term that was sent after the read had begun. Then no later leader had been elected before
+    /// it.
+    pub async fn quorum(&self, voters: &[BTreeSet<u64>], term: u64, read: u64) {
+        let mut latest = self.latest.subscribe();
+        // Fails only without a sender, and this handle has one.
+        let _ = latest.wait_for(|latest| self.is_quorum(latest, voters, term, read)).await;
+    }
+
+    fn is_quorum(
+        &self,
+        latest: &BTreeMap<u64, Sent>,
+        voters: &[BTreeSet<u64>],
+        term: u64,
+        read: u64,
+    ) -> bool {
+        let acked = |voter: &&u64| {
+            let ack = latest.get(voter);
+            **voter == self.local_id || ack.is_some_and(|sent| sent.term == term && sent.reads >= read)
+        };
+        voters.iter().all(|voters| voters.iter().filter(acked).count() > voters.len() / 2)
+    }
+}
+
+/// Messages with entries on one stream to a follower, in order. A follower names the last entry
+/// that it has written, which only one of them contains.
+pub struct EntriesInFlight {
+    acks: FollowerAcks,
+    follower: u64,
+    /// Index of each message's last entry.
+    unacked: Mutex<VecDeque<(u64, Sent)>>,
+}
+
+impl EntriesInFlight {
+    pub fn new(acks: FollowerAcks, follower: u64) -> EntriesInFlight {
+        EntriesInFlight { acks, follower, unacked: Mutex::default() }
+    }
+
+    /// Notes a message before it is sent.
+    pub fn sending(&self, term: u64, last: u64) {
+        self.unacked.lock().push_back((last, self.acks.sending(term)));
+    }
+
+    /// Records that the entries up to this index are durable.
+    pub fn durable(&self, index: u64) {
+        let mut unacked = self.unacked.lock();
+        let acked = unacked.partition_point(|(last, _)| *last <= index);
+        if let Some((_, message)) = unacked.drain(..acked).next_back() {
+            self.acks.add(self.follower, message);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn quorum_counts_only_later_messages_of_the_same_term() {
+        let acks = FollowerAcks::new(1);
+        let earlier = acks.sending(7);
+        let read = acks.begin_read();
+        let later = acks.sending(7);
+        let proven = |voters: &[BTreeSet<u64>]| acks.quorum(voters, 7, read).now_or_never().is_some();
+        assert!(proven(&[BTreeSet::from([1])]));
+
+        let voters = [BTreeSet::from([1, 2, 3, 4, 5])];
+        acks.add(2, later);
+        acks.add(2, earlier);
+        acks.add(3, earlier);
+        acks.add(4, acks.sending(8));
+        acks.add(6, later);
+        assert!(!proven(&voters));
+
+        acks.add(3, later);
+        assert!(proven(&voters));
+        assert!(!proven(&[voters[0].clone(), BTreeSet::from([1, 4])]));
+    }
+
+    #[test]
+    fn entry_ack_counts_for_the_message_that_carried_it() {
+        let acks = FollowerAcks::new(1);
+        let voters = [BTreeSet::from([1, 2, 3])];
+        let entries = EntriesInFlight::new(acks.clone(), 2);
+        entries.sending(7, 10);
+        let read = acks.begin_read();
+        entries.sending(7, 12);
+        let proven = || acks.quorum(&voters, 7, read).now_or_never().is_some();
+
+        for index in [10, 10, 11] {
+            entries.durable(index);
+            assert!(!proven(), "after the ack of index {index}");
+        }
+
+        entries.durable(12);
+        assert!(proven());
+    }
+}

@@ -1,0 +1,121 @@
+//! A stream of heartbeats and their responses. With a call for each heartbeat, headers and trailers
+//! would make up most of the traffic.
+
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::time::Duration;
+
+use tenure_grpc::internal::replication_client::ReplicationClient;
+use tenure_proto::internal::{AppendRequest, AppendResponse, append_response::Outcome};
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
+
+use crate::peers::Peers;
+use crate::raft::acks::{FollowerAcks, Sent};
+
+/// Maximum number of heartbeats that wait for the connection. If there are more, the peer is not
+/// reading, and further ones are not sent.
+const UNSENT_MAX: usize = 4;
+
+/// A stream to one peer. Dropping it ends the stream.
+pub struct HeartbeatStream {
+    requests: mpsc::Sender<AppendRequest>,
+    responses: Streaming<AppendResponse>,
+    /// Heartbeats sent but not answered yet. Responses arrive in the order of the requests.
+    unacked: VecDeque<Sent>,
+    target: u64,
+    acks: FollowerAcks,
+}
+
+impl HeartbeatStream {
+    /// Opens the stream and sends the first heartbeat with it, which saves a round trip.
+    ///
+    /// # Errors
+    /// The peer cannot be reached, or refuses the stream.
+    pub async fn open(
+        mut client: ReplicationClient<Channel>,
+        peers: &Peers,
+        target: u64,
+        first: AppendRequest,
+        acks: FollowerAcks,
+    ) -> Result<HeartbeatStream, Status> {
+        let (requests, receiver) = mpsc::channel(UNSENT_MAX);
+        let unacked = VecDeque::from([acks.sending(term(&first))]);
+        requests.try_send(first).map_err(|_| stream_closed())?;
+
+        let mut request = peers.request_to(target, ReceiverStream::new(receiver));
+        request.metadata_mut().insert(super::HEARTBEATS, MetadataValue::from_static("1"));
+        let responses = client.append(request).await?.into_inner();
+        Ok(HeartbeatStream { requests, responses, unacked, target, acks })
+    }
+
+    /// Sends a heartbeat and returns the response to it, never to an earlier one. The response
+    /// proves that the peer still followed after this heartbeat was sent. Until it arrives, the
+    /// heartbeat is repeated after each `interval` while `repeat` returns true, so that a peer that
+    /// is far away or waits for its disk still hears from its leader in time.
+    ///
+    /// This call is cancel-safe: the stream stays usable.
+    ///
+    /// # Errors
+    /// The stream has ended.
+    pub async fn round_trip(
+        &mut self,
+        request: AppendRequest,
+        interval: Duration,
+        repeat: impl Fn() -> bool,
+    ) -> Result<AppendResponse, Status> {
+        let sent = self.acks.sending(term(&request));
+        self.requests.send(request.clone()).await.map_err(|_| stream_closed())?;
+        self.unacked.push_back(sent);
+        self.wait_for_response(request, interval, repeat).await
+    }
+
+    /// Waits for the response to the last heartbeat sent; see [`HeartbeatStream::request`].
+    pub async fn wait_for_response(
+        &mut self,
+        request: AppendRequest,
+        interval: Duration,
+        repeat: impl Fn() -> bool,
+    ) -> Result<AppendResponse, Status> {
+        let mut responses_to_skip = self.unacked.len() - 1;
+        let mut timer = pin!(sleep(interval));
+
+        loop {
+            tokio::select! {
+                biased;
+                response = self.responses.message() => {
+                    let response = response?.ok_or_else(stream_closed)?;
+                    let sent = self.unacked.pop_front();
+                    let is_accepted = matches!(response.outcome, Some(Outcome::Durable(_) | Outcome::Nothing(_)));
+                    if is_accepted && let Some(sent) = sent {
+                        self.acks.add(self.target, sent);
+                    }
+
+                    if responses_to_skip == 0 {
+                        return Ok(response);
+                    }
+                    responses_to_skip -= 1;
+                }
+                () = &mut timer => {
+                    timer.set(sleep(interval));
+                    let sent = self.acks.sending(term(&request));
+                    if repeat() && self.requests.try_send(request.clone()).is_ok() {
+                        self.unacked.push_back(sent);
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn term(heartbeat: &AppendRequest) -> u64 {
+    heartbeat.vote.as_ref().map_or(0, |vote| vote.term)
+}
+
+fn stream_closed() -> Status {
+    Status::unavailable("the peer ended the stream")
+}

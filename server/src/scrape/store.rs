@@ -1,0 +1,95 @@
+//! Metrics of what this member stores: keys and their history, leases, watches, and their size.
+
+use std::sync::Arc;
+
+use crate::metrics::{Gauge, Registry};
+use crate::node::{DatabaseSize, Node, View, Watches};
+
+pub struct StoreMetrics {
+    view: Arc<View>,
+    watches: Watches,
+    keys: Gauge,
+    revision: Gauge,
+    compacted: Gauge,
+    bytes: Gauge,
+    live_bytes: Gauge,
+    disk_bytes: Gauge,
+    pending_bytes: Gauge,
+    leases: Gauge,
+    streams: Gauge,
+    watchers: Gauge,
+    slow: Gauge,
+    pending: Gauge,
+    lag: Gauge,
+}
+
+impl StoreMetrics {
+    pub fn new(node: &Node, registry: &Registry) -> StoreMetrics {
+        let gauge = |name, help| registry.gauge((name, help), &[]);
+        gauge("etcd_server_quota_backend_bytes", "Data size at which writes are rejected; 0 means no limit.")
+            .set(node.quota.bytes_max().unwrap_or(0) as f64);
+
+        StoreMetrics {
+            view: node.view.clone(),
+            watches: node.watches.clone(),
+            keys: gauge("etcd_debugging_mvcc_keys_total", "Number of keys."),
+            revision: gauge("etcd_debugging_mvcc_current_revision", "Current revision of the store."),
+            compacted: gauge(
+                "etcd_debugging_mvcc_compact_revision",
+                "The revision up to which history was compacted.",
+            ),
+            bytes: gauge(
+                "etcd_mvcc_db_total_size_in_bytes",
+                "Size of all records, including history. The quota applies to this size.",
+            ),
+            live_bytes: gauge(
+                "etcd_mvcc_db_total_size_in_use_in_bytes",
+                "Size of the current records, excluding history.",
+            ),
+            disk_bytes: gauge(
+                "tenure_store_disk_bytes",
+                "Size of the store's tables on disk, including data not yet flushed to tables.",
+            ),
+            pending_bytes: gauge(
+                "tenure_store_pending_bytes",
+                "Size of logged changes not yet written to the store.",
+            ),
+            leases: gauge("tenure_leases", "Number of leases."),
+            streams: gauge("etcd_debugging_mvcc_watch_stream_total", "Watch streams on this member."),
+            watchers: gauge("etcd_debugging_mvcc_watcher_total", "Watchers on this member."),
+            slow: gauge(
+                "etcd_debugging_mvcc_slow_watcher_total",
+                "Watchers catching up from history because they fell behind or started at a past revision.",
+            ),
+            pending: gauge(
+                "etcd_debugging_mvcc_pending_events_total",
+                "Revisions waiting to be sent to watchers.",
+            ),
+            lag: gauge("tenure_watch_lag_revisions", "Lag of the slowest watcher in revisions."),
+        }
+    }
+
+    pub fn update(&self) {
+        let stats = self.view.store().stats();
+        self.disk_bytes.set(stats.size_on_disk as f64);
+        self.pending_bytes.set(stats.pending_bytes as f64);
+
+        {
+            let machine = self.view.machine();
+            let size = DatabaseSize::of(&machine);
+            self.bytes.set(size.total as f64);
+            self.live_bytes.set(size.in_use as f64);
+            self.keys.set(machine.index().live_keys() as f64);
+            self.revision.set(machine.revision().0 as f64);
+            self.compacted.set(machine.compacted().0 as f64);
+            self.leases.set(machine.leases().len() as f64);
+        }
+
+        let watches = self.watches.stats();
+        self.streams.set(watches.streams as f64);
+        self.watchers.set(watches.watchers as f64);
+        self.slow.set(watches.slow as f64);
+        self.pending.set(watches.pending as f64);
+        self.lag.set(watches.lag as f64);
+    }
+}

@@ -1,0 +1,43 @@
+//! Reads the certificates of both ports before any listener opens, so that a file that cannot be
+//! used prevents the start.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tenure_data::urls::Url;
+
+use super::Error;
+use crate::config::{Config, ListenUrl};
+use crate::transport::net::PeerTls;
+use crate::transport::tls::{Acceptor, Connector};
+
+/// TLS of both ports.
+pub struct TlsContexts {
+    pub clients: Option<Arc<Acceptor>>,
+    pub peers: Option<PeerTls>,
+}
+
+impl TlsContexts {
+    pub fn load(config: &Config) -> Result<TlsContexts, Error> {
+        let data_dir = &config.data_dir;
+        let clients = config.listen.client_tls.as_ref().map(|tls| {
+            let hosts = hosts(&config.advertise_client_urls, &config.listen.client);
+            Acceptor::new(tls, data_dir, &hosts).map(Arc::new)
+        });
+
+        let peers = config.listen.peer_tls.as_ref().map(|tls| {
+            let hosts = hosts(config.initial_advertise_peer_urls(), &config.listen.peer);
+            let acceptor = Arc::new(Acceptor::new(tls, data_dir, &hosts)?);
+            Ok::<_, Error>(PeerTls { acceptor, connector: Arc::new(Connector::new(tls, data_dir, &hosts)?) })
+        });
+
+        Ok(TlsContexts { clients: clients.transpose()?, peers: peers.transpose()? })
+    }
+}
+
+/// Returns the names for a self-signed certificate.
+fn hosts(advertised: &[Url], listening: &[ListenUrl]) -> Vec<String> {
+    let urls = advertised.iter().chain(listening.iter().map(ListenUrl::url));
+    let hosts: BTreeSet<&str> = urls.filter(|url| url.port() != 0).map(Url::host).collect();
+    hosts.into_iter().map(str::to_owned).collect()
+}
