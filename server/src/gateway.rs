@@ -51,6 +51,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::header::{
     ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_TYPE, HOST, HeaderName, HeaderValue, ORIGIN, VARY,
 };
+use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::uri::Authority;
 use tonic::codegen::http::{Method, Request, Response, StatusCode};
 use tower_layer::Layer;
@@ -197,12 +198,7 @@ async fn handle<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Reques
         // The body is not `Sync`. If this future borrowed the whole request, it would not be
         // `Send`.
         let (head, _) = request.into_parts();
-        if head.uri.path() == prometheus::PATH
-            && let Err(status) = prometheus::authorize(service, &head).await
-        {
-            return prometheus::unauthorized(&status);
-        }
-        shared.pages.handle(&head.method, &head.uri).await
+        serve_page(&shared.pages, service, &head).await
     };
 
     if let Some(origin) = origin {
@@ -210,6 +206,28 @@ async fn handle<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Reques
         allow_origin(&mut response, if allows_all { HeaderValue::from_static("*") } else { origin });
     }
     response
+}
+
+/// Serves a page. Only the one for service discovery requires a permission.
+async fn serve_page<S: GrpcRoutes>(pages: &Pages, service: S, head: &Parts) -> Response<Body> {
+    let is_discovery = head.uri.path() == prometheus::PATH;
+    let failure = if is_discovery { prometheus::authorize(service, head).await.err() } else { None };
+    if let Some(status) = failure.as_ref().filter(|status| prometheus::is_auth_failure(status)) {
+        return prometheus::unauthorized(status);
+    }
+
+    let page = pages.handle(&head.method, &head.uri).await;
+
+    // The check can fail without a verdict, as on a learner. The page's read is linearizable, so by
+    // now this member knows whether authentication is enabled.
+    let reveals_data = matches!(page.status(), StatusCode::OK | StatusCode::NOT_FOUND);
+    match failure {
+        Some(status) if reveals_data && pages.auth_enabled() => {
+            let text = format!("cannot check permissions: {}; try another member\n", status.message());
+            text_response(StatusCode::SERVICE_UNAVAILABLE, text)
+        }
+        _ => page,
+    }
 }
 
 impl Shared {

@@ -127,12 +127,12 @@ pub async fn authorize<S: GrpcRoutes>(service: S, head: &Parts) -> Result<(), St
     let response = call::send(service, call::grpc_request(LOOKUP, head, message)).await;
 
     match Status::from_header_map(response.headers()) {
-        Some(status) if is_auth_failure(&status) => Err(status),
+        Some(status) if status.code() != Code::Ok => Err(status),
         _ => Ok(()),
     }
 }
 
-fn is_auth_failure(status: &Status) -> bool {
+pub fn is_auth_failure(status: &Status) -> bool {
     match status.code() {
         Code::Unauthenticated | Code::PermissionDenied => true,
         // etcd's code for a missing login.

@@ -96,3 +96,37 @@ fn discovery_returns_503_without_quorum() {
     let (status, body) = send(port, "GET", "/v1/prometheus/sd?service=web", "");
     assert_eq!(status, 503, "{body}");
 }
+
+#[test]
+fn learner_serves_targets_only_without_authentication() {
+    let mut cluster = Cluster::start(1);
+    let voter_port = cluster.members[0].launch.client_port;
+    register(voter_port, "web-1", "HEALTH_PASSING", &json!({}));
+
+    let learner = cluster.prepare_member(&[0], &[]);
+    let learner = &mut cluster.members[learner];
+    let member = json!({ "peerURLs": [learner.launch.peer_url()], "isLearner": true });
+    post(voter_port, "/v3/cluster/member/add", &member);
+    learner.restart();
+    assert_eq!(addresses(&targets(learner.launch.client_port, "service=web")), ["web-1:9100"]);
+
+    post(voter_port, "/v3/auth/user/add", &json!({ "name": "root", "password": "secret" }));
+    post(voter_port, "/v3/auth/user/grant", &json!({ "user": "root", "role": "root" }));
+    post(voter_port, "/v3/auth/enable", &json!({}));
+
+    for path in ["/v1/prometheus/sd?service=web", "/v1/prometheus/sd?service=unknown"] {
+        assert_eq!(send(voter_port, "GET", path, "").0, 401);
+        assert_eq!(send(learner.launch.client_port, "GET", path, "").0, 503);
+    }
+}
+
+#[test]
+fn service_list_includes_the_prefix_itself_after_an_earlier_name() {
+    let server = Server::start();
+    let port = server.launch.client_port;
+    register(port, "web-1", "HEALTH_PASSING", &json!({}));
+
+    let list = |after: &str| post(port, "/v1/registry/services", &json!({ "prefix": "web", "after": after }));
+    assert_eq!(list("api")["services"][0]["name"], "web");
+    assert_eq!(list("web")["services"][0], Value::Null);
+}
