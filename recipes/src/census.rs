@@ -85,6 +85,11 @@ impl State {
         }
     }
 
+    #[deprecated(note = "renamed to `as_str`")]
+    pub fn word(self) -> &'static str {
+        self.as_str()
+    }
+
     fn from_record(record: &InstanceRecord, alive: bool) -> State {
         match record.health() {
             _ if record.lost => State::Lost,
@@ -152,6 +157,11 @@ impl CensusBuilder {
             }
             _ => {}
         }
+    }
+
+    #[deprecated(note = "renamed to `add_key`")]
+    pub fn take(&mut self, key: &[u8], value: impl FnOnce() -> Option<Bytes>) {
+        self.add_key(key, value);
     }
 
     pub fn finish(self) -> Census {

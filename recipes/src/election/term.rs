@@ -71,8 +71,7 @@ impl<P: Primitives> Elections<P> {
         validate::resign(request)?;
         let keys = self.keys(&request.name);
         let rule = |state: &state::State| rules::resign(state, request);
-        let Decision { outcome: departure, revision, done: committed, next } =
-            self.decide(&keys, rule).await?;
+        let Decision { outcome: departure, revision, committed, next } = self.decide(&keys, rule).await?;
 
         let (outcome, revision) = match departure {
             Departure::NoSuchSuccessor => (ResignOutcome::NoSuchSuccessor, revision),
@@ -100,7 +99,7 @@ impl<P: Primitives> Elections<P> {
         let keys = self.keys(&request.name);
         let rule =
             |state: &state::State| rules::depose(state, request.token, &request.note, request.skip_delay);
-        let Decision { revision, done: committed, next, .. } = self.decide(&keys, rule).await?;
+        let Decision { revision, committed, next, .. } = self.decide(&keys, rule).await?;
 
         let barrier = self.primitives.range(ops::key(keys.timer(Timer::Revocation))).await?.kvs;
         let max_wait_s = revocation::max_wait_s(&self.primitives, &barrier).await?;

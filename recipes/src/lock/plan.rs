@@ -270,15 +270,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
     }
 
     fn finish_lock(&mut self, name: &str, lock: PlannedLock) {
-        let PlannedLock {
-            seen: stored,
-            mut record,
-            first: front,
-            rest: has_more,
-            passed: removed,
-            blocked,
-            ..
-        } = lock;
+        let PlannedLock { stored, mut record, front, has_more, removed, blocked, .. } = lock;
         let keys = Keys::new(self.root, name);
         let queue_drained = removed == front.len() && !has_more && !stored.record.line.is_empty();
 

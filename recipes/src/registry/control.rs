@@ -58,7 +58,7 @@ impl<P: Primitives> Registry<P> {
         let Some(state) = found else {
             return Ok(Attempt::Done(set_instance_response(revision, Outcome::NotRegistered)));
         };
-        let InstanceState { held: stored, alive, .. } = &state;
+        let InstanceState { stored, alive, .. } = &state;
         let current = stored.instance(*alive);
 
         let mut record = stored.record.clone();

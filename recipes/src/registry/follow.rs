@@ -132,6 +132,11 @@ impl<P: Primitives> Follow<P> {
         }
     }
 
+    #[deprecated(note = "renamed to `request_progress`")]
+    pub fn ask_told(&mut self) {
+        self.request_progress();
+    }
+
     /// Reads the state to continue from. Returns a message if it is not the follower's state.
     async fn begin(&mut self, after: i64) -> Result<Option<Update>, Failure> {
         let loaded = self.registry.load(&self.range, after, Freshness::Linearizable).await;

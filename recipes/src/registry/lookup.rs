@@ -64,8 +64,9 @@ impl<P: Primitives> Registry<P> {
         let limit = if request.limit == 0 { DEFAULT_SERVICES_LIMIT } else { request.limit };
         let (mut from, to) = self.keys.policies(&request.prefix);
         if !request.after.is_empty() {
-            from = from.max(self.keys.policy(&request.after));
-            from.push(0);
+            let mut successor = self.keys.policy(&request.after);
+            successor.push(0);
+            from = from.max(successor);
         }
         let range = RangeRequest {
             key: from.into(),

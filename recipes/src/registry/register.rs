@@ -84,16 +84,17 @@ impl<P: Primitives> Registry<P> {
         }
 
         let policy = Policy::stored(state.policy.as_ref());
-        let keeps_lease = match decide(&state, request, registration, &policy) {
-            Verdict::Respond(outcome) => return Ok(self.respond_without_write(&state, outcome).await?),
-            Verdict::Write { keeps_life: keeps_lease } => keeps_lease,
-        };
-
-        // Use the instance's existing lease, a new one, or its session's.
         let mut requested_ttl_s = if registration.ttl_s > 0 { registration.ttl_s } else { policy.ttl_s };
         if let Some(check) = check.filter(|_| registration.remote) {
             requested_ttl_s = requested_ttl_s.max(remote::ttl_min_s(&check));
         }
+
+        let keeps_lease = match decide(&state, request, registration, requested_ttl_s) {
+            Verdict::Respond(outcome) => return Ok(self.respond_without_write(&state, outcome).await?),
+            Verdict::Write { keeps_lease } => keeps_lease,
+        };
+
+        // Use the instance's existing lease, a new one, or its session's.
         let (lease, ttl_s) = match (registration.session, keeps_lease, &state.stored) {
             (0, true, Some(stored)) => match self.primitives.keep_alive(stored.record.lease).await? {
                 Some(ttl_s) => (stored.record.lease, ttl_s),
@@ -132,7 +133,7 @@ impl<P: Primitives> Registry<P> {
         state: &InstanceState,
         outcome: Outcome,
     ) -> Result<Attempt<RegisterResponse>, Failure> {
-        let InstanceState { revision, held: stored, alive, .. } = state;
+        let InstanceState { revision, stored, alive, .. } = state;
         let instance = stored.as_ref().map(|stored| stored.instance(alive.is_some()));
 
         let mut ttl_s = 0;
@@ -341,7 +342,7 @@ fn decide(
     state: &InstanceState,
     request: &RegisterRequest,
     registration: &Registration,
-    policy: &Policy,
+    ttl_s: i64,
 ) -> Verdict {
     if incarnation_of(state.tombstone.as_ref()) >= registration.incarnation {
         return Verdict::Respond(Outcome::Deregistered);
@@ -365,7 +366,6 @@ fn decide(
         return Verdict::Respond(Outcome::Registered);
     }
 
-    let ttl_s = if registration.ttl_s > 0 { registration.ttl_s } else { policy.ttl_s };
     let same_lease = registration.session == stored.registration().session && ttl_s == stored.record.ttl_s;
     Verdict::Write { keeps_lease: alive && same_lease }
 }

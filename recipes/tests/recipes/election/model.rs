@@ -137,20 +137,20 @@ impl Reference {
     fn apply(&mut self, action: &Action) {
         let current = self.leader.as_ref().map(|leader| leader.client);
         match *action {
-            Action::Stand { who: client, priority, rank }
+            Action::Stand { client, priority, rank }
                 if current != Some(client) && !self.is_queued(client) =>
             {
                 self.enqueue(client, priority, rank);
             }
-            Action::Rank { who: client, rank } => {
+            Action::Rank { client, rank } => {
                 for candidate in self.queue.iter_mut().filter(|candidate| candidate.client == client) {
                     candidate.rank = rank;
                 }
             }
-            Action::Withdraw { who: client } if current == Some(client) => self.resign(None, false),
-            Action::Withdraw { who: client } => self.queue.retain(|candidate| candidate.client != client),
+            Action::Withdraw { client } if current == Some(client) => self.resign(None, false),
+            Action::Withdraw { client } => self.queue.retain(|candidate| candidate.client != client),
             Action::Proclaim if current.is_some() => self.proclaimed += 1,
-            Action::Resign { to, again: stand_again } if current.is_some() => self.resign(to, stand_again),
+            Action::Resign { to, stand_again } if current.is_some() => self.resign(to, stand_again),
             Action::Depose if current.is_some() => self.depose(),
             Action::Transfer { to, force }
                 if current.is_some_and(|leader| leader != to)
@@ -160,7 +160,7 @@ impl Reference {
                 self.handover = Some((to, force));
                 self.target_ended = false;
             }
-            Action::ExpireSession { who: client } => {
+            Action::ExpireSession { client } => {
                 self.target_ended |= self.handover.is_some_and(|(to, _)| to == client);
                 self.queue.retain(|candidate| candidate.client != client);
                 if current == Some(client) {
@@ -251,12 +251,12 @@ impl Clients {
         let elections = self.elections();
         let name = || NAME.to_owned();
         match *action {
-            Action::Stand { who: client, priority, rank } => {
+            Action::Stand { client, priority, rank } => {
                 let request =
                     CampaignRequest { priority, rank, ..campaign(&id(client), self.sessions[client]) };
                 retry(async move || elections.stand(&request).await.map(drop));
             }
-            Action::Rank { who: client, rank } => {
+            Action::Rank { client, rank } => {
                 let request = UpdateCandidateRequest {
                     name: name(),
                     session_id: self.sessions[client],
@@ -267,7 +267,7 @@ impl Clients {
                 };
                 retry(async move || elections.update_candidate(&request).await.map(drop));
             }
-            Action::Withdraw { who: client } => {
+            Action::Withdraw { client } => {
                 let session_id = self.sessions[client];
                 let candidate_id = id(client);
                 let request = WithdrawRequest { name: name(), session_id, candidate_id };
@@ -278,7 +278,7 @@ impl Clients {
                 let request = ElectionProclaimRequest { name: name(), token, seq: self.sequence, value };
                 retry(async move || elections.proclaim(&request).await.map(drop));
             }
-            Action::Resign { to, again: stand_again } => {
+            Action::Resign { to, stand_again } => {
                 let successor_id = to.map(id).unwrap_or_default();
                 let request = ElectionResignRequest {
                     name: name(),
@@ -298,7 +298,7 @@ impl Clients {
                 let request = TransferRequest { force, deadline_s: 5, ..transfer(&transfer_id, &id(to)) };
                 retry(async move || elections.transfer(&request).await.map(drop));
             }
-            Action::ExpireSession { who: client } => {
+            Action::ExpireSession { client } => {
                 self.ground.store.expire(self.sessions[client]);
                 self.sessions[client] = 100 + self.sequence;
                 self.ground.open(self.sessions[client]);

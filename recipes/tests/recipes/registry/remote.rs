@@ -20,11 +20,15 @@ fn remote_instance_requires_a_health_check() {
 
     let check = HealthCheck { question: Some(Question::Tcp(true)), every_s: 30, ..HealthCheck::default() };
     fixture.set_policy(ServicePolicy { check: Some(check), ..ServicePolicy::default() });
-    let reply = fixture.register(remote);
+    let reply = fixture.register(remote.clone());
     // Six intervals, but at most two minutes.
     assert_eq!((reply.ttl_s, reply.instance.unwrap().health()), (120, Health::Starting));
     fixture.heartbeat(["router".to_owned()], Health::Passing);
     assert_eq!(fixture.routable(), 1);
+
+    let lease = fixture.register(remote.clone()).instance.unwrap().lease;
+    let updated = fixture.register(Registration { sequence: remote.sequence + 1, ..remote });
+    assert_eq!(updated.instance.unwrap().lease, lease, "an update keeps the lease");
 
     let empty_check = ServicePolicy { check: Some(HealthCheck::default()), ..ServicePolicy::default() };
     let registry = fixture.registry.clone();

@@ -214,8 +214,7 @@ impl Gate {
     }
 
     fn learn(&mut self, request: &Call, response: &Reply) {
-        let Knowledge { told: received, achieved: committed, overtaken: conflicts } =
-            &mut self.state.knowledge;
+        let Knowledge { received, committed, conflicts } = &mut self.state.knowledge;
         let (true, Reply::Txn(response)) = (request.write_txn().is_some(), response) else {
             return append_field(received, &response.bytes());
         };

@@ -346,7 +346,7 @@ impl SystemState {
     }
 
     fn fingerprint_client(&self, client: &Client, fingerprint: &mut Fingerprint) {
-        let Client { stands: state, asks: pending, knows: knowledge, achieved: committed, .. } = client;
+        let Client { state, pending, knowledge, committed, .. } = client;
         if state.outcome.is_some() {
             return fingerprint.add(knowledge);
         }
