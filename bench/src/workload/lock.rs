@@ -121,8 +121,7 @@ impl Locker {
             return Err(Failure::wrong_response(format!("the lock was not granted: {response:?}")));
         };
 
-        self.mark_held()?;
-        self.is_held.store(false, Ordering::SeqCst);
+        self.check_exclusive().await?;
 
         let request =
             ReleaseLockRequest { name: self.name.clone(), token: grant.token, ..Default::default() };
@@ -136,16 +135,19 @@ impl Locker {
     async fn cycle_etcd_lock(&mut self) -> Result<&'static str, Failure> {
         let request = LockRequest { name: self.name.clone().into(), lease: self.lease };
         let LockResponse { key, .. } = decode(self.acquire.call(&request).await?)?;
-        self.mark_held()?;
-        self.is_held.store(false, Ordering::SeqCst);
+        self.check_exclusive().await?;
         self.release.call(&UnlockRequest { key }).await?;
         Ok("hold")
     }
 
-    fn mark_held(&self) -> Result<(), Failure> {
+    async fn check_exclusive(&self) -> Result<(), Failure> {
         if self.is_held.swap(true, Ordering::SeqCst) {
             return Err(Failure::wrong_response(format!("lock {} has two holders at once", self.name)));
         }
+
+        // Lets a caller whose grant has arrived meanwhile see the flag.
+        tokio::task::yield_now().await;
+        self.is_held.store(false, Ordering::SeqCst);
         Ok(())
     }
 }
