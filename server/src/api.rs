@@ -147,7 +147,7 @@ pub fn services(
 
     macro_rules! with_limits {
         ($server:ident, $service:expr $(, $wrapper:ident)?) => {
-            Named::new($($wrapper)?(
+            ServiceEntry::new($($wrapper)?(
                 $server::new($service)
                     .max_decoding_message_size(limits.message_bytes_max())
                     .max_encoding_message_size(usize::MAX)

@@ -205,7 +205,7 @@ impl Peers {
             return Some(channel.clone());
         }
 
-        let PeerTable { net, patience: timeout, .. } = &*self.table;
+        let PeerTable { net, timeout, .. } = &*self.table;
         let urls = Arc::new(entry.peer_urls.clone());
         let window = if lane == Lane::Entries { ENTRIES_WINDOW } else { WINDOW };
         let traffic = Some(self.traffic_with(member));

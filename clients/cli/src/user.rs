@@ -200,7 +200,7 @@ impl User {
                 let rows = users.iter().map(|name| vec![name.clone()]).collect();
                 output::print_all(args.output, &["USER"], rows, users.into())
             }
-            User::Show(ShowArgs { name, one: args }) => {
+            User::Show(ShowArgs { name, args }) => {
                 let users = args.endpoints.client()?.users();
                 show(&users, &name, args.output).await
             }

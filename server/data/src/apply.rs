@@ -156,7 +156,7 @@ struct PendingWrites<'a> {
     /// The store's revision before the batch. Records up to this revision are not among the writes.
     base: Revision,
     writes: Vec<Write>,
-    /// Indexes of those writes that are records, in the order of their places.
+    /// Indexes of those writes that are records, in the order of their record ids.
     records: Vec<u32>,
 }
 
@@ -179,8 +179,8 @@ impl<'a> PendingWrites<'a> {
         }
     }
 
-    fn written(&self, place: RecordId) -> Option<&Bytes> {
-        if place.revision() <= self.base {
+    fn written(&self, record_id: RecordId) -> Option<&Bytes> {
+        if record_id.revision() <= self.base {
             return None;
         }
 
@@ -189,16 +189,16 @@ impl<'a> PendingWrites<'a> {
             Write::DropRecord { .. } | Write::Meta { .. } => None,
         };
         let found =
-            self.records.binary_search_by_key(&Some(place), |at| record(at).map(|(at, _)| at)).ok()?;
+            self.records.binary_search_by_key(&Some(record_id), |at| record(at).map(|(at, _)| at)).ok()?;
         record(&self.records[found]).map(|(_, bytes)| bytes)
     }
 }
 
 impl Records for PendingWrites<'_> {
-    fn record(&self, place: RecordId) -> Result<Option<Bytes>, Fatal> {
-        match self.written(place) {
+    fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
+        match self.written(record_id) {
             Some(bytes) => Ok(Some(bytes.clone())),
-            None => self.store.record(place),
+            None => self.store.record(record_id),
         }
     }
 }

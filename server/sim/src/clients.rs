@@ -216,7 +216,7 @@ impl Client {
         if let Some(revision) = reply.revision() {
             self.header_revision = revision;
             self.key_revision = match reply {
-                Reply::Got { held: entry, .. } | Reply::Swapped { entry: entry @ Some(_), .. } => {
+                Reply::Got { entry, .. } | Reply::Swapped { entry: entry @ Some(_), .. } => {
                     entry.as_ref().map_or(0, |entry| entry.revision)
                 }
                 _ => revision,

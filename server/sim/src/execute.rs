@@ -51,7 +51,7 @@ async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, 
             let (result, revision) = reader.range(None, &range).await?;
             Reply::Got { revision: revision.0, entry: result.kvs.first().map(key_state) }
         }
-        ClientRequest::Swap { key, at: revision, value } => {
+        ClientRequest::Swap { key, revision, value } => {
             swap_reply(writer.write(command(Operation::Txn(swap_txn(key, revision, value)))).await?)
         }
         ClientRequest::Delete { key } => {
@@ -61,7 +61,7 @@ async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, 
             let count = if let Response::DeleteRange(result) = response { result.deleted } else { -1 };
             Reply::Deleted { revision: revision.0, count }
         }
-        ClientRequest::Compact { at: revision } => {
+        ClientRequest::Compact { revision } => {
             let compact = CompactionRequest { revision, physical: false };
             writer.write(command(Operation::Compact(compact))).await?;
             Reply::Compacted

@@ -216,7 +216,7 @@ impl Faults {
 
     fn inject(&mut self, fault: &Fault, now_ms: u64, members: &mut [Member], network: &Network) {
         match fault {
-            Fault::Crash { member, death: kind, down_ms } => {
+            Fault::Crash { member, kind, down_ms } => {
                 if members[*member].process.is_some() {
                     members[*member].crash(*kind);
                     self.down.push((now_ms + down_ms, *member));
@@ -259,7 +259,7 @@ impl Faults {
                 }
             }
             Fault::Reset { one, other } => network.reset(*one, *other),
-            Fault::SlowDisk { member, most_ms: max_ms, ms } => {
+            Fault::SlowDisk { member, max_ms, ms } => {
                 members[*member].set_disk_latency(*max_ms);
                 self.active.push((now_ms + ms, ActiveFault::SlowDisk { member: *member }));
             }

@@ -88,7 +88,7 @@ async fn write(handles: MemberHandles, number: usize, written: Arc<AtomicI64>) {
     while leadership.wait_for(|state| state.is_leader).await.is_ok() {
         let put = ClientRequest::Put { key: key.clone(), value: Bytes::new(), lease: 0 };
         match execute::run(&handles, put).await {
-            Reply::Put { at: revision } => drop(written.fetch_max(revision, Ordering::Relaxed)),
+            Reply::Put { revision } => drop(written.fetch_max(revision, Ordering::Relaxed)),
             _ => tokio::time::sleep(PAUSE).await,
         }
     }
@@ -98,7 +98,7 @@ async fn read(handles: MemberHandles, written: Arc<AtomicI64>, reads: Arc<Mutex<
     let acknowledged = written.load(Ordering::Relaxed);
     let get = ClientRequest::Get { key: Bytes::from_static(b"writer 0"), serializable: false };
 
-    if let Reply::Got { at: revision, .. } = execute::run(&handles, get).await {
+    if let Reply::Got { revision, .. } = execute::run(&handles, get).await {
         let mut reads = reads.lock();
         reads.succeeded += 1;
         if revision < acknowledged {

@@ -127,7 +127,7 @@ impl History {
 
 impl Commit {
     pub fn apply(&self, state: &mut State) {
-        for Event { place: position, kv, .. } in &self.events {
+        for Event { position, kv, .. } in &self.events {
             if position.tombstone {
                 state.remove(&kv.key);
             } else {

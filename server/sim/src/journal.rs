@@ -106,13 +106,13 @@ impl Reply {
     /// Returns the revision in the header.
     pub fn revision(&self) -> Option<i64> {
         match self {
-            Reply::Put { at: revision }
-            | Reply::Got { at: revision, .. }
-            | Reply::Swapped { at: revision, .. }
-            | Reply::Deleted { at: revision, .. }
-            | Reply::Granted { at: revision, .. }
-            | Reply::Revoked { at: revision }
-            | Reply::TimeToLive { at: revision, .. } => Some(*revision),
+            Reply::Put { revision }
+            | Reply::Got { revision, .. }
+            | Reply::Swapped { revision, .. }
+            | Reply::Deleted { revision, .. }
+            | Reply::Granted { revision, .. }
+            | Reply::Revoked { revision }
+            | Reply::TimeToLive { revision, .. } => Some(*revision),
             Reply::Compacted | Reply::Renewed { .. } | Reply::Refused(_) | Reply::Unknown(_) => None,
         }
     }
@@ -132,7 +132,7 @@ pub struct Exchange {
 
 impl fmt::Display for Exchange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Exchange { client, member, life: run, ask: request, asked: sent, told: reply } = self;
+        let Exchange { client, member, run, request, sent, reply } = self;
         write!(f, "client {client} to member {} (run {run}) at {} ms: {request:?}; ", member + 1, sent.ms)?;
         match reply {
             Some((moment, reply)) => write!(f, "response at {} ms: {reply:?}", moment.ms),

@@ -328,17 +328,7 @@ struct MemberTask {
 
 impl MemberTask {
     async fn run(self, stopped: oneshot::Receiver<()>) -> Result<(), String> {
-        let MemberTask {
-            index,
-            charter: config,
-            disk,
-            memory,
-            net,
-            clock,
-            hall: published,
-            disk_ms,
-            mut rng,
-        } = self;
+        let MemberTask { index, config, disk, memory, net, clock, published, disk_ms, mut rng } = self;
         let first_ticket = rng.next_u64();
         let wal =
             Wal::open(Arc::new(disk), Path::new("/wal"), log_options()).map_err(|error| error.to_string())?;

@@ -48,7 +48,7 @@ pub struct Plan {
 impl Plan {
     /// Returns the command that repeats the run.
     pub fn repro_command(&self) -> String {
-        let Plan { seed, members, trouble_ms: faults_ms, .. } = self;
+        let Plan { seed, members, faults_ms, .. } = self;
         format!(
             "cargo sim --seeds 1 --from {seed} --members {members} --trouble {} --tell",
             faults_ms / 1_000

@@ -338,7 +338,7 @@ impl LocksService {
                     ..Default::default()
                 }
             }
-            Outcome::TimedOut { place: waiter } if pending.keep_place => {
+            Outcome::TimedOut { waiter } if pending.keep_place => {
                 let name = &waiter.locks[0].name;
                 let ahead = lock::ahead(&self.store, &self.root, name, &waiter.number)
                     .await
@@ -353,7 +353,7 @@ impl LocksService {
                     ..Default::default()
                 }
             }
-            Outcome::TimedOut { place: waiter } => {
+            Outcome::TimedOut { waiter } => {
                 match pending.leave_queue().await.map_err(reason::from_failure)? {
                     Waited::Granted { grants, revision } => self.granted_response(names, grants, revision),
                     Waited::Gone { revision } => {

@@ -28,7 +28,7 @@ const LOG_SEGMENT_BYTES_MAX: u64 = 1 << 30;
 /// Returns the configuration that the flags describe, or all errors. Adds a warning for each
 /// setting that is allowed but questionable.
 pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<Config, Vec<Error>> {
-    let Flags { member, clustering, limits, http, dns, history, observation: observability, .. } = flags;
+    let Flags { member, clustering, limits, http, dns, history, observability, .. } = flags;
     let mut errors = ErrorCollector(Vec::new());
     errors.require(!member.name.is_empty(), "--name is empty; each member needs a unique name");
     warn_ineffective_flags(&limits, &flags.unsafe_flags, warnings);

@@ -8,7 +8,7 @@ use tenure_recipes::guard;
 use tenure_recipes::key::Root;
 
 /// Variables that `tenure` sets for the commands that it runs, or reads itself.
-const CLIENT_VARIABLES: [&str; 11] = [
+const CLIENT_VARIABLES: [&str; 15] = [
     "TENURE_CACERT",
     "TENURE_CERT",
     "TENURE_ENDPOINTS",
@@ -16,9 +16,13 @@ const CLIENT_VARIABLES: [&str; 11] = [
     "TENURE_GUARD",
     "TENURE_INSTANCE",
     "TENURE_KEY",
+    "TENURE_NEW_PASSWORD",
+    "TENURE_OUTER_SESSIONS",
+    "TENURE_PASSWORD",
     "TENURE_SERVICE",
     "TENURE_SESSION",
     "TENURE_TOKEN",
+    "TENURE_USER",
     // Set by etcd's container images for other programs; etcd ignores it too.
     "ETCD_VERSION",
 ];

@@ -106,7 +106,7 @@ impl Registry {
             write_help_line(&mut page, name, None, None, family.help);
             let kind = family.series.values().next().map_or("untyped", |series| series.value.kind());
             write_type_line(&mut page, name, None, None, kind);
-            for Series { labels, number: value } in family.series.values() {
+            for Series { labels, value } in family.series.values() {
                 write_series(&mut page, name, labels, value);
             }
         }

@@ -302,7 +302,7 @@ mod tests {
             .iter()
             .map(|(member, hash)| (*member, HistorySum { hash: *hash, records: 1 }))
             .collect();
-        let Verdict { wrong: corrupt, by_majority } = Verdict::new(1, &checksums);
+        let Verdict { corrupt, by_majority } = Verdict::new(1, &checksums);
         (corrupt, by_majority)
     }
 

@@ -89,17 +89,8 @@ pub struct Parts {
 
 impl Leases {
     pub fn new(parts: Parts) -> Leases {
-        let Parts {
-            view,
-            writer,
-            read_index,
-            counting: shared_lessor,
-            consensus,
-            peers,
-            ids,
-            timeout,
-            ttl_min_s,
-        } = parts;
+        let Parts { view, writer, read_index, shared_lessor, consensus, peers, ids, timeout, ttl_min_s } =
+            parts;
         let leadership = consensus.leadership();
         let remote = RemoteLeases::new(peers.clone(), leadership.clone(), peers.response_timeout(), timeout);
         let broadcast = RenewalBroadcast::new(shared_lessor.clone(), consensus.clone(), peers.clone());

@@ -115,7 +115,7 @@ impl Members {
 
     /// Transfers leadership to a voter. Fails unless this member leads.
     pub async fn transfer_leadership(&self, to: u64) -> Result<(), Error> {
-        let Members { following: membership, consensus, .. } = self;
+        let Members { membership, consensus, .. } = self;
         let mut leadership = consensus.leadership();
         if !leadership.borrow().is_leader {
             return Err(Error::NotLeader);
@@ -169,7 +169,7 @@ impl Members {
     /// do not count, because a member that has just stopped still appears connected. Returns `None`
     /// if this member does not lead or there is no other voter.
     async fn transfer_target(&self) -> Option<u64> {
-        let Members { following: membership, consensus, clock, .. } = self;
+        let Members { membership, consensus, clock, .. } = self;
         let started_ms = clock.now_ms();
         loop {
             let mut followers = consensus.followers()?;
@@ -230,7 +230,7 @@ impl Members {
     /// Runs the task that regularly asks the other members whether this one has been removed, while
     /// it has no vote.
     pub async fn watch_for_removal(self) {
-        let Members { membership: MembershipTracker { own: local_id, peers, .. }, consensus, .. } = &self;
+        let Members { membership: MembershipTracker { local_id, peers, .. }, consensus, .. } = &self;
         loop {
             tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
             if consensus.roster().voters().any(|voter| voter == local_id.0) {
@@ -331,12 +331,7 @@ impl Members {
     /// Checks a change and makes it, as the leader.
     async fn change_as_leader(&self, change: &MembershipChange) -> Result<ChangeResult, Error> {
         let Some(operation) = &change.operation else { return Err(Refused::NotFound.into()) };
-        let Members {
-            consensus,
-            clock,
-            settings: ChangeSettings { rules, patience: election_timeout, .. },
-            ..
-        } = self;
+        let Members { consensus, clock, settings: ChangeSettings { rules, election_timeout, .. }, .. } = self;
         let _guard = self.change_lock.lock().await;
         let started_ms = clock.now_ms();
 
@@ -391,7 +386,7 @@ impl Members {
     /// Returns the state of the membership as the leader knows it, or `None` if this member does
     /// not lead. Members that have responded within `max_silence` count as connected.
     fn cluster_status(&self, max_silence: Duration) -> Option<ClusterStatus> {
-        let Members { membership: MembershipTracker { own: local_id, view, .. }, consensus, .. } = self;
+        let Members { membership: MembershipTracker { local_id, view, .. }, consensus, .. } = self;
         let followers = consensus.followers()?;
         let roster = consensus.roster();
         let decided_at = roster.index();

@@ -128,7 +128,7 @@ impl Primitives for LocalStore {
     }
 
     async fn keep_alive_all(&self, leases: &[i64]) -> Result<Vec<Option<i64>>, Failure> {
-        let Renewed { mut completed, slow: delayed } = self.renew(leases).await?;
+        let Renewed { mut completed, delayed } = self.renew(leases).await?;
         if !delayed.is_empty() {
             let ttls = self.renew_waiting(&delayed).await?;
             completed.extend(delayed.into_iter().zip(ttls));

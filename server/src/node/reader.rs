@@ -178,13 +178,13 @@ impl Reader {
         let view = self.view.clone();
         let changes = bulk::run(move || {
             let mut changes = Vec::with_capacity(newest.len());
-            for (key, place) in newest {
+            for (key, record_id) in newest {
                 // A compaction may have removed the record since.
-                let Some(record) = view.store().record(place)? else { continue };
+                let Some(record) = view.store().record(record_id)? else { continue };
                 changes.push(LastChange {
                     key: Bytes::copy_from_slice(&key),
-                    revision: place.main,
-                    deleted: place.tombstone,
+                    revision: record_id.main,
+                    deleted: record_id.tombstone,
                     user: changed_by::user(&record)?,
                 });
             }

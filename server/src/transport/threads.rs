@@ -59,7 +59,7 @@ impl ServingThread {
 
         let thread = std::thread::Builder::new().name("serving".to_owned()).spawn(move || {
             let wake_ups = Arc::new(WakeUps::default());
-            HERE.set(Some(wake_ups.clone()));
+            CURRENT_WAKE_UPS.set(Some(wake_ups.clone()));
             runtime.spawn(poll_fn(move |context| wake_ups.poll_forward(context)));
             runtime.spawn(keep_timer_running());
             // An error means that the owner is gone, which is also a reason to stop.
@@ -90,7 +90,7 @@ impl Drop for ServingThread {
 
 thread_local! {
     /// The wake-ups of this thread, if it is a serving thread.
-    static HERE: RefCell<Option<Arc<WakeUps>>> = const { RefCell::new(None) };
+    static CURRENT_WAKE_UPS: RefCell<Option<Arc<WakeUps>>> = const { RefCell::new(None) };
 }
 
 /// Tasks of one thread that were woken from others.
@@ -145,7 +145,7 @@ impl<F: Future> Future for CollectedWakeUps<F> {
         let this = &mut *self;
         let waker = this.waker.get_or_insert_with(|| {
             let task = context.waker().clone();
-            match HERE.with_borrow(Clone::clone) {
+            match CURRENT_WAKE_UPS.with_borrow(Clone::clone) {
                 Some(thread) => Waker::from(Arc::new(TaskWaker { task, thread })),
                 None => task,
             }
@@ -169,7 +169,7 @@ impl Wake for TaskWaker {
         let is_same_thread = |current: &Option<Arc<WakeUps>>| {
             current.as_ref().is_some_and(|current| Arc::ptr_eq(current, &self.thread))
         };
-        if HERE.with_borrow(is_same_thread) {
+        if CURRENT_WAKE_UPS.with_borrow(is_same_thread) {
             self.task.wake_by_ref();
         } else {
             self.thread.add(self.task.clone());

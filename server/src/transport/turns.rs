@@ -30,8 +30,8 @@ const WRITE_BYTES_MIN: usize = 256 << 10;
 
 thread_local! {
     /// The start of the current turn; `None` outside of a connection's task.
-    static START: Cell<Option<Stopwatch>> = const { Cell::new(None) };
-    static NUMBER: Cell<u64> = const { Cell::new(0) };
+    static TURN_START: Cell<Option<Stopwatch>> = const { Cell::new(None) };
+    static TURN_NUMBER: Cell<u64> = const { Cell::new(0) };
 }
 
 /// The other end of a connection.
@@ -44,7 +44,7 @@ pub enum Remote {
 
 /// Returns whether the current connection has used up its turn.
 pub fn is_over() -> bool {
-    START.get().is_some_and(|start| start.elapsed() >= TURN)
+    TURN_START.get().is_some_and(|start| start.elapsed() >= TURN)
 }
 
 /// Runs a connection in turns.
@@ -53,11 +53,11 @@ pub async fn in_turns(remote: Remote, mut connection: Pin<&mut impl Future>) {
     loop {
         let has_ended = poll_fn(|context| {
             // A simulation must not depend on the machine's speed.
-            START.set((!simulation::is_active()).then(Stopwatch::start));
-            NUMBER.set(NUMBER.get() + 1);
+            TURN_START.set((!simulation::is_active()).then(Stopwatch::start));
+            TURN_NUMBER.set(TURN_NUMBER.get() + 1);
             let has_ended = connection.as_mut().poll(context).is_ready();
             full_turns = if is_over() { full_turns + 1 } else { 0 };
-            START.set(None);
+            TURN_START.set(None);
 
             if has_ended || full_turns > 0 { Poll::Ready(has_ended) } else { Poll::Pending }
         });
@@ -90,8 +90,8 @@ struct Progress {
 
 impl Progress {
     fn poll_proceed(&mut self, bytes_min: usize, context: &Context<'_>) -> Poll<()> {
-        if self.turn != NUMBER.get() {
-            *self = Progress { turn: NUMBER.get(), bytes: 0 };
+        if self.turn != TURN_NUMBER.get() {
+            *self = Progress { turn: TURN_NUMBER.get(), bytes: 0 };
         }
         if self.bytes < bytes_min || !is_over() {
             return Poll::Ready(());

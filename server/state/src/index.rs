@@ -2,7 +2,7 @@
 //! records of keys up to a limit in bytes, which serve most reads.
 //!
 //! ```text
-//!  key ──► older: [3.0 put][5.1 put]            places only, 16 bytes each
+//!  key ──► older: [3.0 put][5.1 put]            record ids only, 16 bytes each
 //!          newest: 9.0 put, created 3, version 3, lease 7, record ▓▓▓
 //! ```
 //!
@@ -97,20 +97,20 @@ impl History {
         (!self.newest.is_tombstone()).then_some(&self.newest)
     }
 
-    /// Returns the place of the key's record at `revision`, or `None` if the key did not exist.
+    /// Returns the record id of the key's record at `revision`, or `None` if the key did not exist.
     pub fn at(&self, revision: Revision) -> Option<RecordId> {
-        self.change_at(revision).filter(|place| !place.tombstone)
+        self.change_at(revision).filter(|record_id| !record_id.tombstone)
     }
 
-    /// Returns the place of the key's last change up to `revision`, which may be a deletion.
+    /// Returns the record id of the key's last change up to `revision`, which may be a deletion.
     pub fn change_at(&self, revision: Revision) -> Option<RecordId> {
-        self.last_change(|place| place.main <= revision.0).map(|(place, _)| place)
+        self.last_change(|record_id| record_id.main <= revision.0).map(|(record_id, _)| record_id)
     }
 
-    /// Returns place and size of the key's record just before `until`, or `None` if the key did not
+    /// Returns record id and size of the key's record just before `until`, or `None` if the key did not
     /// exist.
     pub(crate) fn value_before(&self, until: RecordId) -> Option<(RecordId, u32)> {
-        self.last_change(|place| place < until).filter(|(place, _)| !place.tombstone)
+        self.last_change(|record_id| record_id < until).filter(|(record_id, _)| !record_id.tombstone)
     }
 
     fn last_change(&self, is_visible: impl Fn(RecordId) -> bool) -> Option<(RecordId, u32)> {
@@ -122,12 +122,12 @@ impl History {
         self.older[..visible].last().map(|past| (past.record_id(), past.size))
     }
 
-    /// Returns whether a read at `compacted` or later may need the record at `place`.
-    fn keeps(&self, place: RecordId, compacted: Revision) -> bool {
-        if place.main >= compacted.0 {
+    /// Returns whether a read at `compacted` or later may need the record at `record_id`.
+    fn keeps(&self, record_id: RecordId, compacted: Revision) -> bool {
+        if record_id.main >= compacted.0 {
             return true;
         }
-        !place.tombstone && self.at(compacted) == Some(place)
+        !record_id.tombstone && self.at(compacted) == Some(record_id)
     }
 }
 
@@ -218,8 +218,8 @@ impl Index {
 
     /// Appends a change to the key's history. Returns the shared key and the previous change.
     pub fn push(&mut self, key: &[u8], mut newest: Newest, record: Bytes) -> (Key, Option<Newest>) {
-        let place = newest.record_id();
-        let tombstone = place.tombstone;
+        let record_id = newest.record_id();
+        let tombstone = record_id.tombstone;
         let size = u64::from(newest.size) + RECORD_ID_BYTES;
         self.record_bytes += size;
         let internal = is_internal(key);
@@ -236,7 +236,7 @@ impl Index {
             }
             let shared: Key = key.into();
             self.keys.insert(shared.clone(), History { older: Vec::new(), newest });
-            self.counts.added(key, place, &self.keys);
+            self.counts.added(key, record_id, &self.keys);
             return (shared, None);
         };
 
@@ -248,7 +248,7 @@ impl Index {
 
         let previous = std::mem::replace(&mut history.newest, newest);
         if previous.is_tombstone() != tombstone {
-            self.counts.toggled(key, place);
+            self.counts.toggled(key, record_id);
         }
         if !previous.is_tombstone() {
             self.live_keys -= 1;
@@ -265,7 +265,7 @@ impl Index {
     }
 
     /// Removes what no read at a key's floor or later needs, for up to `keys_max` keys of the interval,
-    /// starting at `from`. Returns the removed places, and the key to continue from if there is more.
+    /// starting at `from`. Returns the removed record ids, and the key to continue from if there is more.
     pub fn sweep(
         &mut self,
         floors: Floors,
@@ -307,12 +307,12 @@ impl Index {
         }
         self.record_bytes -= bytes(&dropped);
         self.internal_history_bytes -= internal_bytes;
-        (dropped.into_iter().map(|(place, _)| place).collect(), last)
+        (dropped.into_iter().map(|(record_id, _)| record_id).collect(), last)
     }
 
-    /// Returns whether history from `compacted` on still includes the record at `place`.
-    pub fn keeps(&self, key: &[u8], place: RecordId, compacted: Revision) -> bool {
-        self.get(key).is_some_and(|history| history.keeps(place, compacted))
+    /// Returns whether history from `compacted` on still includes the record at `record_id`.
+    pub fn keeps(&self, key: &[u8], record_id: RecordId, compacted: Revision) -> bool {
+        self.get(key).is_some_and(|history| history.keeps(record_id, compacted))
     }
 
     pub fn live_keys(&self) -> usize {

@@ -35,7 +35,7 @@ const CANDIDATES_MAX: usize = 1_024;
 pub struct Scan {
     request: RangeRequest,
     order: Order,
-    /// The scan sees the changes before this place.
+    /// The scan sees the changes before this record id.
     until: RecordId,
     /// Leaves out internal keys, because their history at this revision was compacted.
     without_internal: bool,
@@ -204,18 +204,18 @@ impl Scan {
     }
 
     fn visit(&mut self, key: &[u8], history: &History) {
-        let Some((place, size)) = history.value_before(self.until) else { return };
+        let Some((record_id, size)) = history.value_before(self.until) else { return };
         self.selection.count += 1;
 
         // For an earlier value, the index knows only the revision of the change.
-        let newest = Some(history.newest()).filter(|newest| newest.record_id() == place);
-        let passes = order::passes(&self.request, place.main, newest.map(|newest| newest.create));
+        let newest = Some(history.newest()).filter(|newest| newest.record_id() == record_id);
+        let passes = order::passes(&self.request, record_id.main, newest.map(|newest| newest.create));
         if self.request.count_only || passes == Some(false) {
             return;
         }
 
         let selection = &mut self.selection;
-        let rank = passes.and_then(|_| self.order.rank(place, newest));
+        let rank = passes.and_then(|_| self.order.rank(record_id, newest));
         if rank.is_some_and(|rank| !selection.ranking.admit(rank, self.order.wanted)) {
             return;
         }
@@ -238,12 +238,7 @@ impl Scan {
             true => newest.record.get().cloned(),
             false => Some(newest.without_value(key).encode_to_vec().into()),
         });
-        selection.candidates.push_back(Candidate {
-            record_id: place,
-            size,
-            rank: rank.unwrap_or(i64::MIN),
-            record,
-        });
+        selection.candidates.push_back(Candidate { record_id, size, rank: rank.unwrap_or(i64::MIN), record });
     }
 
     /// Returns the memory that the records selected so far will need, in bytes.
@@ -335,18 +330,18 @@ impl Scan {
 
     fn fetch(
         &self,
-        place: RecordId,
+        record_id: RecordId,
         records: &dyn Records,
         on_fetch: &mut dyn FnMut(Fetched),
     ) -> Result<KeyValue, Fatal> {
-        let record = require_record(records, place)?;
+        let record = require_record(records, record_id)?;
         let kv = decode(record.clone())?;
         if !self.order.needs_values {
             // The decoded key would keep the whole record in memory.
             return Ok(KeyValue { key: kv.key.to_vec().into(), value: Bytes::new(), ..kv });
         }
 
-        on_fetch(Fetched { key: kv.key.clone(), record_id: place, record });
+        on_fetch(Fetched { key: kv.key.clone(), record_id, record });
         Ok(kv)
     }
 

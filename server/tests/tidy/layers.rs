@@ -5,7 +5,7 @@
 pub const CRATES: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("server/units", &[]),
-    ("server/statistics", &[]),
+    ("server/patches/base2histogram", &[]),
     ("server/health", &["tenure-proto", "tenure-grpc", "tonic", "tokio"]),
     ("proto/grpc", &["tenure-proto", "tonic", "tokio"]),
     ("server/state", &["tenure-proto"]),

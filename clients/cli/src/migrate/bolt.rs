@@ -100,7 +100,7 @@ impl Bolt {
         let Some(bucket) = self.buckets.get(bucket.as_bytes()) else { return Ok(()) };
         self.pages.for_each(
             bucket,
-            |Element { key, value, at: offset, is_bucket }| {
+            |Element { key, value, offset, is_bucket }| {
                 if is_bucket { Ok(()) } else { visit(Record { key, value, offset }) }
             },
         )

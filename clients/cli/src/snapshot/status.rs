@@ -45,7 +45,7 @@ impl Status {
 }
 
 fn summary_fields(backup: &VerifiedBackup, hash: u32) -> Vec<Field> {
-    let VerifiedBackup { head, whole: summary, machine } = backup;
+    let VerifiedBackup { head, summary, machine } = backup;
     let leases = machine.leases().len();
     let index = head.applied.clone().unwrap_or_default().position.unwrap_or_default();
     let sha256: String = summary.sha256.iter().map(|byte| format!("{byte:02x}")).collect();

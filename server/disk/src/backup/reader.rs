@@ -148,7 +148,7 @@ impl<R: Read> Reader<R> {
     }
 
     fn record(&mut self) -> Result<Item, ReadError> {
-        let offset = self.position();
+        let offset = self.item_offset();
         let record_id = self.take_bytes(RecordId::ENCODED_LEN)?;
         let record_id = RecordId::decode(&record_id)
             .ok_or_else(|| damaged(offset, format!("invalid record id {record_id:?}")))?;
@@ -163,7 +163,7 @@ impl<R: Read> Reader<R> {
     }
 
     fn pair(&mut self) -> Result<Item, ReadError> {
-        let offset = self.position();
+        let offset = self.item_offset();
         let key = self.take_prefixed()?;
         let value = self.take_prefixed()?;
         if key == stored::APPLIED || self.last_key.as_ref().is_some_and(|last| key <= *last) {
@@ -259,13 +259,13 @@ impl<R: Read> Reader<R> {
         if self.body.len() < length {
             let reason =
                 format!("field length {length} exceeds the {} bytes left in the frame", self.body.len());
-            return Err(damaged(self.position(), reason));
+            return Err(damaged(self.item_offset(), reason));
         }
         Ok(self.body.split_to(length))
     }
 
     /// Returns the file offset of the rest of the frame.
-    fn position(&self) -> u64 {
+    fn item_offset(&self) -> u64 {
         self.body_offset + (self.body_length - self.body.len()) as u64
     }
 

@@ -124,7 +124,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
         entries: replay.extent.end() - replay.extent.first(),
         torn,
     };
-    let Replay { extent, next_batch, chain: last_crc, standing: metadata, .. } = replay;
+    let Replay { extent, next_batch, last_crc, metadata, .. } = replay;
     let start = Start { active, next_batch, last_crc, metadata };
     Ok(Recovered { extent, map, start, prepared, empty, next_number, report })
 }
@@ -291,7 +291,7 @@ impl Replay {
     fn record(&mut self, record: Record, sector_index: u32, first: bool) -> Result<(), &'static str> {
         let base = sector::position_of(sector_index) as u32;
         match record {
-            Record::Entry { id, at: offset } => {
+            Record::Entry { id, offset } => {
                 if !self.extent.append(id) {
                     return Err("an entry is out of sequence");
                 }

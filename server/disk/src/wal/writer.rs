@@ -220,7 +220,7 @@ impl Writer {
         let new_segment = if fits { None } else { Some(self.begin_segment()?) };
 
         let active = self.active.as_mut().expect("there is an active segment");
-        let Segment { number, life: generation, .. } = &*active.segment;
+        let Segment { number, generation, .. } = &*active.segment;
         let bytes = self.batch.finish();
         let last_crc = sector::seal(bytes, *number, *generation, active.end, self.next_batch, self.last_crc);
         active.appender.write(bytes, u64::from(active.end) * SECTOR as u64)?;
@@ -257,7 +257,7 @@ impl Writer {
     }
 
     fn publish(&mut self, written: Written, shared: &Shared) {
-        let Written { begun: new_segment, position: base, bytes, write, sync } = written;
+        let Written { new_segment, position: base, bytes, write, sync } = written;
         let entries = std::mem::take(&mut self.entries);
         if let Some(segment) = &new_segment {
             self.observer.notify(WalEvent::SegmentStarted { number: segment.number });

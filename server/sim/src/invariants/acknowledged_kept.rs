@@ -47,7 +47,7 @@ fn check(
         ClientRequest::Put { value, .. } | ClientRequest::Swap { value, .. } => {
             let revisions = puts.remove(value).unwrap_or_default();
             let consistent = match reply {
-                Some(Reply::Put { at: revision } | Reply::Swapped { at: revision, succeeded: true, .. }) => {
+                Some(Reply::Put { revision } | Reply::Swapped { revision, succeeded: true, .. }) => {
                     revisions == [*revision]
                 }
                 Some(Reply::Refused(_) | Reply::Swapped { succeeded: false, .. }) => revisions.is_empty(),
@@ -60,7 +60,7 @@ fn check(
             }
         }
         ClientRequest::Delete { key } => {
-            let Some(Reply::Deleted { at: revision, count: 1 }) = reply else { return Ok(()) };
+            let Some(Reply::Deleted { revision, count: 1 }) = reply else { return Ok(()) };
             let deleted = context.history.at(*revision).is_some_and(|commit| {
                 commit.events.iter().any(|event| event.position.tombstone && event.kv.key == *key)
             });

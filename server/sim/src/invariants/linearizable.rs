@@ -105,14 +105,11 @@ fn check_replies(context: &CheckContext<'_>, exchanges: &[Exchange]) -> Result<(
 
 fn check_reply(exchange: &Exchange, reply: &Reply, before: &State, state: &State) -> Result<(), String> {
     let consistent = match (&exchange.request, reply) {
-        (ClientRequest::Get { key, .. }, Reply::Got { held: entry, .. }) => state.get(key) == entry.as_ref(),
-        (ClientRequest::Swap { key, at: revision, .. }, Reply::Swapped { succeeded: true, .. }) => {
+        (ClientRequest::Get { key, .. }, Reply::Got { entry, .. }) => state.get(key) == entry.as_ref(),
+        (ClientRequest::Swap { key, revision, .. }, Reply::Swapped { succeeded: true, .. }) => {
             before.get(key).map_or(0, |entry| entry.revision) == *revision
         }
-        (
-            ClientRequest::Swap { key, at: revision, .. },
-            Reply::Swapped { succeeded: false, held: entry, .. },
-        ) => {
+        (ClientRequest::Swap { key, revision, .. }, Reply::Swapped { succeeded: false, entry, .. }) => {
             state.get(key) == entry.as_ref() && state.get(key).map_or(0, |entry| entry.revision) != *revision
         }
         (ClientRequest::Delete { key }, Reply::Deleted { count: 0, .. }) => !state.contains_key(key),

@@ -81,7 +81,7 @@ impl Forwarding for Service {
             (*latest, self.parts.consensus.leader_log_end().await.map_err(unavailable_status)?)
         };
 
-        let (refusal_sender, refused) = mpsc::channel(REFUSALS_MAX);
+        let (refusal_sender, refusals) = mpsc::channel(REFUSALS_MAX);
         let parts = self.parts.clone();
         let batches = request.into_inner();
         let _link = parts.consensus.link(from);

@@ -85,7 +85,7 @@ impl Connection {
         request: AppendRequest,
         term: u64,
     ) -> Result<AppendResponse, Unreachable<TypeConfig>> {
-        let Heartbeats { interval, contacts, answers: acks } = self.heartbeats.clone();
+        let Heartbeats { interval, contacts, acks } = self.heartbeats.clone();
         // Repetitions would otherwise make the voters reject the next leader.
         let is_still_leader = || {
             let table = contacts.lock();

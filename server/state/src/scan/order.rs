@@ -54,11 +54,11 @@ impl Order {
 
     /// Returns a record's sort key, the smallest first, if the index knows it and the limit makes it
     /// useful. Clients that keep a queue repeatedly ask for its first or last key.
-    pub fn rank(self, place: RecordId, newest: Option<&Newest>) -> Option<i64> {
+    pub fn rank(self, record_id: RecordId, newest: Option<&Newest>) -> Option<i64> {
         let number = match self.target {
             _ if self.stops_early || self.wanted == usize::MAX => return None,
             SortTarget::Key | SortTarget::Value => return None,
-            SortTarget::Mod => place.main,
+            SortTarget::Mod => record_id.main,
             SortTarget::Create => newest?.create,
             SortTarget::Version => newest?.version,
         };

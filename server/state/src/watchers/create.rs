@@ -96,7 +96,7 @@ impl fmt::Display for CreateError {
             }
             CreateError::EmptyRange => f.write_str("mvcc: watcher range is empty"),
             CreateError::DuplicateId => f.write_str("mvcc: duplicate watch ID provided on the WatchStream"),
-            CreateError::TooMany { most: limit } => {
+            CreateError::TooMany { limit } => {
                 write!(f, "this member has reached its limit of {limit} watchers; use another member")
             }
             CreateError::Denied(refusal) => f.write_str(refusal.text()),

@@ -213,8 +213,7 @@ impl Cluster {
 
     fn catch_up(&mut self, member: usize) {
         let clock = self.clock_of(member);
-        let Member { lessor, behind: backlog, remembered: leases, followed: applied_index, .. } =
-            &mut self.members[member];
+        let Member { lessor, backlog, leases, applied_index, .. } = &mut self.members[member];
         for effect in backlog.drain(..) {
             lessor.apply_effect(&effect, clock);
         }
@@ -233,8 +232,7 @@ impl Cluster {
 
     fn crash(&mut self, member: usize) {
         let clock = self.clock_of(member);
-        let Member { lessor, remembered: leases, lane: inbox, standing: status, .. } =
-            &mut self.members[member];
+        let Member { lessor, leases, inbox, status, .. } = &mut self.members[member];
         inbox.clear();
         *status = RecordStatus::default();
         lessor.demote();
@@ -420,7 +418,7 @@ impl Cluster {
     /// Answers a renewal at the member that was asked. That member may have been replaced
     /// meanwhile, but its earlier proof of leadership is still valid.
     fn renew(&mut self, renewal: &PendingRenewal) {
-        let PendingRenewal { lease: id, asked: requested_ms, leader, .. } = *renewal;
+        let PendingRenewal { lease: id, requested_ms, leader, .. } = *renewal;
         let requested_at = Millis(requested_ms + self.members[leader].clock_offset);
         let clock = self.clock_of(leader);
         let mut response = self.members[leader].lessor.renew(id, requested_at, clock);

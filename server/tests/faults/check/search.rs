@@ -79,9 +79,7 @@ impl Effect {
             Effect::Set(value) => Some(value),
             Effect::Delete(existed) => (existed.is_none() || existed == Some(current != 0)).then_some(0),
             Effect::Swap { from, to } => (current == from).then_some(to),
-            Effect::Miss { wanted: expected, found } => {
-                (current == found && current != expected).then_some(current)
-            }
+            Effect::Miss { expected, found } => (current == found && current != expected).then_some(current),
             Effect::Read(value) => (current == value).then_some(current),
         }
     }

@@ -43,7 +43,7 @@ pub struct Verdict {
 
 pub fn check_sets(entries: &[Entry], sets: &[BTreeSet<String>], guarded: bool) -> Verdict {
     let mut verdict = Verdict::default();
-    for Entry { what: state, set, element, .. } in entries {
+    for Entry { state, set, element, .. } in entries {
         let present = sets[*set].contains(element);
         match state {
             ElementState::Holds => {}
@@ -90,7 +90,7 @@ fn overlaps(entries: &[Entry], set: usize) -> Vec<String> {
 
 impl fmt::Display for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Entry { what: state, set, element, token, revision } = self;
+        let Entry { state, set, element, token, revision } = self;
         write!(f, "{state:?} {set} {element} {token} {revision}")
     }
 }
@@ -113,14 +113,7 @@ impl Entry {
 
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Verdict {
-            lost,
-            wrong: violations,
-            acknowledged,
-            refused: error,
-            unsure: unknown,
-            unsure_there: unknown_present,
-        } = self;
+        let Verdict { lost, violations, acknowledged, refused: error, unknown, unknown_present } = self;
         write!(
             f,
             "{acknowledged} acknowledged, {} of them lost; {error} refused; {unknown} without a response, {unknown_present} of them \

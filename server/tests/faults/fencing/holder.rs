@@ -87,7 +87,7 @@ pub async fn run(config: &str) {
 impl HolderConfig {
     /// Returns the parameters as text for the environment variable.
     pub fn encode(&self) -> String {
-        let HolderConfig { number, life: restarts, seed, guarded, journal, endpoints } = self;
+        let HolderConfig { number, restarts, seed, guarded, journal, endpoints } = self;
         format!("{number} {restarts} {seed} {guarded} {journal} {}", endpoints.join(" "))
     }
 

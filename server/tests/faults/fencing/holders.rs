@@ -110,8 +110,7 @@ impl Holders {
         let candidates = if holding.is_empty() { &running } else { &holding };
         let holder = &mut self.holders[*candidates.choose(rng).expect("not all are stopped")];
 
-        let Disturbances { stopped_long, stopped_shortly: stopped_briefly, killed, while_holding } =
-            &mut self.disturbances;
+        let Disturbances { stopped_long, stopped_briefly, killed, while_holding } = &mut self.disturbances;
         match rng.random_range(0..10) {
             0..7 => {
                 *stopped_long += 1;
@@ -241,7 +240,7 @@ fn start(config: &HolderConfig, namespace: Option<&str>, log: &Path) -> Child {
 
 impl fmt::Display for Disturbances {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Disturbances { stopped_long, stopped_shortly: stopped_briefly, killed, while_holding } = self;
+        let Disturbances { stopped_long, stopped_briefly, killed, while_holding } = self;
         write!(
             f,
             "holders were stopped {stopped_long} times for longer than a session and {stopped_briefly} times for less, and \

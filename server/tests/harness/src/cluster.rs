@@ -123,8 +123,12 @@ impl Cluster {
     /// call.
     pub async fn wait_until_caught_up(&self, member: usize) {
         let caught_up = async {
-            let leader = self.leader().await;
-            let target_index = self.status(leader).await.map_or(u64::MAX, |status| status.raft_applied_index);
+            let target_index = loop {
+                if let Some(status) = self.status(self.leader().await).await {
+                    break status.raft_applied_index;
+                }
+            };
+
             while self.status(member).await.is_none_or(|status| status.raft_applied_index < target_index) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

@@ -345,7 +345,7 @@ impl Voter {
     /// leader learns later.
     fn next_sync(
         &mut self,
-        RenewalBroadcast { counting: shared_lessor, consensus, .. }: &RenewalBroadcast,
+        RenewalBroadcast { shared_lessor, consensus, .. }: &RenewalBroadcast,
     ) -> Option<LeaseSync> {
         let SyncProgress::Sending { resets, after } = self.sync else { return None };
         let applied = *consensus.applied().borrow();

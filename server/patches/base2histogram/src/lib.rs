@@ -1,7 +1,9 @@
-//! Replaces the histogram library that the consensus library fills with statistics. They can be
-//! read only in builds with its feature `runtime-stats`, which Tenure does not use. The original
-//! computes tables of 25 MiB in every process, half of an idle member's memory. This crate has the
-//! same types and keeps nothing.
+//! A no-op replacement for `base2histogram`, in which openraft records statistics that only its
+//! feature `runtime-stats` exposes. The original computes 25 MiB of tables in every process, half of
+//! an idle member's memory.
+//!
+//! Remove this patch once openraft creates no histograms without that feature, or the original no
+//! longer needs the tables.
 
 use std::fmt;
 use std::marker::PhantomData;
