@@ -14,9 +14,11 @@ use crate::stored;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Alarms {
+    /// Pairs of alarm type and member id.
     raised: BTreeSet<(i32, u64)>,
 }
 
+/// The alarms for the response, with the effects and writes of the change.
 type Outcome = (Vec<AlarmMember>, Vec<Effect>, Vec<Write>);
 
 impl Alarms {
@@ -45,21 +47,26 @@ impl Alarms {
             return Ok(());
         }
 
-        let (grows, accesses_data) = match operation {
-            Operation::Put(_) => (true, true),
-            Operation::Txn(txn) => (has_put(txn), true),
-            Operation::LeaseGrant(_) => (true, true),
-            Operation::DeleteRange(_)
+        let accesses_data = match operation {
+            Operation::Put(_)
+            | Operation::Txn(_)
+            | Operation::LeaseGrant(_)
+            | Operation::DeleteRange(_)
             | Operation::Compact(_)
             | Operation::CompactInternal(_)
             | Operation::LeaseRevoke(_)
-            | Operation::LeaseExpire(_) => (false, true),
+            | Operation::LeaseExpire(_) => true,
             Operation::LeaseCheckpoint(_)
             | Operation::Alarm(_)
             | Operation::MemberPublish(_)
             | Operation::RevisionRaise(_)
             | Operation::LevelRaise(_)
-            | Operation::AuthChange(_) => (false, false),
+            | Operation::AuthChange(_) => false,
+        };
+        let grows = match operation {
+            Operation::Put(_) | Operation::LeaseGrant(_) => true,
+            Operation::Txn(txn) => has_put(txn),
+            _ => false,
         };
 
         if accesses_data && self.is_raised(AlarmType::Corrupt) {
@@ -87,6 +94,7 @@ impl Alarms {
         (vec![raised], vec![Effect::AlarmRaised(raised)], vec![write])
     }
 
+    /// Clears the alarms that [`Alarms::list`] selects, and returns them.
     pub(crate) fn clear(&mut self, member: u64, alarm: AlarmType) -> Outcome {
         let cleared = self.list(member, alarm);
 

@@ -140,17 +140,21 @@ impl Auth {
     /// # Errors
     /// The author's token or certificate is invalid.
     pub fn access(&self, author: Option<&Author>) -> Result<Access<'_>, AuthRefusal> {
+        // The cluster itself is never restricted, nor is any caller while authentication is off.
         let Some(author) = author.filter(|_| self.enabled) else { return Ok(Access::Full) };
         if author.user.is_empty() && author.auth_revision != BY_CERTIFICATE {
             return Ok(Access::Anonymous);
         }
 
         let Some((name, user)) = self.users.get_key_value(&author.user) else {
+            // A certificate may name any user. A token of an unknown user has outlived that user.
             return Err(match author.auth_revision {
                 BY_CERTIFICATE => AuthRefusal::PermissionDenied,
                 _ => AuthRefusal::InvalidToken,
             });
         };
+
+        // Changing the password or disabling authentication invalidates earlier tokens.
         if author.auth_revision < user.credential.max(self.disabled_at) {
             return Err(AuthRefusal::InvalidToken);
         }

@@ -32,6 +32,7 @@ pub fn user(record: &[u8]) -> Result<String, Fatal> {
 
 /// Returns the part of a record that etcd would have written, for its checksum.
 pub fn without_user(record: &[u8]) -> &[u8] {
+    // The user is encoded after all fields of the `KeyValue`.
     let length = KeyValue::decode(record).map_or(record.len(), |kv| kv.encoded_len());
     record.get(..length).unwrap_or(record)
 }

@@ -54,6 +54,7 @@ pub fn txn(request: &TxnRequest, operations_max: usize) -> CheckResult {
     Ok(())
 }
 
+/// Checks the number and nesting of a transaction's operations, and validates each of them.
 fn operations(request: &TxnRequest, operations_max: usize, depth_max: usize) -> CheckResult {
     let count = request.compare.len().max(request.success.len()).max(request.failure.len());
     if count > operations_max || depth_max == 0 {
@@ -69,6 +70,7 @@ fn operations(request: &TxnRequest, operations_max: usize, depth_max: usize) -> 
             Some(Request::RequestPut(request)) => put(request)?,
             Some(Request::RequestDeleteRange(request)) => delete_range(request)?,
             Some(Request::RequestTxn(request)) => operations(request, operations_max - count, depth_max - 1)?,
+            // etcd returns this error for an empty operation.
             None => return Err(Refusal::KeyNotFound),
         }
     }
@@ -150,6 +152,7 @@ impl<'a> Deletes<'a> {
         }
     }
 
+    /// Inserts a range, and merges it with all ranges that it overlaps or touches.
     fn add_range(&mut self, mut start: &'a [u8], mut end: &'a [u8]) {
         while let Some((&other_start, &other_end)) = self.ranges.range(..=end).next_back() {
             if other_end < start {
@@ -164,7 +167,8 @@ impl<'a> Deletes<'a> {
     }
 
     fn covers(&self, key: &[u8]) -> bool {
-        let before = || self.ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
-        self.keys.contains(key) || before().is_some_and(|(_, end)| key < *end)
+        let preceding_range =
+            || self.ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
+        self.keys.contains(key) || preceding_range().is_some_and(|(_, end)| key < *end)
     }
 }

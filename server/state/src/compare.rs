@@ -61,6 +61,7 @@ impl Comparison {
         Ok(Some(true))
     }
 
+    /// Returns whether one compare holds for all its keys, or `None` if the effort was spent first.
     fn walk<'a>(
         &mut self,
         compare: &Compare,
@@ -103,19 +104,22 @@ impl Comparison {
     ) -> Result<Option<KeyValue>, Fatal> {
         let Some((record_id, size)) = history.value_before(self.until) else { return Ok(None) };
 
+        // The index has all fields of the newest change except the value.
         let newest = history.newest();
         let is_newest = newest.record_id() == record_id;
         if is_newest && compare.target() != CompareTarget::Value {
             return Ok(Some(newest.without_value(&[])));
         }
 
-        effort.spend(effort::of_record(size as usize, is_newest && newest.record.get().is_some()));
+        let is_cached = is_newest && newest.record.get().is_some();
+        effort.spend(effort::of_record(size as usize, is_cached));
         let record =
             if is_newest { index.record(history, records)? } else { require_record(records, record_id)? };
         decode(record).map(Some)
     }
 }
 
+/// Evaluates a compare for one key.
 fn holds(compare: &Compare, kv: &KeyValue) -> bool {
     use CompareTarget::{Create, Lease, Mod, Value, Version};
 
@@ -140,6 +144,7 @@ fn holds(compare: &Compare, kv: &KeyValue) -> bool {
         Ok(CompareResult::NotEqual) => ordering.is_ne(),
         Ok(CompareResult::Greater) => ordering.is_gt(),
         Ok(CompareResult::Less) => ordering.is_lt(),
+        // As in etcd, an unknown operator always holds.
         Err(_) => true,
     }
 }

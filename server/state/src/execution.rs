@@ -110,10 +110,13 @@ impl Execution {
         }
     }
 
+    /// Checks the alarms, then plans the operation, or applies it at once if it changes no keys.
     fn dispatch(&mut self, machine: &mut Machine, effort: &mut Effort) -> Result<Phase, Fatal> {
         let operation =
             self.command.operation.take().expect("authorize refuses a command without an operation");
         let author = self.command.author.as_ref();
+
+        // The server's own services are exempt from NOSPACE, so that locks can be handed over.
         let is_internal = author.is_none() || self.command.claims.is_some();
         let is_exempt = is_internal && machine.level() >= level::INTERNAL_HISTORY;
         if let Err(refusal) = machine.alarms().check(&operation, is_exempt) {
@@ -136,14 +139,16 @@ impl Execution {
         Ok(self.begin(plan, machine, *effort))
     }
 
+    /// Starts the actions of a plan, or ends the command if it was refused.
     fn begin(&mut self, plan: Result<Plan, Refusal>, machine: &Machine, read_allowance: Effort) -> Phase {
         let plan = match plan {
             Ok(plan) => plan,
             Err(refusal) => return Phase::Done(machine.refused(refusal)),
         };
 
-        let records_user = machine.auth().is_enabled() && machine.level() >= level::CHANGED_BY;
-        let user = self.command.author.take().filter(|_| records_user).unwrap_or_default().user;
+        // An empty name records no user with the changes.
+        let should_record_user = machine.auth().is_enabled() && machine.level() >= level::CHANGED_BY;
+        let user = self.command.author.take().filter(|_| should_record_user).unwrap_or_default().user;
         Phase::Actions(Actions::new(plan, machine.revision(), user, read_allowance))
     }
 }
@@ -157,7 +162,8 @@ impl Machine {
         records: &dyn Records,
     ) -> Result<Applied, Fatal> {
         let mut execution = Execution::new(position, command.clone());
-        execution.step(self, records, &mut { Effort::UNLIMITED })?;
+        let mut effort = Effort::UNLIMITED;
+        execution.step(self, records, &mut effort)?;
 
         let Finished { applied, commit, .. } = execution.finish();
         self.commit(commit);

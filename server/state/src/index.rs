@@ -97,7 +97,7 @@ impl History {
         (!self.newest.is_tombstone()).then_some(&self.newest)
     }
 
-    /// Returns the record id of the key's record at `revision`, or `None` if the key did not exist.
+    /// Returns the id of the key's record at `revision`, or `None` if the key did not exist.
     pub fn at(&self, revision: Revision) -> Option<RecordId> {
         self.change_at(revision).filter(|record_id| !record_id.tombstone)
     }
@@ -107,12 +107,13 @@ impl History {
         self.last_change(|record_id| record_id.main <= revision.0).map(|(record_id, _)| record_id)
     }
 
-    /// Returns record id and size of the key's record just before `until`, or `None` if the key did not
+    /// Returns id and size of the key's record just before `until`, or `None` if the key did not
     /// exist.
     pub(crate) fn value_before(&self, until: RecordId) -> Option<(RecordId, u32)> {
         self.last_change(|record_id| record_id < until).filter(|(record_id, _)| !record_id.tombstone)
     }
 
+    /// Returns id and size of the last visible change. The visible changes must precede the others.
     fn last_change(&self, is_visible: impl Fn(RecordId) -> bool) -> Option<(RecordId, u32)> {
         if is_visible(self.newest.record_id()) {
             return Some((self.newest.record_id(), self.newest.size));
@@ -164,7 +165,7 @@ impl Index {
         self.keys.get(key)
     }
 
-    /// Keeps a record in memory if it is still its key's value, as far as there is room.
+    /// Caches a record if it is still its key's value and the cache has capacity.
     pub fn cache(&self, fetched: &Fetched) {
         if !self.cache.fits(&fetched.record) {
             return;
@@ -186,7 +187,7 @@ impl Index {
     }
 
     /// Returns the record of a key's newest change. If it has to be read from the store, it is then
-    /// kept in memory, as far as there is room.
+    /// cached if the cache has capacity.
     pub fn record(&self, history: &History, records: &dyn Records) -> Result<Bytes, Fatal> {
         let newest = &history.newest;
         if let Some(record) = newest.record.get() {
@@ -230,6 +231,7 @@ impl Index {
             self.internal_history_bytes += size;
         }
 
+        // A key without a history gets a new entry.
         let Some((shared, history)) = self.keys.get_mut(key) else {
             if !tombstone {
                 newest.record = self.cache.admit(record);
@@ -246,6 +248,7 @@ impl Index {
             newest.record = self.cache.replace(&history.newest.record, record);
         }
 
+        // The previous change becomes history.
         let previous = std::mem::replace(&mut history.newest, newest);
         if previous.is_tombstone() != tombstone {
             self.counts.toggled(key, record_id);
@@ -264,8 +267,8 @@ impl Index {
         (shared.clone(), Some(previous))
     }
 
-    /// Removes what no read at a key's floor or later needs, for up to `keys_max` keys of the interval,
-    /// starting at `from`. Returns the removed record ids, and the key to continue from if there is more.
+    /// Removes records that no read at a key's floor or later needs, for up to `keys_max` keys of
+    /// the interval from `from` on. Returns their ids, and the key to continue from, if any.
     pub fn sweep(
         &mut self,
         floors: Floors,
@@ -276,20 +279,22 @@ impl Index {
         let (start, end) = interval.bounds();
         let start = from.map_or(start, |key| Bound::Included(&**key));
         let dropped_max = keys_max.saturating_mul(SWEPT_RECORDS_PER_KEY);
-        let mut walked = 0;
+        let mut visited = 0;
         let mut dropped = Vec::new();
         let mut internal_bytes = 0;
         let mut removed_keys = Vec::new();
 
-        let last = self.keys.visit_mut((start, end), |key, history| {
-            if walked == keys_max {
+        let next_key = self.keys.visit_mut((start, end), |key, history| {
+            if visited == keys_max {
                 return false;
             }
-            walked += 1;
+            visited += 1;
 
             let compacted = floors.of(key);
             let dropped_before = dropped.len();
             let is_swept = sweep_key(history, compacted, &mut dropped, dropped_max);
+
+            // A key that was deleted below the floor leaves the index with its last record.
             let newest = &history.newest;
             if is_swept && newest.is_tombstone() && newest.main < compacted.0 {
                 dropped.push((newest.record_id(), newest.size));
@@ -307,7 +312,7 @@ impl Index {
         }
         self.record_bytes -= bytes(&dropped);
         self.internal_history_bytes -= internal_bytes;
-        (dropped.into_iter().map(|(record_id, _)| record_id).collect(), last)
+        (dropped.into_iter().map(|(record_id, _)| record_id).collect(), next_key)
     }
 
     /// Returns whether history from `compacted` on still includes the record at `record_id`.
@@ -348,13 +353,15 @@ fn sweep_key(
     dropped: &mut Vec<(RecordId, u32)>,
     dropped_max: usize,
 ) -> bool {
-    let value_then = history.at(compacted);
-    let obsolete =
-        history.older.partition_point(|past| past.main < compacted.0 && Some(past.record_id()) != value_then);
+    let value_at_floor = history.at(compacted);
+    let obsolete = history
+        .older
+        .partition_point(|past| past.main < compacted.0 && Some(past.record_id()) != value_at_floor);
 
     let count = obsolete.min(dropped_max.saturating_sub(dropped.len()));
     dropped.extend(history.older.drain(..count).map(|past| (past.record_id(), past.size)));
     if history.older.is_empty() {
+        // Free the allocation.
         history.older = Vec::new();
     }
     count == obsolete

@@ -112,11 +112,12 @@ impl Machine {
     /// for the store and the key to continue from, or `None` at the end. Can run at any time,
     /// because no read needs these records.
     pub fn sweep(&mut self, from: Option<&Key>, keys_max: usize) -> (Vec<Write>, Option<Key>) {
-        self.sweep_below(self.floors(), &Interval::new(&[], &[0]), from, keys_max)
+        let all_keys = Interval::new(&[], &[0]);
+        self.sweep_below(self.floors(), &all_keys, from, keys_max)
     }
 
-    /// Like `sweep`, but only for the interval, and only removes what no read at these floors
-    /// needs, even if the current floors are higher.
+    /// Removes the compacted records of an interval, in steps like [`Machine::sweep`]. Keeps the
+    /// records that a read at `floors` needs, even if the current floors are higher.
     pub fn sweep_below(
         &mut self,
         floors: Floors,
@@ -127,8 +128,8 @@ impl Machine {
         let Floors { all, internal } = self.floors();
         let floors = Floors { all: floors.all.min(all), internal: floors.internal.min(internal) };
 
-        let (dropped, last) = self.index_mut().sweep(floors, interval, from, keys_max);
-        (dropped.into_iter().map(|at| Write::DropRecord { at }).collect(), last)
+        let (dropped, next_key) = self.index_mut().sweep(floors, interval, from, keys_max);
+        (dropped.into_iter().map(|at| Write::DropRecord { at }).collect(), next_key)
     }
 
     /// Removes the history of internal keys before `revision`.

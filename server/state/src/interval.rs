@@ -92,5 +92,7 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
             return end;
         }
     }
+
+    // No key is greater than all keys with this prefix, so the range has no upper bound.
     vec![0]
 }

@@ -55,15 +55,16 @@ impl KeyCounts {
             return;
         }
 
+        // Split the full block at its middle key.
         let half = block.keys / 2;
-        let mut walk = keys.range((Included(start), Unbounded));
-        let live = walk.by_ref().take(half).filter(|(_, history)| history.live().is_some()).count();
-        let Some((middle, _)) = walk.next() else { return };
+        let mut entries = keys.range((Included(start), Unbounded));
+        let lower_live = entries.by_ref().take(half).filter(|(_, history)| history.live().is_some()).count();
+        let Some((middle, _)) = entries.next() else { return };
         let middle = middle.clone();
-        drop(walk);
+        drop(entries);
 
-        let upper = Block::new(block.keys - half, block.live - live, record_id);
-        *block = Block::new(half, live, record_id);
+        let upper = Block::new(block.keys - half, block.live - lower_live, record_id);
+        *block = Block::new(half, lower_live, record_id);
         self.0.insert(middle, upper);
     }
 
@@ -91,7 +92,7 @@ impl KeyCounts {
         record_id: RecordId,
         effort: &mut Effort,
     ) -> (usize, Option<Span>) {
-        let walk = |start: &[u8], end: Option<&[u8]>, effort: &mut Effort| {
+        let count_keys = |start: &[u8], end: Option<&[u8]>, effort: &mut Effort| {
             let histories = keys.range((Included(start), end.map_or(Unbounded, Excluded)));
             let histories = histories.inspect(|_| effort.spend(effort::VISIT));
             histories.filter(|(_, history)| history.value_before(record_id).is_some()).count()
@@ -104,9 +105,10 @@ impl KeyCounts {
         for (end, next) in self.0.range::<[u8], _>(span.bounds()) {
             effort.spend(1);
             count += match full_block {
-                Some(block) => block.live_before(record_id, || walk(start, Some(end), effort)),
-                None => walk(start, Some(end), effort),
+                Some(block) => block.live_before(record_id, || count_keys(start, Some(end), effort)),
+                None => count_keys(start, Some(end), effort),
             };
+            // Stop only after a whole block, so that every call makes progress.
             if effort.is_spent() && full_block.is_some() {
                 return (count, Span::new(end.to_vec().into(), span.end.clone()));
             }
@@ -114,7 +116,7 @@ impl KeyCounts {
             full_block = Some(next);
         }
 
-        (count + walk(start, span.end.as_deref(), effort), None)
+        (count + count_keys(start, span.end.as_deref(), effort), None)
     }
 
     fn block_of(&mut self, key: &[u8]) -> (&Key, &mut Block) {
@@ -128,7 +130,9 @@ impl Block {
         Block { keys, live, changed, earlier: Mutex::default() }
     }
 
-    fn live_before(&self, record_id: RecordId, walk: impl FnOnce() -> usize) -> usize {
+    /// Returns the number of keys that existed just before `record_id`. Calls `count_keys` only if
+    /// the block has changed since then and the count is not cached.
+    fn live_before(&self, record_id: RecordId, count_keys: impl FnOnce() -> usize) -> usize {
         if self.changed < record_id {
             return self.live;
         }
@@ -138,7 +142,7 @@ impl Block {
             return *live;
         }
 
-        let live = walk();
+        let live = count_keys();
         earlier.truncate(EARLIER_COUNTS - 1);
         earlier.insert(0, (record_id, live));
         live
@@ -157,7 +161,7 @@ impl Default for KeyCounts {
     }
 }
 
-/// Indexes are equal wherever their blocks begin.
+/// Always equal: block boundaries are not part of the replicated state.
 impl PartialEq for KeyCounts {
     fn eq(&self, _: &KeyCounts) -> bool {
         true

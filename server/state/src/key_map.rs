@@ -82,10 +82,13 @@ impl<V> KeyMap<V> {
         bounds: KeyBounds<'_>,
         mut visit: impl FnMut(&Key, &mut V) -> bool,
     ) -> Option<Key> {
-        let mut keys = self.order.range::<[u8], _>(bounds);
-        let stopped =
-            keys.find(|(key, slot)| !visit(key, &mut self.entries.get_mut(**slot).expect(IN_USE).1));
-        stopped.map(|(key, _)| key.clone())
+        for (key, slot) in self.order.range::<[u8], _>(bounds) {
+            let (_, value) = self.entries.get_mut(*slot).expect(IN_USE);
+            if !visit(key, value) {
+                return Some(key.clone());
+            }
+        }
+        None
     }
 
     fn slot(&self, key: &[u8]) -> Option<u32> {
@@ -106,7 +109,8 @@ fn hash(key: &[u8]) -> u64 {
     hasher.finish()
 }
 
-/// Returns the table of a hash. The tables themselves use its lowest and its highest bits.
+/// Returns the index of the table for a hash. Uses the middle bits, because the tables themselves
+/// use the lowest and the highest.
 fn table(hash: u64) -> usize {
     (hash >> 40) as usize % TABLES
 }
@@ -127,6 +131,7 @@ mod tests {
         let mut model = BTreeMap::new();
 
         for step in 0..20_000_usize {
+            // Two primes scatter the steps over 5,003 keys.
             let key = key(step * 7_919 % 5_003);
             if step % 3 == 2 {
                 map.remove(&key);

@@ -75,6 +75,7 @@ impl Leases {
         if ttl_s > TTL_MAX_S {
             return Err(Refusal::LeaseTtlTooLarge);
         }
+        // The id 0 means "no lease".
         if id.0 == 0 {
             return Err(Refusal::LeaseNotFound);
         }
@@ -88,6 +89,7 @@ impl Leases {
         Ok(write)
     }
 
+    /// Stores a lease's remaining time. Returns `None` if the lease is gone or has another epoch.
     pub(crate) fn checkpoint(
         &mut self,
         id: LeaseId,
@@ -96,6 +98,7 @@ impl Leases {
         new_epoch: u64,
     ) -> Option<Write> {
         let lease = self.leases.get_mut(&id).filter(|lease| lease.epoch == epoch)?;
+        // At least 1, because 0 means that there is no checkpoint.
         lease.remaining_s = remaining_s.clamp(1, lease.ttl_s.max(1));
         lease.epoch = new_epoch;
         Some(write(id, lease))

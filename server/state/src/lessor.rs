@@ -8,7 +8,7 @@
 //!
 //! # No lease ends early
 //!
-//! A client that was told "TTL seconds" counts them from the sending of its request. The lease is
+//! A client that receives a TTL counts the seconds from the sending of its request. The lease is
 //! not removed before they have passed, whichever member leads. Three rules ensure this:
 //!
 //! - **Request, then proof, then deadline.** The caller proves its leadership in a round that
@@ -161,7 +161,7 @@ pub struct MaxRemaining {
     pub left_ms: u64,
 }
 
-/// Quality of a member's records of renewals.
+/// Completeness of a member's records of renewals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecordStatus {
     /// Number of times that the records were lost. Times sent by the leader apply to one period
@@ -220,7 +220,7 @@ impl Lessor {
         self.promote_with(LeaseTimers::new(term, applied_index, now, leases, extension_ms, &self.limits));
     }
 
-    /// Does the same as [`Lessor::promote`] with timers that were built elsewhere.
+    /// Starts counting as the leader, with timers from [`LeaseTimers::new`].
     pub fn promote_with(&mut self, timers: LeaseTimers) {
         self.timers = Some(timers);
     }
@@ -245,13 +245,14 @@ impl Lessor {
             }
         }
 
+        // A short page is the last one.
         let next = ids.last().filter(|_| ids.len() == limit).copied();
         timers.has_report = next.is_none();
         next
     }
 
-    /// Returns whether a majority has been asked. Only then may this member send its times to
-    /// others.
+    /// Returns whether the report of a majority has been applied. Only then may this member send
+    /// its times to others.
     pub fn has_report(&self) -> bool {
         self.timers.as_ref().is_some_and(|timers| timers.has_report)
     }
@@ -277,7 +278,8 @@ impl Lessor {
         self.replica.report(after, limit, now)
     }
 
-    /// Returns the leader's own times in the same form, or `None` before it has asked a majority.
+    /// Returns the leader's times for a follower: up to `limit` leases after `after`, ordered by
+    /// id. Returns `None` until the report of a majority has been applied.
     pub fn lease_sync(&self, after: Option<LeaseId>, limit: usize, now: Millis) -> Option<Vec<MaxRemaining>> {
         let timers = self.timers.as_ref().filter(|timers| timers.has_report)?;
         let max_remaining = |(id, lease): (&LeaseId, &Countdown)| MaxRemaining {
@@ -414,7 +416,8 @@ impl Lessor {
             let Some(id) = timers.checkpoints.pop_due(now) else { break };
             let lease = timers.leases.get_mut(&id).expect("a queued lease has a timer");
             lease.checkpoint_queued = None;
-            if lease.checkpoint_due().is_some_and(|due| due <= now) {
+            // A renewal may have postponed the checkpoint since it was queued.
+            if lease.checkpoint_due().is_some_and(|due_at| due_at <= now) {
                 let remaining_s = lease.checkpoint(now, &self.limits);
                 due.extend(remaining_s.map(|remaining_s| Checkpoint { id, epoch: lease.epoch, remaining_s }));
             }
@@ -424,9 +427,9 @@ impl Lessor {
         due
     }
 
-    /// Returns until when neither [`Lessor::expired`] nor [`Lessor::checkpoints_due`] has anything
-    /// to return. May be too early, never too late. Call it again after each effect, because a new
-    /// lease can be due sooner.
+    /// Returns the next time to call [`Lessor::expired`] and [`Lessor::checkpoints_due`]. It may be
+    /// too early, but never too late. Call this again after each effect, because a new lease can be
+    /// due sooner.
     pub fn next_due(&mut self) -> Option<Millis> {
         let timers = self.timers.as_mut()?;
         timers.settle_deadlines();

@@ -90,8 +90,8 @@ fn required_by_operation(operation: &Operation) -> u32 {
         | Operation::LeaseCheckpoint(LeaseCheckpoint { term: _, leases: _ })
         | Operation::Alarm(AlarmRequest { action: _, member_id: _, alarm: _ })
         | Operation::MemberPublish(MemberPublish { id: _, name: _, client_urls: _ }) => 0,
-        // Its proposer has asked the members. It is meant to stop an earlier version that joins
-        // later.
+        // The proposer has checked that all members support the level. An earlier version that
+        // joins later is meant to stop at this entry.
         Operation::LevelRaise(LevelRaise { level: _, members: _ }) => 0,
         Operation::CompactInternal(CompactInternal { revision: _ }) => INTERNAL_HISTORY,
         Operation::RevisionRaise(RevisionRaise { revision: _, compact: _, completes_restore: _ }) => {

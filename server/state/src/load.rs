@@ -59,42 +59,49 @@ impl Load {
             self.leased.push((key, LeaseId(kv.lease)));
         }
 
+        // The revision is at least that of every record. The compaction floor stays as it is.
         self.machine.restore_floor(record_id.revision(), Revision(0));
         Ok(())
     }
 
-    /// Adds one entry of the other state.
+    /// Adds one metadata entry: replicated state other than clients' keys.
     pub fn meta(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fatal> {
-        let damaged =
+        let decode_error =
             |error: prost::DecodeError| Fatal(format!("cannot decode the stored state {key:?}: {error}"));
-        let member = |id: &[u8]| {
+        let member_id = |id: &[u8]| {
             let id =
                 id.try_into().map_err(|_| Fatal(format!("invalid member id in the stored key {key:?}")))?;
             Ok(u64::from_be_bytes(id))
         };
 
-        let (_, leases, alarms, members) = self.machine.restore_parts();
         match key {
-            [stored::LEASE, ..] => leases.restore(StoredLease::decode(value).map_err(damaged)?),
-            [stored::MEMBER, ..] => members.restore(StoredMember::decode(value).map_err(damaged)?),
-            [stored::REMOVED, id @ ..] => members.restore_removed(member(id)?),
-            [stored::PROPOSALS, id @ ..] => {
-                let applied = AppliedProposals::decode(value).map_err(damaged)?;
-                self.machine.proposals.restore(member(id)?, applied)?;
+            [stored::LEASE, ..] => {
+                self.machine.leases.restore(StoredLease::decode(value).map_err(decode_error)?)
             }
-            stored::AUTH => self.machine.auth.restore(StoredAuth::decode(value).map_err(damaged)?),
+            [stored::MEMBER, ..] => {
+                self.machine.members.restore(StoredMember::decode(value).map_err(decode_error)?)
+            }
+            [stored::REMOVED, id @ ..] => self.machine.members.restore_removed(member_id(id)?),
+            [stored::PROPOSALS, id @ ..] => {
+                let applied = AppliedProposals::decode(value).map_err(decode_error)?;
+                self.machine.proposals.restore(member_id(id)?, applied)?;
+            }
+            stored::AUTH => self.machine.auth.restore(StoredAuth::decode(value).map_err(decode_error)?),
             stored::SIGNING_KEY => self.machine.auth.restore_signing_key(value),
             [stored::USER, ..] => {
-                self.machine.auth.restore_user(StoredUser::decode(value).map_err(damaged)?);
+                self.machine.auth.restore_user(StoredUser::decode(value).map_err(decode_error)?);
             }
             [stored::ROLE, ..] => {
-                self.machine.auth.restore_role(StoredRole::decode(value).map_err(damaged)?);
+                self.machine.auth.restore_role(StoredRole::decode(value).map_err(decode_error)?);
             }
+            // The caller has read this entry and passed its values to `Load::new`.
             stored::APPLIED => {}
             stored::RESTORE_COMPLETED => self.machine.restore_completed = true,
             stored::LEVEL => self.machine.restore_level(level::read(value)?),
             stored::INTERNAL_FLOOR => self.machine.set_internal_floor(internal::read_floor(value)?),
-            [stored::ALARM, ..] => alarms.restore(AlarmMember::decode(value).map_err(damaged)?),
+            [stored::ALARM, ..] => {
+                self.machine.alarms.restore(AlarmMember::decode(value).map_err(decode_error)?)
+            }
             _ => {
                 return Err(Fatal(format!(
                     "the store contains the key {key:?}, which is unknown to this version"
@@ -110,6 +117,7 @@ impl Load {
         self.machine.auth.finish_restore();
 
         for (key, lease) in self.leased {
+            // Only the lease of the key's current value counts.
             let newest = self.machine.index().get(&key).and_then(History::live);
             if newest.is_some_and(|newest| newest.lease == lease.0) {
                 self.machine.leases.attach(&key, LeaseId(0), lease);

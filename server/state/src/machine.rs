@@ -38,8 +38,8 @@ pub struct Machine {
     internal_floor: Revision,
     index: Index,
     pub(crate) leases: Leases,
-    alarms: Alarms,
-    members: Members,
+    pub(crate) alarms: Alarms,
+    pub(crate) members: Members,
     pub(crate) auth: Auth,
     level: u32,
     pub(crate) proposals: Proposals,
@@ -90,7 +90,7 @@ impl Machine {
         }
     }
 
-    /// Returns the means to undo the next admission of a member's proposal.
+    /// Saves a member's admitted proposals, for [`Machine::undo_admission`].
     pub fn before_admission(&self, member: u64) -> AdmissionUndo {
         self.proposals.checkpoint(member)
     }
@@ -204,15 +204,13 @@ impl Machine {
         self.revision = revision;
     }
 
+    /// Raises the revision and the compaction floor to at least these values.
     pub(crate) fn restore_floor(&mut self, revision: Revision, compacted: Revision) {
         self.revision = self.revision.max(revision).max(compacted);
         self.compacted = self.compacted.max(compacted);
     }
 
-    pub(crate) fn restore_parts(&mut self) -> (&mut Index, &mut Leases, &mut Alarms, &mut Members) {
-        (&mut self.index, &mut self.leases, &mut self.alarms, &mut self.members)
-    }
-
+    /// Raises the compaction floor. The records below it are removed later, by a sweep.
     pub(crate) fn compact(&mut self, revision: Revision, physical: bool) -> Applied {
         if revision <= self.compacted {
             return self.refused(Refusal::Compacted);
@@ -232,6 +230,7 @@ impl Machine {
     fn grant(&mut self, grant: &LeaseGrant, epoch: u64, author: Option<&Author>) -> Applied {
         let id = LeaseId(grant.id);
         let ttl_s = grant.ttl;
+        // A command without an author comes from the server's own services.
         let owner = match author {
             None if self.level >= level::AUTH => LeaseOwner::Internal,
             Some(author) if self.auth.is_enabled() => LeaseOwner::User(author.user.as_str().into()),
@@ -248,6 +247,8 @@ impl Machine {
         }
     }
 
+    /// Stores the remaining times of leases. Ignores a checkpoint computed in another term,
+    /// because the leases may have been renewed since.
     fn checkpoint(&mut self, position: Position, checkpoint: &LeaseCheckpoint) -> Applied {
         let mut effects = Vec::new();
         let mut writes = Vec::new();

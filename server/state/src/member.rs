@@ -47,6 +47,8 @@ impl Members {
         self.removed.contains(&id)
     }
 
+    /// Replaces the membership. Remaining members keep their published names and client URLs; the
+    /// others are recorded as removed.
     pub(crate) fn replace(&mut self, members: Vec<Member>) -> Vec<Write> {
         let mut next = BTreeMap::new();
         for mut member in members {
@@ -68,6 +70,7 @@ impl Members {
         writes
     }
 
+    /// Stores a member's name and client URLs. Returns `None` if the member is unknown.
     pub(crate) fn publish(&mut self, publish: &MemberPublish) -> Option<Write> {
         let member = self.members.get_mut(&publish.id)?;
         member.name = publish.name.clone();

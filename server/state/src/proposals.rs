@@ -119,8 +119,10 @@ impl Proposals {
 }
 
 impl Applied {
+    /// Switches to a new run. Remembers the previous one, to reject its late proposals.
     fn start_run(&mut self, run: u64, floor: u64) {
         let mut earlier_runs = std::mem::take(&mut self.earlier_runs);
+        // Run 0 means that the member has made no proposal yet.
         if self.run != 0 {
             earlier_runs.push(self.run);
         }
@@ -130,6 +132,7 @@ impl Applied {
         *self = Applied { run, floor, ranges: Vec::new(), earlier_runs };
     }
 
+    /// Counts all numbers below `floor` as applied.
     fn raise_floor(&mut self, floor: u64) {
         if floor <= self.floor {
             return;
@@ -162,6 +165,7 @@ impl Applied {
             (false, false) => self.ranges.insert(index, (number, number + 1)),
         }
 
+        // With too many ranges, the lowest gap counts as applied.
         if self.ranges.len() > RANGES_MAX {
             self.floor = self.ranges[0].0;
         }
@@ -179,12 +183,13 @@ impl Applied {
         }
     }
 
+    /// Encodes each range as the gap before it and its length, which keeps the varints short.
     fn to_stored(&self) -> AppliedProposals {
-        let mut last = self.floor;
+        let mut previous_end = self.floor;
         let mut ranges = Vec::with_capacity(2 * self.ranges.len());
         for (start, end) in &self.ranges {
-            ranges.extend([start - last, end - start]);
-            last = *end;
+            ranges.extend([start - previous_end, end - start]);
+            previous_end = *end;
         }
 
         let Applied { run, floor, earlier_runs, .. } = self.clone();
@@ -237,12 +242,13 @@ mod tests {
     fn each_number_is_admitted_once_in_any_order() {
         let mut proposals = Proposals::default();
         let mut seen = BTreeSet::new();
-        let mut state = 7_u64;
+        let mut rng = 7_u64;
 
         for step in 0..20_000 {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            // A linear congruential generator, whose high bits are the most random.
+            rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             let floor = 1_000 + step / 20;
-            let number = floor + (state >> 33) % 300;
+            let number = floor + (rng >> 33) % 300;
 
             let expected = if seen.insert(number) { Admission::First } else { Admission::Repeated };
             assert_eq!(proposals.admit(id(1_000, number, floor)), expected, "{number}");

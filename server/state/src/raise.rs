@@ -43,6 +43,7 @@ pub fn offline_margin(known: Revision) -> i64 {
 }
 
 impl Machine {
+    /// Skips to the requested revision if it is higher, and compacts there if requested.
     pub(crate) fn raise_revision(&mut self, raise: &RevisionRaise) -> Applied {
         if self.level() < level::REVISION_RAISE {
             return self.refused(Refusal::UnknownCommand);
@@ -51,6 +52,7 @@ impl Machine {
         let mut effects = Vec::new();
         let mut writes = Vec::new();
         if raise.completes_restore {
+            // The entry may be proposed more than once, but a restore raises the revision once.
             if self.restore_completed {
                 return self.succeeded(Response::RevisionRaised, effects, writes);
             }
@@ -65,7 +67,8 @@ impl Machine {
             effects.push(Effect::RevisionRaised { revision });
         }
         if raise.compact {
-            effects.extend(self.compact(revision, false).effects);
+            let physical = false;
+            effects.extend(self.compact(revision, physical).effects);
         }
         self.succeeded(Response::RevisionRaised, effects, writes)
     }

@@ -1,6 +1,6 @@
 //! Keeps the newest records of keys in memory, up to a limit. A record enters the cache when it is
 //! read, and the records that replace it stay there. So the content depends on this member's readers,
-//! and is no part of the state that all members share.
+//! and is not part of the state that all members share.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,9 +10,9 @@ use bytes::Bytes;
 /// Memory per record besides its bytes: allocation and reference count.
 const RECORD_OVERHEAD: usize = 64;
 
-/// Records that nobody has read fill only one part in this many of the limit. A small store can then
-/// serve all reads from memory at once, and a large one does not fill memory that its clients may
-/// never need. The first read of any other record costs a lookup in the store.
+/// Unread records may fill only the limit divided by this number. A small store can then serve all
+/// reads from memory at once, and a large one does not fill memory that its clients may never
+/// need. The first read of any other record costs a lookup in the store.
 const UNREAD_SHARE: usize = 64;
 
 /// A record in the cache, or the slot where a reader will put it.
@@ -43,17 +43,19 @@ impl RecordCache {
         RecordCache { used: AtomicUsize::new(0), bytes_max }
     }
 
-    /// Returns the slot for a key's new record, which contains it if there is room.
+    /// Returns the slot for a key's new record. It is empty if the unread share is used up.
     pub fn admit(&self, record: Bytes) -> CachedRecord {
         let slot = CachedRecord::default();
         self.fill(&slot, record, self.bytes_max / UNREAD_SHARE);
         slot
     }
 
-    /// Does the same for a record that replaces `previous`, whose memory it may use.
+    /// Returns the slot for a record that replaces `previous`. If that was cached, the new record
+    /// may use the whole limit, not only the share of unread records.
     pub fn replace(&self, previous: &CachedRecord, record: Bytes) -> CachedRecord {
         let Some(replaced) = previous.get() else { return self.admit(record) };
         self.release(replaced);
+
         let slot = CachedRecord::default();
         self.fill(&slot, record, self.bytes_max);
         slot
@@ -71,15 +73,16 @@ impl RecordCache {
         self.used.load(Ordering::Relaxed) + cost(record) <= self.bytes_max
     }
 
-    /// Keeps a record that was just read from the store, if there is room.
+    /// Caches a record that was just read from the store, if it fits.
     pub fn keep(&self, slot: &CachedRecord, record: &Bytes) {
         self.fill(slot, record.clone(), self.bytes_max);
     }
 
+    /// Stores a record in an empty slot, unless the cache would exceed `bytes_max`.
     fn fill(&self, slot: &CachedRecord, record: Bytes, bytes_max: usize) {
         let cost = cost(&record);
         let used = self.used.fetch_add(cost, Ordering::Relaxed) + cost;
-        // Another reader may have been faster.
+        // Undo the reservation if it is too large, or if another reader filled the slot first.
         if used > bytes_max || slot.0.set(record).is_err() {
             self.used.fetch_sub(cost, Ordering::Relaxed);
         }
@@ -125,14 +128,19 @@ mod tests {
         let kept = |slots: &[CachedRecord]| slots.iter().filter(|slot| slot.get().is_some()).count();
         assert_eq!((kept(&written), used(&cache)), (3, 3 * COST));
 
-        written.iter().for_each(|slot| cache.keep(slot, &RECORD));
-        assert_eq!((kept(&written), used(&cache)), (5, 5 * COST), "each counts once");
+        for slot in &written {
+            cache.keep(slot, &RECORD);
+        }
+        assert_eq!((kept(&written), used(&cache)), (5, 5 * COST), "each record is counted once");
+
         let next = cache.replace(&written[4], RECORD);
         assert!(next.get().is_some(), "a cached record stays cached when it is overwritten");
         assert_eq!(used(&cache), 5 * COST);
 
         cache.forget(&next);
-        written[..4].iter().for_each(|slot| cache.forget(slot));
+        for slot in &written[..4] {
+            cache.forget(slot);
+        }
         assert_eq!(used(&cache), 0);
     }
 
@@ -140,7 +148,10 @@ mod tests {
     fn cache_stays_within_its_limit() {
         let cache = RecordCache::new(2 * COST);
         let slots: Vec<CachedRecord> = (0..3).map(|_| cache.admit(RECORD)).collect();
-        slots.iter().for_each(|slot| cache.keep(slot, &RECORD));
+        for slot in &slots {
+            cache.keep(slot, &RECORD);
+        }
+
         assert!(slots[1].get().is_some() && slots[2].get().is_none());
         assert_eq!(used(&cache), 2 * COST);
     }

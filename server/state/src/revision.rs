@@ -52,7 +52,13 @@ impl RecordId {
         let bytes: &[u8; Self::ENCODED_LEN] = bytes.try_into().ok()?;
         let main = i64::from_be_bytes(bytes[..8].try_into().ok()?);
         let sub = u32::from_be_bytes(bytes[8..12].try_into().ok()?);
-        (main > 0 && bytes[12] <= 1).then_some(RecordId { main, sub, tombstone: bytes[12] == 1 })
+        let tombstone = match bytes[12] {
+            0 => false,
+            1 => true,
+            _ => return None,
+        };
+
+        (main > 0).then_some(RecordId { main, sub, tombstone })
     }
 
     /// Returns the first id of a revision.

@@ -39,6 +39,7 @@ pub struct Scan {
     until: RecordId,
     /// Leaves out internal keys, because their history at this revision was compacted.
     without_internal: bool,
+    /// The caller has reserved memory, so the number of candidates is not limited.
     is_admitted: bool,
     selection: Selection,
     /// Indexes of the candidates to read ahead from the store, the next one last.
@@ -128,7 +129,8 @@ impl Scan {
     /// Reads the whole range in one call.
     pub fn complete(mut self, index: &Index, records: &dyn Records) -> Result<RangeResponse, Fatal> {
         self.admit();
-        self.try_complete(index, records, &mut { Effort::UNLIMITED })?;
+        let mut effort = Effort::UNLIMITED;
+        self.try_complete(index, records, &mut effort)?;
         Ok(self.finish())
     }
 
@@ -141,14 +143,15 @@ impl Scan {
 
         while let Some(span) = spans.pop_if(|_| !effort.is_spent()) {
             if self.has_enough() {
+                // The remaining keys only add to the count.
                 let (count, rest) = index.count(&span, self.until, effort);
                 self.selection.count += count;
                 spans.extend(rest);
             } else if self.order.walks_backward {
                 let next = self.walk(index.span(&span).rev(), effort);
-                spans.extend(
-                    next.and_then(|key| Span::new(span.start, Some([&key, &[0][..]].concat().into()))),
-                );
+                // The end is exclusive, so append a zero byte to include the next key.
+                let end = next.map(|key| Bytes::from([&key, &[0][..]].concat()));
+                spans.extend(end.and_then(|end| Span::new(span.start, Some(end))));
             } else {
                 let next = self.walk(index.span(&span), effort);
                 spans.extend(next.and_then(|key| Span::new(key.to_vec().into(), span.end)));
@@ -156,6 +159,7 @@ impl Scan {
         }
 
         let is_done = spans.is_empty();
+        // A larger selection is pruned by `load`, which does not need the machine.
         if is_done && self.selection.candidates.len() <= CANDIDATES_MAX {
             self.selection.drop_surpassed();
         }
@@ -174,9 +178,11 @@ impl Scan {
             return Vec::new();
         }
 
+        // A single zero byte means no upper bound.
         let end = (**range_end != [0]).then(|| range_end.clone());
         let Some(span) = Span::new(key.clone(), end) else { return Vec::new() };
         let mut spans = if self.without_internal { internal::outside(&span) } else { vec![span] };
+        // Spans are taken from the back.
         if !self.order.walks_backward {
             spans.reverse();
         }
@@ -199,10 +205,12 @@ impl Scan {
         None
     }
 
+    /// Returns whether no further key can enter the response.
     fn has_enough(&self) -> bool {
         self.request.count_only || self.order.stops_early && self.selection.passed >= self.order.wanted
     }
 
+    /// Counts a key, and makes it a candidate unless the filters or the limit rule it out.
     fn visit(&mut self, key: &[u8], history: &History) {
         let Some((record_id, size)) = history.value_before(self.until) else { return };
         self.selection.count += 1;
@@ -214,6 +222,7 @@ impl Scan {
             return;
         }
 
+        // Only a key that is known to pass the filters may outrank others.
         let selection = &mut self.selection;
         let rank = passes.and_then(|_| self.order.rank(record_id, newest));
         if rank.is_some_and(|rank| !selection.ranking.admit(rank, self.order.wanted)) {
@@ -234,10 +243,11 @@ impl Scan {
             return;
         }
 
-        let record = newest.and_then(|newest| match self.order.needs_values {
-            true => newest.record.get().cloned(),
-            false => Some(newest.without_value(key).encode_to_vec().into()),
-        });
+        let record = if self.order.needs_values {
+            newest.and_then(|newest| newest.record.get().cloned())
+        } else {
+            newest.map(|newest| newest.without_value(key).encode_to_vec().into())
+        };
         selection.candidates.push_back(Candidate { record_id, size, rank: rank.unwrap_or(i64::MIN), record });
     }
 
@@ -247,11 +257,12 @@ impl Scan {
         let candidates = if has_overflowed { measured } else { candidates.len() + self.loaded.len() };
         let kept = candidates.min(self.order.loaded_max());
 
+        // Candidates beyond `kept` are dropped while loading, so their records do not add up.
         let discarded_bytes = (candidates - kept) * size_of::<Candidate>();
         bytes.min(kept.saturating_mul(largest_bytes)) + kept * KEY_OVERHEAD + discarded_bytes
     }
 
-    /// Returns an estimate from above for [`Scan::bytes`] of any scan, without a walk.
+    /// Returns an upper bound for [`Scan::bytes`] of any scan, without a walk.
     pub fn bytes_max(index: &Index) -> usize {
         index.record_bytes() as usize + index.live_keys() * KEY_OVERHEAD
     }
@@ -260,6 +271,7 @@ impl Scan {
     pub fn admit(&mut self) {
         self.is_admitted = true;
         if self.selection.has_overflowed {
+            // The candidates were only measured, so the selection starts over.
             let candidates = VecDeque::with_capacity(self.selection.measured);
             self.selection = Selection { candidates, ..Selection::default() };
         }
@@ -281,6 +293,7 @@ impl Scan {
         effort: &mut Effort,
         on_fetch: &mut dyn FnMut(Fetched),
     ) -> Result<bool, Fatal> {
+        // Nothing is allocated before the first call.
         if self.loaded.capacity() == 0 {
             self.selection.drop_surpassed();
             self.loaded.reserve_exact(self.selection.candidates.len().min(self.order.loaded_max()));
@@ -306,6 +319,7 @@ impl Scan {
             if order::passes(&self.request, kv.mod_revision, Some(kv.create_revision)) == Some(true) {
                 self.loaded.push(kv);
             }
+            // Bound the memory by dropping the records that sort beyond the limit.
             if self.loaded.len() >= self.order.loaded_max() {
                 self.order.sort(&mut self.loaded);
                 self.loaded.truncate(self.order.wanted);
@@ -328,6 +342,7 @@ impl Scan {
         self.read_ahead.sort_unstable_by_key(|index| Reverse(candidates[*index as usize].record_id));
     }
 
+    /// Reads a record from the store, and drops its value if the scan does not need it.
     fn fetch(
         &self,
         record_id: RecordId,
@@ -350,10 +365,13 @@ impl Scan {
         let mut kvs = self.loaded;
         self.order.sort(&mut kvs);
 
+        // `wanted` is one more than the limit.
         let more = kvs.len().max(self.selection.passed) >= self.order.wanted;
         kvs.truncate(self.order.wanted - 1);
         if self.request.keys_only {
-            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+            for kv in &mut kvs {
+                kv.value = Bytes::new();
+            }
         }
 
         RangeResponse { header: None, kvs, more, count: self.selection.count as i64 }
@@ -361,7 +379,8 @@ impl Scan {
 }
 
 impl Selection {
-    /// Returns whether another candidate may be kept.
+    /// Returns whether another candidate may be kept. A scan without reserved memory prunes its
+    /// candidates at the limit, and only measures from then on if that frees less than half.
     fn make_room(&mut self, is_admitted: bool) -> bool {
         if !is_admitted && self.candidates.len() == CANDIDATES_MAX {
             self.drop_surpassed();
@@ -373,6 +392,7 @@ impl Selection {
         !self.has_overflowed
     }
 
+    /// Drops the candidates that better-ranked ones have pushed beyond the limit.
     fn drop_surpassed(&mut self) {
         if let Some(worst) = self.ranking.worst() {
             self.candidates.retain(|candidate| candidate.rank <= worst);

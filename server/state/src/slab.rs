@@ -37,6 +37,7 @@ impl<T> Slab<T> {
         self.len
     }
 
+    /// Stores the value that `make` builds from its slot number, and returns that number.
     pub fn insert_with(&mut self, make: impl FnOnce(u32) -> T) -> u32 {
         let chunk_index = self.non_full.first().copied().unwrap_or_else(|| {
             self.chunks.push(Chunk::new());
@@ -76,6 +77,7 @@ impl<T> Slab<T> {
 
         chunk.free.push(offset);
         if chunk.free.len() == chunk.slots.len() {
+            // The chunk is empty, so free its memory.
             *chunk = Chunk::new();
         }
         self.non_full.insert(chunk_index);
@@ -95,6 +97,7 @@ impl<T> Slab<T> {
     }
 }
 
+/// Returns a slot's chunk and its offset in that chunk.
 fn split(slot: u32) -> (usize, usize) {
     (slot as usize / CHUNK_SLOTS, slot as usize % CHUNK_SLOTS)
 }

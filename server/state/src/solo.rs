@@ -89,11 +89,13 @@ impl Solo {
     /// term.
     pub fn restore(settings: Settings, mut memory: Memory, now: Millis) -> Solo {
         let mut machine = memory.load(settings.record_bytes_max).expect("the stored state is valid");
-        memory.write(machine.sweep(None, usize::MAX).0);
+        let (writes, _) = machine.sweep(None, usize::MAX);
+        memory.write(writes);
 
         let mut solo = Solo::start(settings, machine, memory);
         solo.now = now;
         solo.lessor.restored(now, solo.machine.leases().iter());
+        // The first term began at time 0. Another one counts the leases from `now`.
         solo.change_leader();
         solo
     }
@@ -198,6 +200,7 @@ impl Solo {
         let id = LeaseId(request.id);
         self.lessor.renewal_announced([id], self.now);
 
+        // The renewal is retried after a checkpoint has been reset.
         let ttl = loop {
             match self.lessor.renew(id, self.now, self.now) {
                 Renewal::Renewed { ttl_s } => break ttl_s,
@@ -276,14 +279,15 @@ impl Solo {
         while let Some(due) = self.lessor.next_due().filter(|due| *due <= end) {
             self.now = self.now.max(due);
 
-            let due = self.lessor.checkpoints_due(self.now, usize::MAX).into_iter();
-            let remaining = due.map(|checkpoint| LeaseRemaining {
+            let checkpoints = self.lessor.checkpoints_due(self.now, usize::MAX).into_iter();
+            let remaining = checkpoints.map(|checkpoint| LeaseRemaining {
                 id: checkpoint.id.0,
                 epoch: checkpoint.epoch,
                 remaining_ttl: checkpoint.remaining_s,
             });
             self.checkpoint(remaining.collect());
 
+            // Refused leases stay due, so continuing would loop forever.
             if self.expire().is_err() {
                 break;
             }
@@ -304,9 +308,9 @@ impl Solo {
         self.lessor.apply_report(term, &report, None, usize::MAX, self.now);
     }
 
-    /// Removes compacted records of up to `keys_max` keys after `after`. Returns where to continue.
-    pub fn sweep(&mut self, after: Option<&Key>, keys_max: usize) -> Option<Key> {
-        let (writes, next) = self.machine.sweep(after, keys_max);
+    /// Removes compacted records of up to `keys_max` keys from `from` on. Returns the next key.
+    pub fn sweep(&mut self, from: Option<&Key>, keys_max: usize) -> Option<Key> {
+        let (writes, next) = self.machine.sweep(from, keys_max);
         self.memory.write(writes);
         next
     }
@@ -369,6 +373,7 @@ impl Solo {
         result.map(|_| ())
     }
 
+    /// Applies a checkpoint with these remaining times, unless there are none.
     fn checkpoint(&mut self, leases: Vec<LeaseRemaining>) {
         if !leases.is_empty() {
             let checkpoint = LeaseCheckpoint { term: self.position.term, leases };

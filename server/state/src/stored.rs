@@ -16,8 +16,8 @@ pub const USER: u8 = b'u';
 pub const ROLE: u8 = b'R';
 /// Settings of authentication.
 pub const AUTH: &[u8] = b"auth";
-/// The key with which members sign tokens. Backups leave it out, so that nobody can forge tokens
-/// with one.
+/// The key with which members sign tokens. Backups omit it, so that they cannot be used to forge
+/// tokens.
 pub const SIGNING_KEY: &[u8] = b"auth-signing-key";
 /// The cluster's feature level as a big-endian `u32`. 0 if absent.
 pub const LEVEL: &[u8] = b"feature-level";

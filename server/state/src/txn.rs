@@ -15,8 +15,8 @@ use crate::records::{Fatal, Records};
 use crate::revision::{RecordId, Revision};
 use crate::scan::{self, Scan};
 
-/// Returns whether a transaction changes nothing and so needs no log entry. As in etcd, one with
-/// nested transactions always does.
+/// Returns whether a transaction changes nothing and so needs no log entry. As in etcd, a nested
+/// transaction always counts as a write.
 pub fn is_read_only(txn: &TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure);
     ops.all(|op| matches!(op.request, Some(Request::RequestRange(_))))
@@ -34,9 +34,8 @@ pub fn put_bytes(txn: &TxnRequest) -> usize {
     bytes.sum()
 }
 
-/// Returns whether a read-only transaction accepts this member's state. One that only compares does
-/// not say, and is answered linearizably, because its caller may be checking a guard; etcd uses the
-/// member's state.
+/// Returns whether a read-only transaction may be served from this member's state. Unlike in etcd,
+/// one with only compares is linearizable, because its caller may be checking a guard.
 pub fn is_serializable(txn: &TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure).peekable();
     ops.peek().is_some()
@@ -50,8 +49,8 @@ pub fn read(
     records: &dyn Records,
 ) -> Result<Result<TxnResponse, Refusal>, Fatal> {
     let revision = machine.revision();
-    let holds =
-        Comparison::at(revision).step(&txn.compare, machine.index(), records, &mut { Effort::UNLIMITED })?;
+    let mut effort = Effort::UNLIMITED;
+    let holds = Comparison::at(revision).step(&txn.compare, machine.index(), records, &mut effort)?;
     let succeeded = holds == Some(true);
 
     let scans = match scans(machine, txn, succeeded, revision) {
@@ -74,6 +73,7 @@ pub fn scans(
 
     for op in branch {
         let Some(Request::RequestRange(range)) = &op.request else { return Err(Refusal::KeyNotFound) };
+        // The machine may have advanced since the compares, so its own check is not enough.
         if range.revision > revision.0 {
             return Err(Refusal::FutureRevision);
         }

@@ -156,6 +156,7 @@ pub struct Watchers {
     next_slot: Option<u32>,
     /// Streams to wake when `marked` reaches a revision.
     awaiting_backlog: BTreeSet<(Revision, StreamId)>,
+    /// One more than the highest slot that a watcher ever had.
     slots: u32,
     compacted: Revision,
     ring: Ring,
@@ -182,7 +183,7 @@ struct Stream {
     turns: VecDeque<Turn>,
     /// Responses that did not fit into the last one, or came from history.
     outbox: VecDeque<Delivery>,
-    /// The stream was told to pull and has not returned [`Pull::Idle`] yet.
+    /// The stream was woken and has not returned [`Pull::Idle`] yet.
     awake: bool,
     /// Number of watchers waiting for history.
     reading: u32,
@@ -307,6 +308,7 @@ impl Watchers {
         self.compacted(compacted);
         self.ring.restart(current.next());
 
+        // Synced watchers must now read the skipped changes, unless they start after them.
         self.woken.clear();
         for (slot, watcher) in self.watchers.iter_mut() {
             if watcher.state != State::Synced || watcher.cursor > current {
@@ -334,12 +336,13 @@ impl Watchers {
             }
         }
 
+        // The ring holds consecutive revisions, so it restarts as after a snapshot.
         self.restored(revision, self.compacted);
         self.woken.extend(woken);
         &self.woken
     }
 
-    /// Examines every watcher; meant for occasional scrapes.
+    /// Returns figures for metrics. Takes time in proportion to the number of watchers.
     pub fn stats(&self) -> WatchStats {
         let mut stats = WatchStats::default();
         self.count(self.watchers.iter(), &mut stats);
@@ -359,12 +362,13 @@ impl Watchers {
             let slow = !matches!(watcher.state, State::Synced | State::Ended);
             stats.slow += usize::from(slow);
 
-            let unsent = if slow { Some(&watcher.cursor) } else { watcher.pending.front() };
-            stats.lag =
-                stats.lag.max(unsent.map_or(0, |unsent| (self.current.0 + 1 - unsent.0).max(0) as u64));
+            let first_unsent = if slow { Some(&watcher.cursor) } else { watcher.pending.front() };
+            let lag = first_unsent.map_or(0, |revision| (self.current.next().0 - revision.0).max(0));
+            stats.lag = stats.lag.max(lag as u64);
         }
     }
 
+    /// Returns an open stream. The ids are compared because a closed stream's slot is reused.
     fn stream(&mut self, id: StreamId) -> Option<&mut Stream> {
         self.streams.get_mut(id.slot).filter(|stream| stream.id == id)
     }
@@ -378,6 +382,7 @@ impl Watchers {
         watcher
     }
 
+    /// Removes a watcher from its group, and updates the watcher that moves into its position.
     fn remove_from_index(&mut self, group: Group, group_index: u32) {
         if let Some(moved) = self.index.remove(group, group_index) {
             self.watchers.get_mut(moved).expect("an indexed watcher exists").group_index = group_index;

@@ -29,6 +29,9 @@ const SIZE_UNITS: [(&str, u64); 9] = [
     ("ti", 1 << 40),
 ];
 
+/// Maximum number of digits in a whole number, so that a large exponent cannot exhaust memory.
+const DIGITS_MAX: usize = 40;
+
 /// Parses a duration in Go's notation: one or more numbers with a unit each, such as `300ms`,
 /// `1.5h` or `1h30m`. A bare `0` is allowed.
 pub fn duration(text: &str) -> Result<Duration, String> {
@@ -63,7 +66,7 @@ pub fn bytes(text: &str) -> Result<u64, String> {
     size(text).ok_or_else(|| "expected a number of bytes or a size such as 512MB or 2GiB".to_owned())
 }
 
-/// Like [`bytes()`], but allows a negative number.
+/// Parses a number of bytes that may be negative, with or without a unit.
 pub fn signed_bytes(text: &str) -> Result<i64, String> {
     let (sign, unsigned) = match text.strip_prefix('-') {
         Some(rest) => (-1, rest),
@@ -105,7 +108,7 @@ pub fn whole_number(text: &str) -> Option<String> {
 
     // Position of the decimal point after applying the exponent. Only zeros may follow it.
     let point = i32::try_from(whole.len()).ok()?.checked_add(exponent)?;
-    let point = usize::try_from(point).ok().filter(|at| *at <= 40)?;
+    let point = usize::try_from(point).ok().filter(|point| *point <= DIGITS_MAX)?;
     let padded = format!("{all_digits:0<point$}");
     let (number, rest) = padded.split_at(point);
 
@@ -123,6 +126,7 @@ pub fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
+/// Sums a sequence of numbers with units. Returns `None` if it is malformed or overflows.
 fn nanoseconds(text: &str) -> Option<u64> {
     let mut rest = text;
     let mut total = 0_u64;
@@ -139,6 +143,7 @@ fn nanoseconds(text: &str) -> Option<u64> {
     (!text.is_empty()).then_some(total)
 }
 
+/// Parses a number with an optional size unit. Returns `None` if it is malformed or overflows.
 fn size(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(number_len(text));
     let unit = unit.trim_start().to_ascii_lowercase();
@@ -147,6 +152,7 @@ fn size(text: &str) -> Option<u64> {
     scaled(number, *bytes)
 }
 
+/// Returns the length of the decimal number at the start of the text.
 fn number_len(text: &str) -> usize {
     text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len())
 }
@@ -239,6 +245,7 @@ mod tests {
 
     #[test]
     fn whole_number_accepts_yaml_and_go_notations() {
+        // An empty result stands for rejected input.
         let cases = [
             ("8.589934592e+09", "8589934592"),
             ("1.572864e+06", "1572864"),

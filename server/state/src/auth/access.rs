@@ -100,16 +100,18 @@ impl Access<'_> {
         if self == Access::Full {
             return Ok(());
         }
+
         self.any_user()?;
         leases.get(id).map_or(Ok(()), |lease| self.lease(lease))
     }
 
-    /// Checks a request for a list of all leases.
+    /// Checks a request to list all leases. The caller must be allowed to read their keys.
     pub fn all_leases(self, leases: &Leases) -> AuthResult {
         self.any_user()?;
         if self == Access::Full {
             return Ok(());
         }
+
         leases.iter().try_for_each(|(_, lease)| self.lease_keys(lease, Need::Read))
     }
 
@@ -121,8 +123,8 @@ impl Access<'_> {
         }
 
         for claim in &claims.keys {
-            let need = if claim.write { Need::Write } else { Need::Read };
-            self.keys(need, &claim.key, &claim.range_end)?;
+            let mode = if claim.write { Need::Write } else { Need::Read };
+            self.keys(mode, &claim.key, &claim.range_end)?;
         }
 
         let mut claimed = claims.leases.iter().filter_map(|id| leases.get(LeaseId(*id)));
@@ -136,6 +138,7 @@ impl Access<'_> {
         };
 
         command.guards.iter().try_for_each(|guard| self.guard(guard))?;
+        // The server's own services are authorized by their claims, not by the keys they write.
         if let Some(claims) = &command.claims {
             return self.claims(claims, leases);
         }
@@ -164,6 +167,7 @@ impl Access<'_> {
             self.keys(Need::Read, &put.key, &[])?;
         }
 
+        // An unknown lease is rejected later, with its own error.
         match leases.get(LeaseId(put.lease)) {
             Some(lease) => self.lease(lease),
             None => Ok(()),
@@ -185,7 +189,7 @@ impl Access<'_> {
 
     /// Checks a lease by its keys. Only the lease's owner may change one that has keys of the
     /// server's own services.
-    fn lease_keys(self, lease: &Lease, need: Need) -> AuthResult {
+    fn lease_keys(self, lease: &Lease, mode: Need) -> AuthResult {
         let Access::Limited(name, _) = self else { return self.any_user() };
         let is_owner = match &lease.owner {
             LeaseOwner::User(owner) => **owner == *name,
@@ -197,40 +201,46 @@ impl Access<'_> {
 
         // A lease may have millions of keys. Usually one permission covers all that are not
         // internal.
-        let bounds = internal::interval();
-        let (start, end) = bounds.as_request();
-        self.client_keys(need, lease, &[], Excluded(start))?;
-        self.client_keys(need, lease, end, Unbounded)?;
+        let internal_keys = internal::interval();
+        let (internal_start, internal_end) = internal_keys.as_request();
+        self.client_keys(mode, lease, &[], Excluded(internal_start))?;
+        self.client_keys(mode, lease, internal_end, Unbounded)?;
 
-        for key in lease.keys.range::<[u8], _>(bounds.bounds()) {
-            match need {
+        // The owner may read all internal keys of its lease. It may write the session's records,
+        // but needs a permission for the keys of locks, elections and services.
+        for key in lease.keys.range::<[u8], _>(internal_keys.bounds()) {
+            match mode {
                 Need::Read if is_owner => {}
                 Need::Write if !is_owner => return Err(AuthRefusal::PermissionDenied),
                 Need::Write if is_session_record(key) => {}
-                Need::Read | Need::Write => self.keys(need, key, &[])?,
+                Need::Read | Need::Write => self.keys(mode, key, &[])?,
             }
         }
         Ok(())
     }
 
     /// Checks the keys of a lease within the bounds, with one lookup per permission that they need.
-    fn client_keys(self, need: Need, lease: &Lease, start: &[u8], end: Bound<&[u8]>) -> AuthResult {
+    fn client_keys(self, mode: Need, lease: &Lease, start: &[u8], end: Bound<&[u8]>) -> AuthResult {
         let Access::Limited(_, rights) = self else { return self.any_user() };
         let first_from = |start: &[u8]| {
             let key = lease.keys.range::<[u8], _>((Included(start), Unbounded)).next();
-            key.filter(|key| !matches!(end, Excluded(end) if ***key >= *end))
+            key.filter(|key| match end {
+                Excluded(end) => key[..] < *end,
+                _ => true,
+            })
         };
 
         let mut next = first_from(start);
         while let Some(key) = next {
-            self.keys(need, key, &[])?;
-            next = rights.end_of_permission(key, need == Need::Write).and_then(first_from);
+            self.keys(mode, key, &[])?;
+            // Skip the other keys that the same permission covers.
+            next = rights.end_of_permission(key, mode == Need::Write).and_then(first_from);
         }
         Ok(())
     }
 
-    fn keys(self, need: Need, key: &[u8], range_end: &[u8]) -> AuthResult {
-        let allowed = match (self, need) {
+    fn keys(self, mode: Need, key: &[u8], range_end: &[u8]) -> AuthResult {
+        let allowed = match (self, mode) {
             (Access::Full, _) => true,
             (Access::Anonymous, _) => return Err(AuthRefusal::UserEmpty),
             (Access::Limited(_, rights), Need::Read) => rights.may_read(key, range_end),

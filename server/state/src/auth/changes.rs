@@ -16,6 +16,7 @@ type ChangeResult = Result<Vec<Write>, AuthRefusal>;
 impl Auth {
     /// Applies a change and returns the writes for the store. A refused one changes nothing.
     pub(crate) fn change(&mut self, change: &Change) -> ChangeResult {
+        // As in etcd, enabling and changes without an effect do not raise the revision.
         let mut writes = match change {
             Change::Enable(enable) => return self.enable(enable),
             Change::Disable(_) if !self.enabled => return Ok(Vec::new()),
@@ -43,19 +44,19 @@ impl Auth {
         Ok(writes)
     }
 
+    /// Enables authentication, which needs a user `root` with the role `root`. Stores the signing
+    /// key if there is none, even if authentication is already enabled, as after a restore.
     fn enable(&mut self, enable: &AuthEnable) -> ChangeResult {
+        let mut writes = Vec::new();
         if !self.enabled {
             let root = self.users.get(ROOT).ok_or(AuthRefusal::RootUserMissing)?;
             if !root.roles.contains(ROOT) {
                 return Err(AuthRefusal::RootRoleMissing);
             }
-        }
-
-        let mut writes = Vec::new();
-        if !self.enabled {
             self.enabled = true;
             writes.push(self.stored());
         }
+
         if self.signing_key().is_none() && !enable.signing_key.is_empty() {
             self.signing_key = Secret(enable.signing_key.clone());
             writes.push(self.stored_signing_key());
@@ -71,13 +72,12 @@ impl Auth {
             return Err(AuthRefusal::UserExists);
         }
 
+        let password_hash =
+            if add.no_password { Secret::default() } else { Secret(add.password_hash.clone()) };
         let user = User {
-            password_hash: Secret(if add.no_password {
-                Default::default()
-            } else {
-                add.password_hash.clone()
-            }),
+            password_hash,
             no_password: add.no_password,
+            // The revision that this change is about to get.
             credential: self.revision + 1,
             ..User::default()
         };
@@ -106,7 +106,7 @@ impl Auth {
         Ok(vec![self.stored_user(&change.name)])
     }
 
-    /// Returns `None` if the user has the role already.
+    /// Grants a role to a user. Returns `None` if the user already has it.
     fn grant_role(&mut self, grant: &AuthUserGrantRoleRequest) -> Result<Option<Vec<Write>>, AuthRefusal> {
         let user = self.users.get_mut(&grant.user).ok_or(AuthRefusal::UserNotFound)?;
         if grant.role != ROOT && !self.roles.contains_key(&grant.role) {
@@ -146,7 +146,7 @@ impl Auth {
         Ok(vec![self.stored_role(name)])
     }
 
-    /// Deletes a role and takes it from all users.
+    /// Deletes a role and revokes it from all users.
     fn delete_role(&mut self, name: &str) -> ChangeResult {
         if self.enabled && name == ROOT {
             return Err(AuthRefusal::InvalidManagement);
@@ -169,8 +169,9 @@ impl Auth {
         let permission = grant.perm.as_ref().ok_or(AuthRefusal::PermissionNotGiven)?;
         let key = &permission.key;
         let range_end = &permission.range_end;
-        let is_empty = !range_end.is_empty() && *range_end != [0][..] && range_end <= key;
-        if key.is_empty() || is_empty {
+        // An empty `range_end` means a single key, and a zero byte means no upper bound.
+        let is_empty_range = !range_end.is_empty() && *range_end != [0][..] && range_end <= key;
+        if key.is_empty() || is_empty_range {
             return Err(AuthRefusal::InvalidManagement);
         }
 
@@ -186,6 +187,7 @@ impl Auth {
         Ok(self.role_changed(&revoke.role))
     }
 
+    /// Recomputes the rights of the role's users, and returns the write for the role.
     fn role_changed(&mut self, name: &str) -> Vec<Write> {
         for user in self.users_with(name) {
             self.refresh(&user);

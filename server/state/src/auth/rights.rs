@@ -42,8 +42,8 @@ impl Rights {
     }
 
     /// Returns the first key after a permitted one that is not permitted, if there is any.
-    pub(super) fn end_of_permission(&self, key: &[u8], writes: bool) -> Option<&[u8]> {
-        let spans = if writes { &self.write } else { &self.read };
+    pub(super) fn end_of_permission(&self, key: &[u8], for_write: bool) -> Option<&[u8]> {
+        let spans = if for_write { &self.write } else { &self.read };
         spans.last_starting_at_or_before(key)?.end.as_deref()
     }
 }
@@ -56,6 +56,7 @@ struct Span {
 }
 
 impl Span {
+    /// Converts an interval as given in a request. Returns `None` if it or its key is empty.
     fn of(key: &[u8], range_end: &[u8]) -> Option<Span> {
         let end = match range_end {
             _ if key.is_empty() => return None,
@@ -73,6 +74,7 @@ impl Span {
 struct Spans(Box<[Span]>);
 
 impl Spans {
+    /// Sorts the spans and joins those that overlap or touch.
     fn merge(mut spans: Vec<Span>) -> Spans {
         spans.sort_unstable();
 
@@ -80,6 +82,7 @@ impl Spans {
         for span in spans {
             match merged.last_mut() {
                 Some(last) if last.end.as_ref().is_none_or(|end| *end >= span.start) => {
+                    // An end of `None` is unbounded: it extends any span, and cannot be extended.
                     let extends = span.end.as_ref().is_none_or(|end| Some(end) > last.end.as_ref());
                     if last.end.is_some() && extends {
                         last.end = span.end;
@@ -103,6 +106,7 @@ impl Spans {
         let Some(end) = &span.end else { return true };
 
         match range_end {
+            // The request has no upper bound, but the span has one.
             [0] => false,
             requested_end if requested_end > key => requested_end <= &end[..],
             _ => key < &end[..],

@@ -23,6 +23,7 @@ impl Auth {
         bytes
     }
 
+    /// Returns the write for the authentication settings.
     pub(super) fn stored(&self) -> Write {
         let Auth { enabled, revision, disabled_at, .. } = *self;
         write(Bytes::from_static(stored::AUTH), Some(StoredAuth { enabled, revision, disabled_at }))

@@ -103,12 +103,12 @@ fn command_requires_user_with_permission() {
     assert_eq!(run(&mut solo, "app", put("other")), denied(AuthRefusal::PermissionDenied));
     assert_eq!(run(&mut solo, "app", put("shared")), denied(AuthRefusal::PermissionDenied));
     assert_eq!(run(&mut solo, "root", put("other")), Ok(()));
-    assert_eq!(as_author(&mut solo, None, put("other")), Ok(()), "the cluster itself");
+    assert_eq!(as_author(&mut solo, None, put("other")), Ok(()), "internal commands are allowed");
 
     let compact = Operation::Compact(CompactionRequest { revision: 2, physical: false });
     assert_eq!(run(&mut solo, "app", compact), denied(AuthRefusal::PermissionDenied));
     assert_eq!(change(&mut solo, "app", add_user("friend")), denied(AuthRefusal::PermissionDenied));
-    assert_eq!(run(&mut solo, "", Operation::Txn(TxnRequest::default())), Ok(()), "it touches nothing");
+    assert_eq!(run(&mut solo, "", Operation::Txn(TxnRequest::default())), Ok(()), "no key is accessed");
 }
 
 #[test]
@@ -304,12 +304,13 @@ fn range_end() -> impl Strategy<Value = String> {
 }
 
 fn any_permissions() -> impl Strategy<Value = Vec<Permission>> {
-    let one = (0..3_i32, key(), range_end());
-    let one = one.prop_map(|(kind, key, end)| permission(Type::try_from(kind).unwrap(), &key, &end));
-    prop::collection::vec(one, 0..6)
+    let any_permission = (0..3_i32, key(), range_end());
+    let any_permission =
+        any_permission.prop_map(|(kind, key, end)| permission(Type::try_from(kind).unwrap(), &key, &end));
+    prop::collection::vec(any_permission, 0..6)
 }
 
-/// Returns all keys that could lie between two others here, and one behind all of them.
+/// Returns every key that the strategies generate, the successor of each, and one greater key.
 fn all_keys() -> Vec<String> {
     let letters = ["a", "b", "c"];
     let pairs = letters.iter().flat_map(|first| letters.iter().map(move |second| format!("{first}{second}")));
@@ -370,6 +371,7 @@ proptest! {
 
         for (reads, allowed) in [(true, rights.may_read(key.as_bytes(), end.as_bytes())),
                               (false, rights.may_write(key.as_bytes(), end.as_bytes()))] {
+            // As in etcd, an empty interval counts as its start key.
             let is_empty = !end.is_empty() && end != "\0" && end <= key;
             let requested = |candidate: &String| {
                 if is_empty { *candidate == key } else { in_range(candidate, &key, &end) }

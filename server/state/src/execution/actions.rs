@@ -29,8 +29,10 @@ pub(super) struct Actions {
     response: ResponseBuilder,
 }
 
+/// Progress of an action that deletes keys over several steps.
 #[derive(Default)]
 struct Deletion {
+    /// The last key processed, if more remain.
     after: Option<Key>,
     deleted: i64,
     prev_kvs: Vec<KeyValue>,
@@ -55,6 +57,7 @@ impl Actions {
         effort: &mut Effort,
     ) -> Result<bool, Fatal> {
         let read_allowance = self.read_allowance;
+        // Ending a transaction costs nothing, so it never needs a step of its own.
         let may_run =
             |action: &Action, effort: Effort| !effort.is_spent() || matches!(action, Action::EndTxn);
 
@@ -77,6 +80,7 @@ impl Actions {
                 Action::KeepLease(id) => self.draft.keep_lease(*id),
             }
 
+            // An unfinished deletion continues in the next step.
             if self.deletion.is_some() {
                 self.remaining.push_front(action);
             }
@@ -101,6 +105,7 @@ impl Actions {
         records: &dyn Records,
     ) -> Result<RangeResponse, Fatal> {
         let mut scan = Scan::until(range, self.draft.next_record_id(), machine);
+        // An allowance above one step means that the caller does not bound the scan's size.
         if self.read_allowance.0 > Effort::STEP.0 {
             scan.admit();
         }
@@ -113,6 +118,8 @@ impl Actions {
         Ok(RangeResponse::default())
     }
 
+    /// Deletes as many keys as the effort allows. Sets `self.deletion` if more remain, and adds the
+    /// response otherwise.
     fn delete_range(
         &mut self,
         delete: &DeleteRangeRequest,
@@ -134,7 +141,8 @@ impl Actions {
         } else {
             let interval = Interval::new(&delete.key, &delete.range_end);
             let after = deletion.after.take();
-            deletion.take(machine.index().range_after(&interval, after.as_ref()).map(|(key, _)| key), *effort)
+            let remaining = machine.index().range_after(&interval, after.as_ref()).map(|(key, _)| key);
+            deletion.take(remaining, *effort)
         };
         for key in &keys {
             deletion.deleted += i64::from(self.draft.delete(key, machine, effort));

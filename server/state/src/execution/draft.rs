@@ -135,10 +135,12 @@ impl Draft {
         self.effects.push(Effect::LeaseGone { id });
     }
 
+    /// Reports that the proposed expiry of a lease was stale.
     pub fn keep_lease(&mut self, id: LeaseId) {
         self.effects.push(Effect::ExpiryDropped { id });
     }
 
+    /// Reads a key's newest record from the cache, this draft or the store.
     fn read(&self, newest: &Newest, records: &dyn Records, effort: &mut Effort) -> Result<KeyValue, Fatal> {
         effort.spend(effort::of_record(newest.size as usize, newest.record.get().is_some()));
         match newest.record.get() {
@@ -154,8 +156,10 @@ impl Draft {
         effort.spend(effort::CHANGE + effort::of_bytes(record.len()));
 
         let previous = match before {
+            // This revision already changed the key. Watchers get the state before the revision.
             Some(newest) if newest.main == record_id.main => {
-                machine.previous(&kv.key, record_id.main, kv.version == 1)
+                let creates = kv.version == 1;
+                machine.previous(&kv.key, record_id.main, creates)
             }
             Some(newest) if !newest.is_tombstone() => {
                 newest.record.get().cloned().map_or(Previous::At(newest.record_id()), Previous::Record)
@@ -182,11 +186,14 @@ impl Draft {
         self.commit.revision = Some(record_id.revision());
     }
 
+    /// Queues the move of a key between leases for the commit.
     fn move_key(&mut self, key: &Key, from: LeaseId, to: LeaseId, machine: &mut Machine) {
+        // A lease that is being removed is dropped together with its set of keys.
         if from == to || self.commit.removed_leases.last() == Some(&from) {
             return;
         }
 
+        // The commit is a single step, so moves beyond the limit are applied now, oldest first.
         let moves = &mut self.commit.moves;
         if moves.len() == MOVES_AT_COMMIT_MAX
             && let Some((key, from, to)) = moves.pop_front()
@@ -196,6 +203,7 @@ impl Draft {
         moves.push_back((key.clone(), from, to));
     }
 
+    /// Assembles the command's effects and writes, and the commit that makes it visible.
     pub fn finish(self, response: Response) -> (Applied, Commit) {
         let count = self.next_record_id().sub as usize;
         let Draft { base, full_chunks, mut events, mut effects, commit, .. } = self;
@@ -204,11 +212,11 @@ impl Draft {
             events.extend(full_chunks.into_iter().flatten().chain(last));
         }
 
-        let records =
+        let record_writes =
             events.iter().map(|event| Write::Record { at: event.record_id, bytes: event.record.clone() });
-        let leases =
+        let lease_writes =
             commit.removed_leases.iter().map(|id| Write::Meta { key: stored::lease_key(*id), value: None });
-        let writes = records.chain(leases).collect();
+        let writes = record_writes.chain(lease_writes).collect();
 
         if let Some(revision) = commit.revision {
             effects.insert(0, Effect::Changed(Change { revision, events: events.into() }.into()));

@@ -63,6 +63,7 @@ impl Plan {
 
         for expired in &expire.leases {
             let id = LeaseId(expired.id);
+            // Skip a lease that no longer exists, or that this entry names twice.
             let Some(lease) = machine.leases().get(id).filter(|_| !removed.contains(&id)) else { continue };
             if expire.term == position.term && lease.epoch == expired.epoch {
                 removed.insert(id);
@@ -87,6 +88,7 @@ pub(super) struct Planner {
 
 impl Planner {
     pub fn new(txn: TxnRequest, machine: &Machine) -> Planner {
+        // The two extra actions are `BeginTxn` and `EndTxn`.
         let actions = VecDeque::with_capacity(txn.success.len() + 2);
         Planner { undecided: Some((txn, Comparison::at(machine.revision()))), branches: Vec::new(), actions }
     }
@@ -110,19 +112,21 @@ impl Planner {
             }
 
             let Some(branch) = self.branches.last_mut() else { break };
-            let action = match branch.next().map(|op| op.request) {
-                Some(Some(Request::RequestRange(range))) => Action::Range(range),
-                Some(Some(Request::RequestPut(put))) => Action::Put(put),
-                Some(Some(Request::RequestDeleteRange(delete))) => Action::DeleteRange(delete),
-                Some(Some(Request::RequestTxn(nested))) => {
+            let Some(op) = branch.next() else {
+                self.branches.pop();
+                self.actions.push_back(Action::EndTxn);
+                continue;
+            };
+
+            let action = match op.request {
+                Some(Request::RequestRange(range)) => Action::Range(range),
+                Some(Request::RequestPut(put)) => Action::Put(put),
+                Some(Request::RequestDeleteRange(delete)) => Action::DeleteRange(delete),
+                Some(Request::RequestTxn(nested)) => {
                     self.undecided = Some((nested, Comparison::at(machine.revision())));
                     continue;
                 }
-                Some(None) => Action::Empty,
-                None => {
-                    self.branches.pop();
-                    Action::EndTxn
-                }
+                None => Action::Empty,
             };
             self.actions.push_back(action);
         }

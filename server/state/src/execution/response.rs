@@ -39,6 +39,7 @@ impl ResponseBuilder {
         }
     }
 
+    /// Adds a response to the innermost open transaction, or makes it the command's response.
     pub fn push(&mut self, response: OpResponse) {
         if let Some(txn) = self.open.last_mut() {
             txn.responses.push(ResponseOp { response: Some(response) });
@@ -49,6 +50,7 @@ impl ResponseBuilder {
             OpResponse::ResponsePut(put) => Some(Response::Put(put)),
             OpResponse::ResponseDeleteRange(delete) => Some(Response::DeleteRange(delete)),
             OpResponse::ResponseTxn(txn) => Some(Response::Txn(txn)),
+            // A range is never a command of its own.
             OpResponse::ResponseRange(_) => None,
         };
     }
@@ -77,10 +79,13 @@ impl DeferredReads {
     }
 }
 
+/// Inserts a scan's result into the response at `path`, which has one index per nesting level.
 fn fill_txn(txn: &mut TxnResponse, path: &[usize], range: RangeResponse) {
     let [first, rest @ ..] = path else { return };
     match txn.responses.get_mut(*first).and_then(|op| op.response.as_mut()) {
-        Some(OpResponse::ResponseRange(empty)) => *empty = RangeResponse { header: empty.header, ..range },
+        Some(OpResponse::ResponseRange(placeholder)) => {
+            *placeholder = RangeResponse { header: placeholder.header, ..range }
+        }
         Some(OpResponse::ResponseDeleteRange(delete)) => delete.prev_kvs = range.kvs,
         Some(OpResponse::ResponseTxn(nested)) => fill_txn(nested, rest, range),
         Some(OpResponse::ResponsePut(_)) | None => {}

@@ -105,6 +105,7 @@ impl Countdown {
         self.checkpoint_at_s = first_checkpoint_s(self.ttl_s, limits);
     }
 
+    /// Returns when the next checkpoint is due, or `None` if the lease needs no further one.
     pub fn checkpoint_due(&self) -> Option<Millis> {
         let due = || Millis(self.base_deadline.0.saturating_sub(to_ms(self.checkpoint_at_s)));
         (self.checkpoint_at_s > 0 && !self.expiring).then(due)

@@ -17,8 +17,9 @@ impl Lessor {
         let Some(timers) = &mut self.timers else { return };
 
         for id in ids {
-            if let Some(lease) =
-                timers.leases.get_mut(id).filter(|lease| !lease.expiring && lease.deadline > received_at)
+            if let Some(lease) = timers.leases.get_mut(id)
+                && !lease.expiring
+                && lease.deadline > received_at
             {
                 lease.deadline = lease.deadline.max(now.plus(to_ms(lease.ttl_s)));
             }
@@ -55,7 +56,9 @@ impl Lessor {
         let Some(lease) = timers.and_then(|timers| timers.leases.get_mut(&id)) else { return false };
 
         let takes_effect = lease.epoch == epoch && !lease.checkpoint_pending;
-        lease.checkpointed &= !takes_effect;
+        if takes_effect {
+            lease.checkpointed = false;
+        }
         takes_effect
     }
 }

@@ -33,8 +33,8 @@ impl LeaseReplica {
         self.status
     }
 
-    /// Discards all records, which are lost or outdated. Any lease may have been renewed a moment
-    /// ago.
+    /// Rebuilds the records from the replicated leases. Any lease may have been renewed a moment
+    /// ago, so each gets the maximum remaining time that the log allows.
     pub fn restored<'a>(&mut self, now: Millis, leases: impl IntoIterator<Item = (LeaseId, &'a Lease)>) {
         let to_record = |(id, lease): (LeaseId, &Lease)| {
             let deadline = now.plus(to_ms(lease.logged_remaining_s()));
@@ -45,8 +45,8 @@ impl LeaseReplica {
         self.reset();
     }
 
-    /// Discards the records after a change of voters, as too few of the new ones may have been
-    /// notified of earlier renewals.
+    /// Resets every deadline to the full TTL after a change of voters, because too few of the new
+    /// voters may have been notified of earlier renewals.
     pub fn voters_changed(&mut self, now: Millis) {
         for record in self.leases.values_mut() {
             record.deadline = now.plus(to_ms(record.ttl_s));
@@ -54,6 +54,7 @@ impl LeaseReplica {
         self.reset();
     }
 
+    /// Marks the records as incomplete, and invalidates any sync that is in flight.
     fn reset(&mut self) {
         self.status = RecordStatus { resets: self.status.resets + 1, complete: false };
     }
@@ -71,6 +72,7 @@ impl LeaseReplica {
     pub fn checkpoint(&mut self, id: LeaseId, remaining_s: i64, epoch: u64, now: Millis) {
         let Some(record) = self.leases.get_mut(&id) else { return };
         record.epoch = epoch;
+
         let deadline = now.plus(to_ms(remaining_s));
         record.deadline = if remaining_s < record.ttl_s {
             record.deadline.min(deadline)
@@ -85,8 +87,8 @@ impl LeaseReplica {
         }
     }
 
-    /// Receives the leader's times, sent for the period that began with this reset, when the leader
-    /// had applied the log up to `applied`.
+    /// Shortens deadlines to the leader's times, taken at the log index `applied`. Ignores a sync
+    /// that began before the last reset.
     pub fn apply_sync(
         &mut self,
         resets: u64,
@@ -100,6 +102,7 @@ impl LeaseReplica {
         }
 
         for MaxRemaining { id, left_ms } in times {
+            // The leader's time does not cover a later grant or checkpoint.
             if let Some(record) = self.leases.get_mut(id).filter(|record| record.epoch <= applied) {
                 record.deadline = record.deadline.min(now.plus(*left_ms));
             }

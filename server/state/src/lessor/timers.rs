@@ -17,7 +17,7 @@ pub struct LeaseTimers {
     pub(super) term: u64,
     pub(super) leader_since: Millis,
     pub(super) extension_ms: u64,
-    /// A majority has been asked for its records.
+    /// The report of a majority has been applied.
     pub(super) has_report: bool,
     pub(super) leases: BTreeMap<LeaseId, Countdown>,
     pub(super) deadlines: Queue,
@@ -83,6 +83,7 @@ impl LeaseTimers {
     /// place where a deadline is shortened.
     pub(super) fn apply_report(&mut self, id: LeaseId, deadline: Millis, now: Millis) {
         let is_provisional = self.leases.get(&id).is_some_and(|lease| lease.provisional && !lease.expiring);
+        // Removing and inserting the timer updates its queue entries.
         if is_provisional && let Some(mut lease) = self.remove(id) {
             lease.apply_report(deadline, self.leader_since, self.extension_ms, now);
             self.insert(id, lease);
@@ -99,8 +100,8 @@ impl LeaseTimers {
         }
     }
 
-    /// Moves the entries of renewed leases from the front of the queue to their place, so that the
-    /// front is a real deadline, or an earlier time if there were too many to move at once.
+    /// Requeues renewed leases at their new deadlines until the front of the queue is a real
+    /// deadline. Stops after [`VISITS_MAX`] entries, which leaves an earlier time at the front.
     pub(super) fn settle_deadlines(&mut self) {
         for _ in 0..VISITS_MAX {
             let Some((due, id)) = self.deadlines.first() else { return };
@@ -117,7 +118,8 @@ impl LeaseTimers {
         }
     }
 
-    /// Does the same for the queue of checkpoints, which expiring leases are not part of.
+    /// Requeues postponed checkpoints and drops obsolete ones until the front of the queue is
+    /// current. Stops after [`VISITS_MAX`] entries.
     pub(super) fn settle_checkpoints(&mut self) {
         for _ in 0..VISITS_MAX {
             let Some((due, id)) = self.checkpoints.first() else { return };

@@ -102,17 +102,22 @@ impl Ranking {
     }
 }
 
-/// Returns whether a record passes the filters, or `None` if that depends on an unknown `created`.
-pub(super) fn passes(request: &RangeRequest, modified: i64, created: Option<i64>) -> Option<bool> {
+/// Returns whether a record passes the revision filters, in which 0 means no bound. Returns `None`
+/// if that depends on an unknown `create_revision`.
+pub(super) fn passes(
+    request: &RangeRequest,
+    mod_revision: i64,
+    create_revision: Option<i64>,
+) -> Option<bool> {
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
-    if !within(modified, request.min_mod_revision, request.max_mod_revision) {
+    if !within(mod_revision, request.min_mod_revision, request.max_mod_revision) {
         return Some(false);
     }
 
-    Some(
-        !filters_creation(request)
-            || within(created?, request.min_create_revision, request.max_create_revision),
-    )
+    if !filters_creation(request) {
+        return Some(true);
+    }
+    Some(within(create_revision?, request.min_create_revision, request.max_create_revision))
 }
 
 fn filters_creation(request: &RangeRequest) -> bool {

@@ -123,6 +123,7 @@ impl Streams {
         }
     }
 
+    /// Serves a watcher's request for history from the stored records.
     fn read_history(&mut self, request: &HistoryRequest, machine: &Machine, memory: &Memory) {
         let mut changes: Vec<Arc<Change>> = Vec::new();
         let records: Vec<(RecordId, &bytes::Bytes)> = memory
@@ -130,14 +131,14 @@ impl Streams {
             .filter(|(record_id, _)| (request.from..=request.upto).contains(&record_id.revision()))
             .collect();
 
-        for revision in records.chunk_by(|(a, _), (b, _)| a.main == b.main) {
-            let events: Vec<Event> = revision
+        for group in records.chunk_by(|(a, _), (b, _)| a.main == b.main) {
+            let events: Vec<Event> = group
                 .iter()
                 .map(|(record_id, record)| past_event(*record_id, record, machine))
                 .filter(|event| request.interval.contains(&event.key))
                 .collect();
             if !events.is_empty() {
-                let revision = revision[0].0.revision();
+                let revision = group[0].0.revision();
                 changes.push(Arc::new(Change { revision, events: events.into_boxed_slice() }));
             }
         }
@@ -146,6 +147,7 @@ impl Streams {
     }
 }
 
+/// Rebuilds an event from its stored record.
 fn past_event(record_id: RecordId, record: &bytes::Bytes, machine: &Machine) -> Event {
     let kv = decode(record);
     let creates = !record_id.tombstone && kv.version == 1;
@@ -154,7 +156,7 @@ fn past_event(record_id: RecordId, record: &bytes::Bytes, machine: &Machine) -> 
 }
 
 fn events(delivery: &Delivery, machine: &Machine, memory: &Memory) -> WatchResponse {
-    let event = |event: &Event| mvccpb::Event {
+    let to_proto = |event: &Event| mvccpb::Event {
         r#type: if event.record_id.tombstone { EventType::Delete } else { EventType::Put } as i32,
         kv: Some(event.key_value()),
         prev_kv: if delivery.prev_kv { previous(event, machine, memory) } else { None },
@@ -162,7 +164,7 @@ fn events(delivery: &Delivery, machine: &Machine, memory: &Memory) -> WatchRespo
 
     WatchResponse {
         fragment: delivery.fragment,
-        events: delivery.events().map(event).collect(),
+        events: delivery.events().map(to_proto).collect(),
         ..response(delivery.watch_id, delivery.header_revision)
     }
 }

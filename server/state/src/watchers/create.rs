@@ -48,7 +48,7 @@ impl WatchSpec {
 }
 
 impl From<&WatchCreateRequest> for WatchSpec {
-    /// An empty key means the smallest key.
+    /// Converts a request. An empty key means the smallest key.
     fn from(request: &WatchCreateRequest) -> WatchSpec {
         let key: &[u8] = if request.key.is_empty() { &[0] } else { &request.key };
         let filtered = |filter| request.filters.contains(&i32::from(filter));
@@ -120,9 +120,9 @@ impl Watchers {
         if spec.interval.is_empty() {
             return Err(CreateError::EmptyRange);
         }
-        if spec.watch_id == WatchId::ALL
-            || stream.watchers.contains_key(&spec.watch_id) && spec.watch_id.0 != 0
-        {
+        // A requested id of 0 lets the server choose, even if it has assigned 0 to a watcher.
+        let is_taken = spec.watch_id != WatchId(0) && stream.watchers.contains_key(&spec.watch_id);
+        if is_taken || spec.watch_id == WatchId::ALL {
             return Err(CreateError::DuplicateId);
         }
         if used >= limit {
@@ -147,6 +147,7 @@ impl Watchers {
         Ok(Created { watch_id, revision: self.current })
     }
 
+    /// Stores and indexes a new watcher, and returns its slot.
     fn insert(&mut self, id: StreamId, watch_id: WatchId, spec: &WatchSpec) -> u32 {
         let state = match spec.start {
             Revision(0) => State::Synced,
@@ -185,6 +186,7 @@ impl Watchers {
 }
 
 impl super::Stream {
+    /// Returns the next watch id, skipping those that the client has chosen.
     fn choose_id(&mut self) -> WatchId {
         while self.watchers.contains_key(&WatchId(self.next_id)) {
             self.next_id += 1;

@@ -43,7 +43,11 @@ impl Delivery {
         }
 
         let mut pieces: Vec<Piece> = self.pieces.drain(..whole_pieces).collect();
-        pieces.extend(self.pieces.first_mut().filter(|_| count > 0).map(|piece| piece.take_front(count)));
+        if count > 0
+            && let Some(piece) = self.pieces.first_mut()
+        {
+            pieces.push(piece.take_front(count));
+        }
         Delivery { pieces, fragment: self.fragment || !self.pieces.is_empty(), ..*self }
     }
 
@@ -144,6 +148,8 @@ impl Batch {
     /// Adds the events of a change that match the watcher.
     pub fn add_matching(&mut self, change: &IndexedChange, interval: &Interval, watcher: &Watcher) {
         let Some(piece) = Piece::select(change, interval, watcher) else { return };
+
+        // A revision is always added whole. Measuring stops early only to bound the work.
         for event in piece.events() {
             self.bytes += wire_size(event, watcher.options.prev_kv);
             if self.bytes >= self.bytes_max {

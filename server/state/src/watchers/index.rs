@@ -100,6 +100,7 @@ impl Index {
                 revision: change.revision,
                 kinds: Kinds::of(event),
             };
+
             if let Some(group) = self.keys.get(key) {
                 collector.add(*group);
             }
@@ -197,10 +198,12 @@ struct MatchCollector<'a> {
 }
 
 impl MatchCollector<'_> {
+    /// Adds a group once per change. Further events of that change only add their kinds.
     fn add(&mut self, group: Group) {
         let members = self.groups.get_mut(group.0).expect("a watched interval has a group");
-        if members.last_match.0 == self.revision {
-            let kinds = &mut self.matched[members.last_match.1].1;
+        let (last_revision, position) = members.last_match;
+        if last_revision == self.revision {
+            let (_, kinds) = &mut self.matched[position];
             kinds.puts |= self.kinds.puts;
             kinds.deletes |= self.kinds.deletes;
         } else {
@@ -216,6 +219,7 @@ enum Shape<'a> {
     Other,
 }
 
+/// Classifies an interval by the map in which the index keeps it.
 fn shape(interval: &Interval) -> Shape<'_> {
     match interval {
         Interval::Key(key) => Shape::Key(key),

@@ -37,6 +37,7 @@ impl Watchers {
 
         let has_watchers = live_watchers().next().is_some();
         if has_watchers {
+            // One turn serves all outstanding requests.
             if stream.progress_requests == 0 {
                 stream.turns.push_back(Turn::Progress);
             }
@@ -67,7 +68,8 @@ impl Watchers {
         any_due
     }
 
-    /// Does the same for the watchers in some [`Watchers::slots`]. Returns the streams to wake.
+    /// Marks the watchers in a range of [`Watchers::slots`] that are due for a periodic progress
+    /// notification. Returns the streams to wake.
     pub fn tick_progress_of(&mut self, slots: Range<u32>) -> &[StreamId] {
         self.woken.clear();
         for slot in slots {
@@ -128,7 +130,7 @@ impl Watchers {
             return None;
         }
 
-        // No other turn is queued, so it waits for the backlog or for watchers that read history.
+        // No other turn is queued, so wait for the backlog or for watchers that read history.
         stream.awake = false;
         Some(Pull::Idle)
     }

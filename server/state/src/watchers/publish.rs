@@ -30,17 +30,17 @@ impl Watchers {
         (self.current.0 - self.marked.0) as usize
     }
 
-    /// Processes the backlog, and subtracts the examined events and watchers from `credit` until it
+    /// Processes the backlog, and subtracts the examined events and watchers from `budget` until it
     /// is zero. Returns the streams to wake: those that have been idle and have something to send.
-    pub fn advance(&mut self, credit: &mut usize) -> &[StreamId] {
+    pub fn advance(&mut self, budget: &mut usize) -> &[StreamId] {
         self.woken.clear();
 
-        while *credit > 0 && self.marked < self.current {
+        while *budget > 0 && self.marked < self.current {
             let cost = match self.next_slot {
                 Some(slot) => self.mark_slot(slot),
-                None => self.index_next(*credit),
+                None => self.index_next(*budget),
             };
-            *credit = credit.saturating_sub(cost.max(1));
+            *budget = budget.saturating_sub(cost.max(1));
         }
         &self.woken
     }
@@ -66,6 +66,7 @@ impl Watchers {
             }
             self.finish_change();
         } else {
+            // Matching would exceed one step, so compare the watchers one at a time.
             self.next_slot = Some(0);
         }
 
@@ -94,6 +95,7 @@ impl Watchers {
         indexed.runs()
     }
 
+    /// Records that the oldest change of the backlog has marked all its watchers.
     fn finish_change(&mut self) {
         self.next_slot = None;
         self.marked = self.marked.next();

@@ -86,7 +86,8 @@ impl Watchers {
         self.indexed_history(request, upto, &changes);
     }
 
-    /// Does the same as [`Watchers::history`], in a time that does not grow with a change's size.
+    /// Passes in history like [`Watchers::history`], but already indexed, so that the time does not
+    /// grow with the size of a change.
     pub fn indexed_history(&mut self, request: &HistoryRequest, upto: Revision, changes: &[IndexedChange]) {
         let Some(slot) = self.take_reader(request) else { return };
         let watcher = self.watchers.get_mut(slot).expect("the watcher was just found");
@@ -113,6 +114,7 @@ impl Watchers {
         let Some(slot) = self.take_reader(request) else { return };
         let watcher = self.watchers.get_mut(slot).expect("the watcher was just found");
         watcher.state = State::Compacted;
+        // The cancellation reports the cursor as the compaction revision.
         watcher.cursor = compacted;
     }
 
@@ -133,10 +135,12 @@ impl Watchers {
         Some(slot)
     }
 
+    /// Serves one watcher according to its state. Returns `None` if it has nothing to send.
     fn turn(&mut self, slot: u32, budget: &mut usize) -> Option<Pull> {
         let ring_first = self.ring.first();
         let watcher = self.watchers.get_mut(slot).expect("a queued watcher exists");
         watcher.queued = false;
+        // Its first pending revision may have left the ring.
         if !watcher.is_synced(ring_first) {
             watcher.fall_behind(ring_first);
         }
@@ -150,7 +154,8 @@ impl Watchers {
         }
     }
 
-    /// Returns the next pending revision of a synced watcher, with its own number in the header.
+    /// Returns the events of a synced watcher's next pending revision, with that revision in the
+    /// header. If none is pending, returns its progress notification if one is due.
     fn next_pending(&mut self, slot: u32) -> Option<Pull> {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         let Some(revision) = watcher.take_pending() else {
@@ -170,7 +175,7 @@ impl Watchers {
     }
 
     /// Scans the ring for a watcher that is behind. The response contains several revisions and has
-    /// the newest number in its header.
+    /// the newest one in its header.
     fn scan_ring(&mut self, slot: u32, budget: &mut usize) -> Option<Pull> {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         let interval = self.index.interval(watcher.group);
@@ -196,6 +201,8 @@ impl Watchers {
         self.send(slot, self.ring.last(), batch.pieces)
     }
 
+    /// Requests the revisions between a watcher's cursor and the ring, or cancels the watcher if
+    /// they were compacted.
     fn request_history(&mut self, slot: u32) -> Pull {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         if watcher.cursor < self.compacted {
@@ -218,6 +225,7 @@ impl Watchers {
         })
     }
 
+    /// Cancels a watcher whose events were compacted. It keeps its id until its client cancels it.
     fn end(&mut self, slot: u32) -> Pull {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         watcher.state = State::Ended;
@@ -236,13 +244,15 @@ impl Watchers {
         self.streams.get_mut(stream)?.next_response(self.limits.fragment_bytes).map(Pull::Events)
     }
 
+    /// Queues a response with these events, if there are any. Returns the slot of the stream.
     fn push_to_outbox(&mut self, slot: u32, header_revision: Revision, pieces: Vec<Piece>) -> u32 {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         if !pieces.is_empty() {
             watcher.quiet = false;
             watcher.progress_due = false;
+
             let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
-            // Clients resume after the reported progress, so it must not be below an event that they have.
+            // Clients resume after the reported progress, so it must not be below a sent event.
             stream.progress_from = stream.progress_from.max(header_revision);
             stream.outbox.push_back(Delivery {
                 watch_id: watcher.id,

@@ -41,6 +41,7 @@ impl IndexedChange {
         let count = events_max.min(events.len() - self.indexed);
 
         for (position, event) in (self.indexed..).zip(&events[self.indexed..][..count]) {
+            // A run ends where the key order or the kind of event changes.
             if let Some(previous) = events[..position].last()
                 && (previous.key > event.key || previous.record_id.tombstone != event.record_id.tombstone)
             {

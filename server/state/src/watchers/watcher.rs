@@ -73,7 +73,8 @@ impl Watcher {
         true
     }
 
-    /// Discards the pending revisions; the watcher will scan from `unsent`, the first one not sent.
+    /// Switches a synced watcher to scanning, from its first pending revision, or from `unsent` if
+    /// none is pending.
     pub fn fall_behind(&mut self, unsent: Revision) {
         if self.state == State::Synced {
             self.cursor = self.cursor.max(self.pending.front().copied().unwrap_or(unsent));
