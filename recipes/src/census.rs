@@ -116,6 +116,9 @@ pub struct CensusBuilder {
     alive: BTreeSet<String>,
 }
 
+#[deprecated(note = "renamed to `CensusBuilder`")]
+pub type Taking = CensusBuilder;
+
 impl CensusBuilder {
     pub fn new(root: Root) -> CensusBuilder {
         CensusBuilder {
@@ -170,6 +173,7 @@ impl CensusBuilder {
 
     fn count_waiter(&mut self, name: &str) {
         let locks = &mut self.census.locks;
+        // Keys arrive in order, so a new name starts the next queue.
         if self.lock != name {
             self.lock = name.to_owned();
             self.queue_length = 0;
@@ -181,6 +185,7 @@ impl CensusBuilder {
         locks.longest_queue = locks.longest_queue.max(self.queue_length);
     }
 
+    /// Forgets the previous service's live instances when the keys of the next service begin.
     fn enter_service(&mut self, service: &str) {
         if self.service != service {
             self.service = service.to_owned();
@@ -203,6 +208,9 @@ pub enum KeyEvent {
     InstanceLost,
     InstanceRemoved,
 }
+
+#[deprecated(note = "renamed to `KeyEvent`")]
+pub type Deed = KeyEvent;
 
 impl KeyEvent {
     pub const ALL: [KeyEvent; 10] = [
@@ -250,7 +258,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::lock::keys::{Keys, Owner, hexadecimal};
+    use crate::lock::keys::{Keys, ORIGINAL, Owner, hexadecimal};
 
     fn census_of(keys: &[(Vec<u8>, Bytes)]) -> Census {
         let mut keys = keys.to_vec();
@@ -271,7 +279,7 @@ mod tests {
         for (name, waiters) in [("a", 2), ("b/c", 0), ("d", 5)] {
             let lock = Keys::new(&root, name);
             keys.push((lock.state(), Bytes::new()));
-            keys.push((lock.holder(&owner(1), false), Bytes::new()));
+            keys.push((lock.holder(&owner(1), ORIGINAL), Bytes::new()));
             keys.extend(
                 (0..waiters).map(|index| (lock.queued(&hexadecimal(index), &owner(index + 2)), Bytes::new())),
             );
@@ -313,18 +321,24 @@ mod tests {
     #[test]
     fn key_changes_are_classified_as_events() {
         let root = Root::server();
-        let classify = |segments: &[&str], created| KeyEvent::classify(&root, &root.key(segments), created);
+        let on_create = |key: &[u8]| KeyEvent::classify(&root, key, true);
+        let on_delete = |key: &[u8]| KeyEvent::classify(&root, key, false);
+        let leader_key = root.key(&["election", "a", "term", "leader", "7"]);
+        let loss_key = root.key(&["registry", "web", "loss", "1"]);
         let lock = Keys::new(&root, "a/b");
         let owner = Owner { session: 1, id: "x".into() };
 
-        assert_eq!(KeyEvent::classify(&root, &lock.holder(&owner, false), true), Some(KeyEvent::LockGranted));
-        assert_eq!(KeyEvent::classify(&root, &lock.queued("1", &owner), true), Some(KeyEvent::LockQueued));
-        assert_eq!(KeyEvent::classify(&root, &lock.state(), true), None);
-        assert_eq!(classify(&["election", "a", "term", "leader", "7"], false), Some(KeyEvent::LeaderEnded));
-        assert_eq!(classify(&["registry", "web", "loss", "1"], true), Some(KeyEvent::InstanceLost));
-        assert_eq!(classify(&["registry", "web", "loss", "1"], false), None);
-        assert_eq!(KeyEvent::classify(&root, b"/elsewhere/lock", true), None);
+        assert_eq!(on_create(&lock.holder(&owner, ORIGINAL)), Some(KeyEvent::LockGranted));
+        assert_eq!(on_create(&lock.queued("1", &owner)), Some(KeyEvent::LockQueued));
+        assert_eq!(on_create(&lock.state()), None);
+        assert_eq!(on_delete(&leader_key), Some(KeyEvent::LeaderEnded));
+        assert_eq!(on_create(&loss_key), Some(KeyEvent::InstanceLost));
+        assert_eq!(on_delete(&loss_key), None);
+        assert_eq!(on_create(b"/elsewhere/lock"), None);
+    }
 
+    #[test]
+    fn variant_lists_are_in_discriminant_order() {
         for (index, state) in State::ALL.into_iter().enumerate() {
             assert_eq!(state as usize, index);
         }

@@ -46,6 +46,9 @@ pub use observe::Observation;
 pub use transfer::TransferProgress;
 pub use validate::{CANDIDATES_MAX, VALUE_BYTES_MAX};
 
+#[deprecated(note = "renamed to `TransferProgress`")]
+pub type Following<P> = TransferProgress<P>;
+
 /// Maximum number of attempts of one call. Each failed attempt means that another client's
 /// succeeded.
 const ATTEMPTS_MAX: usize = 64;
@@ -114,9 +117,11 @@ impl<P: Primitives> Elections<P> {
         Keys::new(self.root.clone(), name)
     }
 
+    /// Reads the election's state. Linearizable.
     async fn read(&self, keys: &Keys) -> Result<State, Failure> {
         let mut state = State::from_response(keys, self.primitives.txn(State::read_txn(keys)).await?)?;
 
+        // The way a lost leader's session ended decides whether the lock delay applies.
         if let Some(leader) = state.lost_term().and_then(|term| term.leader.as_ref()) {
             let ended = session::ended(&self.primitives, &self.root, leader.session_id).await?;
             state.session_end = ended.map_or_else(SessionEnd::default, |ended| SessionEnd {
@@ -158,6 +163,7 @@ impl<P: Primitives> Elections<P> {
 
             let result = self.attempt(keys, &state, &transition, &attempts).await;
             if let Attempt::Done(revision) = attempts.record(keys, result)? {
+                // A vacancy or a preempting policy can make another transition due at once.
                 if transition.start.is_none() || state.policy.preempts {
                     // The request itself has been carried out. If this fails, any other process can
                     // complete the rest.
@@ -169,7 +175,7 @@ impl<P: Primitives> Elections<P> {
         }
     }
 
-    /// Attempts a transition and returns its revision.
+    /// Grants the leases of a transition's timers, then attempts it and returns its revision.
     async fn attempt(
         &self,
         keys: &Keys,
@@ -207,11 +213,18 @@ impl<P: Primitives> Elections<P> {
 /// Counts the failed attempts of a call.
 #[derive(Default)]
 struct Attempts {
+    /// Attempts that certainly had no effect.
     conflicts: usize,
+    /// Attempts whose response was lost.
     unknown: usize,
 }
 
 impl Attempts {
+    /// Returns whether an earlier attempt may have been committed although its response was lost.
+    fn maybe_committed(&self) -> bool {
+        self.unknown > 0
+    }
+
     /// Counts an attempt that failed. Returns an error if it cannot be retried.
     fn record(
         &mut self,
@@ -220,7 +233,7 @@ impl Attempts {
     ) -> Result<Attempt<i64>, Failure> {
         match result {
             Ok(Attempt::Done(revision)) => return Ok(Attempt::Done(revision)),
-            // A lease expired between its grant and the transaction.
+            // The state changed, or a lease expired between its grant and the transaction.
             Ok(Attempt::Retry) | Err(Failure::LeaseUnknown) => self.conflicts += 1,
             // The next read shows whether the transaction was committed.
             Err(Failure::Unknown(_)) if self.unknown < UNKNOWN_MAX => self.unknown += 1,

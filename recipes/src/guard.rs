@@ -42,6 +42,7 @@ pub fn compare(key: &[u8], token: i64) -> Compare {
     }
 }
 
+/// Formats a guard as `<key>=<token>`, with the key percent-encoded.
 pub fn text(key: &[u8], token: i64) -> String {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
 
@@ -105,6 +106,7 @@ fn parse_one(part: &str) -> Result<Compare, Malformed> {
     Ok(compare(&key, token))
 }
 
+/// Decodes a percent-encoded key. Returns `None` for a bad escape or an unescaped reserved byte.
 fn unescape(name: &str) -> Option<Vec<u8>> {
     let mut key = Vec::with_capacity(name.len());
     let mut bytes = name.bytes();
@@ -127,7 +129,7 @@ fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte)
 }
 
-/// Shortens the quoted text, which comes from a client.
+/// Builds the error. `part` comes from a client, so it is shortened and escaped.
 fn malformed(part: &str, reason: &'static str) -> Malformed {
     const QUOTED_CHARS_MAX: usize = 64;
     let part = part.chars().take(QUOTED_CHARS_MAX).flat_map(char::escape_default).collect();

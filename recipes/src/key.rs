@@ -103,7 +103,7 @@ pub(crate) fn escape(segment: &str, key: &mut Vec<u8>) {
     key.extend_from_slice(rest);
 }
 
-/// Formats a number as 16 digits, so that text order equals numeric order.
+/// Formats a number as 16 hexadecimal digits, so that text order equals numeric order.
 pub fn hexadecimal(number: i64) -> String {
     // Several times as fast as `format!`. Each lock request needs dozens of these.
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
@@ -116,12 +116,19 @@ pub(crate) fn derived_lease(parts: &[&[u8]]) -> i64 {
     const BASIS: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01b3;
 
-    let hash = parts.iter().fold(BASIS, |hash, part| {
-        part.iter().chain(&[0xff]).fold(hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
-    });
+    let mut hash = BASIS;
+    for part in parts {
+        // The terminator distinguishes ("ab", "c") from ("a", "bc").
+        for byte in part.iter().chain(&[0xff]) {
+            hash = (hash ^ u64::from(*byte)).wrapping_mul(PRIME);
+        }
+    }
+
+    // Clear the sign bit and avoid 0, which means no lease.
     (hash >> 1).max(1).cast_signed()
 }
 
+/// Reverses [`escape`]. Returns `None` for a bad escape or invalid UTF-8.
 fn unescape(segment: &[u8]) -> Option<String> {
     let mut name = Vec::with_capacity(segment.len());
     let mut bytes = segment.iter();

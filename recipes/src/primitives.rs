@@ -9,6 +9,9 @@ use tenure_proto::mvccpb::Event;
 
 use crate::outage::{Cause, Outage};
 
+/// The lease id of a key that never expires.
+pub(crate) const NO_LEASE: i64 = 0;
+
 /// A revisioned store with leases. Clones use the same store. All times are whole seconds.
 pub trait Primitives: Clone + Send + Sync + 'static {
     type Changes: Changes;

@@ -43,6 +43,11 @@ impl Reads {
         self
     }
 
+    /// Adds a range without a limit.
+    pub fn full_range(self, range: (Vec<u8>, Vec<u8>)) -> Reads {
+        self.range(range, 0)
+    }
+
     pub async fn run<P: Primitives>(self, primitives: &P, fresh: Fresh) -> Result<ReadResults, Failure> {
         let min_local_revision = match fresh {
             Fresh::Now => None,
@@ -52,17 +57,21 @@ impl Reads {
 
         // Try this member's state first, and fall back to a linearizable read.
         if let Some(min_revision) = min_local_revision {
-            let found = self.send(primitives, true).await?;
+            let found = self.send(primitives, Fresh::Any).await?;
             if found.revision >= min_revision {
                 return Ok(found);
             }
         }
 
-        self.send(primitives, false).await
+        self.send(primitives, Fresh::Now).await
     }
 
-    async fn send<P: Primitives>(&self, primitives: &P, serializable: bool) -> Result<ReadResults, Failure> {
+    /// Sends one request, which is linearizable only for [`Fresh::Now`].
+    async fn send<P: Primitives>(&self, primitives: &P, fresh: Fresh) -> Result<ReadResults, Failure> {
+        let serializable = fresh != Fresh::Now;
         let range = |range: &RangeRequest| RangeRequest { serializable, ..range.clone() };
+
+        // A single range needs no transaction.
         if let [only] = &self.0[..] {
             let response = primitives.range(range(only)).await?;
             let revision = response.header.map_or(0, |header| header.revision);
@@ -93,6 +102,11 @@ impl ReadResults {
     /// Returns the key of the next range, which was for a single key.
     pub fn take_one(&mut self) -> Option<KeyValue> {
         self.take().into_iter().next()
+    }
+
+    /// Returns the keys of all remaining ranges.
+    pub fn into_kvs(self) -> impl Iterator<Item = KeyValue> {
+        self.ranges.into_iter().flatten()
     }
 }
 

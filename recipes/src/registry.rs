@@ -50,6 +50,19 @@ pub use mirror::{Delta, InstanceChange, Mirror};
 pub use remote::{CheckedServices, interval_ms, timeout_ms};
 pub use selector::selects;
 
+#[deprecated(note = "renamed to `KeyChange`")]
+pub type Deed = KeyChange;
+#[deprecated(note = "renamed to `StoredInstance`")]
+pub type Held = StoredInstance;
+#[deprecated(note = "renamed to `ServiceCheck`")]
+pub type Look = ServiceCheck;
+#[deprecated(note = "renamed to `InstanceChange`")]
+pub type Moved = InstanceChange;
+#[deprecated(note = "renamed to `Dependencies`")]
+pub type Supply = Dependencies;
+#[deprecated(note = "renamed to `Update`")]
+pub type Told = Update;
+
 /// Maximum number of heartbeats per message.
 pub const HEARTBEATS_MAX: usize = 10_000;
 
@@ -124,6 +137,7 @@ impl Attempts {
         self.record_failure(Failure::contended("too many concurrent changes to the instance; retry"))
     }
 
+    /// Counts a failed attempt. Returns the failure once no attempts are left.
     fn record_failure(&mut self, failure: Failure) -> Result<(), Failure> {
         self.0 += 1;
         if self.0 >= ATTEMPTS_MAX { Err(failure) } else { Ok(()) }

@@ -39,6 +39,9 @@ pub struct OpenRequest {
     pub unix_ms: i64,
 }
 
+#[deprecated(note = "renamed to `OpenRequest`")]
+pub type Wish = OpenRequest;
+
 #[derive(Clone, Debug, PartialEq)]
 pub struct Opened {
     pub session: Session,
@@ -94,20 +97,23 @@ pub async fn open<P: Primitives>(
 /// Grants a lease. Only this call uses the id, so if the lease exists, an earlier attempt created
 /// it.
 async fn grant<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result<i64, Failure> {
+    let outage = match primitives.grant(lease, ttl_s).await {
+        Err(Failure::Unknown(outage)) => outage,
+        result => return result,
+    };
+
+    // The response was lost, so retry once.
     match primitives.grant(lease, ttl_s).await {
-        Ok(ttl_s) => Ok(ttl_s),
-        Err(Failure::Unknown(outage)) => match primitives.grant(lease, ttl_s).await {
-            Err(Failure::LeaseExists) => match primitives.time_to_live(lease).await? {
-                Some(ttl) => Ok(ttl.granted_s),
-                None => Err(Failure::Unavailable(outage)),
-            },
-            result => result,
+        Err(Failure::LeaseExists) => match primitives.time_to_live(lease).await? {
+            Some(ttl) => Ok(ttl.granted_s),
+            None => Err(Failure::Unavailable(outage)),
         },
-        Err(failure) => Err(failure),
+        result => result,
     }
 }
 
-/// Writes the session's record. Returns another session if the client key belongs to one.
+/// Writes the session's record, unless its client key is taken. Returns the session that has the
+/// key in that case, and the revision.
 async fn write_record<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -176,6 +182,7 @@ pub(crate) async fn record_kill<P: Primitives>(
 
 /// Writes the record before the session's keys disappear, so that clients that see them disappear
 /// find the reason. If two callers end a session, the first record stays.
+/// Returns whether the session exists.
 async fn record_end<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -195,6 +202,7 @@ async fn record_end<P: Primitives>(
     };
 
     match primitives.txn(txn.clone()).await {
+        // A retry is safe, because the condition keeps an existing record.
         Err(Failure::Unknown(_)) => primitives.txn(txn).await?,
         result => result?,
     };
@@ -204,7 +212,7 @@ async fn record_end<P: Primitives>(
 /// Revokes a session's lease. Returns whether it existed.
 pub(crate) async fn revoke<P: Primitives>(primitives: &P, session: i64) -> Result<bool, Error> {
     match primitives.revoke(session).await {
-        // The session has ended, by this call or by expiry.
+        // The lost attempt may have revoked the lease, so a missing one counts as having existed.
         Err(Failure::Unknown(_)) => Ok(primitives.revoke(session).await.map(|_| true)?),
         result => Ok(result?),
     }
@@ -240,6 +248,7 @@ pub fn belonging(root: &Root, key: Bytes) -> Option<Belonging> {
         return Some(Belonging { key, ..Belonging::default() });
     };
 
+    // A recipe's key has the form `<kind>/<name>/<role...>`.
     let role = segments.split_off(segments.len().min(2));
     let mut segments = segments.into_iter();
     let kind = segments.next().unwrap_or_default();
@@ -263,6 +272,7 @@ pub async fn list<P: Primitives>(
 
     let (mut from, end) = root.below(&["session"]);
     if after != 0 {
+        // Appending a zero byte gives the next possible key.
         from = session_key(root, after);
         from.push(0);
     }
@@ -281,7 +291,10 @@ pub fn hex(session: i64) -> String {
 
 /// Parses a session id from a segment of a key.
 pub fn from_hex(segment: &str) -> Option<i64> {
-    (segment.len() == 16).then(|| u64::from_str_radix(segment, 16).ok())?.map(u64::cast_signed)
+    if segment.len() != 16 {
+        return None;
+    }
+    u64::from_str_radix(segment, 16).ok().map(u64::cast_signed)
 }
 
 pub(crate) fn session_key(root: &Root, session: i64) -> Vec<u8> {

@@ -10,6 +10,7 @@ use tenure_proto::etcdserverpb::{
 
 use crate::primitives::{Failure, Primitives};
 
+/// A transaction under construction: its changes apply only if all its conditions hold.
 #[derive(Clone, Default)]
 pub struct Step {
     compare: Vec<Compare>,
@@ -57,6 +58,7 @@ impl Step {
 
     /// Requires that no key exists from `from` up to, excluding, `to`.
     pub fn require_empty(&mut self, from: Vec<u8>, to: Vec<u8>) {
+        // A compare over a range must hold for every key, and no key has the creation revision 0.
         self.require_created(from, 0);
         if let Some(compare) = self.compare.last_mut() {
             compare.range_end = to.into();

@@ -98,6 +98,7 @@ pub async fn kill<P: LeaseKeys>(
     Ok(existed)
 }
 
+/// An operation on the selected acquisitions of one session.
 struct Call<'a, P> {
     primitives: &'a P,
     root: &'a Root,
@@ -125,7 +126,8 @@ impl<P: LeaseKeys> Call<'_, P> {
             let mut queues = BTreeSet::new();
             items.retain(|item| match &item.role {
                 Role::Waiter { keys } => {
-                    queues.insert((item.name.clone(), part(self.root, &keys[0]).is_some()))
+                    let is_lock = part(self.root, &keys[0]).is_some();
+                    queues.insert((item.name.clone(), is_lock))
                 }
                 Role::Holder(..) | Role::Leader => true,
             });
@@ -137,6 +139,7 @@ impl<P: LeaseKeys> Call<'_, P> {
     /// Deletes the keys of waiters as an expiry would, many per transaction. One by one, a client
     /// could abandon them faster than they are removed.
     async fn delete_waiters(&self, items: &[Item]) -> Result<(), Failure> {
+        // One nested transaction per acquisition, so that a conflict skips only that waiter.
         let mut waiters: BTreeMap<i64, Step> = BTreeMap::new();
         for item in items {
             let Role::Waiter { keys } = &item.role else { continue };
@@ -158,6 +161,7 @@ impl<P: LeaseKeys> Call<'_, P> {
         Ok(())
     }
 
+    /// Ends one grant or term. For a waiter, whose keys are deleted already, reconciles its queue.
     async fn clear_one(&self, item: Item, kill: Option<&Ended>) -> Result<(), Error> {
         let Call { primitives, root, unix_ms, .. } = *self;
         let Item { acquisition_id, name, created: token, role } = item;
@@ -179,6 +183,7 @@ impl<P: LeaseKeys> Call<'_, P> {
         Ok(())
     }
 
+    /// Removes the selected revocations, and reads again until none is left.
     async fn acknowledge(&self) -> Result<(), Error> {
         for _ in 0..PASSES_MAX {
             let mut pending = revocation::pending(self.primitives, self.root, self.session).await?;
@@ -216,11 +221,13 @@ impl<P: LeaseKeys> Call<'_, P> {
     /// Lets the successors of an earlier revocation start at once.
     async fn skip_wait(&self, pending: Pending) -> Result<(), Error> {
         let barrier = pending.record.barrier;
+        // A revocation without a barrier blocks no successor.
         let Some(revocation) = pending.record.revocation.filter(|_| !barrier.is_empty()) else {
             return Ok(());
         };
         let token = revocation.token;
 
+        // The barrier belongs either to a lock or to an election.
         if let Some((name, Part::Revoked(owner))) = part(self.root, &barrier) {
             let request = BreakRequest { skip_delay: true, unix_ms: self.unix_ms, ..BreakRequest::default() };
             lock::break_grant(self.primitives, self.root, &name, token, Some(&owner), &request).await?;

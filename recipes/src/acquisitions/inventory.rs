@@ -49,7 +49,7 @@ pub(super) enum Role {
 }
 
 impl Inventory {
-    /// Returns `None` if the session has ended.
+    /// Reads a session's tracked acquisitions. Returns `None` if the session has ended.
     pub async fn read<P: LeaseKeys>(
         primitives: &P,
         root: &Root,
@@ -62,12 +62,14 @@ impl Inventory {
 
         let mut items = Vec::with_capacity(keys.len());
         for kv in &keys {
+            // The id 0 marks an untracked acquisition.
             items.extend(decode_item(root, kv)?.filter(|item| item.acquisition_id != 0));
         }
         Ok(Some(Inventory { items, revision }))
     }
 }
 
+/// Decodes the key of a holder, waiter, leader or candidate. Returns `None` for any other key.
 fn decode_item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
     let Some((name, part)) = part(root, &kv.key) else { return decode_election_item(root, kv) };
 

@@ -26,6 +26,7 @@ pub async fn report<P: LeaseKeys>(
 ) -> Result<Option<SessionReport>, Failure> {
     for _ in 0..ATTEMPTS_MAX {
         match read(primitives, root, session).await {
+            // The inventory's revision was compacted before the remaining keys were read.
             Err(Failure::Compacted { .. }) => {}
             result => return result,
         }
@@ -33,6 +34,7 @@ pub async fn report<P: LeaseKeys>(
     Err(Failure::contended(format!("compactions interrupted the report of session {session:x}; retry")))
 }
 
+/// Makes one attempt to build the report, reading all keys at the inventory's revision.
 async fn read<P: LeaseKeys>(
     primitives: &P,
     root: &Root,
@@ -54,6 +56,7 @@ async fn read<P: LeaseKeys>(
         acquisitions.insert(acquisition.id, acquisition);
     }
 
+    // A revocation record overrides the state of the keys that its acquisition still has.
     for kv in read_at(primitives, revocation::range(root, session), revision).await? {
         let RevocationRecord { acquisition_id: id, revocation, .. } = decode(&kv)?;
         let token = revocation.as_ref().map_or(0, |revocation| revocation.token);
@@ -70,6 +73,7 @@ fn describe(items: &[Item]) -> Acquisition {
     for item in items {
         let state = match &item.role {
             Role::Waiter { .. } => State::Waiting,
+            // An acquisition that has lost one of its locks counts as revoked.
             Role::Holder(_, holding) if items.len() < holding.lock_count as usize => State::Revoked,
             Role::Holder(..) | Role::Leader => State::Granted,
         };
@@ -86,6 +90,7 @@ fn describe(items: &[Item]) -> Acquisition {
     acquisition
 }
 
+/// Reads a range at a revision that this member has already applied.
 async fn read_at<P: Primitives>(
     primitives: &P,
     (key, range_end): (Vec<u8>, Vec<u8>),
@@ -110,6 +115,7 @@ pub struct Reports<P: Primitives> {
     watches: Option<(P::Changes, P::Changes)>,
 }
 
+/// Follows a session's reports. The watches start with the first [`Reports::read`].
 pub fn follow<P: LeaseKeys>(primitives: &P, root: &Root, session: i64) -> Reports<P> {
     Reports { primitives: primitives.clone(), root: root.clone(), session, watches: None }
 }
@@ -122,6 +128,7 @@ impl<P: LeaseKeys> Reports<P> {
 
         self.watches = None;
         match change {
+            // A compaction may have hidden a notice, so it also makes a report due.
             Ok(_) | Err(Failure::Compacted { .. }) => Ok(()),
             Err(failure) => Err(failure),
         }

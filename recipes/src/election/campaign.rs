@@ -34,6 +34,7 @@ pub struct Campaign<P: Primitives> {
     ready: VecDeque<(i64, Event)>,
     /// No event up to this revision was missed.
     revision: i64,
+    /// This campaign completes due transitions itself; see [`Campaign::helping`].
     reconciles: bool,
     reconcile_due: bool,
     /// The watch has ended because the next events were compacted.
@@ -136,8 +137,10 @@ impl<P: Primitives> Campaign<P> {
         }
     }
 
+    /// Queues the event that a change means for this candidate, if any.
     fn apply(&mut self, change: &Change) {
         self.revision = change.revision;
+        // A deleted key may be an expired session or timer, which can make a transition due.
         self.reconcile_due |=
             self.reconciles && change.events.iter().any(|event| event.r#type() == EventType::Delete);
 
@@ -145,7 +148,7 @@ impl<P: Primitives> Campaign<P> {
         self.ready.extend(next_event.map(|event| (change.revision, event)));
     }
 
-    /// Determines why a candidacy ended without a term.
+    /// Determines why the candidate's key is gone, and queues the final event.
     async fn determine_end(&mut self) -> Result<(), Failure> {
         let ended = match self.elections.find_past_term(&self.keys, &self.tracker).await? {
             Some(term) => term_ended(&term),
@@ -186,11 +189,10 @@ impl<P: Primitives> Elections<P> {
         keys: &Keys,
         tracker: &CandidateTracker,
     ) -> Result<Option<ElectionTerm>, Failure> {
-        let (from, to) = keys.past_terms();
         let range = RangeRequest {
             min_mod_revision: tracker.since_revision,
             limit: TERMS_SEARCHED,
-            ..ops::range((from, to))
+            ..ops::range(keys.past_terms())
         };
 
         for kv in &self.primitives.range(range).await?.kvs {
@@ -214,7 +216,7 @@ impl CandidateTracker {
         candidate.id == self.id && candidate.session_id == self.session
     }
 
-    /// Returns the events that describe this state, regardless of earlier ones.
+    /// Sets the phase from `state`, and returns the events that describe it.
     fn reset(&mut self, keys: &Keys, state: &State) -> Vec<Event> {
         if let Some(term) = state.led_by(&self.id, self.session) {
             self.phase = Phase::Leading(term.epoch);
@@ -263,7 +265,9 @@ impl CandidateTracker {
         None
     }
 
+    /// Returns the end of the term, or else a change of the switchover, if the revision has one.
     fn apply_while_leading(&mut self, keys: &Keys, epoch: i64, change: &Change) -> Option<Event> {
+        // `Some(None)` means that the switchover's key was deleted.
         let mut handover = None;
         let mut record = None;
         let mut leader_deleted = false;
@@ -282,6 +286,7 @@ impl CandidateTracker {
 
         if leader_deleted {
             self.phase = Phase::Finished;
+            // Only an ended session deletes the leader key without recording the term.
             let lost = Ended { reason: Reason::SessionLost.into(), epoch, ..Ended::default() };
             return Some(Event::Ended(record.as_ref().map_or(lost, term_ended)));
         }
@@ -295,6 +300,7 @@ impl CandidateTracker {
         }
     }
 
+    /// Returns the event for a switchover, unless it has been reported already.
     fn on_handover(&mut self, handover: &Handover) -> Option<Event> {
         let is_new = self.handover.as_ref() != Some(&handover.transfer_id);
         self.handover = Some(handover.transfer_id.clone());
@@ -306,6 +312,7 @@ fn elected_event(keys: &Keys, epoch: i64, token: i64) -> Event {
     Event::Elected(Elected { epoch, token, guard: Some(guard::of(&keys.leader(epoch), token)) })
 }
 
+/// Converts the record of an ended term to the campaign's final event.
 fn term_ended(term: &ElectionTerm) -> Ended {
     if term.end() == End::SessionExpired {
         return Ended {

@@ -15,7 +15,7 @@ use super::validate::{self, CANDIDATES_MAX};
 use super::{Attempts, Elections, header, ops};
 use crate::attempt::Attempt;
 use crate::guard;
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Fresh, Reads, decode};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::Step;
@@ -71,6 +71,7 @@ impl<P: Primitives> Elections<P> {
                 break;
             }
 
+            // A tracked request uses up its id. An untracked one may be a deposed leader's retry.
             let mut step = Step::default();
             if let Some(slot) = slot {
                 slot.check_unused()?;
@@ -107,6 +108,7 @@ impl<P: Primitives> Elections<P> {
             }
         }
 
+        // Another call may have ended the acquisition since it entered.
         let state = self.run_due_transitions(keys).await?;
         if tracked && !state.candidate(id, session).is_some_and(is_same_acquisition) {
             return Err(Refusal::acquisition_ended().into());
@@ -163,8 +165,11 @@ impl<P: Primitives> Elections<P> {
                 // If this is a retry of an update whose response was lost, transitions that follow
                 // from it may still be due.
                 self.run_due_transitions(&keys).await?;
-                let outcome =
-                    if attempts.unknown > 0 { UpdateOutcome::Updated } else { UpdateOutcome::Superseded };
+                let outcome = if attempts.maybe_committed() {
+                    UpdateOutcome::Updated
+                } else {
+                    UpdateOutcome::Superseded
+                };
                 return respond(outcome, state.revision);
             }
 
@@ -200,7 +205,8 @@ impl<P: Primitives> Elections<P> {
             if let Some(term) = state.led_by(id, session) {
                 let name = request.name.clone();
                 let token = term.token;
-                // A switchover to a candidate that is gone must not keep the leader from leaving.
+                // If a switchover's target is gone, this only aborts the switchover. The term is
+                // then still current, and the next round resigns.
                 self.resign(&ElectionResignRequest { name: name.clone(), token, ..Default::default() })
                     .await?;
                 let resigned = self.read(&keys).await?;
@@ -212,10 +218,11 @@ impl<P: Primitives> Elections<P> {
             }
 
             let Some(index) = state.position(id, session) else {
+                // Withdrawing also discards a deposition that has not been reported.
                 if self.deposed_term(&keys, id, session, &state).await?.is_some() {
                     self.clear_deposed(&keys, id, session).await?;
                 }
-                let outcome = if attempts.unknown > 0 {
+                let outcome = if attempts.maybe_committed() {
                     WithdrawOutcome::Withdrawn
                 } else {
                     WithdrawOutcome::NotStanding
@@ -291,11 +298,12 @@ fn create_candidate_txn(keys: &Keys, state: &State, request: &CampaignRequest) -
 
     if !state.policy.is_stored {
         txn.compare.push(ops::created_at(keys.policy(), 0));
-        txn.success.push(ops::put(keys.policy(), &state.policy.to_message(), 0));
+        txn.success.push(ops::put(keys.policy(), &state.policy.to_message(), NO_LEASE));
     }
     txn
 }
 
+/// Returns the candidate with the fields that the request sets.
 fn apply_update(candidate: &Candidate, request: &UpdateCandidateRequest) -> Candidate {
     let labels = if request.replace_labels { &request.labels } else { &candidate.labels };
     Candidate {
@@ -307,6 +315,7 @@ fn apply_update(candidate: &Candidate, request: &UpdateCandidateRequest) -> Cand
         labels: labels.clone(),
         value: request.value.clone().unwrap_or_else(|| candidate.value.clone()),
         seq: request.seq,
+        // Not stored: readers take it from the key's creation revision.
         since_revision: 0,
         acquisition_id: candidate.acquisition_id,
     }

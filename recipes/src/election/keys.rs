@@ -151,6 +151,7 @@ impl Keys {
         self.below(&["timer"])
     }
 
+    /// Parses a key. Returns `None` for other elections' keys and for keys without a role.
     pub(super) fn role(&self, key: &[u8]) -> Option<KeyRole> {
         let segments = self.root.segments(key)?;
         let segments: Vec<&str> = segments.iter().map(String::as_str).collect();

@@ -14,7 +14,7 @@ use super::state::{self, State};
 use super::validate;
 use super::{Elections, UNKNOWN_MAX, header, ops};
 use crate::guard;
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::refusal::Error;
 
 /// Maximum number of elections per page. Each takes three ranges of one transaction.
@@ -23,6 +23,7 @@ const HISTORY_PAGE: i64 = 100;
 const HISTORY_PAGE_MAX: i64 = 1_000;
 
 impl<P: Primitives> Elections<P> {
+    /// Returns the latest term and, during a vacancy, the reason why no candidate is elected.
     pub async fn leader(&self, request: &ElectionLeaderRequest) -> Result<ElectionLeaderResponse, Error> {
         validate::name(&request.name)?;
         let keys = self.keys(&request.name);
@@ -38,7 +39,10 @@ impl<P: Primitives> Elections<P> {
             ..ElectionLeaderResponse::default()
         };
 
-        if let (Some(term), Some(_)) = (&mut response.term, state.lost_term()) {
+        // Report a lost leader's end even before a transition has recorded it.
+        if state.lost_term().is_some()
+            && let Some(term) = &mut response.term
+        {
             term.set_end(End::SessionExpired);
         }
         if request.detail {
@@ -91,14 +95,17 @@ impl<P: Primitives> Elections<P> {
         Ok(ElectionHistoryResponse { header: header(state.revision), terms, more })
     }
 
+    /// Returns the effective policy, after replacing it if the request has a new one.
     pub async fn policy(&self, request: &ElectionPolicyRequest) -> Result<ElectionPolicyResponse, Error> {
         validate::name(&request.name)?;
         let keys = self.keys(&request.name);
 
         if let Some(policy) = &request.set {
             validate::policy(policy)?;
-            let txn =
-                TxnRequest { success: vec![ops::put(keys.policy(), policy, 0)], ..TxnRequest::default() };
+            let txn = TxnRequest {
+                success: vec![ops::put(keys.policy(), policy, NO_LEASE)],
+                ..TxnRequest::default()
+            };
             self.run_idempotent(txn).await?;
             self.run_due_transitions(&keys).await?;
         }
@@ -117,11 +124,13 @@ impl<P: Primitives> Elections<P> {
         let (first, to) = self.root.below(&["elections"]);
         let mut from = first.max(self.root.key(&["elections", &request.prefix]));
         if !request.after.is_empty() {
+            // Appending a zero byte gives the next possible key.
             let mut after_key = self.root.key(&["elections", &request.after]);
             after_key.push(0);
             from = from.max(after_key);
         }
 
+        // One extra key shows whether there is another page.
         let range = RangeRequest { limit: limit + 1, keys_only: true, ..ops::range((from, to)) };
         let response = self.primitives.range(range).await?;
         let revision = response.header.map_or(0, |header| header.revision);
@@ -140,6 +149,7 @@ impl<P: Primitives> Elections<P> {
         Ok(ListElectionsResponse { header: header(revision), elections, more })
     }
 
+    /// Reads the latest term, vacancy and candidate count of each election at `revision`.
     async fn summaries(&self, names: Vec<String>, revision: i64) -> Result<Vec<Election>, Failure> {
         if names.is_empty() {
             return Ok(Vec::new());
@@ -156,6 +166,7 @@ impl<P: Primitives> Elections<P> {
         let mut ranges = ops::ranges(response);
         let mut elections = Vec::with_capacity(names.len());
         for name in names {
+            // The results have the order of the three ranges above.
             let latest = ranges.next().unwrap_or_default();
             let leaders = ranges.next().unwrap_or_default();
             let candidates = ranges.next().unwrap_or_default().count;
@@ -165,7 +176,7 @@ impl<P: Primitives> Elections<P> {
         Ok(elections)
     }
 
-    /// Runs a transaction that has the same effect if it is repeated.
+    /// Runs an idempotent transaction, and retries it after up to [`UNKNOWN_MAX`] lost responses.
     async fn run_idempotent(&self, txn: TxnRequest) -> Result<(), Failure> {
         for _ in 0..UNKNOWN_MAX {
             match self.primitives.txn(txn.clone()).await {
@@ -185,10 +196,11 @@ fn pause_reason(state: &State) -> Pause {
     if state.is_running(Timer::Revocation) {
         return Pause::Revocation;
     }
-    if state.is_running(Timer::Delay)
-        || state.is_running(Timer::DelayPending)
-        || (state.lost_term().is_some() && state.policy.lock_delay_s > 0 && !state.session_end.waives_delay)
-    {
+
+    // The delay after a lost leader applies even before its timer has been started.
+    let is_delay_due =
+        state.lost_term().is_some() && state.policy.lock_delay_s > 0 && !state.session_end.waives_delay;
+    if is_delay_due || state.is_running(Timer::Delay) || state.is_running(Timer::DelayPending) {
         return Pause::LockDelay;
     }
 

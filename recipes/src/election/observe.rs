@@ -133,6 +133,7 @@ impl<P: Primitives> Observation<P> {
             }
 
             let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(terms) };
+            // The next page starts directly after the last key.
             from = last.key.to_vec();
             from.push(0);
         }
@@ -147,10 +148,13 @@ impl TermTracker {
 
     /// Returns the first epoch whose record is still to be reported.
     fn next_epoch(&self, latest: Option<&ElectionTerm>) -> i64 {
-        match (&self.running, self.from_now, latest) {
-            (Some(_), ..) => self.epoch,
-            (None, true, Some(latest)) => latest.epoch,
-            (None, ..) => self.epoch + 1,
+        if self.running.is_some() {
+            // The end of this term has not been reported yet.
+            return self.epoch;
+        }
+        match latest {
+            Some(latest) if self.from_now => latest.epoch,
+            _ => self.epoch + 1,
         }
     }
 
@@ -178,6 +182,7 @@ impl TermTracker {
             let next_token = next_token.or_else(|| {
                 latest.filter(|latest| latest.epoch == term.epoch + 1).map(|latest| latest.token)
             });
+            // A direct successor's token is the revision that ended this term.
             let left_vacancy = term.end() == End::SessionExpired || next_token != Some(term.end_revision);
             if self.end(term, &mut events) && left_vacancy {
                 events.push(Event::Vacant(Vacant { epoch: term.epoch }));
@@ -200,6 +205,7 @@ impl TermTracker {
         events
     }
 
+    /// Returns the events of one revision, with the end of a term before the start of the next.
     pub(super) fn apply(&mut self, keys: &Keys, change: &Change) -> Result<Vec<Event>, Failure> {
         let mut record = None;
         let mut latest = None;
@@ -247,6 +253,7 @@ impl TermTracker {
         }
 
         self.epoch = term.epoch;
+        // The record may be of an ended term, so clear the fields that describe its end.
         let started = ElectionTerm { end: End::Running.into(), end_revision: 0, ..term.clone() };
         let started = ElectionTerm { note: String::new(), transfer_id: String::new(), ..started };
         self.running = Some(started.clone());
@@ -264,6 +271,7 @@ impl TermTracker {
         true
     }
 
+    /// Reports the running term's published value if it is newer than the last reported one.
     fn proclaim(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) {
         let Some(running) = self.running.as_mut().filter(|running| running.epoch == term.epoch) else {
             return;

@@ -170,6 +170,7 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<T
     Verdict::Apply(Box::new(request_handover(handover.clone())), TransferStatus::InProgress(handover))
 }
 
+/// Returns the transition due during a term: a preemption, or the end of a switchover.
 fn due_with_leader(state: &State, term: &ElectionTerm) -> Option<Transition> {
     let Some(StoredValue { value: handover, .. }) = &state.handover else { return preemption(state, term) };
     if handover.epoch != term.epoch {
@@ -214,6 +215,8 @@ fn preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
     }))
 }
 
+/// Returns the transition due without a leader. A revocation is awaited first, then the lock
+/// delay, and only then is a candidate elected.
 fn due_in_vacancy(state: &State) -> Option<Transition> {
     let delay_s = state.policy.lock_delay_s;
     if state.is_running(Timer::Revocation) {
@@ -228,6 +231,7 @@ fn due_in_vacancy(state: &State) -> Option<Transition> {
         });
     }
 
+    // Record the end of a lost term, and start the lock delay unless it is waived.
     let end = state.lost_term().map(|_| Ending {
         end: End::SessionExpired,
         note: state.session_end.note.clone(),
@@ -247,6 +251,7 @@ fn due_in_vacancy(state: &State) -> Option<Transition> {
 fn fill_vacancy(state: &State) -> Transition {
     let target = state.target();
     let settle_s = state.policy.settle_s;
+    // Unless a switchover names the successor, allow `settle_s` for better candidates to enter.
     if target.is_none() && state.best().is_some() && settle_s > 0 {
         if !state.settled() {
             let timers = vec![(Timer::Settle, settle_s)];
@@ -272,11 +277,13 @@ fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> T
         ..Revocation::default()
     });
 
-    let waiting = |open_timers| Transition { open_timers, ..Transition::default() };
+    // A tracked leader blocks successors until it acknowledges or its deadline passes. Its lock
+    // delay starts after that.
+    let wait_for = |open_timers| Transition { open_timers, ..Transition::default() };
     let next = match (tracked, state.policy.lock_delay_s) {
         _ if skip_delay => succession(state),
-        (true, 0) => waiting(vec![Timer::Revocation]),
-        (true, _) => waiting(vec![Timer::Revocation, Timer::DelayPending]),
+        (true, 0) => wait_for(vec![Timer::Revocation]),
+        (true, _) => wait_for(vec![Timer::Revocation, Timer::DelayPending]),
         (false, 0) => succession(state),
         (false, delay_s) => Transition { timers: vec![(Timer::Delay, delay_s)], ..Transition::default() },
     };
@@ -298,6 +305,7 @@ fn succession(state: &State) -> Transition {
 fn start_term(state: &State, designated: Option<&StoredValue<Candidate>>) -> Transition {
     let Some(candidate) = designated.or_else(|| state.best()) else { return Transition::default() };
 
+    // The minimum tenure only protects against preemption.
     let tenure_s = state.policy.min_tenure_s;
     let timers =
         if state.policy.preempts && tenure_s > 0 { vec![(Timer::Tenure, tenure_s)] } else { Vec::new() };

@@ -110,6 +110,7 @@ impl State {
         Ok(state)
     }
 
+    /// Decodes one key into the field for its role.
     fn insert(&mut self, role: KeyRole, kv: &KeyValue) -> Result<(), Failure> {
         match role {
             KeyRole::LatestTerm => self.last = Some(decode_term(kv)?),

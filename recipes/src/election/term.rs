@@ -17,7 +17,7 @@ use super::validate;
 use super::{Attempts, Decision, Elections, header, ops, state};
 use crate::attempt::Attempt;
 use crate::check;
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::refusal::Error;
 use crate::tracking::revocation;
 
@@ -41,7 +41,8 @@ impl<P: Primitives> Elections<P> {
                 return respond(ProclaimOutcome::NotCurrent, state.revision);
             };
             if term.seq >= request.seq {
-                let outcome = if attempts.unknown > 0 {
+                // After a lost response, this call probably wrote the sequence number itself.
+                let outcome = if attempts.maybe_committed() {
                     ProclaimOutcome::Proclaimed
                 } else {
                     ProclaimOutcome::Superseded
@@ -55,7 +56,7 @@ impl<P: Primitives> Elections<P> {
                     ops::modified_at(keys.latest_term(), last.mod_revision),
                     ops::created_at(keys.leader(term.epoch), term.token),
                 ],
-                success: vec![ops::put(keys.latest_term(), &updated, 0)],
+                success: vec![ops::put(keys.latest_term(), &updated, NO_LEASE)],
                 failure: Vec::new(),
             };
             let result = self.commit(txn).await;
@@ -101,6 +102,7 @@ impl<P: Primitives> Elections<P> {
             |state: &state::State| rules::depose(state, request.token, &request.note, request.skip_delay);
         let Decision { revision, committed, next, .. } = self.decide(&keys, rule).await?;
 
+        // A tracked leader may still block its successor. The response says for how long.
         let barrier = self.primitives.range(ops::key(keys.timer(Timer::Revocation))).await?.kvs;
         let max_wait_s = revocation::max_wait_s(&self.primitives, &barrier).await?;
         if committed {
@@ -122,7 +124,7 @@ impl<P: Primitives> Elections<P> {
         self.decide(&self.keys(name), |state| rules::kill(state, token, ended)).await.map(|_| ())
     }
 
-    /// Returns the recorded term with this token, if it has ended.
+    /// Returns the recorded term with this token, if it has ended, and the revision of the read.
     async fn find_ended_term(&self, keys: &Keys, token: i64) -> Result<(Option<ElectionTerm>, i64), Failure> {
         // All earlier terms had ended when this one started, so it is the first recorded one that
         // ended after the token's revision.

@@ -44,6 +44,7 @@ async fn grant_or_renew<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -
             Err(failure) => return Err(failure),
         }
 
+        // If the lease was never granted or has just expired, grant it again.
         let Some(ttl) = primitives.time_to_live(lease).await? else { continue };
         // The store may raise a TTL slightly. A very different one means that the lease has another
         // purpose.

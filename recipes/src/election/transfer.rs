@@ -25,6 +25,7 @@ pub struct TransferProgress<P: Primitives> {
     /// `None`: the watch must be started, or started again.
     changes: Option<P::Changes>,
     ready: VecDeque<TransferEvent>,
+    /// The vacancy has been reported.
     vacant: bool,
     finished: bool,
     revision: i64,
@@ -81,10 +82,11 @@ impl<P: Primitives> TransferProgress<P> {
 
     async fn request_transfer(&self) -> Result<(TransferStatus, i64), Error> {
         let rule = |state: &state::State| rules::switch_over(state, &self.request);
-        let decided = self.elections.decide(&self.keys, rule).await?;
-        Ok((decided.outcome, decided.revision))
+        let decision = self.elections.decide(&self.keys, rule).await?;
+        Ok((decision.outcome, decision.revision))
     }
 
+    /// Queues the first event, and starts the watch if the switchover is still in progress.
     async fn begin(&mut self, status: TransferStatus, revision: i64) -> Result<(), Error> {
         self.revision = revision;
         let base = TransferEvent { header: header(revision), ..TransferEvent::default() };
@@ -154,9 +156,10 @@ impl<P: Primitives> TransferProgress<P> {
         Ok(outcome_event(ended, token, self.revision))
     }
 
+    /// Queues the switchover's outcome if the change records it, or else the start of a vacancy.
     fn apply(&mut self, change: &Change) -> Result<(), Failure> {
         self.revision = change.revision;
-        let mut vacant = false;
+        let mut leader_deleted = false;
         for (role, put) in changed_keys(&self.keys, change) {
             match (role, put) {
                 (KeyRole::Transfer(id), Some(kv)) if id == self.request.transfer_id => {
@@ -164,12 +167,12 @@ impl<P: Primitives> TransferProgress<P> {
                     self.ready.push_back(outcome_event(state::decode(kv)?, change.revision, change.revision));
                     return Ok(());
                 }
-                (KeyRole::Leader(_), None) => vacant = true,
+                (KeyRole::Leader(_), None) => leader_deleted = true,
                 _ => {}
             }
         }
 
-        if vacant && !self.vacant {
+        if leader_deleted && !self.vacant {
             self.vacant = true;
             let header = header(change.revision);
             self.ready.push_back(TransferEvent { header, phase: Phase::Vacant.into(), ..Default::default() });
@@ -178,6 +181,7 @@ impl<P: Primitives> TransferProgress<P> {
     }
 }
 
+/// Builds the final event. Only a successful switchover has an epoch and a token.
 fn outcome_event(ended: EndedTransfer, token: i64, revision: i64) -> TransferEvent {
     let succeeded = matches!(ended.phase(), Phase::Committed | Phase::Forced);
     TransferEvent {

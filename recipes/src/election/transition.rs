@@ -12,6 +12,7 @@ use tenure_proto::tenure::v1::{
 use super::keys::{Keys, Timer};
 use super::ops;
 use super::state::{State, StoredValue};
+use crate::primitives::NO_LEASE;
 use crate::step::Step;
 use crate::tracking::{self, revocation};
 
@@ -98,10 +99,10 @@ impl Transition {
             success.push(ops::put_text(keys.timer(*timer), &state.epoch().to_string(), *lease));
         }
         if self.settling {
-            success.push(ops::put_text(keys.settling(), &state.epoch().to_string(), 0));
+            success.push(ops::put_text(keys.settling(), &state.epoch().to_string(), NO_LEASE));
         }
         for timer in &self.open_timers {
-            success.push(ops::put_text(keys.timer(*timer), &state.epoch().to_string(), 0));
+            success.push(ops::put_text(keys.timer(*timer), &state.epoch().to_string(), NO_LEASE));
         }
         success.extend(self.stopped_timers.iter().map(|timer| ops::delete(keys.timer(*timer))));
 
@@ -111,7 +112,7 @@ impl Transition {
         txn
     }
 
-    /// Returns the notices and revocation records for the tracked candidates that are affected.
+    /// Builds the notices and revocation records for a tracked leader and a tracked successor.
     fn track(&self, keys: &Keys, state: &State) -> Step {
         let root = keys.root();
         let mut step = Step::default();
@@ -133,6 +134,7 @@ impl Transition {
             let record = RevocationRecord { session, acquisition_id, revocation, barrier: barrier.into() };
             revocation::begin(&mut step, root, &record);
         }
+        // A revocation's record is removed together with its barrier.
         if self.stopped_timers.contains(&Timer::Revocation) {
             step.delete(revocation::key(root, session, acquisition_id, keys.name()));
         }
@@ -169,6 +171,7 @@ impl Transition {
         compares
     }
 
+    /// Appends the operations that record the end of the latest term and remove its leader.
     fn end_term(&self, keys: &Keys, state: &State, success: &mut Vec<RequestOp>) {
         let (Some(Ending { end, note, transfer_id }), Some(last)) = (&self.end, &state.last) else { return };
 
@@ -176,7 +179,7 @@ impl Transition {
         record.set_end(*end);
         record.note.clone_from(note);
         record.transfer_id.clone_from(transfer_id);
-        success.push(ops::put(keys.past_term(record.epoch), &record, 0));
+        success.push(ops::put(keys.past_term(record.epoch), &record, NO_LEASE));
 
         // Trim the history.
         let oldest = record.epoch + 1 - state.policy.history_terms;
@@ -184,8 +187,9 @@ impl Transition {
             success.push(ops::delete_range((keys.past_term(0), keys.past_term(oldest))));
         }
 
+        // A transaction may write a key only once, and a successor's term writes this one.
         if self.start.is_none() {
-            success.push(ops::put(keys.latest_term(), &record, 0));
+            success.push(ops::put(keys.latest_term(), &record, NO_LEASE));
         }
         if state.has_leader {
             success.push(ops::delete(keys.leader(record.epoch)));
@@ -207,18 +211,20 @@ impl Transition {
         }
     }
 
+    /// Appends the operations that turn the elected candidate into the leader.
     fn start_term(&self, keys: &Keys, state: &State, success: &mut Vec<RequestOp>) {
         let Some(term) = self.next_term(state) else { return };
         let Some(leader) = &term.leader else { return };
         success.push(ops::delete(keys.candidate(&leader.id, leader.session_id)));
         success.push(ops::put(keys.leader(term.epoch), leader, leader.session_id));
-        success.push(ops::put(keys.latest_term(), &term, 0));
+        success.push(ops::put(keys.latest_term(), &term, NO_LEASE));
     }
 
+    /// Appends the operations that start a switchover or record its outcome.
     fn switch_over(&self, keys: &Keys, state: &State, success: &mut Vec<RequestOp>) {
         match (&self.handover, &state.handover) {
             (Some(HandoverChange::Start(handover)), _) => {
-                success.push(ops::put(keys.handover(), handover, 0))
+                success.push(ops::put(keys.handover(), handover, NO_LEASE))
             }
             (Some(HandoverChange::End(phase, reason)), Some(handover)) => {
                 success.push(ops::delete(keys.handover()));
@@ -230,7 +236,7 @@ impl Transition {
                     epoch: state.epoch() + i64::from(self.start.is_some()),
                     handover: Some(handover.value.clone()),
                 };
-                success.push(ops::put(keys.transfer(&handover.value.transfer_id), &record, 0));
+                success.push(ops::put(keys.transfer(&handover.value.transfer_id), &record, NO_LEASE));
 
                 // Trim the oldest records, except the one that was just written.
                 let surplus = (state.transfers.len() + 1).saturating_sub(TRANSFERS_KEPT);

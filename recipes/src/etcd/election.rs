@@ -104,6 +104,7 @@ impl<P: Primitives> Observer<P> {
         }
     }
 
+    /// Reloads the whole queue and restarts the watch after that revision.
     async fn read(&mut self) -> Result<(), Failure> {
         let (key, range_end) = keys(&self.name);
         let range =
@@ -128,6 +129,7 @@ struct Queue {
 }
 
 impl Queue {
+    /// Replaces all keys. Returns the leader if it or its value has changed.
     fn replace(&mut self, kvs: Vec<KeyValue>, revision: i64) -> Option<(KeyValue, i64)> {
         self.by_revision.clear();
         self.by_key.clear();
@@ -137,7 +139,7 @@ impl Queue {
         self.changed_leader(revision)
     }
 
-    /// Applies a change and returns the new first key if it differs.
+    /// Applies a change. Returns the leader if it or its value has changed.
     fn apply(&mut self, change: Change) -> Option<(KeyValue, i64)> {
         for event in change.events {
             let delete = event.r#type() == EventType::Delete;
@@ -150,6 +152,7 @@ impl Queue {
         self.changed_leader(change.revision)
     }
 
+    /// Returns the first key and marks it as reported, unless this version has been reported.
     fn changed_leader(&mut self, revision: i64) -> Option<(KeyValue, i64)> {
         let (_, front) = self.by_revision.first_key_value()?;
         let revisions = (front.create_revision, front.mod_revision);

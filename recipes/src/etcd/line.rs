@@ -36,6 +36,9 @@ pub struct QueuePlace {
     predecessor: Option<Bytes>,
 }
 
+#[deprecated(note = "renamed to `QueuePlace`")]
+pub type Place = QueuePlace;
+
 /// Result of waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn {
@@ -54,6 +57,7 @@ pub fn key(name: &[u8], lease: i64) -> Bytes {
 
 /// Returns the key range of the queue.
 pub fn keys(name: &[u8]) -> (Bytes, Bytes) {
+    // `0` follows `/` in byte order.
     ([name, b"/"].concat().into(), [name, b"0"].concat().into())
 }
 
@@ -88,6 +92,7 @@ pub async fn enter<P: Primitives>(
     };
 
     let revision = response.header.map_or(0, |header| header.revision);
+    // Both branches end with a range whose first key is this waiter's.
     let mut found = response.responses.into_iter().rev().find_map(range_kvs).unwrap_or_default().into_iter();
     let entry = found.next().ok_or_else(entry_lost_error)?;
     let predecessor = if response.succeeded {
@@ -138,6 +143,7 @@ pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<
             Err(failure) => return Err(failure),
         };
 
+        // The predecessor may have left from the middle of the queue, so look for the next one.
         let position = read_position(primitives, &waiter.name, &waiter.key, waiter.create_revision).await?;
         let Some(Position { predecessor: next, revision }) = position else { return Ok(Turn::Gone) };
         let Some(next) = next else { return Ok(Turn::Front { revision }) };
@@ -160,6 +166,7 @@ pub async fn leave<P: Primitives>(primitives: &P, key: &Bytes, create_revision: 
     };
 
     let response = match primitives.txn(txn.clone()).await {
+        // The guard makes a retry safe: it cannot delete a newer key of the same lease.
         Err(Failure::Unknown(_)) => primitives.txn(txn).await?,
         result => result?,
     };
@@ -187,6 +194,7 @@ async fn read_position<P: Primitives>(
         keys_only: true,
         ..newest_first(from, to)
     };
+    // With a read in both branches, the transaction is linearizable whichever one runs.
     let read_entry = RangeRequest { key: key.clone(), count_only: true, ..RangeRequest::default() };
     let txn = TxnRequest {
         compare: vec![guard::compare(key, create_revision)],

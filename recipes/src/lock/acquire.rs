@@ -6,7 +6,7 @@ use tenure_proto::tenure::v1::{
 };
 
 use super::claim::{Claim, QueuePlace, grant_message, grant_messages, queue_entry, read_claim};
-use super::keys::{Keys, Owner, hexadecimal};
+use super::keys::{Keys, ORIGINAL, Owner, UPGRADED, hexadecimal};
 use super::plan::{Grant, Plan};
 use super::reading::{StoredRecord, decode_policy, read_waiters, record_prefix};
 use super::reconcile::{is_overdue, reconcile_once};
@@ -14,7 +14,7 @@ use super::request::{LockRequest, QUEUE_MAX, admits, settle_capacity};
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::attempt::Attempt;
 use crate::key::Root;
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Fresh, Reads};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::{Step, TxnOutcome};
@@ -28,8 +28,8 @@ const DEFERRABLE_ATTEMPTS: usize = 2;
 const OWNER_KEYS: [OwnerKey; 4] = [
     |keys, owner| keys.place(owner),
     |keys, owner| keys.mark(owner),
-    |keys, owner| keys.holder(owner, false),
-    |keys, owner| keys.holder(owner, true),
+    |keys, owner| keys.holder(owner, ORIGINAL),
+    |keys, owner| keys.holder(owner, UPGRADED),
 ];
 
 type OwnerKey = fn(&Keys<'_>, &Owner) -> Vec<u8>;
@@ -61,6 +61,7 @@ pub async fn acquire<P: Primitives>(
     let call = Call { primitives, root, queue };
 
     for attempt in 0..ATTEMPTS_MAX {
+        // The first attempt saves a linearizable read; its transaction detects a stale state.
         let fresh = if attempt == 0 { Fresh::Any } else { Fresh::Now };
         let urgency = if attempt < DEFERRABLE_ATTEMPTS { Urgency::Deferrable } else { Urgency::Immediate };
         if let Attempt::Done(acquired) = call.attempt(request.clone(), fresh, urgency).await? {
@@ -119,7 +120,7 @@ impl<P: Primitives> Call<'_, P> {
         let used_id_error = slot.as_ref().and_then(|slot| slot.check_unused().err());
         let step = self.conditions(&request, &snapshot, slot.as_ref());
         // Without a state key there are no holders and no waiters.
-        let in_use = snapshot.locks.iter().any(|lock| lock.stored.mod_revision != 0);
+        let in_use = snapshot.locks.iter().any(|lock| lock.stored.exists());
 
         // A possibly stale read suffices only for a transaction that verifies it.
         if fresh == Fresh::Any {
@@ -184,7 +185,8 @@ impl<P: Primitives> Call<'_, P> {
         Ok(Snapshot { locks, owner_has_keys, revision: found.revision })
     }
 
-    /// Returns the start of any transaction that begins the acquisition.
+    /// Starts a transaction that requires unchanged policies and no mark left by an earlier grant,
+    /// and that consumes the acquisition id.
     fn conditions(&self, request: &LockRequest, snapshot: &Snapshot, slot: Option<&Slot>) -> Step {
         let mut step = Step::default();
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
@@ -246,6 +248,7 @@ impl<P: Primitives> Call<'_, P> {
                 return Ok(Attempt::Done(existing_grants(root, &request, &held, revision)?));
             }
             (Claim::Waiting(waiter), _) => {
+                // The entry is missing if the waiter was granted the lock or left meanwhile.
                 let Some(entry) = queue_entry(primitives, root, &waiter).await? else {
                     return Ok(Attempt::Retry);
                 };
@@ -297,18 +300,20 @@ impl<P: Primitives> Call<'_, P> {
 
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
             plan.add_lock(&spec.name, lock.stored.clone(), Fresh::Since(snapshot.revision)).await?;
+            // A waiter that has joined since the snapshot goes first.
             if !plan.is_queue_empty(&spec.name) {
                 return Ok(Attempt::Retry);
             }
-            if lock.stored.mod_revision != 0 {
+            // The owner must not be waiting already. Without a record there is no queue to check.
+            if lock.stored.exists() {
                 plan.step().require_absent(Keys::new(self.root, &spec.name).place(&request.owner));
             }
-            plan.write_grant(&spec.name, &request.owner, spec, &holding, false);
+            plan.write_grant(&spec.name, &request.owner, spec, &holding, ORIGINAL);
         }
 
         let result = plan.finish().run(self.primitives).await;
         Ok(committed_revision(result, request)?.map(|revision| {
-            let grant = |spec| grant_message(self.root, &request.owner, spec, false, revision);
+            let grant = |spec| grant_message(self.root, &request.owner, spec, ORIGINAL, revision);
             Acquired::Granted { grants: request.locks.iter().map(grant).collect(), revision }
         }))
     }
@@ -400,14 +405,15 @@ impl<P: Primitives> Call<'_, P> {
                     record.capacity = spec.capacity;
                 }
                 step.require_unchanged(keys.state(), lock.stored.mod_revision);
-                step.put(keys.state(), &record, 0);
+                step.put(keys.state(), &record, NO_LEASE);
             } else {
                 // The queue must not have been served past the new position.
                 self.check_queue_limit(spec, lock, snapshot.revision).await?;
                 step.require_value_before(keys.state(), record_prefix(&number));
             }
 
-            for upgraded in [false, true] {
+            // A concurrent call of the same owner must not have acquired or joined meanwhile.
+            for upgraded in [ORIGINAL, UPGRADED] {
                 step.require_absent(keys.holder(owner, upgraded));
             }
             step.require_absent(keys.place(owner));
@@ -468,6 +474,7 @@ fn holding_template(request: &LockRequest, snapshot: &Snapshot) -> LockHolding {
         labels: request.labels.clone(),
         since_unix_ms: request.unix_ms,
         acquisition_id: request.acquisition_id,
+        // Only the report of a tracked acquisition needs the count, to detect a partial loss.
         lock_count: if request.acquisition_id == 0 { 0 } else { request.locks.len() as u32 },
         ..LockHolding::default()
     }

@@ -2,7 +2,7 @@
 
 use tenure_proto::tenure::v1::{LockGrant, LockPlace, LockSpec};
 
-use super::keys::{Keys, Owner};
+use super::keys::{Keys, ORIGINAL, Owner, UPGRADED};
 use super::plan::Grant;
 use super::reading::QueueEntry;
 use super::{ATTEMPTS_MAX, contention_error};
@@ -44,10 +44,14 @@ pub(super) async fn read_claim<P: Primitives>(
         let mut reads = Reads::default();
         for spec in locks {
             let keys = Keys::new(root, &spec.name);
-            reads = reads.key(keys.place(owner)).key(keys.holder(owner, false)).key(keys.holder(owner, true));
+            reads = reads
+                .key(keys.place(owner))
+                .key(keys.holder(owner, ORIGINAL))
+                .key(keys.holder(owner, UPGRADED));
         }
         let mut found = reads.run(primitives, fresh).await?;
 
+        // Each lock has three results: the queue position, then both holder keys.
         let mut held: Vec<Grant> = Vec::new();
         let mut positions: Vec<(&str, LockPlace)> = Vec::new();
         for spec in locks {
@@ -62,6 +66,7 @@ pub(super) async fn read_claim<P: Primitives>(
             (0, None) => return Ok((Claim::Nothing, revision)),
             (count, None) if count == locks.len() => return Ok((Claim::Held(held), revision)),
             (0, Some((name, position))) if positions.len() == locks.len() => {
+                // The queue entry lists all locks that the waiter requested.
                 let key = Keys::new(root, name).queued(&position.number, owner);
                 let mut found = Reads::default().key(key).run(primitives, Fresh::Since(revision)).await?;
                 if let Some(kv) = found.take_one() {
@@ -81,9 +86,10 @@ pub(super) async fn read_claim<P: Primitives>(
     Err(contention_error(&locks[0].name))
 }
 
+/// Decodes a grant from the next two results: the owner's original and upgraded holder keys.
 fn take_grant(owner: &Owner, found: &mut ReadResults) -> Result<Option<Grant>, Failure> {
     let mut held = None;
-    for upgraded in [false, true] {
+    for upgraded in [ORIGINAL, UPGRADED] {
         if let Some(kv) = found.take_one() {
             let owner = owner.clone();
             let token = kv.create_revision;

@@ -39,11 +39,8 @@ pub async fn convert<P: Primitives>(
 ) -> Result<Converted, Error> {
     check::name("lock", name)?;
     if mode == LockMode::Permits {
-        return Err(Refusal::new(
-            Reason::WrongMode,
-            "a grant can be converted to EXCLUSIVE or SHARED, but not to PERMITS",
-        )
-        .into());
+        let text = "a grant can be converted to EXCLUSIVE or SHARED, but not to PERMITS";
+        return Err(Refusal::new(Reason::WrongMode, text).into());
     }
 
     let mut fresh = Fresh::Any;
@@ -128,6 +125,7 @@ async fn find_convertible<P: Primitives>(
         return Ok(exact_match);
     }
 
+    // A retried upgrade names the former token, which the exclusive holder has on record.
     Ok(find(primitives, root, name, owner, fresh, |held| held.holding.converted_from == token).await?.pop())
 }
 
@@ -162,6 +160,7 @@ async fn plan_conversion<P: Primitives>(
     let key = Keys::new(root, name).holder(&held.owner, held.upgraded);
     plan.step().require_created(key.clone(), held.token);
     plan.step().rewrite(key, &holding);
+    // Count the holder as shared instead. Neither mode has permits or a capacity.
     plan.remove_holder(name, &held.owner, LockMode::Exclusive, 0);
     plan.add_holder(name, &held.owner, &holding, 0, held.upgraded);
 

@@ -50,6 +50,7 @@ enum State<P: Primitives> {
     Finished,
 }
 
+/// Follows the owner's acquisition of one lock, starting with its current state.
 pub fn follow<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -99,6 +100,7 @@ impl<P: Primitives> AcquireProgress<P> {
                     return Ok(Some((AcquireState::ReleaseRequested(request), change.revision)));
                 }
 
+                // The watched key disappears on a grant, an upgrade or an end. A read shows which.
                 if event.r#type() == EventType::Delete {
                     let fresh = Fresh::Since(change.revision);
                     let previous = std::mem::replace(&mut self.state, State::Unread(fresh));
@@ -129,11 +131,11 @@ impl<P: Primitives> AcquireProgress<P> {
         fresh: Fresh,
         previous: Option<State<P>>,
     ) -> Result<Option<(AcquireState, i64)>, Failure> {
-        let (claimed, revision) =
+        let (claim, revision) =
             read_claim(&self.primitives, &self.root, &self.owner, &self.spec, fresh).await?;
         let keys = Keys::new(&self.root, &self.spec[0].name);
 
-        let update = match claimed {
+        let update = match claim {
             Claim::Held(held) => {
                 let grant = grant_messages(&self.root, &self.spec, &held).remove(0);
                 let held = held
@@ -181,6 +183,7 @@ impl<P: Primitives> AcquireProgress<P> {
         let mut found = Reads::default().key(key).run(&self.primitives, fresh).await?;
         if let Some(kv) = found.take_one() {
             let broken: LockBroken = decode(&kv)?;
+            // The record may belong to an earlier grant of the same owner.
             if broken.token == token || previous.is_none() {
                 let LockBroken { token, reason, by, .. } = broken;
                 return Ok(Ended { how: End::Broken.into(), token, reason, by });
@@ -193,6 +196,7 @@ impl<P: Primitives> AcquireProgress<P> {
             return Ok(Ended { reason: ended.reason, by: ended.by, ..end });
         }
 
+        // An expired session leaves no record.
         if self.primitives.time_to_live(self.owner.session).await?.is_none() {
             return Ok(ended_as(End::Expired));
         }

@@ -6,7 +6,7 @@ use tenure_proto::tenure::v1::{
     LockDelay, LockHolder, LockHolding, LockPolicy, LockQueued, LockRecord, LockSummary, LockWaiter,
 };
 
-use super::keys::{Keys, Owner, Part, part};
+use super::keys::{Keys, ORIGINAL, Owner, Part, UPGRADED, part};
 use super::reading::{StoredRecord, decode_policy};
 use crate::check;
 use crate::key::Root;
@@ -19,6 +19,8 @@ pub const SUMMARY_HOLDERS_MAX: usize = 16;
 /// Maximum number of holders, and of waiters, in an inspection.
 pub const LIMIT_MAX: i64 = 1_000;
 const DEFAULT_LIMIT: i64 = 100;
+/// Reported instead of a time that has not been looked up.
+const UNKNOWN_S: i64 = -1;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Inspected {
@@ -53,9 +55,11 @@ pub async fn inspect<P: Primitives>(
 
     let mut lock = summarize_record(primitives, root, name, &stored.record).await?;
     let mut holders = read_holders(primitives, root, name, &stored.record, limit, fresh).await?;
+    // The remaining times are not stored in keys, so each takes a lease lookup.
     for holder in &mut holders {
         if let Some(ttl) = primitives.time_to_live(holder.session_id).await? {
-            (holder.remaining_s, holder.ttl_s) = (ttl.remaining_s, ttl.granted_s);
+            holder.remaining_s = ttl.remaining_s;
+            holder.ttl_s = ttl.granted_s;
         }
     }
 
@@ -89,11 +93,13 @@ pub async fn ahead<P: Primitives>(
     name: &str,
     number: &str,
 ) -> Result<i64, Failure> {
-    let (stored, _) = StoredRecord::read(primitives, &Keys::new(root, name), Fresh::Any).await?;
     let keys = Keys::new(root, name);
-    count_keys(primitives, keys.queue_from(&stored.record.line).0, keys.queue_from(number).0).await
+    let (stored, _) = StoredRecord::read(primitives, &keys, Fresh::Any).await?;
+    let queue_start = &stored.record.line;
+    count_keys(primitives, keys.queue_at(queue_start), keys.queue_at(number)).await
 }
 
+/// Builds a summary with the waiter count and the revoked holders, but no current holders.
 async fn summarize_record<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -101,8 +107,9 @@ async fn summarize_record<P: Primitives>(
     record: &LockRecord,
 ) -> Result<LockSummary, Failure> {
     let mut lock = base_summary(name, record);
-    if !record.line.is_empty() {
-        let (from, to) = Keys::new(root, name).queue_from(&record.line);
+    let queue_start = &record.line;
+    if !queue_start.is_empty() {
+        let (from, to) = Keys::new(root, name).queue_from(queue_start);
         lock.waiter_count = count_keys(primitives, from, to).await?;
     }
 
@@ -122,7 +129,8 @@ pub(super) fn base_summary(name: &str, record: &LockRecord) -> LockSummary {
         holder_count: record.holders.into(),
         permits_used: record.permits_used,
         capacity: record.capacity,
-        delay: (record.delay_lease != 0).then(|| LockDelay { remaining_s: -1, ..LockDelay::default() }),
+        delay: (record.delay_lease != 0)
+            .then(|| LockDelay { remaining_s: UNKNOWN_S, ..LockDelay::default() }),
         ..LockSummary::default()
     }
 }
@@ -135,6 +143,7 @@ async fn count_keys<P: Primitives>(primitives: &P, from: Vec<u8>, to: Vec<u8>) -
     Ok(primitives.range(range).await?.count)
 }
 
+/// Reads up to `limit` holders and sorts them by token.
 async fn read_holders<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -150,11 +159,11 @@ async fn read_holders<P: Primitives>(
             Reads::default().key(keys.holder(&owner, id.upgraded))
         }
         None if record.holders == 0 => return Ok(Vec::new()),
-        None => Reads::default().range(keys.holders(false), limit).range(keys.holders(true), limit),
+        None => Reads::default().range(keys.holders(ORIGINAL), limit).range(keys.holders(UPGRADED), limit),
     };
 
-    let mut found = reads.run(primitives, fresh).await?;
-    let kvs = found.take().into_iter().chain(found.take()).take(limit as usize);
+    let found = reads.run(primitives, fresh).await?;
+    let kvs = found.into_kvs().take(limit as usize);
     let mut holders = kvs.map(|kv| decode_holder(root, &kv)).collect::<Result<Vec<_>, _>>()?;
     holders.sort_by_key(|holder| holder.token);
     Ok(holders)
@@ -179,8 +188,8 @@ pub(super) fn describe_holder(owner: Owner, token: i64, holding: LockHolding) ->
         token,
         labels: holding.labels,
         since_unix_ms: holding.since_unix_ms,
-        remaining_s: -1,
-        ttl_s: -1,
+        remaining_s: UNKNOWN_S,
+        ttl_s: UNKNOWN_S,
         release_requested: holding.release_requested,
     }
 }

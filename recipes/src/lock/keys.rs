@@ -35,6 +35,11 @@ pub enum Part {
 /// First segment of all lock keys.
 pub const KIND: &str = "lock";
 
+/// Values of the `upgraded` parameter, which selects one of an owner's two holder keys. A grant
+/// starts on the original key, and each upgrade moves it to the other one to give it a new token.
+pub(crate) const ORIGINAL: bool = false;
+pub(crate) const UPGRADED: bool = true;
+
 impl<'a> Keys<'a> {
     pub fn new(root: &'a Root, name: &'a str) -> Keys<'a> {
         Keys { root, name }
@@ -52,22 +57,27 @@ impl<'a> Keys<'a> {
         self.root.key(&[KIND, self.name, "policy"])
     }
 
+    /// Returns the key of a grant. Its creation revision is the fencing token.
     pub fn holder(&self, owner: &Owner, upgraded: bool) -> Vec<u8> {
         self.owner_key(if upgraded { "upgraded" } else { "holder" }, owner)
     }
 
+    /// Returns the key that outlives a non-exclusive holder's session, so that its loss is noticed.
     pub fn mark(&self, owner: &Owner) -> Vec<u8> {
         self.owner_key("mark", owner)
     }
 
+    /// Returns the key that stores a waiter's position in the queue.
     pub fn place(&self, owner: &Owner) -> Vec<u8> {
         self.owner_key("place", owner)
     }
 
+    /// Returns the key that records why an operator broke the owner's grant.
     pub fn broken(&self, owner: &Owner) -> Vec<u8> {
         self.owner_key("ended", owner)
     }
 
+    /// Returns the barrier key by which the owner's revoked grant blocks successors.
     pub fn revoked(&self, owner: &Owner) -> Vec<u8> {
         self.owner_key("revoked", owner)
     }
@@ -118,21 +128,21 @@ pub fn part(root: &Root, key: &[u8]) -> Option<(String, Part)> {
         ["state"] => Part::State,
         ["delay"] => Part::Delay,
         ["policy"] => Part::Policy,
-        ["holder", session, id] => Part::Holder { owner: owner(session, id)?, upgraded: false },
-        ["upgraded", session, id] => Part::Holder { owner: owner(session, id)?, upgraded: true },
-        ["mark", session, id] => Part::Mark(owner(session, id)?),
-        ["place", session, id] => Part::Place(owner(session, id)?),
-        ["ended", session, id] => Part::Broken(owner(session, id)?),
-        ["revoked", session, id] => Part::Revoked(owner(session, id)?),
+        ["holder", session, id] => Part::Holder { owner: parse_owner(session, id)?, upgraded: false },
+        ["upgraded", session, id] => Part::Holder { owner: parse_owner(session, id)?, upgraded: true },
+        ["mark", session, id] => Part::Mark(parse_owner(session, id)?),
+        ["place", session, id] => Part::Place(parse_owner(session, id)?),
+        ["ended", session, id] => Part::Broken(parse_owner(session, id)?),
+        ["revoked", session, id] => Part::Revoked(parse_owner(session, id)?),
         ["queue", number, session, id] => {
-            Part::Queued { number: number.to_owned(), owner: owner(session, id)? }
+            Part::Queued { number: number.to_owned(), owner: parse_owner(session, id)? }
         }
         _ => return None,
     };
     Some((name.clone(), part))
 }
 
-fn owner(session: &str, id: &str) -> Option<Owner> {
+fn parse_owner(session: &str, id: &str) -> Option<Owner> {
     let session = u64::from_str_radix(session, 16).ok()?;
     Some(Owner { session: session.cast_signed(), id: id.to_owned() })
 }
@@ -155,8 +165,8 @@ mod tests {
             (keys.state(), Part::State),
             (keys.delay(), Part::Delay),
             (keys.policy(), Part::Policy),
-            (keys.holder(&owner, false), Part::Holder { owner: owner.clone(), upgraded: false }),
-            (keys.holder(&owner, true), Part::Holder { owner: owner.clone(), upgraded: true }),
+            (keys.holder(&owner, ORIGINAL), Part::Holder { owner: owner.clone(), upgraded: false }),
+            (keys.holder(&owner, UPGRADED), Part::Holder { owner: owner.clone(), upgraded: true }),
             (keys.mark(&owner), Part::Mark(owner.clone())),
             (keys.place(&owner), Part::Place(owner.clone())),
             (keys.broken(&owner), Part::Broken(owner.clone())),

@@ -4,7 +4,7 @@
 use tenure_proto::tenure::v1::{LockHolding, LockMode, LockQueued, LockSpec};
 
 use super::claim::{Claim, QueuePlace, grant_messages, queue_entry, read_claim};
-use super::keys::{Keys, Owner, Part, part};
+use super::keys::{Keys, ORIGINAL, Owner, Part, UPGRADED, part};
 use super::plan::{Grant, Plan};
 use super::reading::{QueueEntry, StoredRecord};
 use super::wait::Waited;
@@ -28,10 +28,12 @@ pub async fn release<P: Primitives>(
     owner: Option<&Owner>,
     unix_ms: i64,
 ) -> Result<Option<i64>, Error> {
-    release_tracked(primitives, root, name, token, owner, 0, unix_ms).await
+    let untracked_id = 0;
+    release_tracked(primitives, root, name, token, owner, untracked_id, unix_ms).await
 }
 
-/// Like [`release`]. The holder of a tracked grant is notified unless the call has its id.
+/// Releases a grant as [`release`] does. The session of a tracked grant is notified, unless
+/// `acquisition_id` shows that the holder itself is the caller.
 pub async fn release_tracked<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -59,6 +61,7 @@ pub async fn leave<P: Primitives>(
     let mut existed = false;
     for name in names {
         let spec = [LockSpec { name: name.clone(), ..LockSpec::default() }];
+        // Repeat until nothing is left, because a waiter can be granted the lock while it leaves.
         for attempt in 0..ATTEMPTS_MAX {
             match read_claim(primitives, root, owner, &spec, Fresh::Now).await?.0 {
                 Claim::Nothing | Claim::Mixed => break,
@@ -105,10 +108,11 @@ pub async fn abandon<P: Primitives>(
     unix_ms: i64,
 ) -> Result<Waited, Failure> {
     for attempt in 0..ATTEMPTS_MAX {
-        let (claimed, revision) =
+        let (claim, revision) =
             read_claim(primitives, root, &waiter.owner, &waiter.locks, Fresh::Now).await?;
-        match claimed {
+        match claim {
             Claim::Waiting(current) if current.number == waiter.number => {
+                // The next read shows whether the removal or a grant came first.
                 dequeue_and_reconcile(primitives, root, &current, attempt, unix_ms).await?;
             }
             Claim::Held(held) => {
@@ -120,6 +124,7 @@ pub async fn abandon<P: Primitives>(
     Err(contention_error(&waiter.locks[0].name))
 }
 
+/// One call to release a grant.
 struct Call<'a, P> {
     primitives: &'a P,
     root: &'a Root,
@@ -131,6 +136,7 @@ struct Call<'a, P> {
 }
 
 impl<P: Primitives> Call<'_, P> {
+    /// Releases the grant, retrying after conflicts. The first attempt uses a possibly stale read.
     async fn run(&self) -> Result<Option<i64>, Error> {
         let mut fresh = Fresh::Any;
         let mut maybe_committed = false;
@@ -138,6 +144,7 @@ impl<P: Primitives> Call<'_, P> {
         for _ in 0..ATTEMPTS_MAX {
             let (stored, revision) = StoredRecord::read(self.primitives, &self.keys(), fresh).await?;
             let Some(held) = self.find(&stored, fresh == Fresh::Any, Fresh::Since(revision)).await? else {
+                // Only a linearizable read proves that the grant has ended.
                 if fresh == Fresh::Any {
                     fresh = Fresh::Now;
                     continue;
@@ -170,6 +177,7 @@ impl<P: Primitives> Call<'_, P> {
         let mut plan = Plan::new(self.primitives, self.root, self.unix_ms);
         plan.add_lock(self.name, stored, fresh).await?;
         plan.release(self.name, held);
+        // A tracked holder must learn of a release that it did not request itself.
         if held.holding.acquisition_id != 0 && held.holding.acquisition_id != self.acquisition_id {
             tracking::notify(plan.step(), self.root, held.owner.session);
         }
@@ -250,16 +258,16 @@ pub(super) async fn find<P: Primitives>(
 ) -> Result<Vec<Grant>, Failure> {
     let keys = Keys::new(root, name);
     let mut reads = Reads::default();
-    for upgraded in [false, true] {
+    for upgraded in [ORIGINAL, UPGRADED] {
         reads = match owner {
             Some(owner) => reads.key(keys.holder(owner, upgraded)),
-            None => reads.range(keys.holders(upgraded), 0),
+            None => reads.full_range(keys.holders(upgraded)),
         };
     }
-    let mut found = reads.run(primitives, fresh).await?;
+    let found = reads.run(primitives, fresh).await?;
 
     let mut holders = Vec::new();
-    for kv in found.take().into_iter().chain(found.take()) {
+    for kv in found.into_kvs() {
         if let Some((_, Part::Holder { owner, upgraded })) = part(root, &kv.key) {
             let held = Grant { owner, upgraded, token: kv.create_revision, holding: decode(&kv)? };
             if predicate(&held) {

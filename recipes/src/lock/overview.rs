@@ -34,8 +34,8 @@ struct Lock {
     waiters: BTreeSet<Vec<u8>>,
 }
 
-/// Lists the locks whose names start with `prefix`, after the name `after`, and returns whether
-/// there are more.
+/// Lists the locks whose names start with `prefix`, after the name `after`. Also returns whether
+/// there are more, and the latest revision read.
 pub async fn list<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -99,6 +99,7 @@ impl Overview {
                 ..RangeRequest::default()
             };
             let response = primitives.range(range).await?;
+            // Read all further pages at the revision of the first.
             if revision == 0 {
                 revision = response.header.map_or(0, |header| header.revision);
             }
@@ -110,11 +111,12 @@ impl Overview {
             let Some(last) = response.kvs.last().filter(|_| response.more) else {
                 return Ok((overview, revision));
             };
+            // Appending a zero byte gives the next possible key.
             key = [&last.key[..], &[0]].concat();
         }
     }
 
-    /// Applies the changes of one revision and returns the names of the affected locks.
+    /// Applies the changes of one revision and returns the names of the changed locks.
     pub fn follow(&mut self, root: &Root, change: &Change) -> Result<BTreeSet<String>, Failure> {
         let mut names = BTreeSet::new();
         for event in &change.events {
@@ -144,6 +146,7 @@ impl Overview {
         summary
     }
 
+    /// Applies a written key. Returns the lock's name if the key is part of its summary.
     fn put(&mut self, root: &Root, kv: &KeyValue) -> Result<Option<String>, Failure> {
         let Some((name, part)) = part(root, &kv.key) else { return Ok(None) };
         let affects_summary =
@@ -169,6 +172,7 @@ impl Overview {
         Ok(Some(name))
     }
 
+    /// Applies a deleted key. Returns the lock's name if the key was part of its summary.
     fn delete(&mut self, root: &Root, key: &[u8]) -> Option<String> {
         let (name, part) = part(root, key)?;
         let lock = self.locks.get_mut(&name)?;

@@ -10,12 +10,12 @@
 //! transition safe although the state may change between read and transaction:
 //!
 //! - A change of the lock's record requires that the record is still the one that was read.
-//! - Removing waiters requires that no waiter precedes them, counted from the line.
-//! - Joining the queue requires that the line has not passed the new position, and that the lock is
+//! - Removing waiters requires that no waiter precedes them, counted from `line`.
+//! - Joining the queue requires that `line` has not passed the new position, and that the lock is
 //!   still taken.
 //! - A transition that leaves a waiter at the head requires that this waiter is still there.
 //!   Otherwise its end, handled while the lock was taken, and a release that still saw it would
-//!   together leave the next waiter without a wake-up. The transition also moves the line to the
+//!   together leave the next waiter without a wake-up. The transition also moves `line` to the
 //!   head, so that a client that had read an old state cannot join in front of it.
 //! - If that waiter cannot proceed because of another lock, that lock's record is compared too. So
 //!   whichever of the locks becomes free last grants them all.
@@ -26,11 +26,11 @@ use tenure_proto::tenure::v1::{
     LockHolderId, LockHolding, LockMark, LockMode, LockQueued, LockRecord, LockSpec,
 };
 
-use super::keys::{Keys, Owner};
+use super::keys::{Keys, ORIGINAL, Owner};
 use super::reading::{QueueEntry, StoredRecord, read_waiters};
 use super::request::{admits, exceeds_capacity};
 use crate::key::Root;
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::Fresh;
 use crate::step::Step;
 use crate::tracking;
@@ -57,7 +57,7 @@ struct PlannedLock {
     record: LockRecord,
     /// Head of the queue, as far as it was read.
     front: Vec<QueueEntry>,
-    /// There are waiters after `first`.
+    /// There are waiters after `front`.
     has_more: bool,
     /// Number of waiters at the head that this transition removes.
     removed: usize,
@@ -175,7 +175,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
         self.add_holder(name, owner, &holding, spec.capacity, upgraded);
     }
 
-    /// Adds a holder to the record.
+    /// Adds a holder to the record. A non-exclusive one also gets a mark that outlives its session.
     pub fn add_holder(
         &mut self,
         name: &str,
@@ -186,7 +186,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
     ) {
         if holding.mode() != LockMode::Exclusive {
             let mark = LockMark { permits: holding.permits, delay_s: holding.delay_s, upgraded };
-            self.step.put(Keys::new(self.root, name).mark(owner), &mark, 0);
+            self.step.put(Keys::new(self.root, name).mark(owner), &mark, NO_LEASE);
         }
 
         let record = self.record(name);
@@ -238,6 +238,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
                 }
 
                 let names: Vec<String> = entry.queued.locks.iter().map(|spec| spec.name.clone()).collect();
+                // If the transaction is full, `more` leaves the remaining grants to the next one.
                 if self.step.size() + SIZE_PER_GRANT * names.len() > SIZE_MAX {
                     self.record(&name).more = true;
                     break;
@@ -255,6 +256,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
                 for (spec, name) in entry.queued.locks.iter().zip(&names) {
                     self.grant(name, &entry, spec);
                 }
+                // The waiter's other queues have a new head, whose turn it may be too.
                 due.extend(names.into_iter().filter(|other| *other != name));
             }
         }
@@ -269,13 +271,14 @@ impl<'a, P: Primitives> Plan<'a, P> {
         self.step
     }
 
+    /// Moves the start of a lock's queue, and writes or deletes the record if it has changed.
     fn finish_lock(&mut self, name: &str, lock: PlannedLock) {
         let PlannedLock { stored, mut record, front, has_more, removed, blocked, .. } = lock;
         let keys = Keys::new(self.root, name);
         let queue_drained = removed == front.len() && !has_more && !stored.record.line.is_empty();
 
-        // While the lock is held exclusively, the line stays in an empty queue, so that a client
-        // that is just joining need not read again. Otherwise it must go: a client with an old
+        // While the lock is held exclusively, an empty queue stays open, so that a client that is
+        // just joining need not read again. Otherwise it must be closed: a client with an old
         // state would wait for a lock that is available.
         let closes_queue = queue_drained && record.exclusive.is_none();
         // A grant that does not come from the queue requires an empty queue.
@@ -300,8 +303,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
 
         let idle = record.holders == 0 && record.line.is_empty() && record.delay_lease == 0;
         if !idle {
-            self.step.put(keys.state(), &record, 0);
-        } else if stored.mod_revision != 0 {
+            self.step.put(keys.state(), &record, NO_LEASE);
+        } else if stored.exists() {
             self.step.delete(keys.state());
         }
     }
@@ -320,6 +323,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             return;
         }
 
+        // Each gap between the known waiters must be empty. It starts directly after a key.
         let (mut from, end) = keys.queue_from(queue_start);
         for entry in removed.iter().chain(head) {
             self.step.require_empty(from, entry.key.clone());
@@ -355,8 +359,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
             if !is_available {
                 if spec.name != name {
                     let key = Keys::new(self.root, &spec.name).state();
-                    let written = self.lock_mut(&spec.name).stored.mod_revision;
-                    self.step.require_unchanged(key, written);
+                    let mod_revision = self.lock_mut(&spec.name).stored.mod_revision;
+                    self.step.require_unchanged(key, mod_revision);
                 }
                 return Ok(false);
             }
@@ -364,6 +368,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
         Ok(true)
     }
 
+    /// Turns the waiter at the head of this lock's queue into a holder.
     fn grant(&mut self, name: &str, entry: &QueueEntry, spec: &LockSpec) {
         let index = self.lock_mut(name).removed;
         // The waiter has a separate key in each lock's queue.
@@ -373,6 +378,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
         self.advance(name);
 
         let LockQueued { delay_s, labels, acquisition_id, locks, .. } = entry.queued.clone();
+        // Only the report of a tracked acquisition needs the count, to detect a partial loss.
         let lock_count = if acquisition_id == 0 { 0 } else { locks.len() as u32 };
         let template = LockHolding {
             delay_s,
@@ -382,9 +388,10 @@ impl<'a, P: Primitives> Plan<'a, P> {
             lock_count,
             ..LockHolding::default()
         };
-        self.write_grant(name, &entry.owner, spec, &template, false);
+        self.write_grant(name, &entry.owner, spec, &template, ORIGINAL);
     }
 
+    /// Deletes a waiter's queue entry and position key, and notifies its session if requested.
     fn delete_waiter_keys(&mut self, name: &str, entry: &QueueEntry) {
         self.step.require_created(entry.key.clone(), entry.create_revision);
         self.step.delete(entry.key.clone());
@@ -407,6 +414,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             return Ok(None);
         }
 
+        // All waiters read so far are removed. Read further, up to the limit per transaction.
         if lock.removed == lock.front.len() && lock.has_more {
             if lock.front.len() > GRANTS_MAX {
                 lock.record.more = true;
@@ -430,6 +438,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
         Ok(lock.front.get(lock.removed).cloned())
     }
 
+    /// Reads the first `limit` waiters. Also returns whether more follow, from one extra key.
     async fn read_front(
         &self,
         name: &str,

@@ -10,10 +10,13 @@ use super::reconcile::{evict_oversized, reconcile};
 use super::{ATTEMPTS_MAX, contention_error, request};
 use crate::check;
 use crate::key::Root;
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Fresh, Reads};
 use crate::refusal::Error;
 use crate::step::{Step, TxnOutcome};
+
+/// Start time of the grants that follow from a new policy, whose caller passes no time.
+const UNKNOWN_UNIX_MS: i64 = 0;
 
 /// Returns the policy and the revision of the read. Without a policy, all fields are zero.
 pub async fn policy<P: Primitives>(
@@ -37,10 +40,13 @@ pub async fn set_policy<P: Primitives>(
     request::policy(policy)?;
 
     for _ in 0..ATTEMPTS_MAX {
-        let mut plan = Plan::new(primitives, root, 0);
+        let mut plan = Plan::new(primitives, root, UNKNOWN_UNIX_MS);
         let keys = Keys::new(root, name);
         let (stored, revision) = StoredRecord::read(primitives, &keys, Fresh::Now).await?;
-        let resizes = policy.capacity > 0 && stored.mod_revision != 0;
+
+        // A lock in use has its capacity in its record. The condition also catches a first
+        // acquisition that creates the record with the old capacity.
+        let resizes = policy.capacity > 0 && stored.exists();
         if policy.capacity > 0 {
             plan.step().require_unchanged(keys.state(), stored.mod_revision);
         }
@@ -58,8 +64,9 @@ pub async fn set_policy<P: Primitives>(
         match plan.finish().run(primitives).await {
             Ok(TxnOutcome::Committed(revision)) => {
                 if resizes {
-                    evict_oversized(primitives, root, name, request::QUEUE_MAX.into(), 0).await?;
-                    reconcile(primitives, root, name, 0).await?;
+                    evict_oversized(primitives, root, name, request::QUEUE_MAX.into(), UNKNOWN_UNIX_MS)
+                        .await?;
+                    reconcile(primitives, root, name, UNKNOWN_UNIX_MS).await?;
                 }
                 return Ok(revision);
             }
@@ -75,6 +82,6 @@ fn write_policy(step: &mut Step, root: &Root, name: &str, policy: &LockPolicy) {
     if *policy == LockPolicy::default() {
         step.delete(key);
     } else {
-        step.put(key, policy, 0);
+        step.put(key, policy, NO_LEASE);
     }
 }

@@ -29,6 +29,11 @@ pub struct QueueEntry {
 }
 
 impl StoredRecord {
+    /// Returns whether the record is stored, which it is only while the lock is in use.
+    pub fn exists(&self) -> bool {
+        self.mod_revision != 0
+    }
+
     pub fn decode(state: Option<&KeyValue>) -> Result<StoredRecord, Failure> {
         Ok(match state {
             Some(kv) => StoredRecord { record: decode(kv)?, mod_revision: kv.mod_revision },
@@ -36,6 +41,7 @@ impl StoredRecord {
         })
     }
 
+    /// Returns a lock's record and the revision of the read.
     pub async fn read<P: Primitives>(
         primitives: &P,
         keys: &Keys<'_>,

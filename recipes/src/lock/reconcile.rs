@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use tenure_proto::tenure::v1::{LockMark, LockMode, LockRecord};
 
 use super::claim::QueuePlace;
-use super::keys::{Keys, Owner, Part, part};
+use super::keys::{Keys, ORIGINAL, Owner, Part, UPGRADED, part};
 use super::leave::remove_waiter;
 use super::plan::Plan;
 use super::reading::{QueueEntry, StoredRecord, read_waiters};
@@ -40,7 +40,7 @@ pub async fn reconcile<P: Primitives>(
     reconcile_once(primitives, root, name, unix_ms).await.map(|_| ())
 }
 
-/// Like [`reconcile`], and returns whether anything was changed.
+/// Runs a lock's due transitions until none is left. Returns whether any was due.
 pub(super) async fn reconcile_once<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -52,9 +52,10 @@ pub(super) async fn reconcile_once<P: Primitives>(
 
     for _ in 0..ATTEMPTS_MAX {
         let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), fresh).await?;
-        if stored.mod_revision == 0 {
+        if !stored.exists() {
             return Ok(changed);
         }
+        // A first waiter that wants more permits than the lock has would block the queue forever.
         if stored.record.more && evict_oversized(primitives, root, name, 1, unix_ms).await? {
             changed = true;
             continue;
@@ -96,7 +97,8 @@ pub(super) async fn evict_oversized<P: Primitives>(
         let QueueEntry { owner, number, queued, .. } = QueueEntry::decode(root, &kv)?;
         if exceeds_capacity(name, &stored.record, &queued.locks) {
             let waiter = QueuePlace { owner, locks: queued.locks, number, revision };
-            remove_waiter(primitives, root, &waiter, 0, unix_ms).await?;
+            let attempt = 0;
+            remove_waiter(primitives, root, &waiter, attempt, unix_ms).await?;
             evicted = true;
         }
     }
@@ -113,6 +115,7 @@ pub(super) async fn is_overdue<P: Primitives>(
     fresh: Fresh,
 ) -> Result<bool, Failure> {
     let keys = Keys::new(root, name);
+    // Read the keys that keep the lock taken. A transition is due if none of them exists.
     let reads = match &record.exclusive {
         Some(id) => {
             let owner = Owner { session: id.session, id: id.owner.clone() };
@@ -231,9 +234,11 @@ async fn find_lost_holders<P: Primitives>(
 
     // Each shared holder has a mark without a lease, which outlives its holder key.
     let keys = Keys::new(root, name);
-    let reads =
-        Reads::default().range(keys.marks(), 0).range(keys.holders(false), 0).range(keys.holders(true), 0);
-    let reads = if record.revocations > 0 { reads.range(keys.all_revoked(), 0) } else { reads };
+    let reads = Reads::default()
+        .full_range(keys.marks())
+        .full_range(keys.holders(ORIGINAL))
+        .full_range(keys.holders(UPGRADED));
+    let reads = if record.revocations > 0 { reads.full_range(keys.all_revoked()) } else { reads };
     let mut found = reads.run(primitives, fresh).await?;
 
     let mut marks: BTreeMap<Owner, LockMark> = BTreeMap::new();
@@ -242,7 +247,7 @@ async fn find_lost_holders<P: Primitives>(
             marks.insert(owner, decode(&kv)?);
         }
     }
-    for kv in found.ranges.into_iter().flatten() {
+    for kv in found.into_kvs() {
         if let Some((_, Part::Holder { owner, .. } | Part::Revoked(owner))) = part(root, &kv.key) {
             marks.remove(&owner);
         }

@@ -69,6 +69,7 @@ impl Owner {
     }
 }
 
+/// Validates a lock delay in seconds.
 pub fn delay(delay_s: i64) -> Result<(), Refusal> {
     if (0..=DELAY_S_MAX).contains(&delay_s) {
         return Ok(());
@@ -77,6 +78,7 @@ pub fn delay(delay_s: i64) -> Result<(), Refusal> {
     Err(Refusal::new(Reason::Invalid, text))
 }
 
+/// Validates a lock's policy.
 pub fn policy(policy: &LockPolicy) -> Result<(), Refusal> {
     delay(policy.delay_s)?;
     if policy.capacity > PERMITS_MAX || policy.queue_max > QUEUE_MAX {
@@ -115,8 +117,8 @@ fn normalize_spec(spec: &mut LockSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Determines the number of permits from the policy, the current holders and waiters, and the
-/// request.
+/// Sets `spec.capacity` from the policy, else from the lock's record, else from the request. Fails
+/// if the request names another capacity, or wants more permits than there are.
 pub fn settle_capacity(spec: &mut LockSpec, policy: &LockPolicy, record: &LockRecord) -> Result<(), Refusal> {
     if spec.mode() != LockMode::Permits {
         return Ok(());

@@ -15,7 +15,7 @@ use super::reconcile::begin_delay;
 use super::{ATTEMPTS_MAX, contention_error, reconcile};
 use crate::check;
 use crate::key::Root;
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Fresh, Reads, decode};
 use crate::refusal::Error;
 use crate::step::TxnOutcome;
@@ -77,6 +77,7 @@ pub async fn revocation_wait_s<P: Primitives>(
     revocation::max_wait_s(primitives, barrier.as_slice()).await
 }
 
+/// One call to revoke a grant.
 struct Call<'a, P> {
     primitives: &'a P,
     root: &'a Root,
@@ -88,6 +89,7 @@ struct Call<'a, P> {
 }
 
 impl<P: Primitives> Call<'_, P> {
+    /// Revokes the grant, retrying after conflicts. Returns the result of [`break_grant`].
     async fn run(&self) -> Result<Option<i64>, Failure> {
         let Call { primitives, root, name, token, owner, request, cause } = *self;
         let keys = Keys::new(root, name);
@@ -105,6 +107,7 @@ impl<P: Primitives> Call<'_, P> {
             if let Some(grant) = &grant {
                 self.plan_revocation(&mut plan, grant, record_revision).await?;
             } else {
+                // The grant has ended, but an earlier revocation may still block successors.
                 let Some(barrier) = find_barrier(primitives, &keys, token, owner).await? else {
                     return Ok(maybe_committed.then_some(revision));
                 };
@@ -120,6 +123,7 @@ impl<P: Primitives> Call<'_, P> {
             let needs_reconcile = plan.record(name).more;
             match plan.finish().run(primitives).await {
                 Ok(TxnOutcome::Committed(revision)) => {
+                    // A kill starts the timers itself, once for all grants of the session.
                     let tracked = grant.filter(|grant| grant.holding.acquisition_id != 0);
                     if let (Some(grant), Cause::Broken) = (tracked, cause) {
                         revocation::start_timers(primitives, root, grant.owner.session).await?;
@@ -155,6 +159,7 @@ impl<P: Primitives> Call<'_, P> {
             plan.step().put(keys.broken(owner), &broken, owner.session);
         }
 
+        // An untracked holder cannot acknowledge, so successors wait only for the lock delay.
         if holding.acquisition_id == 0 {
             plan.release(name, grant);
             if holding.delay_s > 0 && !skip_delay {
@@ -174,7 +179,11 @@ impl<P: Primitives> Call<'_, P> {
         } else {
             plan.delete_holder_key(name, grant);
             plan.record(name).revocations += 1;
-            plan.step().put(keys.revoked(owner), &describe_holder(owner.clone(), token, holding.clone()), 0);
+            plan.step().put(
+                keys.revoked(owner),
+                &describe_holder(owner.clone(), token, holding.clone()),
+                NO_LEASE,
+            );
             record.barrier = keys.revoked(owner).into();
         }
         revocation::begin(plan.step(), root, &record);
@@ -208,7 +217,7 @@ async fn find_barrier<P: Primitives>(
 ) -> Result<Option<KeyValue>, Failure> {
     let reads = match owner {
         Some(owner) => Reads::default().key(keys.revoked(owner)),
-        None => Reads::default().range(keys.all_revoked(), 0),
+        None => Reads::default().full_range(keys.all_revoked()),
     };
 
     for kv in reads.run(primitives, Fresh::Any).await?.take() {

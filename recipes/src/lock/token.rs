@@ -4,7 +4,7 @@
 use tenure_proto::tenure::v1::LockHolding;
 use tenure_proto::tenure::v1::lock_event::ReleaseRequested;
 
-use super::keys::{Keys, Owner};
+use super::keys::{Keys, ORIGINAL, Owner, UPGRADED};
 use super::leave::{find, find_by_token};
 use super::reading::StoredRecord;
 use super::{ATTEMPTS_MAX, contention_error};
@@ -43,11 +43,14 @@ pub async fn check<P: Primitives>(
     crate::check::name("lock", name)?;
 
     let (floor, revision) = min_valid_token(primitives, root, name, Fresh::Now).await?;
-    let current = token >= floor
-        && !find(primitives, root, name, owner, Fresh::Since(revision), |held| held.token == token)
-            .await?
-            .is_empty();
-    Ok(Checked { current, floor, revision })
+    if token < floor {
+        return Ok(Checked { current: false, floor, revision });
+    }
+
+    // A token at or above the floor may have been released, or never granted.
+    let holders =
+        find(primitives, root, name, owner, Fresh::Since(revision), |held| held.token == token).await?;
+    Ok(Checked { current: !holders.is_empty(), floor, revision })
 }
 
 /// Returns the holder with this token, or `None` if its grant has ended.
@@ -62,6 +65,7 @@ pub async fn holder<P: Primitives>(
     Ok(found.map(|held| held.owner))
 }
 
+/// Follows the smallest valid token of a lock. The watch starts with the first [`Floor::next`].
 pub fn floor<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<Floor<P>, Error> {
     crate::check::name("lock", name)?;
 
@@ -86,6 +90,7 @@ impl<P: Primitives> Floor<P> {
             };
 
             let (floor, revision) = min_valid_token(&self.primitives, &self.root, &self.name, fresh).await?;
+            // Start the watch on the first call, and again after a compaction.
             if fresh == Fresh::Now {
                 let state = Keys::new(&self.root, &self.name).state();
                 self.changes = Some(self.primitives.watch(state, Vec::new(), revision + 1).await?);
@@ -99,8 +104,8 @@ impl<P: Primitives> Floor<P> {
     }
 }
 
-/// Returns the smallest token that is valid or may become valid. Without a holder that is the next
-/// revision.
+/// Returns the smallest token that is valid or may become valid, and the revision of the read.
+/// Without a holder, that token is the next revision.
 async fn min_valid_token<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -113,14 +118,15 @@ async fn min_valid_token<P: Primitives>(
     let reads = match &stored.record.exclusive {
         Some(id) => {
             let owner = Owner { session: id.session, id: id.owner.clone() };
+            // A conversion since the first read may have moved the grant to the other key.
             Reads::default().key(keys.holder(&owner, id.upgraded)).key(keys.holder(&owner, !id.upgraded))
         }
         None if stored.record.holders == 0 => return Ok((revision + 1, revision)),
-        None => Reads::default().range(keys.holders(false), 0).range(keys.holders(true), 0),
+        None => Reads::default().full_range(keys.holders(ORIGINAL)).full_range(keys.holders(UPGRADED)),
     };
 
-    let mut found = reads.run(primitives, Fresh::Since(revision)).await?;
-    let tokens = found.take().into_iter().chain(found.take()).map(|kv| kv.create_revision);
+    let found = reads.run(primitives, Fresh::Since(revision)).await?;
+    let tokens = found.into_kvs().map(|kv| kv.create_revision);
     // The keys may be newer than this revision and include fewer holders. Tokens below the result
     // are invalid in any case.
     Ok((tokens.min().unwrap_or(revision + 1), revision))
@@ -142,6 +148,8 @@ pub async fn request_release<P: Primitives>(
     for _ in 0..ATTEMPTS_MAX {
         let found = find_by_token(primitives, root, name, token, owner, Fresh::Now).await?;
         let Some(held) = found else { return Ok(false) };
+
+        // Read the key again for its modification revision, which the transaction compares.
         let key = Keys::new(root, name).holder(&held.owner, held.upgraded);
         let mut found = Reads::default().key(key.clone()).run(primitives, Fresh::Now).await?;
         let Some(kv) = found.take_one().filter(|kv| kv.create_revision == token) else { continue };

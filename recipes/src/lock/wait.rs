@@ -53,6 +53,8 @@ struct WaitEnd {
     leaving: bool,
 }
 
+/// Watches the waiter's entry until it is granted or removed. One queue suffices, because a
+/// waiter leaves all its queues in one revision.
 async fn watch_queue_entry<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -75,8 +77,8 @@ async fn watch_queue_entry<P: Primitives>(
             Err(failure) => return Err(failure),
         };
 
-        let (claimed, revision) = read_claim(primitives, root, &waiter.owner, &waiter.locks, fresh).await?;
-        match claimed {
+        let (claim, revision) = read_claim(primitives, root, &waiter.owner, &waiter.locks, fresh).await?;
+        match claim {
             Claim::Held(held) => {
                 let grants = grant_messages(root, &waiter.locks, &held);
                 return Ok(WaitEnd { outcome: Waited::Granted { grants, revision }, leaving });

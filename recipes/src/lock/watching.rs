@@ -59,6 +59,7 @@ pub fn watch<P: Primitives>(
         range,
         view: None,
         initial: Vec::new(),
+        // No initial state is pending until `start` has read it.
         complete: true,
         reset: false,
         revision: 0,
@@ -99,6 +100,7 @@ impl<P: Primitives> LocksWatch<P> {
         }
     }
 
+    /// Reads and queues the initial state, and watches the changes after it.
     async fn start(&mut self) -> Result<(), Failure> {
         let (overview, revision) = Overview::begin(&self.primitives, &self.root, self.range.clone()).await?;
         let (from, to) = self.range.clone();

@@ -21,8 +21,8 @@ pub enum ServiceCheck {
 }
 
 impl ServiceCheck {
-    /// Returns a key prefix that allows a cheap test: the check is unnecessary unless keys with it
-    /// exist (true), or unless none exist (false).
+    /// Returns a cheap precondition of the check: a key prefix, and whether keys with it must exist
+    /// (true) or must not exist (false). Returns `None` if the check is always necessary.
     pub fn needs(self, root: &Root, service: &str) -> Option<(Vec<u8>, bool)> {
         let keys = Keys::new(root.clone());
         match self {
@@ -103,6 +103,7 @@ impl<P: Primitives> Registry<P> {
         let policy_key = self.keys.policy(service);
         let (_, [policy_kv]) = read_keys(&self.primitives, [&policy_key]).await?;
 
+        // An empty value is the default policy, whose key only serves to list the service.
         if let Some(kv) = policy_kv.filter(|kv| kv.value.is_empty()) {
             let transition = Transition::default()
                 .if_unchanged(&policy_key, Some(&kv))

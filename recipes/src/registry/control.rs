@@ -16,7 +16,7 @@ use super::transition::{Freshness, Transition, read_keys};
 use super::validate::{self, WEIGHT_MAX};
 use super::{Attempts, Registry, drain, projection, response_header};
 use crate::attempt::Attempt;
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::refusal::Error;
 
 /// State of one instance at one revision.
@@ -31,6 +31,7 @@ struct InstanceState {
 }
 
 impl<P: Primitives> Registry<P> {
+    /// Changes an instance's drain, maintenance flag or weight.
     pub async fn set_instance(&self, request: SetInstanceRequest) -> Result<SetInstanceResponse, Error> {
         let change = validate::set_instance(&request)?;
 
@@ -63,6 +64,7 @@ impl<P: Primitives> Registry<P> {
 
         let mut record = stored.record.clone();
         apply_change(&mut record, change, self.now_unix_ms());
+        // Checked before `if_revision`, so that the retry of a committed request succeeds.
         if record == stored.record {
             return Ok(Attempt::Done(SetInstanceResponse {
                 instance: Some(current),
@@ -99,7 +101,8 @@ impl<P: Primitives> Registry<P> {
         if checks_minimum {
             let withdrawals = self.keys.service_key(ServiceKey::Withdrawals, &request.service);
             let withdrawals_kv = state.withdrawals.as_ref();
-            transition = transition.if_unchanged(&withdrawals, withdrawals_kv).put_empty(&withdrawals, 0);
+            transition =
+                transition.if_unchanged(&withdrawals, withdrawals_kv).put_empty(&withdrawals, NO_LEASE);
         }
         let (transition, timer) = match change {
             Change::Drain(_) => self.with_drain_timer(transition, request, &record).await?,
@@ -128,7 +131,10 @@ impl<P: Primitives> Registry<P> {
         let deadline_s = record.drain.as_ref().map_or(0, |drain| drain.deadline_s);
         let (lease, _) = self.grant_lease(deadline_s).await?;
         let transition = transition
-            .put_empty(&self.keys.instance_key(InstanceKey::Draining, &request.service, &request.id), 0)
+            .put_empty(
+                &self.keys.instance_key(InstanceKey::Draining, &request.service, &request.id),
+                NO_LEASE,
+            )
             .put_empty(
                 &self.keys.instance_key(InstanceKey::DrainTimer, &request.service, &request.id),
                 lease,
@@ -159,6 +165,7 @@ impl<P: Primitives> Registry<P> {
         Ok((revision, state))
     }
 
+    /// Counts the service's routable instances at `revision`, except the one with this id.
     async fn count_other_routable(&self, service: &str, id: &str, revision: i64) -> Result<u32, Failure> {
         let range = self.keys.service(service);
         let (mirror, _) = self.load(&range, revision, Freshness::Linearizable).await?;
@@ -171,6 +178,7 @@ impl<P: Primitives> Registry<P> {
         Ok(u32::try_from(others).unwrap_or(u32::MAX))
     }
 
+    /// Replaces a service's policy, and applies changed projections to its instances.
     pub async fn set_policy(
         &self,
         request: SetServicePolicyRequest,
@@ -200,27 +208,28 @@ impl<P: Primitives> Registry<P> {
         let projecting = self.keys.service_key(ServiceKey::Projecting, &request.service);
         let (revision, [policy_kv, marker]) = read_keys(&self.primitives, [&key, &projecting]).await?;
         let policy_revision = policy_kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        let reply = |revision, outcome: Outcome, policy, policy_revision| SetServicePolicyResponse {
+        let respond = |revision, outcome: Outcome, policy, policy_revision| SetServicePolicyResponse {
             header: response_header(revision),
             outcome: outcome.into(),
             policy: Some(policy),
             policy_revision,
         };
 
+        // A retry finds its policy stored, but may still have to finish the projections.
         let current = policy::decode(policy_kv.as_ref());
         if policy_kv.is_some() && current == *requested {
             if marker.is_some() {
                 self.reconcile(&request.service).await?;
             }
-            return Ok(Attempt::Done(reply(revision, Outcome::Set, current, policy_revision)));
+            return Ok(Attempt::Done(respond(revision, Outcome::Set, current, policy_revision)));
         }
         if request.if_revision != 0 && request.if_revision != policy_revision {
-            return Ok(Attempt::Done(reply(revision, Outcome::Changed, current, policy_revision)));
+            return Ok(Attempt::Done(respond(revision, Outcome::Changed, current, policy_revision)));
         }
 
         // A marker key lets any process finish a change of the projections.
         let mut transition =
-            Transition::default().if_unchanged(&key, policy_kv.as_ref()).put(&key, requested, 0);
+            Transition::default().if_unchanged(&key, policy_kv.as_ref()).put(&key, requested, NO_LEASE);
         let projections_changed = requested.projections != current.projections;
         if projections_changed && !requested.projections.is_empty() {
             let checked_revision = self.check_no_overlap(&request.service, &requested.projections).await?;
@@ -228,14 +237,14 @@ impl<P: Primitives> Registry<P> {
             transition = transition.if_unchanged_since(&self.keys.policies(""), checked_revision);
         }
         if projections_changed {
-            transition = transition.put_empty(&projecting, 0);
+            transition = transition.put_empty(&projecting, NO_LEASE);
         }
 
         let Some(revision) = transition.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
         if projections_changed {
             self.reconcile(&request.service).await?;
         }
-        Ok(Attempt::Done(reply(revision, Outcome::Set, requested.clone(), revision)))
+        Ok(Attempt::Done(respond(revision, Outcome::Set, requested.clone(), revision)))
     }
 
     /// Deletes the protection's timer and completes what is due at its end.
@@ -251,6 +260,7 @@ impl<P: Primitives> Registry<P> {
         let was_active = transition.commit(&self.primitives).await?.is_some();
         self.reconcile(&request.service).await?;
 
+        // An empty read yields the current revision for the header.
         let (revision, []) = read_keys(&self.primitives, []).await?;
         Ok(EndProtectionResponse { header: response_header(revision), ended: was_active })
     }
@@ -263,6 +273,7 @@ fn apply_change(record: &mut InstanceRecord, change: &Change, unix_ms: i64) {
         Change::Drain(requested) => drain::begin(&mut record.drain, requested, unix_ms),
         Change::Undrain(_) => record.drain = None,
         Change::Maintenance(enabled) => record.maintenance = *enabled,
+        // A weight above the maximum removes the override.
         Change::Weight(weight) => record.weight = Some(*weight).filter(|weight| *weight <= WEIGHT_MAX),
     }
 }

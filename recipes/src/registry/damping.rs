@@ -52,6 +52,7 @@ impl Damping {
             health: reported,
             reports: 0,
         });
+        // A restart or a different health starts a new streak.
         if (streak.incarnation, streak.health) != (incarnation, reported) {
             *streak = Streak { incarnation, health: reported, reports: 0 };
         }
@@ -66,12 +67,14 @@ impl Damping {
 
     /// Discards the count, because the instance is gone or reported the stored health.
     pub fn reset(&mut self, service: &str, id: &str) {
+        // Most heartbeats call this, so avoid allocating the key in the common case.
         if !self.streaks.is_empty() {
             self.streaks.remove(&(service.to_owned(), id.to_owned()));
         }
     }
 }
 
+/// Orders health states from worst to best.
 fn rank(health: Health) -> u8 {
     match health {
         Health::Unspecified | Health::Lost | Health::Critical => 0,
@@ -106,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn only_consecutive_equal_reports_count() {
+    fn damping_counts_only_consecutive_equal_reports() {
         let mut damping = Damping::default();
         let policy = policy(2, 3);
         let mut report = |stored, reported| damping.record_report(INSTANCE, stored, reported, &policy);

@@ -17,6 +17,7 @@ const DEFAULT_DEADLINE_S: i64 = 300;
 /// Starts a drain, unless the same one is in progress.
 pub fn begin(drain: &mut Option<Drain>, request: &Drain, unix_ms: i64) {
     let deadline_s = if request.deadline_s > 0 { request.deadline_s } else { DEFAULT_DEADLINE_S };
+    // Compare without the start time, so that a retry does not restart the drain.
     let requested = Drain { deadline_s, over: false, since_unix_ms: 0, ..request.clone() };
     let active = drain.as_ref().map(|drain| Drain { since_unix_ms: 0, ..drain.clone() });
     if active.as_ref() != Some(&requested) {
@@ -25,6 +26,7 @@ pub fn begin(drain: &mut Option<Drain>, request: &Drain, unix_ms: i64) {
 }
 
 impl<P: Primitives> Registry<P> {
+    /// Adds the deletion of an instance's drain marker and timer to the transition.
     pub(super) fn without_drain(&self, transition: Transition, service: &str, id: &str) -> Transition {
         transition
             .delete(&self.keys.instance_key(InstanceKey::Draining, service, id))
@@ -36,9 +38,9 @@ impl<P: Primitives> Registry<P> {
         let key = |kind| self.keys.instance_key(kind, service, id);
         let instance_key = key(InstanceKey::Instance);
         let timer_key = key(InstanceKey::DrainTimer);
-        let alive = key(InstanceKey::Alive);
+        let alive_key = key(InstanceKey::Alive);
         let draining_key = key(InstanceKey::Draining);
-        let (_, [stored, alive]) = read_keys(&self.primitives, [&instance_key, &alive]).await?;
+        let (_, [stored, alive]) = read_keys(&self.primitives, [&instance_key, &alive_key]).await?;
 
         let if_expired = |transition: Transition| transition.if_absent(&timer_key);
         // Clean up after an instance that is gone, or has returned without the drain.

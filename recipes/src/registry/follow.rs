@@ -58,6 +58,7 @@ enum State<P: Primitives> {
 }
 
 impl<P: Primitives> Registry<P> {
+    /// Follows the selected instances, from a snapshot or after the requested revision.
     pub fn follow(&self, request: WatchInstancesRequest) -> Result<Follow<P>, Error> {
         validate::watch(&request)?;
         Ok(Follow {
@@ -137,7 +138,8 @@ impl<P: Primitives> Follow<P> {
         self.request_progress();
     }
 
-    /// Reads the state to continue from. Returns a message if it is not the follower's state.
+    /// Loads the state at revision `after`, or the latest one for 0. Returns a reset if that
+    /// revision is not available.
     async fn begin(&mut self, after: i64) -> Result<Option<Update>, Failure> {
         let loaded = self.registry.load(&self.range, after, Freshness::Linearizable).await;
         let (mirror, revision) = match loaded {
@@ -149,6 +151,7 @@ impl<P: Primitives> Follow<P> {
         };
         self.reported_revision = revision;
 
+        // A follower that resumes has this state already, so its snapshot has no parts.
         if after != 0 {
             self.pending.get_or_insert(Update::Resumed(revision));
             self.state = State::Snapshot { parts: VecDeque::new(), mirror };
@@ -165,6 +168,7 @@ impl<P: Primitives> Follow<P> {
 
     /// Switches from the snapshot to watching the changes after it.
     async fn start_watch(&mut self) -> Result<(), Failure> {
+        // If the call fails or is cancelled, the next one loads the same revision again.
         let previous = std::mem::replace(&mut self.state, State::Begin { after: self.reported_revision });
         if let State::Snapshot { mirror, .. } = previous {
             let (key, range_end) = self.range.clone();
@@ -174,6 +178,7 @@ impl<P: Primitives> Follow<P> {
         Ok(())
     }
 
+    /// Starts over with a snapshot, and returns the message that announces it.
     fn reset(&mut self, at: i64) -> Update {
         self.pending = None;
         self.state = State::Begin { after: 0 };

@@ -15,7 +15,7 @@ use super::transition::{Freshness, Read, Transition, read, read_keys};
 use super::validate;
 use super::{Attempts, Registry};
 use crate::attempt::Attempt;
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::refusal::Error;
 
 /// Number of records per read transaction.
@@ -38,7 +38,7 @@ impl<P: Primitives> Registry<P> {
 
         let mut instances = Vec::with_capacity(beats.len());
         for beats in beats.chunks(RECORDS_PER_READ) {
-            self.read_local(beats, &mut instances).await?;
+            instances.extend(self.read_local(beats).await?);
         }
         let ttls = self.renew(&instances).await?;
 
@@ -67,18 +67,15 @@ impl<P: Primitives> Registry<P> {
         Ok(results)
     }
 
-    async fn read_local(
-        &self,
-        beats: &[Heartbeat],
-        instances: &mut Vec<LocalInstance>,
-    ) -> Result<(), Failure> {
+    /// Looks up the sender of each heartbeat in this member's possibly stale state.
+    async fn read_local(&self, beats: &[Heartbeat]) -> Result<Vec<LocalInstance>, Failure> {
         let keys: Vec<Vec<u8>> = beats
             .iter()
             .map(|beat| self.keys.instance_key(InstanceKey::Instance, &beat.service, &beat.id))
             .collect();
         let Read { kvs, .. } = read(&self.primitives, &keys, Freshness::Serializable).await?;
 
-        instances.extend(beats.iter().zip(kvs).map(|(beat, kv)| {
+        let instances = beats.iter().zip(kvs).map(|(beat, kv)| {
             let Some(stored) = kv.and_then(StoredInstance::decode) else { return LocalInstance::Unknown };
             let InstanceRecord { lease, lost, .. } = stored.record;
             if stored.incarnation() == beat.incarnation {
@@ -86,8 +83,8 @@ impl<P: Primitives> Registry<P> {
             } else {
                 LocalInstance::Unknown
             }
-        }));
-        Ok(())
+        });
+        Ok(instances.collect())
     }
 
     /// Renews each lease once and returns the TTLs of those that exist.
@@ -135,6 +132,7 @@ impl<P: Primitives> Registry<P> {
             match self.try_apply_heartbeat(beat, &mut store_health).await {
                 Ok(Attempt::Done(result)) => return Ok(result),
                 Ok(Attempt::Retry) => attempts.record_conflict()?,
+                // A lease has just expired, or the response was lost. Read again.
                 Err(failure @ (Failure::LeaseUnknown | Failure::Unknown(_))) => {
                     attempts.record_failure(failure)?
                 }
@@ -154,9 +152,9 @@ impl<P: Primitives> Registry<P> {
         let instance_key = key(InstanceKey::Instance);
         let alive_key = key(InstanceKey::Alive);
         let loss_key = key(InstanceKey::Loss);
-        let policy = self.keys.policy(&beat.service);
+        let policy_key = self.keys.policy(&beat.service);
         let (_, [stored, alive_kv, policy]) =
-            read_keys(&self.primitives, [&instance_key, &alive_key, &policy]).await?;
+            read_keys(&self.primitives, [&instance_key, &alive_key, &policy_key]).await?;
 
         let stored = match stored.and_then(StoredInstance::decode) {
             Some(stored) if stored.incarnation() == beat.incarnation => stored,
@@ -204,12 +202,13 @@ impl<P: Primitives> Registry<P> {
         };
         if record != stored.record {
             transition =
-                transition.put(&instance_key, &record, 0).project(Some(&stored.record), Some(&record));
+                transition.put(&instance_key, &record, NO_LEASE).project(Some(&stored.record), Some(&record));
         }
         let committed = transition.commit(&self.primitives).await?.is_some();
         Ok(if committed { Attempt::Done(response) } else { Attempt::Retry })
     }
 
+    /// Counts a changed health for damping. Returns whether it has reached the threshold.
     fn count_report(&self, beat: &Heartbeat, stored: &StoredInstance, policy: &Policy) -> bool {
         let identity = (beat.service.as_str(), beat.id.as_str(), beat.incarnation);
         self.damping().record_report(identity, stored.record.health(), beat.health(), policy)

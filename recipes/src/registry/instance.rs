@@ -15,7 +15,7 @@ pub struct StoredInstance {
 }
 
 impl StoredInstance {
-    /// Decodes a record; `None` if another program wrote the value.
+    /// Decodes a record. Returns `None` if the value is malformed or has no registration.
     pub fn decode(mut kv: KeyValue) -> Option<StoredInstance> {
         // A follower of a large service keeps many of these, so the encoded bytes are dropped.
         let record = InstanceRecord::decode(std::mem::take(&mut kv.value)).ok()?;

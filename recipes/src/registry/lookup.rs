@@ -23,6 +23,16 @@ const KEYS_PER_READ: i64 = 2_000;
 const INSTANCES_MAX: u32 = 10_000;
 const DEFAULT_SERVICES_LIMIT: u32 = 100;
 
+/// The revision that selects the latest state in a range request.
+pub(super) const LATEST: i64 = 0;
+
+/// The data that a scan reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scan {
+    KeysOnly,
+    WithValues,
+}
+
 impl<P: Primitives> Registry<P> {
     /// Returns the selected instances at one revision, in order and in pages.
     pub async fn lookup(&self, request: LookupRequest) -> Result<LookupResponse, Error> {
@@ -36,6 +46,7 @@ impl<P: Primitives> Registry<P> {
         let limit = if request.limit == 0 { INSTANCES_MAX } else { request.limit } as usize;
         let selector = request.selector.unwrap_or_default();
         let cursor = (after.service.as_str(), after.id.as_str());
+        // One extra instance shows whether there is another page.
         let mut selected = mirror
             .instances()
             .filter(|instance| sort_key(instance) > cursor && selects(&selector, instance))
@@ -53,7 +64,7 @@ impl<P: Primitives> Registry<P> {
 
     /// Returns all instances of a service that receive traffic, from this member's state.
     pub async fn routable(&self, service: &str) -> Result<Vec<Instance>, Failure> {
-        let (mirror, _) = self.load(&self.keys.service(service), 0, Freshness::Serializable).await?;
+        let (mirror, _) = self.load(&self.keys.service(service), LATEST, Freshness::Serializable).await?;
         Ok(mirror.instances().filter(|instance| instance.routable).collect())
     }
 
@@ -64,6 +75,7 @@ impl<P: Primitives> Registry<P> {
         let limit = if request.limit == 0 { DEFAULT_SERVICES_LIMIT } else { request.limit };
         let (mut from, to) = self.keys.policies(&request.prefix);
         if !request.after.is_empty() {
+            // Appending a zero byte gives the next possible key.
             let mut successor = self.keys.policy(&request.after);
             successor.push(0);
             from = from.max(successor);
@@ -94,26 +106,25 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
-    /// Reads the whole range at the given revision, or the latest one.
+    /// Reads the whole range at the given revision or [`LATEST`]. Also returns the revision read.
     pub(super) async fn load(
         &self,
         range: &Range,
         revision: i64,
         freshness: Freshness,
     ) -> Result<(Mirror, i64), Failure> {
-        let mut mirror = Mirror::new(self.keys.clone());
         let mut attempts = Attempts::default();
         loop {
-            let result = self.scan(range, revision, freshness, false, |kv| mirror.load(kv)).await;
+            let mut mirror = Mirror::new(self.keys.clone());
+            let result = self.scan(range, revision, freshness, Scan::WithValues, |kv| mirror.load(kv)).await;
             match result {
                 Ok(revision) => return Ok((mirror, revision)),
                 // The revision was the latest at the start and has been compacted since.
-                Err(failure @ Failure::Compacted { .. }) if revision == 0 => {
+                Err(failure @ Failure::Compacted { .. }) if revision == LATEST => {
                     attempts.record_failure(failure)?
                 }
                 Err(failure) => return Err(failure),
             }
-            mirror = Mirror::new(self.keys.clone());
         }
     }
 
@@ -124,7 +135,7 @@ impl<P: Primitives> Registry<P> {
         (from, to): &Range,
         revision: i64,
         freshness: Freshness,
-        keys_only: bool,
+        scan: Scan,
         mut visit: impl FnMut(KeyValue),
     ) -> Result<i64, Failure> {
         let mut from = from.clone();
@@ -137,12 +148,13 @@ impl<P: Primitives> Registry<P> {
                 range_end: to.clone().into(),
                 limit: KEYS_PER_READ,
                 revision,
-                keys_only,
+                keys_only: scan == Scan::KeysOnly,
                 serializable,
                 ..RangeRequest::default()
             };
             let RangeResponse { header, kvs, more, .. } = self.primitives.range(range).await?;
-            if revision == 0 {
+            // Read all further pages at the revision of the first.
+            if revision == LATEST {
                 revision = header.map_or(0, |header| header.revision);
             }
 

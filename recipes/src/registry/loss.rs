@@ -48,6 +48,7 @@ mod tests {
 
     #[test]
     fn mass_loss_requires_percentage_and_minimum() {
+        // The arguments are instances, lost before the window, recently lost, and silent.
         assert!(!triggers_protection(10, 0, 0, 4));
         assert!(triggers_protection(10, 0, 0, 5));
         assert!(triggers_protection(10, 0, 4, 1));
@@ -57,7 +58,8 @@ mod tests {
     }
 
     #[test]
-    fn losses_before_the_window_are_ignored() {
+    fn mass_loss_ignores_losses_before_the_window() {
+        // Ten of the 20 instances were lost earlier, so the default 40 % allows four more.
         assert!(!triggers_protection(20, 10, 0, 4));
         assert!(triggers_protection(20, 10, 0, 5));
     }

@@ -58,6 +58,7 @@ impl Mirror {
 
     /// Applies one revision and returns the instances whose visible state changed.
     pub fn apply(&mut self, change: &Change) -> Vec<InstanceChange> {
+        // For each instance: its state before this revision, and whether it got a tombstone.
         let mut touched: BTreeMap<(String, String), (Option<Instance>, bool)> = BTreeMap::new();
         for event in &change.events {
             let Some(kv) = &event.kv else { continue };
@@ -125,6 +126,7 @@ impl Mirror {
                 } else {
                     entry.alive = false;
                 }
+                // Drop the entry once both of its keys are gone.
                 if *entry == MirroredInstance::default() {
                     self.remove(&service, &id);
                 }

@@ -8,7 +8,7 @@ use super::remote;
 use crate::check;
 use crate::refusal::{Reason, Refusal};
 
-/// The effective policy: no value stands for a default.
+/// The effective policy, in which unset fields have been replaced by their defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     pub ttl_s: i64,

@@ -7,6 +7,7 @@ use tenure_proto::tenure::v1::{InstanceRecord, Projection};
 use super::Registry;
 use super::instance::StoredInstance;
 use super::keys::{InstanceKey, ServiceKey};
+use super::lookup::{LATEST, Scan};
 use super::policy;
 use super::projection::{self, PROJECTIONS_MAX};
 use super::transition::{Freshness, Read, Transition, read, read_keys};
@@ -31,7 +32,10 @@ impl<P: Primitives> Registry<P> {
             outdated
                 .extend(StoredInstance::decode(kv).filter(|stored| stored.record.projections != projections))
         };
-        match self.scan(&self.keys.instances(service), 0, Freshness::Linearizable, false, collect).await {
+        match self
+            .scan(&self.keys.instances(service), LATEST, Freshness::Linearizable, Scan::WithValues, collect)
+            .await
+        {
             // The next check starts again.
             Err(Failure::Compacted { .. }) => return Ok(()),
             result => result?,
@@ -73,11 +77,13 @@ impl<P: Primitives> Registry<P> {
             let name = self.keys.parse_policy_key(&kv.key).filter(|name| name != service);
             others.extend(name.map(|name| (name, policy::decode(Some(&kv)).projections)));
         };
-        let revision =
-            match self.scan(&self.keys.policies(""), 0, Freshness::Linearizable, false, collect).await {
-                Err(Failure::Compacted { .. }) => return Ok(None),
-                result => result?,
-            };
+        let revision = match self
+            .scan(&self.keys.policies(""), LATEST, Freshness::Linearizable, Scan::WithValues, collect)
+            .await
+        {
+            Err(Failure::Compacted { .. }) => return Ok(None),
+            result => result?,
+        };
 
         for (name, other_projections) in &others {
             let overlaps = |candidate: &&Projection| {

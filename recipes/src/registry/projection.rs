@@ -37,7 +37,7 @@ pub fn projected_keys(record: &InstanceRecord) -> BTreeMap<Vec<u8>, String> {
         return BTreeMap::new();
     };
 
-    let pair = |projection: &Projection| {
+    let to_key_value = |projection: &Projection| {
         let mut endpoints = registration.endpoints.iter();
         let is_selected =
             |endpoint: &&Endpoint| projection.endpoint.is_empty() || endpoint.name == projection.endpoint;
@@ -57,7 +57,7 @@ pub fn projected_keys(record: &InstanceRecord) -> BTreeMap<Vec<u8>, String> {
         Some((key, value))
     };
 
-    record.projections.iter().filter_map(pair).collect()
+    record.projections.iter().filter_map(to_key_value).collect()
 }
 
 impl Transition {
@@ -80,6 +80,7 @@ pub fn prefix(projection: &Projection) -> Option<Vec<u8>> {
         Into::Naming(Naming { target }) => format!("{target}/"),
         Into::Skydns(SkyDns { domain, path, .. }) => {
             let path = if path.is_empty() { DEFAULT_PATH } else { path };
+            // SkyDNS stores a domain's labels in reverse order.
             let labels = domain.rsplit('.').collect::<Vec<_>>().join("/");
             format!("{path}/{labels}/")
         }
@@ -95,6 +96,7 @@ pub fn overlap(left: &Projection, right: &Projection) -> bool {
     }
 }
 
+/// Validates each projection, and that none overlaps another one or the reserved prefix.
 pub fn validate(projections: &[Projection], root: &Root) -> Result<(), Refusal> {
     if projections.len() > PROJECTIONS_MAX {
         let count = projections.len();
@@ -168,14 +170,16 @@ fn is_host(host: &str) -> bool {
     !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-_".contains(&byte))
 }
 
-/// The optional metadata is left out: grpc-go compares it with `==`, which panics for most types.
+/// Formats an endpoint for etcd's gRPC resolver. The host needs no escaping; see [`is_host`]. The
+/// optional metadata is left out: grpc-go compares it with `==`, which panics for most types.
 fn naming_value(Endpoint { host, port, .. }: &Endpoint) -> String {
     let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };
     format!(r#"{{"Op":0,"Addr":"{host}:{port}"}}"#)
 }
 
-/// CoreDNS reads a weight of 0 as none, which means 100.
+/// Formats an endpoint as a SkyDNS record. The host needs no escaping; see [`is_host`].
 fn skydns_value(Endpoint { host, port, .. }: &Endpoint, weight: u32, config: &SkyDns) -> String {
+    // CoreDNS reads a weight of 0 as unset, which means 100.
     let weight = weight.max(1);
     let ttl_s = if config.ttl_s > 0 { config.ttl_s } else { DEFAULT_TTL_S };
     format!(r#"{{"host":"{host}","port":{port},"weight":{weight},"ttl":{ttl_s}}}"#)
@@ -209,7 +213,8 @@ fn ends_with_checksum(label: &str) -> bool {
     end.is_some_and(|end| end.len() == 16 && end.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
-/// FNV-1a, 64 bits. A deliberate collision only makes two instances of one service share a key.
+/// Hashes an id with 64-bit FNV-1a. A deliberate collision only makes two instances of one service
+/// share a key.
 fn checksum(id: &str) -> u64 {
     id.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)

@@ -6,13 +6,14 @@ use tenure_proto::tenure::v1::{InstanceRecord, Protection};
 
 use super::instance::StoredInstance;
 use super::keys::{InstanceKey, ServiceKey};
+use super::lookup::{LATEST, Scan};
 use super::loss::{ServiceCounts, is_mass_loss};
 use super::policy::Policy;
 use super::projection::PROJECTIONS_MAX;
 use super::survey::Survey;
 use super::transition::{Freshness, Read, Transition, read, read_keys};
 use super::{ATTEMPTS_MAX, Registry};
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
 
 /// Number of instances per transaction: each needs two compares, two writes and one write per
 /// projection, and etcd allows 128 operations.
@@ -62,7 +63,7 @@ impl<P: Primitives> Registry<P> {
         let policies = self.keys.policies("");
         let collect =
             |kv: tenure_proto::mvccpb::KeyValue| services.extend(self.keys.parse_policy_key(&kv.key));
-        self.scan(&policies, 0, Freshness::Linearizable, true, collect).await?;
+        self.scan(&policies, LATEST, Freshness::Linearizable, Scan::KeysOnly, collect).await?;
 
         for service in services {
             self.reconcile(&service).await?;
@@ -110,6 +111,7 @@ impl<P: Primitives> Registry<P> {
         Ok(true)
     }
 
+    /// Completes one transition during mass-loss protection. Returns whether another may be due.
     async fn reconcile_protected(
         &self,
         service: &str,
@@ -135,6 +137,7 @@ impl<P: Primitives> Registry<P> {
             return Ok(true);
         }
 
+        // No instance is silent any more, so the protection ends.
         let protection = self.keys.service_key(ServiceKey::Protection, service);
         let transition = Transition::default()
             .if_unchanged(&protection, survey.protection.as_ref())
@@ -144,6 +147,7 @@ impl<P: Primitives> Registry<P> {
         Ok(true)
     }
 
+    /// Starts the mass-loss protection and its timer, unless another process already has.
     async fn start_protection(
         &self,
         service: &str,
@@ -160,9 +164,11 @@ impl<P: Primitives> Registry<P> {
 
         let protection = self.keys.service_key(ServiceKey::Protection, service);
         let timer = self.keys.service_key(ServiceKey::ProtectionTimer, service);
-        let transition = Transition::default().if_absent(&protection).put(&protection, &value, 0);
+        let transition = Transition::default().if_absent(&protection).put(&protection, &value, NO_LEASE);
         let committed = transition.put_empty(&timer, lease).commit(&self.primitives).await?;
-        self.discard_lease(committed.is_none().then_some(lease)).await;
+        if committed.is_none() {
+            self.discard_lease(Some(lease)).await;
+        }
         Ok(())
     }
 
@@ -194,6 +200,7 @@ impl<P: Primitives> Registry<P> {
         Ok(())
     }
 
+    /// Marks instances as lost, or restores them, in one transaction.
     async fn rewrite_batch(
         &self,
         service: &str,
@@ -205,6 +212,7 @@ impl<P: Primitives> Registry<P> {
             ids.iter().map(|id| self.keys.instance_key(InstanceKey::Instance, service, id)).collect();
         let Read { kvs, .. } = read(&self.primitives, &keys, Freshness::Linearizable).await?;
 
+        // The action is valid only if the protection has not started or ended since the decision.
         let protection = self.keys.service_key(ServiceKey::Protection, service);
         let base = match action {
             Rewrite::Lost => Transition::default().if_absent(&protection),
@@ -218,6 +226,7 @@ impl<P: Primitives> Registry<P> {
         Ok(())
     }
 
+    /// Adds the change of one instance, on the condition that it is unchanged and still silent.
     fn add_rewrite(
         &self,
         transition: Transition,

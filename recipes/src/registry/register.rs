@@ -16,7 +16,7 @@ use super::transition::{Transition, read_keys};
 use super::validate;
 use super::{Attempts, Registry, response_header};
 use crate::attempt::Attempt;
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::refusal::{Error, Reason, Refusal};
 
 /// State of one instance at one revision.
@@ -38,9 +38,11 @@ enum Verdict {
 }
 
 impl<P: Primitives> Registry<P> {
+    /// Registers an instance, or updates its registration. Safe to repeat.
     pub async fn register(&self, request: RegisterRequest) -> Result<RegisterResponse, Error> {
         let registration = validate::register(&request)?;
 
+        // A new lease is reused across attempts, and revoked if none of them needed it.
         let mut spare_lease = None;
         let mut attempts = Attempts::default();
         let response = loop {
@@ -122,7 +124,8 @@ impl<P: Primitives> Registry<P> {
         self.discard_lease(replaced.map(|stored| stored.record.lease)).await;
 
         let created = state.stored.as_ref().map_or(revision, |stored| stored.kv.create_revision);
-        let instance = instance::from_record(&record, true, created, revision);
+        let alive = true;
+        let instance = instance::from_record(&record, alive, created, revision);
         Ok(Attempt::Done(register_response(revision, Outcome::Registered, Some(instance), ttl_s)))
     }
 
@@ -146,6 +149,7 @@ impl<P: Primitives> Registry<P> {
         Ok(Attempt::Done(register_response(*revision, outcome, instance, ttl_s)))
     }
 
+    /// Builds the record to store from the request and the instance's previous record.
     fn build_record(
         &self,
         state: &InstanceState,
@@ -158,6 +162,7 @@ impl<P: Primitives> Registry<P> {
         let same_incarnation = previous.filter(|stored| stored.incarnation() == registration.incarnation);
         let health = match (request.health(), same_incarnation) {
             (Health::Unspecified, Some(stored)) => stored.record.health(),
+            // A remote instance receives no traffic before its first health check.
             (Health::Unspecified, None) if registration.remote => Health::Starting,
             (Health::Unspecified, None) => Health::Passing,
             (health, _) => health,
@@ -183,6 +188,7 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
+    /// Builds the transition that stores the record, provided that `state` is still current.
     fn register_transition(
         &self,
         state: &InstanceState,
@@ -197,11 +203,11 @@ impl<P: Primitives> Registry<P> {
             .if_unchanged(&key(InstanceKey::Instance), state.stored.as_ref().map(|stored| &stored.kv))
             .if_unchanged(&key(InstanceKey::Alive), state.alive.as_ref())
             .if_unchanged(&key(InstanceKey::Tombstone), state.tombstone.as_ref())
-            .put(&key(InstanceKey::Instance), record, 0);
+            .put(&key(InstanceKey::Instance), record, NO_LEASE);
 
         // A service is listed through its policy's key, which is removed with the last instance.
         if state.policy.is_none() {
-            transition = transition.put(&policy, &ServicePolicy::default(), 0);
+            transition = transition.put(&policy, &ServicePolicy::default(), NO_LEASE);
         }
 
         // Write all projected keys, not only the changed ones, so that registering repairs keys
@@ -220,6 +226,7 @@ impl<P: Primitives> Registry<P> {
         transition
     }
 
+    /// Removes an instance, and leaves a tombstone that rejects its delayed registrations.
     pub async fn deregister(&self, request: DeregisterRequest) -> Result<DeregisterResponse, Error> {
         validate::deregister(&request)?;
 
@@ -228,6 +235,7 @@ impl<P: Primitives> Registry<P> {
             match self.try_deregister(&request).await {
                 Ok(Attempt::Done(response)) => return Ok(response),
                 Ok(Attempt::Retry) => attempts.record_conflict()?,
+                // The tombstone's lease has just expired, or the response was lost.
                 Err(failure @ (Failure::LeaseUnknown | Failure::Unknown(_))) => {
                     attempts.record_failure(failure)?
                 }
@@ -253,7 +261,7 @@ impl<P: Primitives> Registry<P> {
                 return Ok(Attempt::Done(respond(state.revision, Outcome::Deregistered)));
             }
 
-            // A registration may still be in flight.
+            // A registration may still be in flight, so leave a tombstone that rejects it.
             let policy = Policy::stored(state.policy.as_ref());
             let (lease, _) = self.grant_lease(policy.ttl_s).await?;
             let tombstone = self.keys.instance_key(InstanceKey::Tombstone, &request.service, &request.id);
@@ -267,6 +275,7 @@ impl<P: Primitives> Registry<P> {
             return Ok(Attempt::Done(respond(revision, Outcome::Deregistered)));
         };
 
+        // The incarnation 0 matches any instance.
         if request.incarnation != 0 && stored.incarnation() > request.incarnation {
             return Ok(Attempt::Done(respond(state.revision, Outcome::Superseded)));
         }
@@ -338,6 +347,8 @@ impl<P: Primitives> Registry<P> {
     }
 }
 
+/// Decides whether a registration is written, by comparing its incarnation and sequence with the
+/// stored ones. A new incarnation replaces a live one only with `takeover`.
 fn decide(
     state: &InstanceState,
     request: &RegisterRequest,

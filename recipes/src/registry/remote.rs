@@ -10,6 +10,7 @@ use tenure_proto::tenure::v1::{HealthCheck, ServicePolicy};
 
 use super::Registry;
 use super::keys::Keys;
+use super::lookup::{LATEST, Scan};
 use super::policy;
 use super::transition::Freshness;
 use crate::primitives::{Changes, Failure, Primitives};
@@ -81,14 +82,12 @@ pub struct CheckedServices<P: Primitives> {
 }
 
 impl<P: Primitives> Registry<P> {
+    /// Reads the policies that have a health check, and watches for changes.
     pub async fn checked_services(&self) -> Result<CheckedServices<P>, Failure> {
         let range = self.keys.policies("");
         let mut policies = BTreeMap::new();
-        let revision = self
-            .scan(&range, 0, Freshness::Linearizable, false, |kv| {
-                update(&mut policies, &self.keys, &kv, true)
-            })
-            .await?;
+        let collect = |kv| apply_event(&mut policies, &self.keys, &kv, EventType::Put);
+        let revision = self.scan(&range, LATEST, Freshness::Linearizable, Scan::WithValues, collect).await?;
 
         let changes = self.primitives.watch(range.0, range.1, revision + 1).await?;
         Ok(CheckedServices { keys: self.keys.clone(), policies, changes })
@@ -105,17 +104,23 @@ impl<P: Primitives> CheckedServices<P> {
         let change = self.changes.next().await?;
         for event in &change.events {
             if let Some(kv) = &event.kv {
-                update(&mut self.policies, &self.keys, kv, event.r#type() == EventType::Put);
+                apply_event(&mut self.policies, &self.keys, kv, event.r#type());
             }
         }
         Ok(())
     }
 }
 
-fn update(policies: &mut BTreeMap<String, ServicePolicy>, keys: &Keys, kv: &KeyValue, exists: bool) {
+/// Stores a written policy if it has a health check, and otherwise removes the service.
+fn apply_event(
+    policies: &mut BTreeMap<String, ServicePolicy>,
+    keys: &Keys,
+    kv: &KeyValue,
+    event_type: EventType,
+) {
     let Some(service) = keys.parse_policy_key(&kv.key) else { return };
     let policy = policy::decode(Some(kv));
-    if exists && policy.check.is_some() {
+    if event_type == EventType::Put && policy.check.is_some() {
         policies.insert(service, policy);
     } else {
         policies.remove(&service);

@@ -7,6 +7,7 @@ use tenure_proto::mvccpb::KeyValue;
 
 use super::Registry;
 use super::keys::{InstanceKey, ParsedKey, ServiceKey};
+use super::lookup::{LATEST, Scan};
 use super::loss::ServiceCounts;
 use super::transition::Freshness;
 use crate::primitives::{Failure, Primitives};
@@ -60,7 +61,9 @@ impl Survey {
     fn insert(&mut self, key: ParsedKey, kv: KeyValue) {
         match key {
             ParsedKey::Instance { kind: InstanceKey::Instance, id, .. } => {
-                self.instances.insert(id, kv.lease != 0);
+                // Only the record of a lost instance has a lease.
+                let is_lost = kv.lease != 0;
+                self.instances.insert(id, is_lost);
             }
             ParsedKey::Instance { kind: InstanceKey::Alive, id, .. } => {
                 self.alive.insert(id);
@@ -84,6 +87,7 @@ impl Survey {
 }
 
 impl<P: Primitives> Registry<P> {
+    /// Reads all keys of a service at one revision, without their values.
     pub(super) async fn survey(&self, service: &str) -> Result<Survey, Failure> {
         let mut survey = Survey::default();
         let range = self.keys.service(service);
@@ -93,7 +97,7 @@ impl<P: Primitives> Registry<P> {
             }
         };
 
-        match self.scan(&range, 0, Freshness::Linearizable, true, collect).await {
+        match self.scan(&range, LATEST, Freshness::Linearizable, Scan::KeysOnly, collect).await {
             Ok(_) => Ok(survey),
             Err(Failure::Compacted { .. }) => {
                 Err(Failure::contended("a compaction interrupted the read of the service; retry"))

@@ -13,7 +13,7 @@ use tenure_proto::etcdserverpb::{
 use tenure_proto::mvccpb::KeyValue;
 
 use super::keys::Range;
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
 
 #[derive(Default)]
 pub struct Transition {
@@ -84,7 +84,7 @@ impl Transition {
     pub async fn commit(mut self, primitives: &impl Primitives) -> Result<Option<i64>, Failure> {
         for (key, value) in std::mem::take(&mut self.projected) {
             self = match value {
-                Some(value) => self.put_bytes(&key, value.into(), 0),
+                Some(value) => self.put_bytes(&key, value.into(), NO_LEASE),
                 None => self.delete(&key),
             };
         }
@@ -125,7 +125,7 @@ pub enum Freshness {
     Serializable,
 }
 
-/// Reads at most 128 keys.
+/// Reads keys at one revision. The store allows at most 128 per transaction.
 pub async fn read(
     primitives: &impl Primitives,
     keys: &[Vec<u8>],

@@ -104,6 +104,7 @@ pub fn heartbeats(heartbeats: &[Heartbeat]) -> Validation {
 
 pub fn deregister(request: &DeregisterRequest) -> Validation {
     check_names(&request.service, &request.id)?;
+    // The incarnation 0 is allowed here, and matches any instance.
     check_incarnation(request.incarnation, 0)
 }
 
@@ -125,6 +126,7 @@ pub fn set_instance(request: &SetInstanceRequest) -> Result<&Change, Refusal> {
 }
 
 fn check_drain(drain: &Drain) -> Validation {
+    // A deadline of 0 selects the default.
     if drain.deadline_s != 0 {
         check::ttl_s(drain.deadline_s)?;
     }

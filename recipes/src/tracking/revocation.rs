@@ -7,7 +7,7 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::RevocationRecord;
 
 use crate::key::{Root, derived_lease, hexadecimal};
-use crate::primitives::{Failure, Primitives};
+use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::reads::{Fresh, Reads, decode};
 use crate::step::{Step, TxnOutcome};
 
@@ -36,6 +36,7 @@ impl Pending {
         }
     }
 
+    /// Returns the record's key, and the barrier's if there is one.
     fn keys(&self) -> impl Iterator<Item = Vec<u8>> {
         [&self.stored.key, &self.record.barrier]
             .into_iter()
@@ -75,7 +76,7 @@ impl Pending {
 /// caller writes the barrier, without a lease, and calls [`start_timers`] afterwards.
 pub(crate) fn begin(step: &mut Step, root: &Root, record: &RevocationRecord) {
     let name = record.revocation.as_ref().map_or("", |revocation| &revocation.name);
-    step.put(key(root, record.session, record.acquisition_id, name), record, 0);
+    step.put(key(root, record.session, record.acquisition_id, name), record, NO_LEASE);
     super::notify(step, root, record.session);
 }
 
@@ -94,7 +95,7 @@ pub(crate) async fn pending<P: Primitives>(
     root: &Root,
     session: i64,
 ) -> Result<Vec<Pending>, Failure> {
-    let mut found = Reads::default().range(range(root, session), 0).run(primitives, Fresh::Now).await?;
+    let mut found = Reads::default().full_range(range(root, session)).run(primitives, Fresh::Now).await?;
     found.take().into_iter().map(Pending::decode).collect()
 }
 
@@ -103,7 +104,7 @@ pub(crate) async fn pending<P: Primitives>(
 pub async fn start_timers<P: Primitives>(primitives: &P, root: &Root, session: i64) -> Result<(), Failure> {
     for _ in 0..ATTEMPTS_MAX {
         let mut untimed = pending(primitives, root, session).await?;
-        untimed.retain(|pending| pending.stored.lease == 0);
+        untimed.retain(|pending| pending.stored.lease == NO_LEASE);
         if untimed.is_empty() {
             return Ok(());
         }

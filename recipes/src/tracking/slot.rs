@@ -87,6 +87,7 @@ pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id
         let mut step = Step::default();
         slot.consume(&mut step, root);
         match step.run(primitives).await {
+            // A session that has ended cannot start an acquisition either.
             Ok(TxnOutcome::Committed(_)) | Err(Failure::LeaseUnknown) => return Ok(()),
             Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => fresh = Fresh::Now,
             Err(failure) => return Err(failure.into()),
@@ -96,6 +97,7 @@ pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id
         .into())
 }
 
+/// Returns the key of the id's slot, which the bits above the sequence number select.
 fn key(root: &Root, session: i64, id: i64) -> Vec<u8> {
     root.key(&["slot", &hexadecimal(session), &hexadecimal(id >> SEQUENCE_BITS)])
 }
