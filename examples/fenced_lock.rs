@@ -68,8 +68,7 @@ async fn main() -> AnyResult<()> {
     Ok(())
 }
 
-/// Writes only if no greater token has written the row. An update with a smaller token matches no
-/// row.
+/// Adds to the balance unless a greater token has written the row. Returns whether it did.
 fn deposit(amount: i32, lock: &Locked) -> AnyResult<bool> {
     let token = lock.token();
     let changed = psql(&format!(
@@ -88,6 +87,7 @@ fn psql(statements: &str) -> AnyResult<String> {
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
 
+/// Ends the grant as an operator would, without the holder's consent.
 async fn break_lock(client: &Client, lock: &Locked) -> Result<(), Error> {
     use tenure_client::proto::tenure::v1::BreakLockRequest;
 

@@ -28,7 +28,7 @@ async fn main() -> Result<(), Error> {
     loop {
         println!("{node}: standing by");
         match candidate.run(|term| serve_as_primary(&node, term)).await {
-            // The node has handed over or was told to stop. It becomes a candidate again.
+            // The node has handed over or lost its term. It becomes a candidate again.
             Ok(()) => {}
             Err(Error::Lost(reason)) => println!("{node}: no longer primary: {reason}"),
             Err(Error::Unavailable(reason) | Error::Unknown(reason)) => {

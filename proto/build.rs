@@ -22,8 +22,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The wire's `peerURLs` would become `peer_ur_ls`. Only generated code sees the new name; the descriptors keep
-/// the wire's.
+/// Renames fields such as `peerURLs`, which prost would turn into `peer_ur_ls`. Only generated
+/// code sees the new name; the descriptors keep the original.
 fn name_fields_for_rust(message: &mut DescriptorProto) {
     for field in &mut message.field {
         if let Some(prefix) = field.name().strip_suffix("URLs") {

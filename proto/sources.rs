@@ -21,7 +21,7 @@ pub fn compile(root: &Path) -> Result<protox::Compiler, Box<dyn Error>> {
     Ok(compiler)
 }
 
-/// Sorted, so that what is generated does not depend on the file system's order.
+/// Lists a folder's `.proto` files, sorted so that the generated code is reproducible.
 fn proto_files(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(folder)?.collect::<Result<Vec<_>, _>>()?;
     let mut files: Vec<PathBuf> = entries.into_iter().map(|entry| entry.path()).collect();

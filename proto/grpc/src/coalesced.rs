@@ -37,6 +37,7 @@ impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
         Poll::Ready(Ok(()))
     }
 
+    /// Drops written bytes from the buffer. Fails for 0, on which the caller would loop forever.
     fn consume(&mut self, written: usize) -> io::Result<()> {
         if written == 0 {
             return Err(io::ErrorKind::WriteZero.into());
@@ -49,6 +50,7 @@ impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
+        // A large write with nothing buffered before it needs no copy.
         if this.buffer.is_empty() && bytes.len() >= BUFFER_BYTES_MAX {
             return Pin::new(&mut this.connection).poll_write(context, bytes);
         }
@@ -69,7 +71,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<S> {
         Poll::Ready(Ok(bytes.len()))
     }
 
-    /// The purpose of this type; see the module's documentation.
+    /// Returns false, so that the HTTP/2 library copies small messages into one write.
     fn is_write_vectored(&self) -> bool {
         false
     }
@@ -188,7 +190,7 @@ mod tests {
             }
 
             writer.shutdown().await?;
-            assert!(writer.connection.written == expected, "with {bytes_max} bytes a call");
+            assert!(writer.connection.written == expected, "wrong output at {bytes_max} bytes per call");
         }
         Ok(())
     }

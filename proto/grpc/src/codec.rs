@@ -57,6 +57,7 @@ impl<T: Message> codec::Encoder for Encoder<T> {
     type Error = Status;
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        // Try the fixed-size buffer first, which is faster to encode into.
         let is_encoded = SCRATCH.with_borrow_mut(|scratch| {
             let mut rest = &mut scratch[..];
             // Fails before it writes anything if the message is larger.
