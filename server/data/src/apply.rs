@@ -14,7 +14,7 @@ use tenure_state::{
 pub struct Batch<'a> {
     machine: &'a mut Machine,
     pending: PendingWrites<'a>,
-    /// Members of which a proposal was admitted. Their lists of seen proposals must be written.
+    /// Members with an admitted proposal. Their lists of seen proposals must be written.
     proposers: Vec<u64>,
     last_admission: Option<AdmissionUndo>,
 }
@@ -45,7 +45,7 @@ impl<'a> Batch<'a> {
         self.machine.admit(id)
     }
 
-    /// Takes back the last admission, because its command does not finish in this batch. Otherwise
+    /// Reverts the last admission, because its command does not finish in this batch. Otherwise
     /// a member that restarts from this batch would skip the command as a duplicate.
     pub fn undo_admission(&mut self) {
         if let Some(undo) = self.last_admission.take() {
@@ -56,17 +56,22 @@ impl<'a> Batch<'a> {
     /// Applies a command in one call, however long that takes.
     pub fn apply(&mut self, position: Position, command: &Command) -> Result<(), Fatal> {
         let mut execution = Execution::new(position, command.clone());
-        while !self.step(&mut execution, &mut { Effort::STEP })? {}
+        let mut is_done = false;
+        while !is_done {
+            let mut effort = Effort::STEP;
+            is_done = self.step(&mut execution, &mut effort)?;
+        }
+
         self.finish(execution);
         Ok(())
     }
 
-    /// See [`Execution::step`].
+    /// Runs one step of a command, bounded by `effort`. Returns true after the last step.
     pub fn step(&mut self, execution: &mut Execution, effort: &mut Effort) -> Result<bool, Fatal> {
         execution.step(self.machine, &self.pending, effort)
     }
 
-    /// Adds a command whose last step has run.
+    /// Commits a command whose last step has run, and adds its writes to the batch.
     pub fn finish(&mut self, execution: Execution) -> Outcome {
         let (outcome, writes, commit) = finish(execution);
         self.machine.commit(commit);
@@ -131,10 +136,11 @@ impl Assembled {
     }
 }
 
+/// Splits a finished command into its parts for the caller, the store and the machine.
 fn finish(execution: Execution) -> (Outcome, Vec<Write>, Commit) {
     let Finished { applied, deferred, commit } = execution.finish();
-    let Applied { result: answer, revision, effects, writes } = applied;
-    (Outcome { result: answer, revision, effects, deferred }, writes, commit)
+    let Applied { result, revision, effects, writes } = applied;
+    (Outcome { result, revision, effects, deferred }, writes, commit)
 }
 
 /// Returns the members as the machine lists them. A member that is to become a voter counts as one.
@@ -179,18 +185,20 @@ impl<'a> PendingWrites<'a> {
         }
     }
 
+    /// Returns the record with this id if the batch has written it.
     fn written(&self, record_id: RecordId) -> Option<&Bytes> {
         if record_id.revision() <= self.base {
             return None;
         }
 
-        let record = |&at: &u32| match &self.writes[at as usize] {
+        let record_at = |&index: &u32| match &self.writes[index as usize] {
             Write::Record { at, bytes } => Some((*at, bytes)),
             Write::DropRecord { .. } | Write::Meta { .. } => None,
         };
-        let found =
-            self.records.binary_search_by_key(&Some(record_id), |at| record(at).map(|(at, _)| at)).ok()?;
-        record(&self.records[found]).map(|(_, bytes)| bytes)
+        let id_at = |index: &u32| record_at(index).map(|(id, _)| id);
+
+        let found = self.records.binary_search_by_key(&Some(record_id), id_at).ok()?;
+        record_at(&self.records[found]).map(|(_, bytes)| bytes)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reads backups and their heads. Reading verifies a backup: the state is rebuilt as a starting
+//! Reads backups and their headers. Reading verifies a backup: the state is rebuilt as a starting
 //! member would do it, so a file from which no member could start is refused here. The disk crate
 //! reads the frames, and callers open the files.
 
@@ -42,8 +42,8 @@ impl VerifiedBackup {
         let mut reader = Reader::open(input)?;
         let outcome = rebuild(&mut reader);
 
-        // An entry that does not decode may be damaged. Only the end of the file shows that, and it
-        // is the more useful error.
+        // Read to the end even if the rebuild failed. If the cause is a damaged file, the checksum
+        // shows that, which is more useful than a decoding error.
         for item in reader.by_ref() {
             item?;
         }
@@ -76,20 +76,18 @@ impl VerifiedBackup {
         Ok(checksum.value())
     }
 
-    /// Starts to read the same file again. At the end, [`VerifiedBackup::check_unchanged`] checks that it has
-    /// not changed.
+    /// Starts to read the same file again. Call [`VerifiedBackup::check_unchanged`] at its end.
     pub fn reopen<R: Read>(&self, input: R) -> Result<Reader<R>, Error> {
         Ok(Reader::open(input)?)
     }
 
-    pub fn check_unchanged<R>(&self, reader: &Reader<R>) -> Result<(), Error>
-    where
-        R: Read,
-    {
+    /// Checks that `reader`, which has reached its end, read the same bytes as the verification.
+    pub fn check_unchanged<R: Read>(&self, reader: &Reader<R>) -> Result<(), Error> {
         if reader.summary() == Some(&self.summary) { Ok(()) } else { Err(Error::Changed) }
     }
 }
 
+/// Decodes the header, and loads all items into a machine that caches no values.
 fn rebuild(reader: &mut Reader<impl Read>) -> Result<(BackupHead, Machine), Error> {
     let head = head(reader.head())?;
     let applied = head.applied.clone().unwrap_or_default();
@@ -106,7 +104,7 @@ fn rebuild(reader: &mut Reader<impl Read>) -> Result<(BackupHead, Machine), Erro
     Ok((head, load.finish()))
 }
 
-/// Decodes a backup's head. The head is empty if nothing was ever written to the store.
+/// Decodes a backup's header. The header is empty if nothing was ever written to the store.
 pub fn head(bytes: &Bytes) -> Result<BackupHead, Error> {
     BackupHead::decode(bytes.clone())
         .map_err(|error| Error::Unknown(format!("cannot decode the header: {error}")))

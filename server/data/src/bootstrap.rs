@@ -18,7 +18,7 @@ pub struct Bootstrap {
     pub members: BTreeMap<String, Vec<Url>>,
 }
 
-/// Names in `--initial-cluster`.
+/// Rule for the member names in `--initial-cluster`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Names {
     /// Every member has a name, because the cluster is being founded.
@@ -47,6 +47,7 @@ impl Bootstrap {
         Bootstrap::checked(members(initial_cluster, names)?, name, peer_urls, token)
     }
 
+    /// Builds the cluster after checking that URLs are unique and that this member is listed.
     fn checked(
         members: BTreeMap<String, Vec<Url>>,
         name: &str,
@@ -95,6 +96,7 @@ impl Bootstrap {
     }
 }
 
+/// Parses comma-separated `name=url` entries. A name may be repeated with further URLs.
 fn members(text: &str, names: Names) -> Result<BTreeMap<String, Vec<Url>>, String> {
     let invalid = |reason: String| format!("error setting up initial cluster from {text:?}: {reason}");
 

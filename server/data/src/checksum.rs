@@ -15,6 +15,7 @@ pub struct Checksum(u32);
 
 impl Checksum {
     pub fn start() -> Checksum {
+        // etcd hashes the name of its bucket first.
         Checksum(crc32c::crc32c(b"key"))
     }
 
@@ -44,8 +45,8 @@ pub struct Selection {
     pub internal: Internal,
 }
 
-/// Selects the records of the server's own keys above the floor. Their history is removed at
-/// another time than that of other keys.
+/// Selects the records of internal keys above the floor. Their history is compacted separately from
+/// that of other keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Internal {
     /// All records. Used below the feature level at which the server removes this history.
@@ -73,16 +74,17 @@ impl Selection {
 
         let kv = KeyValue::decode(record.clone())
             .map_err(|error| Fatal(format!("cannot decode the record {record_id:?}: {error}")))?;
-        let internal = is_internal(&kv.key);
-        if is_above_floor && !internal {
+        let is_internal_key = is_internal(&kv.key);
+        if is_above_floor && !is_internal_key {
             return Ok(true);
         }
-        if internal && self.internal == Internal::Nothing {
+        if is_internal_key && self.internal == Internal::Nothing {
             return Ok(false);
         }
 
-        let value = machine.index().get(&kv.key).and_then(|history| history.at(self.upto));
-        Ok(value == Some(record_id))
+        // Members may have swept different parts of the rest, so only live values count.
+        let live_record = machine.index().get(&kv.key).and_then(|history| history.at(self.upto));
+        Ok(live_record == Some(record_id))
     }
 }
 

@@ -13,18 +13,20 @@ use crate::ids::{ClusterId, MemberId};
 const IDENTITY: &str = "IDENTITY";
 /// File that exists while a restore fills the directory.
 const UNFINISHED: &str = "RESTORING";
+/// Subdirectory by which an etcd data directory is recognized.
+const ETCD_SUBDIR: &str = "member";
 const FORMAT: u32 = 1;
 /// Default of `--initial-cluster-token`.
 const DEFAULT_TOKEN: &str = "etcd-cluster";
 
-/// An empty file whose presence tells a later start what has happened.
+/// An empty file that records a fact for later starts.
 #[derive(Clone, Copy, Debug)]
 pub enum Marker {
     /// `--force-new-cluster` has taken effect and was given at every start since.
     Forced,
     /// A restore has left the choice of the revision to the first start.
     Restored,
-    /// That start has begun, but has not raised the revision yet.
+    /// The first start after a restore has begun, but has not raised the revision yet.
     RaiseAfterRestore,
     /// A start with `--force-new-cluster` has begun, but has not raised the revision yet.
     RaiseAfterForce,
@@ -106,7 +108,7 @@ impl StoppedMember {
 
 /// Reads a directory's identity without changing anything. Returns `None` if no member has used it.
 pub fn identity_at(path: &Path) -> Result<Option<Identity>, Error> {
-    if path.join("member").is_dir() {
+    if path.join(ETCD_SUBDIR).is_dir() {
         return Err(Error::Etcd(path.to_owned()));
     }
     if path.join(UNFINISHED).exists() {
@@ -161,7 +163,8 @@ impl DataDir {
     /// Creates the directory if necessary, locks it and reads its identity.
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<DataDir, Error> {
         let io_error = |attempt| move |source| Error::Io { attempt, path: path.to_owned(), source };
-        if path.join("member").is_dir() {
+        // Checked before locking, so that no lock file is left in etcd's directory.
+        if path.join(ETCD_SUBDIR).is_dir() {
             return Err(Error::Etcd(path.to_owned()));
         }
 
@@ -175,19 +178,19 @@ impl DataDir {
     }
 
     /// Locks a directory that is empty or does not exist yet, and durably marks it as unfinished.
-    /// No member can start on it until [`DataDir::finish_restore`] has removed the mark.
+    /// No member can start on it until [`DataDir::finish_restore`] has removed the marker.
     pub fn for_restore(disk: &dyn Disk, path: &Path) -> Result<DataDir, Error> {
         check_empty(path)?;
         let data_dir = DataDir::open(disk, path)?;
 
-        let marked = disk.create(&path.join(UNFINISHED)).and_then(|mark| mark.sync_data());
+        let marked = disk.create(&path.join(UNFINISHED)).and_then(|marker| marker.sync_data());
         marked
             .and_then(|()| disk.sync_dir(path))
             .map_err(|source| data_dir.io_error("create the restore marker in", source))?;
         Ok(data_dir)
     }
 
-    /// Removes the mark of an unfinished restore, so that a member can start on the directory.
+    /// Removes the marker of an unfinished restore, so that a member can start on the directory.
     pub fn finish_restore(&self, disk: &dyn Disk) -> Result<(), Error> {
         let unmarked = disk.remove(&self.path.join(UNFINISHED));
         unmarked
@@ -222,7 +225,17 @@ impl DataDir {
         self.path.join(marker.file_name()).exists()
     }
 
-    /// Durably creates or removes a marker.
+    /// Durably creates a marker, unless it exists.
+    pub fn create_marker(&self, disk: &dyn Disk, marker: Marker) -> Result<(), Error> {
+        self.set(disk, marker, true)
+    }
+
+    /// Durably removes a marker, if it exists.
+    pub fn remove_marker(&self, disk: &dyn Disk, marker: Marker) -> Result<(), Error> {
+        self.set(disk, marker, false)
+    }
+
+    /// Durably creates a marker if `present` is true, and removes it otherwise.
     pub fn set(&self, disk: &dyn Disk, marker: Marker, present: bool) -> Result<(), Error> {
         if present == self.has(marker) {
             return Ok(());
@@ -300,6 +313,7 @@ pub fn check_empty(path: &Path) -> Result<(), Error> {
     Ok(())
 }
 
+/// Parses the output of [`format_identity`]. `path` is used only in errors.
 fn parse(path: &Path, text: &str) -> Result<Identity, Error> {
     let damaged = || Error::Damaged(path.to_owned());
     let mut lines = text.lines();
@@ -384,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn stopped_member_is_locked_and_unchanged() {
+    fn stopped_member_lock_excludes_running_member() {
         let temp_dir = tempfile::tempdir().unwrap();
         let path = temp_dir.path().join("data");
         assert!(matches!(StoppedMember::lock(&path), Err(Error::NoMember(_))));
@@ -406,7 +420,8 @@ mod tests {
         let path = Path::new("IDENTITY");
         assert!(parse(path, &valid).is_ok());
 
-        for (length, _) in valid.char_indices().filter(|(offset, _)| *offset < valid.find("with").unwrap()) {
+        // Every truncation before the member list is an error.
+        for length in 0..valid.find("with").unwrap() {
             assert!(parse(path, &valid[..length]).is_err(), "{:?}", &valid[..length]);
         }
         assert!(parse(path, &valid.replace("joined", "guessed")).is_err());

@@ -35,8 +35,9 @@ impl Payload {
         match payload.kind {
             Some(log_payload::Kind::Blank(_)) => Ok(Payload::Blank),
             Some(log_payload::Kind::Membership(membership)) => Ok(Payload::Membership(membership)),
+            // A valid command starts with `COMMAND_TAG` and was handled above.
             Some(log_payload::Kind::Command(_)) | None => {
-                Err(unreadable(id, "its payload is empty or unknown"))
+                Err(unreadable(id, "the payload is empty or of an unknown kind"))
             }
         }
     }
@@ -81,6 +82,7 @@ impl ProposalTrailer {
     /// Appends an id to an encoded proposal that has none.
     pub fn put(id: ProposalId, proposal: &mut Vec<u8>) {
         let values = [id.run, id.floor, id.member, id.number];
+        // Run and floor are omitted if there is no run, to keep the encoding of earlier versions.
         let skipped = if id.run == 0 { 2 } else { 0 };
         for (tag, value) in ID_TAGS.into_iter().zip(values).skip(skipped) {
             proposal.put_u8(tag);
@@ -88,12 +90,15 @@ impl ProposalTrailer {
         }
     }
 
-    /// Returns the trailer at the end of an encoded proposal.
+    /// Returns the trailer at the end of an encoded proposal, or `None` if its tags are absent.
     pub fn of(proposal: &[u8]) -> Option<ProposalTrailer> {
-        let fields: &[u8; ProposalTrailer::BYTES] = proposal.last_chunk()?;
-        let number = |offset: usize| fields[offset..offset + 8].try_into().map(u64::from_le_bytes).ok();
-        let tagged = [fields[0], fields[9]] == ID_TAGS[2..];
-        tagged.then_some(ProposalTrailer { member: number(1)?, number: number(10)? })
+        let trailer: &[u8; ProposalTrailer::BYTES] = proposal.last_chunk()?;
+        let (member, number) = trailer.split_at(ProposalTrailer::BYTES / 2);
+
+        let [.., member_tag, number_tag] = ID_TAGS;
+        let decode =
+            |field: &[u8], tag: u8| field.strip_prefix(&[tag])?.try_into().ok().map(u64::from_le_bytes);
+        Some(ProposalTrailer { member: decode(member, member_tag)?, number: decode(number, number_tag)? })
     }
 }
 
@@ -135,19 +140,18 @@ impl Proposal {
     }
 
     fn decoded(&self) -> Option<(Command, Option<ProposalId>)> {
-        let LogPayload {
-            kind,
-            proposal_member: member,
-            proposal_number: number,
-            proposal_run,
-            proposal_floor,
-        } = LogPayload::decode(self.0.clone()).ok()?;
-        let id = ProposalId { member, run: proposal_run, number, floor: proposal_floor };
+        let payload = LogPayload::decode(self.0.clone()).ok()?;
+        // Member 0 is the protobuf default, and means that the proposal has no id.
+        let id = (payload.proposal_member != 0).then_some(ProposalId {
+            member: payload.proposal_member,
+            run: payload.proposal_run,
+            number: payload.proposal_number,
+            floor: payload.proposal_floor,
+        });
 
-        match kind? {
-            log_payload::Kind::Command(command) if command.operation.is_some() => {
-                Some((command, (member != 0).then_some(id)))
-            }
+        match payload.kind? {
+            // An operation from a newer version decodes as `None`.
+            log_payload::Kind::Command(command) if command.operation.is_some() => Some((command, id)),
             log_payload::Kind::Command(_)
             | log_payload::Kind::Blank(_)
             | log_payload::Kind::Membership(_) => None,
@@ -196,7 +200,7 @@ mod tests {
             Some(ProposalTrailer { member: id.member, number: id.number })
         );
         assert!(Proposal::is_command(&bytes));
-        let (command, decoded_id) = Proposal(bytes.into()).command(1).expect("it is a command");
+        let (command, decoded_id) = Proposal(bytes.into()).command(1).expect("the proposal decodes");
         assert!(matches!(command.operation, Some(Operation::Put(put)) if put.value == "value"));
         assert_eq!(decoded_id, Some(id));
     }
@@ -209,14 +213,14 @@ mod tests {
 
         ProposalTrailer::put(id, &mut bytes);
         assert_eq!(bytes[command_len..], [0x21, 3, 0, 0, 0, 0, 0, 0, 0, 0x29, 4, 0, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(Proposal(bytes.into()).command(1).expect("it is a command").1, Some(id));
+        assert_eq!(Proposal(bytes.into()).command(1).expect("the proposal decodes").1, Some(id));
     }
 
     #[test]
     fn command_without_id_has_no_trailer() {
         let bytes = encoded(0);
         assert_eq!(ProposalTrailer::of(&bytes), None);
-        assert_eq!(Proposal(bytes.into()).command(1).expect("it is a command").1, None);
+        assert_eq!(Proposal(bytes.into()).command(1).expect("the proposal decodes").1, None);
         assert_eq!(ProposalTrailer::of(&[]), None);
     }
 }

@@ -98,7 +98,7 @@ mod tests {
         }
     }
 
-    /// The response of etcd 3.5.1 to `member add` in that second.
+    /// The expected id is the response of etcd 3.5.1 to `member add` at this Unix time.
     #[test]
     fn added_member_id_matches_etcd() {
         let id = MemberId::at_addition(&["http://127.0.0.1:32381", "http://127.0.0.1:32371"], 1795249514);

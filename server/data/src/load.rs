@@ -52,13 +52,13 @@ pub fn machine(store: &Store, record_bytes_max: usize) -> Result<Machine, Fatal>
 /// log that ends before the applied index, means that files are missing.
 pub fn check_consistency(wal: &Wal, store: &Store) -> Result<(), Fatal> {
     let Applied { position, installed, .. } = applied(store)?;
-    if let Some(snapshot) = position.as_ref().filter(|_| installed) {
+    if installed && let Some(snapshot) = &position {
         truncate_conflicting(wal, LogId { term: snapshot.term, node: snapshot.node, index: snapshot.index });
     }
 
     let applied = position.map_or(0, |position| position.index);
     let state = wal.state();
-    let first = state.last_purged.map_or(0, |id| id.index);
+    let last_purged = state.last_purged.map_or(0, |id| id.index);
     let last = state.last.map_or(0, |id| id.index);
 
     // Installing the leader's snapshot replaces the state first and the log in a second step, so
@@ -69,9 +69,9 @@ pub fn check_consistency(wal: &Wal, store: &Store) -> Result<(), Fatal> {
              check whether --wal-dir has changed, or restore a backup"
         )));
     }
-    if applied < first {
+    if applied < last_purged {
         return Err(Fatal(format!(
-            "the state was applied up to index {applied}, but the Raft log begins after {first}: state files are missing. \
+            "the state was applied up to index {applied}, but the Raft log begins after {last_purged}: state files are missing. \
              Remove this member from the cluster and add it again with an empty data directory; if it is the only one, restore a \
              backup"
         )));

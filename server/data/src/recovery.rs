@@ -22,9 +22,9 @@ pub fn begin(disk: &dyn Disk, data_dir: &DataDir, wal: &Wal) -> Result<Option<Re
     // compact that history.
     let is_unused = wal.state().last.is_none_or(|last| last.index <= RESTORED_LOG_ID.index);
     if data_dir.has(Marker::Restored) && is_unused {
-        data_dir.set(disk, Marker::RaiseAfterRestore, true)?;
+        data_dir.create_marker(disk, Marker::RaiseAfterRestore)?;
     }
-    data_dir.set(disk, Marker::Restored, false)?;
+    data_dir.remove_marker(disk, Marker::Restored)?;
 
     if data_dir.has(Marker::RaiseAfterForce) {
         return Ok(Some(Recovery::ForcedNewCluster));
@@ -34,6 +34,6 @@ pub fn begin(disk: &dyn Disk, data_dir: &DataDir, wal: &Wal) -> Result<Option<Re
 
 /// Records that no recovery is pending. Call it before the first client is served.
 pub fn finish(disk: &dyn Disk, data_dir: &DataDir) -> Result<(), Error> {
-    data_dir.set(disk, Marker::RaiseAfterRestore, false)?;
-    data_dir.set(disk, Marker::RaiseAfterForce, false)
+    data_dir.remove_marker(disk, Marker::RaiseAfterRestore)?;
+    data_dir.remove_marker(disk, Marker::RaiseAfterForce)
 }

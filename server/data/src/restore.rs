@@ -122,10 +122,12 @@ pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Resu
 /// Returns the state's position and membership at the start of the new cluster. It is the same for
 /// all members.
 fn initial_applied(plan: &Plan, verified: &VerifiedBackup, identity: &Identity) -> Result<Applied, Error> {
-    let old = verified.machine.revision().0;
+    let old_revision = verified.machine.revision().0;
     let bump = plan.bump.unwrap_or_else(|| raise::offline_margin(verified.machine.revision()));
-    let revision = old.checked_add(bump).filter(|revision| bump == 0 || *revision < raise::REQUESTED_MAX.0);
-    let revision = revision.ok_or(Error::BumpTooLarge { bump, revision: old })?;
+    // The limit applies only to a bump, so that any backup can be restored at its own revision.
+    let revision =
+        old_revision.checked_add(bump).filter(|revision| bump == 0 || *revision < raise::REQUESTED_MAX.0);
+    let revision = revision.ok_or(Error::BumpTooLarge { bump, revision: old_revision })?;
     let compacted = if plan.mark_compacted { revision } else { verified.machine.compacted().0 };
 
     let position =
@@ -149,29 +151,30 @@ fn initial_applied(plan: &Plan, verified: &VerifiedBackup, identity: &Identity) 
     })
 }
 
-/// Copies the records and all other data. Leaves out what belongs to the old cluster only: its
-/// current and former members, and its alarms.
+/// Copies the records and the metadata, except what belongs to the old cluster only: see
+/// [`carried_over`].
 fn copy_state(
     mut installer: Installer,
     verified: &VerifiedBackup,
     input: impl Read,
     applied: &Applied,
 ) -> Result<(), Error> {
-    let mut state: BTreeMap<Bytes, Bytes> = applied.membership.iter().flat_map(members).collect();
+    // The installer needs ascending keys, so the metadata is merged with the new members first.
+    let mut metadata: BTreeMap<Bytes, Bytes> = applied.membership.iter().flat_map(members).collect();
     let mut reader = verified.reopen(input)?;
     for item in reader.by_ref() {
         match item.map_err(backup::Error::from)? {
             Item::Record(record_id, bytes) => installer.record(record_id, bytes)?,
             Item::Meta(key, value) => {
                 if let Some(value) = carried_over(&key, value)? {
-                    state.insert(key, value);
+                    metadata.insert(key, value);
                 }
             }
         }
     }
     verified.check_unchanged(&reader)?;
 
-    for (key, value) in state {
+    for (key, value) in metadata {
         installer.meta(key, value)?;
     }
     installer.finish(applied.encode_to_vec().into())?;
@@ -180,12 +183,12 @@ fn copy_state(
 
 /// Returns the stored form of members that have never started.
 fn members(membership: &Membership) -> Vec<(Bytes, Bytes)> {
-    let stored = |node: &Node| {
+    let encode = |node: &Node| {
         let member =
             StoredMember { id: node.id, peer_urls: node.peer_urls.clone(), ..StoredMember::default() };
         (stored::member_key(node.id), member.encode_to_vec().into())
     };
-    membership.nodes.iter().map(stored).collect()
+    membership.nodes.iter().map(encode).collect()
 }
 
 /// Returns the stored value for the new cluster, or `None` if it is not kept. A lease starts again
@@ -206,7 +209,7 @@ fn carried_over(key: &[u8], value: Bytes) -> Result<Option<Bytes>, backup::Error
 }
 
 /// Creates a log that is purged up to [`RESTORED_LOG_ID`], as after a snapshot, and in which this
-/// member's vote in that term is used up.
+/// member has already voted in that term.
 fn create_log(disk: Arc<Files>, dir: &Path) -> Result<(), Error> {
     disk.create_dir(dir).map_err(|source| Error::Vote { dir: dir.to_owned(), source })?;
     let options = WalOptions { workers: Workers::Caller, segment_bytes: 1 << 20, ..WalOptions::default() };

@@ -66,13 +66,15 @@ pub fn make_sole_member(member: u64, wal: &Wal, store: &Store) -> Result<Option<
              with `tenure snapshot save --data-dir` and restore that backup"
         )));
     };
-    let members: Vec<u64> = membership.nodes.iter().map(|node| node.id).filter(|id| *id != member).collect();
-    if members.is_empty() {
+    let removed_members: Vec<u64> =
+        membership.nodes.iter().map(|node| node.id).filter(|id| *id != member).collect();
+    if removed_members.is_empty() {
         return Ok(None);
     }
 
+    // Drop the uncommitted entries, so that the new entry follows the committed ones.
     match applied_id {
-        // The state was replaced by a snapshot, and the member stopped before the log was.
+        // The member stopped after installing a snapshot, but before resetting its log to match.
         Some(applied_id) if applied.installed && wal.id(applied_id.index) != Some(applied_id) => {
             wal.truncate_after(None);
             wal.purge(applied_id);
@@ -85,7 +87,8 @@ pub fn make_sole_member(member: u64, wal: &Wal, store: &Store) -> Result<Option<
         nodes: vec![Node { id: member, peer_urls: local.peer_urls.clone(), voter_wanted: true }],
     };
     append(member, wal, committed + 1, last, sole_membership)?;
-    Ok(Some(SoleMembership { members, entries: last.map_or(0, |last| last.index.saturating_sub(committed)) }))
+    let dropped_entries = last.map_or(0, |last| last.index.saturating_sub(committed));
+    Ok(Some(SoleMembership { members: removed_members, entries: dropped_entries }))
 }
 
 /// Appends the membership as the leader of a new term would, and waits until it is durable.
@@ -96,7 +99,9 @@ fn append(
     last: Option<LogId>,
     membership: Membership,
 ) -> Result<(), Fatal> {
-    let term = wal.vote().map_or(0, |vote| vote.term).max(last.map_or(0, |last| last.term)) + 1;
+    let vote_term = wal.vote().map_or(0, |vote| vote.term);
+    let log_term = last.map_or(0, |last| last.term);
+    let term = vote_term.max(log_term) + 1;
     let id = LogId { term, node: member, index };
     let (sender, receiver) = std::sync::mpsc::sync_channel(1);
 
@@ -113,7 +118,9 @@ fn append(
 /// Returns the index of the last entry that this member knows to be committed.
 fn committed_index(wal: &Wal, applied: u64) -> u64 {
     let last = wal.state().last.map_or(0, |last| last.index);
-    wal.committed().map_or(0, |committed| committed.index).min(last).max(applied)
+    // The saved index is only a hint: it may be beyond the end of the log, or behind the store.
+    let hint = wal.committed().map_or(0, |committed| committed.index);
+    hint.min(last).max(applied)
 }
 
 /// Returns the membership as of entry `upto`.
@@ -155,6 +162,7 @@ pub fn recover(wal: &Wal, store: Store) -> Result<Recovered, Fatal> {
     Ok(Recovered { machine, store, uncommitted: last.saturating_sub(committed) })
 }
 
+/// Applies one entry, unless it is a duplicate proposal, and advances `applied` to it.
 fn apply(batch: &mut Batch<'_>, id: LogId, payload: Payload, applied: &mut Applied) -> Result<(), Fatal> {
     let position = LogPosition { term: id.term, node: id.node, index: id.index };
     applied.position = Some(position);
@@ -176,7 +184,7 @@ fn apply(batch: &mut Batch<'_>, id: LogId, payload: Payload, applied: &mut Appli
     Ok(())
 }
 
-/// Reads the next entries up to `upto`, and moves `next` behind them. Returns `None` at the end.
+/// Reads the next entries up to `upto`, and advances `next` past them. Returns `None` at the end.
 fn read(wal: &Wal, next: &mut u64, upto: u64) -> Result<Option<Vec<(LogId, Bytes)>>, Fatal> {
     if *next > upto {
         return Ok(None);

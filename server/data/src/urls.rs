@@ -57,7 +57,7 @@ impl Url {
         Ok(Url { text: text.to_owned(), scheme, host: host.to_owned(), port })
     }
 
-    /// Parses a URL that members call.
+    /// Parses a peer URL, which must be HTTP or HTTPS.
     pub fn peer(text: &str) -> Result<Url, String> {
         let url = Url::advertised(text)?;
         match url.scheme {
@@ -85,7 +85,7 @@ impl Url {
     }
 
     /// Returns whether the host is the unspecified address (`0.0.0.0` or `::`), which other
-    /// machines cannot call.
+    /// machines cannot connect to.
     pub fn is_unspecified(&self) -> bool {
         self.host.parse().is_ok_and(|address: IpAddr| address.is_unspecified())
     }
@@ -112,7 +112,7 @@ impl fmt::Display for Url {
     }
 }
 
-/// Parses the comma-separated URLs that members call.
+/// Parses comma-separated peer URLs.
 pub fn peer_urls(text: &str) -> Result<Vec<Url>, String> {
     list(text, Url::peer)
 }
@@ -143,10 +143,14 @@ fn split_scheme(text: &str) -> Result<(Scheme, &str), String> {
     }
 }
 
+/// Splits `host:port` or `[ipv6]:port`. Returns `None` for any other form.
 fn split_host_port(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;
-    let is_numeric = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
-    let port = is_numeric.then(|| port.parse().ok())??;
+    // `parse` alone would accept a leading `+`.
+    if !port.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let port = port.parse().ok()?;
 
     let host = match host.strip_prefix('[') {
         Some(rest) => rest.strip_suffix(']')?,

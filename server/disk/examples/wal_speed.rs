@@ -26,37 +26,38 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn measure(dir: &Path, batch: u64, duration: Duration) -> Result<(), Box<dyn Error>> {
+fn measure(dir: &Path, batch_size: u64, duration: Duration) -> Result<(), Box<dyn Error>> {
     let wal = Wal::open(Arc::new(Files), dir, WalOptions::default())?;
     let payload = Bytes::from(vec![7; 256]);
     let id = |index| LogId { term: 1, node: 1, index };
 
     let started = Instant::now();
-    let cpu = cpu_us()?;
+    let cpu_at_start = cpu_us()?;
     let mut latencies = Vec::new();
-    let mut next = 1;
+    let mut next_index = 1;
     while started.elapsed() < duration {
         let (sender, receiver) = sync_channel(1);
         let appended_at = Instant::now();
-        let entries = (next..next + batch).map(|index| (id(index), payload.clone())).collect();
+        let entries =
+            (next_index..next_index + batch_size).map(|index| (id(index), payload.clone())).collect();
         wal.append(entries, move |outcome| sender.send(outcome).expect("the receiver is waiting"));
         receiver.recv()??;
         latencies.push(appended_at.elapsed());
-        next += batch;
+        next_index += batch_size;
 
-        // As a server does: keep some, purge the rest.
-        if next % 100_000 < batch && next > 200_000 {
-            wal.purge(id(next - 100_000));
+        // Like a server, purge periodically and keep the newest 100,000 entries.
+        if next_index % 100_000 < batch_size && next_index > 200_000 {
+            wal.purge(id(next_index - 100_000));
         }
     }
 
-    let entries = (next - 1) as f64;
+    let entries = (next_index - 1) as f64;
     let per_second = entries / started.elapsed().as_secs_f64();
-    let cpu_per_entry = (cpu_us()? - cpu) / entries;
+    let cpu_per_entry = (cpu_us()? - cpu_at_start) / entries;
     latencies.sort_unstable();
     let percentile = |percent: usize| latencies[(latencies.len() - 1) * percent / 100].as_micros();
     println!(
-        "{batch:>6} {per_second:>11.0} {:>9} {:>9} {cpu_per_entry:>13.2}",
+        "{batch_size:>6} {per_second:>11.0} {:>9} {:>9} {cpu_per_entry:>13.2}",
         percentile(50),
         percentile(99)
     );
@@ -65,9 +66,10 @@ fn measure(dir: &Path, batch: u64, duration: Duration) -> Result<(), Box<dyn Err
     Ok(())
 }
 
-/// User and system time of this process, all threads.
+/// Returns the user and system time of this process in microseconds.
 fn cpu_us() -> Result<f64, Box<dyn Error>> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
+    // `utime` and `stime` are the 12th and 13th fields after the parenthesized command name.
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
     let ticks: Vec<f64> = fields.skip(11).take(2).map(str::parse).collect::<Result<_, _>>()?;
     // The kernel counts in hundredths of a second.

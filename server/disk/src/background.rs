@@ -1,7 +1,7 @@
 //! Runs background work on threads with a lower priority than those that serve clients.
 //!
 //! Writing tables and filling log segments take tens of milliseconds of a core at a time. At equal
-//! priority, a small machine takes that time from the threads that answer clients, which causes the
+//! priority, a small machine takes that time from the threads that serve clients, which causes the
 //! highest latencies of all.
 
 use std::io;
@@ -14,14 +14,13 @@ const NICENESS: i32 = 10;
 /// Starts a thread with lowered priority.
 ///
 /// # Errors
-/// The system has no thread left.
+/// The thread cannot be spawned.
 pub fn start<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
     thread::Builder::new().name(name.to_owned()).spawn(move || {
-        // If this fails, the work is done all the same but disturbs others. `check` tells the
-        // operator at the start.
+        // On failure the work runs at normal priority. `check` detects that at startup.
         let _ = lower_priority();
         work()
     })
@@ -30,7 +29,7 @@ pub fn start<T: Send + 'static>(
 /// Checks that threads can lower their priority, on a short-lived thread.
 ///
 /// # Errors
-/// The system has no thread left, or forbids it, as sandboxes do.
+/// The thread cannot be spawned, or the system forbids the change, as sandboxes do.
 pub fn check() -> io::Result<()> {
     let probe = thread::Builder::new().name("priority".to_owned()).spawn(lower_priority)?;
     probe.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))

@@ -1,10 +1,10 @@
 //! Writes a complete state as one stream of bytes, the format of `snapshot save`, while writes
-//! continue. `reader` verifies and reads it. The key that signs tokens is left out, so that nobody
-//! can forge one with a backup.
+//! continue. `reader` verifies and reads it. The token signing key is left out, so that a backup
+//! cannot be used to forge tokens.
 //!
 //! ```text
 //!  "TENURE BACKUP 1\n"
-//!  frame*     [length u32][kind u8][body]      records, then pairs of other state, then the end with both counts
+//!  frame*     [length u32][kind u8][body]      head, records, metadata pairs, then the end with both counts
 //!  zeros      up to a multiple of 512          etcdctl expects a size of 512 n + 32
 //!  SHA-256    of everything before
 //! ```
@@ -64,6 +64,7 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
 
     for pair in snapshot.meta() {
         let (key, value): (Bytes, Bytes) = pair?;
+        // A backup must not enable its reader to forge tokens.
         if *key == *SIGNING_KEY {
             continue;
         }
@@ -83,6 +84,7 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
     Ok(())
 }
 
+/// Frames and hashes the output. Nothing more is sent once `send` has returned false.
 struct Stream<F> {
     digest: Sha256,
     written: u64,
@@ -114,6 +116,7 @@ impl<F: FnMut(Bytes) -> bool> Stream<F> {
         self.is_open
     }
 
+    /// Sends the padding and the SHA-256.
     fn finish(mut self) {
         let padding = (ALIGNMENT - self.written % ALIGNMENT) % ALIGNMENT;
         self.put(Bytes::from(vec![0; padding as usize]));

@@ -218,6 +218,7 @@ impl DiskFile for File {
     #[cfg(target_os = "linux")]
     fn open_direct(&self) -> Option<Arc<dyn DiskFile>> {
         let flags = (OFlags::DIRECT | OFlags::DSYNC).bits().cast_signed();
+        // Reopened through /proc, because a duplicated descriptor would share its flags.
         let path = format!("/proc/self/fd/{}", self.as_raw_fd());
         Some(Arc::new(OpenOptions::new().write(true).custom_flags(flags).open(path).ok()?))
     }

@@ -133,7 +133,7 @@ impl FakeDisk {
         }
 
         // Each write survives or is lost page by page.
-        let mut left = if let Loss::After(bytes) = loss { bytes } else { u64::MAX };
+        let mut bytes_left = if let Loss::After(bytes) = loss { bytes } else { u64::MAX };
         for write in writes {
             let page = if matches!(loss, Loss::Sectors(_)) { 512 } else { PAGE };
             let mut from = 0;
@@ -143,13 +143,13 @@ impl FakeDisk {
                 let kept = match loss {
                     Loss::Everything => 0,
                     Loss::Nothing => end - from,
-                    Loss::After(_) => left.min((end - from) as u64) as usize,
+                    Loss::After(_) => bytes_left.min((end - from) as u64) as usize,
                     Loss::Pages(_) | Loss::Sectors(_) => {
                         let survives = (rng.below(one_in) != 0) == most_survive;
-                        (end - from) * usize::from(survives)
+                        if survives { end - from } else { 0 }
                     }
                 };
-                left = left.saturating_sub((end - from) as u64);
+                bytes_left = bytes_left.saturating_sub((end - from) as u64);
                 state.node(write.node).write_durable(offset, &write.bytes[from..from + kept]);
                 from = end;
             }
@@ -273,6 +273,7 @@ impl DiskState {
         self.node(node)
     }
 
+    /// Counts a change against the limit of [`FakeDisk::fail_after`], and fails once it is reached.
     fn count_change(&mut self) -> io::Result<()> {
         match &mut self.faults.changes_left {
             Some(0) => Err(io::Error::other("simulated disk failure")),
@@ -403,6 +404,7 @@ struct FakeLock {
 impl Drop for FakeLock {
     fn drop(&mut self) {
         let mut state = self.disk.state.lock();
+        // A power cut has already released older locks, and the directory may be locked again.
         if state.generation == self.generation {
             state.locks.remove(&self.dir);
         }
@@ -428,7 +430,7 @@ fn write_into(content: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
     }
 
     let from = offset as usize;
-    let end = offset as usize + bytes.len();
+    let end = from + bytes.len();
     if content.len() < end {
         content.extend_from_slice(&vec![0; end - content.len()]);
     }

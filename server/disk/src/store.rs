@@ -1,6 +1,6 @@
 //! Stores the state machine's data in one ordered database on disk: all history records (`rev`) and
-//! the other replicated state (`meta`). The store knows record ids, bytes and order. It knows
-//! neither the meaning of a record nor the contents of the log.
+//! the other replicated state, called metadata (`meta`). The store knows record ids, bytes and
+//! order. It knows neither the meaning of a record nor the contents of the log.
 //!
 //! # Writes are asynchronous
 //!
@@ -134,8 +134,8 @@ impl Store {
         Ok(())
     }
 
-    /// Like [`Store::write`], for many writes that were sorted on another thread and a few later
-    /// writes of the other state.
+    /// Writes a large batch that was sorted on another thread, followed by a few metadata writes.
+    /// The rules of [`Store::write`] apply.
     pub fn write_prepared(&self, prepared: Prepared, meta: Vec<Write>, applied: Bytes) -> Result<(), Fatal> {
         self.shared().write(prepared.complete(meta, applied))?;
         self.thread.work();
@@ -164,8 +164,8 @@ impl Store {
         })
     }
 
-    /// Like [`Store::sync`], but returns at once. `done` is called on the store's thread and must
-    /// not block.
+    /// Starts a [`Store::sync`] and returns at once. `done` receives the result on the store's
+    /// thread and must not block.
     pub fn sync_then(&self, done: Box<dyn FnOnce(Result<Option<Bytes>, Fatal>) + Send>) {
         self.shared().sync_then(done);
         self.thread.work();
@@ -187,8 +187,8 @@ impl Store {
         Ok(())
     }
 
-    /// Like [`Store::scan`], but returns an iterator. It can be kept, and sent to another thread,
-    /// while writes continue.
+    /// Returns an iterator over the records in `from <= id < to`, as of this call. It can be kept,
+    /// and sent to another thread, while writes continue.
     pub fn scanner(&self, from: RecordId, to: RecordId) -> Result<Scan, Fatal> {
         self.shared().scan(from, to)
     }
@@ -206,7 +206,7 @@ impl Store {
         self.shared().scan(from, to)?.chunk(items_max, bytes_max)
     }
 
-    /// Returns all pairs of the other state whose key starts with `prefix`, ordered by key.
+    /// Returns all metadata pairs whose key starts with `prefix`, ordered by key.
     pub fn meta(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>, Fatal> {
         self.shared().meta(prefix)
     }

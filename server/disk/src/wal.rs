@@ -6,7 +6,7 @@
 //!  caller ── append, save_vote, truncate_after, purge ──> state (in memory, at once) ─> queue
 //!                                                           ^ read: tail or files        │ the whole queue
 //!                                                           │                            v
-//!         done(Ok) in order <── settle: positions, released segments <── writer: one batch, one write, one sync
+//!        done(Ok) in order <── publish: positions, released segments <── writer: one batch, one write, one sync
 //!                                                                        │ needs a file      ^ prepared, filled with zeros
 //!                                                                        v                   │
 //!                                                                      pool: prepares and recycles files
@@ -216,9 +216,9 @@ struct Owner {
 }
 
 enum Worker {
-    /// `eager`: with every request, not only in [`Wal::work`].
     Caller {
         writer: Box<Mutex<Writer>>,
+        /// If set, every request writes the queue; otherwise only [`Wal::work`] does.
         eager: bool,
     },
     Thread(Mutex<Option<JoinHandle<()>>>),
@@ -232,8 +232,8 @@ impl Wal {
     /// See [`OpenError`]. A log that may have lost acknowledged writes is never opened.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: WalOptions) -> Result<Wal, OpenError> {
         options.check()?;
-        let io = |attempt| move |source| OpenError::Io { attempt, path: dir.to_owned(), source };
-        disk.create_dir(dir).map_err(io("create"))?;
+        let io_error = |attempt| move |source| OpenError::Io { attempt, path: dir.to_owned(), source };
+        disk.create_dir(dir).map_err(io_error("create"))?;
 
         let recovered = recovery::recover(&*disk, dir)?;
         let Recovered { extent, map, start, prepared, empty, next_number, report } = recovered;
@@ -241,9 +241,9 @@ impl Wal {
         let committed = start.metadata.committed;
 
         let pool = SegmentPool::open(disk, dir.to_owned(), &options, next_number, prepared);
-        let pool = pool.map_err(io("start the threads for"))?;
+        let pool = pool.map_err(io_error("start the threads for"))?;
         let mut writer = Writer::new(start, pool, &options);
-        writer.prepare(empty).map_err(io("prepare a log segment in"))?;
+        writer.prepare(empty).map_err(io_error("prepare a log segment in"))?;
 
         let shared = Arc::new(Shared::new(State::new(extent, map, vote, committed, options.tail_bytes_max)));
         let worker = match options.workers {
@@ -252,9 +252,10 @@ impl Wal {
                 Worker::Caller { writer: Box::new(Mutex::new(writer)), eager }
             }
             Workers::Threads => {
-                let queue = shared.clone();
+                let shared = Arc::clone(&shared);
                 let thread = std::thread::Builder::new().name("wal-writer".to_owned());
-                let thread = thread.spawn(move || writer.run(&queue)).map_err(io("start the threads for"))?;
+                let thread =
+                    thread.spawn(move || writer.run(&shared)).map_err(io_error("start the threads for"))?;
                 Worker::Thread(Mutex::new(Some(thread)))
             }
         };
@@ -283,9 +284,9 @@ impl Wal {
         entries: Vec<(LogId, Bytes)>,
         done: impl FnOnce(io::Result<()>) + Send + 'static,
     ) -> bool {
-        let asleep = self.owner.shared.append(entries, Box::new(done));
+        let must_wake = self.owner.shared.append(entries, Box::new(done));
         self.owner.work();
-        asleep
+        must_wake
     }
 
     /// Starts writing what [`Wal::append_without_wake`] appended.
@@ -360,12 +361,12 @@ impl Wal {
         Inspector { shared: self.owner.shared.clone() }
     }
 
-    /// Returns what opening the log found.
+    /// Returns the report of the recovery that ran when the log was opened.
     pub fn recovery(&self) -> &Recovery {
         &self.owner.recovery
     }
 
-    /// Returns why the log accepts no more writes: it broke or was closed.
+    /// Returns the reason why the log accepts no more writes, if it has failed or was closed.
     pub fn stopped(&self) -> Option<String> {
         self.owner.shared.state().stopped().map(|stopped| stopped.text.clone())
     }
@@ -405,9 +406,11 @@ impl Owner {
         }
     }
 
+    /// Writes the queue on this thread. Does nothing if the log has a writer thread.
     fn drain_queue(&self) {
         let Worker::Caller { writer, .. } = &self.worker else { return };
         while self.shared.has_work() {
+            // The holder of the lock, possibly further up this stack, picks up the new work.
             let Some(mut writer) = writer.try_lock() else { return };
             writer.run_once(&self.shared);
         }
@@ -419,11 +422,12 @@ impl Owner {
             Worker::Caller { .. } => self.drain_queue(),
             Worker::Thread(thread) => {
                 let thread = thread.lock().take();
-                // A callback may drop the last handle on the very thread that has to end.
-                if let Some(thread) =
-                    thread.filter(|thread| thread.thread().id() != std::thread::current().id())
+                // A callback may drop the last handle on the writer thread, which cannot join
+                // itself.
+                if let Some(thread) = thread
+                    && thread.thread().id() != std::thread::current().id()
                 {
-                    // An error means that it panicked, which has been reported.
+                    // A panic of the thread has already been reported.
                     let _ = thread.join();
                 }
             }

@@ -33,7 +33,7 @@ pub struct Reader<R> {
     summary: Option<Summary>,
 }
 
-/// An item of a backup: first all records ordered by id, then the other state ordered by key.
+/// An item of a backup: first all records ordered by id, then the metadata ordered by key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
     Record(RecordId, Bytes),
@@ -89,6 +89,7 @@ impl<R: Read> Reader<R> {
             summary: None,
         };
 
+        // A file that is shorter than the magic line is not a backup at all.
         let magic = reader.read_exact(MAGIC.len() as u64, "the first line").map_err(|error| match error {
             ReadError::Damaged { .. } => ReadError::Foreign,
             other => other,
@@ -120,13 +121,15 @@ impl<R: Read> Reader<R> {
         self.summary.as_ref()
     }
 
+    /// Returns the next item, reading frames as needed. Returns `None` after verifying the end.
     fn step(&mut self) -> Result<Option<Item>, ReadError> {
         loop {
             if self.stage == Stage::Ended {
                 return Ok(None);
             }
             if self.body.has_remaining() {
-                return if self.stage == Stage::Records { self.record() } else { self.pair() }.map(Some);
+                let item = if self.stage == Stage::Records { self.record()? } else { self.pair()? };
+                return Ok(Some(item));
             }
 
             let kind = self.frame()?;
@@ -166,6 +169,7 @@ impl<R: Read> Reader<R> {
         let offset = self.item_offset();
         let key = self.take_prefixed()?;
         let value = self.take_prefixed()?;
+        // `applied` is reserved: a backup stores it in the header, never as a pair.
         if key == stored::APPLIED || self.last_key.as_ref().is_some_and(|last| key <= *last) {
             return Err(damaged(offset, format!("metadata key {key:?} is out of order")));
         }
@@ -226,7 +230,7 @@ impl<R: Read> Reader<R> {
         Ok(kind)
     }
 
-    /// Reads exactly `length` bytes.
+    /// Reads exactly `length` bytes and adds them to the digest. `section` names them in errors.
     fn read_exact(&mut self, length: u64, section: &str) -> Result<Bytes, ReadError> {
         let bytes = self.read(length)?;
         if (bytes.len() as u64) < length {
@@ -236,7 +240,7 @@ impl<R: Read> Reader<R> {
         Ok(bytes)
     }
 
-    /// Reads up to `length` bytes. Allocates memory as bytes arrive, not as the file claims.
+    /// Reads up to `length` bytes. Allocates as bytes arrive, because `length` may be corrupt.
     fn read(&mut self, length: u64) -> Result<Bytes, ReadError> {
         let mut bytes = Vec::new();
         let offset = self.offset;

@@ -17,6 +17,7 @@ pub(super) struct FakeFile {
 }
 
 impl FakeFile {
+    /// Runs `call` on the locked disk, or fails if the power was cut since the file was opened.
     fn with<T>(&self, call: impl FnOnce(&mut DiskState) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.disk.state.lock();
         if state.generation != self.generation {
@@ -45,7 +46,8 @@ impl DiskFile for FakeFile {
         self.with(|state| {
             let count = state.write(self.node, bytes, offset)?;
             if self.direct {
-                assert!((offset | bytes.len() as u64).is_multiple_of(PAGE), "not whole pages");
+                let is_aligned = offset.is_multiple_of(PAGE) && (bytes.len() as u64).is_multiple_of(PAGE);
+                assert!(is_aligned, "a direct write must consist of whole pages");
                 state.sync(self.node, &(offset..offset + count as u64))?;
             }
             Ok(count)
@@ -65,6 +67,7 @@ impl DiskFile for FakeFile {
 }
 
 impl DiskState {
+    /// Writes as many bytes as the injected faults allow, unsynced. Returns their number.
     fn write(&mut self, node: u64, bytes: &[u8], offset: u64) -> io::Result<usize> {
         self.count_change()?;
 
@@ -98,6 +101,7 @@ impl DiskState {
             });
         self.unsynced = rest;
 
+        // As on Linux, a failed sync discards its writes, so a retry cannot make them durable.
         match &mut self.faults.syncs_left {
             Some(0) => {
                 self.faults.syncs_left = None;

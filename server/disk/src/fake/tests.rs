@@ -23,7 +23,7 @@ fn power_cut_keeps_synced_data() {
     disk.sync_dir(Path::new("/d")).unwrap();
     disk.cut_power(Loss::After(1));
     assert_eq!(disk.contents(Path::new("/d/f")), b"keLt");
-    assert!(handle.size().is_err(), "handles from before the cut are dead");
+    assert!(handle.size().is_err(), "handles from before the power cut fail");
 }
 
 /// After a failed sync, the bytes can be read but never become durable, whatever the next sync

@@ -19,8 +19,8 @@ pub(super) struct Backlog {
     bytes: usize,
 }
 
-/// The span is stored beside the pointer, so that a search can skip a batch without touching its
-/// memory.
+/// A batch with its range of record ids, so that a search can skip it without following the
+/// pointer.
 #[derive(Debug)]
 struct Pending {
     span: Option<(RecordId, RecordId)>,
@@ -35,16 +35,16 @@ impl Backlog {
 
     /// Returns the oldest batches: at least one if there is any, up to `bytes_max`.
     pub fn oldest(&self, bytes_max: usize) -> Vec<Arc<Batch>> {
-        let mut taken = 0;
+        let mut oldest = Vec::new();
         let mut bytes = 0;
-        let fits = |pending: &&Pending| {
-            let fits = taken == 0 || bytes + pending.batch.weight() <= bytes_max;
-            taken += 1;
+        for pending in &self.batches {
             bytes += pending.batch.weight();
-            fits
-        };
-
-        self.batches.iter().take_while(fits).map(|pending| Arc::clone(&pending.batch)).collect()
+            if bytes > bytes_max && !oldest.is_empty() {
+                break;
+            }
+            oldest.push(Arc::clone(&pending.batch));
+        }
+        oldest
     }
 
     /// Removes the oldest batches after the database has committed them.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tenure_state::{RecordId, Write};
 
-/// Key of the applied position in the other state.
+/// Metadata key of the applied position.
 pub(super) const APPLIED: &[u8] = b"applied";
 
 /// Approximate memory per write besides its key and value.
@@ -50,6 +50,7 @@ impl Batch {
         Batch::sorted(records, meta, applied)
     }
 
+    /// Builds a batch from writes in the order in which they were made. The last per key wins.
     fn sorted(
         records: Vec<(RecordId, Option<Bytes>)>,
         meta: Vec<(Bytes, Option<Bytes>)>,
@@ -98,13 +99,14 @@ impl Prepared {
         Prepared(Batch::new(writes, Bytes::new()))
     }
 
+    /// Adds the later metadata writes and the applied position. `meta` must contain no records.
     pub(super) fn complete(self, meta: Vec<Write>, applied: Bytes) -> Batch {
-        let Prepared(first) = self;
-        let last = Batch::new(meta, applied);
-        assert!(last.records.is_empty(), "all records are prepared");
+        let Prepared(prepared) = self;
+        let later = Batch::new(meta, applied);
+        assert!(later.records.is_empty(), "only metadata may follow prepared writes");
 
-        let meta = last_of_each([first.meta, last.meta].concat());
-        Batch { records: first.records, meta, applied: last.applied, bytes: first.bytes + last.bytes }
+        let meta = last_of_each([prepared.meta, later.meta].concat());
+        Batch { records: prepared.records, meta, applied: later.applied, bytes: prepared.bytes + later.bytes }
     }
 }
 
@@ -112,6 +114,7 @@ impl Prepared {
 pub(super) fn last_of_each<K: Ord, V>(mut items: Vec<(K, V)>) -> Vec<(K, V)> {
     if !items.is_sorted_by(|left, right| left.0 < right.0) {
         items.sort_by(|left, right| left.0.cmp(&right.0));
+        // The sort is stable and `dedup_by` keeps the first of a run, so swap the later one in.
         items.dedup_by(|later, kept| {
             let same = later.0 == kept.0;
             if same {
@@ -174,10 +177,10 @@ mod tests {
     #[test]
     fn between_is_half_open_and_empty_if_inverted() {
         let batch = Batch::new((1..=5).map(|main| put(main, "x")).collect(), Bytes::new());
-        let mains = |from, to| {
+        let revisions = |from, to| {
             batch.between(record_id(from), record_id(to)).iter().map(|(at, _)| at.main).collect::<Vec<_>>()
         };
-        assert_eq!(mains(2, 4), [2, 3]);
-        assert_eq!(mains(4, 2), [] as [i64; 0]);
+        assert_eq!(revisions(2, 4), [2, 3]);
+        assert_eq!(revisions(4, 2), [] as [i64; 0]);
     }
 }

@@ -77,19 +77,19 @@ impl Database {
             .max_cached_files(Some(tables_open_max()));
         let database = open_in_background(builder)?;
 
-        // Callers read only records that exist. Filters on the last level, where most records lie,
-        // would therefore never exclude anything. fjall stores these options when the
-        // database is created, so `memtable_bytes` is enforced in `throttle` instead.
-        let keyspace = || {
+        // Callers read only records that exist, so Bloom filters on the last level would never
+        // exclude anything. fjall fixes these options when the database is created, so
+        // `memtable_bytes` is enforced in `throttle` instead.
+        let keyspace_options = || {
             KeyspaceCreateOptions::default()
                 .max_memtable_size(MEMTABLE_UNBOUNDED)
                 .expect_point_read_hits(true)
         };
-        let records = database.keyspace("rev", keyspace)?;
-        let meta = database.keyspace("meta", keyspace)?;
+        let records = database.keyspace("rev", keyspace_options)?;
+        let meta = database.keyspace("meta", keyspace_options)?;
         // fjall syncs the contents of these directories, but not their own directory entries.
-        for keyspaces in [&records, &meta].into_iter().filter_map(|keyspace| keyspace.path().parent()) {
-            sync_directory(keyspaces)?;
+        for parent in [&records, &meta].into_iter().filter_map(|keyspace| keyspace.path().parent()) {
+            sync_directory(parent)?;
         }
 
         if let Some(Cut { file, kept, lost_from }) = cut {
@@ -146,6 +146,7 @@ impl Database {
         Ok(())
     }
 
+    /// Commits one batch together with its `applied`, without syncing.
     fn commit_one(&self, batch: &Batch) -> Result<(), Fatal> {
         let items = batch.records.len() + batch.meta.len() + 1;
         let mut writes = OwnedWriteBatch::with_capacity(self.database.clone(), items)
@@ -185,10 +186,12 @@ impl Database {
         }
     }
 
+    /// Removes the records that `batch` drops from the read cache.
     fn invalidate_dropped(&self, batch: &Batch) {
         let dropped =
             batch.records.iter().filter(|(_, record)| record.is_none()).map(|(record_id, _)| record_id);
         let mut dropped = dropped.peekable();
+        // Even an empty invalidation would make concurrent reads discard their cache entries.
         if dropped.peek().is_some() {
             self.cache.invalidate(dropped);
         }
@@ -204,6 +207,7 @@ impl Database {
         while self.is_behind() {
             polls += 1;
             if polls % POLLS_PER_PROBE == 0 {
+                // This cheap call fails if fjall's worker thread has failed.
                 self.database
                     .persist(PersistMode::Buffer)
                     .map_err(|error| self.failed("wait for tables to be written", &error))?;
@@ -230,6 +234,7 @@ impl Database {
         let _committing = self.committing.lock();
         let newest = self.meta.tree.get_highest_seqno();
         self.database.persist(PersistMode::SyncAll)?;
+        // During a flush, the sync above may have missed an error: see `persist`.
         if !self.is_flushing() {
             journal::record_synced(self.directory.path(), newest);
         }
@@ -240,6 +245,7 @@ impl Database {
         Ok(())
     }
 
+    /// Returns whether too many memtables wait to be written, or too many tables to be merged.
     fn is_behind(&self) -> bool {
         [&self.records, &self.meta].into_iter().any(|keyspace| {
             let full = keyspace.tree.active_memtable().size() >= self.memtable_bytes;
@@ -276,7 +282,7 @@ impl Database {
         self.persist()
     }
 
-    /// Returns the keyspaces of records and of other state, for filling a new database.
+    /// Returns the keyspaces of records and of metadata, for filling a new database.
     pub fn keyspaces(&self) -> (&Keyspace, &Keyspace) {
         (&self.records, &self.meta)
     }
@@ -326,6 +332,7 @@ impl Database {
         self.fail(format!("cannot {attempt}: {error}"))
     }
 
+    /// Marks the database as failed. Returns the first failure, which alone is reported.
     pub fn fail(&self, reason: String) -> Fatal {
         let path = self.directory.path().display();
         let fatal = Fatal(format!(
@@ -363,7 +370,7 @@ pub(super) struct DatabaseView {
 
 impl DatabaseView {
     pub fn records(&self, from: RecordId, to: RecordId) -> fjall::Iter {
-        // An inverted range counts as empty. It must not reach fjall, which checks for it.
+        // Clamp an inverted range to an empty one, because fjall does not accept it.
         self.snapshot.range(&self.records, from.encode()..to.max(from).encode())
     }
 

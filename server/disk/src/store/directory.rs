@@ -80,8 +80,8 @@ impl Directory {
         Ok(current.map(|name| self.path.join(name)))
     }
 
-    /// Returns the path for the first database. It becomes valid only when [`Directory::switch`]
-    /// names it.
+    /// Durably marks the first database as unfinished, and returns its path. It becomes valid only
+    /// when [`Directory::switch`] names it.
     pub fn first(&self) -> Result<PathBuf, OpenError> {
         let name = database_name(0);
         let marker = self.unfinished_marker(&name);
@@ -115,11 +115,13 @@ impl Directory {
         self.remove_file(&self.unfinished_marker(name))
     }
 
+    /// Returns the name of the live database, or `None` if CURRENT does not exist.
     fn read_current(&self) -> Result<Option<String>, OpenError> {
         let path = self.path.join(CURRENT);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            // Invalid UTF-8 is reported as damage below.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => String::new(),
             Err(error) => return Err(io_error("read", &path)(error)),
         };
@@ -150,6 +152,7 @@ impl Directory {
         self.remove_file(&self.unfinished_marker(name))
     }
 
+    /// Removes a file if it exists.
     fn remove_file(&self, path: &Path) -> Result<(), OpenError> {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -168,7 +171,7 @@ impl Directory {
     }
 }
 
-/// A database's directory. Removed when its last user drops it, if [`DatabaseDirectory::remove_on_drop`] was
+/// A database's directory. It is removed when dropped if [`DatabaseDirectory::remove_on_drop`] was
 /// called.
 #[derive(Debug)]
 pub(super) struct DatabaseDirectory {

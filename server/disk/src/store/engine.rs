@@ -82,11 +82,12 @@ impl Engine {
         }
     }
 
-    /// Records and reports fjall's failure once.
+    /// Calls [`Engine::fail`] with the attempted operation and fjall's error.
     pub fn failed(&self, attempt: &str, error: &fjall::Error) -> Fatal {
         self.fail(format!("cannot {attempt}: {error}"))
     }
 
+    /// Returns the fatal error for `reason`. A database on disk also fails all later calls.
     pub fn fail(&self, reason: String) -> Fatal {
         match self {
             Engine::Database(database) => database.fail(reason),

@@ -36,7 +36,7 @@ const CHUNKS_MAX: usize = 4;
 #[error("{0}")]
 pub struct InstallError(pub String);
 
-/// A store being filled. Records and other state may be mixed, each in ascending order. Dropping it
+/// A store being filled. Records and metadata may be mixed, each in ascending order. Dropping it
 /// cleans up. All methods may block for the disk.
 pub struct Installer {
     thread: Arc<StoreThread>,
@@ -68,6 +68,7 @@ impl Installer {
             ));
         }
 
+        // Create the installer first, so that dropping it resets `installing` if the start fails.
         let target = Target::Memory(Tables::default());
         let mut installer =
             Installer { thread: Arc::clone(&thread), target, last_record_id: None, last_key: None };
@@ -102,7 +103,7 @@ impl Installer {
         }
     }
 
-    /// Adds a pair of other state.
+    /// Adds a metadata pair.
     ///
     /// # Errors
     /// `key` is not greater than the previous one or is reserved, or the disk failed.
@@ -166,11 +167,12 @@ impl Sealed {
             }
             _ => {
                 return Err(InstallError(
-                    "cannot finish the install: it was started on another store".into(),
+                    "cannot finish an install that was started on another store".into(),
                 ));
             }
         };
 
+        // Switch on disk first, then in memory.
         if let (Location::Directory(directory), Engine::Database(database)) = (&shared.location, &*engine)
             && let Err(error) = directory.switch(database.directory().path())
         {
@@ -223,17 +225,23 @@ impl Ingester {
     fn start(path: PathBuf, shared: &Shared) -> Result<Ingester, InstallError> {
         let (sender, receiver) = sync_channel(CHUNKS_MAX);
         let options = shared.options.clone();
-        let database = path.clone();
-        let thread = background::start("store-install", move || {
-            ingest(Database::open(&database, &options).map_err(failed("create the database"))?, &receiver)
-        })
-        .map_err(|error| {
+        let database_path = path.clone();
+        let work = move || {
+            let database = Database::open(&database_path, &options).map_err(failed("create the database"))?;
+            ingest(database, &receiver)
+        };
+        let thread = background::start("store-install", work).map_err(|error| {
             InstallError(format!("cannot start the install thread: {error}; free memory and retry"))
         })?;
 
-        let sender = Some(sender);
-        let thread = Some(thread);
-        Ok(Ingester { path, chunk: Vec::new(), chunk_bytes: 0, sender, thread, finished: false })
+        Ok(Ingester {
+            path,
+            chunk: Vec::new(),
+            chunk_bytes: 0,
+            sender: Some(sender),
+            thread: Some(thread),
+            finished: false,
+        })
     }
 
     fn push(&mut self, item: Item, bytes: usize) -> Result<(), InstallError> {
@@ -265,12 +273,13 @@ impl Ingester {
             return Ok(());
         }
 
-        // The thread has ended early and knows the reason.
+        // The thread has exited early. Joining it returns its error.
         self.sender = None;
         self.join()?;
         Err(InstallError("the install has already failed; start a new one".into()))
     }
 
+    /// Waits for the thread. Returns `None` if it was joined before or the install was aborted.
     fn join(&mut self) -> Result<Option<Database>, InstallError> {
         let Some(thread) = self.thread.take() else { return Ok(None) };
         thread
@@ -281,6 +290,7 @@ impl Ingester {
 
 impl Drop for Ingester {
     fn drop(&mut self) {
+        // Closing the channel makes the thread exit.
         self.sender = None;
         drop(self.join());
         if !self.finished {
@@ -309,7 +319,7 @@ fn activate(shared: &Shared, engine: Arc<Engine>, applied: Bytes) {
 }
 
 /// Writes the records as sorted tables, bypassing journal and memory. Returns `None` if the sender
-/// gave up.
+/// was dropped before [`Message::End`].
 fn ingest(database: Database, messages: &Receiver<Message>) -> Result<Option<Database>, InstallError> {
     let (records, meta) = database.keyspaces();
     let mut record_tables = records.start_ingestion().map_err(failed("create the record tables"))?;

@@ -61,6 +61,12 @@ const START_BYTES: usize = 1 + 4 + 8;
 const ITEM_BYTES: usize = 1 + 1 + 1 + 8 + 2 + 4 + 4;
 const CLEAR_BYTES: usize = 1 + 8;
 const CHECKSUM_BYTES: usize = 8;
+/// Offsets of fields in a batch's header.
+const COUNT_OFFSET: usize = 1;
+const SEQNO_OFFSET: usize = 5;
+/// Offsets of fields in an item's header.
+const KEY_LENGTH_OFFSET: usize = 11;
+const STORED_LENGTH_OFFSET: usize = 17;
 const TRAILER: &[u8] = b"FJL\x03";
 const BUFFER_BYTES: usize = 256 << 10;
 const CUT_FILE: &str = "cut";
@@ -90,7 +96,7 @@ pub(super) fn write_back(dir: &Path) {
     if let Ok(Some(path)) = newest(dir)
         && let Ok(file) = File::open(path)
     {
-        // Also removes what is already written from the kernel's memory. Only a start reads it.
+        // `DontNeed` starts write-back. It also evicts clean pages, which only a restart reads.
         let _ = fadvise(&file, 0, None, Advice::DontNeed);
     }
 }
@@ -106,13 +112,13 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
 
     // Find the end of the complete batches, and rewrite those that may not be durable.
     let mut kept = 0;
-    let mut last = None;
+    let mut last_seqno = None;
     while let Some(seqno) = batches.next()? {
         if Some(seqno) > synced {
             file.write_all_at(&batches.batch, kept)?;
         }
         kept += batches.batch.len() as u64;
-        last = Some(seqno);
+        last_seqno = Some(seqno);
     }
 
     // Anything but zeros after them is a torn batch. Record the loss before truncating.
@@ -122,7 +128,8 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
         torn = true;
         // A header at the start of the file lies within one page, so it was written completely or
         // not at all.
-        let lost = last.map(|last| last + 1).or_else(|| batches.seqno().filter(|_| kept == 0));
+        let lost =
+            last_seqno.map(|last_seqno| last_seqno + 1).or_else(|| batches.seqno().filter(|_| kept == 0));
         lost_from = lost_from.into_iter().chain(lost).min();
         if let Some(lost) = lost_from {
             write_cut_file(dir, lost)?;
@@ -132,7 +139,7 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
     file.set_len(kept)?;
     file.sync_all()?;
     sync_directory(dir)?;
-    record_synced(dir, last);
+    record_synced(dir, last_seqno);
     Ok(torn.then_some(Cut { file: path, kept, lost_from }))
 }
 
@@ -144,7 +151,7 @@ pub(super) fn accept(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns `None` if the file does not exist or does not hold exactly 8 bytes.
+/// Reads a file that holds one `u64`. Returns `None` if it is missing or has another size.
 fn read_number(path: &Path) -> io::Result<Option<u64>> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(bytes.try_into().ok().map(u64::from_le_bytes)),
@@ -163,6 +170,7 @@ fn write_cut_file(dir: &Path, lost_from: u64) -> io::Result<()> {
     sync_directory(dir)
 }
 
+/// Returns the path of the journal with the highest number, which is the active one.
 fn newest(dir: &Path) -> io::Result<Option<PathBuf>> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -196,7 +204,7 @@ impl Batches<'_> {
             return Ok(None);
         }
 
-        for _ in 0..u32_at(&self.batch, 1) {
+        for _ in 0..u32_at(&self.batch, COUNT_OFFSET) {
             if !self.item()? {
                 return Ok(None);
             }
@@ -215,7 +223,7 @@ impl Batches<'_> {
         Ok(self.seqno().filter(|_| is_complete))
     }
 
-    /// Reads an item. Returns false if there is none.
+    /// Appends the next item to the batch. Returns false if it is truncated or has an unknown tag.
     fn item(&mut self) -> io::Result<bool> {
         let offset = self.batch.len();
         if !self.take(1)? {
@@ -229,9 +237,10 @@ impl Batches<'_> {
                     return Ok(false);
                 }
                 let header = &self.batch[offset..];
-                let key = usize::from(u16::from_le_bytes([header[11], header[12]]));
-                let stored = u32_at(header, 17) as usize;
-                self.take(key + stored)
+                let key_length =
+                    u16::from_le_bytes([header[KEY_LENGTH_OFFSET], header[KEY_LENGTH_OFFSET + 1]]);
+                let stored_length = u32_at(header, STORED_LENGTH_OFFSET);
+                self.take(usize::from(key_length) + stored_length as usize)
             }
             _ => Ok(false),
         }
@@ -239,7 +248,7 @@ impl Batches<'_> {
 
     /// Returns the sequence number in the header of the last batch read.
     fn seqno(&self) -> Option<u64> {
-        (self.batch.len() >= START_BYTES && self.batch[0] == START).then(|| u64_at(&self.batch, 5))
+        (self.batch.len() >= START_BYTES && self.batch[0] == START).then(|| u64_at(&self.batch, SEQNO_OFFSET))
     }
 
     /// Appends the next `count` bytes to the batch. Returns false if the file ends before.
@@ -249,11 +258,11 @@ impl Batches<'_> {
 }
 
 fn u32_at(bytes: &[u8], offset: usize) -> u32 {
-    bytes[offset..offset + 4].iter().rev().fold(0, |number, byte| number << 8 | u32::from(*byte))
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("a slice of four bytes"))
 }
 
 fn u64_at(bytes: &[u8], offset: usize) -> u64 {
-    bytes[offset..offset + 8].iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("a slice of eight bytes"))
 }
 
 /// Returns true if the file holds only zeros from `offset` on, as preallocated space does.

@@ -47,7 +47,7 @@ impl Memory {
     }
 }
 
-/// The contents of a store: records and other state, which includes `applied`.
+/// The contents of a store: records and metadata, which includes `applied`.
 #[derive(Clone, Default)]
 pub(super) struct Tables {
     records: BTreeMap<RecordId, Bytes>,
@@ -156,10 +156,13 @@ impl InMemory {
         self.with(|_| ())
     }
 
+    /// Runs `call` on the locked medium, or fails if the power was cut since the store was opened.
     fn with<T>(&self, call: impl FnOnce(&mut Medium) -> T) -> Result<T, Fatal> {
         let mut medium = self.memory.medium.lock();
         if medium.generation != self.generation {
-            return Err(Fatal("in-memory store: a simulated power cut closed it; open it again".into()));
+            return Err(Fatal(
+                "the in-memory store was closed by a simulated power cut; reopen the store".into(),
+            ));
         }
         Ok(call(&mut medium))
     }

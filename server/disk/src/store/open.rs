@@ -12,6 +12,7 @@ use super::open_error::OpenError;
 use super::options::StoreOptions;
 use super::shared::{Location, Shared};
 
+/// Locks `dir` and opens its live database, or creates the first one.
 pub(super) fn open(dir: &Path, options: StoreOptions) -> Result<Shared, OpenError> {
     let directory = Directory::open(dir)?;
     let live = directory.live()?;
@@ -22,6 +23,7 @@ pub(super) fn open(dir: &Path, options: StoreOptions) -> Result<Shared, OpenErro
 
     let database = Database::open(&path, &options).map_err(|error| classify(&path, error))?;
     if live.is_none() {
+        // A new database becomes the live one only after it was created completely.
         directory.switch(&path).map_err(|error| OpenError::Io {
             attempt: "switch to",
             path: path.clone(),

@@ -16,13 +16,13 @@ pub struct StoreOptions {
     pub cache_bytes: u64,
     /// Size at which a memtable is written as a table, in bytes. Up to three memtables exist if
     /// tables cannot be written fast enough. They take about twice as much memory. Default 3 MiB:
-    /// with 8 MiB, writes wait longer for a table and cost as much.
+    /// 8 MiB makes writes wait longer for a table, without making them cheaper.
     pub memtable_bytes: u64,
     /// Total size of the journal files at which the database starts to empty them, in bytes. Bounds
     /// the time to open the store. The minimum and default is 64 MiB.
     pub journal_bytes_max: u64,
-    /// Size in memory of uncommitted writes at which [`room`](super::Store::room) makes the writer
-    /// wait. Default 32 MiB.
+    /// Size in memory of uncommitted writes at which [`capacity`](super::Store::capacity) makes the
+    /// writer wait. Default 32 MiB.
     pub pending_bytes_max: usize,
     /// Size of the cache for records that were read individually, in bytes. Default 32 MiB.
     pub read_cache_bytes: u64,

@@ -45,6 +45,7 @@ impl ReadAhead {
 
     /// Waits for the thread and propagates its panic.
     fn join(&mut self) {
+        // Closing the channel unblocks a thread that is waiting to send.
         self.chunks = None;
         if let Some(Err(panic)) = self.reader.take().map(JoinHandle::join)
             && !thread::panicking()
@@ -68,6 +69,7 @@ impl Iterator for ReadAhead {
                     self.join();
                     return Some(Err(fatal));
                 }
+                // The thread has exited. `join` clears `chunks`, which ends the loop.
                 Err(_) => self.join(),
             }
         }

@@ -15,7 +15,7 @@ const MARKS_BITS: u32 = 16;
 /// writes would not pay off.
 pub(super) struct ReadCache {
     records: moka::sync::Cache<RecordId, Bytes>,
-    /// Marks of the records that were read last, each in the slot that follows from its hash.
+    /// Fingerprints of recently read record ids, indexed by hash.
     marks: Box<[AtomicU32]>,
     /// Number of times that records were dropped, for [`ReadCache::record`].
     drops: AtomicU64,
@@ -71,13 +71,14 @@ impl ReadCache {
         self.records.weighted_size()
     }
 
-    /// Marks a record as read. Returns whether it was marked before and has not been rerecordd by
-    /// another one since.
+    /// Marks a record as read. Returns whether it was already marked. A mark lasts until another
+    /// record hashes to the same slot.
     fn is_read_again(&self, record_id: RecordId) -> bool {
         let number = record_id.main.cast_unsigned().rotate_left(20) ^ u64::from(record_id.sub);
         // Fibonacci hashing: neighbours get slots far apart.
         let hash = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let slot = hash >> (64 - MARKS_BITS);
+        // Setting the lowest bit keeps a mark distinct from an empty slot.
         let mark = (hash >> 8) as u32 | 1;
         self.marks[slot as usize].swap(mark, Ordering::Relaxed) == mark
     }

@@ -19,13 +19,11 @@ use crate::background;
 
 const POLL: Duration = Duration::from_millis(5);
 
-/// Starts reclaiming unless it is already running or the store is closing.
+/// Starts reclaiming, unless it is already running, or the store is closing or in memory.
 pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
     let mut state = shared.state.lock();
-    if state.stopping
-        || shared.is_inline()
-        || state.reclaimer.as_ref().is_some_and(|reclaimer| !reclaimer.is_finished())
-    {
+    let is_running = state.reclaimer.as_ref().is_some_and(|reclaimer| !reclaimer.is_finished());
+    if is_running || state.stopping || shared.is_inline() {
         return Ok(());
     }
 
@@ -52,6 +50,7 @@ pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
     Ok(())
 }
 
+/// Flushes and merges the tables. Stops early if the store closes, fails or is replaced.
 fn reclaim(shared: &Shared, engine: &Arc<Engine>, database: &Database) -> fjall::Result<()> {
     let should_continue = || {
         let state = shared.state.lock();

@@ -28,7 +28,7 @@ pub struct Chunk {
     pub next: Option<RecordId>,
 }
 
-/// Iterator over the other state, ordered by key. Ends after its first error.
+/// Iterator over the metadata, ordered by key. Ends after its first error.
 pub struct MetaScan {
     iter: Option<Iter>,
     engine: Arc<Engine>,
@@ -55,7 +55,8 @@ impl Scan {
 
         while let Some(item) = self.next() {
             let (record_id, record) = item?;
-            if !chunk.records.is_empty() && (chunk.records.len() >= items_max || bytes >= bytes_max) {
+            let is_full = chunk.records.len() >= items_max || bytes >= bytes_max;
+            if is_full && !chunk.records.is_empty() {
                 chunk.next = Some(record_id);
                 self.pushed_back = Some((record_id, record));
                 break;
@@ -66,20 +67,20 @@ impl Scan {
         Ok(chunk)
     }
 
+    /// Returns the next record in the merge of committed records and pending changes.
     fn step(&mut self) -> Result<Option<(RecordId, Bytes)>, Fatal> {
         if let Some(item) = self.pushed_back.take() {
             return Ok(Some(item));
         }
 
-        while let Some((pending, _)) = self.pending.peek() {
-            let pending = *pending;
-            let committed = self.committed.peek()?;
-            if committed.is_some_and(|committed| committed < pending) {
+        while let Some(&(pending_id, _)) = self.pending.peek() {
+            let committed_id = self.committed.peek()?;
+            if committed_id.is_some_and(|committed_id| committed_id < pending_id) {
                 return self.committed.next();
             }
 
             // A pending change overrides the committed record.
-            if committed == Some(pending) {
+            if committed_id == Some(pending_id) {
                 self.committed.next()?;
             }
             if let Some((record_id, Some(record))) = self.pending.next() {
@@ -96,6 +97,7 @@ impl Iterator for Scan {
     fn next(&mut self) -> Option<Self::Item> {
         let item = self.step().transpose();
         if let Some(Err(_)) = item {
+            // End the scan after its first error.
             self.committed.iter = None;
             self.pending = Vec::new().into_iter().peekable();
         }
@@ -115,6 +117,7 @@ impl Iterator for MetaScan {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             match self.iter.as_mut()?.next()? {
+                // `applied` shares the keyspace, but is not part of the metadata.
                 Ok((key, _)) if key.as_ref() == APPLIED => {}
                 // Copied, because these pairs are small and kept for long. A slice would keep its
                 // whole block in memory.

@@ -1,6 +1,6 @@
 //! State shared by a store's handles, its thread and its waiting tasks: the backlog and the engine
 //! under one lock, and the waiters. The lock is held briefly, never during disk access. A read
-//! looks in the backlog and takes the engine to ask next under one lock, so that the two belong
+//! looks in the backlog and takes the engine to read next under one lock, so that the two belong
 //! together even when an install replaces both.
 
 use std::future::Future;
@@ -65,9 +65,9 @@ pub(super) struct State {
     pub written: u64,
     pub committed: u64,
     pub syncs: Vec<SyncRequest>,
-    /// Tasks to wake on the next commit or failure. `blocked` counts the threads that wait for the
-    /// same.
+    /// Tasks to wake on the next commit or failure.
     pub waiting: Vec<Waker>,
+    /// Number of threads that wait for the next commit or failure.
     pub blocked: usize,
     /// True while the store thread sleeps until it is notified.
     pub idle: bool,
@@ -116,8 +116,8 @@ impl Shared {
         state.written += 1;
         state.backlog.push(batch);
 
-        // A busy thread finds the batch by itself. Waking it costs more than the write. Unlocked,
-        // so that the woken thread is not given the lock before it runs.
+        // Wake only an idle thread: a busy one finds the batch, and waking costs more than the
+        // write. Unlock first, so that the woken thread is not handed the lock before it runs.
         let idle = std::mem::take(&mut state.idle);
         drop(state);
         if idle {
@@ -126,6 +126,7 @@ impl Shared {
         Ok(())
     }
 
+    /// Looks up a record in the backlog and then, outside the lock, in the engine.
     pub fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
         let engine = {
             let state = self.state.lock();
@@ -160,21 +161,23 @@ impl Shared {
         let engine = Arc::clone(&state.engine);
         drop(state);
 
-        let mut committed = MetaScan::new(engine, &view, prefix).collect::<Result<Vec<_>, Fatal>>()?;
+        // Overlay the pending changes on the committed pairs.
+        let mut pairs = MetaScan::new(engine, &view, prefix).collect::<Result<Vec<_>, Fatal>>()?;
         for (key, value) in pending {
-            match (committed.binary_search_by(|(other, _)| other.cmp(&key)), value) {
-                (Ok(index), Some(value)) => committed[index].1 = value,
-                (Ok(index), None) => drop(committed.remove(index)),
-                (Err(index), Some(value)) => committed.insert(index, (key, value)),
+            match (pairs.binary_search_by(|(other, _)| other.cmp(&key)), value) {
+                (Ok(index), Some(value)) => pairs[index].1 = value,
+                (Ok(index), None) => drop(pairs.remove(index)),
+                (Err(index), Some(value)) => pairs.insert(index, (key, value)),
                 (Err(_), None) => {}
             }
         }
-        Ok(committed)
+        Ok(pairs)
     }
 
+    /// Returns whether a sync or a commit is due. A failed store only has sync requests to reject.
     pub fn has_work(&self) -> bool {
         let state = self.state.lock();
-        !state.syncs.is_empty() || !state.backlog.is_empty() && state.engine.health().is_ok()
+        !state.syncs.is_empty() || (!state.backlog.is_empty() && state.engine.health().is_ok())
     }
 
     pub fn sync_then(&self, done: SyncDone) {
@@ -234,6 +237,7 @@ impl Shared {
         }
     }
 
+    /// Polls for `ready` or a failure. If pending, the task is woken after the next commit.
     fn poll(&self, context: &Context<'_>, ready: impl Fn(&State) -> bool) -> Poll<Result<(), Fatal>> {
         let mut state = self.state.lock();
         if let Err(fatal) = state.engine.health() {
@@ -292,7 +296,7 @@ impl Settled {
         Settled { shared, after }
     }
 
-    /// Blocks until everything is committed. Do not call it on an async runtime's thread.
+    /// Blocks until the earlier writes are committed. Do not call it on an async runtime's thread.
     pub fn wait(self) -> Result<(), Fatal> {
         let mut state = self.shared.state.lock();
         state.blocked += 1;

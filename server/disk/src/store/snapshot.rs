@@ -10,7 +10,7 @@ use super::engine::{Engine, View};
 use super::read_ahead::ReadAhead;
 use super::scan::{MetaScan, Scan};
 
-/// A consistent view of records and other state. Drop it soon: disk space that it can still see is
+/// A consistent view of records and metadata. Drop it soon: disk space that it can still see is
 /// not reclaimed.
 #[derive(Clone)]
 pub struct Snapshot {
@@ -37,8 +37,7 @@ impl Snapshot {
         self.records_between(FIRST, LAST)
     }
 
-    /// Like [`Snapshot::records`], but reads ahead on a separate thread. For callers that process
-    /// all records.
+    /// Returns all records, ordered by id, and reads ahead on a separate thread.
     pub fn records_ahead(&self) -> Result<ReadAhead, Fatal> {
         ReadAhead::start(self.records())
     }
@@ -48,7 +47,7 @@ impl Snapshot {
         Scan::new(Arc::clone(&self.engine), &self.view, Vec::new(), from, to)
     }
 
-    /// Returns the other state ordered by key, without `applied`.
+    /// Returns the metadata ordered by key, without `applied`.
     pub fn meta(&self) -> MetaScan {
         MetaScan::new(Arc::clone(&self.engine), &self.view, b"")
     }

@@ -1,7 +1,7 @@
 //! The store thread, which alone commits and syncs. A store in memory has no thread; its callers do
 //! the work. The thread commits the oldest batches of the backlog, several at a time if possible.
-//! It answers a sync request once the writes that it covers are committed. After a failure it keeps
-//! running to answer further requests with the error.
+//! It completes a sync request once the writes that it covers are committed. After a failure it
+//! keeps running to reject further requests with the error.
 
 use std::io;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ const COMMIT_BYTES_MAX: usize = 4 << 20;
 /// write.
 const GATHER_TIME_MAX: Duration = Duration::from_millis(20);
 const GATHER_BYTES_MAX: usize = 256 << 10;
-/// Time without a write after which gathering ends. So a member that is killed soon after a write
-/// still knows that it was committed, and keeps it if it goes on as the last survivor.
+/// Time without a write after which gathering ends. It is short, so that a member that is killed
+/// soon after a write has stored it, and keeps it if it is restarted as the only member.
 const GATHER_IDLE_TIME: Duration = Duration::from_millis(2);
 
 /// Handle to the store thread. Dropping it commits what is left and waits for the thread to end.
@@ -95,6 +95,7 @@ enum Work {
     Stop,
 }
 
+/// Commits and syncs until the store closes or, for a store in memory, no work is left.
 fn run(shared: &Shared) {
     loop {
         match next_work(shared) {
@@ -133,6 +134,7 @@ fn run(shared: &Shared) {
     }
 }
 
+/// Waits for the next unit of work. Due syncs take precedence over commits.
 fn next_work(shared: &Shared) -> Work {
     let mut state = shared.state.lock();
     loop {
@@ -172,17 +174,21 @@ fn next_work(shared: &Shared) -> Work {
     }
 }
 
+/// Removes the sync requests whose writes are all committed, and returns their callbacks.
 fn due_syncs(state: &mut State) -> Vec<SyncDone> {
     let committed = state.committed;
     state.syncs.extract_if(.., |sync| sync.after <= committed).map(|sync| sync.done).collect()
 }
 
+/// Waits for more writes to share the next commit. Returns when writes pause, a caller is waiting,
+/// or a limit of size or time is reached.
 fn gather(shared: &Shared, state: &mut MutexGuard<'_, State>) {
     let deadline = Instant::now() + GATHER_TIME_MAX;
     let mut written = state.written;
     while !state.backlog.is_empty() && !state.is_urgent() && state.backlog.bytes() < GATHER_BYTES_MAX {
         let timed_out = shared.work.wait_for(state, GATHER_IDLE_TIME).timed_out();
-        if timed_out && (state.written == written || Instant::now() >= deadline) {
+        let is_idle = state.written == written;
+        if timed_out && (is_idle || Instant::now() >= deadline) {
             return;
         }
         written = state.written;

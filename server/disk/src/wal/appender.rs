@@ -21,7 +21,7 @@ pub(super) struct Appender {
     /// Length of the file. A batch near its end is not written in whole pages, as they would extend
     /// the file.
     size: u64,
-    /// Memory for whole pages. They begin at `start`, as such writes need aligned memory.
+    /// Memory for whole pages. They begin at `aligned_start`, as direct writes need alignment.
     buffer: Vec<u8>,
     start: usize,
     staged: Option<Staged>,
@@ -31,17 +31,19 @@ pub(super) struct Appender {
     last_page: usize,
 }
 
-/// A batch in the buffer, after `head` bytes that precede it on its first page.
+/// A batch in the buffer, waiting for a direct write.
 struct Staged {
-    /// Start of the first page in the file.
-    from: u64,
-    head: usize,
+    /// File offset of the first page.
+    page_offset: u64,
+    /// Bounds of the batch, relative to the start of that page.
+    start: usize,
     end: usize,
 }
 
 impl Appender {
     pub fn new(file: Arc<dyn DiskFile>, size: u64) -> Appender {
         let direct = file.open_direct();
+        // Three extra pages: one for alignment, and a partial one at each end of the batch.
         let buffer = vec![0; if direct.is_some() { DIRECT_BYTES_MAX + 3 * PAGE } else { 0 }];
         let start = buffer.as_ptr().align_offset(PAGE);
         Appender { file, direct, size, buffer, start, staged: None, end: 0, last_page: 0 }
@@ -50,11 +52,12 @@ impl Appender {
     /// Writes a batch, which [`Appender::sync`] makes durable. Whatever follows it on its last page
     /// may be overwritten with zeros.
     pub fn write(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let head = (offset % PAGE as u64) as usize;
-        let from = offset - head as u64;
-        let end = head + bytes.len();
-        let padded = end.next_multiple_of(PAGE);
-        if self.direct.is_none() || bytes.len() > DIRECT_BYTES_MAX || from + padded as u64 > self.size {
+        let start = (offset % PAGE as u64) as usize;
+        let page_offset = offset - start as u64;
+        let end = start + bytes.len();
+        let padded_end = end.next_multiple_of(PAGE);
+        let would_extend_file = page_offset + padded_end as u64 > self.size;
+        if self.direct.is_none() || bytes.len() > DIRECT_BYTES_MAX || would_extend_file {
             return self.file.write_all_at(bytes, offset);
         }
 
@@ -62,34 +65,34 @@ impl Appender {
         // last.
         let pages = &mut self.buffer[self.start..];
         if self.end == offset {
-            pages.copy_within(self.last_page..self.last_page + head, 0);
+            pages.copy_within(self.last_page..self.last_page + start, 0);
         } else {
-            self.file.read_full_at(&mut pages[..head], from)?;
+            self.file.read_full_at(&mut pages[..start], page_offset)?;
         }
-        pages[head..end].copy_from_slice(bytes);
-        pages[end..padded].fill(0);
-        self.staged = Some(Staged { from, head, end });
+        pages[start..end].copy_from_slice(bytes);
+        pages[end..padded_end].fill(0);
+        self.staged = Some(Staged { page_offset, start, end });
         Ok(())
     }
 
-    /// Makes the batch durable that was written last. Must not be retried after an error.
+    /// Makes the last written batch durable. Must not be retried after an error.
     pub fn sync(&mut self) -> io::Result<()> {
-        if let (Some(Staged { from, head, end }), Some(direct)) = (self.staged.take(), &self.direct) {
+        if let (Some(Staged { page_offset, start, end }), Some(direct)) = (self.staged.take(), &self.direct) {
             let pages = &self.buffer[self.start..self.start + end.next_multiple_of(PAGE)];
-            match direct.write_at(pages, from) {
+            match direct.write_at(pages, page_offset) {
                 Ok(written) if written == pages.len() => {
-                    self.end = from + end as u64;
+                    self.end = page_offset + end as u64;
                     self.last_page = end - end % PAGE;
                     return Ok(());
                 }
-                // Some file systems open such a file, but do not write to it, or not all at once.
+                // Some file systems accept `O_DIRECT`, but then reject or shorten the write.
                 Ok(_) => {}
                 Err(error) if matches!(error.kind(), InvalidInput | Interrupted) => {}
                 Err(error) => return Err(error),
             }
 
             // Fall back to the page cache for the rest of this segment.
-            self.file.write_all_at(&pages[head..end], from + head as u64)?;
+            self.file.write_all_at(&pages[start..end], page_offset + start as u64)?;
             self.direct = None;
         }
 
@@ -118,10 +121,12 @@ mod tests {
         let sectors = [1, 2, 7, 8, 3, 200, 1, 5, 128, 130, 9, 1, 1, 16, 127, 1];
         let mut offset = 512;
         for (number, sectors) in (1..).zip(sectors.into_iter().cycle()) {
+            // Never zero, so that a batch differs from unwritten space.
             let batch = vec![number as u8 | 1; sectors * 512];
             if offset + batch.len() > SIZE {
                 break;
             }
+            // A new appender must read the partial page back from the file.
             if number % 11 == 0 {
                 appender = Appender::new(Arc::clone(&file), SIZE as u64);
             }

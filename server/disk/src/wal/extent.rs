@@ -49,12 +49,14 @@ impl Extent {
         if index < self.first || index >= self.end() {
             return None;
         }
+
+        // The entry has the term and leader of the last run that starts at or before it.
         let run = self.runs.partition_point(|id| id.index <= index).checked_sub(1)?;
         Some(LogId { index, ..self.runs[run] })
     }
 
     /// Returns whether an entry with this index would be the next one. An empty log accepts any
-    /// index.
+    /// index. `u64::MAX` is never accepted, because [`Extent::end`] would overflow.
     pub fn is_next(&self, index: u64) -> bool {
         self.last.is_none_or(|last| last.index + 1 == index) && index < u64::MAX
     }
@@ -65,7 +67,8 @@ impl Extent {
             return false;
         }
 
-        if self.first >= self.end() {
+        let is_empty = self.first >= self.end();
+        if is_empty {
             self.first = id.index;
         }
         let same_leader = self.runs.back().is_some_and(|run| (run.term, run.node) == (id.term, id.node));
@@ -79,6 +82,7 @@ impl Extent {
     /// Returns the last id after removing all entries after `index`, or `None` if no entry would be
     /// removed.
     pub fn last_after_truncation(&self, index: Option<u64>) -> Option<Option<LogId>> {
+        // Purged entries cannot be truncated. `None` sorts below every index.
         let floor = self.purged.map(|id| id.index);
         let kept = index.max(floor);
         if kept >= self.last.map(|id| id.index) {
@@ -101,7 +105,7 @@ impl Extent {
     }
 
     /// Forgets all entries up to and including `upto`, which may be after the last one. Returns
-    /// false if they were already purged.
+    /// false if they were already purged, or if the index is `u64::MAX`, which has no successor.
     pub fn purge(&mut self, upto: LogId) -> bool {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) || upto.index == u64::MAX {
             return false;
@@ -114,6 +118,7 @@ impl Extent {
         }
 
         self.first = self.first.max(upto.index + 1);
+        // Keep the run that contains the first entry.
         while self.runs.get(1).is_some_and(|run| run.index <= self.first) {
             self.runs.pop_front();
         }

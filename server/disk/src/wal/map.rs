@@ -41,7 +41,7 @@ impl SegmentEntries {
 }
 
 impl Map {
-    /// Starts a segment; later entries are placed in it.
+    /// Starts a segment; later entries are added to it.
     pub fn push_segment(&mut self, segment: Arc<Segment>) {
         self.segments.push_back(SegmentEntries { segment, first: 0, positions: Vec::new() });
     }
@@ -60,10 +60,11 @@ impl Map {
         if entries.positions.is_empty() {
             entries.first = index;
         }
-        debug_assert_eq!(entries.end(), index, "entries are placed in order");
+        debug_assert_eq!(entries.end(), index, "entries are added in order");
         entries.positions.push(position);
     }
 
+    /// Forgets the positions of the entries after `last`, starting with the newest segment.
     fn truncate(&mut self, last: Option<LogId>) {
         let end = last.map_or(0, |id| id.index + 1);
         for entries in self.segments.iter_mut().rev().filter(|entries| !entries.positions.is_empty()) {
@@ -74,6 +75,7 @@ impl Map {
         }
     }
 
+    /// Forgets the positions of segments that are purged completely. Others keep all of theirs.
     fn purge(&mut self, upto: u64) {
         for entries in &mut self.segments {
             if entries.end() <= upto + 1 {
@@ -117,11 +119,14 @@ impl Map {
             let positions =
                 &entries.positions[(from - entries.first) as usize..(end - entries.first) as usize];
             let start = positions[0];
+            // Count the entries that start within the budget. The first one always does.
             let count = positions.partition_point(|position| u64::from(position - start) <= budget);
             let positions = positions[..count].to_vec();
             budget = budget.saturating_sub(u64::from(positions[count - 1] - start));
             spans.push(Span { segment: entries.segment.clone(), first: from, positions });
-            if from + (count as u64) < end || budget == 0 {
+
+            let is_partial = from + (count as u64) < end;
+            if is_partial || budget == 0 {
                 break;
             }
         }
@@ -156,7 +161,7 @@ impl Span {
         let last_offset = (last - start) as usize;
         let mut stream = Vec::with_capacity(last_offset + 2 * DATA);
         self.segment.read_stream(u64::from(start), last_offset + ENTRY_HEAD, &mut stream)?;
-        // The last entry's head contains its length.
+        // The end of the last entry is known only from its header, so its payload is a second read.
         let (_, length) = self.head(&stream, last_offset, last)?;
         self.segment.read_stream(u64::from(last) + ENTRY_HEAD as u64, length, &mut stream)?;
 
@@ -165,15 +170,16 @@ impl Span {
         for (index, &position) in (self.first..).zip(&self.positions) {
             let offset = (position - start) as usize;
             let (id, length) = self.head(&stream, offset, position)?;
-            let payload = offset + ENTRY_HEAD;
-            if id.index != index || payload + length > stream.len() {
+            let payload_offset = offset + ENTRY_HEAD;
+            if id.index != index || payload_offset + length > stream.len() {
                 return Err(self.segment.unreadable(u64::from(position) / DATA as u64));
             }
-            entries.push((id, stream.slice(payload..payload + length)));
+            entries.push((id, stream.slice(payload_offset..payload_offset + length)));
         }
         Ok(entries)
     }
 
+    /// Decodes the id and payload length at `offset`. `position` is used only in errors.
     fn head(&self, stream: &[u8], offset: usize, position: u32) -> io::Result<(LogId, usize)> {
         let head = stream.get(offset..offset + ENTRY_HEAD).and_then(decode_entry_head);
         head.ok_or_else(|| self.segment.unreadable(u64::from(position) / DATA as u64))

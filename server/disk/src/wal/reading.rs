@@ -37,13 +37,15 @@ impl Located {
         }
         entries.extend(self.recent);
 
+        // Each part was limited separately, so limit the total. Keep at least one entry.
         let mut bytes = 0;
-        let fits = |(_, payload): &(LogId, Bytes)| {
+        let first_excess = entries.iter().position(|(_, payload)| {
             bytes += payload.len() as u64;
-            bytes <= self.bytes_max
-        };
-        let count = entries.iter().map(fits).take_while(|fits| *fits).count();
-        entries.truncate(count.max(1));
+            bytes > self.bytes_max
+        });
+        if let Some(index) = first_excess {
+            entries.truncate(index.max(1));
+        }
         Ok(entries)
     }
 }

@@ -70,6 +70,7 @@ impl Batch {
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.bytes.shrink_to(KEEP_BYTES_MAX);
+        // Reserve the checkpoint's sector and the header of the first record sector.
         self.bytes.resize(SECTOR + HEAD, 0);
         self.checkpointed = false;
     }
@@ -85,7 +86,9 @@ impl Batch {
     /// Adds an entry. Returns its position in the stream, counted from the sector after the
     /// checkpoint's.
     pub fn entry(&mut self, id: LogId, payload: &[u8]) -> u32 {
-        let offset = (self.bytes.len() / SECTOR - 1) * DATA + self.bytes.len() % SECTOR - HEAD;
+        let full_sectors = self.bytes.len() / SECTOR - 1;
+        let offset = full_sectors * DATA + self.bytes.len() % SECTOR - HEAD;
+
         let mut head = [0; ENTRY_HEAD];
         head[0] = ENTRY;
         head[1..5].copy_from_slice(&(payload.len() as u32).to_le_bytes());
@@ -133,7 +136,7 @@ impl Batch {
         self.checkpointed = true;
     }
 
-    /// Returns the number of sectors without a checkpoint.
+    /// Returns the number of sectors, not counting the one reserved for a checkpoint.
     pub fn sectors(&self) -> u32 {
         self.bytes.len().div_ceil(SECTOR) as u32 - 1
     }
@@ -141,13 +144,16 @@ impl Batch {
     /// Returns the complete sectors, ready to be sealed.
     pub fn finish(&mut self) -> &mut [u8] {
         self.bytes.resize(self.bytes.len().next_multiple_of(SECTOR), 0);
-        &mut self.bytes[if self.checkpointed { 0 } else { SECTOR }..]
+        let start = if self.checkpointed { 0 } else { SECTOR };
+        &mut self.bytes[start..]
     }
 
+    /// Appends bytes to the data areas, continuing in new sectors as needed.
     fn put(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let capacity = SECTOR - 1 - self.bytes.len() % SECTOR;
             if capacity == 0 {
+                // Leave space for this sector's mark and the next sector's header.
                 self.bytes.extend_from_slice(&[0; 1 + HEAD]);
                 continue;
             }
@@ -163,9 +169,10 @@ impl Batch {
 /// end.
 ///
 /// # Errors
-/// Says what is wrong if a [`Batch`] cannot have written these bytes.
+/// The record is truncated or has an unknown kind.
 pub(super) fn decode(stream: &[u8], offset: usize) -> Result<Option<(Record, usize)>, &'static str> {
     let mut decoder = Decoder { stream, offset };
+    // Skip the padding at the end of a sector.
     while decoder.offset < stream.len() && stream[decoder.offset] == EMPTY {
         decoder.offset = (decoder.offset + 1).next_multiple_of(DATA);
     }
@@ -194,6 +201,7 @@ struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
+    /// Decodes the record at the current offset, which must be `start`.
     fn record(&mut self, start: usize) -> Option<Record> {
         Some(match self.byte()? {
             ENTRY => {

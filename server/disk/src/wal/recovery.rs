@@ -80,10 +80,11 @@ pub(super) struct Recovered {
 pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenError> {
     let (segments, mut strays) = list_segments(disk, dir)?;
     let next_number = segments.last().map_or(1, |found| found.segment.number + 1);
-    let (log, rest) = link(segments)?;
+    let (log, unlinked) = link(segments)?;
 
     let mut replay = Replay::default();
     for (index, found) in log.iter().enumerate() {
+        // The next segment's checkpoint records where this one ends.
         let limit = log.get(index + 1).and_then(|next| next.checkpoint.previous).map(|(_, end)| end);
         replay.segment(found, limit)?;
     }
@@ -98,14 +99,14 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
 
     // Of the other segments, keep one that is prepared and unused.
     let mut prepared = None;
-    for segment in rest {
+    for segment in unlinked {
         let is_newer = active.as_ref().is_none_or(|active| segment.number > active.segment.number);
-        let remains = if is_newer { replay.find_torn(&segment, 1)? } else { None };
-        if is_newer && remains.is_none() && prepared.is_none() {
+        let torn_batch = if is_newer { replay.find_torn(&segment, 1)? } else { None };
+        if is_newer && torn_batch.is_none() && prepared.is_none() {
             prepared = Some(segment);
             continue;
         }
-        torn = torn.or(remains);
+        torn = torn.or(torn_batch);
         strays.push(segment.path);
     }
 
@@ -135,6 +136,7 @@ struct LogSegment {
     checkpoint: Checkpoint,
 }
 
+/// A segment as found on disk. It has no checkpoint if its first batch is incomplete.
 struct SegmentFile {
     segment: Segment,
     checkpoint: Option<Checkpoint>,
@@ -172,6 +174,7 @@ fn list_segments(disk: &dyn Disk, dir: &Path) -> Result<(Vec<SegmentFile>, Vec<P
 fn link(found: Vec<SegmentFile>) -> Result<(Vec<LogSegment>, Vec<Segment>), OpenError> {
     let mut log = Vec::new();
     let mut rest = Vec::new();
+    // `None` before the newest segment; then the link in the checkpoint that was visited last.
     let mut predecessor = None;
 
     for SegmentFile { segment, checkpoint } in found.into_iter().rev() {
@@ -211,6 +214,7 @@ struct Replay {
     /// Entries up to this index were in segments that no longer exist.
     missing: Option<u64>,
     active: Option<Active>,
+    /// Segment, first sector and sector count of the newest complete batch.
     last_batch: Option<(Arc<Segment>, u32, u32)>,
     stream: Vec<u8>,
 }
@@ -279,16 +283,24 @@ impl Replay {
         Ok(())
     }
 
+    /// Replays all records of the batch that starts at `sector_index`.
     fn records(&mut self, stream: &[u8], sector_index: u32) -> Result<(), &'static str> {
         let mut offset = 0;
         while let Some((record, end)) = decode(stream, offset)? {
-            self.record(record, sector_index, offset == 0)?;
+            let is_first_in_batch = offset == 0;
+            self.record(record, sector_index, is_first_in_batch)?;
             offset = end;
         }
         Ok(())
     }
 
-    fn record(&mut self, record: Record, sector_index: u32, first: bool) -> Result<(), &'static str> {
+    /// Applies one record, after checking that it is consistent with the log before it.
+    fn record(
+        &mut self,
+        record: Record,
+        sector_index: u32,
+        is_first_in_batch: bool,
+    ) -> Result<(), &'static str> {
         let base = sector::position_of(sector_index) as u32;
         match record {
             Record::Entry { id, offset } => {
@@ -299,11 +311,15 @@ impl Replay {
             }
             Record::Vote(vote) => self.metadata.vote = Some(vote),
             Record::Truncate(last) => {
-                let known = last.and_then(|last| self.extent.id(last.index));
                 let index = |id: Option<LogId>| id.map(|id| id.index);
-                if index(last) >= index(self.extent.last()) || known.is_some() && known != last {
+                let removes_nothing = index(last) >= index(self.extent.last());
+                // The id is unknown if the entry was in a segment that no longer exists.
+                let known = last.and_then(|last| self.extent.id(last.index));
+                let conflicts = known.is_some() && known != last;
+                if removes_nothing || conflicts {
                     return Err("a truncation does not match the preceding entries");
                 }
+
                 self.extent.truncate(last);
                 self.missing = self.missing.min(last.map(|id| id.index));
                 self.map.apply(Change::Truncated(last), base);
@@ -316,7 +332,8 @@ impl Replay {
             }
             Record::Committed(committed) => self.metadata.committed = committed,
             Record::Checkpoint(checkpoint) => {
-                if !first || sector_index != 1 || checkpoint.metadata != self.metadata {
+                let starts_segment = is_first_in_batch && sector_index == 1;
+                if !starts_segment || checkpoint.metadata != self.metadata {
                     return Err("a checkpoint does not match the preceding log");
                 }
             }
@@ -350,6 +367,7 @@ impl Replay {
             let Some(head) = sector::verify(sector, segment.number, sector_index) else {
                 return Err(damaged(segment, sector_index, "sector checksum mismatch"));
             };
+            // A later batch proves that the incomplete one had been acknowledged.
             if head.batch > self.next_batch {
                 let reason = format!(
                     "batch {} is present, but the earlier batch {} is incomplete",
@@ -365,6 +383,8 @@ impl Replay {
         Ok((count > 0).then_some(torn))
     }
 
+    /// Writes the last batch again and syncs it. If its sync failed in an earlier process, it may
+    /// exist only in the page cache.
     fn rewrite_last_batch(&self) -> Result<(), OpenError> {
         let Some((segment, sector_index, count)) = &self.last_batch else { return Ok(()) };
         let offset = u64::from(*sector_index) * SECTOR as u64;
@@ -403,6 +423,7 @@ fn read_batch(
             return Err(damaged(segment, index, "sector checksum mismatch"));
         };
 
+        // Each sector repeats its predecessor's CRC and batch number, and counts down to zero.
         let is_chained = previous.is_none_or(|previous| {
             (head.prev, head.batch, head.left + 1) == (previous.crc, previous.batch, previous.left)
         });

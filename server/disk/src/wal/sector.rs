@@ -88,6 +88,12 @@ pub(super) fn seal(
     prev
 }
 
+/// Seals a segment's first sector. Its checksum must be verifiable before the segment's number and
+/// generation are known, so all parameters are zero.
+pub(super) fn seal_segment_header(header: &mut [u8]) {
+    seal(header, 0, 0, 0, 0, 0);
+}
+
 /// Returns the data area of a sector.
 pub(super) fn data(sector: &[u8]) -> &[u8] {
     &sector[HEAD..SECTOR - 1]

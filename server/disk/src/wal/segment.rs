@@ -32,10 +32,12 @@ impl Segment {
         let file = disk.open(&path).map_err(io_error)?;
         let mut header = [0; SECTOR];
         let read = file.read_full_at(&mut header, 0).map_err(io_error)?;
+        // The header is always sealed as sector 0 of segment 0.
         if sector::verify(&header[..read], 0, 0).is_none() {
             return Err(damaged("segment header checksum mismatch"));
         }
 
+        // Layout: magic (8 bytes), version (4), segment number (8), generation (1).
         let data = sector::data(&header);
         if data[..8] != *MAGIC {
             return Err(damaged("the file is not a log segment"));
@@ -61,7 +63,7 @@ impl Segment {
         data[12..20].copy_from_slice(&number.to_le_bytes());
         data[20] = generation;
 
-        sector::seal(&mut header, 0, 0, 0, 0, 0);
+        sector::seal_segment_header(&mut header);
         header
     }
 
@@ -85,8 +87,9 @@ impl Segment {
         let read = self.file.read_full_at(&mut bytes, first * SECTOR as u64)?;
         bytes.truncate(read);
 
+        // Verify each sector and copy its data. Only the first one is entered in the middle.
         let mut skip = (position % DATA as u64) as usize;
-        let mut left = length;
+        let mut remaining = length;
         for sector_index in first..end {
             let offset = (sector_index - first) as usize * SECTOR;
             let sector = bytes.get(offset..offset + SECTOR).unwrap_or_default();
@@ -94,9 +97,9 @@ impl Segment {
                 return Err(self.unreadable(sector_index));
             }
             let data = &sector::data(sector)[skip..];
-            let data = &data[..left.min(data.len())];
+            let data = &data[..remaining.min(data.len())];
             output.extend_from_slice(data);
-            left -= data.len();
+            remaining -= data.len();
             skip = 0;
         }
         Ok(())
@@ -167,7 +170,7 @@ pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
 /// Parses the number in a segment's file name; `None` for other files.
 pub(super) fn parse_number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".wal")?;
-    (digits.len() == 20).then(|| digits.parse().ok())?
+    if digits.len() == 20 { digits.parse().ok() } else { None }
 }
 
 #[cfg(test)]
@@ -187,7 +190,7 @@ mod tests {
 
         let mut header = Segment::header(7, 3);
         header[sector::HEAD + 8] = 2;
-        sector::seal(&mut header, 0, 0, 0, 0, 0);
+        sector::seal_segment_header(&mut header);
         file.write_all_at(&header, 0).unwrap();
         let error = Segment::open(&disk, Path::new("/d"), 7).err().unwrap().to_string();
         assert!(error.contains("has format 2, but this version supports format 1"), "{error}");

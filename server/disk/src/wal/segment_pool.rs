@@ -83,14 +83,14 @@ impl SegmentPool {
             PoolWorker::Caller(preparer) => self.ready = Some(preparer.prepare(number, bytes)),
             PoolWorker::Thread { jobs, .. } => {
                 if let Some(jobs) = jobs {
-                    // If the thread is gone, taking the segment will show it.
+                    // If the thread has exited, `take` reports the error.
                     let _ = jobs.send(Job::Prepare { number, bytes });
                 }
             }
         }
     }
 
-    /// Returns whether the requested segment is still being prepared.
+    /// Returns whether the requested segment is still being prepared. Collects it if it is ready.
     pub fn is_preparing(&mut self) -> bool {
         if let PoolWorker::Thread { prepared, .. } = &self.worker
             && self.requested
@@ -126,7 +126,7 @@ impl SegmentPool {
         Ok(())
     }
 
-    /// Accepts segments that are no longer needed.
+    /// Recycles or deletes segments that are no longer needed.
     pub fn retire(&mut self, segments: Vec<Arc<Segment>>) {
         if segments.is_empty() {
             return;
@@ -143,6 +143,7 @@ impl SegmentPool {
         }
     }
 
+    /// Waits for the result of the outstanding request.
     fn receive(&mut self) -> Prepared {
         self.requested = false;
         if let Some(ready) = self.ready.take() {
@@ -161,16 +162,17 @@ impl SegmentPool {
 impl Drop for SegmentPool {
     fn drop(&mut self) {
         if let PoolWorker::Thread { jobs, thread, .. } = &mut self.worker {
+            // Closing the channel makes the thread exit.
             *jobs = None;
             if let Some(thread) = thread.take() {
-                // An error means that it panicked, which has been reported.
+                // A panic of the thread has already been reported.
                 let _ = thread.join();
             }
         }
     }
 }
 
-/// Works on the files.
+/// Creates, recycles and deletes segment files.
 struct SegmentPreparer {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -207,24 +209,28 @@ impl SegmentPreparer {
         Ok(PoolWorker::Thread { jobs: Some(jobs), prepared, thread: Some(thread) })
     }
 
+    /// Prepares a segment from a spare file, or else from a new file of size `bytes`.
     fn prepare(&mut self, number: u64, bytes: u64) -> Prepared {
-        let (from, generation) = match self.spares.pop() {
+        let (temporary, generation) = match self.spares.pop() {
             Some((path, generation)) => (path, generation + 1),
             None => (self.dir.join(format!("{number:020}.new")), 0),
         };
 
-        let result = self.initialize(&from, number, generation, bytes);
+        let result = self.initialize(&temporary, number, generation, bytes);
         result.map_err(|error| {
-            let _ = self.disk.remove(&from);
+            // Best effort: recovery also removes unfinished files.
+            let _ = self.disk.remove(&temporary);
             let text = format!("could not prepare log segment {number} in {}: {error}", self.dir.display());
             self.observer.notify(WalEvent::Warning(&text));
             io::Error::new(error.kind(), text)
         })
     }
 
-    fn initialize(&self, from: &Path, number: u64, generation: u8, bytes: u64) -> Prepared {
-        let file = if generation == 0 { self.disk.create(from)? } else { self.disk.open(from)? };
-        if generation == 0 {
+    /// Writes the header, after filling a new file with zeros, and gives the file its final name.
+    fn initialize(&self, temporary: &Path, number: u64, generation: u8, bytes: u64) -> Prepared {
+        let is_new = generation == 0;
+        let file = if is_new { self.disk.create(temporary)? } else { self.disk.open(temporary)? };
+        if is_new {
             let zeros = vec![0; ZERO_CHUNK_BYTES.min(bytes as usize)];
             let mut filled = 0;
             while filled < bytes {
@@ -239,7 +245,7 @@ impl SegmentPreparer {
         file.sync_data()?;
 
         let path = segment::path(&self.dir, number);
-        self.disk.rename(from, &path)?;
+        self.disk.rename(temporary, &path)?;
         self.disk.sync_dir(&self.dir)?;
         Ok(Segment { number, generation, path, file })
     }
@@ -259,6 +265,7 @@ impl SegmentPreparer {
         }
     }
 
+    /// Keeps the segment's file as a spare if it can be reused, and deletes it otherwise.
     fn retire_one(&mut self, segment: Arc<Segment>) -> io::Result<()> {
         let path = segment.path.clone();
         // A reader may still use the file. Deleting it, unlike recycling it, keeps the content

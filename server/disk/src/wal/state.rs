@@ -61,7 +61,7 @@ pub(super) struct State {
     stopped: Option<Stopped>,
     closing: bool,
     writer_asleep: bool,
-    /// A caller was told that the writer is asleep, and will wake it.
+    /// [`Shared::append`] has returned true to a caller, which will wake the writer.
     wake_promised: bool,
 }
 
@@ -123,6 +123,7 @@ impl State {
         self.stopped.as_ref()
     }
 
+    /// Returns the number of durable batches if a write is queued or in progress.
     pub fn pending_write(&self) -> Option<u64> {
         (self.writing || self.has_work()).then_some(self.batches)
     }
@@ -130,12 +131,11 @@ impl State {
     /// Returns whether there is something to write. A committed index alone is written only when
     /// the log is being closed.
     fn has_work(&self) -> bool {
-        !self.queue.is_empty() || self.committed_unsaved && self.closing
+        !self.queue.is_empty() || (self.committed_unsaved && self.closing)
     }
 
-    /// Appends all entries, or none if they do not fit.
+    /// Appends all entries, or none if one is too large or their indexes do not continue the log.
     fn append(&mut self, entries: &[(LogId, Bytes)]) -> io::Result<()> {
-        let follows = |pair: &[(LogId, Bytes)]| pair[0].0.index.checked_add(1) == Some(pair[1].0.index);
         if let Some((id, _)) = entries.iter().find(|(_, payload)| payload.len() > PAYLOAD_BYTES_MAX) {
             return Err(invalid(format!(
                 "entry {} exceeds the maximum of {PAYLOAD_BYTES_MAX} bytes",
@@ -144,9 +144,10 @@ impl State {
         }
 
         let Some((first, _)) = entries.first() else { return Ok(()) };
-        let in_order =
-            entries.windows(2).all(follows) && entries.last().is_none_or(|(id, _)| id.index < u64::MAX);
-        if !in_order || !self.extent.is_next(first.index) {
+        let is_consecutive = entries
+            .is_sorted_by(|(previous, _), (next, _)| previous.index.checked_add(1) == Some(next.index));
+        let would_overflow = entries.last().is_some_and(|(id, _)| id.index == u64::MAX);
+        if !is_consecutive || would_overflow || !self.extent.is_next(first.index) {
             let end = self.extent.end();
             return Err(invalid(format!(
                 "entries starting at {} are not consecutive; expected index {end}",
@@ -172,6 +173,7 @@ impl State {
         let tail_first = self.tail.first().unwrap_or(self.extent.end());
         let spans = self.map.spans(range.start..range.end.min(tail_first), bytes_max);
         let reached = spans.last().map_or(range.start, Span::end);
+        // If `bytes_max` cut the part on disk short, adding the tail would leave a gap.
         if reached >= tail_first {
             self.tail.read(reached..range.end, bytes_max, &mut recent);
         }
@@ -188,6 +190,7 @@ impl State {
             self.map.apply(change, base);
         }
 
+        // While a truncation is queued, the map may still point at entries that were replaced.
         if self.truncations_ahead == 0 {
             self.tail.evict(self.tail_bytes_max, self.map.end());
         }
@@ -203,8 +206,8 @@ impl Shared {
         self.state.lock()
     }
 
-    /// Appends without waking the writer. Returns true if the writer is asleep and no other caller
-    /// was told so.
+    /// Appends without waking the writer. Returns true if the caller must wake it: the writer is
+    /// asleep, and no earlier caller is about to wake it.
     pub fn append(&self, entries: Vec<(LogId, Bytes)>, done: Done) -> bool {
         let mut state = self.state.lock();
         let result = match &state.stopped {
@@ -212,13 +215,16 @@ impl Shared {
             None => state.append(&entries),
         };
         if let Err(error) = result {
+            // The callback may call into the log, so unlock first.
             drop(state);
             done(Err(error));
             return false;
         }
 
         state.queue.push(Work::Append { entries, done });
-        state.writer_asleep && !std::mem::replace(&mut state.wake_promised, true)
+        let must_wake = state.writer_asleep && !state.wake_promised;
+        state.wake_promised |= must_wake;
+        must_wake
     }
 
     /// Wakes the writer for what was appended.
@@ -230,6 +236,7 @@ impl Shared {
         let mut state = self.state.lock();
         if let Some(stopped) = &state.stopped {
             let error = stopped.error();
+            // The callback may call into the log, so unlock first.
             drop(state);
             return done(Err(error));
         }
@@ -317,8 +324,8 @@ impl Shared {
         self.wake_writer(state);
     }
 
-    /// Unlocks first: a thread that is woken by the holder of the lock may be given the lock with
-    /// it, and all others then wait until that thread runs.
+    /// Unlocks, then wakes the writer if it is asleep. A thread that is woken under the lock may be
+    /// handed the lock, and all others would wait until that thread runs.
     fn wake_writer(&self, mut state: MutexGuard<'_, State>) {
         state.wake_promised = false;
         let asleep = std::mem::take(&mut state.writer_asleep);
@@ -329,6 +336,7 @@ impl Shared {
     }
 }
 
+/// Swaps the queue with the empty `spare`, and records whether the writer is now busy.
 fn take(state: &mut State, spare: &mut Vec<Work>) -> Option<WriteBatch> {
     state.writing = state.has_work();
     if !state.writing {

@@ -24,6 +24,8 @@ use super::{LogId, Observer, WalEvent, WalOptions};
 const GROWTH_SECTORS_MAX: u32 = (BASE_SEGMENT_BYTES / SECTOR as u64) as u32;
 /// Number of segments after which the size of new ones doubles.
 const SEGMENTS_PER_DOUBLING: usize = 8;
+/// Bound on these doublings, which keeps the shift from overflowing.
+const DOUBLINGS_MAX: usize = 8;
 
 pub(super) struct Writer {
     pool: SegmentPool,
@@ -124,21 +126,25 @@ impl Writer {
         }
     }
 
+    /// Encodes and commits everything that was taken from the queue.
     fn write(&mut self, batch: WriteBatch, shared: &Shared) {
         let WriteBatch { mut work, committed } = batch;
-        for work in work.drain(..) {
-            self.encode(work, shared);
+        for item in work.drain(..) {
+            self.encode(item, shared);
         }
-        if let Some(committed) = committed.filter(|_| self.failed.is_none()) {
+        if let Some(committed) = committed
+            && self.failed.is_none()
+        {
             self.metadata.committed = committed;
             self.batch.committed(committed);
         }
 
-        // All waiting callers have been notified of a failure.
+        // The error can be ignored: `commit` has passed it to all waiting callers.
         let _ = self.commit(shared);
         self.spare_queue = work;
     }
 
+    /// Adds a change to the batch, or rejects it if the log has failed.
     fn encode(&mut self, work: Work, shared: &Shared) {
         if let Some(failed) = &self.failed {
             if let Work::Append { done, .. } | Work::Vote { done, .. } = work {
@@ -163,6 +169,7 @@ impl Writer {
                 self.changes.push(Change::Truncated(last));
             }
             Work::Purge { upto, evicted } => {
+                // Freed here, so that the caller of `purge` does not pay for it.
                 drop(evicted);
                 self.batch.purge(upto);
                 self.metadata.purged = Some(upto);
@@ -174,6 +181,7 @@ impl Writer {
         }
     }
 
+    /// Adds entries to the batch, and commits it whenever it reaches `batch_bytes_max`.
     fn encode_entries(&mut self, entries: &[(LogId, Bytes)], shared: &Shared) -> io::Result<()> {
         for (id, payload) in entries {
             if self.batch.len() >= self.batch_bytes_max {
@@ -211,11 +219,12 @@ impl Writer {
         Ok(())
     }
 
+    /// Seals, writes and syncs the batch, in a new segment if it does not fit into the active one.
     fn write_batch(&mut self) -> io::Result<Written> {
         let started = Instant::now();
         let sectors = self.batch.sectors();
         let fits = self.active.as_ref().is_some_and(|active| {
-            active.has_capacity(sectors) || active.can_grow(sectors) && self.pool.is_preparing()
+            active.has_capacity(sectors) || (active.can_grow(sectors) && self.pool.is_preparing())
         });
         let new_segment = if fits { None } else { Some(self.begin_segment()?) };
 
@@ -227,8 +236,9 @@ impl Writer {
         let written_at = Instant::now();
         active.appender.sync()?;
 
-        let checkpoint = u32::from(new_segment.is_some());
-        let position = sector::position_of(active.end + checkpoint) as u32;
+        // In a new segment, the records follow the checkpoint's sector.
+        let checkpoint_sectors = u32::from(new_segment.is_some());
+        let position = sector::position_of(active.end + checkpoint_sectors) as u32;
         active.end += (bytes.len() / SECTOR) as u32;
         self.last_crc = last_crc;
         self.next_batch += 1;
@@ -245,19 +255,23 @@ impl Writer {
         let bytes = if self.active.is_some() { self.next_segment_bytes() } else { self.first_segment_bytes };
         let segment = Arc::new(self.pool.take(bytes)?);
         let sectors = segment.sectors()?;
+
         let previous = self.active.as_ref().map(|active| (active.segment.number, active.end));
         self.batch.checkpoint(&Checkpoint { metadata: self.durable_metadata, previous });
+        // Sector 0 is the segment's header.
         self.active = Some(Active::new(segment.clone(), 1, sectors));
         Ok(segment)
     }
 
     /// Returns the size of the next segment. A long log gets larger ones, so that it has few files.
     fn next_segment_bytes(&self) -> u64 {
-        (BASE_SEGMENT_BYTES << (self.segments / SEGMENTS_PER_DOUBLING).min(8)).min(self.segment_bytes)
+        let doublings = (self.segments / SEGMENTS_PER_DOUBLING).min(DOUBLINGS_MAX);
+        (BASE_SEGMENT_BYTES << doublings).min(self.segment_bytes)
     }
 
+    /// Adds a durable batch to the map, and retires the segments that are no longer needed.
     fn publish(&mut self, written: Written, shared: &Shared) {
-        let Written { new_segment, position: base, bytes, write, sync } = written;
+        let Written { new_segment, position, bytes, write, sync } = written;
         let entries = std::mem::take(&mut self.entries);
         if let Some(segment) = &new_segment {
             self.observer.notify(WalEvent::SegmentStarted { number: segment.number });
@@ -268,7 +282,7 @@ impl Writer {
             if let Some(segment) = new_segment {
                 state.map.push_segment(segment);
             }
-            state.apply_durable(self.changes.drain(..), base);
+            state.apply_durable(self.changes.drain(..), position);
             let released = state.map.release();
             self.segments = state.map.segments();
             released
@@ -279,6 +293,7 @@ impl Writer {
         self.observer.notify(WalEvent::Synced { entries, bytes, write, sync });
     }
 
+    /// Stops the log permanently, and fails all waiting callers with the returned error.
     fn fail(&mut self, error: io::Error, shared: &Shared) -> io::Error {
         let text = format!("the log has failed: {error}; restart this member to recover it from disk");
         self.observer.notify(WalEvent::Broken(&text));
