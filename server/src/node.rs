@@ -2,26 +2,28 @@
 //! [`Writer`], [`Reader`], [`Leases`], [`Watches`], [`Sweeper`], [`Quota`], [`Members`], and
 //! [`LocalStore`] for recipes.
 //!
-//! | task            | owns                     | input                          | output                    | bound           | when full          |
-//! |-----------------|--------------------------|--------------------------------|---------------------------|-----------------|--------------------|
-//! | read round      | waiting readers          | readers                        | one proof for all of them | callers         | joins the next     |
-//! | sender          | the proposals' target    | pending, leadership            | batches to the leader     | the writer's    | refused before     |
-//! | renewals        | renewals not yet sent    | leases' streams                | one request at a time     | callers         | joins the next     |
-//! | broadcast       | streams to the voters    | renewals, state of the voters  | one round to all voters   | callers         | joins the next     |
-//! | lease expiry    | the lessor's clock       | leadership, deadlines, grants  | expiry proposals          | 500 an entry    | next entry         |
-//! | sweeper         | its position in the index | compactions                   | deleted records           | 1000 keys/slice | store's back-pressure |
-//! | compactor       | past revisions           | the clock                      | compaction proposals      | the retention   | drops the oldest   |
-//! | internal history | past revisions          | the clock                      | the same for the server's own keys | one hour | drops the oldest |
-//! | quota           |                          | the clock                      | clearing of NOSPACE       |                 |                    |
-//! | watches         | unmatched changes        | apply, the clock               | woken streams, progress   | 256 changes     | apply waits        |
-//! | corruption check | last revision that agreed | the clock, members' checksums | the CORRUPT alarm         | one at a time   | the next interval  |
-//! | level raiser    |                          | leadership, members' levels    | a higher feature level    | once            | tries again        |
-//! | publisher       |                          | leadership                     | this member's addresses   | once            | tries again        |
-//! | reconciler      | names to reconcile       | changes of recipes' keys       | recipes' transitions      | a name once     | waits its turn     |
-//! | promotion       |                          | leadership, the clock          | votes for new members     | one at a time   | waits its turn     |
-//! | removal check   |                          | the clock                      | notice of this member's removal | one call a member |              |
-//! | incarnations    |                          | new incarnations               | the same, to all members  | one call a member | tries again |
-//! | clocks          |                          | the clock, members' clocks     | a log line for each wrong clock | one call a member |              |
+//! The tasks, each named after its file in `node/`:
+//!
+//! | task | owns | input | output | bound | when full |
+//! |---|---|---|---|---|---|
+//! | `read_index` | waiting readers | readers | one proof for all | callers | next round |
+//! | `forwarding/sender` | the stream to the leader | pending proposals, leadership | batches | `admission` | refused earlier |
+//! | `forwarding/leases` | unsent renewals | clients' renewals | one request at a time | callers | next request |
+//! | `leases/replication/broadcast` | streams to the voters | renewals, voters' state | one round to all voters | callers | next round |
+//! | `leases/expiry` | lease timers | leadership, deadlines, grants | expiry proposals | 500 per entry | next entry |
+//! | `sweeper` | its position in the index | compactions | deleted records | 1000 keys per step | waits for the store |
+//! | `compactor` | revision samples | timer | compaction proposals | the retention | drops the oldest |
+//! | `compactor`, for internal keys | revision samples | timer | compaction proposals | one hour | drops the oldest |
+//! | `quota` | | timer | clearing of NOSPACE | | |
+//! | `watches` | unmatched changes | apply, timer | woken streams, progress | 256 changes | apply waits |
+//! | `corruption_check` | verified revisions | timer, members' checksums | the CORRUPT alarm | one at a time | next interval |
+//! | `level` | | leadership, members' levels | a higher feature level | once | retries |
+//! | `reconciler` | work queue | changes of recipes' keys | recipes' transitions | 32 items at a time | queued |
+//! | `members`, promotion | | leadership, timer | new voters | one at a time | waits |
+//! | `members`, removal check | | timer | notice of this member's removal | one call per member | |
+//! | `members/incarnations` | | new incarnations | calls to all members | one call per member | retries |
+//! | `members/clocks` | | timer, members' clocks | a warning per skewed clock | one call per member | |
+//! | `publish` in this file | | leadership | this member's name and URLs | once | retries |
 
 mod admission;
 mod authorizer;
@@ -417,6 +419,7 @@ async fn start_consensus(
         .await
         .map_err(StartError::new)?;
 
+    // A member that is not admitted yet bootstraps later, in `Node::join_cluster`.
     if peers.incarnations().stage() == Stage::Admitted {
         consensus.bootstrap(settings.founders.clone()).await.map_err(StartError::new)?;
     }

@@ -215,6 +215,8 @@ impl Consensus {
         acks: FollowerAcks,
     ) -> Consensus {
         let monitor::Parts { raft, peers, contacts, guard, applied, meters } = parts.clone();
+
+        // A committed vote for itself means that this member led when it stopped.
         if let Some(vote) = wal.vote().filter(|vote| vote.committed && vote.node == peers.local_id().0) {
             tokio::spawn(failure_detector::announce_restart(raft.clone(), peers.clone(), codec::vote(vote)));
         }
@@ -276,12 +278,13 @@ impl Consensus {
         if is_sole_voter {
             self.sole_voter.begin();
             self.raft.wait_for_recovery(None).boxed().await.map_err(StartError::new)?;
-            self.raft.trigger().elect(false).await.map_err(StartError::new)?;
+            let pre_vote = false;
+            self.raft.trigger().elect(pre_vote).await.map_err(StartError::new)?;
         }
         Ok(())
     }
 
-    /// Asks a voter to lead in this member's place. It does so if its log is complete. Does nothing
+    /// Asks a voter to take over the leadership, which it does if its log is complete. Does nothing
     /// if this member does not lead. [`Consensus::leadership`] shows whether the transfer
     /// succeeded.
     pub async fn transfer(&self, to: u64) -> Result<(), Unavailable> {
@@ -334,10 +337,9 @@ impl Consensus {
         self.proposed.notified().await;
     }
 
-    /// Proposes a command that carries a trailer, for another member or for a trailer's holder on
-    /// this one. The waiter learns from `refused` that the proposal was refused, and otherwise sees
-    /// the outcome when it applies the entry. The command is written under this leadership or not
-    /// at all.
+    /// Proposes a command that carries a trailer, from the pending proposals of any member. If it
+    /// is refused, `number` is sent to `refused`. Otherwise its member sees the outcome when it
+    /// applies the entry. The command is written under this leadership or not at all.
     pub fn propose_for(
         &self,
         leader_term: LeaderTerm,
@@ -434,7 +436,8 @@ impl Consensus {
         self.contacts.link(member)
     }
 
-    /// Records why such a stream to `member` failed. It is logged if the failure lasts.
+    /// Records why the stream of forwarded proposals to `member` failed. The error is logged if the
+    /// failure lasts.
     pub fn link_failed(&self, member: u64, error: String) {
         self.contacts.lock().member(member).link_error = error;
     }

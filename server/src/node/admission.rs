@@ -38,6 +38,7 @@ impl Class {
     }
 }
 
+/// Returns whether either branch may put a key. Nested transactions are assumed to.
 fn puts(txn: &TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure);
     ops.any(|op| matches!(op.request, Some(Request::RequestPut(_) | Request::RequestTxn(_))))
@@ -73,15 +74,17 @@ impl Admission {
 
     /// Takes capacity for a proposal. `class` is called only if the shared pool is full.
     pub fn admit(&self, bytes: usize, class: impl FnOnce() -> Class) -> Result<Admitted, Unavailable> {
-        let take = |pool: &Arc<Pool>| {
+        let admit_to = |pool: &Arc<Pool>| {
+            // Count first and check afterwards, so that concurrent callers cannot exceed the
+            // limits. Dropping `admitted` undoes the count.
             let admitted = Admitted::new(pool, bytes);
             let fits = pool.count.load(Ordering::Relaxed) <= self.count_max
                 && pool.bytes.load(Ordering::Relaxed) <= self.bytes_max;
             fits.then_some(admitted).ok_or(Unavailable::Busy)
         };
 
-        match take(&self.shared) {
-            Err(_) if class() == Class::Coordination => take(&self.reserved),
+        match admit_to(&self.shared) {
+            Err(_) if class() == Class::Coordination => admit_to(&self.reserved),
             result => result,
         }
     }
@@ -93,6 +96,7 @@ impl Admission {
 
     /// Waits until a large proposal may enter the log.
     pub async fn enter_window(&self, admitted: &mut Admitted) {
+        // Capped, or a proposal larger than the window would wait forever.
         let bytes = admitted.bytes.min(WINDOW_BYTES) as u32;
         admitted.window = self.window.clone().acquire_many_owned(bytes).await.ok();
     }
@@ -138,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn flood_of_puts_leaves_room_for_sessions_and_releases() {
+    fn full_shared_pool_still_admits_coordination_commands() {
         let admission = Admission::new(10, 1_000);
         let admit = |command: &Command| admission.admit(10, || Class::of(command)).ok();
         let put = by_client(Operation::Put(Default::default()));

@@ -117,6 +117,7 @@ impl Compactor {
                 continue;
             }
 
+            // Compact at the median sample.
             samples.drain(..samples.len() / 2);
             let Some(revision) = samples.front().copied() else { continue };
             if revision <= self.view.machine().floors().internal {
@@ -133,6 +134,7 @@ impl Compactor {
         }
     }
 
+    /// Compacts at `revision` if this member leads and the history is not compacted that far yet.
     async fn compact(&self, revision: Revision) {
         let is_leader = self.consensus.leadership().borrow().is_leader;
         if !is_leader || revision <= self.view.machine().compacted() {

@@ -10,7 +10,7 @@
 //!
 //! Checksums are comparable only over the same window. Before raising an alarm the leader asks all
 //! members again, and the majority of those that respond decides which are wrong. The check never
-//! waits for a member that is away; it is compared once it is back.
+//! waits for a member that is down; it is compared once it is back.
 
 mod service;
 mod sum;
@@ -109,7 +109,7 @@ impl CorruptionCheck {
         verified.retain(|member, _| others.contains(member));
 
         let mut compared = 0;
-        let mut reached = Revision(0);
+        let mut verified_revision = Revision(0);
         for member in others {
             // No member can have compacted the history at the newest revision yet. The pin keeps
             // this member's own until its checksum is complete.
@@ -122,13 +122,14 @@ impl CorruptionCheck {
 
             let window = Window { after, upto, floor, internal_values, auth_revision };
             match self.collect_checksums(&[member], window).await? {
+                // Only the local checksum was computed.
                 Some(checksums) if checksums.len() < 2 => {
                     tracing::debug!(member = %MemberId(member), "member did not respond to the corruption check")
                 }
                 Some(checksums) if all_equal(&checksums) => {
                     verified.insert(member, upto);
                     compared += 1;
-                    reached = upto;
+                    verified_revision = upto;
                 }
                 Some(_) => return self.raise_alarms(window).await,
                 None => tracing::debug!("corruption check interrupted by a compaction; retrying later"),
@@ -137,7 +138,7 @@ impl CorruptionCheck {
 
         if compared > 0 {
             tracing::info!(
-                revision = reached.0,
+                revision = verified_revision.0,
                 members = compared,
                 "members hold the same history as this one"
             );
@@ -241,7 +242,8 @@ impl CorruptionCheck {
         Ok(None)
     }
 
-    /// Returns `None` if the member does not respond, or its response is invalid.
+    /// Requests a member's checksum, and retries while the member lags behind the window. Returns
+    /// `None` if the member does not respond, or its response is invalid.
     async fn request_checksum(&self, member: u64, window: Window) -> Option<Outcome> {
         let mut client = AuditClient::new(self.peers.channel(member, Lane::Forwarding)?);
         for _ in 0..ATTEMPTS_MAX {
@@ -287,6 +289,7 @@ impl Verdict {
         let votes = |sum: &HistorySum| checksums.values().filter(|other| *other == sum).count();
         let majority = checksums.values().find(|sum| 2 * votes(sum) > checksums.len());
         let reference = majority.or(checksums.get(&leader));
+
         let corrupt =
             checksums.iter().filter(|(_, sum)| Some(*sum) != reference).map(|(member, _)| *member).collect();
         Verdict { corrupt, by_majority: majority.is_some() }

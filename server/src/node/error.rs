@@ -15,7 +15,7 @@ pub enum Error {
     Unavailable(Unavailable),
     /// The request is larger than `--max-request-bytes`; it was not proposed.
     TooLarge,
-    /// The response gets no memory.
+    /// The memory budget refused the response.
     Budget(budget::Refused),
     /// The current state of the cluster does not allow this membership change.
     Membership(Refused),

@@ -8,7 +8,7 @@
 //!                └───────────────────── apply, here ◄────────────────────────────┘
 //! ```
 //!
-//! The member that received a proposal also answers it, when it applies the entry and recognises
+//! The member that received a proposal also completes it, when it applies the entry and recognises
 //! its trailer. So a response never describes a state that this member has not reached, and the
 //! leader has no response to send.
 //!

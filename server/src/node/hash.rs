@@ -42,7 +42,8 @@ pub async fn history(view: Arc<View>, revision: Revision) -> Result<HistoryHash,
         }
 
         let hash = above(view.clone(), compacted, at).await?;
-        // Otherwise, records above this floor may have been removed before they were read.
+        // Retry after a concurrent compaction, which may have removed records before they were
+        // read.
         if view.machine().compacted() == compacted {
             return Ok(HistoryHash { hash, at, compacted, current });
         }
@@ -51,11 +52,12 @@ pub async fn history(view: Arc<View>, revision: Revision) -> Result<HistoryHash,
     Err(Unavailable::Busy.into())
 }
 
-/// Returns the same hash for a given compaction floor. No record above the floor may be removed
-/// meanwhile.
+/// Returns the hash of the history up to `upto`, as if it were compacted at `floor`. No record
+/// above the floor may be removed meanwhile.
 pub(super) async fn above(view: Arc<View>, floor: Revision, upto: Revision) -> Result<u32, Fatal> {
     let newest = Internal::newest(&view.machine());
     let pin = view.pin(upto);
+    // Without a pin, the internal keys' values at `upto` may be gone, so these keys are left out.
     let internal = if newest == Internal::Values && pin.is_none() { Internal::Nothing } else { newest };
     let selection = Selection { floor, upto, internal };
 

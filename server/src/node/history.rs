@@ -85,6 +85,8 @@ async fn read_large(view: Arc<View>, revision: Revision) -> Result<Arc<Change>, 
     .await
 }
 
+/// Reads about one step's worth of whole revisions, keeping the events in `interval`. Gives up with
+/// [`ReadResult::Large`] if the first revision alone is too large.
 fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) -> Result<ReadResult, Fatal> {
     let mut scan = view.store().scanner(RecordId::first_of(from), RecordId::first_of(upto.next()))?;
     let mut records = Vec::new();
@@ -104,19 +106,21 @@ fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) 
     };
 
     let mut changes = Vec::new();
-    for revision in records.chunk_by(|(a, _), (b, _)| a.main == b.main) {
+    for revision_records in records.chunk_by(|(a, _), (b, _)| a.main == b.main) {
         let mut events = Vec::new();
-        for (record_id, record) in revision {
+        for (record_id, record) in revision_records {
             events.extend(event(view, interval, *record_id, record)?);
         }
         if !events.is_empty() {
-            let revision = Revision(revision[0].0.main);
+            let revision = Revision(revision_records[0].0.main);
             changes.push(IndexedChange::new(Arc::new(Change { revision, events: events.into() })));
         }
     }
     Ok(ReadResult::Small(changes, last_revision))
 }
 
+/// Decodes a record into an event. Returns `None` if its key is outside `interval`, or if it is
+/// compacted history of an internal key.
 fn event(
     view: &View,
     interval: &Interval,

@@ -208,6 +208,7 @@ impl Leases {
         }
     }
 
+    /// Returns the retry state for one request, whose timeout starts now.
     fn attempts(&self) -> Attempts {
         let deadline = self.shared_lessor.now().plus(self.timeout.as_millis() as u64);
         Attempts {
@@ -257,14 +258,15 @@ impl Leases {
     pub async fn wait_until_promoted(&self) -> Result<(), Error> {
         let promoted = async {
             loop {
-                let settled = self.shared_lessor.settled.notified();
+                // Subscribe before checking, so that no notification is missed.
+                let state_changed = self.shared_lessor.settled.notified();
                 if self.shared_lessor.lessor.lock().term().is_some() {
                     return Ok(());
                 }
                 if !self.leadership.borrow().is_leader {
                     return Err(Unavailable::LeaderChanged.into());
                 }
-                settled.await;
+                state_changed.await;
             }
         };
 
@@ -317,7 +319,8 @@ impl Leases {
             return describe(&self.view);
         }
 
-        // A large entry detaches keys from their leases before its revision is visible.
+        // Keys are listed with apply paused, because a large entry detaches them before its
+        // revision is visible. A short list is read in place, a long one on a blocking thread.
         if let Some(_paused) = self.view.try_pause()
             && self.view.machine().leases().get(id).is_none_or(|lease| lease.keys.len() <= LIST_BATCH_SIZE)
         {
@@ -357,6 +360,7 @@ impl Leases {
             };
 
             if let Some(ids) = attempts.attempt(request).await? {
+                // The permission check may visit every lease, so it runs on a blocking thread.
                 let author = author.cloned();
                 let check = move |view: &View| {
                     let machine = view.machine();
@@ -373,6 +377,7 @@ impl Leases {
         self.confirm_as_leader().await?;
         self.wait_until_promoted().await?;
 
+        // Copy in batches, so that the lessor is never locked for long.
         let mut deadlines: Vec<(Millis, LeaseId)> =
             Vec::with_capacity(self.shared_lessor.lessor.lock().len());
         loop {
@@ -411,6 +416,7 @@ struct Attempts {
 }
 
 impl Attempts {
+    /// Returns the current leader, and makes it the target of the next attempt.
     fn leader(&mut self) -> Leader {
         let state = *self.leadership.borrow_and_update();
         self.target = state.leader_term();

@@ -95,6 +95,7 @@ impl Raiser {
 
         let voters = self.consensus.voters();
         let mut members: Vec<Member> = self.view.machine().members().iter().cloned().collect();
+        // A member has no name until it has started.
         members.retain(|member| !is_latest || member.name.is_empty() || !voters.contains(&member.id));
         let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
         let levels = join_all(ids.iter().map(|id| fetch_supported_level(&self.peers, *id))).await;
@@ -106,6 +107,7 @@ impl Raiser {
         reported
     }
 
+    /// Logs a member that runs an earlier version, or whose absence prevents a raise.
     fn log_member_level(&self, member: &Member, known: Option<u32>) {
         let current = self.view.machine().level();
         let has_started = !member.name.is_empty();
@@ -169,6 +171,7 @@ pub async fn fetch_supported_level(peers: &Peers, member: u64) -> Option<u32> {
     let call = client.known_level(peers.request_to(member, KnownLevelRequest {}));
     match tokio::time::timeout(peers.response_timeout(), call).await.ok()? {
         Ok(response) => Some(response.into_inner().level.min(LATEST)),
+        // Versions from before feature levels lack this service.
         Err(status) => (status.code() == Code::Unimplemented).then_some(0),
     }
 }
@@ -200,7 +203,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn level_needs_all_started_members_and_a_quorum() {
+    fn common_level_needs_all_started_members_and_a_quorum() {
+        // Each member is a name, empty if it never started, and the level that it reported.
         let level = |second: (&str, Option<u32>), third| {
             let member = |(id, (name, level)): (u64, (&str, _))| {
                 (Member { id, name: name.to_owned(), ..Member::default() }, level)

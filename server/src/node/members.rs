@@ -38,8 +38,8 @@ const PROMOTION_LAG: u64 = 1_000;
 /// Maximum number of entries that the next leader may lack before a transfer. Writes are blocked
 /// until it has them.
 const TRANSFER_LAG: u64 = 100;
-/// Interval at which a member without a vote asks whether it has been removed. It takes part in no
-/// elections, which would tell it.
+/// Interval at which a non-voter checks whether it has been removed. A voter finds that out when it
+/// requests votes.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time that a leader waits to hand over before it stops, after its removal or on request.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -257,6 +257,7 @@ impl Members {
         let _ = tokio::time::timeout(HANDOVER_TIMEOUT, leadership.wait_for(|state| !state.is_leader)).await;
     }
 
+    /// Makes a change through the leader, and returns the members once it is applied here.
     async fn change(&self, operation: Operation) -> Result<Vec<Member>, Error> {
         let removes_self = matches!(operation, Operation::Remove(id) if id == self.membership.local_id.0);
         let change = MembershipChange { operation: Some(operation), repeated_wish: false };
@@ -289,6 +290,7 @@ impl Members {
             };
             match result {
                 Err(Error::Unavailable(Unavailable::NoLeader)) => {}
+                // The change may have been made already, so mark the next attempt as a retry.
                 Err(Error::Unavailable(Unavailable::LeaderChanged)) => change.repeated_wish = true,
                 outcome => return outcome,
             }
@@ -302,6 +304,7 @@ impl Members {
         }
     }
 
+    /// Sends a change to the leader. Fails with `LeaderChanged` if its outcome is unknown.
     async fn forward(
         &self,
         leader: u64,
@@ -389,7 +392,7 @@ impl Members {
         let Members { membership: MembershipTracker { local_id, view, .. }, consensus, .. } = self;
         let followers = consensus.followers()?;
         let roster = consensus.roster();
-        let decided_at = roster.index();
+        let membership_index = roster.index();
         let last_index = consensus.progress().last;
         let machine = view.machine();
 
@@ -412,11 +415,12 @@ impl Members {
         Some(ClusterStatus {
             members,
             removed: machine.members().removed().collect(),
-            membership_index: decided_at,
+            membership_index,
             last_index,
         })
     }
 
+    /// Waits until the member `to` has responded since this call and is nearly up to date.
     async fn wait_until_caught_up(&self, to: u64) -> Result<(), Error> {
         let Members { consensus, clock, .. } = self;
         let started_ms = clock.now_ms();

@@ -35,6 +35,7 @@ use crate::raft::{Leadership, Unavailable, View};
 const OPERATIONS_MAX: usize = 128;
 /// Bytes that a lease counts against the quota, as in etcd.
 const LEASE_BYTES: usize = 64;
+/// Number of deleted keys after which [`LocalStore::has_keys_below`] gives up.
 const DELETED_KEYS_MAX: usize = 4_096;
 
 /// The store as seen from this member. Cheap to clone, because every waiting call keeps one.
@@ -72,11 +73,13 @@ impl Primitives for LocalStore {
     type Changes = LocalWatch;
 
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Failure> {
-        self.transact(request, false).await
+        let deferrable = false;
+        self.transact(request, deferrable).await
     }
 
     async fn txn_deferrable(&self, request: TxnRequest) -> Result<TxnResponse, Failure> {
-        self.transact(request, true).await
+        let deferrable = true;
+        self.transact(request, deferrable).await
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Failure> {
@@ -134,6 +137,7 @@ impl Primitives for LocalStore {
             completed.extend(delayed.into_iter().zip(ttls));
         }
 
+        // Restore the order of the request. A TTL of 0 means that the lease does not exist.
         let ttls: HashMap<LeaseId, i64> = completed.into_iter().collect();
         let ttl = |lease: &i64| ttls.get(&LeaseId(*lease)).copied().filter(|ttl_s| *ttl_s > 0);
         Ok(leases.iter().map(ttl).collect())
@@ -148,7 +152,8 @@ impl Primitives for LocalStore {
     }
 
     async fn time_to_live(&self, lease: i64) -> Result<Option<TimeLeft>, Failure> {
-        let ttl = self.lease(lease, false).await?;
+        let with_keys = false;
+        let ttl = self.lease(lease, with_keys).await?;
         Ok(ttl.map(|ttl| TimeLeft { remaining_s: ttl.remaining_s, granted_s: ttl.granted_s }))
     }
 }
@@ -163,14 +168,18 @@ impl LocalStore {
     /// Returns the store for a recipe that writes on behalf of a caller. Fails if the caller lacks
     /// a permission now. It is checked again when the writes are applied.
     pub async fn on_behalf(&self, author: &Author, claims: Claims) -> Result<Cow<'_, LocalStore>, Error> {
-        self.with_caller(author, claims, false).await
+        let owns_leases = false;
+        self.with_caller(author, claims, owns_leases).await
     }
 
     /// Returns the store for a recipe that opens a session. The caller owns the granted leases.
     pub async fn for_session_of(&self, author: &Author) -> Result<Cow<'_, LocalStore>, Error> {
-        self.with_caller(author, Claims::default(), true).await
+        let owns_leases = true;
+        self.with_caller(author, Claims::default(), owns_leases).await
     }
 
+    /// Checks the claims and returns a store that writes as `author`. Returns this store unchanged
+    /// while authentication is disabled.
     async fn with_caller(
         &self,
         author: &Author,
@@ -201,7 +210,7 @@ impl LocalStore {
     }
 
     /// Fails if the store's quota is used up. Call it before creating something new for a client,
-    /// such as a session or a place in a queue. Later writes of recipes are never refused for lack
+    /// such as a session or a queued waiter. Later writes of recipes are never refused for lack
     /// of space.
     pub async fn check_quota(&self, request: &impl Message) -> Result<(), Failure> {
         let bytes = LEASE_BYTES + request.encoded_len();
@@ -249,6 +258,7 @@ impl LocalStore {
         self.node.leases.renew_waiting(leases).await.map_err(|error| self.read_failure(error))
     }
 
+    /// Runs a transaction: as a read if it is read-only, otherwise through the log.
     async fn transact(&self, request: TxnRequest, deferrable: bool) -> Result<TxnResponse, Failure> {
         check::txn(&request, OPERATIONS_MAX).map_err(|refusal| self.refusal_failure(&refusal))?;
 
@@ -270,6 +280,7 @@ impl LocalStore {
             };
             let written = written.map_err(|error| self.write_failure(error))?;
 
+            // Run the large reads that apply left out of the response.
             let written =
                 self.node.reader.complete(None, written).await.map_err(|error| self.write_failure(error))?;
             match written.response {
@@ -438,6 +449,6 @@ fn header(revision: Revision) -> Option<ResponseHeader> {
 }
 
 /// Reached only through a bug: the response does not match the request type.
-fn unexpected_response(outcome: &Response) -> Failure {
-    Failure::Unknown(Outage::new(Cause::NoQuorum, format!("unexpected response type: {outcome:?}")))
+fn unexpected_response(response: &Response) -> Failure {
+    Failure::Unknown(Outage::new(Cause::NoQuorum, format!("unexpected response type: {response:?}")))
 }

@@ -106,9 +106,10 @@ impl ReadIndex {
         self.wait_applied(self.prove_leadership().await?).await
     }
 
-    /// Does the same without waiting for apply. Returns the index that a read would have to wait
-    /// for.
+    /// Proves that this member leads, without waiting for apply. Returns the index that a read
+    /// would have to wait for.
     pub async fn prove_leadership(&self) -> Result<u64, Unavailable> {
+        // A sole voter has applied everything that was acknowledged, so no read has to wait.
         if self.is_confirmed_sole_voter() && self.leadership.borrow().is_leader {
             return Ok(0);
         }
@@ -141,6 +142,7 @@ impl ReadIndex {
             .is_some_and(|period| period == self.confirmed_sole_period.load(Ordering::Acquire))
     }
 
+    /// Adds a waiter to the next round, and starts the task unless it is running.
     fn join(&self, add: impl FnOnce(&mut Rounds)) {
         let was_idle = {
             let mut rounds = self.rounds.lock();
@@ -153,6 +155,7 @@ impl ReadIndex {
         }
     }
 
+    /// Runs rounds until no caller waits. Readers stay in `batches` across failed rounds.
     async fn run(mut self) {
         let mut batches = VecDeque::new();
         let Some(mut remote) = self.rounds.lock().remote.take() else { return };
@@ -178,6 +181,8 @@ impl ReadIndex {
             let current = *self.leadership.borrow_and_update();
             let sole_period = self.consensus.sole_voter();
             let outcome = self.round(current, &mut remote).await;
+
+            // After one proof, a sole voter that has caught up needs no further rounds.
             if let (Ok(index), Some(period)) = (outcome, sole_period)
                 && current.is_leader
                 && *self.applied.borrow() >= index
@@ -185,6 +190,7 @@ impl ReadIndex {
                 self.confirmed_sole_period.store(period, Ordering::Release);
             }
 
+            // Other members need a proof of this member's leadership, not another leader's index.
             let for_members = if current.is_leader { outcome } else { Err(Unavailable::NoLeader) };
             for sender in members {
                 // The receiver may be gone.
@@ -197,6 +203,7 @@ impl ReadIndex {
         }
     }
 
+    /// Gets one read index from the current leader, which may be this member.
     async fn round(&self, current: Leadership, remote: &mut RemoteReadIndex) -> Result<u64, Unavailable> {
         let request = async {
             match current.leader_term() {
@@ -226,15 +233,12 @@ impl ReadIndex {
             return complete_all(batches, Ok(()));
         }
 
+        // Wait in a separate task, so that the next round can start.
         let remaining = Duration::from_millis(oldest.deadline_ms.saturating_sub(self.clock.now_ms()));
         let mut applied = self.applied.clone();
         tokio::spawn(async move {
-            let outcome = match tokio::time::timeout(
-                remaining,
-                applied.wait_for(|applied_index| *applied_index >= index),
-            )
-            .await
-            {
+            let reached = applied.wait_for(|applied_index| *applied_index >= index);
+            let outcome = match tokio::time::timeout(remaining, reached).await {
                 Ok(Ok(_)) => Ok(()),
                 Ok(Err(_)) => Err(Unavailable::Stopped),
                 Err(_) => Err(Unavailable::TimedOut),

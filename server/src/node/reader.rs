@@ -79,6 +79,7 @@ impl Reader {
             (Scans::new(self.view.clone(), self.view.retain_history(), vec![scan]), revision)
         };
 
+        // Boxed, to keep the future of a small read small.
         let (mut ranges, reservation) = Box::pin(scans.read(budget)).await?;
         Ok(Read { response: ranges.pop().unwrap_or_default(), revision, reservation })
     }
@@ -101,6 +102,7 @@ impl Reader {
             (machine.revision(), self.view.retain_history())
         };
 
+        // Evaluate the compares in steps, because each may cover many keys.
         let mut comparison = Comparison::at(revision);
         let mut effort = FIRST_STEP;
         let succeeded = loop {
@@ -119,8 +121,8 @@ impl Reader {
         };
 
         let mut scans = txn::scans(&*self.view.machine_for(&history)?, request, succeeded, revision)?;
-        let is_read = self.read_if_small(&*self.view.machine_for(&history)?, &mut scans, budget)?;
-        let (ranges, reservation) = if is_read {
+        let is_complete = self.read_if_small(&*self.view.machine_for(&history)?, &mut scans, budget)?;
+        let (ranges, reservation) = if is_complete {
             (scans.into_iter().map(Scan::finish).collect(), Reservation::default())
         } else {
             Box::pin(Scans::new(self.view.clone(), history, scans).read(budget)).await?
@@ -170,6 +172,7 @@ impl Reader {
             let histories = machine.index().range(&interval);
             let newest =
                 histories.filter_map(|(key, history)| Some((key.clone(), history.change_at(revision)?)));
+            // One extra key shows whether there are more.
             (newest.take(keys_max + 1).collect::<Vec<_>>(), revision)
         };
         let more = newest.len() > keys_max;

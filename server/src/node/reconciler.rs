@@ -78,6 +78,7 @@ impl WorkQueue {
             if let Some(item) = self.recent.iter().find(|item| !running.contains(*item)).cloned() {
                 return self.recent.take(&item);
             }
+            // Backlog items pass through `recent`, where they wait if they are running.
             match self.backlog.front_mut()?.pop_first() {
                 Some(item) => {
                     self.recent.insert(item);
@@ -142,6 +143,7 @@ impl Reconciler {
                         queue.recent.extend(self.affected_by(&delivery));
                     }
                     Ok(Next::Events(delivery)) => {
+                        // Too many events to examine on the runtime thread.
                         let reconciler = self.clone();
                         let items = simulation::blocking(move || reconciler.affected_by(&delivery));
                         let Ok(items) = items.await else { return };
@@ -152,7 +154,7 @@ impl Reconciler {
                 }
             }
 
-            // One task, so it need not queue behind bulk jobs.
+            // A plain yield suffices: this is a single task, so it need not queue behind bulk jobs.
             if work >= EVENTS_PER_TURN {
                 work = 0;
                 tokio::task::yield_now().await;
@@ -165,7 +167,7 @@ impl Reconciler {
     async fn scan_and_watch(&self) -> Option<(WatchStream, BTreeSet<WorkItem>)> {
         let (mut key, end) = Root::server().below(&[]);
         let mut items = BTreeSet::new();
-        let mut from = None;
+        let mut first_revision = None;
         loop {
             let range = RangeRequest {
                 key: key.into(),
@@ -173,14 +175,15 @@ impl Reconciler {
                 limit: PAGE_SIZE,
                 keys_only: true,
                 // Only the first page needs a linearizable read. Later pages can only be newer.
-                serializable: from.is_some(),
+                serializable: first_revision.is_some(),
                 ..RangeRequest::default()
             };
             let page = self.store.range(range).await.ok()?;
 
-            from = from.or(page.header.map(|header| header.revision));
+            first_revision = first_revision.or(page.header.map(|header| header.revision));
             items.extend(page.kvs.iter().filter_map(|kv| self.item_for_key(&kv.key)));
             match page.kvs.last() {
+                // Appending a zero byte gives the smallest key after the last one.
                 Some(last) if page.more => key = [&last.key[..], &[0]].concat(),
                 Some(_) | None => break,
             }
@@ -188,7 +191,7 @@ impl Reconciler {
 
         let stream = self.store.node.watches.open(None);
         let (key, end) = Root::server().below(&[]);
-        let spec = WatchSpec::new(Interval::new(&key, &end), Revision(from? + 1));
+        let spec = WatchSpec::new(Interval::new(&key, &end), Revision(first_revision? + 1));
         stream.create(&spec).ok()?;
         Some((stream, items))
     }
@@ -220,6 +223,8 @@ impl Reconciler {
         Some((recipe.kind, (recipe.item_of)(key)?))
     }
 
+    /// Reconciles an item, and returns it with whether that succeeded. A failure is returned only
+    /// after [`RETRY_DELAY`].
     fn reconcile(&self, item: WorkItem) -> impl Future<Output = (WorkItem, bool)> + Send + 'static + use<> {
         let reconcile =
             self.recipes.iter().find(|recipe| recipe.kind == item.0).map(|recipe| recipe.reconcile);
@@ -280,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn recent_items_precede_the_backlog_and_running_ones_wait() {
+    fn queue_prefers_recent_items_and_skips_running_ones() {
         let items =
             |names: &str| names.chars().map(|name| ("lock", name.to_string())).collect::<BTreeSet<_>>();
         let mut queue = WorkQueue { recent: items("z"), backlog: [items("ab"), items("ac")].into() };

@@ -37,12 +37,14 @@ impl Node {
         }
     }
 
+    /// Makes one attempt to raise the revision, to a value derived from the members' wall clocks.
     async fn raise_revision(&self, recovery: Recovery) -> Result<(), Error> {
         self.read_index.confirm().await?;
         let current = self.view.machine().revision();
         let members: Vec<u64> = self.view.machine().members().iter().map(|member| member.id).collect();
 
-        // The start with the flag ended before it removed the other members, so nothing was lost.
+        // The start with `--force-new-cluster` was interrupted before it removed the other members,
+        // so nothing was lost.
         if recovery == Recovery::ForcedNewCluster && members.len() > 1 {
             return Ok(());
         }
@@ -80,6 +82,7 @@ impl Node {
             return Ok(true);
         }
 
+        // The count starts with this member.
         let mut supporting = 1;
         for member in members.iter().filter(|member| **member != self.peers.local_id().0) {
             match level::fetch_supported_level(&self.peers, *member).await {

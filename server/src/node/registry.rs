@@ -21,6 +21,7 @@ pub const RECIPE: Recipe = Recipe { kind: "registry", affected, item_of: item_fo
 const CHECK_TAGS: [(char, ServiceCheck); 3] =
     [('-', ServiceCheck::Emptied), ('+', ServiceCheck::Recovered), ('!', ServiceCheck::Ended)];
 
+/// Returns the registry on this member's store.
 pub fn open(store: LocalStore) -> Registry<LocalStore> {
     let leases = store.clone();
     let clock = store.clone();
@@ -32,22 +33,25 @@ pub fn open(store: LocalStore) -> Registry<LocalStore> {
     Registry::new(store, Root::server(), dependencies)
 }
 
+/// Returns the service checks that a revision's events call for, as items for the reconciler.
 fn affected(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
     let changes = events.iter().map(|event| {
         let change = if event.record_id.tombstone { KeyChange::Deleted } else { KeyChange::Put };
         (&event.key[..], change)
     });
     let root = Root::server();
-    let is_needed = |service: &str, check: ServiceCheck| match check.needs(&root, service) {
+
+    // A lookup in the local index rules out checks that would find nothing to do.
+    let may_apply = |service: &str, check: ServiceCheck| match check.needs(&root, service) {
         Some((prefix, must_exist)) => store.has_keys_below(&prefix) == must_exist,
         None => true,
     };
 
     let mut items = BTreeSet::new();
     for (service, checks) in affected_services(&root, changes) {
-        let needed =
-            CHECK_TAGS.iter().filter(|(_, check)| checks.contains(check) && is_needed(&service, *check));
-        items.extend(needed.map(|(tag, _)| format!("{tag}{service}")));
+        let due_checks =
+            CHECK_TAGS.iter().filter(|(_, check)| checks.contains(check) && may_apply(&service, *check));
+        items.extend(due_checks.map(|(tag, _)| format!("{tag}{service}")));
     }
     items
 }
@@ -57,6 +61,7 @@ fn item_for_key(key: &[u8]) -> Option<String> {
     reconciler::name(key).map(|service| format!("!{service}"))
 }
 
+/// Runs the check that an item encodes; see [`CHECK_TAGS`].
 fn reconcile(store: LocalStore, item: String) -> BoxFuture<'static, Result<(), Failure>> {
     Box::pin(async move {
         let mut chars = item.chars();

@@ -16,6 +16,8 @@ use crate::transport::net::Net;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time that a member waits for the cluster's feature level before it serves.
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between two warnings that this member cannot serve yet.
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Node {
     /// Waits until a member with an unused log is admitted, then lets it take part in Raft. Peers
@@ -76,7 +78,7 @@ impl Node {
 
             tokio::time::sleep(POLL_INTERVAL).await;
             waited_ms += POLL_INTERVAL.as_millis();
-            if waited_ms % 5_000 == 0 {
+            if waited_ms % WARNING_INTERVAL.as_millis() == 0 {
                 tracing::warn!(
                     leader = state.leader,
                     published,

@@ -101,8 +101,8 @@ impl Sweeper {
     /// Returns the hash computed for the physical compaction at `revision`, or `None` if there was
     /// none recently. Waits if that compaction is in progress.
     pub async fn hash(&self, revision: Revision) -> Result<Option<HistoryHash>, Error> {
-        let due = self.target.borrow().hash.is_some_and(|hash| hash.at == revision);
-        if due {
+        let is_requested = self.target.borrow().hash.is_some_and(|hash| hash.at == revision);
+        if is_requested {
             self.swept(revision).await?;
         }
 
@@ -123,10 +123,13 @@ async fn run(
     let mut swept = None;
     loop {
         let SweepTarget { floors, hash } = *targets.borrow_and_update();
+        // A request stays in the target after it was served, so skip one that is done.
         let hash = hash.filter(|hash| hash.at > hashed);
         hashed = hash.map_or(hashed, |hash| hash.at);
 
-        if let Err(fatal) = compact(&view, pace, floors, swept != Some(floors.all), hash, &hashes).await {
+        // If the general floor has not moved, only internal keys have history to remove.
+        let all_keys = swept != Some(floors.all);
+        if let Err(fatal) = compact(&view, pace, floors, all_keys, hash, &hashes).await {
             tracing::error!(%fatal, "cannot remove compacted history; check the disk, then restart this member");
             return;
         }
@@ -162,7 +165,9 @@ async fn compact(
     sweep(view, floors, &interval, pace).await
 }
 
+/// Removes the interval's unreadable records in steps, and waits until the store has written that.
 async fn sweep(view: &View, floors: Floors, interval: &Interval, pace: Pace) -> Result<(), Fatal> {
+    // Reads that began before the compaction may still need these records.
     view.wait_for_long_reads().await;
 
     let mut after = None;

@@ -18,7 +18,8 @@ use crate::raft::Unavailable;
 
 /// Number of keys that are read before other tasks get a turn.
 const KEYS_PER_YIELD: usize = 256;
-/// Time that a renewal's report waits for all of apply, before it settles for what it needs.
+/// Time that a renewal's report waits for apply to catch up, before it falls back to waiting only
+/// for the entries that concern its sessions.
 const CATCH_UP_WAIT: Duration = Duration::from_millis(20);
 
 /// The reconciler's items are session ids, which are the second segment of the keys.
@@ -49,6 +50,7 @@ impl LocalStore {
             return Ok(());
         }
 
+        // This member may not have applied the raise of the level yet.
         self.authorizer().catch_up().await.map_err(|error| self.read_failure(error))?;
         if self.tracks_acquisitions() {
             return Ok(());
@@ -78,7 +80,9 @@ impl LocalStore {
         Ok(store)
     }
 
+    /// Waits until `revision` and all revocations that concern the sessions are applied here.
     async fn wait_for_revocations(&self, sessions: &[LeaseId], revision: i64) -> Result<(), Unavailable> {
+        // Give the linearizable path of `for_reports` a head start.
         tokio::time::sleep(CATCH_UP_WAIT).await;
         self.node.leases.wait_for_revocations(sessions, Revision(revision)).await
     }

@@ -48,7 +48,7 @@ struct Hub {
     watchers: Watchers,
     wakers: BTreeMap<StreamId, Arc<Notify>>,
     to_wake: VecDeque<StreamId>,
-    /// Set if all streams are to be woken after those.
+    /// Set if all streams are to be woken once `to_wake` is empty.
     wake_all: bool,
     /// Dropped streams that still have watchers.
     closing: Vec<StreamId>,
@@ -135,7 +135,7 @@ impl Watches {
         }
     }
 
-    /// Changes the hub, and leaves to the task what does not fit into the current step.
+    /// Modifies the hub. Work that does not fit into the current step is left to the task.
     fn update(&self, change: impl FnOnce(&mut Hub)) {
         let mut hub = self.hub.lock();
         change(&mut hub);
@@ -184,7 +184,7 @@ impl Watches {
         }
     }
 
-    /// Has the permissions of all streams checked again, before they deliver any later event.
+    /// Makes all streams check their permissions again before they deliver any later event.
     fn auth_changed(&self) {
         self.auth_changes.send_modify(|changes| *changes += 1);
         if self.view.auth_enabled() {
@@ -200,6 +200,7 @@ impl Watches {
     /// Continues after a snapshot has replaced the state. Watchers read the changes in between from
     /// the store.
     pub fn on_restored(&self) {
+        // The snapshot may contain different users and roles.
         self.auth_changed();
         let (current, compacted) = {
             let machine = self.view.machine();
@@ -219,10 +220,12 @@ impl Watches {
         tokio::join!(self.finish_work(), self.report_progress(interval), self.large.free_unused());
     }
 
+    /// Works off the hub's backlog in steps, whenever [`Watches::update`] leaves one.
     async fn finish_work(&self) {
         loop {
             self.unfinished.notified().await;
-            // It does not queue behind bulk jobs, because all watchers wait for it.
+            // A plain yield: all watchers wait for this task, so it must not queue behind bulk
+            // jobs.
             while self.hub.lock().step() {
                 tokio::task::yield_now().await;
             }
@@ -239,7 +242,7 @@ impl Watches {
         }
     }
 
-    /// Divides the watchers into steps.
+    /// Divides the watchers' slots into ranges of one step each.
     fn slots(&self) -> impl Iterator<Item = Range<u32>> + use<> {
         let end = self.hub.lock().watchers.slots();
         (0..end).step_by(WORK_PER_STEP).map(move |start| start..end.min(start + WORK_PER_STEP as u32))
@@ -254,12 +257,13 @@ impl Watches {
         }
     }
 
-    /// Examines every watcher. Call it on a blocking thread.
+    /// Returns statistics over all watchers. It visits each one, so call it on a blocking thread.
     pub fn stats(&self) -> WatchStats {
         let mut stats = WatchStats { streams: self.hub.lock().wakers.len(), ..WatchStats::default() };
         for slots in self.slots() {
             let hub = self.hub.lock();
             hub.watchers.add_stats(slots, &mut stats);
+            // Hand the lock to a waiting thread, which this loop could otherwise starve.
             MutexGuard::unlock_fair(hub);
         }
         stats

@@ -92,6 +92,7 @@ impl Writer {
             if admitted.is_large() {
                 let entered =
                     tokio::time::timeout(self.limits.timeout, self.admission.enter_window(&mut admitted));
+                // Boxed, to keep the future of every small write small.
                 Box::pin(entered).await.map_err(|_| self.record_failure(Unavailable::TimedOut))?;
             }
 
@@ -99,9 +100,9 @@ impl Writer {
         }
     }
 
-    /// Like [`Writer::write`], for commands after which the caller must wait anyway. The leader
-    /// delays the command until another one is proposed, so that both share an fsync. If each
-    /// command answers the previous one, this halves the number of consecutive disk writes.
+    /// Writes a command after which the caller must wait anyway. The leader delays it until another
+    /// one is proposed, so that both share an fsync. If each command is a reaction to the previous
+    /// one, this halves the number of consecutive disk writes.
     pub async fn write_deferrable(&self, command: Command) -> Result<Written, Error> {
         if self.leadership.borrow().is_leader {
             self.linger().await;
@@ -119,6 +120,7 @@ impl Writer {
         let _ = tokio::time::timeout(LINGER, self.consensus.next_proposal()).await;
     }
 
+    /// Encodes a command, checks its size, and reserves capacity for it.
     fn prepare(&self, command: Command) -> Result<(Vec<u8>, Admitted), Error> {
         let class = Class::of(&command);
         let proposal = Proposal::encode(command, ProposalTrailer::ID_BYTES);
@@ -135,8 +137,8 @@ impl Writer {
     pub async fn write_internal(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, ProposalTrailer::ID_BYTES);
-        let reservation = self.admission.count(proposal.len());
-        self.propose(proposal, reservation).await
+        let admitted = self.admission.count(proposal.len());
+        self.propose(proposal, admitted).await
     }
 
     /// Writes a command that is valid only in this member's current term as the leader. It is never
@@ -144,17 +146,18 @@ impl Writer {
     pub async fn write_as_leader(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, 0);
-        let reservation = self.admission.count(proposal.len());
-        self.finish(self.propose_locally(Proposal(proposal.into()), reservation).await)
+        let admitted = self.admission.count(proposal.len());
+        self.finish(self.propose_locally(Proposal(proposal.into()), admitted).await)
     }
 
-    /// Like [`Writer::write_as_leader`], but returns the entry's position as soon as it is
-    /// committed.
+    /// Proposes a command as the leader, and returns the entry's position as soon as it is
+    /// committed, without waiting for apply. The command is never forwarded.
     pub async fn commit_as_leader(&self, command: Command) -> Result<Position, Error> {
         self.gate.check(level::required(&command)).await?;
         Ok(self.consensus.commit(Proposal(Proposal::encode(command, 0).into())).await?)
     }
 
+    /// Proposes on this member if it leads, and otherwise through the leader.
     async fn propose(&self, proposal: Vec<u8>, admitted: Admitted) -> Result<Written, Error> {
         if !self.leadership.borrow().is_leader {
             return self.finish(self.forward(proposal, admitted).await);
@@ -164,8 +167,8 @@ impl Writer {
         let outcome = match self.propose_locally(proposal.clone(), admitted).await {
             // The command was not proposed, so another leader may propose it.
             Err(Unavailable::NoLeader) => {
-                let reservation = self.admission.count(proposal.0.len());
-                self.forward(proposal.0.to_vec(), reservation).await
+                let admitted = self.admission.count(proposal.0.len());
+                self.forward(proposal.0.to_vec(), admitted).await
             }
             outcome => outcome,
         };
@@ -192,6 +195,7 @@ impl Writer {
     /// Reserves capacity for another member's proposal. Fails if the limits are reached.
     pub(super) fn reserve(&self, proposal: Proposal) -> Result<Reservation, Unavailable> {
         let bytes = proposal.0.len();
+        // Decoded only if the shared pool is full. The index 0 would only appear in an error.
         let class = || proposal.command(0).map_or(Class::Data, |(command, _)| Class::of(&command));
         Ok(Box::new(self.admission.admit(bytes, class)?))
     }
@@ -210,6 +214,8 @@ impl Writer {
         self.failures.load(Ordering::Relaxed)
     }
 
+    /// Counts a failed proposal and returns its error. A timeout becomes `CutOff` if a leader is
+    /// known but contact with it, or with its quorum, is lost.
     fn record_failure(&self, unavailable: Unavailable) -> Error {
         self.failures.fetch_add(1, Ordering::Relaxed);
         let state = *self.leadership.borrow();

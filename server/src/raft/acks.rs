@@ -39,7 +39,7 @@ impl FollowerAcks {
         self.reads.fetch_add(1, Ordering::AcqRel) + 1
     }
 
-    /// Describes a message that is sent after this call.
+    /// Returns the stamp of a message that is sent after this call.
     pub fn sending(&self, term: u64) -> Sent {
         Sent { term, reads: self.reads.load(Ordering::Acquire) }
     }
@@ -92,7 +92,7 @@ impl EntriesInFlight {
         EntriesInFlight { acks, follower, unacked: Mutex::default() }
     }
 
-    /// Notes a message before it is sent.
+    /// Records a message whose last entry has the index `last`. Call it before sending.
     pub fn sending(&self, term: u64, last: u64) {
         self.unacked.lock().push_back((last, self.acks.sending(term)));
     }
@@ -101,6 +101,7 @@ impl EntriesInFlight {
     pub fn durable(&self, index: u64) {
         let mut unacked = self.unacked.lock();
         let acked = unacked.partition_point(|(last, _)| *last <= index);
+        // Only the newest acknowledged message matters.
         if let Some((_, message)) = unacked.drain(..acked).next_back() {
             self.acks.add(self.follower, message);
         }

@@ -137,6 +137,7 @@ impl StateMachine {
         self.snapshot_due.clone()
     }
 
+    /// Notifies the listener if this entry is the first of a later leadership.
     fn enter_leader_term(&mut self, log_id: &LogId) {
         let leader_term = leader_term(log_id);
         if leader_term > self.leader_term {
@@ -193,6 +194,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     // followers' clients wait for it.
                     tokio::task::yield_now().await;
                 }
+                // The store must not get ahead of this member's durable log.
                 self.durable.wait(last.log_id.index).await?;
             }
 
@@ -205,6 +207,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
+        // A new snapshot would purge the log that the receiving follower needs next.
         if self.outgoing.any() && !force {
             return None;
         }

@@ -61,6 +61,7 @@ pub fn membership(message: internal::Membership) -> io::Result<Membership> {
     let configs: Vec<BTreeSet<u64>> =
         message.configs.into_iter().map(|set| set.ids.into_iter().collect()).collect();
     let nodes: BTreeMap<u64, Peer> = message.nodes.into_iter().map(peer).collect();
+    // A store that has applied no membership yet has an empty one, which needs no validation.
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }

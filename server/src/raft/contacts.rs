@@ -59,6 +59,7 @@ impl Contacts {
         self.0.lock()
     }
 
+    /// Counts a stream of proposals to or from `member` as open until the result is dropped.
     pub fn link(&self, member: u64) -> Link {
         let mut table = self.lock();
         let contact = table.member(member);
@@ -73,6 +74,7 @@ impl ContactTable {
         self.members.entry(member).or_default()
     }
 
+    /// Records a message from a leader, unless a later leader is already known.
     pub fn record_leader_contact(&mut self, leader: LeaderTerm, committed: u64) {
         if leader >= self.leader {
             self.leader = leader;

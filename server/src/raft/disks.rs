@@ -26,8 +26,8 @@ impl Disk {
         [Disk::Log, Disk::Store].into_iter().find(|disk| disk.wait_ms(report) >= disk.limit_ms(election_ms))
     }
 
-    /// Returns the first disk whose wait no load explains. A batch of millions of keys can occupy a
-    /// healthy store for more than ten seconds.
+    /// Returns the first disk that has waited longer than any load could explain. A batch of
+    /// millions of keys can occupy a healthy store for more than ten seconds.
     pub(super) fn hung(report: &DiskReport, election_ms: u64) -> Option<Disk> {
         let limits = [(Disk::Log, 3 * election_ms), (Disk::Store, 60 * election_ms)];
         limits.into_iter().find(|(disk, limit_ms)| disk.wait_ms(report) >= *limit_ms).map(|(disk, _)| disk)
@@ -74,22 +74,25 @@ impl DiskSampler {
 
     /// Takes a sample, `elapsed_ms` after the previous one.
     pub fn sample(&mut self, elapsed_ms: u64, applied: u64) -> DiskReport {
+        // The log is waiting if the same write was already pending at the previous sample.
         let previous = std::mem::replace(&mut self.log_write, self.wal.pending_write());
         let log_pending = previous.is_some() && previous == self.log_write;
 
         let store_pending = self.poll_store();
         if !store_pending {
+            // Track the writes queued since. An idle store completes them at once.
             self.store_write = self.view.upgrade().map(|view| (view.store().settled(), applied));
             self.poll_store();
         }
 
-        let advance = |is_pending: bool, wait_ms: &mut u64, peak_ms: &mut u64| {
-            *wait_ms = if is_pending { *wait_ms + elapsed_ms } else { 0 };
-            *peak_ms = (*peak_ms - peak_ms.div_ceil(PEAK_DECAY)).max(*wait_ms);
-        };
-        advance(log_pending, &mut self.report.log_wait_ms, &mut self.report.log_peak_ms);
-        advance(store_pending, &mut self.report.store_wait_ms, &mut self.report.store_peak_ms);
-        self.report
+        let next_wait = |is_pending: bool, wait_ms: u64| if is_pending { wait_ms + elapsed_ms } else { 0 };
+        let decayed = |peak_ms: u64| peak_ms - peak_ms.div_ceil(PEAK_DECAY);
+        let report = &mut self.report;
+        report.log_wait_ms = next_wait(log_pending, report.log_wait_ms);
+        report.log_peak_ms = decayed(report.log_peak_ms).max(report.log_wait_ms);
+        report.store_wait_ms = next_wait(store_pending, report.store_wait_ms);
+        report.store_peak_ms = decayed(report.store_peak_ms).max(report.store_wait_ms);
+        *report
     }
 
     /// Returns the index that the store is writing. That is at least the entry after the stored
@@ -98,9 +101,9 @@ impl DiskSampler {
         self.store_write.as_ref().map_or(0, |(_, index)| *index).max(self.report.stored + 1)
     }
 
-    /// Returns whether the store's write still waits.
+    /// Records the store's write if it has completed. Returns whether it is still pending.
     fn poll_store(&mut self) -> bool {
-        if let Some((_, index)) = self.store_write.take_if(|(settled, _)| settled.now_or_never().is_some()) {
+        if let Some((_, index)) = self.store_write.take_if(|(write, _)| write.now_or_never().is_some()) {
             self.report.stored = index;
         }
         self.store_write.is_some()

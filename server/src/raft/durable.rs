@@ -144,8 +144,8 @@ impl Durable {
     /// # Errors
     /// The log failed, so entries that were cut off may come back.
     pub async fn truncated(&mut self) -> io::Result<()> {
-        let settled = self.truncating.wait_for(|count| *count == 0).await.is_ok();
-        if settled && *self.reached.borrow() != DurableIndex::Broken {
+        let all_completed = self.truncating.wait_for(|count| *count == 0).await.is_ok();
+        if all_completed && *self.reached.borrow() != DurableIndex::Broken {
             return Ok(());
         }
         Err(io::Error::other("the log failed before a truncation was durable"))
@@ -158,6 +158,11 @@ mod tests {
 
     use super::*;
 
+    /// Results with which the log completes an operation.
+    const WRITTEN: bool = true;
+    const FAILED: bool = false;
+
+    /// Returns whether waiting for `index` succeeds, or `None` if it would block.
     fn is_durable(durable: &Durable, index: u64) -> Option<bool> {
         durable.clone().wait(index).now_or_never().map(|result| result.is_ok())
     }
@@ -170,10 +175,10 @@ mod tests {
         let second = recorder.appended(6);
         assert_eq!((is_durable(&durable, 3), is_durable(&durable, 4)), (Some(true), None));
 
-        first(true);
+        first(WRITTEN);
         assert_eq!((is_durable(&durable, 5), is_durable(&durable, 6)), (Some(true), None));
 
-        second(true);
+        second(WRITTEN);
         assert_eq!(is_durable(&durable, 6), Some(true));
     }
 
@@ -182,34 +187,34 @@ mod tests {
         let recorder = DurabilityRecorder::new(3, LeaderTerm::default());
         let durable = recorder.durable();
         let old = recorder.appended(9);
-        recorder.truncated(4)(true);
+        recorder.truncated(4)(WRITTEN);
         let new = recorder.appended(8);
 
-        old(true);
+        old(WRITTEN);
         assert_eq!(is_durable(&durable, 5), None);
 
-        new(true);
+        new(WRITTEN);
         assert_eq!((is_durable(&durable, 8), is_durable(&durable, 9)), (Some(true), None));
 
-        recorder.truncated(6)(true);
+        recorder.truncated(6)(WRITTEN);
         assert_eq!((is_durable(&durable, 6), is_durable(&durable, 7)), (Some(true), None));
     }
 
     #[test]
-    fn truncated_waits_for_all_pending_truncations() {
+    fn truncation_wait_covers_all_pending_truncations() {
         let recorder = DurabilityRecorder::new(9, LeaderTerm::default());
         let is_truncated = || recorder.durable().truncated().now_or_never().map(|result| result.is_ok());
         assert_eq!(is_truncated(), Some(true));
 
         let first = recorder.truncated(7);
         let second = recorder.truncated(5);
-        first(true);
+        first(WRITTEN);
         assert_eq!(is_truncated(), None);
 
-        second(true);
+        second(WRITTEN);
         assert_eq!(is_truncated(), Some(true));
 
-        recorder.truncated(3)(false);
+        recorder.truncated(3)(FAILED);
         assert_eq!(is_truncated(), Some(false));
     }
 
@@ -220,8 +225,8 @@ mod tests {
         let failed = recorder.appended(4);
         let late = recorder.appended(5);
 
-        failed(false);
-        late(true);
+        failed(FAILED);
+        late(WRITTEN);
 
         assert_eq!(is_durable(&durable, 4), Some(false));
         drop(recorder);

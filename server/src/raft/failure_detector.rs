@@ -96,10 +96,12 @@ pub async fn announce_restart(raft: Raft, peers: Peers, vote: Vote) -> Result<()
     }
     join_all(voters.iter().map(|voter| network::resign(&peers, *voter, vote))).await;
 
+    // Campaign only if no election has changed this member's vote by then.
     sleep(peers.response_timeout() / STAGGER_DIVISOR * voters.len() as u32).await;
     let current = raft.with_raft_state(|state| state.vote_ref().leader_id).await?;
     if !voters.is_empty() && current == vote.leader_id {
-        raft.trigger().elect(true).await?;
+        let pre_vote = true;
+        raft.trigger().elect(pre_vote).await?;
     }
     Ok(())
 }
@@ -121,6 +123,7 @@ async fn wait_for_leader_exit(
     }
 }
 
+/// Returns whether the leader refuses a connection within [`ATTEMPTS`] attempts.
 async fn has_exited(peers: &Peers, leader: u64) -> bool {
     for _ in 0..ATTEMPTS {
         match timeout(peers.response_timeout(), peers.refuses_connections(leader)).await {
@@ -151,12 +154,13 @@ async fn replace_leader(
         "the leader's process has ended, or a firewall rejects connections to it: electing another"
     );
 
-    // openraft forgets a leader's lease when the leader resigns. This tells it so in the leader's
-    // place, without a successor.
+    // openraft drops a leader's lease when the leader resigns, so submit a resignation without a
+    // successor on the leader's behalf.
     let resignation = TransferLeaderRequest::new(leader_vote, leader, None);
     // A refusal means that there is a new leader already.
     let _ = raft.handle_transfer_leader(resignation).await?;
 
+    // Voters campaign in the order of their IDs. Learners and stalled members do not campaign.
     let voters: Vec<u64> = raft.voter_ids().filter(|id| *id != leader).collect();
     let Some(rank) = voters.iter().position(|id| *id == peers.local_id().0 && !stalled) else {
         return Ok(());
@@ -166,7 +170,8 @@ async fn replace_leader(
 
     let campaign = async {
         while !is_replaced(raft, leader_vote, delay).await {
-            raft.trigger().elect(true).await?;
+            let pre_vote = true;
+            raft.trigger().elect(pre_vote).await?;
             delay = election_timeout / STAGGER_DIVISOR * voters.len() as u32;
         }
         Ok(())

@@ -63,10 +63,12 @@ impl Cluster {
         self.voters.iter().filter(|voter| voter.disks.is_none_or(|disks| disks.log_wait_ms < wait_ms)).count()
     }
 
+    /// Returns the number of other voters whose log is not stalled, so that they can save a vote.
     fn able_to_vote(&self) -> usize {
         self.writing_within(Disk::Log.limit_ms(self.election_ms))
     }
 
+    /// Returns the best voter without a stalled disk: connected ones first, then the longest log.
     fn best<'a>(&self, voters: impl Iterator<Item = &'a Voter>) -> Option<u64> {
         voters
             .filter(|voter| voter.disks.is_none_or(|disks| Disk::stalled(&disks, self.election_ms).is_none()))

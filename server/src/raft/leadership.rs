@@ -82,6 +82,9 @@ pub fn track(
             let Health { silent, left_behind, unsaved_leader, .. } = *health.borrow_and_update();
             let saved =
                 LeaderTerm { term: metrics.vote.leader_id.term, member: metrics.vote.leader_id.node_id };
+
+            // While the log is stalled, openraft cannot save its vote and so reports no new leader.
+            // Member 0 means that no leader has made contact yet.
             let unsaved = unsaved_leader.filter(|unsaved| unsaved.member != 0 && *unsaved >= saved);
             let leader = unsaved.map(|unsaved| unsaved.member).or(metrics.current_leader);
             let missing = leader.is_none() || silent && !just_changed;
@@ -168,11 +171,10 @@ impl Reporter {
 impl LeadershipEvent {
     fn log(self, view: &Weak<View>) {
         let name = |leader: LeaderTerm| {
-            let view = view.upgrade()?;
+            let Some(view) = view.upgrade() else { return String::new() };
             let machine = view.machine();
-            machine.members().get(leader.member).map(|member| member.name.clone())
+            machine.members().get(leader.member).map(|member| member.name.clone()).unwrap_or_default()
         };
-        let name = |leader| name(leader).unwrap_or_default();
 
         match self {
             LeadershipEvent::Elected(leader) => {
@@ -246,9 +248,10 @@ mod tests {
     #[test]
     fn missing_initial_leader_is_reported_once() {
         let mut reporter = Reporter::default();
-        let leaderless = leadership(1, None, true);
-        assert_eq!(reporter.next_event(leaderless, false), None);
-        assert_eq!(reporter.next_event(leaderless, true), Some(LeadershipEvent::Lost(None)));
-        assert_eq!(reporter.next_event(leaderless, true), None);
+        let leaderless = Leadership { term: 1, leader: None, lost: true, ..Leadership::default() };
+
+        let events = [false, true, true].map(|is_overdue| reporter.next_event(leaderless, is_overdue));
+
+        assert_eq!(events, [None, Some(LeadershipEvent::Lost(None)), None]);
     }
 }

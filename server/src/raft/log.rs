@@ -175,6 +175,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
+        // Memberships and revocations must be recorded before any other member can receive them.
         let encode = |entry: Entry| {
             if let EntryPayload::Membership(membership) = &entry.payload {
                 self.sole_voter.on_membership(entry.log_id.committed_leader_id().node_id, membership);
@@ -253,7 +254,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn apply_gets_all_entries_in_bounded_parts() {
+    async fn entries_stream_yields_all_entries_in_bounded_batches() {
         let mut log = log(900 << 10);
         assert!(!log.wal.locate(1..2, READ_BYTES_MAX).is_in_memory());
 

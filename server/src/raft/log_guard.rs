@@ -75,25 +75,28 @@ impl LogGuard {
         if last < self.committed() { Err(self.diverged(last + 1)) } else { Ok(()) }
     }
 
+    /// Returns the highest index known to be committed, according to the log or the store.
     fn committed(&self) -> u64 {
         let committed = self.wal.committed().map(|id| id.index);
         committed.max(self.applied_at_start.get().copied()).unwrap_or(0)
     }
 
-    /// Entry 0 is exempt: each founder writes it under its own id.
+    /// Returns whether the log has a different entry at this index. Entry 0 is exempt: each founder
+    /// writes it under its own ID.
     fn differs(&self, entry: &LogId) -> bool {
         entry.index > 0 && self.wal.id(entry.index).is_some_and(|local| local != codec::disk_id(entry))
     }
 
     fn diverged(&self, index: u64) -> io::Error {
         self.fail(format!(
-            "the leader would overwrite entry {index}, which is committed on this member; it was probably \
+            "the leader would overwrite entry {index}, which is committed on this member; the leader was probably \
              elected by a member that had lost its data; this member may have the only copy of \
              acknowledged writes, so save them (tenure snapshot save --data-dir); then restore the \
              cluster from that file, or {REPLACE_ADVICE}"
         ))
     }
 
+    /// Records a failure unless there is one already, and returns the first as an error.
     fn fail(&self, message: String) -> io::Error {
         io::Error::other(self.failure.get_or_init(|| message).clone())
     }

@@ -51,7 +51,8 @@ pub struct Follower {
     /// Index up to which the member's log is known to match the leader's.
     pub matched: u64,
     /// Time since the last message that the member has acknowledged was sent. `None` if it never
-    /// answered this leader. A member whose disk is stalled counts as silent since the stall began.
+    /// responded to this leader. A member whose disk is stalled counts as silent since the stall
+    /// began.
     pub last_contact: Option<Duration>,
 }
 
@@ -118,6 +119,8 @@ impl Consensus {
                 .response
                 .and_then(|response| response.disks)
                 .unwrap_or_default();
+
+            // A stalled member still responds to heartbeats, but must not count as connected.
             let stalled_ms = Disk::stalled(&disks, election_ms).map_or(0, |disk| disk.wait_ms(&disks));
             let last_contact = heartbeats.get(&id).copied().flatten();
             let last_contact =
@@ -138,7 +141,8 @@ impl Consensus {
                 let voter_wanted =
                     roster.participants.get(&id).is_some_and(|participant| participant.voter_wanted);
                 let update = ChangeMembers::SetNodes([(id, Peer { peer_urls, voter_wanted })].into());
-                self.raft.change_membership_if(update, true, precondition).boxed().await
+                let retain_as_learners = true;
+                self.raft.change_membership_if(update, retain_as_learners, precondition).boxed().await
             }
             change => {
                 let membership = next_membership(roster, change).map_err(ChangeError::Rejected)?;

@@ -99,6 +99,7 @@ pub fn start(parts: Parts, wal: Inspector, view: Weak<View>) -> watch::Receiver<
     tokio::spawn(async move {
         tokio::select! {
             biased;
+            // Completes when consensus ends and closes the channel.
             () = async { while metrics.changed().await.is_ok() {} } => {}
             () = monitor.run() => {}
         }
@@ -107,9 +108,11 @@ pub fn start(parts: Parts, wal: Inspector, view: Weak<View>) -> watch::Receiver<
 }
 
 impl Monitor {
+    /// Ticks until the log guard reports a failure, then shuts Raft down.
     async fn run(mut self) {
         let mut metrics = self.parts.raft.server_metrics();
         while self.parts.guard.failure().is_none() {
+            // Mark the metrics as seen, so that only a later change ends the wait below.
             drop(metrics.borrow_and_update());
             self.tick();
 
@@ -127,6 +130,7 @@ impl Monitor {
         tokio::spawn(async move { raft.shutdown().await });
     }
 
+    /// Samples disks and contacts, reacts to their state, and publishes the member's health.
     fn tick(&mut self) {
         let metrics = self.parts.raft.metrics().borrow_watched().clone();
         let applied = *self.parts.applied.borrow();
@@ -137,14 +141,19 @@ impl Monitor {
         let mut table = contacts.lock();
         table.disks = disks;
         let local = LeaderTerm { term: metrics.current_term, member: metrics.id };
+        // With a stalled log, openraft may not have noticed a later leader yet.
         let is_leader = metrics.state == ServerState::Leader && table.leader <= local;
         self.advance(&mut table, &metrics, is_leader);
 
+        // A leader without a quorum suspends its heartbeats in every other period, so that the
+        // followers that still receive them can elect another.
         let silent_ticks = table.silent_ms / self.tick_ms;
         let overdue = silent_ticks.checked_sub(SILENT_TICKS);
         let muted = is_leader && overdue.is_some_and(|ticks| (ticks / MUTED_TICKS).is_multiple_of(2));
         table.muted_term = muted.then_some(local.term);
-        self.parts.raft.runtime_config().elect(self.stalled.is_none() || silent_ticks >= LAST_RESORT_TICKS);
+
+        let may_campaign = self.stalled.is_none() || silent_ticks >= LAST_RESORT_TICKS;
+        self.parts.raft.runtime_config().elect(may_campaign);
 
         let cluster_problem = if is_leader {
             self.check_as_leader(&mut table, &metrics)
@@ -171,6 +180,7 @@ impl Monitor {
         self.health.send_if_modified(|previous| std::mem::replace(previous, health) != health);
     }
 
+    /// Updates the disk metrics and `self.stalled`, and logs when a stall begins or ends.
     fn report_disks(&mut self, disks: &DiskReport) {
         self.parts.meters.log_wait.set(Duration::from_millis(disks.log_wait_ms));
         self.parts.meters.store_wait.set(Duration::from_millis(disks.store_wait_ms));
@@ -189,24 +199,25 @@ impl Monitor {
 
     /// Adds one tick to the ages of all messages.
     fn advance(&mut self, table: &mut ContactTable, metrics: &Metrics, is_leader: bool) {
+        // The silence ends with an election or, on the leader, with a new response from a quorum.
         let membership = metrics.membership_config.membership();
-        let elected = self.vote.replace(metrics.vote) != Some(metrics.vote) && metrics.vote.committed;
+        let has_new_leader = self.vote.replace(metrics.vote) != Some(metrics.vote) && metrics.vote.committed;
         let quorum_acked = metrics.last_quorum_acked.map(|at| *at);
-        let acked = std::mem::replace(&mut self.quorum_acked, quorum_acked) != quorum_acked;
-        let has_quorum = is_leader && (acked || membership.voter_ids().eq([metrics.id]));
-        table.silent_ms = if elected || has_quorum { 0 } else { table.silent_ms + self.tick_ms };
+        let has_new_ack = std::mem::replace(&mut self.quorum_acked, quorum_acked) != quorum_acked;
+        let has_quorum = is_leader && (has_new_ack || membership.voter_ids().eq([metrics.id]));
+        table.silent_ms = if has_new_leader || has_quorum { 0 } else { table.silent_ms + self.tick_ms };
 
         table.members.retain(|id, contact| contact.links > 0 || membership.get_node(id).is_some());
         for contact in table.members.values_mut() {
             if let Some(response) = &mut contact.response {
                 response.age_ms += self.tick_ms;
             }
-            if elected {
+            if has_new_leader {
                 contact.unlinked_ms = 0;
             }
         }
 
-        if elected {
+        if has_new_leader {
             self.unlinked.clear();
         }
         self.retry_ticks = self.retry_ticks.saturating_sub(1);
@@ -215,6 +226,7 @@ impl Monitor {
     /// Checks that this member can connect to the leader whose heartbeats it receives.
     fn check_as_follower(&mut self, table: &mut ContactTable) -> Option<Problem> {
         let leader = table.leader.member;
+        // Member 0 means that no leader has made contact yet.
         let has_contact = leader != 0 && table.silent_ms <= FRESH_TICKS * self.tick_ms;
         if has_contact {
             self.retry_ticks = 0;
@@ -237,7 +249,8 @@ impl Monitor {
         unreachable.then_some(Problem::LeaderUnreachable)
     }
 
-    /// Hands over if another member would be a better leader.
+    /// Hands over if another member would be a better leader. Returns a problem if stalled
+    /// followers prevent commits.
     fn check_as_leader(&mut self, table: &mut ContactTable, metrics: &Metrics) -> Option<Problem> {
         let membership = metrics.membership_config.membership();
         let others = membership.voter_ids().filter(|id| *id != metrics.id);
@@ -249,6 +262,7 @@ impl Monitor {
             voters: others.filter_map(|id| self.check_voter(table, metrics, id)).collect(),
         };
 
+        // At most one handover per term.
         if table.transferred_term != metrics.current_term
             && let Some((successor, cause)) = self.successor(&cluster)
         {
@@ -260,9 +274,13 @@ impl Monitor {
         }
 
         let writing = cluster.writing_within(LONG_STALL_FACTOR * self.election_ms);
-        (writing < cluster.voters.len() && writing + 1 < cluster.quorum).then_some(Problem::QuorumStalled)
+        let has_stalled_voter = writing < cluster.voters.len();
+        let can_commit = writing + 1 >= cluster.quorum;
+        (has_stalled_voter && !can_commit).then_some(Problem::QuorumStalled)
     }
 
+    /// Returns the voter to hand over to and the reason, or `None` if this member should keep
+    /// leading.
     fn successor(&mut self, cluster: &Cluster) -> Option<(u64, String)> {
         if let Some(disk) = self.stalled {
             return Some((cluster.successor_for_disk(disk)?, Problem::DiskStalled(disk).to_string()));
@@ -311,7 +329,8 @@ async fn hand_over(raft: Raft, term: u64, successor: u64, timeout: Duration) -> 
     raft.trigger().transfer_leader(successor).await.ok()?;
     tokio::time::sleep(timeout).await;
 
-    // No member has the id 0, and the vote for any real candidate of that term ranks higher.
+    // Step down by voting for a fictitious candidate of the next term. No member has the ID 0, and
+    // the vote for any real candidate of that term ranks higher.
     let last = raft.data_metrics().borrow_watched().last_log;
     let mut request = VoteRequest::new(Vote::new(term + 1, 0), last);
     request.leadership_transfer = true;

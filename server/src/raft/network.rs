@@ -130,7 +130,7 @@ pub struct Connection {
     meter: metrics::Peer,
 }
 
-/// Tracks how long a peer has not answered heartbeats.
+/// Tracks how long a peer has not responded to heartbeats.
 #[derive(Default)]
 struct Silence {
     since: Option<Instant>,
@@ -176,6 +176,7 @@ impl Connection {
         }
     }
 
+    /// Streams entries to the peer and returns its responses, recording what they acknowledge.
     async fn replicate<S>(&self, mut input: S) -> Result<AppendResponses<'static>, RPCError<TypeConfig>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -215,6 +216,7 @@ impl Connection {
         let target = self.target;
         let contacts = self.heartbeats.contacts.clone();
         let responses = responses.map(move |response| {
+            // Moves the guard into the closure, so that it is dropped with the responses.
             let _guard = &abort;
             let response = response.map_err(|status| stream_error(target, status.message()))?;
             let response =
@@ -228,7 +230,7 @@ impl Connection {
                 Err(StreamAppendError::Conflict(log_id))
                     if contacts.lock().has_acknowledged(target, term, log_id.index) =>
                 {
-                    return Err(stream_error(target, "it has lost acknowledged entries"));
+                    return Err(stream_error(target, "the member has lost acknowledged entries"));
                 }
                 _ => {}
             }
@@ -239,8 +241,8 @@ impl Connection {
 }
 
 impl Connection {
-    /// Logs once that heartbeats have not been answered for an election timeout, and once that they
-    /// are answered again.
+    /// Logs once when heartbeats have failed for an election timeout, and once when they succeed
+    /// again.
     fn log_connectivity(&mut self, failure: Option<&RPCError<TypeConfig>>) {
         let Some(error) = failure else {
             if std::mem::take(&mut self.silence).logged {
@@ -321,7 +323,8 @@ impl NetVote<TypeConfig> for Connection {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(&request, false).await
+        let is_pre_vote = false;
+        self.request_vote(&request, is_pre_vote).await
     }
 
     async fn pre_vote(
@@ -329,7 +332,8 @@ impl NetVote<TypeConfig> for Connection {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(&request, true).await
+        let is_pre_vote = true;
+        self.request_vote(&request, is_pre_vote).await
     }
 }
 

@@ -15,7 +15,8 @@ use super::types::Entry;
 /// Number of slots as a power of two. Leases that share a slot wait for each other's revocations.
 const SLOT_BITS: u32 = 16;
 
-/// Clones share their state, which is valid only while this member leads.
+/// Log index of each lease's last revocation. Clones share their state, which is valid only while
+/// this member leads.
 #[derive(Clone)]
 pub struct Revocations {
     member: u64,
@@ -35,7 +36,7 @@ impl Revocations {
         self.slot(lease.0).load(Ordering::Acquire).max(self.first.load(Ordering::Acquire))
     }
 
-    /// Examines an entry before it is appended.
+    /// Records the revocations in an entry that this member, as the leader, is about to append.
     pub(super) fn record(&self, entry: &Entry) {
         let index = entry.log_id.index;
         if entry.log_id.committed_leader_id().node_id != self.member {
@@ -43,6 +44,7 @@ impl Revocations {
         }
 
         match &entry.payload {
+            // A leader's first entry is blank.
             EntryPayload::Blank => self.first.store(index, Ordering::Release),
             EntryPayload::Membership(_) => {}
             // Apply reports a command that does not decode.

@@ -144,6 +144,7 @@ impl StateLoader {
         Ok(ReceivedState { sealed, machine: self.load.finish() })
     }
 
+    /// Builds a complete state beside the live one from a snapshot of a local store.
     fn copy(view: &View, snapshot: &StoreSnapshot, record_bytes_max: usize) -> io::Result<ReceivedState> {
         let applied = snapshot.applied().cloned().unwrap_or_default();
         let applied = internal::Applied::decode(applied).map_err(io::Error::other)?;

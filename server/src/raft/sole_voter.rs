@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn period_ends_with_a_second_voter_and_is_never_reused() {
+    fn sole_voter_period_ends_with_a_second_voter_and_is_not_reused() {
         let sole_voter = SoleVoter::new(1);
         assert_eq!(sole_voter.period(), None);
 

@@ -29,7 +29,7 @@ pub struct View {
     pins: Mutex<Pins>,
     /// Held by whichever task changes the machine, also between the steps of a large entry.
     pub(super) write_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Each long read that began since the last sweep did has a receiver.
+    /// Has one receiver for each long read that began after the start of the last sweep.
     long_reads: Mutex<watch::Sender<()>>,
     /// Number of times that a snapshot has replaced the state.
     generation: AtomicU64,

@@ -46,6 +46,8 @@ impl Window {
         }
     }
 
+    /// Decodes a request. Revisions are clamped so that none is negative and `upto.next()` cannot
+    /// overflow.
     pub fn from_request(request: HistorySumRequest) -> Window {
         Window {
             after: Revision(request.after.max(0)),
@@ -82,10 +84,11 @@ pub async fn compute(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal>
     let (current, auth) = {
         let machine = view.machine();
         let auth = machine.auth();
-        let is_same = auth.revision() == window.auth_revision;
-        (machine.revision(), is_same.then(|| auth.to_bytes()))
+        let has_requested_auth = auth.revision() == window.auth_revision;
+        (machine.revision(), has_requested_auth.then(|| auth.to_bytes()))
     };
-    if current < window.upto || auth.is_none() && window.auth_revision != 0 {
+    let lacks_requested_auth = window.auth_revision != 0 && auth.is_none();
+    if current < window.upto || lacks_requested_auth {
         return Ok(Outcome::Behind(current));
     }
 
@@ -111,6 +114,7 @@ pub async fn compute(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal>
         internal: if window.internal_values { Internal::Values } else { Internal::History },
     };
     let walk = Walk::open(view.clone(), window.after.next(), selection, sum).await?;
+
     // Checked after the scan has taken its snapshot: if the floor has not risen by now, the
     // snapshot has everything above it.
     let compacted = view.machine().compacted();
@@ -163,6 +167,7 @@ mod tests {
                 ..DeleteRangeRequest::default()
             })
         };
+
         let mut operations: Vec<Operation> = (0..40).map(put).collect();
         operations.insert(10, delete(b"a"));
         operations.insert(20, delete(b"b"));
@@ -170,14 +175,23 @@ mod tests {
         operations
     }
 
-    /// Creates a replica. `compacted` is a revision, or 0 for none; `corrupt` may change the store
-    /// behind the machine's back.
-    fn replica(compacted: i64, swept: bool, corrupt: impl Fn(&Store)) -> Replica {
+    /// Creates a replica that is compacted at revision `compacted`, or not at all if that is 0.
+    fn compacted_replica(compacted: i64, swept: bool) -> Replica {
         let compaction = (compacted > 0)
             .then(|| Operation::Compact(CompactionRequest { revision: compacted, physical: false }));
-        let replica = replica_after(compaction.into_iter().collect(), swept.then_some(compacted));
+        replica_after(compaction.into_iter().collect(), swept.then_some(compacted))
+    }
+
+    /// Creates a replica whose store is modified by `corrupt`, bypassing the state machine.
+    fn corrupted_replica(corrupt: impl Fn(&Store)) -> Replica {
+        let replica = intact_replica();
         corrupt(replica.view.store());
         replica
+    }
+
+    /// Creates a replica with its complete, unmodified history.
+    fn intact_replica() -> Replica {
+        replica_after(Vec::new(), None)
     }
 
     /// Creates a replica that has applied all operations and these. `swept` is the compaction whose
@@ -223,12 +237,12 @@ mod tests {
 
     #[tokio::test]
     async fn checksum_ignores_compaction_and_sweep_progress() {
-        let last = replica(0, false, |_| {}).view.machine().revision().0;
+        let last = intact_replica().view.machine().revision().0;
         for floor in [0, 1, 2, 13, 22, 30, last] {
-            let reference = replica(0, false, |_| {});
+            let reference = intact_replica();
             for compacted in [0, floor / 2, floor] {
                 for swept in [false, true] {
-                    let other = replica(compacted, swept, |_| {});
+                    let other = compacted_replica(compacted, swept);
                     for (after, upto) in [(0, last), (12, 35), (25, 30), (last - 1, last)] {
                         if upto < floor {
                             continue;
@@ -249,11 +263,11 @@ mod tests {
     #[tokio::test]
     async fn checksum_detects_lost_and_modified_records() {
         let at = RecordId { main: 30, sub: 0, tombstone: false };
-        let reference = replica(0, false, |_| {});
-        let lost = replica(0, false, |store| {
+        let reference = intact_replica();
+        let lost = corrupted_replica(|store| {
             store.write(vec![Write::DropRecord { at }], Bytes::from_static(b"applied")).unwrap();
         });
-        let changed = replica(0, false, |store| {
+        let changed = corrupted_replica(|store| {
             let mut bytes = store.record(at).unwrap().unwrap().to_vec();
             *bytes.last_mut().unwrap() ^= 1;
             let write = Write::Record { at, bytes: bytes.into() };
@@ -272,7 +286,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn users_are_compared_at_one_revision() {
+    async fn checksum_covers_users_at_the_requested_auth_revision() {
         let with_user = |name: &str| {
             let add = UserAdd { name: name.to_owned(), no_password: true, ..UserAdd::default() };
             let raise = Operation::LevelRaise(LevelRaise { level: AUTH, members: Vec::new() });
@@ -296,9 +310,11 @@ mod tests {
 
     #[tokio::test]
     async fn unavailable_window_reports_compacted_or_behind() {
-        let compacted = replica(20, true, |_| {});
+        let swept = true;
+        let compacted = compacted_replica(20, swept);
         assert_eq!(sum(&compacted, 0, 30, 10).await, Outcome::Compacted(Revision(20)));
         assert_eq!(sum(&compacted, 0, 10, 30).await, Outcome::Compacted(Revision(20)));
+
         let current = compacted.view.machine().revision();
         assert_eq!(sum(&compacted, 0, current.0 + 1, 20).await, Outcome::Behind(current));
     }

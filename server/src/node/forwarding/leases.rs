@@ -18,12 +18,12 @@ use super::renewals::{RenewalBatch, Renewals};
 use crate::peers::{Lane, Peers};
 use crate::raft::{LeaderTerm, Leadership, Unavailable};
 
-/// Clones share their state.
+/// Client for the leader's lease operations. Clones share their state.
 #[derive(Clone)]
 pub struct RemoteLeases {
     peers: Peers,
     leadership: watch::Receiver<Leadership>,
-    /// Timeout for requests that the leader ca response at once.
+    /// Timeout for requests that the leader can serve at once.
     short_timeout: Duration,
     /// Timeout for requests that may have to wait at the leader.
     timeout: Duration,
@@ -65,6 +65,7 @@ impl RemoteLeases {
         receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
+    /// Sends the queued renewals, one batch at a time, until the queue is empty.
     async fn run(self) {
         let mut leadership = self.leadership.clone();
         let mut stream = std::mem::take(&mut self.queue.lock().stream);
@@ -92,6 +93,8 @@ impl RemoteLeases {
                 response = call => response.unwrap_or(Err(Unavailable::TimedOut)),
             };
 
+            // The leader sends one TTL per lease, with -1 for a renewal that has to wait. A
+            // malformed response is reported as a leader change, so that the callers retry.
             let response = response.and_then(|ttls| {
                 let is_valid = ttls.len() == count && ttls.iter().all(|ttl| *ttl >= -1);
                 if is_valid { Ok(ttls) } else { Err(Unavailable::LeaderChanged) }
@@ -100,6 +103,8 @@ impl RemoteLeases {
         }
     }
 
+    /// Sends one request to the leader, opening the stream if necessary. Fails if there is no
+    /// leader, or if this member has become the leader.
     async fn send_renewals(
         &self,
         current: Leadership,
@@ -132,6 +137,7 @@ impl RemoteLeases {
         let request = self.request_to(leader, RenewRequest { ids }, self.timeout);
         let ttls = into_message(client.renew_patiently(request).await)?.ttls;
 
+        // A malformed response is reported as a leader change, so that the caller retries.
         let is_valid = ttls.len() == count && ttls.iter().all(|ttl| *ttl >= 0);
         if is_valid { Ok(ttls) } else { Err(Unavailable::LeaderChanged) }
     }
@@ -168,6 +174,7 @@ fn into_message<T>(response: Result<Response<T>, Status>) -> Result<T, Unavailab
     response.map(Response::into_inner).map_err(|status| to_unavailable(&status))
 }
 
+/// Logs a failed call and reports it as a leader change, so that the caller retries.
 fn to_unavailable(status: &Status) -> Unavailable {
     tracing::debug!(%status, "lease request to the leader failed");
     Unavailable::LeaderChanged
@@ -177,6 +184,7 @@ fn to_unavailable(status: &Status) -> Unavailable {
 fn distribute(batch: Vec<Renewals<Ttls>>, response: Result<Vec<i64>, Unavailable>) {
     match response {
         Ok(ttls) => {
+            // A negative TTL marks a renewal that has to wait.
             let mut ttls = ttls.into_iter().map(|ttl| (ttl >= 0).then_some(ttl));
             for renewals in batch {
                 let caller_ttls = ttls.by_ref().take(renewals.ids.len()).collect();
@@ -210,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_is_reported_as_an_error() {
+    fn failed_request_is_reported_to_its_callers() {
         let mut batch = RenewalBatch::default();
         let mut receiver = batch.add(&[LeaseId(1)]);
         distribute(batch.take(), Err(Unavailable::LeaderChanged));

@@ -114,12 +114,14 @@ impl PendingProposals {
 
     /// Queues an encoded proposal for sending. Its outcome arrives within about the timeout.
     pub fn add(&self, proposal: Vec<u8>, reservation: Reservation) -> oneshot::Receiver<Outcome> {
-        self.queue(proposal, reservation, false)
+        let deferrable = false;
+        self.queue(proposal, reservation, deferrable)
     }
 
-    /// Does the same for a proposal that the leader may delay for a moment.
+    /// Queues an encoded proposal that the leader may delay briefly to share an fsync.
     pub fn add_deferrable(&self, proposal: Vec<u8>, reservation: Reservation) -> oneshot::Receiver<Outcome> {
-        self.queue(proposal, reservation, true)
+        let deferrable = true;
+        self.queue(proposal, reservation, deferrable)
     }
 
     fn queue(
@@ -152,6 +154,7 @@ impl PendingProposals {
         receiver
     }
 
+    /// Returns the ID for a proposal's trailer. Run and floor are 0 until the cluster deduplicates.
     fn id(&self, table: &Table, number: u64) -> ProposalId {
         let (run, floor) = if table.deduplicated { (self.run, table.first) } else { (0, 0) };
         ProposalId { member: self.member, run, number, floor }
@@ -184,7 +187,8 @@ impl PendingProposals {
     pub fn on_skipped(&self, number: u64, reason: SkipReason) {
         let mut table = self.table.lock();
         match reason {
-            // If the first entry had been applied here, the proposal would have been answered then.
+            // Applying the first copy completes the proposal. If it is still pending, that result
+            // was lost and the outcome is unknown.
             SkipReason::Repeated => {
                 tracing::debug!(number, "skipped a duplicate proposal in the log");
                 let slot = table.remove(number);
@@ -194,6 +198,7 @@ impl PendingProposals {
                 }
             }
             SkipReason::WithoutRun => {
+                // The cluster has started to deduplicate, so the proposal is resent with a run.
                 table.deduplicated = true;
                 let id = self.id(&table, number);
                 let Some(slot) = table.slot(number).filter(|slot| !slot.has_run) else { return };
@@ -216,6 +221,7 @@ impl PendingProposals {
     /// Handles the refusal of a proposal by the leader `leader`, which did not write it.
     pub fn refuse(&self, number: u64, leader: LeaderTerm, refusal: Refusal) {
         let mut table = self.table.lock();
+        // Ignore a late refusal of a proposal that has gone to another leader since.
         let Some(slot) = table.slot(number).filter(|slot| slot.sent == Some(leader)) else { return };
 
         match refusal {
@@ -259,7 +265,7 @@ impl PendingProposals {
         }
     }
 
-    /// Returns the unanswered proposals sent for this leadership. Call it before starting a new
+    /// Returns the pending proposals sent for this leadership. Call it before starting a new
     /// stream, and pass the result to [`PendingProposals::resend`] once the entries of the
     /// previous stream are applied.
     pub fn sent_to(&self, leader_term: LeaderTerm) -> Vec<u64> {
@@ -270,8 +276,8 @@ impl PendingProposals {
         sent.map(|(_, number)| number).collect()
     }
 
-    /// Sends those of these proposals again that are still unanswered. The leader `leader`
-    /// certainly did not write them.
+    /// Resends those of these proposals that are still pending. The caller must be certain that
+    /// `leader` did not write them.
     pub fn resend(&self, numbers: &[u64], leader: LeaderTerm) {
         let waker = {
             let mut table = self.table.lock();
@@ -315,6 +321,7 @@ impl PendingProposals {
             let next = table.first + table.slots.len() as u64;
             table.marks.push_back((now_ms, next));
 
+            // Once a mark has reached the timeout, so have all proposals numbered below it.
             while let Some(&(_, number)) = table
                 .marks
                 .front()
@@ -359,6 +366,7 @@ impl Table {
         self.unsent = self.unsent.max(self.first);
     }
 
+    /// Returns up to about [`BATCH_BYTES`] of proposals, retries first, and marks them as sent.
     fn take_batch(&mut self, leader_term: LeaderTerm) -> Vec<Outgoing> {
         let mut batch = Vec::new();
         let mut bytes = 0;

@@ -54,16 +54,18 @@ impl Sender {
         }
     }
 
+    /// Sends proposals to the current leader, starting over after a failure or a change of leader.
     async fn send(&self, leadership: &mut watch::Receiver<Leadership>) {
-        let mut failed = None;
+        let mut failed_leader = None;
         loop {
             let current = *leadership.borrow_and_update();
             let sending = async {
                 match current.leader_term() {
                     Some(leader_term) if current.is_leader => self.propose(leader_term).await,
                     Some(leader_term) if leader_term.member != self.peers.local_id().0 => {
-                        let Err(status) = self.stay_connected(leader_term, failed == Some(leader_term)).await;
-                        failed = Some(leader_term);
+                        let is_retry = failed_leader == Some(leader_term);
+                        let Err(status) = self.stay_connected(leader_term, is_retry).await;
+                        failed_leader = Some(leader_term);
                         self.peers.detect_removal(&status);
                         self.consensus.link_failed(leader_term.member, root_cause(&status));
                     }
@@ -131,6 +133,7 @@ impl Sender {
         let request = self.peers.request_to(leader_term.member, batches.take_until(closed));
         let mut refusals = client.propose(request).await?.into_inner();
 
+        // The first message says where the entries from earlier streams end in the leader's log.
         let handshake = refusals.message().await?.filter(|first| first.term == leader_term.term);
         let end = handshake.and_then(|first| first.earlier_end);
         let end = end.ok_or_else(|| Status::unavailable("the leader is in a different term"))?;

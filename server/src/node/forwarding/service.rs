@@ -22,7 +22,7 @@ use crate::node::{Error, Leases, ReadIndex, Writer};
 use crate::peers::Peers;
 use crate::raft::{Consensus, LeaderTerm, Link, Reservation, Unavailable};
 
-/// Clones share their state.
+/// gRPC service for the requests that followers forward. Clones share their state.
 #[derive(Clone)]
 pub struct Service {
     parts: Arc<Parts>,
@@ -68,12 +68,15 @@ fn unavailable_status(error: impl Into<Error>) -> Status {
 impl Forwarding for Service {
     type ProposeStream = ResponseStream<RefusedProposals>;
 
-    /// Starts no task: the connection polls the response stream.
+    /// Proposes a follower's commands and streams back the refusals. Starts no task: the connection
+    /// polls the response stream.
     async fn propose(
         &self,
         request: Request<Streaming<ForwardedProposals>>,
     ) -> Result<Response<Self::ProposeStream>, Status> {
         let from = self.caller(&request)?;
+
+        // Supersede the follower's earlier streams, so that they add nothing after `end`.
         let latest_generation = self.generations.lock().entry(from).or_default().clone();
         let (generation, (term, end)) = {
             let mut latest = latest_generation.lock().await;
@@ -96,7 +99,8 @@ impl Forwarding for Service {
             refusals,
         };
 
-        let first = RefusedProposals { earlier_end: Some(end), term, ..RefusedProposals::default() };
+        // With the first message, the follower can find out which of its proposals were lost.
+        let handshake = RefusedProposals { earlier_end: Some(end), term, ..RefusedProposals::default() };
         let refusals = stream::unfold(Some(proposals), |proposals| async move {
             let mut proposals = proposals?;
             match proposals.next().await {
@@ -108,7 +112,7 @@ impl Forwarding for Service {
                 Err(status) => Some((Err(status), None)),
             }
         });
-        Ok(Response::new(Box::pin(stream::iter([Ok(first)]).chain(refusals))))
+        Ok(Response::new(Box::pin(stream::iter([Ok(handshake)]).chain(refusals))))
     }
 
     type ReadIndexStream = ResponseStream<ReadIndexResponse>;
@@ -145,6 +149,7 @@ impl Forwarding for Service {
             async move {
                 let ids: Vec<LeaseId> = message?.ids.into_iter().map(LeaseId).collect();
                 let ttls = parts.leases.renew_as_leader(&ids).await.map_err(unavailable_status)?;
+                // -1 marks a renewal that has to wait.
                 Ok(RenewResponse { ttls: ttls.into_iter().map(|ttl| ttl.unwrap_or(-1)).collect() })
             }
         });

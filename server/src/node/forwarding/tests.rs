@@ -20,7 +20,8 @@ const FIRST: LeaderTerm = LeaderTerm { term: 3, member: 1 };
 const SECOND: LeaderTerm = LeaderTerm { term: 4, member: 2 };
 
 fn pending() -> PendingProposals {
-    PendingProposals::new(MEMBER, 1_000, true, TIMEOUT_MS)
+    let deduplicated = true;
+    PendingProposals::new(MEMBER, 1_000, deduplicated, TIMEOUT_MS)
 }
 
 fn add(pending: &PendingProposals, payload: &[u8]) -> oneshot::Receiver<Outcome> {
@@ -47,6 +48,7 @@ fn reply(index: u64) -> Reply {
     Reply { result: Ok(Response::MemberPublished), revision: Revision(1), index, deferred: None }
 }
 
+/// Returns the log index or error with which a proposal completed, or `None` if it is pending.
 fn index(receiver: &mut oneshot::Receiver<Outcome>) -> Option<Result<u64, Unavailable>> {
     Some(receiver.try_recv().ok()?.map(|reply| reply.index))
 }
@@ -75,7 +77,7 @@ fn proposals_are_sent_once_in_order_and_completed_by_number() {
 #[test]
 fn deferrable_flag_survives_a_resend() {
     let pending = pending();
-    let receiver =
+    let receivers =
         [add(&pending, b"a"), pending.add_deferrable(b"b".to_vec(), Box::new(())), add(&pending, b"c")];
     let deferrable_flags = |leader| match pending.poll_batch(leader, &mut Context::from_waker(Waker::noop()))
     {
@@ -86,7 +88,7 @@ fn deferrable_flag_survives_a_resend() {
     assert_eq!(deferrable_flags(FIRST), [false, true, false]);
     pending.on_new_term(SECOND);
     assert_eq!(deferrable_flags(SECOND), [false, true, false]);
-    drop(receiver);
+    drop(receivers);
 }
 
 #[test]
@@ -181,8 +183,9 @@ fn sent_and_unsent_proposals_time_out() {
     let pending = pending();
     let mut a = add(&pending, b"a");
     let mut b = add(&pending, b"b");
-    assert_eq!(names(&sent(&pending, FIRST)), ["a", "b"]);
-    pending.refuse(1_000 >> 1, FIRST, Refusal::NotLeader);
+    let batch = sent(&pending, FIRST);
+    assert_eq!(names(&batch), ["a", "b"]);
+    pending.refuse(batch[0].1, FIRST, Refusal::NotLeader);
 
     let mut c = add(&pending, b"c");
     pending.expire(5);
@@ -215,7 +218,8 @@ fn skipped_duplicate_fails_a_still_pending_proposal() {
 
 #[test]
 fn proposal_without_run_id_is_resent_once_with_one() {
-    let pending = PendingProposals::new(MEMBER, 1_000, false, TIMEOUT_MS);
+    let deduplicated = false;
+    let pending = PendingProposals::new(MEMBER, 1_000, deduplicated, TIMEOUT_MS);
     let _receivers = [add(&pending, b"a"), add(&pending, b"b")];
     let poll = || match pending.poll_batch(FIRST, &mut Context::from_waker(Waker::noop())) {
         Poll::Ready(batch) => batch.into_iter().map(|outgoing| outgoing.proposal).collect(),

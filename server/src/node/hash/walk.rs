@@ -57,7 +57,7 @@ impl Walk {
         Ok((self.sum.value(), self.records))
     }
 
-    /// Returns whether there is more.
+    /// Adds the next chunk of records to the checksum. Returns whether more records remain.
     fn add_chunk(&mut self, users: Users) -> Result<bool, Fatal> {
         let chunk = self.scan.chunk(RECORDS_PER_STEP, BYTES_PER_STEP)?;
         for (record_id, record) in chunk.records {

@@ -39,6 +39,7 @@ impl Entry {
     }
 
     fn is_in_use(&self) -> bool {
+        // The entry holds one reference itself, and its index another.
         Arc::strong_count(&self.change) > 1 + usize::from(self.indexed.get().is_some())
     }
 }
@@ -67,6 +68,7 @@ impl LargeChanges {
         revision: Revision,
         load: impl Future<Output = Result<Arc<Change>, Fatal>>,
     ) -> Result<IndexedChange, Fatal> {
+        // Check again after acquiring the permit: its previous holder may have loaded this change.
         let mut permit = None;
         let entry = loop {
             if let Some(entry) = self.entries.lock().get_mut(&revision) {
@@ -91,6 +93,7 @@ impl LargeChanges {
             self.added.notified().await;
             while !self.entries.lock().is_empty() {
                 tokio::time::sleep(LINGER).await;
+                // Free an entry only after a whole interval without use.
                 self.free_if(|entry| {
                     let is_in_use = entry.is_in_use();
                     let was_used = std::mem::replace(&mut entry.recently_used, is_in_use);

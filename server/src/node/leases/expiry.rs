@@ -42,7 +42,7 @@ pub struct SharedLessor {
     clock: Arc<dyn Clock>,
     /// Wakes the expiry task when the next deadline may have become earlier.
     pub(super) deadline_changed: Notify,
-    /// Wakes renewals that wait for the outcome of a removal.
+    /// Wakes requests that wait for a removal, a checkpoint, or a change of leadership.
     pub(super) settled: Notify,
     pub(in crate::node) meters: Arc<Meters>,
 }
@@ -51,11 +51,15 @@ impl SharedLessor {
     /// Starts with the leases that the view contains. Call it before the effects of any later entry
     /// are applied.
     pub fn new(view: Arc<View>, clock: Arc<dyn Clock>, meters: Arc<Meters>) -> SharedLessor {
-        let lessor = Mutex::new(Lessor::new(LessorLimits::default()));
-        let deadline_changed = Notify::new();
-        let settled = Notify::new();
-        let shared_lessor =
-            SharedLessor { lessor, stalls: Mutex::default(), view, clock, deadline_changed, settled, meters };
+        let shared_lessor = SharedLessor {
+            lessor: Mutex::new(Lessor::new(LessorLimits::default())),
+            stalls: Mutex::default(),
+            view,
+            clock,
+            deadline_changed: Notify::new(),
+            settled: Notify::new(),
+            meters,
+        };
         shared_lessor.on_restored();
         shared_lessor
     }
@@ -99,15 +103,16 @@ impl SharedLessor {
         }
     }
 
-    /// See [`Stalls::stalled_since`].
+    /// Returns the start of the earliest stall from which this member has not recovered yet.
     pub(super) fn stalled_since(&self) -> Option<Millis> {
         self.stalls.lock().stalled_since(self.now())
     }
 
+    /// Stops tracking deadlines, and wakes the waiting requests so that they notice.
     fn demote(&self) {
         *self.stalls.lock() = Stalls::default();
-        if let Some(count) = self.lessor.lock().demote() {
-            bulk::discard(count);
+        if let Some(timers) = self.lessor.lock().demote() {
+            bulk::discard(timers);
         }
         self.settled.notify_waiters();
     }
@@ -117,8 +122,8 @@ impl SharedLessor {
     }
 }
 
-/// Runs the task that tracks leases while this member leads. It has expired leases removed and
-/// remaining times written as checkpoints.
+/// Runs the task that tracks leases while this member leads. It proposes the removal of expired
+/// leases, and checkpoints of the remaining times.
 pub async fn run_expiry(leases: Leases, consensus: Consensus, peers: Peers) {
     let mut leadership = consensus.leadership();
     let mut batch_semaphore = Arc::new(Semaphore::new(1));
@@ -171,7 +176,7 @@ async fn promote(leases: &Leases, consensus: &Consensus, peers: &Peers, term: u6
     let promotion = leases.view.inspect(move |view| {
         let applied_index = *applied.borrow();
         let now = shared_lessor.now();
-        let count = LeaseTimers::new(
+        let timers = LeaseTimers::new(
             term,
             applied_index,
             now,
@@ -181,7 +186,7 @@ async fn promote(leases: &Leases, consensus: &Consensus, peers: &Peers, term: u6
         );
 
         *shared_lessor.stalls.lock() = Stalls::starting_at(now);
-        shared_lessor.lessor.lock().promote_with(count);
+        shared_lessor.lessor.lock().promote_with(timers);
         applied_index
     });
     let Ok(applied_index) = promotion.await else { return false };
@@ -224,6 +229,7 @@ async fn remove_due(leases: &Leases, batch_semaphore: &Arc<Semaphore>) {
     let (term, expired, checkpoints) = {
         let mut lessor = shared_lessor.lessor.lock();
         let Some(term) = lessor.term() else { return };
+        // The time since a stall does not count yet, because renewals may still be unread.
         let cutoff = Millis(stalled_since.unwrap_or(now).0.saturating_sub(GRACE_MS));
         let checkpoints_max = if may_checkpoint { CHECKPOINTS_PER_ENTRY } else { 0 };
         (term, lessor.expired(cutoff, EXPIRIES_PER_ENTRY), lessor.checkpoints_due(now, checkpoints_max))
@@ -232,13 +238,14 @@ async fn remove_due(leases: &Leases, batch_semaphore: &Arc<Semaphore>) {
     if !expired.is_empty() || !checkpoints.is_empty() {
         tokio::spawn(propose_due(leases.clone(), term, expired, checkpoints, permit));
     } else if !may_checkpoint {
+        // Postponed checkpoints stay due, so the caller would spin without this pause.
         tokio::time::sleep(TICK).await;
     }
 }
 
 /// Proposes one batch's removals and checkpoints. If more may be due, it then pauses for as long as
-/// the proposals took, at most [`BATCH_DELAY_MAX`]. So even if very many leases expire, they take at most
-/// half of the apply task's time, one entry at a time.
+/// the proposals took, at most [`BATCH_DELAY_MAX`]. So even if very many leases expire, they take
+/// at most half of the apply task's time, one entry at a time.
 async fn propose_due(
     leases: Leases,
     term: u64,

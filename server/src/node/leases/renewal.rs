@@ -41,6 +41,7 @@ impl Leases {
     pub(in crate::node) async fn renew_as_leader(&self, ids: &[LeaseId]) -> Result<Vec<Option<i64>>, Error> {
         let mut renewals = self.confirm_with_quorum(ids).await?;
 
+        // Apply is usually only just behind, so wait briefly and retry the renewals that it blocks.
         if let Some(index) = self.try_renew(&mut renewals)?.index
             && tokio::time::timeout(APPLY_WAIT, self.read_index.wait_applied(index)).await.is_ok()
         {
@@ -54,7 +55,8 @@ impl Leases {
         let renew = async {
             let mut renewals = self.confirm_with_quorum(ids).await?;
             loop {
-                let settled = self.shared_lessor.settled.notified();
+                // Subscribe before checking, so that no notification is missed.
+                let state_changed = self.shared_lessor.settled.notified();
                 let blockers = self.try_renew(&mut renewals)?;
 
                 if !blockers.checkpoints.is_empty() {
@@ -63,10 +65,10 @@ impl Leases {
                     tokio::select! {
                         biased;
                         applied = self.read_index.wait_applied(index) => applied?,
-                        () = settled => {}
+                        () = state_changed => {}
                     }
                 } else if blockers.removals {
-                    settled.await;
+                    state_changed.await;
                 } else {
                     return Ok(renewals.ttls.into_iter().flatten().collect());
                 }
@@ -78,6 +80,7 @@ impl Leases {
     /// Proves that this member leads, and has a majority record that these leases may be renewed.
     /// Both start after this call and must be complete before a renewal counts.
     async fn confirm_with_quorum<'a>(&self, ids: &'a [LeaseId]) -> Result<ConfirmedRenewals<'a>, Error> {
+        // After a stall, the request may have been waiting in a socket since the stall began.
         let arrived_at = self.shared_lessor.stalled_since().unwrap_or_else(|| self.shared_lessor.now());
         self.wait_until_promoted().await?;
 
@@ -86,6 +89,7 @@ impl Leases {
             lessor.renewals_arrived(ids, arrived_at, self.shared_lessor.now());
             lessor.term().ok_or(Unavailable::LeaderChanged)?
         };
+
         let mut read_index = 0;
         if !planted::is(Bug::RenewUnproven) {
             (read_index, ()) =
@@ -145,6 +149,8 @@ impl Leases {
             return Err(Unavailable::LeaderChanged.into());
         }
 
+        // Wait for apply only if the commit does not guarantee that every reset takes effect. Each
+        // lease must be reported, so this must not short-circuit.
         let are_all_reset = {
             let mut lessor = self.shared_lessor.lessor.lock();
             let reset =

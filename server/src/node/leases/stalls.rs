@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn time_advances_under_continual_stalls() {
+    fn stall_start_advances_under_continual_stalls() {
         let mut stalls = Stalls::default();
         for tick in 0..=100 {
             stalls.tick(Millis(200 * tick));

@@ -74,7 +74,8 @@ impl Members {
         machine.members().get(id).map(|member| member.name.clone()).unwrap_or_default()
     }
 
-    /// Returns `None` if the member does not respond, or if its version does not report the time.
+    /// Measures another member's clock offset. Returns `None` for this member, and if the other
+    /// does not respond or its version does not report the time.
     async fn read_clock(&self, member: u64) -> Option<Reading> {
         if member == self.membership.local_id.0 {
             return None;
@@ -89,6 +90,7 @@ impl Members {
         let description = response.ok()?.ok()?.into_inner();
 
         let round_trip_ms = self.clock.now_ms() - sent_ms;
+        // Assume that the remote clock was read halfway through the round trip.
         let local_ms = i64::try_from(sent_unix_ms + round_trip_ms / 2).ok()?;
         let remote_ms = i64::try_from(description.unix_ms).ok().filter(|remote_ms| *remote_ms > 0)?;
         Some(Reading { member, ahead_ms: remote_ms - local_ms, round_trip_ms })
@@ -102,6 +104,7 @@ fn skewed_clocks(readings: &[Reading]) -> Vec<(u64, i64)> {
     offsets.sort_unstable();
     let reference = if offsets.len() < 3 { 0 } else { offsets[offsets.len() / 2] };
 
+    // A reading is uncertain by half of its round trip.
     let is_skewed = |reading: &&Reading| {
         (reading.ahead_ms - reference).unsigned_abs() > SKEW_MAX_MS + reading.round_trip_ms.div_ceil(2)
     };

@@ -25,6 +25,7 @@ impl Members {
         let mut delivered = BTreeMap::new();
         loop {
             let table = known.borrow_and_update().clone();
+            // A changed table must be sent to every member again.
             delivered.retain(|_, sent| *sent == table);
 
             let mut due = self.list();
@@ -52,7 +53,8 @@ impl Members {
         peers.incarnations().merge(MemberId(member), &response.incarnations).ok().map(|()| member)
     }
 
-    /// Waits until another member turns out to know this one with another log. It must stop then.
+    /// Waits until another member reports a different incarnation of this one, which must then
+    /// stop.
     pub async fn expelled(&self) {
         self.membership.peers.incarnations().reached(Stage::Refused).await;
     }

@@ -157,6 +157,7 @@ impl ClusterStatus {
         self.ready_to_vote(0).map(|id| Step::First(Change::Promote { id })).ok_or(Refused::Unhealthy)
     }
 
+    /// Checks that both the started and the connected voters remain a quorum without this member.
     fn check_removal(&self, member: &MemberStatus) -> Result<(), Refused> {
         let remaining = || self.voters().filter(|other| other.id != member.id);
         let started = remaining().filter(|other| other.started).count();
@@ -200,6 +201,7 @@ impl ClusterStatus {
             return Err(Refused::LearnerNotReady);
         }
 
+        // Count the learner as the started voter that it will be.
         let voters = self.voters().count() + 1;
         let started = self.voters().filter(|member| member.started).count() + 1;
         if rules.strict && started < voters / 2 + 1 {
@@ -218,6 +220,7 @@ impl ClusterStatus {
         self.members.iter().filter(|member| !member.learner)
     }
 
+    /// Returns whether the started voters are still a quorum with one more that has not started.
     fn has_quorum_started_with_another(&self) -> bool {
         let voters = self.voters().count() + 1;
         let started = self.voters().filter(|member| member.started).count();
@@ -246,6 +249,9 @@ mod tests {
 
     const STRICT: Rules = Rules { strict: true, learners_max: 1 };
     const LOOSE: Rules = Rules { strict: false, learners_max: 1 };
+    /// Values for the `repeated` argument of [`ClusterStatus::step`].
+    const FIRST_TRY: bool = false;
+    const RETRY: bool = true;
 
     fn url(id: u64) -> String {
         format!("http://10.0.0.{id}:2380")
@@ -291,29 +297,32 @@ mod tests {
     }
 
     fn refused(status: &ClusterStatus, operation: &Operation) -> Option<Refused> {
-        status.step(STRICT, operation, false).err()
+        status.step(STRICT, operation, FIRST_TRY).err()
     }
 
     #[test]
     fn add_requires_a_started_and_connected_quorum() {
         let added = Change::Add { id: 7, peer_urls: vec![url(7)], voter_wanted: true };
         for others in [vec![], vec![voter(2)], vec![voter(2), voter(3)]] {
-            assert_eq!(cluster(others).step(STRICT, &add(7), false), Ok(Step::Last(added.clone())));
+            assert_eq!(cluster(others).step(STRICT, &add(7), FIRST_TRY), Ok(Step::Last(added.clone())));
         }
         assert_eq!(refused(&cluster([unstarted(2)]), &add(7)), Some(Refused::NotEnoughStarted));
 
         // Observed on etcd 3.6.16: one of four voters may be down, even if it never started, and
         // one of five, but not two.
         for others in [vec![voter(2), voter(3), unstarted(4)], vec![voter(2), voter(3), voter(4), down(5)]] {
-            assert_eq!(cluster(others.clone()).step(STRICT, &add(7), false), Ok(Step::Last(added.clone())));
-            assert!(cluster(others).step(STRICT, &add_learner(7), false).is_ok());
+            assert_eq!(
+                cluster(others.clone()).step(STRICT, &add(7), FIRST_TRY),
+                Ok(Step::Last(added.clone()))
+            );
+            assert!(cluster(others).step(STRICT, &add_learner(7), FIRST_TRY).is_ok());
         }
 
         let five = cluster([voter(2), voter(3), down(4), down(5)]);
         assert_eq!(refused(&five, &add_learner(7)), Some(Refused::Unhealthy));
         assert_eq!(refused(&cluster([down(2)]), &add_learner(7)), Some(Refused::Unhealthy));
         assert_eq!(refused(&cluster([voter(2), down(3)]), &add(7)), Some(Refused::Unhealthy));
-        assert!(cluster([voter(2), down(3)]).step(LOOSE, &add(7), false).is_ok());
+        assert!(cluster([voter(2), down(3)]).step(LOOSE, &add(7), FIRST_TRY).is_ok());
     }
 
     #[test]
@@ -325,38 +334,38 @@ mod tests {
         let duplicate_url =
             Operation::Add(AddMember { id: 7, peer_urls: vec![url(7), url(2)], is_learner: false });
         assert_eq!(refused(&two, &duplicate_url), Some(Refused::PeerUrlsExist));
-        assert_eq!(two.step(STRICT, &add(2), true), Ok(Step::Done));
+        assert_eq!(two.step(STRICT, &add(2), RETRY), Ok(Step::Done));
         assert_eq!(refused(&cluster([learner(2, 0)]), &add_learner(7)), Some(Refused::TooManyLearners));
 
         let update_url = |to| Operation::Update(UpdateMember { id: 2, peer_urls: vec![url(to)] });
         assert_eq!(refused(&two, &update_url(1)), Some(Refused::PeerUrlsExist));
-        assert_eq!(two.step(STRICT, &update_url(2), false), Ok(Step::Done));
+        assert_eq!(two.step(STRICT, &update_url(2), FIRST_TRY), Ok(Step::Done));
         let change = Change::Move { id: 2, peer_urls: vec![url(8)] };
-        assert_eq!(two.step(STRICT, &update_url(8), false), Ok(Step::Last(change)));
+        assert_eq!(two.step(STRICT, &update_url(8), FIRST_TRY), Ok(Step::Last(change)));
     }
 
     #[test]
     fn remove_must_leave_a_working_quorum() {
         let removed = |id| Ok(Step::Last(Change::Remove { id }));
         let three = || cluster([voter(2), voter(3)]);
-        assert_eq!(three().step(STRICT, &Operation::Remove(2), false), removed(2));
-        assert_eq!(three().step(STRICT, &Operation::Remove(1), false), removed(1));
+        assert_eq!(three().step(STRICT, &Operation::Remove(2), FIRST_TRY), removed(2));
+        assert_eq!(three().step(STRICT, &Operation::Remove(1), FIRST_TRY), removed(1));
 
         let one_down = cluster([voter(2), down(3)]);
-        assert_eq!(one_down.step(STRICT, &Operation::Remove(3), false), removed(3));
+        assert_eq!(one_down.step(STRICT, &Operation::Remove(3), FIRST_TRY), removed(3));
         assert_eq!(refused(&one_down, &Operation::Remove(2)), Some(Refused::Unhealthy));
-        assert_eq!(one_down.step(LOOSE, &Operation::Remove(2), false), removed(2));
+        assert_eq!(one_down.step(LOOSE, &Operation::Remove(2), FIRST_TRY), removed(2));
 
-        assert_eq!(cluster([voter(2)]).step(STRICT, &Operation::Remove(1), false), removed(1));
+        assert_eq!(cluster([voter(2)]).step(STRICT, &Operation::Remove(1), FIRST_TRY), removed(1));
         assert_eq!(refused(&cluster([]), &Operation::Remove(1)), Some(Refused::NotEnoughStarted));
-        assert_eq!(cluster([]).step(LOOSE, &Operation::Remove(1), false), Err(Refused::NotEnoughStarted));
+        assert_eq!(cluster([]).step(LOOSE, &Operation::Remove(1), FIRST_TRY), Err(Refused::NotEnoughStarted));
 
         let with_learner = cluster([learner(2, 0)]);
-        assert_eq!(with_learner.step(STRICT, &Operation::Remove(2), false), removed(2));
+        assert_eq!(with_learner.step(STRICT, &Operation::Remove(2), FIRST_TRY), removed(2));
         assert_eq!(refused(&with_learner, &Operation::Remove(1)), Some(Refused::NotEnoughStarted));
 
         assert_eq!(refused(&three(), &Operation::Remove(99)), Some(Refused::NotFound));
-        assert_eq!(three().step(STRICT, &Operation::Remove(99), true), Ok(Step::Done));
+        assert_eq!(three().step(STRICT, &Operation::Remove(99), RETRY), Ok(Step::Done));
     }
 
     /// Member 2 was added as a voter and is still catching up. The only vote stays until it is
@@ -364,7 +373,7 @@ mod tests {
     #[test]
     fn last_voter_is_removed_only_after_a_promotion() {
         let catching_up = |matched| MemberStatus { is_voter: false, matched, ..voter(2) };
-        let step = cluster([catching_up(100)]).step(STRICT, &Operation::Remove(1), false);
+        let step = cluster([catching_up(100)]).step(STRICT, &Operation::Remove(1), FIRST_TRY);
         assert_eq!(step, Ok(Step::First(Change::Promote { id: 2 })));
         assert_eq!(refused(&cluster([catching_up(99)]), &Operation::Remove(1)), Some(Refused::Unhealthy));
     }
@@ -372,7 +381,7 @@ mod tests {
     #[test]
     fn learner_promotion_requires_90_percent_of_the_log() {
         let promoted = Ok(Step::Last(Change::Promote { id: 2 }));
-        assert_eq!(cluster([learner(2, 90)]).step(STRICT, &Operation::Promote(2), false), promoted);
+        assert_eq!(cluster([learner(2, 90)]).step(STRICT, &Operation::Promote(2), FIRST_TRY), promoted);
         assert_eq!(
             refused(&cluster([learner(2, 89)]), &Operation::Promote(2)),
             Some(Refused::LearnerNotReady)

@@ -59,7 +59,8 @@ impl Joining for DescribeService {
 
         let DescribeRequest { cluster, member, incarnations } = request.into_inner();
         let is_member = cluster == peers.cluster().0 && !view.machine().members().is_removed(member);
-        // The caller sees a conflict in the response.
+        // Store the caller's incarnations durably before confirming them. A conflict is not an
+        // error here, because the caller sees it in the response.
         if is_member && peers.incarnations().merge(MemberId(member), &incarnations).is_ok() {
             peers.incarnations().flushed().await;
         }

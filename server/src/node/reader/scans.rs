@@ -61,9 +61,13 @@ impl Scans {
         };
 
         let cost = self.scans.iter().map(Scan::load_cost).fold(0, usize::saturating_add);
-        self.scans.iter_mut().for_each(Scan::admit);
+        // A large selection was only measured. Repeat it now that its memory is reserved.
+        for scan in &mut self.scans {
+            scan.admit();
+        }
         self.select(None).await?;
 
+        // A cheap load runs in place, which saves a thread switch.
         let mut ranges = if cost <= Effort::STEP.0 { self.load()? } else { None };
         loop {
             if let Some(ranges) = ranges {
@@ -88,9 +92,12 @@ impl Scans {
             Ok(is_done && scan.load(self.view.store(), &mut effort, &mut |record| fetched.push(record))?)
         });
 
-        // Checked first: records are missing, without any damage, if a snapshot has replaced the store.
+        // Checked first: records are missing, without any damage, if a snapshot has replaced the
+        // store.
         let machine = self.view.machine_for(&self.history)?;
-        fetched.iter().for_each(|record| machine.index().cache(record));
+        for record in &fetched {
+            machine.index().cache(record);
+        }
         drop(machine);
 
         Ok(is_done?.then(|| self.scans.drain(..).map(Scan::finish).collect()))
@@ -99,6 +106,7 @@ impl Scans {
 
 impl Drop for Scans {
     fn drop(&mut self) {
+        // Freeing a large result would block the runtime thread.
         if self.scans.iter().map(Scan::bytes).sum::<usize>() >= DISCARD_BYTES {
             bulk::discard(std::mem::take(&mut self.scans));
         }

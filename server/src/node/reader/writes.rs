@@ -46,7 +46,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Runs the reads that apply has left out of a response. The write stands even if they fail.
+    /// Runs the reads that apply has left out of a response. Their failure does not undo the write.
     pub async fn complete(&self, budget: Option<&Budget>, written: Written) -> Result<Read<Response>, Error> {
         let Written { mut response, revision, deferred } = written;
         let Some(deferred) = deferred else {

@@ -63,6 +63,7 @@ impl WatchStream {
         WatchStream { watches, id, waker, author, state }
     }
 
+    /// Creates a watcher, if the stream's user may read its keys.
     pub fn create(&self, spec: &WatchSpec) -> Result<Created, CreateError> {
         {
             let machine = self.watches.view.machine();
@@ -78,6 +79,7 @@ impl WatchStream {
         let changes = changes.unwrap_or_else(|| *self.watches.auth_changes.borrow());
         let intervals: Vec<_> =
             self.watches.hub.lock().watchers.intervals(self.id, after).take(CHECKS_PER_STEP).collect();
+        // After a full step, the next call continues behind its last watcher.
         let checking = intervals.get(CHECKS_PER_STEP - 1).map(|(last, _)| (changes, *last));
 
         let mut denied = Vec::new();
@@ -99,6 +101,7 @@ impl WatchStream {
         state.denied.extend(denied);
         state.checking = checking;
         match checking {
+            // Charge a whole turn, so that the stream yields before the next step.
             Some(_) => state.work += WORK_PER_TURN,
             None => state.checked = changes,
         }
@@ -112,7 +115,7 @@ impl WatchStream {
     /// Requests a progress report, which is sent once all watchers of the stream have caught up.
     pub fn request_progress(&self) {
         self.watches.hub.lock().watchers.progress_request(self.id);
-        // It visits all watchers that have something to send.
+        // Charged as work, because the request visits all watchers that have something to send.
         self.state.lock().work += WORK_PER_TURN / 4;
     }
 
@@ -168,6 +171,9 @@ impl WatchStream {
                     if self.author.is_some() {
                         return Ok(Next::Events(delivery));
                     }
+
+                    // A stream without an author belongs to a recipe, which may have to move to a
+                    // blocking thread before it handles the events.
                     offload::retain(delivery.events().take(WORK_PER_TURN).map(growth).sum());
                     state.held = Some(delivery);
                 }
@@ -190,12 +196,15 @@ impl WatchStream {
         }
     }
 
+    /// Returns the held events once the recipe runs on a suitable thread. They stay in the state
+    /// until then, so that cancellation cannot lose them.
     async fn take_held(&self) -> Option<Delivery> {
         let count = self.state.lock().held.as_ref()?.count();
         offload::charge(count).await;
         self.state.lock().held.take()
     }
 
+    /// Waits for the read of history in progress, if there is one. Cancel-safe.
     async fn finish_reading(&self) -> Result<(), Fatal> {
         let result = poll_fn(|context| match &mut self.state.lock().reading {
             Some(reading) => reading.poll_join_next(context),
@@ -212,6 +221,7 @@ fn growth(event: &Event) -> isize {
     if event.record_id.tombstone { -1 } else { isize::from(event.previous == Previous::Nothing) }
 }
 
+/// Reads past changes from the store and passes them to the watchers that requested them.
 async fn read_history(watches: Watches, request: HistoryRequest) -> Result<(), Fatal> {
     let (changes, reached) = history::read(&watches.view, &watches.large, &request).await?;
     let compacted = watches.view.machine().floor(&request.interval);
@@ -230,6 +240,7 @@ impl Drop for WatchStream {
     fn drop(&mut self) {
         self.watches.update(|hub| {
             hub.wakers.remove(&self.id);
+            // A stream with many watchers is closed in steps by the hub's task.
             if !hub.watchers.close_stream_partly(self.id, REMOVALS_ON_DROP) {
                 hub.closing.push(self.id);
             }

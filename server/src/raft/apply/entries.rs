@@ -54,6 +54,7 @@ impl Origin {
 }
 
 impl StateMachine {
+    /// Applies entries in order, and yields whenever the budget of work is spent.
     pub(super) async fn apply_entries(&mut self, entries: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let view = self.view.clone();
         let _guard = view.write_lock.lock().await;
@@ -152,6 +153,7 @@ impl StateMachine {
         Ok(Progress::Unfinished(Box::new(LargeEntry { origin, execution })))
     }
 
+    /// Runs a large entry's remaining steps, then makes all its changes visible at once.
     async fn apply_large(&mut self, entry: Box<LargeEntry>) -> io::Result<()> {
         let LargeEntry { origin, mut execution } = *entry;
         let view = self.view.clone();
@@ -186,7 +188,7 @@ impl StateMachine {
     /// Passes an entry's effects to the listener, and then its response to the proposer.
     fn report(&mut self, Applied { origin, result }: Applied) {
         self.enter_leader_term(&origin.log_id);
-        let reply = result.map(|Outcome { result: answer, revision, effects, deferred: reads }| {
+        let reply = result.map(|Outcome { result, revision, effects, deferred: reads }| {
             if !effects.is_empty() {
                 self.listener.on_applied(position(&origin.log_id), effects);
             }
@@ -195,7 +197,7 @@ impl StateMachine {
             // intact.
             let deferred = (!reads.scans.is_empty())
                 .then(|| Box::new(Deferred { reads, history: self.view.retain_history() }));
-            Reply { result: answer, revision, index: origin.log_id.index, deferred }
+            Reply { result, revision, index: origin.log_id.index, deferred }
         });
 
         match (origin.proposal, reply, origin.responder) {

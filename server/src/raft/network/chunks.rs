@@ -68,6 +68,7 @@ impl SnapshotSplitter {
 
     /// Returns the next chunk, or `None` after the last one.
     pub fn next_chunk(&mut self) -> io::Result<Option<SnapshotPiece>> {
+        // The next phase is `Records`, unless an arm sets another.
         let chunk = match std::mem::replace(&mut self.phase, Phase::Records) {
             Phase::Head(head) => Piece::Head(head),
             Phase::Records => {

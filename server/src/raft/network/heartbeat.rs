@@ -39,7 +39,8 @@ impl Connection {
     ) -> Result<StreamAppendResult<TypeConfig>, Unreachable<TypeConfig>> {
         let term = request.vote.leader_id.term;
         if let Some(matched) = request.prev_log_id {
-            // It may have come from a snapshot, which the stream of entries does not see.
+            // The follower may have reached this index by a snapshot, which the stream of entries
+            // does not see.
             self.heartbeats.contacts.lock().acknowledge(self.target, term, matched.index);
         }
 
@@ -63,12 +64,16 @@ impl Connection {
             self.heartbeat_stream = None;
         }
 
+        // A heartbeat only names an entry that the follower has acknowledged, so a conflict means
+        // that the follower has lost data.
         match result {
             Err(StreamAppendError::Conflict(entry)) => Err(self.report_loss(entry.index)),
             result => Ok(result),
         }
     }
 
+    /// Logs once that the follower has lost acknowledged entries, and returns the error for
+    /// openraft.
     fn report_loss(&mut self, index: u64) -> Unreachable<TypeConfig> {
         if !std::mem::replace(&mut self.silence.loss_logged, true) {
             tracing::error!(
@@ -76,7 +81,7 @@ impl Connection {
                 "a member has lost log entries that it had acknowledged; remove it, and add it again with an empty data directory"
             );
         }
-        self.unreachable("it has lost acknowledged entries")
+        self.unreachable("the member has lost acknowledged entries")
     }
 
     /// Sends the heartbeat on the open stream, or on a new one if that has ended.
@@ -86,7 +91,8 @@ impl Connection {
         term: u64,
     ) -> Result<AppendResponse, Unreachable<TypeConfig>> {
         let Heartbeats { interval, contacts, acks } = self.heartbeats.clone();
-        // Repetitions would otherwise make the voters reject the next leader.
+        // Stop repeating after a handover or while muted, or the voters would reject the next
+        // leader.
         let is_still_leader = || {
             let table = contacts.lock();
             table.transferred_term != term && table.muted_term != Some(term)

@@ -25,7 +25,7 @@ const UNSENT_MAX: usize = 4;
 pub struct HeartbeatStream {
     requests: mpsc::Sender<AppendRequest>,
     responses: Streaming<AppendResponse>,
-    /// Heartbeats sent but not answered yet. Responses arrive in the order of the requests.
+    /// Heartbeats without a response yet. Responses arrive in the order of the requests.
     unacked: VecDeque<Sent>,
     target: u64,
     acks: FollowerAcks,
@@ -74,13 +74,15 @@ impl HeartbeatStream {
         self.wait_for_response(request, interval, repeat).await
     }
 
-    /// Waits for the response to the last heartbeat sent; see [`HeartbeatStream::request`].
+    /// Waits for the response to the last heartbeat sent, and repeats `request` meanwhile; see
+    /// [`HeartbeatStream::round_trip`].
     pub async fn wait_for_response(
         &mut self,
         request: AppendRequest,
         interval: Duration,
         repeat: impl Fn() -> bool,
     ) -> Result<AppendResponse, Status> {
+        // Responses to earlier heartbeats arrive first.
         let mut responses_to_skip = self.unacked.len() - 1;
         let mut timer = pin!(sleep(interval));
 

@@ -44,7 +44,7 @@ impl Inbound {
         Inbound { raft, guard, contacts, election_timeout, latest }
     }
 
-    /// Returns whether this member should not become the leader.
+    /// Returns whether a disk of this member is stalled, so that it should not become the leader.
     pub fn is_stalled(&self) -> bool {
         Disk::stalled(&self.contacts.lock().disks, self.election_timeout.as_millis() as u64).is_some()
     }
@@ -55,6 +55,7 @@ impl Inbound {
             return Err(io::Error::other(failure));
         }
 
+        // A request from a former leader needs no check, because openraft rejects it.
         if self.guard.is_current(&request.vote) {
             self.guard.check_append(request)?;
             let leader =
@@ -73,8 +74,11 @@ impl Inbound {
         Ok((AppendResponse { disks, ..message::append_response(&result) }, result.is_ok()))
     }
 
+    /// Decides the result of a request on the heartbeat stream.
     async fn accept(&self, request: Request) -> io::Result<StreamAppendResult<TypeConfig>> {
         let stopped = || io::Error::other("consensus has stopped");
+
+        // Only an empty request of the current leader can bypass openraft.
         if !self.guard.is_current(&request.vote) || !request.entries.is_empty() {
             self.admit(&request)?;
             let result = self.raft.stream_append(stream::iter([request])).boxed().next().await;

@@ -34,6 +34,7 @@ pub fn leader_vote(encoded: Option<RaftVote>) -> io::Result<Vote> {
     if vote.committed { Ok(vote) } else { Err(malformed("the sender is not an elected leader")) }
 }
 
+/// Encodes a request. Consecutive entries of one leader form a run, which states their ID once.
 pub fn append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendRequest {
     let mut runs: Vec<EntryRun> = Vec::with_capacity(1);
     let entry_count = request.entries.len();
@@ -66,6 +67,8 @@ pub fn next_append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendR
     AppendRequest { silent, ..append_request(request) }
 }
 
+/// Decodes a request. Fails unless its entries are consecutive, and none is from a later leader
+/// than the sender.
 pub fn decode_append_request(message: AppendRequest) -> io::Result<AppendEntriesRequest<TypeConfig>> {
     let vote = leader_vote(message.vote)?;
     let previous = message.previous.as_ref().map(position);
@@ -95,7 +98,7 @@ pub fn decode_append_request(message: AppendRequest) -> io::Result<AppendEntries
     if last_leader.is_some_and(|last_leader| last_leader > sender)
         || committed.is_some_and(|id: LogId| *id.committed_leader_id() > sender)
     {
-        return Err(malformed("it refers to entries of a later leader than the sender"));
+        return Err(malformed("the request refers to entries of a later leader than its sender"));
     }
 
     Ok(AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit: committed })

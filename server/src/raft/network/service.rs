@@ -122,6 +122,7 @@ impl Replication for Service {
         Ok(Response::new(responses.chain(trailing_error).boxed()))
     }
 
+    /// Handles a request for a vote or a pre-vote.
     async fn ballot(&self, request: Request<BallotRequest>) -> Result<Response<BallotResponse>, Status> {
         let caller = self.peers.caller(request.metadata())?;
         let message = request.into_inner();
@@ -157,10 +158,12 @@ impl Replication for Service {
         &self,
         request: Request<TransferRequest>,
     ) -> Result<Response<TransferResponse>, Status> {
+        // A leader that has removed itself still hands over.
         let caller = self.peers.caller_or_removed(request.metadata())?;
         let request = message::decode_transfer_request(request.into_inner()).map_err(invalid_argument)?;
         check_voter(request.from_leader().leader_id.node_id, caller)?;
 
+        // A transfer to the sender itself is the resignation of a restarted leader.
         if *request.to_node_id() == caller.0 {
             self.detector.resigned(*request.from_leader());
         } else if *request.to_node_id() == self.peers.local_id().0 && self.inbound.is_stalled() {
@@ -174,6 +177,8 @@ impl Replication for Service {
 }
 
 impl Service {
+    /// Receives and installs a snapshot, unless its sender no longer leads. Returns this member's
+    /// vote.
     async fn receive_snapshot(
         &self,
         mut chunks: Streaming<SnapshotPiece>,
@@ -222,7 +227,7 @@ impl Service {
         }
 
         let Some(last) = meta.last_log_id else {
-            return Err(invalid_argument(malformed("it has no last log ID")));
+            return Err(invalid_argument(malformed("the last log ID is missing")));
         };
         let is_from_later_leader =
             *last.committed_leader_id() > CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
@@ -230,7 +235,7 @@ impl Service {
             .local_committed
             .is_some_and(|committed| last > committed && last.index <= committed.index);
         if is_from_later_leader || overwrites_committed {
-            return Err(invalid_argument(malformed("it conflicts with the local log")));
+            return Err(invalid_argument(malformed("the last log ID conflicts with the local log")));
         }
         Ok(None)
     }
@@ -246,6 +251,7 @@ async fn receive_chunks(
         let chunk = match chunks.message().await {
             Ok(Some(chunk)) => chunk,
             result => {
+                // Dropping a partial snapshot may block on the disk.
                 run_in_background(background, move || {
                     drop(assembler);
                     Ok(())
@@ -301,6 +307,7 @@ impl Default for AppendWindow {
 }
 
 impl AppendWindow {
+    /// Waits until the window has capacity for a request. An oversized request takes all of it.
     async fn acquire(&self, bytes: usize, silent: bool) {
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNWRITTEN_BYTES_MAX);
         let permit =
@@ -314,7 +321,8 @@ impl AppendWindow {
     }
 }
 
-/// Returns the stream's requests until it ends or an invalid one arrives. Reports the end.
+/// Returns the stream's requests until it ends or an invalid one arrives. An error is left in
+/// `window`, and the end of the stream triggers the failure detector.
 fn incoming(
     requests: Streaming<AppendRequest>,
     caller: MemberId,
@@ -347,6 +355,7 @@ fn incoming(
     })
 }
 
+/// Decodes and validates a request of `caller`. Returns it with the size of its payloads in bytes.
 fn decode_request(
     message: AppendRequest,
     caller: MemberId,

@@ -68,7 +68,7 @@ fn entries_round_trip_without_copying() {
 }
 
 #[test]
-fn only_requests_without_entries_are_silent() {
+fn append_request_needs_no_response_only_without_entries() {
     let decode = |request| message::decode_append_request(request).unwrap();
     assert!(!message::next_append_request(decode(request())).silent);
     assert!(message::next_append_request(decode(AppendRequest { runs: Vec::new(), ..request() })).silent);
@@ -104,9 +104,9 @@ fn store(dir: &tempfile::TempDir, name: &str) -> Store {
     Store::open(&dir.path().join(name), StoreOptions::default()).unwrap()
 }
 
-fn applied(index: u64, revision: i64, installed: bool) -> Applied {
+fn applied(index: u64, revision: i64) -> Applied {
     let position = Some(LogPosition { term: 5, node: 1, index });
-    Applied { position, membership_position: position, revision, installed, ..Applied::default() }
+    Applied { position, membership_position: position, revision, ..Applied::default() }
 }
 
 /// Returns a store that holds keys of the revisions 2 to `last`.
@@ -120,7 +120,7 @@ async fn populated_store(dir: &tempfile::TempDir, last: i64) -> Store {
         Write::Record { at, bytes: record.encode_to_vec().into() }
     };
 
-    let applied = applied(500, last, false).encode_to_vec().into();
+    let applied = applied(500, last).encode_to_vec().into();
     store.write((2..=last).map(record).collect(), applied).unwrap();
     store.settled().await.unwrap();
     store
@@ -134,6 +134,7 @@ fn split(source: &Store) -> (Applied, Vec<SnapshotPiece>) {
     (head.applied.unwrap(), std::iter::from_fn(|| splitter.next_chunk().unwrap()).collect())
 }
 
+/// Installs the snapshot in `chunks`. Returns false if they end before it is complete.
 fn assemble_and_install(view: &View, applied: Applied, chunks: Vec<SnapshotPiece>) -> std::io::Result<bool> {
     let mut assembler = SnapshotAssembler::new(StateLoader::begin(view, applied, 1 << 20)?);
     for chunk in chunks {
@@ -193,7 +194,8 @@ async fn start_recovers_from_crash_between_install_and_purge() {
         let dir = tempfile::tempdir().unwrap();
         let wal = Wal::open(Arc::new(Files), &dir.path().join("wal"), WalOptions::default()).unwrap();
         let store = store(&dir, "state");
-        store.write(Vec::new(), applied(500, 9, installed).encode_to_vec().into()).unwrap();
+        let applied = Applied { installed, ..applied(500, 9) };
+        store.write(Vec::new(), applied.encode_to_vec().into()).unwrap();
         let view = Arc::new(View::new(Machine::new(1 << 20), store));
 
         let started = Consensus::start(options(), wal.clone(), view, Arc::new(NoListener), peers(2)).await;
@@ -213,11 +215,11 @@ async fn silent_request_gets_a_response_only_if_rejected() {
     let view = Arc::new(View::new(Machine::new(1 << 20), store(&dir, "state")));
     let follower = Consensus::start(options(), wal, view, Arc::new(NoListener), peers(2)).await.unwrap();
 
-    let request = |term, silent| {
+    let request = |(term, silent)| {
         let vote = Some(RaftVote { term, ..VOTE });
         AppendRequest { vote, silent, ..AppendRequest::default() }
     };
-    let requests = [request(7, false), request(7, true), request(7, false), request(6, true)];
+    let requests = [(7, false), (7, true), (7, false), (6, true)].map(request);
     let sent = peers(VOTE.node).request_to(2, futures::stream::iter(requests));
     let responses = ReplicationClient::new(follower.replication()).append(sent).await.unwrap().into_inner();
 

@@ -41,6 +41,7 @@ fn open_log(disk: &FakeDisk, workers: Workers) -> Wal {
 /// Returns a log whose entries up to 150 are of the first term.
 fn follower_log(disk: &FakeDisk, workers: Workers) -> Wal {
     let wal = open_log(disk, workers);
+    // The bytes are the encoding of a blank entry.
     let blank = codec::entry_bytes(&codec::entry(id(1, 1), vec![0x08, 1].into()).unwrap());
     wal.append((0..=150).map(|index| (id(1, index), blank.clone())).collect(), |outcome| outcome.unwrap());
     wal.save_vote(wal::Vote { term: 2, node: 2, committed: true }, |outcome| outcome.unwrap());

@@ -52,6 +52,7 @@ impl RenewalBroadcast {
     /// last their TTL from then. Fails if this member does not lead, or is no longer sure to.
     pub async fn replicate(&self, ids: &[LeaseId]) -> Result<(), Unavailable> {
         let leader = self.record_locally(ids.iter().copied())?;
+        // A sole voter is a majority by itself.
         if self.consensus.voters() == [leader.member] {
             return Ok(());
         }
@@ -80,6 +81,7 @@ impl RenewalBroadcast {
     pub async fn sync_local_records(&self) {
         loop {
             tokio::time::sleep(self.peers.response_timeout() / CHECKS_PER_TIMEOUT).await;
+            // With no leases, this only checks that this member leads.
             let Ok(leader) = self.record_locally([]) else { continue };
 
             let resets = self.shared_lessor.lessor.lock().record_status().resets;
@@ -105,7 +107,8 @@ impl RenewalBroadcast {
 
         let now = self.shared_lessor.now();
         let times = lessor.lease_sync(after, LEASES_PER_MESSAGE, now)?;
-        lessor.apply_sync(resets, applied, &times, times.is_empty(), now);
+        let is_last = times.is_empty();
+        lessor.apply_sync(resets, applied, &times, is_last, now);
         times.last().map(|last| last.id)
     }
 
@@ -188,6 +191,7 @@ impl Broadcaster {
             let renewed: Vec<i64> = ids().map(|id| id.0).collect();
             self.rounds += 1;
             self.update_voters(leader);
+            // The leader has just recorded the round itself, which counts if it is a voter.
             let acks = usize::from(self.voters.contains(&leader.member));
             let timeout_ms = self.broadcast.peers.response_timeout().as_millis() as u64;
             let deadline = self.broadcast.shared_lessor.now().plus(timeout_ms);
@@ -214,6 +218,7 @@ impl Broadcaster {
         }
     }
 
+    /// Adopts the current voters, and drops the idle streams of former voters and earlier terms.
     fn update_voters(&mut self, leader: LeaderTerm) {
         self.leader = leader;
         self.voters = self.broadcast.consensus.voters();
@@ -252,6 +257,7 @@ impl Broadcaster {
         Some(voter)
     }
 
+    /// Starts a request with these renewals and the next part of the voter's sync, if there is one.
     fn send_to(&mut self, mut voter: Voter, renewed: Vec<i64>, round: Option<u64>) {
         let sync = voter.next_sync(&self.broadcast);
         let request = WitnessRequest { term: voter.leader.term, renewed, sync };
@@ -260,6 +266,7 @@ impl Broadcaster {
         let peers = self.broadcast.peers.clone();
         self.responses.push(Box::pin(async move {
             let result = voter.request(&peers, request).await;
+            // The voter stays busy during the delay, which paces the retries.
             if result.is_err() {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -267,6 +274,7 @@ impl Broadcaster {
         }));
     }
 
+    /// Counts a voter's response, then sends it the next request or marks it as idle.
     fn on_response(&mut self, mut voter: Voter, round: Option<u64>, result: VoterResult) {
         let member = voter.member;
         self.busy.remove(&member);
@@ -282,6 +290,7 @@ impl Broadcaster {
             }
             Err(status) => {
                 tracing::debug!(member = %MemberId(member), %status, "cannot replicate lease renewals to a voter");
+                // Start over with a new stream, and allow the round to be resent.
                 voter = Voter::new(member, self.leader);
                 if is_current_round && let Some(round) = &mut self.round {
                     round.sent_to.remove(&member);
@@ -294,6 +303,7 @@ impl Broadcaster {
         }
         let Some(voter) = self.try_send_round(voter) else { return };
 
+        // Continue a sync only while no renewals wait, because they take priority.
         let has_queued = !self.broadcast.batch.lock().is_empty();
         let is_syncing = matches!(voter.sync, SyncProgress::Sending { .. });
         if is_syncing && !has_queued && self.broadcast.shared_lessor.lessor.lock().has_report() {
@@ -360,6 +370,7 @@ impl Voter {
         Some(LeaseSync { resets, leases: leases.iter().map(to_wire).collect(), last: is_last, applied })
     }
 
+    /// Sends a request, opening the stream if necessary, and waits up to one election timeout.
     async fn request(&mut self, peers: &Peers, message: WitnessRequest) -> VoterResult {
         let exchange = async {
             let target = LeaderTerm { term: self.leader.term, member: self.member };
@@ -390,6 +401,7 @@ impl Voter {
             {
                 progress
             }
+            // The records are newly incomplete, or were reset again: restart the sync.
             _ => SyncProgress::Waiting { resets: response.resets, until: applied },
         };
 

@@ -67,6 +67,7 @@ pub async fn collect_reports(
         "collected lease deadlines from the voters"
     );
 
+    // Apply the reports in batches, so that the lessor is never locked for long.
     let quorum_report = QuorumReport { others: reports, majority };
     let mut after = None;
     loop {
@@ -85,6 +86,7 @@ pub async fn collect_reports(
     }
 }
 
+/// Fetches a voter's report, retrying until it succeeds or the future is dropped.
 async fn fetch_report_with_retry(
     shared_lessor: &SharedLessor,
     peers: &Peers,
@@ -93,12 +95,9 @@ async fn fetch_report_with_retry(
     applied_index: u64,
 ) -> VoterReport {
     loop {
-        match tokio::time::timeout(
-            2 * peers.response_timeout(),
-            fetch_report(shared_lessor, peers, member, term, applied_index),
-        )
-        .await
-        {
+        let fetch = fetch_report(shared_lessor, peers, member, term, applied_index);
+        // The voter may itself wait for one timeout, until it has applied `applied_index`.
+        match tokio::time::timeout(2 * peers.response_timeout(), fetch).await {
             Ok(Ok(report)) => return report,
             Ok(Err(status)) => {
                 tracing::debug!(member = %MemberId(member), %status, "cannot fetch lease deadlines from a member; retrying");

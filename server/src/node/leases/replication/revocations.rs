@@ -9,7 +9,8 @@ use crate::node::read_index::ReadIndex;
 use crate::peers::{Lane, Peers};
 use crate::raft::{Consensus, Unavailable};
 
-/// Returns the index as the leader.
+/// Returns the log index after which no committed entry revokes one of these leases or their
+/// grants. Fails unless this member leads.
 pub async fn last_revocation_as_leader(
     consensus: &Consensus,
     read_index: &ReadIndex,
@@ -20,7 +21,7 @@ pub async fn last_revocation_as_leader(
     Ok(last.unwrap_or(0).min(committed))
 }
 
-/// Requests the index from the leader.
+/// Calls [`last_revocation_as_leader`] on the member `leader`.
 pub async fn last_revocation_at(peers: &Peers, leader: u64, ids: &[LeaseId]) -> Result<u64, Unavailable> {
     let channel = peers.channel(leader, Lane::Forwarding).ok_or(Unavailable::NoLeader)?;
     let request = LastRevocationRequest { leases: ids.iter().map(|id| id.0).collect() };

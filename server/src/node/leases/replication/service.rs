@@ -20,7 +20,7 @@ use crate::node::read_index::ReadIndex;
 use crate::peers::Peers;
 use crate::raft::{Consensus, LeaderTerm};
 
-/// Clones share their state.
+/// gRPC service with which a voter records and reports lease deadlines. Clones share their state.
 #[derive(Clone)]
 pub struct Service {
     shared_lessor: Arc<SharedLessor>,
@@ -61,6 +61,8 @@ impl Service {
         Err(Status::failed_precondition(text))
     }
 
+    /// Records a leader's renewals and sync. Fails unless they arrived on the caller's latest
+    /// stream.
     fn record(&self, caller: u64, stream: u64, message: &WitnessRequest) -> Result<WitnessResponse, Status> {
         let mut lessor = self.lock_for_leader(LeaderTerm { term: message.term, member: caller })?;
         if self.streams.lock().get(&caller) != Some(&stream) {
@@ -79,6 +81,7 @@ impl Service {
         Ok(WitnessResponse { resets: status.resets, complete: status.complete, applied })
     }
 
+    /// Returns the next page of this member's records, which is empty after the last one.
     fn report(&self, leader: LeaderTerm, after: Option<LeaseId>) -> Result<RecallResponse, Status> {
         let leases =
             self.lock_for_leader(leader)?.report(after, LEASES_PER_MESSAGE, self.shared_lessor.now());
@@ -90,6 +93,7 @@ impl Service {
 impl Witness for Service {
     type TellStream = ResponseStream<WitnessResponse>;
 
+    /// Records the renewals that a leader streams, and acknowledges each message.
     async fn tell(
         &self,
         request: Request<Streaming<WitnessRequest>>,
@@ -123,10 +127,12 @@ impl Witness for Service {
 
     type RecallStream = ResponseStream<RecallResponse>;
 
+    /// Streams this member's records to a new leader, once it has applied as much as that leader.
     async fn recall(&self, request: Request<RecallRequest>) -> Result<Response<Self::RecallStream>, Status> {
         let member = self.peers.caller(request.metadata())?.0;
         let RecallRequest { term, applied: index } = request.into_inner();
         let leader = LeaderTerm { term, member };
+        // Reject the wrong leader before waiting. Each page checks the vote again.
         drop(self.lock_for_leader(leader)?);
 
         let mut applied = self.consensus.applied();
