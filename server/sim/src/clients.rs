@@ -34,6 +34,7 @@ pub enum Workload {
 pub struct LeaseState {
     lease: Option<i64>,
     ttl_s: i64,
+    /// Number of keys left to attach to the lease.
     keys: u64,
     /// Number of renewals left before it releases or abandons the lease.
     renewals: u64,
@@ -48,8 +49,9 @@ pub struct Client {
     in_flight: Option<(usize, u64)>,
     next_ms: u64,
     sequence: u64,
-    /// Last known revision of a plain key, and revision of the last response header.
+    /// Modification revision that the next swap expects, taken from the last response.
     key_revision: i64,
+    /// Revision in the last response header.
     header_revision: i64,
     bugs: ClientBugs,
 }
@@ -63,11 +65,12 @@ pub struct ClientBugs {
     pub duplicate_puts: bool,
 }
 
-/// Time after which such a put is proposed again.
+/// Time after which [`ClientBugs::duplicate_puts`] proposes a put again.
 const DUPLICATE_DELAY: Duration = Duration::from_millis(300);
 
 impl Client {
     pub fn new(number: usize, workload: Workload, rng: Rng, bugs: ClientBugs) -> Client {
+        // Spreads the clients over the members. `tick` wraps the index around.
         let member = number;
         Client {
             number,
@@ -137,14 +140,15 @@ impl Client {
     }
 
     /// Switches to a random member after a short pause.
-    fn switch_member(&mut self, now_ms: u64, members: usize) {
-        self.member = self.rng.below(members as u64) as usize;
+    fn switch_member(&mut self, now_ms: u64, member_count: usize) {
+        self.member = self.rng.below(member_count as u64) as usize;
         self.next_ms = now_ms + 10 + self.rng.below(200);
     }
 
     fn next_request(&mut self) -> ClientRequest {
         match self.workload.clone() {
             Workload::Worker => self.next_key_request(),
+            // Reads before each compaction, to learn the current revision.
             Workload::Compactor if self.sequence.is_multiple_of(2) => {
                 self.sequence += 1;
                 ClientRequest::Get { key: Bytes::from_static(b"k/a"), serializable: true }
@@ -171,6 +175,8 @@ impl Client {
         }
     }
 
+    /// Returns the next request in a lease's life cycle: the grant, puts of its keys, renewals, and
+    /// finally a revocation or a last query.
     fn next_lease_request(&mut self, mut state: LeaseState) -> ClientRequest {
         let request = match state.lease {
             None => {
@@ -211,7 +217,8 @@ impl Client {
         format!("{}-{}", self.number, self.sequence).into()
     }
 
-    fn handle_reply(&mut self, reply: &Reply, now_ms: u64, members: usize) {
+    /// Updates the client's state from a response, and schedules the next request.
+    fn handle_reply(&mut self, reply: &Reply, now_ms: u64, member_count: usize) {
         self.next_ms = now_ms + self.rng.below(60);
         if let Some(revision) = reply.revision() {
             self.header_revision = revision;
@@ -226,14 +233,14 @@ impl Client {
         let failed = matches!(reply, Reply::Unknown(_))
             || matches!(reply, Reply::Refused(reason) if reason == "NoLeader");
         if failed {
-            self.switch_member(now_ms, members);
+            self.switch_member(now_ms, member_count);
         }
 
         match &mut self.workload {
             Workload::Worker => {}
             Workload::Compactor => self.next_ms = now_ms + 500 + self.rng.below(1_500),
             Workload::Holder(state) => {
-                let lease_ended = match reply {
+                let is_done_with_lease = match reply {
                     Reply::Granted { lease, ttl_s, .. } => {
                         state.lease = Some(*lease);
                         state.ttl_s = *ttl_s;
@@ -246,9 +253,10 @@ impl Client {
                     _ => false,
                 };
 
-                if lease_ended {
+                if is_done_with_lease {
                     *state = LeaseState::default();
                 } else if state.keys == 0 && !failed {
+                    // Renews after about a third of the TTL, with jitter.
                     let third_of_ttl_ms = state.ttl_s.unsigned_abs() * 1_000 / 3;
                     self.next_ms = now_ms + third_of_ttl_ms / 2 + self.rng.below(third_of_ttl_ms + 1);
                 }

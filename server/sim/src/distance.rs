@@ -10,15 +10,15 @@ use crate::trio::{Observations, Trio};
 /// A member did not begin to serve.
 pub fn run_with_latency(seed: u64, round_trip_ms: u64, duration_ms: u64) -> Result<Observations, String> {
     let one_way_ms = round_trip_ms / 2;
-    let mut trio = Trio::start(seed, (one_way_ms.saturating_sub(2), one_way_ms))?;
-    trio.start_clients()?;
-    trio.advance(duration_ms);
+    let mut cluster = Trio::start(seed, (one_way_ms.saturating_sub(2), one_way_ms))?;
+    cluster.start_clients()?;
+    cluster.advance(duration_ms);
 
-    let follower = trio.find_by_leadership(false)?;
-    trio.kill(follower);
-    trio.advance(duration_ms);
+    let follower = cluster.follower()?;
+    cluster.kill(follower);
+    cluster.advance(duration_ms);
 
-    trio.restart(follower)?;
-    trio.advance(duration_ms);
-    Ok(trio.observations())
+    cluster.restart(follower)?;
+    cluster.advance(duration_ms);
+    Ok(cluster.observations())
 }

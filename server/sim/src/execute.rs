@@ -18,6 +18,8 @@ use tenured::raft::Unavailable;
 use crate::journal::{ClientRequest, KeyState, Reply};
 use crate::member::MemberHandles;
 
+/// Sends a request to a member. An error becomes [`Reply::Refused`] if the request certainly had no
+/// effect, and [`Reply::Unknown`] otherwise.
 pub async fn run(handles: &MemberHandles, request: ClientRequest) -> Reply {
     match send(handles, request).await {
         Ok(reply) => reply,
@@ -72,9 +74,10 @@ async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, 
         }
         ClientRequest::Renew { lease } => {
             let ids = [LeaseId(lease)];
-            let known = leases.renew(&ids).await?.completed.first().map(|(_, ttl_s)| *ttl_s);
-            let ttl_s = match known {
+            let immediate_ttl_s = leases.renew(&ids).await?.completed.first().map(|(_, ttl_s)| *ttl_s);
+            let ttl_s = match immediate_ttl_s {
                 Some(ttl_s) => Some(ttl_s),
+                // The renewal could not complete immediately, so wait for its result.
                 None => leases.renew_waiting(&ids).await?.first().copied(),
             };
             Reply::Renewed { ttl_s: ttl_s.unwrap_or(-1) }
@@ -83,7 +86,8 @@ async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, 
             Reply::Revoked { revision: leases.revoke(Some(Author::default()), LeaseId(lease)).await?.0 }
         }
         ClientRequest::TimeToLive { lease } => {
-            let (remaining, revision) = leases.time_to_live(None, LeaseId(lease), false).await?;
+            let with_keys = false;
+            let (remaining, revision) = leases.time_to_live(None, LeaseId(lease), with_keys).await?;
             Reply::TimeToLive {
                 revision: revision.0,
                 granted_s: remaining.map(|remaining| remaining.granted_s),
@@ -96,6 +100,7 @@ fn command(operation: Operation) -> Command {
     Command { operation: Some(operation), ..Command::default() }
 }
 
+/// Returns a transaction that puts the key if it was last modified at `revision`, or else reads it.
 fn swap_txn(key: Bytes, revision: i64, value: Bytes) -> TxnRequest {
     let compare = Compare {
         result: CompareResult::Equal as i32,

@@ -5,7 +5,7 @@ use std::fmt;
 use tenured::ids::Rng;
 
 use crate::member::{CrashKind, DISK_MS, HUNG, Member, member_id};
-use crate::network::{Block, Network};
+use crate::network::{Block, HEALTHY_DELAY_MS, Network};
 
 /// A single fault.
 #[derive(Clone, Debug)]
@@ -110,7 +110,8 @@ impl Faults {
     pub fn tick(&mut self, now_ms: u64, members: &mut [Member], network: &Network) -> Option<Fault> {
         self.repair_due(now_ms, members, network);
         self.restart(now_ms, members);
-        if self.transfers_ms.extract_if(.., |due_ms| *due_ms <= now_ms).count() > 0 {
+        let due_transfers = self.transfers_ms.extract_if(.., |due_ms| *due_ms <= now_ms).count();
+        if due_transfers > 0 {
             self.transfer_leadership(members);
         }
 
@@ -152,6 +153,7 @@ impl Faults {
         let due: Vec<usize> =
             self.down.iter().filter(|(due_ms, _)| *due_ms <= now_ms).map(|(_, member)| *member).collect();
         for index in due {
+            // A member that is still shutting down stays in the list until it has exited.
             if members[index].process.is_none() {
                 self.down.retain(|(_, member)| *member != index);
                 let rng = Rng::seeded(self.rng.next_u64());
@@ -163,10 +165,12 @@ impl Faults {
     fn random_fault(&mut self, members: &[Member]) -> Fault {
         let count = members.len() as u64;
         let member = self.choose_target(members);
+        // Differs from `member`, unless the cluster has only one.
         let other = (member + 1 + self.rng.below(count.max(2) - 1) as usize) % members.len();
         let ms = 200 + self.rng.below(3_500);
         let single_member = members.len() == 1;
 
+        // Only the first seven cases apply to a cluster of one member.
         match self.rng.below(if single_member { 7 } else { 21 }) {
             0 | 1 => Fault::Crash {
                 member,
@@ -205,15 +209,14 @@ impl Faults {
 
     /// Chooses a member at random. The leader is more likely than others.
     fn choose_target(&mut self, members: &[Member]) -> usize {
-        let is_leader = |member: &&Member| {
-            member.handles().is_some_and(|handles| handles.consensus.leadership().borrow().is_leader)
-        };
-        match members.iter().find(is_leader).filter(|_| self.rng.below(2) == 0) {
+        let leader = members.iter().find(|member| member.is_leader());
+        match leader.filter(|_| self.rng.below(2) == 0) {
             Some(leader) => leader.index,
             None => self.rng.below(members.len() as u64) as usize,
         }
     }
 
+    /// Injects a fault, and schedules its repair if it needs one.
     fn inject(&mut self, fault: &Fault, now_ms: u64, members: &mut [Member], network: &Network) {
         match fault {
             Fault::Crash { member, kind, down_ms } => {
@@ -245,7 +248,7 @@ impl Faults {
             Fault::Isolate { member, ms } => self.split(&[*member], now_ms + ms, members.len(), network),
             Fault::Split { side, ms } => self.split(side, now_ms + ms, members.len(), network),
             Fault::OneWay { from, to, ms } => {
-                network.cut(*from, *to, true);
+                network.cut(*from, *to);
                 self.active.push((now_ms + ms, ActiveFault::Cut { from: *from, to: *to }));
             }
             Fault::Delay { from, to, delay_ms, ms } => {
@@ -266,6 +269,7 @@ impl Faults {
         }
     }
 
+    /// Asks every member that considers itself the leader to hand over to one random member.
     fn transfer_leadership(&mut self, members: &[Member]) {
         let to = member_id(self.rng.below(members.len() as u64) as usize).0;
         for member in members {
@@ -279,10 +283,11 @@ impl Faults {
         }
     }
 
-    fn split(&mut self, side: &[usize], until_ms: u64, members: usize, network: &Network) {
-        for from in 0..members {
-            for to in (0..members).filter(|to| side.contains(to) != side.contains(&from)) {
-                network.cut(from, to, true);
+    /// Cuts all links between `side` and the other members until `until_ms`.
+    fn split(&mut self, side: &[usize], until_ms: u64, member_count: usize, network: &Network) {
+        for from in 0..member_count {
+            for to in (0..member_count).filter(|to| side.contains(to) != side.contains(&from)) {
+                network.cut(from, to);
                 self.active.push((until_ms, ActiveFault::Cut { from, to }));
             }
         }
@@ -291,9 +296,9 @@ impl Faults {
     fn repair_due(&mut self, now_ms: u64, members: &[Member], network: &Network) {
         for (_, fault) in self.active.extract_if(.., |(until_ms, _)| *until_ms <= now_ms) {
             match fault {
-                ActiveFault::Cut { from, to } => network.cut(from, to, false),
+                ActiveFault::Cut { from, to } => network.repair(from, to),
                 ActiveFault::Blocked { from, to } => network.block(from, to, None),
-                ActiveFault::Delayed { from, to } => network.delay(from, to, (0, 2)),
+                ActiveFault::Delayed { from, to } => network.delay(from, to, HEALTHY_DELAY_MS),
                 ActiveFault::SlowDisk { member } => members[member].set_disk_latency(DISK_MS),
             }
         }

@@ -30,7 +30,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Results of the reads at former leaders.
 #[derive(Clone, Debug, Default)]
 pub struct Reads {
-    /// Number of reads that were answered.
+    /// Number of reads that succeeded.
     pub succeeded: usize,
     /// Descriptions of the reads that missed an acknowledged write.
     pub stale: Vec<String>,
@@ -41,37 +41,38 @@ pub struct Reads {
 /// # Errors
 /// A member did not begin to serve, or no other member led in time.
 pub fn read_at_former_leaders(seed: u64, times: usize) -> Result<Reads, String> {
-    let mut trio = Trio::start(seed, DELAY_MS)?;
-    let written = Arc::new(AtomicI64::new(0));
+    let mut cluster = Trio::start(seed, DELAY_MS)?;
+    let last_revision = Arc::new(AtomicI64::new(0));
     let reads = Arc::new(Mutex::new(Reads::default()));
     for member in 0..MEMBERS {
         for number in 0..WRITERS {
-            trio.spawn(member, |handles| write(handles, number, written.clone()))?;
+            cluster.spawn(member, |handles| write(handles, number, last_revision.clone()))?;
         }
     }
 
     for _ in 0..times {
-        let healthy_ms = 1_000 + trio.rng.below(100);
-        trio.advance(healthy_ms);
+        let healthy_ms = 1_000 + cluster.rng.below(100);
+        cluster.advance(healthy_ms);
 
-        let former = trio.find_by_leadership(true)?;
+        let former = cluster.leader()?;
         let others = (0..MEMBERS).filter(|other| *other != former);
         for other in others.clone() {
-            trio.network.delay(other, former, RESPONSE_DELAY_MS);
+            cluster.network.delay(other, former, RESPONSE_DELAY_MS);
         }
-        trio.advance(20);
+        // Lets some responses enter the delayed links before the leader is cut off.
+        cluster.advance(20);
         for other in others.clone() {
-            trio.network.cut(former, other, true);
+            cluster.network.cut(former, other);
         }
-        trio.wait_for_new_leader(former)?;
-        trio.advance(READ_AFTER_MS);
+        cluster.wait_for_new_leader(former)?;
+        cluster.advance(READ_AFTER_MS);
 
-        trio.spawn(former, |handles| read(handles, written.clone(), reads.clone()))?;
-        trio.advance(RESPONSE_DELAY_MS.1);
+        cluster.spawn(former, |handles| read(handles, last_revision.clone(), reads.clone()))?;
+        cluster.advance(RESPONSE_DELAY_MS.1);
 
         for other in others {
-            trio.network.cut(former, other, false);
-            trio.network.delay(other, former, DELAY_MS);
+            cluster.network.repair(former, other);
+            cluster.network.delay(other, former, DELAY_MS);
         }
     }
 
@@ -79,23 +80,24 @@ pub fn read_at_former_leaders(seed: u64, times: usize) -> Result<Reads, String> 
     Ok(reads)
 }
 
-/// Writes repeatedly while the member leads. `written` is the latest revision that any client got for
-/// a write.
-async fn write(handles: MemberHandles, number: usize, written: Arc<AtomicI64>) {
+/// Writes repeatedly while the member leads. `last_revision` is the highest revision that was
+/// acknowledged to any client.
+async fn write(handles: MemberHandles, number: usize, last_revision: Arc<AtomicI64>) {
     let key = Bytes::from(format!("writer {number}"));
     let mut leadership = handles.consensus.leadership();
 
     while leadership.wait_for(|state| state.is_leader).await.is_ok() {
         let put = ClientRequest::Put { key: key.clone(), value: Bytes::new(), lease: 0 };
         match execute::run(&handles, put).await {
-            Reply::Put { revision } => drop(written.fetch_max(revision, Ordering::Relaxed)),
+            Reply::Put { revision } => drop(last_revision.fetch_max(revision, Ordering::Relaxed)),
             _ => tokio::time::sleep(PAUSE).await,
         }
     }
 }
 
-async fn read(handles: MemberHandles, written: Arc<AtomicI64>, reads: Arc<Mutex<Reads>>) {
-    let acknowledged = written.load(Ordering::Relaxed);
+/// Performs one linearizable read, and records whether it missed an acknowledged write.
+async fn read(handles: MemberHandles, last_revision: Arc<AtomicI64>, reads: Arc<Mutex<Reads>>) {
+    let acknowledged = last_revision.load(Ordering::Relaxed);
     let get = ClientRequest::Get { key: Bytes::from_static(b"writer 0"), serializable: false };
 
     if let Reply::Got { revision, .. } = execute::run(&handles, get).await {

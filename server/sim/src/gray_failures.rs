@@ -14,17 +14,17 @@ use tenured::raft::{Consensus, Disk, Problem};
 use crate::execute;
 use crate::journal::{ClientRequest, Reply};
 use crate::member::{DISK_MS, HUNG};
-use crate::network::Block;
+use crate::network::{Block, HEALTHY_DELAY_MS};
 use crate::trio::{MEMBERS, Trio};
 
 /// Runs a scenario with the leader and the two followers of a new cluster. It gets its own thread,
 /// because libraries keep state per thread.
 fn simulate(scenario: impl FnOnce(&mut Trio, [usize; 3]) + Send + 'static) {
     let run = || {
-        let mut trio = Trio::start(1, (0, 2)).unwrap();
-        trio.advance(500);
-        let leader = trio.find_by_leadership(true).unwrap();
-        scenario(&mut trio, [0, 1, 2].map(|offset| (leader + offset) % MEMBERS));
+        let mut cluster = Trio::start(1, HEALTHY_DELAY_MS).unwrap();
+        cluster.advance(500);
+        let leader = cluster.leader().unwrap();
+        scenario(&mut cluster, [0, 1, 2].map(|offset| (leader + offset) % MEMBERS));
     };
     thread::spawn(run).join().unwrap();
 }
@@ -53,6 +53,7 @@ impl Trio {
         self.consensus(member).health().borrow().problem
     }
 
+    /// Starts a request without advancing the time, and returns a receiver for its response.
     fn send(&self, member: usize, request: ClientRequest) -> mpsc::Receiver<Reply> {
         let (respond, response) = mpsc::sync_channel(1);
         self.spawn(
@@ -63,6 +64,7 @@ impl Trio {
         response
     }
 
+    /// Sends a request, and advances the time until its response arrives. Panics after `within_ms`.
     #[track_caller]
     fn request(&mut self, member: usize, request: ClientRequest, within_ms: u64) -> Reply {
         let response = self.send(member, request);
@@ -101,11 +103,13 @@ impl Trio {
         let (release, released) = mpsc::sync_channel(0);
         let thread =
             thread::spawn(move || store.sync_then(Box::new(move |_| while released.recv().is_ok() {})));
+        // The channel has no buffer, so this returns once the callback occupies the store.
         release.send(()).unwrap();
         HungStore(Some((release, thread)))
     }
 
-    /// Simulated members skip the admission of new members, so Raft sees the empty log.
+    /// Restarts a member with an empty disk. Simulated members skip admission to the cluster, so
+    /// Raft sees the empty log.
     fn lose_volume(&mut self, member: usize) {
         self.kill(member);
         self.members[member].disk = FakeDisk::default();
@@ -116,256 +120,257 @@ impl Trio {
     /// Asserts the number of elections, and that no request of the running clients has failed.
     #[track_caller]
     fn assert_elections(&self, count: usize) {
-        let seen = self.observations();
-        assert_eq!(seen.terms.len(), 1 + count, "{seen:?}");
-        assert!(seen.failed.is_empty(), "{seen:?}");
+        let observations = self.observations();
+        assert_eq!(observations.terms.len(), 1 + count, "{observations:?}");
+        assert!(observations.failed.is_empty(), "{observations:?}");
     }
 }
 
 #[test]
 fn leader_with_a_hung_log_hands_over_and_recovers() {
-    simulate(|trio, [leader, follower, _]| {
-        let lease = trio.grant(leader);
-        trio.start_client(follower).unwrap();
-        trio.members[leader].set_disk_latency(HUNG);
-        trio.advance(1_700);
-        assert_ne!(trio.find_by_leadership(true), Ok(leader));
-        assert_eq!(trio.problem(leader), Some(Problem::DiskStalled(Disk::Log)));
-        trio.keep_alive(leader, lease, 6);
+    simulate(|cluster, [leader, follower, _]| {
+        let lease = cluster.grant(leader);
+        cluster.start_client(follower).unwrap();
+        cluster.members[leader].set_disk_latency(HUNG);
+        cluster.advance(1_700);
+        assert_ne!(cluster.leader(), Ok(leader));
+        assert_eq!(cluster.problem(leader), Some(Problem::DiskStalled(Disk::Log)));
+        cluster.keep_alive(leader, lease, 6);
 
-        trio.members[leader].set_disk_latency(DISK_MS);
-        trio.advance(2_000);
-        assert_eq!(trio.problem(leader), None);
-        trio.write(leader, 100);
-        trio.assert_elections(1);
+        cluster.members[leader].set_disk_latency(DISK_MS);
+        cluster.advance(2_000);
+        assert_eq!(cluster.problem(leader), None);
+        cluster.write(leader, 100);
+        cluster.assert_elections(1);
     });
 }
 
 #[test]
 fn leases_survive_hung_log_of_idle_leader() {
-    simulate(|trio, [leader, follower, _]| {
-        let lease = trio.grant(leader);
-        trio.members[leader].set_disk_latency(HUNG);
-        trio.keep_alive(follower, lease, 8);
-        trio.assert_elections(0);
+    simulate(|cluster, [leader, follower, _]| {
+        let lease = cluster.grant(leader);
+        cluster.members[leader].set_disk_latency(HUNG);
+        cluster.keep_alive(follower, lease, 8);
+        cluster.assert_elections(0);
     });
 }
 
 #[test]
 fn leader_with_a_hung_store_hands_over() {
-    simulate(|trio, [leader, follower, _]| {
-        let hung = trio.hang_store(leader);
-        trio.write(follower, 100);
-        trio.advance(6_000);
-        assert_ne!(trio.find_by_leadership(true), Ok(leader));
-        trio.advance(10_000);
-        assert_eq!(trio.problem(leader), Some(Problem::DiskStalled(Disk::Store)));
+    simulate(|cluster, [leader, follower, _]| {
+        let hung = cluster.hang_store(leader);
+        cluster.write(follower, 100);
+        cluster.advance(6_000);
+        assert_ne!(cluster.leader(), Ok(leader));
+        cluster.advance(10_000);
+        assert_eq!(cluster.problem(leader), Some(Problem::DiskStalled(Disk::Store)));
 
         drop(hung);
-        trio.advance(500);
-        assert_eq!(trio.problem(leader), None);
-        trio.assert_elections(1);
+        cluster.advance(500);
+        assert_eq!(cluster.problem(leader), None);
+        cluster.assert_elections(1);
     });
 }
 
 #[test]
 fn follower_with_hung_log_reports_it_and_fails_requests() {
-    simulate(|trio, [leader, follower, _]| {
-        trio.members[follower].set_disk_latency(HUNG);
-        assert!(matches!(trio.request(follower, put(), 8_000), Reply::Unknown(_)));
-        assert_eq!(trio.consensus(follower).health().borrow().hung_disk, Some(Disk::Log));
-        assert!(trio.consensus(follower).leadership().borrow().long_lost);
-        assert_eq!(trio.problem(leader), None);
+    simulate(|cluster, [leader, follower, _]| {
+        cluster.members[follower].set_disk_latency(HUNG);
+        assert!(matches!(cluster.request(follower, put(), 8_000), Reply::Unknown(_)));
+        assert_eq!(cluster.consensus(follower).health().borrow().hung_disk, Some(Disk::Log));
+        assert!(cluster.consensus(follower).leadership().borrow().long_lost);
+        assert_eq!(cluster.problem(leader), None);
 
-        trio.members[follower].set_disk_latency(DISK_MS);
-        trio.write(follower, 500);
-        trio.assert_elections(0);
+        cluster.members[follower].set_disk_latency(DISK_MS);
+        cluster.write(follower, 500);
+        cluster.assert_elections(0);
     });
 }
 
 #[test]
 fn stalled_follower_is_not_elected() {
     for (stalled, healthy) in [(1, 2), (2, 1)] {
-        simulate(move |trio, members| {
-            let _hung = trio.hang_store(members[stalled]);
-            trio.write(members[0], 100);
-            trio.advance(5_500);
+        simulate(move |cluster, members| {
+            let _hung = cluster.hang_store(members[stalled]);
+            cluster.write(members[0], 100);
+            cluster.advance(5_500);
 
-            trio.kill(members[0]);
-            assert_eq!(trio.wait_for_new_leader(members[0]), Ok(members[healthy]));
+            cluster.kill(members[0]);
+            assert_eq!(cluster.wait_for_new_leader(members[0]), Ok(members[healthy]));
         });
     }
 }
 
 #[test]
 fn renewals_do_not_wait_for_the_disks_of_followers() {
-    simulate(|trio, [leader, followers @ ..]| {
-        let lease = trio.grant(leader);
-        trio.advance(100);
+    simulate(|cluster, [leader, followers @ ..]| {
+        let lease = cluster.grant(leader);
+        cluster.advance(100);
 
         for follower in followers {
-            trio.members[follower].set_disk_latency(HUNG);
+            cluster.members[follower].set_disk_latency(HUNG);
         }
-        trio.send(leader, put());
+        cluster.send(leader, put());
 
-        trio.keep_alive(leader, lease, 6);
-        assert_eq!(trio.problem(leader), Some(Problem::QuorumStalled));
-        trio.assert_elections(0);
+        cluster.keep_alive(leader, lease, 6);
+        assert_eq!(cluster.problem(leader), Some(Problem::QuorumStalled));
+        cluster.assert_elections(0);
     });
 }
 
 #[test]
 fn slow_disks_on_all_members_cause_no_election() {
-    simulate(|trio, [leader, ..]| {
-        for member in &trio.members {
+    simulate(|cluster, [leader, ..]| {
+        for member in &cluster.members {
             member.set_disk_latency(2_500);
         }
 
         for _ in 0..100 {
-            trio.send(leader, put());
-            trio.advance(200);
+            cluster.send(leader, put());
+            cluster.advance(200);
         }
 
-        trio.assert_elections(0);
+        cluster.assert_elections(0);
     });
 }
 
 #[test]
 fn slow_apply_on_all_members_causes_no_election() {
-    simulate(|trio, members @ [leader, ..]| {
+    simulate(|cluster, members @ [leader, ..]| {
         // Apply stops at the next snapshot, and more commits follow than openraft queues by default.
-        let hung = members.map(|member| trio.hang_store(member));
+        let hung = members.map(|member| cluster.hang_store(member));
         for _ in 0..1_500 {
-            trio.send(leader, put());
-            trio.advance(8);
+            cluster.send(leader, put());
+            cluster.advance(8);
         }
-        trio.advance(2_000);
-        let progress = trio.consensus(leader).progress();
+        cluster.advance(2_000);
+        let progress = cluster.consensus(leader).progress();
         assert!(progress.committed > progress.applied + 1_200, "{progress:?}");
 
         drop(hung);
-        trio.write(leader, 1_000);
-        trio.assert_elections(0);
+        cluster.write(leader, 1_000);
+        cluster.assert_elections(0);
     });
 }
 
 #[test]
-fn unreachable_leader_hands_over_and_does_not_return() {
+fn unreachable_leader_hands_over_and_is_not_reelected() {
     for block in Block::ALL {
-        simulate(move |trio, [leader, followers @ ..]| {
+        simulate(move |cluster, [leader, followers @ ..]| {
             for follower in followers {
-                trio.network.block(follower, leader, Some(block));
+                cluster.network.block(follower, leader, Some(block));
             }
-            trio.write(followers[0], 4_000);
-            trio.advance(8_000);
-            assert_eq!(trio.problem(leader), Some(Problem::NoLeader));
+            cluster.write(followers[0], 4_000);
+            cluster.advance(8_000);
+            assert_eq!(cluster.problem(leader), Some(Problem::NoLeader));
 
-            trio.network.heal();
-            trio.write(leader, 3_000);
-            trio.assert_elections(1);
+            cluster.network.heal();
+            cluster.write(leader, 3_000);
+            cluster.assert_elections(1);
         });
     }
 }
 
 #[test]
-fn single_follower_that_cannot_connect_reports_it() {
-    simulate(|trio, [leader, follower, _]| {
-        trio.network.block(follower, leader, Some(Block::Drop));
-        trio.advance(5_000);
-        assert_eq!(trio.problem(follower), Some(Problem::LeaderUnreachable));
+fn follower_reports_unreachable_leader_without_election() {
+    simulate(|cluster, [leader, follower, _]| {
+        cluster.network.block(follower, leader, Some(Block::Drop));
+        cluster.advance(5_000);
+        assert_eq!(cluster.problem(follower), Some(Problem::LeaderUnreachable));
 
-        trio.network.heal();
-        trio.advance(1_500);
-        assert_eq!(trio.problem(follower), None);
-        trio.assert_elections(0);
+        cluster.network.heal();
+        cluster.advance(1_500);
+        assert_eq!(cluster.problem(follower), None);
+        cluster.assert_elections(0);
     });
 }
 
 #[test]
-fn leader_returns_if_no_other_member_can_open_connections() {
-    simulate(|trio, [leader, followers @ ..]| {
+fn leader_serves_writes_if_followers_cannot_open_connections() {
+    simulate(|cluster, [leader, followers @ ..]| {
         for follower in followers {
             for to in 0..MEMBERS {
-                trio.network.block(follower, to, Some(Block::UnknownName));
+                cluster.network.block(follower, to, Some(Block::UnknownName));
             }
         }
-        trio.advance(7_000);
+        cluster.advance(7_000);
 
         for _ in 0..10 {
-            trio.write(leader, 100);
-            trio.advance(500);
+            cluster.write(leader, 100);
+            cluster.advance(500);
         }
     });
 }
 
 #[test]
-fn leader_that_only_sends_is_replaced() {
-    simulate(|trio, [leader, followers @ ..]| {
+fn leader_that_receives_no_messages_is_replaced() {
+    simulate(|cluster, [leader, followers @ ..]| {
         for follower in followers {
-            trio.network.cut(follower, leader, true);
+            cluster.network.cut(follower, leader);
         }
-        trio.write(followers[0], 3_500);
+        cluster.write(followers[0], 3_500);
     });
 }
 
 #[test]
 fn pauses_below_the_election_timeout_cause_no_election() {
     for with_writes in [false, true] {
-        simulate(move |trio, members| {
+        simulate(move |cluster, members| {
             if with_writes {
-                trio.start_clients().unwrap();
+                cluster.start_clients().unwrap();
             }
 
+            // Pauses the leader three times, then one follower, both followers and all members.
             for paused in [0..1, 0..1, 0..1, 1..2, 1..3, 0..3] {
                 for member in &members[paused] {
-                    trio.members[*member].process.as_mut().unwrap().frozen_until_ms = trio.now_ms + 980;
+                    cluster.members[*member].process.as_mut().unwrap().frozen_until_ms = cluster.now_ms + 980;
                 }
-                trio.advance(1_530);
+                cluster.advance(1_530);
             }
-            trio.advance(2_000);
-            trio.assert_elections(0);
+            cluster.advance(2_000);
+            cluster.assert_elections(0);
         });
     }
 }
 
 #[test]
 fn restarted_leader_is_replaced_immediately() {
-    simulate(|trio, [leader, follower, _]| {
-        trio.kill(leader);
-        trio.power_on(leader);
-        trio.write(follower, 200);
+    simulate(|cluster, [leader, follower, _]| {
+        cluster.kill(leader);
+        cluster.power_on(leader);
+        cluster.write(follower, 200);
     });
 }
 
 #[test]
 fn follower_that_lost_acknowledged_entries_stops() {
-    simulate(|trio, [former, ..]| {
+    simulate(|cluster, [former, ..]| {
         // An empty member campaigns in the first term, so the leader needs a later one.
-        trio.kill(former);
-        let leader = trio.wait_for_new_leader(former).unwrap();
-        trio.power_on(former);
-        trio.advance(2_000);
+        cluster.kill(former);
+        let leader = cluster.wait_for_new_leader(former).unwrap();
+        cluster.power_on(former);
+        cluster.advance(2_000);
 
-        trio.lose_volume(former);
-        trio.advance(1_000);
-        assert!(trio.consensus(former).failure().unwrap().contains("the log has lost entry"));
-        trio.write(leader, 100);
-        trio.assert_elections(1);
+        cluster.lose_volume(former);
+        cluster.advance(1_000);
+        assert!(cluster.consensus(former).failure().unwrap().contains("the log has lost entry"));
+        cluster.write(leader, 100);
+        cluster.assert_elections(1);
     });
 }
 
 #[test]
 fn member_stops_if_the_leader_contradicts_its_committed_entries() {
-    simulate(|trio, [leader, wiped, lagging]| {
-        trio.kill(lagging);
-        trio.write(leader, 100);
-        trio.kill(leader);
-        trio.lose_volume(wiped);
-        trio.power_on(lagging);
-        trio.wait_for_new_leader(leader).unwrap();
+    simulate(|cluster, [leader, wiped, lagging]| {
+        cluster.kill(lagging);
+        cluster.write(leader, 100);
+        cluster.kill(leader);
+        cluster.lose_volume(wiped);
+        cluster.power_on(lagging);
+        cluster.wait_for_new_leader(leader).unwrap();
 
-        trio.power_on(leader);
-        trio.advance(3_000);
-        assert!(trio.consensus(leader).failure().unwrap().contains("is committed on this member"));
+        cluster.power_on(leader);
+        cluster.advance(3_000);
+        assert!(cluster.consensus(leader).failure().unwrap().contains("is committed on this member"));
     });
 }

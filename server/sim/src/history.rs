@@ -70,6 +70,7 @@ impl History {
         Ok(())
     }
 
+    /// Records a revision's events, or compares them with those that were recorded first.
     fn compare_revision(
         &mut self,
         member: usize,
@@ -127,27 +128,32 @@ impl History {
 
 impl Commit {
     pub fn apply(&self, state: &mut State) {
-        for Event { position, kv, .. } in &self.events {
-            if position.tombstone {
+        for event in &self.events {
+            let kv = &event.kv;
+            if event.position.tombstone {
                 state.remove(&kv.key);
             } else {
-                let entry = KeyState { revision: position.main, value: kv.value.clone(), lease: kv.lease };
+                let entry =
+                    KeyState { revision: event.position.main, value: kv.value.clone(), lease: kv.lease };
                 state.insert(kv.key.clone(), entry);
             }
         }
     }
 }
 
+/// Reads the events of the revisions `from..=last` from a member's store.
 fn read_events(handles: &MemberHandles, from: i64, last: i64) -> Result<BTreeMap<i64, Vec<Event>>, String> {
     let mut by_revision: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
     let mut decode_error = None;
     let from = RecordId::first_of(Revision(from));
     let end = RecordId::first_of(Revision(last + 1));
 
-    let scanned = handles.view.store().scan(from, end, &mut |position, record| {
+    let scanned = handles.view.store().scan(from, end, &mut |record_id, record| {
         match KeyValue::decode(record.clone()) {
-            Ok(kv) => by_revision.entry(position.main).or_default().push(Event { position, record, kv }),
-            Err(error) => decode_error = Some(format!("cannot decode the record at {position:?}: {error}")),
+            Ok(kv) => {
+                by_revision.entry(record_id.main).or_default().push(Event { position: record_id, record, kv })
+            }
+            Err(error) => decode_error = Some(format!("cannot decode the record at {record_id:?}: {error}")),
         }
         ControlFlow::Continue(())
     });

@@ -49,6 +49,8 @@ pub struct MemberProbe {
 }
 
 impl MemberProbe {
+    /// Updates a member's probe. Discards it when its run has ended, and creates one as soon as a
+    /// new run has started its node.
     pub fn refresh(probe: &mut Option<MemberProbe>, member: &Member) {
         if probe.as_ref().is_some_and(|probe| member.process.is_none() || probe.run != member.runs) {
             *probe = None;

@@ -26,7 +26,7 @@ pub enum ClientRequest {
         key: Bytes,
         serializable: bool,
     },
-    /// Puts the key if it is still at revision `at` (0 if it must not exist), otherwise reads it.
+    /// Puts the key if it is still at `revision` (0 if it must not exist), otherwise reads it.
     Swap {
         key: Bytes,
         revision: i64,
@@ -60,7 +60,7 @@ pub struct KeyState {
     pub lease: i64,
 }
 
-/// A member's response. `at` is the revision in the header.
+/// A member's response. `revision` is the revision in the header.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     Put {
@@ -167,6 +167,7 @@ impl Journal {
         state.now
     }
 
+    /// Records a request, and returns the number of its exchange.
     pub fn record_request(&self, client: usize, member: usize, run: u64, request: ClientRequest) -> usize {
         let sent = self.moment();
         let mut state = self.state.lock();
@@ -204,9 +205,9 @@ impl Journal {
         self.state.lock().exchanges.len()
     }
 
-    /// Passes the exchanges from `from` on to `visit` without copying them.
-    pub fn read<T>(&self, from: usize, visit: impl FnOnce(&[Exchange]) -> T) -> T {
-        visit(self.state.lock().exchanges.get(from..).unwrap_or_default())
+    /// Passes the exchanges to `visit` without copying them.
+    pub fn read<T>(&self, visit: impl FnOnce(&[Exchange]) -> T) -> T {
+        visit(&self.state.lock().exchanges)
     }
 
     pub fn hash(&self) -> u64 {
@@ -226,6 +227,7 @@ impl Default for Hash {
 
 impl Hash {
     pub fn update(&mut self, bytes: &[u8]) {
+        // The terminator makes the hash depend on the boundaries between inputs.
         for byte in bytes.iter().chain(&[0xff]) {
             self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
         }

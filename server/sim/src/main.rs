@@ -77,6 +77,7 @@ fn main() -> ExitCode {
 }
 
 fn plan(options: &Options, seed: u64) -> Plan {
+    // By default, half of the seeds run three members, and a quarter each run one and five.
     let members = options.members.unwrap_or([3, 1, 3, 5][(seed % 4) as usize]);
     let print_event: fn(u64, &str) = |ms, event| print_line(&format!("{ms:>7} ms  {event}"));
     let on_event = options.tell.then_some(print_event);
@@ -85,6 +86,7 @@ fn plan(options: &Options, seed: u64) -> Plan {
 
 type Results = Mutex<Vec<(Plan, Result<RunReport, Violation>)>>;
 
+/// Reports a finished run. `result` is `None` if the run panicked.
 fn print_progress(
     options: &Options,
     plan: &Plan,

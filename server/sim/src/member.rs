@@ -141,8 +141,9 @@ impl Member {
         }
     }
 
+    /// Starts a new process on the member's disk. The process runs only during [`Member::step`].
     pub fn start(&mut self, now_ms: u64, mut rng: Rng) {
-        self.network.set_power(self.index, true);
+        self.network.power_on(self.index);
         self.runs += 1;
 
         let runtime = runtime(&mut rng);
@@ -215,11 +216,12 @@ impl Member {
         let Some(process) = self.process.take() else { return };
         match kind {
             CrashKind::Killed => {
+                // The disk and the store lose nothing.
                 self.disk.cut_power(Loss::Nothing);
                 self.memory.cut_power(usize::MAX);
                 self.network.close_connections(self.index);
                 drop(process);
-                self.network.set_power(self.index, true);
+                self.network.power_on(self.index);
             }
             CrashKind::PowerCut { seed } => {
                 let mut rng = Rng::seeded(seed);
@@ -231,7 +233,7 @@ impl Member {
 
                 self.disk.cut_power(loss);
                 self.memory.cut_power(rng.below(self.memory.unsynced() as u64 + 1) as usize);
-                self.network.set_power(self.index, false);
+                self.network.power_off(self.index);
                 drop(process);
             }
         }
@@ -248,6 +250,11 @@ impl Member {
     /// Returns the result of the member's process, if it has exited.
     pub fn exit_result(&self) -> Option<Result<(), String>> {
         self.process.as_ref()?.published.lock().exit_result.clone()
+    }
+
+    /// Returns true if the member is running and considers itself the leader.
+    pub fn is_leader(&self) -> bool {
+        self.handles().is_some_and(|handles| handles.consensus.leadership().borrow().is_leader)
     }
 
     pub fn serving(&self) -> bool {
@@ -290,6 +297,7 @@ fn runtime(rng: &mut Rng) -> Runtime {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
 
+    // Drawn in every build, so that later random numbers do not depend on `tokio_unstable`.
     let seed = rng.next_u64();
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes()));
@@ -327,9 +335,9 @@ struct MemberTask {
 }
 
 impl MemberTask {
-    async fn run(self, stopped: oneshot::Receiver<()>) -> Result<(), String> {
+    async fn run(self, mut stopped: oneshot::Receiver<()>) -> Result<(), String> {
         let MemberTask { index, config, disk, memory, net, clock, published, disk_ms, mut rng } = self;
-        let first_ticket = rng.next_u64();
+        let first_proposal_number = rng.next_u64();
         let wal =
             Wal::open(Arc::new(disk), Path::new("/wal"), log_options()).map_err(|error| error.to_string())?;
         published.lock().wal = Some(wal.clone());
@@ -338,7 +346,7 @@ impl MemberTask {
         let store = Store::in_memory(&memory, StoreOptions::default());
         let local_id = member_id(index);
         let peers = Peers::new(config.cluster, local_id, net.clone(), config.election);
-        let node = Node::start(settings(index, &config, first_ticket), clock, peers, wal, store);
+        let node = Node::start(settings(index, &config, first_proposal_number), clock, peers, wal, store);
         let node = node.await.map_err(|error| error.to_string())?;
         published.lock().handles = Some(handles(&node));
 
@@ -350,7 +358,6 @@ impl MemberTask {
                 let _ = closing.await;
             }));
 
-        let mut stopped = stopped;
         tokio::select! {
             biased;
             // An error also means that the member must stop: the sender was dropped.
@@ -393,6 +400,7 @@ async fn drive_wal(wal: Wal, max_ms: Arc<AtomicU64>, mut rng: Rng) {
         };
         tokio::time::sleep(Duration::from_millis(latency_ms)).await;
 
+        // Loaded again, because the disk may have hung or recovered during the sleep.
         if max_ms.load(Ordering::Relaxed) != HUNG {
             wal.work();
         }
@@ -410,7 +418,7 @@ fn log_options() -> WalOptions {
     }
 }
 
-fn settings(index: usize, config: &ClusterConfig, first_ticket: u64) -> Settings {
+fn settings(index: usize, config: &ClusterConfig, first_proposal_number: u64) -> Settings {
     Settings {
         member: member_id(index),
         name: format!("m{}", index + 1),
@@ -429,10 +437,10 @@ fn settings(index: usize, config: &ClusterConfig, first_ticket: u64) -> Settings
         quota_bytes_max: None,
         retention: Retention::Everything,
         watch_progress_interval: Duration::from_secs(2),
-        first_proposal_number: first_ticket,
+        first_proposal_number,
         recovery: None,
         meters: Meters::unregistered(),
-        // Disabled, because the simulation's invariants compare more than the audit.
+        // Disabled, because the simulation's invariants compare more than this check does.
         corruption_check_interval: Duration::ZERO,
         token: "simulated".into(),
         membership: Rules { strict: true, learners_max: 1 },

@@ -108,7 +108,9 @@ struct Dial {
     waker: Option<Waker>,
 }
 
-const HEALTHY_LINK: Link = Link { cut: false, delay_ms: (0, 2), block: None };
+/// Minimum and maximum delay of a healthy link.
+pub const HEALTHY_DELAY_MS: (u64, u64) = (0, 2);
+const HEALTHY_LINK: Link = Link { cut: false, delay_ms: HEALTHY_DELAY_MS, block: None };
 
 impl Network {
     pub fn new(hosts: usize, rng: Rng) -> Network {
@@ -150,15 +152,20 @@ impl Network {
         }
     }
 
-    pub fn set_power(&self, member: usize, up: bool) {
-        let listener = {
-            let mut state = self.state.lock();
-            state.hosts[member].up = up;
-            state.hosts[member].listener.take()
-        };
+    /// Makes a host refuse connections until its member listens.
+    pub fn power_on(&self, member: usize) {
+        self.replace_host(member, Host { up: true, listener: None });
+    }
 
+    /// Makes a host stop responding.
+    pub fn power_off(&self, member: usize) {
+        self.replace_host(member, Host { up: false, listener: None });
+    }
+
+    fn replace_host(&self, member: usize, host: Host) {
+        let previous = std::mem::replace(&mut self.state.lock().hosts[member], host);
         // Dropped outside the lock, because dropping a socket takes it.
-        drop(listener);
+        drop(previous);
     }
 
     /// Closes all connections of a member in the order in which they were opened, as the kernel
@@ -183,9 +190,14 @@ impl Network {
         drop(dials);
     }
 
-    /// Cuts or repairs a link in one direction.
-    pub fn cut(&self, from: usize, to: usize, cut: bool) {
-        self.state.lock().links[from][to].cut = cut;
+    /// Cuts a link in one direction.
+    pub fn cut(&self, from: usize, to: usize) {
+        self.state.lock().links[from][to].cut = true;
+    }
+
+    /// Repairs a link in one direction.
+    pub fn repair(&self, from: usize, to: usize) {
+        self.state.lock().links[from][to].cut = false;
     }
 
     /// Blocks or allows the connections that `from` opens, including those that exist.
@@ -195,7 +207,8 @@ impl Network {
 
         let resets = block.is_some_and(|block| block != Block::Drop);
         for (id, pipe) in &mut state.pipes {
-            if resets && (pipe.from, pipe.to) == (from, to) && *id < pipe.reverse {
+            let is_from_caller = *id < pipe.reverse;
+            if resets && (pipe.from, pipe.to) == (from, to) && is_from_caller {
                 pipe.in_flight.push_front((0, Packet::Reset));
             }
         }
@@ -238,6 +251,7 @@ impl NetworkState {
         self.last_id
     }
 
+    /// Draws the arrival time of a packet that is sent now. The earliest is the next tick.
     fn arrival_ms(&mut self, from: usize, to: usize) -> u64 {
         let (min_ms, max_ms) = self.links[from][to].delay_ms;
         self.now_ms + 1 + min_ms + self.rng.below(max_ms - min_ms + 1)
@@ -278,6 +292,7 @@ impl NetworkState {
         }
     }
 
+    /// Creates a connection, and returns the sockets of the caller and the callee.
     fn connect(&mut self, network: &Network, from: usize, to: usize) -> (Socket, Socket) {
         let forward = self.next_id();
         let backward = self.next_id();
@@ -289,12 +304,14 @@ impl NetworkState {
         (socket(backward, forward), socket(forward, backward))
     }
 
+    /// Delivers the packets that are due on intact links, and collects the tasks to wake.
     fn deliver(&mut self, wakers: &mut Vec<Waker>) {
-        let mut resets = Vec::new();
-        let mut reverse_pipes = Vec::new();
+        let mut to_send_reset = Vec::new();
+        let mut to_mark_reset = Vec::new();
         for (id, pipe) in &mut self.pipes {
             let link = self.links[pipe.from][pipe.to];
-            let dropped = link.block == Some(Block::Drop) && *id < pipe.reverse;
+            let is_from_caller = *id < pipe.reverse;
+            let dropped = link.block == Some(Block::Drop) && is_from_caller;
             if link.cut || dropped || !self.hosts[pipe.to].up {
                 continue;
             }
@@ -302,27 +319,29 @@ impl NetworkState {
             while pipe.in_flight.front().is_some_and(|(due_ms, _)| *due_ms <= self.now_ms) {
                 let Some((_, packet)) = pipe.in_flight.pop_front() else { break };
                 match packet {
-                    Packet::Bytes(_) if pipe.reader_closed => resets.push(pipe.reverse),
+                    // As in TCP, data for a closed socket causes a reset.
+                    Packet::Bytes(_) if pipe.reader_closed => to_send_reset.push(pipe.reverse),
                     Packet::Bytes(bytes) => pipe.arrived.push_back(bytes),
                     Packet::End => pipe.ended = true,
                     Packet::Reset => {
                         pipe.reset = true;
                         pipe.in_flight.clear();
-                        reverse_pipes.push(pipe.reverse);
+                        to_mark_reset.push(pipe.reverse);
                     }
                 }
                 wakers.extend(pipe.reader.take());
             }
         }
 
-        for reverse in reverse_pipes {
+        // A reset ends both directions of its connection.
+        for reverse in to_mark_reset {
             if let Some(pipe) = self.pipes.get_mut(&reverse) {
                 pipe.reset = true;
                 wakers.extend(pipe.writer.take());
                 wakers.extend(pipe.reader.take());
             }
         }
-        for pipe in resets {
+        for pipe in to_send_reset {
             self.send(pipe, Packet::Reset);
         }
 
@@ -353,6 +372,7 @@ impl NetworkState {
         let Some((from, to)) = self.pipes.get(&pipe).map(|pipe| (pipe.from, pipe.to)) else { return };
         let due_ms = self.arrival_ms(from, to);
         if let Some(pipe) = self.pipes.get_mut(&pipe) {
+            // A packet never overtakes an earlier one.
             let last_ms = pipe.in_flight.back().map_or(0, |(due_ms, _)| *due_ms);
             pipe.in_flight.push_back((due_ms.max(last_ms), packet));
         }
@@ -405,6 +425,7 @@ impl Net for Endpoint {
 
     fn listen(&self, _: SocketAddr, _: Schemes) -> BoxFuture<'static, io::Result<Box<dyn PeerListener>>> {
         let previous = self.network.state.lock().hosts[self.member].listener.replace(AcceptQueue::default());
+        // Dropped outside the lock, because dropping a socket takes it.
         drop(previous);
         let listener = SimulatedListener { network: self.network.clone(), member: self.member };
         Box::pin(async move { Ok(Box::new(listener) as Box<dyn PeerListener>) })

@@ -1,6 +1,7 @@
 //! Tests leader failure detection: a killed leader is replaced immediately, and connection resets
 //! never depose a running one.
 
+use crate::network::HEALTHY_DELAY_MS;
 use crate::trio::{MEMBERS, Observations, Trio};
 
 /// Maximum time between two resets.
@@ -13,20 +14,21 @@ const FAILOVER_TIMEOUT_MS: u64 = 5_000;
 /// # Errors
 /// A member did not begin to serve.
 pub fn run_with_resets(seed: u64, duration_ms: u64) -> Result<Observations, String> {
-    let mut trio = Trio::start(seed, (0, 2))?;
-    trio.start_clients()?;
+    let mut cluster = Trio::start(seed, HEALTHY_DELAY_MS)?;
+    cluster.start_clients()?;
 
     let mut elapsed_ms = 0;
     while elapsed_ms < duration_ms {
-        let interval_ms = 1 + trio.rng.below(MAX_RESET_INTERVAL_MS);
-        trio.advance(interval_ms);
+        let interval_ms = 1 + cluster.rng.below(MAX_RESET_INTERVAL_MS);
+        cluster.advance(interval_ms);
         elapsed_ms += interval_ms;
 
-        let one = trio.rng.below(MEMBERS as u64) as usize;
-        let other = (one + 1 + trio.rng.below(MEMBERS as u64 - 1) as usize) % MEMBERS;
-        trio.network.reset(one, other);
+        // Chooses two different members.
+        let one = cluster.rng.below(MEMBERS as u64) as usize;
+        let other = (one + 1 + cluster.rng.below(MEMBERS as u64 - 1) as usize) % MEMBERS;
+        cluster.network.reset(one, other);
     }
-    Ok(trio.observations())
+    Ok(cluster.observations())
 }
 
 /// Kills the leader, and returns the time until another member leads, in milliseconds.
@@ -34,16 +36,16 @@ pub fn run_with_resets(seed: u64, duration_ms: u64) -> Result<Observations, Stri
 /// # Errors
 /// No other member leads in time.
 pub fn replace_killed_leader(seed: u64, round_trip_ms: u64) -> Result<u64, String> {
-    let mut trio = Trio::start(seed, (round_trip_ms / 2, round_trip_ms / 2))?;
-    trio.start_clients()?;
-    trio.advance(1_000);
+    let mut cluster = Trio::start(seed, (round_trip_ms / 2, round_trip_ms / 2))?;
+    cluster.start_clients()?;
+    cluster.advance(1_000);
 
-    let leader = trio.find_by_leadership(true)?;
-    trio.kill(leader);
+    let leader = cluster.leader()?;
+    cluster.kill(leader);
 
     for ms in 1..=FAILOVER_TIMEOUT_MS {
-        trio.advance(1);
-        if trio.find_by_leadership(true).is_ok() {
+        cluster.advance(1);
+        if cluster.leader().is_ok() {
             return Ok(ms);
         }
     }

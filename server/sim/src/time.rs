@@ -83,6 +83,7 @@ mod tests {
         .join()
         .unwrap();
 
+        // This loop would never end if the clock of this thread were simulated too.
         while before.elapsed().is_zero() {
             thread::yield_now();
         }

@@ -25,6 +25,8 @@ const START_TIMEOUT_MS: u64 = 30_000;
 const FAILOVER_TIMEOUT_MS: u64 = 5_000;
 /// Pause of a client between two rounds of requests.
 const PAUSE: Duration = Duration::from_millis(50);
+/// Rate of a clock without drift.
+const EXACT_RATE_PPM: u64 = 1_000_000;
 const TTL_S: i64 = 5;
 
 /// Observations of members and clients.
@@ -39,6 +41,7 @@ pub struct Observations {
     pub slowest: Duration,
 }
 
+/// A cluster of three members that a scenario controls step by step.
 pub struct Trio {
     pub now_ms: u64,
     pub rng: Rng,
@@ -67,15 +70,15 @@ impl Trio {
         let config =
             ClusterConfig { heartbeat: HEARTBEAT, election: ELECTION, ..ClusterConfig::new(MEMBERS) };
         let members =
-            (0..MEMBERS).map(|index| Member::new(index, config.clone(), &network, 1_000_000)).collect();
-        let mut trio = Trio { now_ms: 0, rng, network, members, observations: Arc::default() };
+            (0..MEMBERS).map(|index| Member::new(index, config.clone(), &network, EXACT_RATE_PPM)).collect();
+        let mut cluster = Trio { now_ms: 0, rng, network, members, observations: Arc::default() };
 
         for index in 0..MEMBERS {
-            trio.power_on(index);
+            cluster.power_on(index);
         }
-        trio.wait_until_serving()?;
-        trio.observations.lock().terms.clear();
-        Ok(trio)
+        cluster.wait_until_serving()?;
+        cluster.observations.lock().terms.clear();
+        Ok(cluster)
     }
 
     /// Starts a client for each member.
@@ -90,17 +93,15 @@ impl Trio {
         self.observations.lock().clone()
     }
 
-    /// Returns the index of the leader if `is_leader` is set, and otherwise that of a follower.
-    pub fn find_by_leadership(&self, is_leader: bool) -> Result<usize, String> {
-        let has_role = |member: &Member| {
-            member
-                .handles()
-                .is_some_and(|handles| handles.consensus.leadership().borrow().is_leader == is_leader)
-        };
-        self.members
-            .iter()
-            .position(has_role)
-            .ok_or_else(|| format!("no member with is_leader = {is_leader}"))
+    /// Returns the index of the first member that considers itself the leader.
+    pub fn leader(&self) -> Result<usize, String> {
+        self.members.iter().position(Member::is_leader).ok_or_else(|| "the cluster has no leader".to_owned())
+    }
+
+    /// Returns the index of the first running member that is not the leader.
+    pub fn follower(&self) -> Result<usize, String> {
+        let is_follower = |member: &Member| member.handles().is_some() && !member.is_leader();
+        self.members.iter().position(is_follower).ok_or_else(|| "the cluster has no follower".to_owned())
     }
 
     pub fn kill(&mut self, index: usize) {
@@ -110,13 +111,14 @@ impl Trio {
     /// Starts a member that was killed, and a new client for it.
     ///
     /// # Errors
-    /// It did not begin to serve.
+    /// A member did not begin to serve.
     pub fn restart(&mut self, index: usize) -> Result<(), String> {
         self.power_on(index);
         self.wait_until_serving()?;
         self.start_client(index)
     }
 
+    /// Runs the cluster for `ms` simulated milliseconds, and records the terms that have a leader.
     pub fn advance(&mut self, ms: u64) {
         for _ in 0..ms {
             self.now_ms += 1;
@@ -174,11 +176,7 @@ impl Trio {
     /// # Errors
     /// No other member is elected in time.
     pub fn wait_for_new_leader(&mut self, former: usize) -> Result<usize, String> {
-        let is_new_leader = |member: &&Member| {
-            let is_leader =
-                member.handles().is_some_and(|handles| handles.consensus.leadership().borrow().is_leader);
-            is_leader && member.index != former
-        };
+        let is_new_leader = |member: &&Member| member.is_leader() && member.index != former;
 
         for _ in 0..FAILOVER_TIMEOUT_MS {
             if let Some(leader) = self.members.iter().find(is_new_leader) {

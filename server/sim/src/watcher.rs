@@ -36,15 +36,23 @@ pub struct Segment {
     pub header: i64,
     /// The first two successive header revisions that decreased, if any.
     pub regression: Option<(i64, i64)>,
-    /// Set when the member ended the watch. Contains the earliest available revision if a
-    /// compaction was the reason.
-    ended: Option<Option<i64>>,
+    /// Set when the member ended the watch.
+    ended: Option<WatchEnd>,
+}
+
+/// The reason why a member ended a watch.
+#[derive(Clone, Copy, Debug)]
+enum WatchEnd {
+    /// The history before this revision was compacted.
+    Compacted(i64),
+    /// The watch can resume without a gap.
+    Interrupted,
 }
 
 impl Segment {
     /// Returns the revision to resume from.
     fn resume_revision(&self) -> Option<i64> {
-        let received = self.received.last().map_or(0, |(position, ..)| position.main);
+        let received = self.received.last().map_or(0, |(record_id, ..)| record_id.main);
         Some(self.from?.max(received + 1))
     }
 }
@@ -62,13 +70,13 @@ impl Watcher {
         self.segments.last().expect("a watcher starts with one segment")
     }
 
-    /// Returns the revision up to which it has received everything, as far as it can know.
+    /// Returns the revision of the latest event or progress notification.
     pub fn reached(&self) -> i64 {
         let segment = self.current_segment().lock();
-        segment.progress.max(segment.received.last().map_or(0, |(position, ..)| position.main))
+        segment.progress.max(segment.received.last().map_or(0, |(record_id, ..)| record_id.main))
     }
 
-    /// Makes sure that it watches a member that serves.
+    /// Resumes the watch on a random serving member if the watch or its member has ended.
     pub fn tick(&mut self, now_ms: u64, members: &[Member]) {
         let alive = |(member, run): (usize, u64)| members[member].serving() && members[member].runs == run;
         let ended = self.current_segment().lock().ended.take();
@@ -77,7 +85,7 @@ impl Watcher {
         }
 
         self.target = None;
-        if let Some(Some(compacted)) = ended {
+        if let Some(WatchEnd::Compacted(compacted)) = ended {
             let segment = Segment { from: Some(compacted), ..Segment::default() };
             self.segments.push(Arc::new(Mutex::new(segment)));
         }
@@ -96,6 +104,7 @@ impl Watcher {
     }
 }
 
+/// Records a watch's events in `segment` until the member ends the watch.
 async fn run_watch(
     handles: MemberHandles,
     prefix: &'static [u8],
@@ -108,7 +117,7 @@ async fn run_watch(
     let mut spec = WatchSpec::new(interval, Revision(from.unwrap_or(0)));
     spec.progress_notify = true;
     let Ok(created) = stream.create(&spec) else {
-        segment.lock().ended = Some(None);
+        segment.lock().ended = Some(WatchEnd::Interrupted);
         return;
     };
 
@@ -124,6 +133,7 @@ async fn run_watch(
         let mut segment = segment.lock();
         match next {
             Ok(Next::Events(delivery)) => {
+                // The planted bug drops only the first event.
                 let skipped = usize::from(std::mem::take(&mut drops_event));
                 segment.receive(&delivery, skipped);
             }
@@ -131,12 +141,12 @@ async fn run_watch(
                 segment.record_header(revision.0);
                 segment.progress = segment.progress.max(revision.0);
             }
-            Ok(Next::Canceled { compact_revision, .. }) => {
-                segment.ended = Some((compact_revision.0 > 0).then_some(compact_revision.0));
+            Ok(Next::Canceled { compact_revision, .. }) if compact_revision.0 > 0 => {
+                segment.ended = Some(WatchEnd::Compacted(compact_revision.0));
                 return;
             }
             _ => {
-                segment.ended = Some(None);
+                segment.ended = Some(WatchEnd::Interrupted);
                 return;
             }
         }

@@ -63,7 +63,7 @@ pub enum Planted {
     IgnoredFsync,
     /// A watcher misses an event.
     LostEvent,
-    /// Linearizable reads are answered from the member's local state.
+    /// Linearizable reads are served from the member's local state.
     LocalReads,
     /// One member's clock runs much faster than the others.
     FastClock,
@@ -106,6 +106,13 @@ pub fn simulate(plan: &Plan) -> Result<RunReport, Violation> {
     simulation::begin(plan.seed);
     time::set_now(0);
     World::new(plan).run()
+}
+
+/// Controls whether clients send new requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Load {
+    On,
+    Off,
 }
 
 struct World {
@@ -186,7 +193,7 @@ impl World {
             let rng = Rng::seeded(self.rng.next_u64());
             self.members[index].start(0, rng);
         }
-        self.run_until("start serving", START_TIMEOUT_MS, false, World::check_serving)?;
+        self.run_until("start serving", START_TIMEOUT_MS, Load::Off, World::check_serving)?;
 
         let faults_end_ms = self.now_ms + self.plan.faults_ms;
         while self.now_ms < faults_end_ms {
@@ -195,20 +202,20 @@ impl World {
                 self.faults_injected += 1;
                 self.trace(&fault.to_string());
             }
-            self.tick(true)?;
+            self.tick(Load::On)?;
         }
 
         self.trace("all faults are repaired");
         self.faults.repair_all(self.now_ms, &mut self.members, &self.network);
-        self.run_until("recover", RECOVERY_TIMEOUT_MS, true, World::check_serving)?;
+        self.run_until("recover", RECOVERY_TIMEOUT_MS, Load::On, World::check_serving)?;
 
         let load_end_ms = self.now_ms + FINAL_LOAD_MS;
         while self.now_ms < load_end_ms {
-            self.tick(true)?;
+            self.tick(Load::On)?;
         }
 
         self.trace("clients stop");
-        self.run_until("become quiescent", QUIESCE_TIMEOUT_MS, false, World::check_quiescent)?;
+        self.run_until("become quiescent", QUIESCE_TIMEOUT_MS, Load::Off, World::check_quiescent)?;
         self.finish()
     }
 
@@ -217,7 +224,7 @@ impl World {
         &mut self,
         goal: &'static str,
         timeout_ms: u64,
-        with_load: bool,
+        load: Load,
         condition: impl Fn(&World) -> Result<(), String>,
     ) -> Result<(), Violation> {
         let deadline_ms = self.now_ms + timeout_ms;
@@ -226,23 +233,25 @@ impl World {
             match condition(self) {
                 Ok(()) => return Ok(()),
                 Err(reason) if self.now_ms >= deadline_ms => {
-                    return Err(
-                        self.violation("the cluster is available", format!("it did not {goal}: {reason}"))
-                    );
+                    return Err(self.violation(
+                        "the cluster is available",
+                        format!("the cluster did not {goal}: {reason}"),
+                    ));
                 }
-                Err(_) => self.tick(with_load)?,
+                Err(_) => self.tick(load)?,
             }
         }
     }
 
-    fn tick(&mut self, with_load: bool) -> Result<(), Violation> {
+    fn tick(&mut self, load: Load) -> Result<(), Violation> {
         self.now_ms += 1;
         time::set_now(self.now_ms);
         self.journal.tick(self.now_ms);
         self.network.tick(self.now_ms);
 
+        let draining = load == Load::Off;
         for client in &mut self.clients {
-            client.tick(self.now_ms, &self.members, &self.journal, !with_load);
+            client.tick(self.now_ms, &self.members, &self.journal, draining);
         }
         for watcher in &mut self.watchers {
             watcher.tick(self.now_ms, &self.members);
@@ -269,6 +278,7 @@ impl World {
 
         let now = self.journal.moment();
         for probe in self.probes.iter().flatten() {
+            // Consensus is expected to end while a member shuts down.
             let stopping = self.members[probe.member].stopping();
             if let Some(reason) = probe.handles.consensus.failure().filter(|_| !stopping) {
                 let message = format!("member {} failed: {reason}", probe.member + 1);
@@ -307,6 +317,7 @@ impl World {
         Ok(())
     }
 
+    /// Checks that all members serve, and that no client's latest request has an unknown result.
     fn check_serving(&self) -> Result<(), String> {
         for member in &self.members {
             if !member.serving() {
@@ -320,7 +331,7 @@ impl World {
 
         let last_reply = |client: usize| {
             let is_from_client = |exchange: &&crate::journal::Exchange| exchange.client == client;
-            self.journal.read(0, |exchanges| {
+            self.journal.read(|exchanges| {
                 exchanges.iter().rev().find(is_from_client).map(|exchange| exchange.reply.clone())
             })
         };
@@ -332,6 +343,7 @@ impl World {
         Ok(())
     }
 
+    /// Checks that no request or lease is left, and that all members and watchers have caught up.
     fn check_quiescent(&self) -> Result<(), String> {
         if let Some(client_index) = self.clients.iter().position(|client| !client.is_idle()) {
             return Err(format!("client {client_index} is waiting for a response"));
@@ -372,17 +384,16 @@ impl World {
         let leaders = self.invariants.iter().map(|invariant| invariant.leaders()).sum();
         let abandoned_leases = self.invariants.iter().map(|invariant| invariant.abandoned_leases()).sum();
         let is_success = |reply: &Reply| !matches!(reply, Reply::Unknown(_) | Reply::Refused(_));
-        let succeeded = self.journal.read(0, |exchanges| {
+        let succeeded = self.journal.read(|exchanges| {
             exchanges
                 .iter()
                 .filter(|exchange| exchange.reply.as_ref().is_some_and(|(_, reply)| is_success(reply)))
                 .count()
         });
 
-        self.journal.hash_event(&format!(
-            "{:?}",
-            self.history.revisions().map(|(revision, _)| revision).collect::<Vec<_>>()
-        ));
+        let revisions: Vec<i64> = self.history.revisions().map(|(revision, _)| revision).collect();
+        self.journal.hash_event(&format!("{revisions:?}"));
+
         Ok(RunReport {
             hash: self.journal.hash(),
             faults: self.faults_injected,

@@ -13,39 +13,41 @@ use crate::member::MemberHandles;
 use crate::trio::Trio;
 
 /// Runs a call on a member. Returns `None` if it has not ended after 300 simulated milliseconds.
-fn call<F>(trio: &mut Trio, member: usize, call: impl FnOnce(MemberHandles) -> F) -> Option<F::Output>
+fn call<F>(cluster: &mut Trio, member: usize, call: impl FnOnce(MemberHandles) -> F) -> Option<F::Output>
 where
     F: Future<Output: Send> + Send + 'static,
 {
     let (respond, response) = mpsc::sync_channel(1);
-    let call = call(trio.members[member].handles().unwrap());
-    trio.spawn(member, |_| async move { drop(respond.send(call.await)) }).unwrap();
+    let call = call(cluster.members[member].handles().unwrap());
+    cluster.spawn(member, |_| async move { drop(respond.send(call.await)) }).unwrap();
 
-    trio.advance(300);
+    cluster.advance(300);
     response.try_recv().ok()
 }
 
-fn grant(trio: &mut Trio, member: usize, ttl_s: i64) -> LeaseId {
-    call(trio, member, |handles| async move { handles.leases.grant(None, 0, ttl_s).await.unwrap().0 })
+fn grant(cluster: &mut Trio, member: usize, ttl_s: i64) -> LeaseId {
+    call(cluster, member, |handles| async move { handles.leases.grant(None, 0, ttl_s).await.unwrap().0 })
         .unwrap()
 }
 
-fn renew(trio: &mut Trio, member: usize, lease: LeaseId) -> Option<i64> {
-    call(trio, member, |handles| async move { handles.leases.renew_waiting(&[lease]).await.unwrap()[0] })
+fn renew(cluster: &mut Trio, member: usize, lease: LeaseId) -> Option<i64> {
+    call(cluster, member, |handles| async move { handles.leases.renew_waiting(&[lease]).await.unwrap()[0] })
 }
 
-fn can_report(trio: &mut Trio, member: usize, session: LeaseId, known_revision: i64) -> bool {
+/// Returns true if the member is ready in time to build the session's report.
+fn can_report(cluster: &mut Trio, member: usize, session: LeaseId, known_revision: i64) -> bool {
     let report = |handles: MemberHandles| async move {
         handles.store.for_reports(&[session], known_revision).await.is_ok()
     };
-    call(trio, member, report) == Some(true)
+    call(cluster, member, report) == Some(true)
 }
 
-fn write(trio: &mut Trio, member: usize, operation: Operation) -> tenured::node::Written {
+fn write(cluster: &mut Trio, member: usize, operation: Operation) -> tenured::node::Written {
     let command = Command { operation: Some(operation), ..Command::default() };
-    call(trio, member, |handles| async move { handles.writer.write(command).await.unwrap() }).unwrap()
+    call(cluster, member, |handles| async move { handles.writer.write(command).await.unwrap() }).unwrap()
 }
 
+/// Returns one transaction that puts all the keys.
 fn puts(keys: impl IntoIterator<Item = String>, lease: i64) -> Operation {
     let put =
         |key: String| Request::RequestPut(PutRequest { key: key.into(), lease, ..PutRequest::default() });
@@ -55,19 +57,19 @@ fn puts(keys: impl IntoIterator<Item = String>, lease: i64) -> Operation {
 
 #[test]
 fn renewals_and_reports_continue_while_no_member_applies() {
-    simulate(|trio, members @ [leader, ..]| {
-        let checkpointed = grant(trio, leader, 10);
-        trio.advance(5_500);
-        let lease = grant(trio, leader, 3);
-        let views = members.map(|member| trio.members[member].handles().unwrap().view);
+    simulate(|cluster, members @ [leader, ..]| {
+        let checkpointed = grant(cluster, leader, 10);
+        cluster.advance(5_500);
+        let lease = grant(cluster, leader, 3);
+        let views = members.map(|member| cluster.members[member].handles().unwrap().view);
         assert!(views[0].machine().leases().get(checkpointed).unwrap().logged_remaining_s() < 10);
 
         let _paused = views.each_ref().map(|view| view.try_pause().unwrap());
-        let unapplied = trio.send(leader, put());
+        let unapplied = cluster.send(leader, put());
         for member in members.repeat(2) {
-            assert_eq!(renew(trio, member, lease), Some(3));
-            assert_eq!(renew(trio, member, checkpointed), Some(10));
-            assert!(can_report(trio, member, lease, 1));
+            assert_eq!(renew(cluster, member, lease), Some(3));
+            assert_eq!(renew(cluster, member, checkpointed), Some(10));
+            assert!(can_report(cluster, member, lease, 1));
         }
         assert!(unapplied.try_recv().is_err());
     });
@@ -75,58 +77,55 @@ fn renewals_and_reports_continue_while_no_member_applies() {
 
 #[test]
 fn lagging_leader_respects_unapplied_grants_and_revokes() {
-    simulate(|trio, [leader, follower, _]| {
-        let revoked = grant(trio, leader, 30);
-        let view = trio.members[leader].handles().unwrap().view;
+    simulate(|cluster, [leader, follower, _]| {
+        let revoked = grant(cluster, leader, 30);
+        let view = cluster.members[leader].handles().unwrap().view;
         let paused = view.try_pause().unwrap();
 
-        let granted = grant(trio, follower, 30);
-        call(trio, follower, |handles| async move { handles.leases.revoke(None, revoked).await.unwrap() })
+        let granted = grant(cluster, follower, 30);
+        call(cluster, follower, |handles| async move { handles.leases.revoke(None, revoked).await.unwrap() })
             .unwrap();
-        assert_eq!(renew(trio, follower, revoked), None);
-        assert_eq!(renew(trio, follower, granted), None);
+        assert_eq!(renew(cluster, follower, revoked), None);
+        assert_eq!(renew(cluster, follower, granted), None);
 
         drop(paused);
-        assert_eq!(renew(trio, follower, revoked), Some(0));
-        assert_eq!(renew(trio, follower, granted), Some(30));
+        assert_eq!(renew(cluster, follower, revoked), Some(0));
+        assert_eq!(renew(cluster, follower, granted), Some(30));
     });
 }
 
 #[test]
 fn lagging_member_returns_no_stale_session_report() {
-    simulate(|trio, [leader, follower, _]| {
-        let notified = grant(trio, leader, 30);
-        let other = grant(trio, leader, 30);
-        let view = trio.members[follower].handles().unwrap().view;
+    simulate(|cluster, [leader, follower, _]| {
+        let notified = grant(cluster, leader, 30);
+        let other = grant(cluster, leader, 30);
+        let view = cluster.members[follower].handles().unwrap().view;
         let paused = view.try_pause().unwrap();
 
-        let revision = write(trio, leader, puts(["/_tenure/notice/a".into()], notified.0)).revision.0;
-        assert!(can_report(trio, follower, other, 1));
-        assert!(!can_report(trio, follower, other, 0));
-        assert!(!can_report(trio, follower, other, revision));
-        assert!(!can_report(trio, follower, notified, 1));
+        let revision = write(cluster, leader, puts(["/_tenure/notice/a".into()], notified.0)).revision.0;
+        assert!(can_report(cluster, follower, other, 1));
+        assert!(!can_report(cluster, follower, other, 0));
+        assert!(!can_report(cluster, follower, other, revision));
+        assert!(!can_report(cluster, follower, notified, 1));
 
         drop(paused);
-        assert!(can_report(trio, follower, notified, revision));
+        assert!(can_report(cluster, follower, notified, revision));
     });
 }
 
 #[test]
 fn large_delete_returns_prev_kvs_after_compaction() {
-    simulate(|trio, [leader, follower, _]| {
-        write(trio, follower, puts((0..3_000).map(|number| format!("a{number}")), 0));
+    simulate(|cluster, [leader, follower, _]| {
+        write(cluster, follower, puts((0..3_000).map(|number| format!("a{number}")), 0));
         let delete = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: true };
-        let written = write(trio, follower, Operation::DeleteRange(delete));
+        let written = write(cluster, follower, Operation::DeleteRange(delete));
         let compaction = CompactionRequest { revision: written.revision.0, physical: false };
-        write(trio, leader, Operation::Compact(compaction));
+        write(cluster, leader, Operation::Compact(compaction));
 
         assert!(written.deferred.is_some());
-        let read =
-            call(
-                trio,
-                follower,
-                |handles| async move { handles.reader.complete(None, written).await.unwrap() },
-            );
+        let read = call(cluster, follower, |handles| async move {
+            handles.reader.complete(None, written).await.unwrap()
+        });
         let Response::DeleteRange(response) = read.unwrap().response else { panic!("wrong response type") };
         assert_eq!((response.deleted, response.prev_kvs.len()), (3_000, 3_000));
     });

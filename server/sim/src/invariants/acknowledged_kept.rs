@@ -24,7 +24,7 @@ impl Invariant for AcknowledgedKept {
         }
 
         // Each request removes its own put, so any that remain had no request.
-        context.journal.read(0, |exchanges| {
+        context.journal.read(|exchanges| {
             exchanges.iter().try_for_each(|exchange| check(context, &mut puts, exchange))
         })?;
 
@@ -37,6 +37,8 @@ impl Invariant for AcknowledgedKept {
     }
 }
 
+/// Checks a write's response against the history. `puts` maps each value to the revisions that
+/// wrote it; this request's value is removed from it.
 fn check(
     context: &CheckContext<'_>,
     puts: &mut BTreeMap<Bytes, Vec<i64>>,
@@ -51,6 +53,7 @@ fn check(
                     revisions == [*revision]
                 }
                 Some(Reply::Refused(_) | Reply::Swapped { succeeded: false, .. }) => revisions.is_empty(),
+                // A request with an unknown result may or may not have been applied.
                 _ => revisions.len() <= 1,
             };
             if consistent {

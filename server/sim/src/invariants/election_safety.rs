@@ -30,8 +30,11 @@ impl Invariant for ElectionSafety {
 
             let last = probe.applied();
             let checked = self.checked.entry((probe.member, probe.run)).or_insert(0);
-            let from = std::mem::replace(checked, last.max(*checked)) + 1;
+            let from = *checked + 1;
+            *checked = last.max(*checked);
+
             for index in from..=last {
+                // Skips entries that were purged or replaced by a snapshot.
                 let Some(id) = probe.wal.id(index) else { continue };
                 self.record_writer(index, (id.term, id.node))?;
             }
@@ -45,6 +48,7 @@ impl Invariant for ElectionSafety {
 }
 
 impl ElectionSafety {
+    /// Records the leader that wrote an entry, and checks its order against adjacent entries.
     fn record_writer(&mut self, index: u64, writer: (u64, u64)) -> Result<(), String> {
         let before = self.writers.range(..index).next_back().map(|(index, writer)| (*index, *writer));
         let after = self.writers.range(index + 1..).next().map(|(index, writer)| (*index, *writer));

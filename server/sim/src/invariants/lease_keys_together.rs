@@ -38,9 +38,13 @@ impl Invariant for LeaseKeysTogether {
 }
 
 impl LeaseKeysTogether {
+    /// Checks that each new revision deletes either all keys of a lease or none.
     fn check_new_revisions(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
-        while let Some(commit) = context.history.at(self.checked_revision.max(1) + 1) {
-            self.checked_revision = self.checked_revision.max(1) + 1;
+        // An empty store is at revision 1, so the first commit has revision 2.
+        self.checked_revision = self.checked_revision.max(1);
+
+        while let Some(commit) = context.history.at(self.checked_revision + 1) {
+            self.checked_revision += 1;
             let deleted: Vec<&Bytes> = commit
                 .events
                 .iter()
@@ -67,6 +71,7 @@ impl LeaseKeysTogether {
     }
 }
 
+/// Checks that a member has as many live keys under [`LEASED`] as its leases have attached.
 fn check_keys_attached(probe: &MemberProbe) -> Result<(), String> {
     let machine = probe.handles.view.machine();
     let keys = machine.leases().iter().flat_map(|(_, lease)| &lease.keys);

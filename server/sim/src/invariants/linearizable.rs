@@ -32,22 +32,24 @@ fn is_linearizable(exchange: &Exchange) -> bool {
     !matches!(exchange.request, ClientRequest::Get { serializable: true, .. })
 }
 
+/// Checks that no response is older than one that was received before its request was sent.
 fn check_real_time_order(exchanges: &[Exchange]) -> Result<(), String> {
-    let mut moments = Vec::new();
+    // Each exchange appears twice: without a revision when sent, and with one when completed.
+    let mut timeline = Vec::new();
     for (number, exchange) in exchanges.iter().enumerate().filter(|(_, exchange)| is_linearizable(exchange)) {
         if let Some((moment, reply)) = &exchange.reply
             && let Some(revision) = reply.revision()
         {
-            moments.push((exchange.sent, number, None));
-            moments.push((*moment, number, Some(revision)));
+            timeline.push((exchange.sent, number, None));
+            timeline.push((*moment, number, Some(revision)));
         }
     }
-    moments.sort_unstable_by_key(|(moment, ..)| *moment);
+    timeline.sort_unstable_by_key(|(moment, ..)| *moment);
 
     // A request's floor is the highest revision that any client had received when it was sent.
     let mut highest = 0;
     let mut floors = vec![0; exchanges.len()];
-    for (_, number, revision) in moments {
+    for (_, number, revision) in timeline {
         let Some(revision) = revision else {
             floors[number] = highest;
             continue;
@@ -90,6 +92,7 @@ fn check_replies(context: &CheckContext<'_>, exchanges: &[Exchange]) -> Result<(
     let mut state_revision = 1;
     let mut revisions = context.history.revisions().peekable();
     for (revision, exchange, reply) in replies {
+        // Replays the history up to the response's revision.
         while state_revision < revision {
             let Some((next, commit)) = revisions.next() else {
                 return Err(format!("{exchange}; there is no such revision"));
@@ -103,6 +106,7 @@ fn check_replies(context: &CheckContext<'_>, exchanges: &[Exchange]) -> Result<(
     Ok(())
 }
 
+/// Checks a response against the `state` at its revision and the state one revision `before`.
 fn check_reply(exchange: &Exchange, reply: &Reply, before: &State, state: &State) -> Result<(), String> {
     let consistent = match (&exchange.request, reply) {
         (ClientRequest::Get { key, .. }, Reply::Got { entry, .. }) => state.get(key) == entry.as_ref(),

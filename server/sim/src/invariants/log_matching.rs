@@ -45,10 +45,12 @@ impl Invariant for LogMatching {
 }
 
 impl LogMatching {
+    /// Checks a member's newly applied entries against those applied at the same indexes before.
     fn compare_applied(&mut self, probe: &MemberProbe) -> Result<(), String> {
         let last = probe.applied();
         let checked = self.checked.entry((probe.member, probe.run)).or_insert(0);
-        let from = std::mem::replace(checked, last.max(*checked)) + 1;
+        let from = *checked + 1;
+        *checked = last.max(*checked);
 
         for index in from..=last {
             // Purged entries were compared when they were applied.
@@ -65,6 +67,7 @@ impl LogMatching {
     }
 }
 
+/// Checks that two logs agree on every entry before the last one that they have in common.
 fn compare(one: &Wal, other: &Wal) -> Result<(), String> {
     let bounds = |wal: &Wal| {
         let state = wal.state();
@@ -76,14 +79,12 @@ fn compare(one: &Wal, other: &Wal) -> Result<(), String> {
     let mut matched = None;
     for index in (one_first.max(other_first)..=one_last.min(other_last)).rev() {
         let (Some(id), Some(other_id)) = (one.id(index), other.id(index)) else { continue };
-        match (matched, id == other_id) {
-            (None, true) => matched = Some(index),
-            (Some(matched), false) => {
-                return Err(format!(
-                    "the logs match at index {matched}, but have {id:?} and {other_id:?} before it"
-                ));
-            }
-            (None, false) | (Some(_), true) => {}
+        if id == other_id {
+            matched.get_or_insert(index);
+        } else if let Some(matched) = matched {
+            return Err(format!(
+                "the logs match at index {matched}, but have {id:?} and {other_id:?} before it"
+            ));
         }
     }
     Ok(())

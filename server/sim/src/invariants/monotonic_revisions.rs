@@ -35,22 +35,25 @@ impl Invariant for MonotonicRevisions {
 
     fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         let exchanges = context.journal.exchanges();
-        let mut moments = Vec::new();
+        let mut timeline = Vec::new();
         for (number, exchange) in exchanges.iter().enumerate() {
-            moments.push((exchange.sent, number, None));
+            timeline.push((exchange.sent, number, None));
             if let Some((moment, reply)) = &exchange.reply {
-                moments.push((*moment, number, reply.revision()));
+                timeline.push((*moment, number, reply.revision()));
             }
         }
-        moments.sort_unstable_by_key(|(moment, ..)| *moment);
+        timeline.sort_unstable_by_key(|(moment, ..)| *moment);
 
         // A request's floor is the highest revision that its member had reported when it was sent.
         let mut floors = BTreeMap::new();
-        for (_, number, revision) in moments {
+        for (_, number, revision) in timeline {
             let exchange = &exchanges[number];
             let reported = self.reported.entry(exchange.member).or_insert(0);
             match revision {
-                None => drop(floors.entry(number).or_insert(*reported)),
+                // Only the request sets the floor, not a later response without a revision.
+                None => {
+                    floors.entry(number).or_insert(*reported);
+                }
                 Some(revision) if revision < floors[&number] => {
                     return Err(format!(
                         "{exchange}; but the member had already reported revision {}",

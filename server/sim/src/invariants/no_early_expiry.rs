@@ -34,13 +34,14 @@ impl Invariant for NoEarlyExpiry {
 
     fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         let ends = lease_end_times(context.history);
-        context.journal.read(0, |exchanges| {
+        context.journal.read(|exchanges| {
             let revoked = |lease: i64| {
                 exchanges.iter().any(|exchange| exchange.request == ClientRequest::Revoke { lease })
             };
 
             for exchange in exchanges {
                 let Some((lease, ttl_s)) = confirmed_ttl(exchange) else { continue };
+                // `NoLateAcknowledgement` checks the requests that were sent after the lease ended.
                 let Some(end) = ends.get(&lease).filter(|end| **end > exchange.sent) else { continue };
                 let due_ms = exchange.sent.ms + ttl_s.unsigned_abs() * 1_000;
                 if end.ms < due_ms && !revoked(lease) {

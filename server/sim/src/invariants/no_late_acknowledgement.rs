@@ -2,7 +2,7 @@
 
 use super::no_early_expiry::{confirmed_ttl, lease_end_times};
 use super::{CheckContext, Invariant};
-use crate::journal::{ClientRequest, Reply};
+use crate::journal::{ClientRequest, Exchange, Reply};
 
 pub struct NoLateAcknowledgement;
 
@@ -13,23 +13,23 @@ impl Invariant for NoLateAcknowledgement {
 
     fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         let ends = lease_end_times(context.history);
-        context.journal.read(0, |exchanges| {
+        context.journal.read(|exchanges| {
             for exchange in exchanges {
-                let reported_alive =
-                    match (&exchange.request, exchange.reply.as_ref().map(|(_, reply)| reply)) {
-                        (
-                            ClientRequest::TimeToLive { lease },
-                            Some(Reply::TimeToLive { granted_s: Some(_), .. }),
-                        ) => Some(*lease),
-                        _ => confirmed_ttl(exchange).map(|(lease, _)| lease),
-                    };
-
-                let end = reported_alive.and_then(|lease| ends.get(&lease));
+                let end = lease_reported_alive(exchange).and_then(|lease| ends.get(&lease));
                 if let Some(end) = end.filter(|end| **end < exchange.sent) {
                     return Err(format!("{exchange}; but the lease had ended at {} ms", end.ms));
                 }
             }
             Ok(())
         })
+    }
+}
+
+/// Returns the lease whose existence the response confirms, if any.
+fn lease_reported_alive(exchange: &Exchange) -> Option<i64> {
+    let (_, reply) = exchange.reply.as_ref()?;
+    match (&exchange.request, reply) {
+        (ClientRequest::TimeToLive { lease }, Reply::TimeToLive { granted_s: Some(_), .. }) => Some(*lease),
+        _ => confirmed_ttl(exchange).map(|(lease, _)| lease),
     }
 }

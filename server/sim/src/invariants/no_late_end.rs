@@ -32,6 +32,7 @@ impl Invariant for NoLateEnd {
         "abandoned leases expire on time"
     }
 
+    /// Only records the elections, pauses and incomplete records that `check_final` needs.
     fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         for probe in context.running() {
             let leadership = *probe.handles.consensus.leadership().borrow();
@@ -57,20 +58,23 @@ impl Invariant for NoLateEnd {
         let write_times_ms: Vec<u64> =
             context.history.revisions().map(|(_, commit)| commit.applied_at.ms).collect();
         for (lease, end) in lease_end_times(context.history) {
-            let Some((used_ms, ttl_s)) = context.journal.read(0, |exchanges| last_use(exchanges, lease))
-            else {
+            let Some((used_ms, ttl_s)) = context.journal.read(|exchanges| last_use(exchanges, lease)) else {
                 continue;
             };
             let since_last_use = |ms: &u64| (used_ms..=end.ms).contains(ms);
+            // Without complete records of renewals, a new leader may extend the lease.
             if self.incomplete_ms.iter().any(since_last_use) {
                 continue;
             }
 
+            // A member that was paused counts the TTL from its return.
             let paused_ms = self.paused_ms.iter().rfind(|ms| since_last_use(ms)).copied();
             let due_ms = paused_ms.unwrap_or(used_ms) + ttl_s.unsigned_abs() * 1_000;
             let elected_ms =
                 self.leaders.iter().map(|(ms, _)| *ms).filter(|ms| *ms <= end.ms).max().unwrap_or(0);
-            self.checked_leases += usize::from(elected_ms > used_ms);
+            if elected_ms > used_ms {
+                self.checked_leases += 1;
+            }
 
             // A late expiry is a violation only if the cluster was able to write in the meantime.
             let latest_ms = due_ms.max(elected_ms) + ELECTION.as_millis() as u64 + SLACK_MS;

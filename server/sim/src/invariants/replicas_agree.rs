@@ -35,9 +35,11 @@ impl Invariant for ReplicasAgree {
 }
 
 impl ReplicasAgree {
+    /// Compares each member's state with the first one that was recorded at the same applied index.
     fn compare(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         for probe in context.running() {
             let index = probe.applied();
+            // Skips members that have applied nothing since the last comparison.
             if index == 0 || self.checked.insert((probe.member, probe.run), index) == Some(index) {
                 continue;
             }

@@ -25,13 +25,14 @@ impl Invariant for WatchComplete {
     }
 }
 
+/// Checks that a segment contains exactly the history's events for the watcher's prefix.
 fn check(context: &CheckContext<'_>, watcher: &Watcher, segment: &Segment) -> Result<(), String> {
     if let Some((before, after)) = segment.regression {
         return Err(format!("the header revision decreased from {before} to {after}"));
     }
 
     let Some(from) = segment.from else { return Ok(()) };
-    let last = segment.received.last().map_or(0, |(position, ..)| position.main).max(segment.progress);
+    let last = segment.received.last().map_or(0, |(record_id, ..)| record_id.main).max(segment.progress);
     let commits = context.history.revisions().filter(|(revision, _)| (from..=last).contains(revision));
     let mut expected: Vec<(RecordId, Bytes, Bytes)> = Vec::new();
     for (_, commit) in commits {
