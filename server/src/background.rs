@@ -11,7 +11,7 @@ use crate::simulation::{self, TaskAborted};
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A thread with lowered priority, which ends when this is dropped. A simulation has no such thread
-/// and does the work in place.
+/// and does the work on the caller's thread.
 pub struct Background(Option<mpsc::Sender<Job>>);
 
 impl Background {
@@ -51,7 +51,7 @@ impl Background {
     }
 }
 
-/// Warns if these threads cannot lower their priority. Every snapshot then slows down clients'
+/// Warns if background threads cannot lower their priority. Every snapshot then slows down clients'
 /// requests.
 pub fn warn_if_priority_is_fixed() {
     if let Err(error) = tenure_disk::background::check() {

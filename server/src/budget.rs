@@ -97,6 +97,7 @@ impl Budget {
         }
 
         let (ticket, granted) = self.0.ledger.lock().request(Client::current(), bytes);
+        // Created before the wait, so that cancelling this future closes the ticket.
         let reservation = Reservation(Some((self.clone(), ticket)));
         if let Some(granted) = granted {
             self.0.meters.delayed.increment(1);
@@ -125,6 +126,7 @@ impl Budget {
         }
     }
 
+    /// Advances the ledger by one tick, then cancels the stalled responses outside its lock.
     fn tick(&self) {
         let meters = &self.0.meters;
         let mut ledger = self.0.ledger.lock();
@@ -146,11 +148,14 @@ impl Budget {
 
         for (client, cancel) in outcome.cancelled {
             cancel();
+            // Without multiplexing, a response can be aborted only by closing its connection.
             if !client.is_multiplexed() {
                 client.disconnect();
             }
         }
-        outcome.disconnected.iter().for_each(Client::disconnect);
+        for client in &outcome.disconnected {
+            client.disconnect();
+        }
     }
 }
 

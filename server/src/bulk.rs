@@ -33,8 +33,10 @@ pub async fn turn() {
     }
 }
 
+/// Adds a job to this thread's queue, which is created on first use. Returns false if it is full.
 fn enqueue(grant: oneshot::Sender<()>) -> bool {
     WAITING.with_borrow_mut(|queue| {
+        // A closed queue belongs to a runtime that has shut down.
         queue.take_if(|queue| queue.is_closed());
         let queue = queue.get_or_insert_with(|| {
             let (queue, waiting) = mpsc::channel(WAITING_MAX);
@@ -46,6 +48,7 @@ fn enqueue(grant: oneshot::Sender<()>) -> bool {
     })
 }
 
+/// Grants turns in order of arrival, and yields to the runtime before each.
 async fn grant_turns(mut waiting: mpsc::Receiver<oneshot::Sender<()>>) {
     while let Some(grant) = waiting.recv().await {
         tokio::task::yield_now().await;
@@ -61,8 +64,8 @@ pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
         return Ok(work());
     }
 
-    // A task waits for the core, because the caller may not be polled again: a response body is not
-    // while its client does not read. Dropping the set cancels the task.
+    // A separate task waits for the core, because the caller may not be polled for a long time, for
+    // example while a client does not read its response. Dropping the set cancels the task.
     let mut task = JoinSet::new();
     task.spawn(async move {
         let core = CORES.acquire().await;
@@ -112,7 +115,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn job_that_is_not_polled_blocks_no_other() {
+    async fn unpolled_job_does_not_block_other_jobs() {
         let mut stalled = Box::pin(turn());
         assert!(futures::poll!(&mut stalled).is_pending());
 

@@ -31,7 +31,9 @@ impl LeaseIds {
     pub fn next(&self) -> LeaseId {
         loop {
             let sequence = self.sequence.fetch_add(1, Ordering::Relaxed) + 1;
-            let id = (self.member | (sequence & ((1 << Self::SEQUENCE_BITS) - 1))) & (i64::MAX as u64);
+            let sequence_mask = (1 << Self::SEQUENCE_BITS) - 1;
+            // Masking with `i64::MAX` clears the sign bit.
+            let id = (self.member | (sequence & sequence_mask)) & (i64::MAX as u64);
             if id != 0 {
                 return LeaseId(id as i64);
             }
@@ -127,6 +129,7 @@ mod tests {
     #[test]
     fn lease_ids_are_positive_and_never_repeat() {
         for member in [0, 1, 0x8e9e05c52164694d, u64::MAX] {
+            // With this start time, the sequence wraps around during the test.
             let ids = LeaseIds::new(MemberId(member), (1 << 40) - 2);
             let seen: HashSet<i64> = (0..2000).map(|_| ids.next().0).collect();
             assert_eq!(seen.len(), 2000);

@@ -28,7 +28,7 @@ use crate::transport::net::Net;
 pub use admission::{Admission, introduction};
 pub use storage::open_incarnations;
 
-/// Number of attempts of a joining member before it gives up. The member that answered `member add`
+/// Maximum number of attempts of a joining member. The member that acknowledged `member add`
 /// may have done so before all others knew of the addition.
 const ATTEMPTS_MAX: usize = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -113,6 +113,7 @@ pub async fn resolve_identity(
     loop {
         let responses = describe_all(&others, net, timeout).await;
         match assigned_identity(bootstrap, &responses) {
+            // The peers may still be starting, or may not have applied this member's addition.
             Err(Error::NoResponse { .. } | Error::CountUnequal { .. } | Error::NoMatch { .. })
                 if attempts < ATTEMPTS_MAX => {}
             result => return result,
@@ -123,7 +124,7 @@ pub async fn resolve_identity(
     }
 }
 
-/// Returns the descriptions of the clusters at these members' addresses. Members that do not answer
+/// Returns the cluster descriptions from these members' addresses. Members that do not respond
 /// are left out.
 async fn describe_all(
     others: &[Vec<String>],
@@ -134,6 +135,7 @@ async fn describe_all(
     join_all(calls).await.into_iter().flatten().collect()
 }
 
+/// Requests one member's description of its cluster. Returns `None` on an error or a timeout.
 async fn describe(
     urls: &[String],
     request: DescribeRequest,
@@ -151,6 +153,7 @@ fn check_new(identity: &Identity, responses: &[ClusterDescription]) -> Result<()
     responses.iter().try_for_each(|response| check_unknown(identity, None, response))
 }
 
+/// Checks that a peer belongs to the expected cluster, or has no membership yet.
 fn check_cluster(expected: ClusterId, response: &ClusterDescription) -> Result<(), Error> {
     if response.members.is_empty() || response.cluster == expected.0 {
         return Ok(());
@@ -177,6 +180,7 @@ fn check_unknown(
         return Err(Error::Removed(member));
     }
 
+    // A member publishes its name when it first starts.
     let has_name = response.members.iter().any(|other| other.id == member.0 && !other.name.is_empty());
     let had_other_log = response.incarnations.get(&member.0).is_some_and(|known| Some(*known) != incarnation);
     if has_name || had_other_log { Err(Error::AlreadyBootstrapped(member)) } else { Ok(()) }
@@ -240,7 +244,7 @@ fn assigned_identity(bootstrap: &Bootstrap, responses: &[ClusterDescription]) ->
     Ok(identity)
 }
 
-/// Returns the members that the flags list. Members without a name are told apart by the addresses
+/// Returns the members that the flags list. Unnamed members are distinguished by the addresses
 /// that the cluster has for them.
 fn listed_members(bootstrap: &Bootstrap, cluster: &ClusterDescription) -> BTreeMap<String, Vec<Url>> {
     let mut listed = bootstrap.members.clone();
@@ -266,16 +270,17 @@ fn is_among(url: &Url, peer_urls: &[String]) -> bool {
     peer_urls.iter().filter_map(|other| Url::peer(other).ok()).any(|other| other.same_address(url))
 }
 
-/// Returns the answers that describe a cluster that was already founded.
+/// Returns the responses that describe a cluster that was already founded.
 fn running(responses: &[ClusterDescription]) -> impl Iterator<Item = &ClusterDescription> {
     responses.iter().filter(|response| !response.members.is_empty())
 }
 
-fn same_addresses(ours: &[Url], peer_urls: &[String]) -> bool {
+/// Returns true if both lists contain the same addresses, in any order.
+fn same_addresses(configured: &[Url], peer_urls: &[String]) -> bool {
     let peer_urls: Vec<Url> = peer_urls.iter().filter_map(|url| Url::peer(url).ok()).collect();
-    let within =
+    let is_subset =
         |some: &[Url], all: &[Url]| some.iter().all(|url| all.iter().any(|other| other.same_address(url)));
-    within(ours, &peer_urls) && within(&peer_urls, ours)
+    is_subset(configured, &peer_urls) && is_subset(&peer_urls, configured)
 }
 
 fn url_strings(urls: &[Url]) -> Vec<String> {
@@ -339,8 +344,8 @@ mod tests {
         );
 
         for token in ["t", "etcd-cluster"] {
-            let identity =
-                assigned_identity(&flags("b", token), std::slice::from_ref(&cluster)).expect("it is listed");
+            let identity = assigned_identity(&flags("b", token), std::slice::from_ref(&cluster))
+                .expect("the member is listed");
             assert_eq!(
                 (identity.cluster, identity.member, identity.origin),
                 (ClusterId(5), MemberId(2), Origin::Joined)
@@ -351,12 +356,12 @@ mod tests {
 
         let refused = assigned_identity(&flags("b", "another"), std::slice::from_ref(&cluster));
         assert!(matches!(refused, Err(Error::AnotherToken { .. })), "{refused:?}");
-        let returned = assigned_identity(&flags("c", "t"), std::slice::from_ref(&cluster));
-        assert_eq!(returned, Err(Error::AlreadyBootstrapped(MemberId(3))));
+        let wiped = assigned_identity(&flags("c", "t"), std::slice::from_ref(&cluster));
+        assert_eq!(wiped, Err(Error::AlreadyBootstrapped(MemberId(3))));
     }
 
     #[test]
-    fn members_that_have_not_started_need_no_name() {
+    fn join_accepts_unnamed_members_that_have_not_started() {
         let cluster = description(
             5,
             vec![member(1, "a", A), member(2, "", B), member(3, "", C), member(4, "", "http://d:4")],
@@ -365,7 +370,7 @@ mod tests {
         let flags = |unnamed| bootstrap("d", &[("a", A), ("", unnamed), ("d", "http://d:4")], "t");
 
         let identity =
-            assigned_identity(&flags(unnamed), std::slice::from_ref(&cluster)).expect("it is listed");
+            assigned_identity(&flags(unnamed), std::slice::from_ref(&cluster)).expect("the member is listed");
         assert_eq!(identity.member, MemberId(4));
 
         let refused =
@@ -376,12 +381,12 @@ mod tests {
     #[test]
     fn mismatched_member_list_is_refused() {
         let two = description(5, vec![member(1, "a", A), member(2, "", B)]);
-        let refused = assigned_identity(&flags("b", "t"), &[two]).expect_err("it names a third");
+        let refused = assigned_identity(&flags("b", "t"), &[two]).expect_err("the flags list a third member");
         assert!(refused.to_string().contains("member count is unequal"), "{refused}");
 
         let elsewhere =
             description(5, vec![member(1, "a", A), member(2, "", B), member(3, "c", "http://c:4")]);
-        let refused = assigned_identity(&flags("b", "t"), &[elsewhere]).expect_err("c is elsewhere");
+        let refused = assigned_identity(&flags("b", "t"), &[elsewhere]).expect_err("c has another peer URL");
         assert!(
             refused.to_string().contains("no match found for existing member (3, http://c:4)"),
             "{refused}"
@@ -417,7 +422,7 @@ mod tests {
         assert_eq!(check_new(&identity, &[description(1, Vec::new())]), Ok(()));
         assert_eq!(check_new(&identity, &[running("")]), Ok(()));
 
-        let wiped = check_new(&identity, &[running("a")]).expect_err("it had a log");
+        let wiped = check_new(&identity, &[running("a")]).expect_err("the member has started before");
         assert!(
             wiped
                 .to_string()

@@ -145,16 +145,20 @@ impl FatalLogger {
 
     /// Writes on other threads if it can, so that a blocked output does not keep the process alive.
     fn write(&self, line: &str) {
+        // Earlier lines must appear before this one.
         flush();
 
         for output in self.outputs.clone() {
             // If an output cannot be written, the others and the exit code still report the
             // failure.
             let write = move |line: &[u8]| drop(open(&output).map(|mut sink| sink.write_all(line)));
-            if !Queue::start(write.clone()).is_ok_and(|queue| queue.push(line.as_bytes())) {
+            let is_queued = Queue::start(write.clone()).is_ok_and(|queue| queue.push(line.as_bytes()));
+            if !is_queued {
                 write(line.as_bytes());
             }
         }
+
+        // The process may exit as soon as this function returns.
         flush();
     }
 }
@@ -187,14 +191,15 @@ impl AuditLog {
         let mut timestamp = String::new();
         let _ = SystemTime.format_time(&mut Writer::new(&mut timestamp));
         let entry = serde_json::Value::Object(entry).to_string();
-        let line = format!("{{\"ts\":\"{timestamp}\",{}\n", &entry[1..]);
+        // The timestamp must come first, so it is inserted after the entry's opening brace.
+        let line = format!(r#"{{"ts":"{timestamp}",{}"#, &entry[1..]) + "\n";
 
         if !self.queue.push(line.as_bytes()) {
-            AuditLog::report(&"the file is blocked", &line);
+            AuditLog::report(&"the write queue is full", &line);
         }
     }
 
-    /// Keeps an entry that cannot be written in the ordinary log.
+    /// Reports a failed write in the server log, with the entry, so that the entry is not lost.
     fn report(error: &dyn fmt::Display, line: &str) {
         tracing::error!(%error, entry = line.trim_end(), "could not write the audit log");
     }
@@ -206,7 +211,7 @@ fn json_line(level: &str, message: &str, fields: &[(&str, String)]) -> String {
     let _ = SystemTime.format_time(&mut Writer::new(&mut timestamp));
     let fields: String =
         fields.iter().map(|(key, value)| format!(",{}:{}", quoted(key), quoted(value))).collect();
-    format!("{{\"level\":\"{level}\",\"ts\":\"{timestamp}\",\"msg\":{}{fields}}}\n", quoted(message))
+    format!(r#"{{"level":"{level}","ts":"{timestamp}","msg":{}{fields}}}"#, quoted(message)) + "\n"
 }
 
 /// Modules that warn about each failed message to a peer that is down. `raft/network.rs` reports
@@ -264,11 +269,11 @@ where
         let mut fields = JsonFields::default();
         event.record(&mut fields);
 
-        write!(writer, "{{\"level\":\"{}\",\"ts\":\"{timestamp}\"", level_name(*metadata.level()))?;
+        write!(writer, r#"{{"level":"{}","ts":"{timestamp}""#, level_name(*metadata.level()))?;
         if let (Some(file), Some(line)) = (metadata.file(), metadata.line()) {
-            write!(writer, ",\"caller\":{}", quoted(&format!("{}:{line}", last_two_parts(file))))?;
+            write!(writer, r#","caller":{}"#, quoted(&format!("{}:{line}", last_two_parts(file))))?;
         }
-        writeln!(writer, ",\"msg\":{}{}}}", quoted(&fields.message), fields.rest)
+        writeln!(writer, r#","msg":{}{}}}"#, quoted(&fields.message), fields.rest)
     }
 }
 

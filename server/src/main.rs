@@ -20,9 +20,9 @@ fn main() -> ExitCode {
             print(&text);
             ExitCode::SUCCESS
         }
-        Ok(Invocation::Check(Report { settings, diagnostics: remarks, exit_code })) => {
-            for remark in remarks {
-                let _ = writeln!(std::io::stderr(), "{remark}");
+        Ok(Invocation::Check(Report { settings, diagnostics, exit_code })) => {
+            for diagnostic in diagnostics {
+                let _ = writeln!(std::io::stderr(), "{diagnostic}");
             }
             print(&settings);
             ExitCode::from(exit_code)

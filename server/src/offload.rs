@@ -53,6 +53,7 @@ struct Account {
 }
 
 impl Account {
+    /// Returns true if a small job must leave its runtime thread, or a large one must end its poll.
     fn must_pause(self) -> bool {
         if self.is_large {
             self.charged > KEYS_PER_POLL
@@ -61,6 +62,8 @@ impl Account {
         }
     }
 
+    /// Polls a stream with this as the thread's current account. Jobs can be nested, so the outer
+    /// job's account is restored afterwards.
     fn poll<S: Stream + Unpin>(
         &mut self,
         stream: &mut S,
@@ -132,7 +135,7 @@ where
     async move { job.next().await.expect("a future has one output") }
 }
 
-/// A stream that is polled in place while it is small. It never runs ahead of its consumer.
+/// A stream that is polled by its consumer while it is small. It never runs ahead of the consumer.
 pub struct Job<S: Stream + Send + 'static> {
     lane: Lane,
     account: Account,
@@ -151,6 +154,7 @@ impl<S: Stream + Send + 'static> Job<S> {
 
     /// Returns a job that works on this one's result. It is large if this one is.
     pub fn followed_by<T: Stream + Send + 'static>(&self, stream: T) -> Job<T> {
+        // The listing is complete, so the next job must not take one of the few listing permits.
         let lane = if self.lane == Lane::Listing { Lane::Bulk } else { self.lane };
         Job { lane, account: self.account, stream: Some(stream), task: None }
     }
@@ -161,6 +165,8 @@ impl<S: Stream<Item: Send> + Send + Unpin + 'static> Stream for Job<S> {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<S::Item>> {
         let Job { lane, account, stream, task } = self.get_mut();
+
+        // A small job is polled on this thread, until a charge makes it large.
         if let Some(stream) = stream.as_mut().filter(|_| !account.is_large) {
             let polled = account.poll(stream, context);
             account.is_large = account.must_pause();
@@ -172,6 +178,7 @@ impl<S: Stream<Item: Send> + Send + Unpin + 'static> Stream for Job<S> {
             }
         }
 
+        // A large job lends its stream to a task, which returns it with the next item.
         let task = task.get_or_insert_default();
         if let Some(stream) = stream.take() {
             task.spawn(produce(*lane, Large::new(stream)));
@@ -215,6 +222,7 @@ async fn produce<S: Stream<Item: Send> + Send + Unpin + 'static>(
         match simulation::blocking(poll).await {
             Ok((returned, Poll::Ready(item))) => return (returned, item),
             Ok((returned, Poll::Pending)) => stream = returned,
+            // The runtime is shutting down, and will drop this task.
             Err(_) => return std::future::pending().await,
         }
         woken.0.notified().await;
@@ -283,17 +291,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stream_of_small_items_stays_in_place_until_its_state_grows() {
+    async fn stream_stays_on_runtime_thread_until_its_state_grows() {
         let items = stream::iter([300, -300, 300, 300]).then(|growth| {
             retain(growth);
             thread_after(300)
         });
-        let in_place = Job::new(Lane::Bulk, items.boxed()).map(|id| id == thread::current().id());
-        assert_eq!(in_place.collect::<Vec<_>>().await, [true, true, true, false]);
+        let on_runtime_thread = Job::new(Lane::Bulk, items.boxed()).map(|id| id == thread::current().id());
+        assert_eq!(on_runtime_thread.collect::<Vec<_>>().await, [true, true, true, false]);
     }
 
     #[tokio::test]
-    async fn jobs_that_wait_or_are_not_polled_block_no_other() {
+    async fn waiting_or_unpolled_jobs_do_not_block_other_jobs() {
         let occupied = LANES[0].acquire_many(*CORES as u32).await;
         let mut stalled = Vec::new();
         for _ in 0..300 {

@@ -74,7 +74,7 @@ struct PeerTable {
     cluster: ClusterId,
     local_id: MemberId,
     net: Arc<dyn Net>,
-    /// Time after which a silent peer's connection is closed. Also the limit for answering a call.
+    /// Time after which a silent peer's connection is closed. Also the timeout of a call.
     timeout: Duration,
     entries: Mutex<BTreeMap<u64, Entry>>,
     /// Traffic exchanged with each member, former ones included.
@@ -122,7 +122,7 @@ impl Peers {
         self.table.local_id
     }
 
-    /// Returns the time that a peer may stay silent or take to answer a call: one election timeout.
+    /// Returns the time that a peer may stay silent or take to respond: one election timeout.
     pub fn response_timeout(&self) -> Duration {
         self.table.timeout
     }
@@ -154,11 +154,11 @@ impl Peers {
     /// connection stays unassigned if the call was not meant for this member, or if the caller is
     /// not a known member: an id from a header must not create counters.
     fn assign_connection(&self, call: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(share) = call.extensions().get::<Arc<ConnectionTraffic>>()
+        if let Some(counters) = call.extensions().get::<Arc<ConnectionTraffic>>()
             && let Ok(caller) = self.caller_or_removed(call.metadata())
             && self.table.entries.lock().contains_key(&caller.0)
         {
-            share.assign_to(&self.traffic_with(caller.0));
+            counters.assign_to(&self.traffic_with(caller.0));
         }
         Ok(call)
     }
@@ -179,7 +179,7 @@ impl Peers {
         *self.table.removed.lock() = removed;
     }
 
-    /// Reads from a refusal whether this member was removed.
+    /// Marks this member as removed if a peer's refusal says that it was.
     pub fn detect_removal(&self, refusal: &Status) {
         if parse_id(refusal.metadata(), REMOVED) == Some(self.table.local_id.0) {
             self.mark_removed();
@@ -188,6 +188,7 @@ impl Peers {
 
     /// Records that this member was removed from the cluster.
     pub fn mark_removed(&self) {
+        // Notifies the receivers only the first time.
         self.table.self_removed.send_if_modified(|removed| !std::mem::replace(removed, true));
     }
 
@@ -262,8 +263,9 @@ impl Peers {
         Ok(caller)
     }
 
-    /// Like [`Peers::caller`], but also accepts a removed member. A leader that has removed itself
-    /// makes one last call, to transfer its leadership.
+    /// Returns the caller even if it was removed, because a leader that has removed itself makes
+    /// one last call, to transfer its leadership. Fails if the call is for another cluster or
+    /// member.
     pub fn caller_or_removed(&self, metadata: &MetadataMap) -> Result<MemberId, Status> {
         let field = |name| {
             parse_id(metadata, name).ok_or_else(|| {
@@ -348,8 +350,8 @@ impl Dialer {
         };
         let stream = first_connected(self.urls.iter().map(attempt)).await?;
 
-        let share = self.traffic.map_or_else(ConnectionTraffic::default, ConnectionTraffic::for_peer);
-        Ok(TokioIo::new(CoalescedWrites::new(Counted::new(stream, share))))
+        let counters = self.traffic.map_or_else(ConnectionTraffic::default, ConnectionTraffic::for_peer);
+        Ok(TokioIo::new(CoalescedWrites::new(Counted::new(stream, counters))))
     }
 }
 

@@ -8,9 +8,9 @@ pub enum Bug {
     /// Writes are acknowledged before they are on disk.
     #[cfg(feature = "planted")]
     AcknowledgeEarly,
-    /// Linearizable reads are answered from this member's state without asking a quorum.
+    /// Linearizable reads are served from this member's state without asking a quorum.
     ReadLocally,
-    /// Keepalives are answered by any member that believes it leads.
+    /// Keepalives are confirmed by any member that believes it leads.
     RenewUnproven,
     /// Watches occasionally miss a change.
     DropEvents,

@@ -121,6 +121,8 @@ fn default_thread_count() -> usize {
     }
 }
 
+/// Binds the listeners, starts the node, and serves peers. Serves clients once the member is ready,
+/// until a signal or a fatal error stops it.
 async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThreads>) -> Result<(), Error> {
     lock_memory(&config)?;
     let disk = Arc::new(Files);
@@ -222,10 +224,8 @@ fn lock_memory(config: &Config) -> Result<(), Error> {
 async fn shut_down(node: Node, mut servers: Servers, mut peer_servers: PeerServers) {
     let was_leader = node.consensus.leadership().borrow().is_leader;
     node.watches.stop();
-    if tokio::time::timeout(DRAIN_TIMEOUT, async { while servers.join_next().await.is_some() {} })
-        .await
-        .is_err()
-    {
+    let drained = async { while servers.join_next().await.is_some() {} };
+    if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
         tracing::warn!("aborting requests that did not finish within {} s", DRAIN_TIMEOUT.as_secs());
     }
 
@@ -334,6 +334,7 @@ async fn wait_for_fatal_error(node: &Node) -> Error {
     }
 }
 
+/// Waits for SIGTERM or SIGINT, and returns its name.
 async fn signal() -> std::io::Result<&'static str> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;

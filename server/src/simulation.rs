@@ -10,7 +10,7 @@ thread_local! {
     static SIMULATED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Makes this thread a simulation: randomness follows from `seed`, and blocking work runs in place.
+/// Makes this thread a simulation: randomness follows from `seed`, and blocking work runs inline.
 pub fn begin(seed: u64) {
     ids::seed_thread(seed);
     SIMULATED.set(true);

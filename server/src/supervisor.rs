@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_datagrams() {
+    fn ready_and_stopping_are_sent_as_separate_datagrams() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("notify");
         let systemd = UnixDatagram::bind(&path).unwrap();
@@ -78,6 +78,8 @@ mod tests {
     fn at_sign_selects_an_abstract_socket() {
         let address = address(&"@tenure".into()).unwrap();
         assert_eq!(address.as_abstract_name(), Some(&b"tenure"[..]));
+
+        // A missing or unreachable socket must not cause a panic.
         Supervisor::new(None).ready();
         Supervisor::new(Some("/nowhere/at/all".into())).ready();
     }

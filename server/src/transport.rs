@@ -129,6 +129,7 @@ pub async fn serve<O, C, S, B>(
             threads.spawn(async move {
                 // An error means that the client has gone, or that no more files can be open.
                 if let Ok(connection) = open() {
+                    // Only client connections have a `RequestOrigin` as their connect info.
                     let origin = <dyn Any>::downcast_ref(&connection.connect_info()).cloned();
                     run(origin, Box::pin(serve_connection(connection, service, &limits, closing))).await;
                 }
@@ -136,6 +137,7 @@ pub async fn serve<O, C, S, B>(
         }
     }
 
+    // Each connection holds a receiver, so the channel closes when the last one has ended.
     drop(closing);
     close.send_replace(());
     close.closed().await;
@@ -160,7 +162,7 @@ async fn serve_connection<C, S, B>(
     S: HttpService<B>,
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Unpin + Send + 'static,
 {
-    let peer = connection.connect_info();
+    let connect_info = connection.connect_info();
     let client = Client::current();
     let handler = service_fn(move |request: Request<Incoming>| {
         if request.version() == Version::HTTP_2 {
@@ -169,7 +171,7 @@ async fn serve_connection<C, S, B>(
 
         let mut service = service.clone();
         let mut request = request.map(|body| Body::new(Paced::new(body)));
-        request.extensions_mut().insert(peer.clone());
+        request.extensions_mut().insert(connect_info.clone());
         async move {
             poll_fn(|context| service.poll_ready(context)).await?;
             service.call(request).await.map(|response| response.map(Paced::new))

@@ -25,7 +25,7 @@ pub struct Ledger {
     pub classes: [Class; CLASSES],
     /// The connections that hold memory or wait for it, by [`Client::id`].
     pub accounts: BTreeMap<usize, Box<Account>>,
-    /// The last number given to a ticket or to a place in a queue.
+    /// The last number given to a ticket or to a position in a queue.
     sequence: i64,
 }
 
@@ -34,7 +34,7 @@ pub struct Class {
     response_bytes_max: usize,
     pub capacity: usize,
     pub reserved: usize,
-    /// The connections that wait and have not used up their half, by place.
+    /// The connections that wait and have not used up their half, by queue position.
     pub queue: BTreeMap<i64, usize>,
     /// Total time for which stalled clients have held up this class.
     pub lost_ticks: usize,
@@ -82,12 +82,14 @@ pub struct Holder {
 }
 
 impl Class {
+    /// Returns true if the class has capacity for `bytes`. An empty class admits any size.
     fn fits(&self, bytes: usize) -> bool {
         self.reserved == 0 || self.reserved + bytes <= self.capacity
     }
 }
 
 impl Share {
+    /// Returns true if the connection stays within half of the class, or holds nothing in it.
     fn fits(&self, class: &Class, bytes: usize) -> bool {
         self.reserved == 0 || self.reserved + bytes <= class.capacity / 2
     }
@@ -100,6 +102,7 @@ impl Share {
 }
 
 impl Ledger {
+    /// Divides a budget of `bytes` among small, medium and large responses in the ratio 1:2:5.
     pub fn new(bytes: usize) -> Ledger {
         let class = |response_bytes_max, capacity| Class { response_bytes_max, capacity, ..Class::default() };
         let eighth = bytes / 8;
@@ -129,7 +132,7 @@ impl Ledger {
         // One frame per connection never waits: its socket's buffers are larger.
         let is_exempt = share.reserved + bytes <= FRAME_BYTES;
         let is_next = class.queue.is_empty() && share.waiters.is_empty();
-        if is_exempt || is_next && class.fits(bytes) && share.fits(class, bytes) {
+        if is_exempt || (is_next && class.fits(bytes) && share.fits(class, bytes)) {
             share.hold(class, ticket.number, bytes);
             return (ticket, None);
         }
@@ -140,12 +143,14 @@ impl Ledger {
         (ticket, Some(granted))
     }
 
+    /// Reserves memory immediately, even beyond the capacity of its class.
     pub fn charge(&mut self, client: Client, bytes: usize) -> Ticket {
         let (ticket, class, share) = self.open(client, bytes);
         share.hold(class, ticket.number, bytes);
         ticket
     }
 
+    /// Issues a ticket in the smallest class that admits `bytes`. Creates the account if necessary.
     fn open(&mut self, client: Client, bytes: usize) -> (Ticket, &mut Class, &mut Share) {
         self.sequence += 1;
         let class = self.classes.iter().take_while(|class| bytes > class.response_bytes_max).count();
@@ -194,6 +199,7 @@ impl Ledger {
                 holder.buffered -= bytes;
                 holder.idle_ticks = 0;
             }
+            // The frame belongs to a cancelled response.
             None => account.abandoned = account.abandoned.saturating_sub(bytes),
         }
         self.release(ticket, bytes);
@@ -205,6 +211,7 @@ impl Ledger {
         let share = &mut account.shares[ticket.class];
         share.waiters.remove(&ticket.number);
 
+        // Buffered frames stay reserved until the transport drops them.
         let mut unused = 0;
         if let Some(holder) = share.holders.get_mut(&ticket.number) {
             holder.is_closed = true;
@@ -214,6 +221,7 @@ impl Ledger {
         self.release(ticket, unused);
     }
 
+    /// Returns up to `bytes` of a reservation to its class, and grants them to waiting requests.
     fn release(&mut self, ticket: Ticket, bytes: usize) {
         let Some(account) = self.accounts.get_mut(&ticket.client) else { return };
         let share = &mut account.shares[ticket.class];
@@ -244,8 +252,8 @@ impl Ledger {
             self.sequence += 1;
             share.queue_position = Some(self.sequence);
             class.queue.insert(self.sequence, client);
-        } else if let Some(place) = share.queue_position.take_if(|_| !is_eligible) {
-            class.queue.remove(&place);
+        } else if let Some(position) = share.queue_position.take_if(|_| !is_eligible) {
+            class.queue.remove(&position);
         }
 
         let is_unused = |share: &Share| {
@@ -271,6 +279,7 @@ impl Ledger {
             // If the request was just cancelled, its ticket is about to be closed.
             let _ = waiter.grant.send(());
 
+            // The connection's next request goes to the back of the queue.
             share.queue_position = None;
             class.queue.pop_first();
             self.requeue(client, index);
@@ -282,6 +291,7 @@ impl Ledger {
         let queue = &mut self.classes[class].queue;
         let newest: Vec<_> = std::iter::from_fn(|| queue.pop_last()).take(count).collect();
 
+        // A negated new sequence number sorts before every existing position.
         for (_, client) in newest.into_iter().rev() {
             self.sequence += 1;
             queue.insert(-self.sequence, client);

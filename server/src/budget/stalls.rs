@@ -51,13 +51,16 @@ impl Ledger {
     /// Passes on the memory of `stalled` responses. Returns the number of refused requests.
     fn redistribute(&mut self, index: usize, stalled: usize) -> u64 {
         let class = &mut self.classes[index];
-        class.lost_ticks += std::mem::take(&mut class.ticks_since_stall).min(2 * CONTENDED_TICKS);
+        // Capped, because a long time without stalls was not lost to this one.
+        let ticks_since_stall = std::mem::take(&mut class.ticks_since_stall);
+        class.lost_ticks += ticks_since_stall.min(2 * CONTENDED_TICKS);
 
         let mut refused = 0;
         for account in self.accounts.values_mut() {
             while let Some(oldest) = account.shares[index].waiters.first_entry()
                 && class.lost_ticks - oldest.get().lost_ticks >= LOST_TICKS_MAX
             {
+                // Dropping the waiter's sender refuses its request.
                 oldest.remove();
                 refused += 1;
             }
@@ -90,6 +93,8 @@ impl Ledger {
 }
 
 impl Account {
+    /// Advances this connection's timers by one tick, and releases the memory of its stalled
+    /// responses. Counts them by class in `stalled`, and adds their callbacks to `outcome`.
     fn cancel_stalled(&mut self, classes: &mut [Class], stalled: &mut [usize], outcome: &mut Outcome) {
         let id = self.client.id();
         let others_wait = |class: &Class| class.queue.values().any(|client| *client != id);

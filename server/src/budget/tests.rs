@@ -49,6 +49,7 @@ impl Read {
     }
 }
 
+/// Advances the budget by one tick more than `ticks`, and calls `each_tick` before every tick.
 fn exceed(budget: &Budget, ticks: usize, each_tick: impl Fn()) {
     for _ in 0..=ticks {
         each_tick();
@@ -57,7 +58,7 @@ fn exceed(budget: &Budget, ticks: usize, each_tick: impl Fn()) {
 }
 
 #[test]
-fn large_reads_wait_in_order_and_start_as_bytes_leave() {
+fn large_reads_are_granted_in_order_as_frames_are_sent() {
     let budget = budget();
     let [first, second, third] = [100, 70, 10].map(|size| Read::new(&budget, size * MIB));
     assert!(first.is_granted() && !second.is_granted() && !third.is_granted());
@@ -76,7 +77,7 @@ fn oversized_reads_run_alone_and_delay_no_smaller_ones() {
 }
 
 #[test]
-fn cancelled_wait_lets_the_next_read_start_and_leaves_nothing() {
+fn cancelled_wait_unblocks_next_read_and_leaks_no_memory() {
     let budget = budget();
     let [first, second, third] = [100, 70, 10].map(|size| Read::new(&budget, size * MIB));
     drop(second);
@@ -90,7 +91,7 @@ fn cancelled_wait_lets_the_next_read_start_and_leaves_nothing() {
 }
 
 #[test]
-fn one_connection_takes_half_of_a_class() {
+fn connection_reserves_at_most_half_of_a_size_class() {
     let budget = budget();
     let greedy = Client::default();
     let reads: Vec<_> = (0..5_000).map(|_| Read::on(&budget, &greedy, MIB)).collect();
@@ -114,7 +115,9 @@ fn stalled_and_trickling_clients_are_cancelled_while_others_wait() {
     let budget = budget();
     let reads = [(); 5].map(|()| Read::new(&budget, 30 * MIB));
     let [stalled, trickling, slow, encoding, _loading] = &reads;
-    [stalled, trickling, slow, encoding].into_iter().for_each(Read::send);
+    for read in [stalled, trickling, slow, encoding] {
+        read.send();
+    }
     encoding.reservation.start_encoding();
     let _waiting = Read::new(&budget, 160 * MIB);
 

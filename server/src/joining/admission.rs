@@ -70,8 +70,11 @@ impl<'a> Admission<'a> {
                 || responses.values().any(|response| !response.voters.is_empty())
                 || self.clock.now_ms() >= grace_ends_ms;
             if may_proceed && self.is_quorum(&responses) {
-                claim.take().map_or(Ok(()), |claim| claim())?;
+                if let Some(claim) = claim.take() {
+                    claim()?;
+                }
                 responses = self.register(&responses).await?;
+                // Checked again, because only the members that stored the incarnation count now.
                 if self.is_quorum(&responses) {
                     return Ok(());
                 }
@@ -91,18 +94,21 @@ impl<'a> Admission<'a> {
         }
     }
 
-    /// Asks all members, including those that only the responses name.
+    /// Queries all members. Repeats until the responses no longer change the list of members.
     async fn query_members(&mut self) -> Result<Responses, Error> {
         loop {
             let queried = self.members.clone();
             let responses = self.send(DescribeRequest::default(), |_| true).await?;
-            responses.values().for_each(|response| self.follow_membership(response));
+            for response in responses.values() {
+                self.follow_membership(response);
+            }
             if self.members == queried {
                 return Ok(responses);
             }
         }
     }
 
+    /// Adopts the membership in a response if it is newer than the known one.
     fn follow_membership(&mut self, response: &ClusterDescription) {
         if response.applied <= self.applied || response.members.is_empty() {
             return;
@@ -128,7 +134,7 @@ impl<'a> Admission<'a> {
         responses.retain(|id, response| {
             let is_stored = response.incarnations.contains_key(&self.identity.member.0);
             let agrees = incarnations.merge(MemberId(*id), &response.incarnations).is_ok();
-            is_earlier_version(response) || is_stored && agrees
+            is_earlier_version(response) || (is_stored && agrees)
         });
 
         incarnations.flushed().await;
@@ -160,6 +166,8 @@ impl<'a> Admission<'a> {
                 check_cluster(cluster, &response)?;
             }
             check_unknown(self.identity, incarnation, &response)?;
+
+            // A different member may be listening at the address; its response does not count.
             if response.cluster == cluster.0 && (response.member == id || is_earlier_version(&response)) {
                 responses.insert(id, response);
             }
@@ -182,12 +190,13 @@ impl<'a> Admission<'a> {
     }
 }
 
-/// Returns the request that makes another member store the incarnations known here.
+/// Returns the request that makes another member store the incarnations that this one knows.
 pub fn introduction(peers: &Peers) -> DescribeRequest {
     let incarnations = peers.incarnations().shared();
     DescribeRequest { cluster: peers.cluster().0, member: peers.local_id().0, incarnations }
 }
 
+/// Returns true if the peer runs a version without incarnations, which does not send its own id.
 fn is_earlier_version(response: &ClusterDescription) -> bool {
     response.member == 0
 }

@@ -31,26 +31,27 @@ pub async fn open_incarnations(
     random: u64,
 ) -> Result<impl Future<Output = ()> + use<>, Error> {
     let local_id = peers.local_id();
-    let failed = |error: io::Error| Error::Storage { dir: dir.to_owned(), reason: error.to_string() };
-    let mut table = incarnations::load(&*disk, dir, peers.cluster(), local_id).map_err(failed)?;
+    let storage_error = |error: io::Error| Error::Storage { dir: dir.to_owned(), reason: error.to_string() };
+    let mut table = incarnations::load(&*disk, dir, peers.cluster(), local_id).map_err(storage_error)?;
 
     let has_incarnation = table.contains_key(&local_id.0);
     let is_used = wal.state().last.is_some() || wal.vote().is_some_and(|vote| vote.term > 0);
     let is_new_log = !is_used && wal.vote().is_none_or(|vote| vote.node != local_id.0);
-    if is_new_log && (store.applied().is_some() || claimed && has_incarnation) {
+    let had_log = store.applied().is_some() || (claimed && has_incarnation);
+    if is_new_log && had_log {
         return Err(Error::LogLost(local_id));
     }
 
     if is_new_log || !has_incarnation {
         table.insert(local_id.0, random);
-        incarnations::save(&*disk, dir, peers.cluster(), local_id, &table).map_err(failed)?;
+        incarnations::save(&*disk, dir, peers.cluster(), local_id, &table).map_err(storage_error)?;
     }
     if is_new_log {
-        // To Raft, a vote of term 0 is the same as none. It tells an unused log from a lost one.
+        // To Raft, a vote of term 0 is the same as none. It marks the log as unused, not lost.
         let (done, saved) = oneshot::channel();
         let vote = Vote { term: 0, node: local_id.0, committed: false };
         wal.save_vote(vote, move |outcome| drop(done.send(outcome)));
-        saved.await.map_err(io::Error::other).flatten().map_err(failed)?;
+        saved.await.map_err(io::Error::other).flatten().map_err(storage_error)?;
     }
 
     peers.incarnations().restore(table, if is_used { Stage::Admitted } else { Stage::Asking });
@@ -68,6 +69,7 @@ pub async fn open_incarnations(
     })
 }
 
+/// Writes the known incarnations on a blocking thread, and then marks them as durable.
 async fn save(peers: &Peers, disk: Arc<dyn Disk>, dir: PathBuf) -> io::Result<()> {
     let cluster = peers.cluster();
     let local_id = peers.local_id();

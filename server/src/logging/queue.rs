@@ -64,6 +64,7 @@ impl Queue {
             let mut state = self.state.lock();
             self.changed.wait_while(&mut state, |state| state.lines.is_empty());
             let line = state.lines.pop_front().expect("the queue is not empty after the wait");
+            // Reports dropped lines only once the queue has space for the warning itself.
             let has_recovered = state.bytes < BYTES_MAX / 2;
             let dropped = if has_recovered { std::mem::take(&mut state.dropped) } else { 0 };
             drop(state);

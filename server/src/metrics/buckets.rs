@@ -51,13 +51,14 @@ impl Buckets {
 
     pub fn read(&self) -> Snapshot {
         let mut count = 0;
-        let mut counts = self.counts.iter().map(|bucket| {
+        let mut cumulative = Vec::with_capacity(self.bounds.len());
+        for (bound, bucket) in self.bounds.iter().zip(&self.counts) {
             count += bucket.load(Ordering::Relaxed);
-            count
-        });
+            cumulative.push((*bound, count));
+        }
 
-        let cumulative = self.bounds.iter().copied().zip(&mut counts).collect();
-        let count = counts.next().unwrap_or_default();
+        // The last bucket holds the values above the highest bound.
+        count += self.counts[self.bounds.len()].load(Ordering::Relaxed);
         Snapshot { cumulative, count, sum: f64::from_bits(self.sum.load(Ordering::Relaxed)) }
     }
 }

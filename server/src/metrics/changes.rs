@@ -58,10 +58,9 @@ impl Changes {
             let is_put = !event.record_id.tombstone;
             deletions += u64::from(!is_put);
 
-            // A new value of an existing key is not an event.
-            if (!is_put || event.previous == Previous::Nothing)
-                && let Some(key_event) = KeyEvent::classify(&self.root, &event.key, is_put)
-            {
+            // Only the creation and the deletion of a key can be a `KeyEvent`.
+            let is_update = is_put && event.previous != Previous::Nothing;
+            if !is_update && let Some(key_event) = KeyEvent::classify(&self.root, &event.key, is_put) {
                 self.key_events[key_event as usize].increment(1);
             }
         }

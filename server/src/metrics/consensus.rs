@@ -72,6 +72,7 @@ impl Apply {
         }
     }
 
+    /// Records an applied batch, and logs a rate-limited warning if it was slow.
     pub fn applied(&self, entries: usize, elapsed: Duration) {
         self.duration.record(elapsed);
         self.entries.record(entries as f64);

@@ -18,7 +18,7 @@ const UNKNOWN: usize = 2;
 
 /// Package of services for members, which clients cannot call.
 const INTERNAL_PACKAGE: &str = "tenure.internal";
-/// Package whose unary calls should be answered promptly. Others, such as acquiring a lock, may
+/// Package whose unary calls should complete promptly. Others, such as acquiring a lock, may
 /// wait on purpose.
 const ETCD_PACKAGE: &str = "etcdserverpb";
 
@@ -173,6 +173,7 @@ impl Call {
     pub fn start(method: &Arc<Method>) -> Call {
         method.started.increment(1);
         method.etcd_counter.increment(1);
+        // A single request is counted here. Streamed messages are counted as they arrive.
         if !method.kind.client_streaming {
             method.received.increment(1);
         }
@@ -197,6 +198,7 @@ impl Call {
         self.method.duration.record(elapsed);
         self.method.warn_if_slow(elapsed, code);
 
+        // A single response is counted here. Streamed messages are counted as they are sent.
         if code == OK && !self.method.kind.server_streaming {
             self.method.sent.increment(1);
         }

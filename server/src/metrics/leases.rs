@@ -55,9 +55,9 @@ impl Leases {
             }
             Effect::LeaseGone { .. } => {
                 self.revoked.increment(1);
-                if let Some(late) = overdue {
+                if let Some(lateness) = overdue {
                     self.expired.increment(1);
-                    self.lateness.record(late);
+                    self.lateness.record(lateness);
                 }
             }
             Effect::LeaseCheckpointed { .. }
@@ -74,7 +74,7 @@ impl Leases {
         }
     }
 
-    /// Counts renewals.
+    /// Counts one batch of renewals, and the leases in it.
     pub fn renewed(&self, leases: usize) {
         self.renewal_rounds.increment(1);
         self.renewed.increment(leases as u64);

@@ -38,9 +38,9 @@ impl Process {
         let cpu_time = clock_gettime(ClockId::ProcessCPUTime);
         self.cpu.set(cpu_time.tv_sec as f64 + cpu_time.tv_nsec as f64 / 1e9);
 
-        if let Some([virtual_bytes, resident_bytes]) = memory_bytes() {
-            self.virtual_memory.set(virtual_bytes);
-            self.resident_memory.set(resident_bytes);
+        if let Some(memory) = memory_bytes() {
+            self.virtual_memory.set(memory.virtual_bytes);
+            self.resident_memory.set(memory.resident_bytes);
         }
 
         // Reading the directory opens one more file, which must not be counted.
@@ -56,10 +56,18 @@ impl Process {
     }
 }
 
-/// Returns virtual and resident memory.
-fn memory_bytes() -> Option<[f64; 2]> {
-    let pages = std::fs::read_to_string("/proc/self/statm").ok()?;
-    let mut pages = pages.split(' ').map(str::parse::<usize>);
-    let mut bytes = || Some((pages.next()?.ok()? * rustix::param::page_size()) as f64);
-    Some([bytes()?, bytes()?])
+struct MemoryUsage {
+    virtual_bytes: f64,
+    resident_bytes: f64,
+}
+
+/// Reads the first two fields of `statm`: the virtual and the resident size, both in pages.
+fn memory_bytes() -> Option<MemoryUsage> {
+    let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
+    let mut fields = statm.split(' ');
+    let virtual_pages: usize = fields.next()?.parse().ok()?;
+    let resident_pages: usize = fields.next()?.parse().ok()?;
+
+    let bytes = |pages: usize| (pages * rustix::param::page_size()) as f64;
+    Some(MemoryUsage { virtual_bytes: bytes(virtual_pages), resident_bytes: bytes(resident_pages) })
 }

@@ -19,7 +19,7 @@ pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Name and help text.
 pub type Descriptor = (&'static str, &'static str);
-/// In the order in which they are written.
+/// Label names and values, in the order in which they are written.
 pub type Labels<'a> = &'a [(&'static str, &'a str)];
 
 #[derive(Default)]
@@ -72,9 +72,8 @@ impl Registry {
     }
 
     pub fn histogram(&self, descriptor: Descriptor, labels: Labels<'_>) -> Histogram {
-        match self.get_or_create(descriptor, labels, || {
-            Value::Histogram(Arc::new(Buckets::for_metric(descriptor.0)))
-        }) {
+        let create = || Value::Histogram(Arc::new(Buckets::for_metric(descriptor.0)));
+        match self.get_or_create(descriptor, labels, create) {
             Value::Histogram(buckets) => Histogram::from_arc(buckets),
             other => panic!("{} is a {}, not a histogram", descriptor.0, other.kind()),
         }

@@ -3,7 +3,7 @@
 //!
 //! Every call between members carries all incarnations that the caller knows. The receiver refuses
 //! the call if it knows another incarnation of any member, and otherwise adopts the new ones. A
-//! member that hears of another incarnation of itself stops. Earlier versions send and check none.
+//! member that learns of another incarnation of itself stops. Earlier versions send and check none.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,11 +24,11 @@ const ENTRIES_MAX: usize = 240;
 /// Reason to refuse another member's call.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error("this member is starting for the first time and waits for a quorum")]
+    #[error("this member is starting for the first time and is waiting for a quorum")]
     Waiting,
     #[error("member {0} has run with two different data directories")]
     Conflict(MemberId),
-    #[error("`{HEADER}` is malformed")]
+    #[error("the `{HEADER}` metadata is malformed")]
     Malformed,
 }
 
@@ -78,6 +78,7 @@ impl Incarnations {
         *self.stage.borrow()
     }
 
+    /// Sets the stage, unless this member was refused, which is final.
     pub fn set_stage(&self, next: Stage) {
         self.stage.send_modify(|stage| {
             if *stage != Stage::Refused {
@@ -143,6 +144,7 @@ impl Incarnations {
         }
 
         let Some(&member) = conflicts.first() else { return Ok(()) };
+        // Logs once per member, because the peer keeps calling.
         if self.reported.lock().insert(member) {
             tracing::error!(
                 member = %MemberId(member), %peer,
@@ -201,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_member_serves_no_call_and_a_refusal_is_final() {
+    fn calls_are_refused_before_admission_and_after_a_conflict() {
         let member = member_one(Stage::Asking);
         assert_eq!(member.check_call(PEER, None), Err(Refusal::Waiting));
         assert_eq!(member.header(), "2=b;");

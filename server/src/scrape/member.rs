@@ -100,7 +100,8 @@ impl MemberMetrics {
 /// Sets the metrics that identify this member and never change.
 fn register_info_metrics(cluster: ClusterId, member: MemberId, registry: &Registry) {
     let set_info = |name, help, label, value: &str| registry.gauge((name, help), &[(label, value)]).set(1.0);
-    let (minor, _) = ETCD_COMPATIBILITY_VERSION.rsplit_once('.').unwrap_or((ETCD_COMPATIBILITY_VERSION, ""));
+    let (major_minor, _) =
+        ETCD_COMPATIBILITY_VERSION.rsplit_once('.').unwrap_or((ETCD_COMPATIBILITY_VERSION, ""));
 
     set_info("etcd_server_id", "This member's id.", "server_id", &member.to_string());
     set_info(
@@ -113,7 +114,7 @@ fn register_info_metrics(cluster: ClusterId, member: MemberId, registry: &Regist
         "etcd_cluster_version",
         "The etcd version that the cluster is compatible with.",
         "cluster_version",
-        &format!("{minor}.0"),
+        &format!("{major_minor}.0"),
     );
 
     let descriptor = ("tenure_build_info", "Tenure version and cluster ID of this member.");

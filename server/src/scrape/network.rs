@@ -22,6 +22,12 @@ pub struct NetworkMetrics {
     refused: Counter,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Membership {
+    Current,
+    Removed,
+}
+
 impl NetworkMetrics {
     pub fn new(
         node: &Node,
@@ -65,22 +71,22 @@ impl NetworkMetrics {
         };
         let traffic = self.peers.traffic();
         let no_traffic = Arc::<Traffic>::default();
-        for member in members.iter().copied().filter(|member| MemberId(*member).to_string() != self.local_id)
-        {
+        let peers = members.iter().copied().filter(|member| MemberId(*member).to_string() != self.local_id);
+        for member in peers {
             // Creates the member's metrics, even if this member never leads.
             self.meters.peers.for_member(member);
             let entry = traffic.iter().find(|(other, _)| *other == member);
-            self.update_peer(member, entry.map_or(&no_traffic, |(_, traffic)| traffic), true);
+            self.update_peer(member, entry.map_or(&no_traffic, |(_, traffic)| traffic), Membership::Current);
         }
 
         // Report removed members too.
         for (member, traffic) in traffic.iter().filter(|(member, _)| !members.contains(member)) {
-            self.update_peer(*member, traffic, false);
+            self.update_peer(*member, traffic, Membership::Removed);
         }
     }
 
     /// Updates the metrics of one peer, which may have left the cluster.
-    fn update_peer(&self, member: u64, traffic: &Traffic, is_member: bool) {
+    fn update_peer(&self, member: u64, traffic: &Traffic, membership: Membership) {
         let name = MemberId(member).to_string();
         let to = [("To", name.as_str())];
         let from = [("From", name.as_str())];
@@ -94,7 +100,7 @@ impl NetworkMetrics {
         counter("etcd_network_peer_received_bytes_total", "Bytes received from the peer.", &from)
             .absolute(traffic.received());
         gauge("etcd_network_known_peers", "Whether the peer is a member of the cluster.")
-            .set(f64::from(is_member));
+            .set(f64::from(membership == Membership::Current));
         gauge("etcd_network_active_peers", "Whether the peer is connected.")
             .set(f64::from(traffic.open() > 0));
     }

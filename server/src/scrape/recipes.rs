@@ -33,9 +33,16 @@ struct LastCount {
 
 struct Gauges {
     sessions: Gauge,
-    locks: [Gauge; 5],
-    elections: [Gauge; 3],
-    services: [Gauge; 2],
+    locks: Gauge,
+    lock_holders: Gauge,
+    lock_waiters: Gauge,
+    contended_locks: Gauge,
+    longest_lock_queue: Gauge,
+    elections: Gauge,
+    led_elections: Gauge,
+    candidates: Gauge,
+    services: Gauge,
+    protected_services: Gauge,
     /// Indexed like [`State::ALL`].
     instances: [Gauge; State::ALL.len()],
 }
@@ -45,6 +52,7 @@ impl RecipeMetrics {
         RecipeMetrics { view: node.view.clone(), last: None, gauges: Gauges::new(registry) }
     }
 
+    /// Counts the keys again, unless the last count is still valid (see [`CACHE_FACTOR`]).
     pub fn update(&mut self) {
         if self.last.is_some_and(|last| last.age.elapsed() < last.duration * CACHE_FACTOR) {
             return;
@@ -56,7 +64,7 @@ impl RecipeMetrics {
     }
 }
 
-/// A key and the position of its record.
+/// A key, the id of its record, and the record itself if it is cached.
 type KeyRecord = (Key, RecordId, Option<Bytes>);
 
 fn count_keys(view: &View) -> Census {
@@ -94,11 +102,14 @@ fn read_batch(view: &View, interval: &Interval, after: Option<&Key>) -> (Vec<Key
         scanned += 1;
         last = Some(key);
         let Some(record_id) = history.at(machine.revision()) else { continue };
+        // Only the newest record is cached, and it may belong to a partly applied entry.
         let newest = Some(history.newest()).filter(|newest| newest.record_id() == record_id);
         records.push((key.clone(), record_id, newest.and_then(|newest| newest.record.get().cloned())));
     }
 
-    (records, last.filter(|_| scanned == KEYS_PER_STEP).cloned())
+    let may_have_more = scanned == KEYS_PER_STEP;
+    let resume_after = if may_have_more { last.cloned() } else { None };
+    (records, resume_after)
 }
 
 impl Gauges {
@@ -112,46 +123,44 @@ impl Gauges {
 
         Gauges {
             sessions: gauge("tenure_sessions", "Open sessions."),
-            locks: [
-                gauge("tenure_locks", "Locks that have holders or waiters, or are in their lock delay."),
-                gauge("tenure_lock_holders", "Current lock holders; each shared holder counts once."),
-                gauge("tenure_lock_waiters", "Waiters in all lock queues."),
-                gauge("tenure_locks_contended", "Locks with at least one waiter."),
-                gauge("tenure_lock_queue_length_max", "Length of the longest lock queue."),
-            ],
-            elections: [
-                gauge("tenure_elections", "Elections that have or once had a leader."),
-                gauge("tenure_elections_led", "Elections that currently have a leader."),
-                gauge("tenure_election_candidates", "Candidates in all elections."),
-            ],
-            services: [
-                gauge("tenure_registry_services", "Services that have instances or a policy."),
-                gauge(
-                    "tenure_registry_protected_services",
-                    "Services in protection mode, which keeps instances from being marked as lost after a mass failure.",
-                ),
-            ],
+            locks: gauge("tenure_locks", "Locks that have holders or waiters, or are in their lock delay."),
+            lock_holders: gauge(
+                "tenure_lock_holders",
+                "Current lock holders; each shared holder counts once.",
+            ),
+            lock_waiters: gauge("tenure_lock_waiters", "Waiters in all lock queues."),
+            contended_locks: gauge("tenure_locks_contended", "Locks with at least one waiter."),
+            longest_lock_queue: gauge("tenure_lock_queue_length_max", "Length of the longest lock queue."),
+            elections: gauge("tenure_elections", "Elections that have or once had a leader."),
+            led_elections: gauge("tenure_elections_led", "Elections that currently have a leader."),
+            candidates: gauge("tenure_election_candidates", "Candidates in all elections."),
+            services: gauge("tenure_registry_services", "Services that have instances or a policy."),
+            protected_services: gauge(
+                "tenure_registry_protected_services",
+                "Services in protection mode, which keeps instances from being marked as lost after a mass failure.",
+            ),
             instances: State::ALL.map(state),
         }
     }
 
     fn set(&self, census: &Census) {
         let Census { sessions, locks, elections, registry } = census;
-        let locks = [locks.known, locks.holders, locks.waiters, locks.contended, locks.longest_queue];
-        let elections = [elections.known, elections.led, elections.candidates];
-        let services = [registry.services, registry.protected];
-
         self.sessions.set(*sessions as f64);
-        let rows: [(&[Gauge], &[u64]); 4] = [
-            (&self.locks, &locks),
-            (&self.elections, &elections),
-            (&self.services, &services),
-            (&self.instances, &registry.instances),
-        ];
-        for (gauges, values) in rows {
-            for (gauge, value) in gauges.iter().zip(values) {
-                gauge.set(*value as f64);
-            }
+
+        self.locks.set(locks.known as f64);
+        self.lock_holders.set(locks.holders as f64);
+        self.lock_waiters.set(locks.waiters as f64);
+        self.contended_locks.set(locks.contended as f64);
+        self.longest_lock_queue.set(locks.longest_queue as f64);
+
+        self.elections.set(elections.known as f64);
+        self.led_elections.set(elections.led as f64);
+        self.candidates.set(elections.candidates as f64);
+
+        self.services.set(registry.services as f64);
+        self.protected_services.set(registry.protected as f64);
+        for (gauge, count) in self.instances.iter().zip(registry.instances) {
+            gauge.set(count as f64);
         }
     }
 }

@@ -8,14 +8,15 @@ use tenure_data::urls::Scheme;
 use crate::config::{ListenAddress, ListenUrl};
 use crate::transport::tls::Schemes;
 
-/// Returns the addresses of these URLs. An address that is listed with and without TLS is one, at
-/// which the first byte tells the two apart.
+/// Returns the addresses to bind for these URLs. An address that is listed with and without TLS is
+/// bound once; the first byte of each connection selects the scheme.
 ///
 /// The order is descending, so `0.0.0.0` comes last and leaves IPv6 to a specific address that is
 /// listed with the same port.
 pub fn addresses(urls: &[ListenUrl]) -> Vec<(&ListenAddress, Schemes)> {
     let mut addresses = BTreeMap::new();
     for url in urls {
+        // If both wildcards are listed with one port, `[::]` shares the socket of `0.0.0.0`.
         let is_covering = |other: &&ListenUrl| {
             other.tcp_address().zip(url.tcp_address()).is_some_and(|(other, address)| covers(other, address))
         };
@@ -30,7 +31,8 @@ pub fn addresses(urls: &[ListenUrl]) -> Vec<(&ListenAddress, Schemes)> {
     addresses.into_iter().rev().collect()
 }
 
-/// Does the same as [`addresses`] for socket addresses.
+/// Returns the socket addresses to bind, in descending order so that `0.0.0.0` comes last. Omits
+/// `[::]` if `0.0.0.0` is listed with the same port.
 pub fn socket_addresses(listed: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut addresses = listed.to_vec();
     addresses.retain(|address| !listed.iter().any(|other| covers(*other, *address)));

@@ -91,7 +91,8 @@ fn grant_root_role() -> Change {
     Change::UserGrantRole(AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() })
 }
 
-/// Proposes a change as the cluster itself, until it is made. Another member may make the same one.
+/// Proposes a change as the cluster itself, and retries while the cluster is unavailable or does
+/// not support authentication yet. `UserExists` counts as success: other members may add it too.
 async fn propose(node: &Node, change: Change) -> Result<(), Error> {
     let operation = Some(Operation::AuthChange(AuthChange { change: Some(change) }));
     let command = Command { operation, ..Command::default() };

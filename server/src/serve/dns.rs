@@ -32,14 +32,14 @@ pub fn serve(
     stopping: &watch::Receiver<bool>,
     servers: &mut Servers,
 ) -> watch::Sender<bool> {
-    let (ready, is_ready) = watch::channel(false);
+    let (ready_sender, ready_receiver) = watch::channel(false);
     if !listeners.is_empty() {
-        let dns = Arc::new(Dns::new(&config.dns, node, is_ready, registry));
+        let dns = Arc::new(Dns::new(&config.dns, node, ready_receiver, registry));
         let stopping = stopped(stopping.clone());
         servers.spawn(async move {
             tokio::select! { () = dns.serve(listeners) => (), () = stopping => () }
         });
     }
 
-    ready
+    ready_sender
 }

@@ -89,14 +89,16 @@ pub fn serve_clients(
     let passwords = Passwords::new(config.auth.bcrypt_cost, &mut Rng::from_system());
     let credentials = api::Credentials::new(node, passwords, frontend.tokens);
 
-    let identities = api::AuthenticationLayer::new(node, credentials.clone());
+    let authentication = api::AuthenticationLayer::new(node, credentials.clone());
     let Identity { cluster, member, .. } = *identity;
     let services = api::services(node, cluster, member, &api_limits, credentials, frontend.checks, stopping);
 
     let gateway =
         GatewayLayer::new(config.http.clone(), frontend.pages, budget, api_limits.message_bytes_max());
     let measured = api::MeasuredLayer::new(frontend.grpc);
-    let service = identities.layer(api_limits.message_size().layer(services));
+
+    // From the innermost layer to the outermost: a request passes them in the reverse order.
+    let service = authentication.layer(api_limits.message_size().layer(services));
     let service = DeadlineLayer.layer(frontend.audit.layer(service));
     let service = gateway.layer(measured.layer(service));
 
@@ -115,6 +117,7 @@ pub struct BoundListener {
     schemes: Schemes,
 }
 
+/// Binds the addresses of `urls`. `flag` names their flag in errors.
 pub fn listen(
     config: &Listen,
     urls: &[ListenUrl],
@@ -174,6 +177,7 @@ fn incoming(bound: BoundListener, traffic: Arc<Traffic>) -> impl Stream<Item = i
 
             let acceptor = bound.acceptor.clone();
             let schemes = bound.schemes;
+            // Runs on the serving thread, whose runtime must adopt the socket.
             let open = move || {
                 let socket = Counted::new(socket.adopt()?, ConnectionTraffic::for_peer(traffic));
                 let socket = match &acceptor {

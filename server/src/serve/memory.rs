@@ -27,6 +27,7 @@ fn available(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
 
     let mut limits = Vec::from_iter(machine);
     for line in read(Path::new("/proc/self/cgroup")).unwrap_or_default().lines() {
+        // Each line is `id:controllers:path`. With cgroup v2, the list of controllers is empty.
         let (root, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
             [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
             [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
@@ -34,6 +35,7 @@ fn available(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
         };
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
             let limit = read(&Path::new(root).join(group).join(file));
+            // An unlimited cgroup contains `max`, which is not a number and is skipped.
             limits.extend(limit.and_then(|limit| limit.trim().parse::<u64>().ok()));
         }
     }

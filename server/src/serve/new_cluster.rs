@@ -24,7 +24,8 @@ pub fn force(
     store: &Store,
 ) -> Result<(), Error> {
     if !config.force_new_cluster {
-        return Ok(data_dir.set(disk, Marker::Forced, false)?);
+        // Clears the marker, so that the flag can take effect again at a later start.
+        return Ok(data_dir.remove_marker(disk, Marker::Forced)?);
     }
     if data_dir.has(Marker::Forced) {
         tracing::warn!(
@@ -43,10 +44,10 @@ pub fn force(
         None => {
             tracing::warn!("--force-new-cluster found no other member to remove; remove the flag")
         }
-        Some(SoleMembership { members, entries }) => {
-            let removed: Vec<String> = members.iter().map(|id| MemberId(*id).to_string()).collect();
+        Some(SoleMembership { members: removed_members, entries: dropped_entries }) => {
+            let removed: Vec<String> = removed_members.iter().map(|id| MemberId(*id).to_string()).collect();
             tracing::warn!(
-                member = %identity.member, forgotten = removed.join(","), dropped_entries = entries,
+                member = %identity.member, forgotten = removed.join(","), dropped_entries,
             "--force-new-cluster made this member the only one of its cluster; acknowledged writes that it had \
                  not received are lost. Never start the other members with their old data: add new members with \
                  `tenure member add`, and remove the flag"
@@ -54,5 +55,5 @@ pub fn force(
         }
     }
 
-    Ok(data_dir.set(disk, Marker::Forced, true)?)
+    Ok(data_dir.create_marker(disk, Marker::Forced)?)
 }

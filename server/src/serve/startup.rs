@@ -63,11 +63,19 @@ pub async fn start(
     let store = open_store(&data_dir.state_dir(), &wal, store_options)?;
 
     let peers = Peers::new(identity.cluster, identity.member, net, config.raft.election_timeout);
-    let random = Rng::from_system().next_u64();
+    let new_incarnation = Rng::from_system().next_u64();
     let claimed = data_dir.was_claimed();
-    let opened =
-        joining::open_incarnations(&peers, Arc::new(Files), &config.data_dir, &wal, &store, claimed, random);
-    tokio::spawn(opened.await?);
+    let persist_incarnations = joining::open_incarnations(
+        &peers,
+        Arc::new(Files),
+        &config.data_dir,
+        &wal,
+        &store,
+        claimed,
+        new_incarnation,
+    )
+    .await?;
+    tokio::spawn(persist_incarnations);
 
     if identity.first_members.len() == 1 {
         // A sole founder has no other member to ask.
@@ -111,8 +119,8 @@ pub async fn ready(
 /// Opens the store. A damaged store is replaced by an empty one if the log still has all entries
 /// since the cluster was founded. The member then applies them again.
 fn open_store(dir: &Path, log: &Wal, options: StoreOptions) -> Result<Store, OpenError> {
-    let entries = log.state();
-    let is_complete = entries.last.is_some() && entries.last_purged.is_none();
+    let log_state = log.state();
+    let is_complete = log_state.last.is_some() && log_state.last_purged.is_none();
     let damage = match Store::open(dir, options.clone()) {
         Err(damage @ OpenError::Rebuildable { .. }) if is_complete => damage,
         outcome => return outcome,
@@ -120,7 +128,7 @@ fn open_store(dir: &Path, log: &Wal, options: StoreOptions) -> Result<Store, Ope
 
     let aside = Store::set_aside(dir)?;
     tracing::warn!(%damage, aside = %aside.display(),
-        "the store is damaged; moved it aside and rebuilding it from the complete log");
+        "the store is damaged; moved it aside to rebuild it from the complete log");
     Store::open(dir, options)
 }
 

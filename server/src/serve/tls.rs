@@ -38,6 +38,7 @@ impl TlsContexts {
 /// Returns the names for a self-signed certificate.
 fn hosts(advertised: &[Url], listening: &[ListenUrl]) -> Vec<String> {
     let urls = advertised.iter().chain(listening.iter().map(ListenUrl::url));
+    // The URL of a Unix socket has port 0 and no host name.
     let hosts: BTreeSet<&str> = urls.filter(|url| url.port() != 0).map(Url::host).collect();
     hosts.into_iter().map(str::to_owned).collect()
 }

@@ -24,7 +24,7 @@ pub struct AuthorityFix<S> {
     connection: S,
     /// `None` after the filter has switched itself off.
     rewriter: Option<Box<HeaderRewriter>>,
-    /// Repaired bytes that the reader had no room for, starting at `output_offset`.
+    /// Repaired bytes that did not fit into the reader's buffer, starting at `output_offset`.
     output: Vec<u8>,
     output_offset: usize,
 }
@@ -41,6 +41,7 @@ impl<S> AuthorityFix<S> {
 
         if self.output_offset == self.output.len() {
             self.output_offset = 0;
+            // Keeps the allocation only while more output can follow.
             match self.rewriter {
                 Some(_) => self.output.clear(),
                 None => self.output = Vec::new(),
@@ -70,6 +71,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFix<S> {
             std::task::ready!(Pin::new(&mut this.connection).poll_read(context, &mut read))?;
 
             let done = if read.filled().is_empty() {
+                // The client has closed the connection.
                 rewriter.flush(&mut this.output);
                 true
             } else {
@@ -123,6 +125,10 @@ const BLOCK_BYTES_MAX: usize = 64 << 10;
 const FRAME_BYTES_MAX: usize = 16 << 10;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
+/// Offsets of the fields in a frame header.
+const KIND_OFFSET: usize = 3;
+const FLAGS_OFFSET: usize = 4;
+const STREAM_OFFSET: usize = 5;
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const END_STREAM: u8 = 0x1;
@@ -229,8 +235,10 @@ impl HeaderRewriter {
             return Step::Consumed(consumed);
         };
 
+        // The payload length is a 24-bit big-endian integer.
         let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
-        let expected = if self.frame_start == 0 { HEADERS } else { CONTINUATION };
+        let is_inside_block = self.frame_start > 0;
+        let expected = if is_inside_block { CONTINUATION } else { HEADERS };
         if kind == expected {
             if self.buffered.len() + length > BLOCK_BYTES_MAX {
                 return Step::Done(consumed);
@@ -238,7 +246,7 @@ impl HeaderRewriter {
             self.state = ParserState::HeaderPayload(length);
             // An empty frame has no more input to wait for.
             if length == 0 { self.finish_frame(consumed, out) } else { Step::Consumed(consumed) }
-        } else if self.frame_start == 0 {
+        } else if !is_inside_block {
             out.append(&mut self.buffered);
             self.state =
                 if length == 0 { ParserState::FrameHeader } else { ParserState::OtherPayload(length) };
@@ -266,7 +274,7 @@ impl HeaderRewriter {
         let Some(fragment) = fragment(frame) else { return Step::Done(consumed) };
         self.block.extend_from_slice(fragment);
 
-        let is_last = frame[4] & END_HEADERS != 0;
+        let is_last = frame[FLAGS_OFFSET] & END_HEADERS != 0;
         self.state = ParserState::FrameHeader;
         if !is_last {
             self.frame_start = self.buffered.len();
@@ -282,6 +290,7 @@ impl HeaderRewriter {
                 self.buffered.clear();
                 Step::Consumed(consumed)
             }
+            // The filter stays on, because this client may send the invalid literal again.
             hpack::AuthorityCheck::Valid if self.saw_invalid_authority => {
                 out.append(&mut self.buffered);
                 Step::Consumed(consumed)
@@ -293,8 +302,8 @@ impl HeaderRewriter {
 
 /// Returns the header block fragment of a HEADERS or CONTINUATION frame.
 fn fragment(frame: &[u8]) -> Option<&[u8]> {
-    let kind = frame[3];
-    let flags = frame[4];
+    let kind = frame[KIND_OFFSET];
+    let flags = frame[FLAGS_OFFSET];
     let mut payload = &frame[FRAME_HEADER_BYTES..];
     if kind != HEADERS {
         return Some(payload);
@@ -316,9 +325,9 @@ fn fragment(frame: &[u8]) -> Option<&[u8]> {
 /// Writes a block in new frames with the original stream id and end flag, taken from `original`.
 /// Padding and priority are dropped.
 fn write_block(original: &[u8], block: &[u8], out: &mut Vec<u8>) {
-    let stream = &original[5..FRAME_HEADER_BYTES];
+    let stream = &original[STREAM_OFFSET..FRAME_HEADER_BYTES];
     let mut kind = HEADERS;
-    let mut flags = original[4] & END_STREAM;
+    let mut flags = original[FLAGS_OFFSET] & END_STREAM;
 
     let mut chunks = block.chunks(FRAME_BYTES_MAX).peekable();
     while let Some(chunk) = chunks.next() {

@@ -103,7 +103,7 @@ impl Net for Tcp {
 
 /// Returns the first connection that any of the attempts makes, and drops the others. An attempt
 /// begins when the one before it has failed or has taken [`ATTEMPT_DELAY`], so an address that does
-/// not answer causes no longer delay.
+/// not respond delays the next one by no more than that.
 ///
 /// # Errors
 /// All attempts failed. The error is that of the last one.
@@ -116,10 +116,10 @@ pub async fn first_connected<T>(
 
     loop {
         let next = attempts.next();
-        let is_last = next.is_none();
+        let all_started = next.is_none();
         in_flight.extend(next);
 
-        let outcome = if is_last {
+        let outcome = if all_started {
             in_flight.next().await
         } else {
             match tokio::time::timeout(ATTEMPT_DELAY, in_flight.next()).await {
@@ -159,11 +159,14 @@ pub fn canonical(mut address: SocketAddr) -> SocketAddr {
     address
 }
 
+/// Binds a wildcard address as `[::]`, which also accepts IPv4, and falls back to `0.0.0.0`. Other
+/// addresses are bound unchanged.
 fn bind_dual_stack<T>(address: SocketAddr, bind: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
     if !address.ip().is_unspecified() {
         return bind(address);
     }
 
+    // There is no fallback if `[::]` was requested explicitly and its port is in use.
     let error = match bind((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
         Err(error) if address.is_ipv4() || error.kind() != io::ErrorKind::AddrInUse => error,
         outcome => return outcome,

@@ -1,5 +1,5 @@
 //! Runs the requests of an HTTP/2 connection in the connection's own task. A task of its own for
-//! each request would cost as much as reading and answering a small one.
+//! each request would cost as much as reading and serving a small one.
 //!
 //! The requests run without tokio's cooperative budget. Time bounds a connection's turn instead:
 //! once [`turns::is_over`] (after a millisecond), the loop in [`RequestExecutor::drive`] stops at the next
@@ -74,6 +74,7 @@ impl RequestExecutor {
             let mut requests_done = requests.as_mut().poll(context);
             if is_open {
                 is_open = connection.as_mut().poll(context).is_pending();
+                // The connection has read new requests. Nothing else would wake this task for them.
                 if !self.incoming.lock().is_empty() {
                     requests_done = requests.as_mut().poll(context);
                 }

@@ -48,6 +48,7 @@ impl ClientListener {
                     "the file exists and is not a socket",
                 ));
             }
+            // Only a stale socket, on which no server listens, may be removed.
             if std::os::unix::net::UnixStream::connect(path).is_ok() {
                 return Err(io::ErrorKind::AddrInUse.into());
             }

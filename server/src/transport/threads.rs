@@ -109,6 +109,7 @@ impl WakeUps {
             tasks.len() == 1
         };
 
+        // If the list was not empty, the forwarder has already been woken.
         if is_first {
             self.forwarder.wake();
         }

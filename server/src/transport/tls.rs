@@ -59,6 +59,7 @@ fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
     let allowed = &protocol.cipher_suites;
     provider.cipher_suites.retain(|suite| {
         let is_allowed = || suite.suite().as_str().is_some_and(|name| allowed.contains(&name));
+        // As in etcd, the list does not restrict the suites of TLS 1.3.
         suite.tls13().is_some() || allowed.is_empty() || is_allowed()
     });
     Arc::new(provider)

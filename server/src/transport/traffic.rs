@@ -54,7 +54,7 @@ pub struct ConnectionTraffic {
 }
 
 impl ConnectionTraffic {
-    /// Creates a share for a known peer.
+    /// Creates the counters for a connection whose peer is already known.
     pub fn for_peer(peer: Arc<Traffic>) -> ConnectionTraffic {
         let counters = ConnectionTraffic::default();
         counters.assign_to(&peer);

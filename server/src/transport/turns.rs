@@ -47,11 +47,12 @@ pub fn is_over() -> bool {
     TURN_START.get().is_some_and(|start| start.elapsed() >= TURN)
 }
 
-/// Runs a connection in turns.
+/// Runs a connection to its end, and yields to other tasks after each poll that took a full turn.
 pub async fn in_turns(remote: Remote, mut connection: Pin<&mut impl Future>) {
     let mut full_turns = 0;
     loop {
-        let has_ended = poll_fn(|context| {
+        // Completes when the connection has ended or has used up a turn.
+        let turn = poll_fn(|context| {
             // A simulation must not depend on the machine's speed.
             TURN_START.set((!simulation::is_active()).then(Stopwatch::start));
             TURN_NUMBER.set(TURN_NUMBER.get() + 1);
@@ -61,7 +62,8 @@ pub async fn in_turns(remote: Remote, mut connection: Pin<&mut impl Future>) {
 
             if has_ended || full_turns > 0 { Poll::Ready(has_ended) } else { Poll::Pending }
         });
-        if has_ended.await {
+        let has_ended = turn.await;
+        if has_ended {
             return;
         }
 
@@ -89,6 +91,7 @@ struct Progress {
 }
 
 impl Progress {
+    /// Returns `Pending` once the turn is over and at least `bytes_min` bytes have passed in it.
     fn poll_proceed(&mut self, bytes_min: usize, context: &Context<'_>) -> Poll<()> {
         if self.turn != TURN_NUMBER.get() {
             *self = Progress { turn: TURN_NUMBER.get(), bytes: 0 };

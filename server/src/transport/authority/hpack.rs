@@ -17,8 +17,8 @@ pub fn fix_authority(block: &[u8]) -> AuthorityCheck {
     let mut rest = block;
     while !rest.is_empty() {
         match next_field(&mut rest) {
-            Some(None) => {}
-            Some(Some(value)) => {
+            Some(Field::Other) => {}
+            Some(Field::Authority(value)) => {
                 let Some(authority) = value.decoded() else { return AuthorityCheck::Undecodable };
                 if Authority::try_from(authority.as_slice()).is_ok() {
                     return AuthorityCheck::Valid;
@@ -41,24 +41,34 @@ fn sanitize(authority: &[u8]) -> Vec<u8> {
     literal
 }
 
-/// Decodes one field (section 6). Returns `None` if that fails, and the value if the field is the
-/// authority.
-fn next_field<'a>(rest: &mut &'a [u8]) -> Option<Option<StringLiteral<'a>>> {
+/// A field of a header block.
+enum Field<'a> {
+    /// `:authority` with a literal value.
+    Authority(StringLiteral<'a>),
+    Other,
+}
+
+/// Decodes one field (section 6). Returns `None` if it is malformed.
+fn next_field<'a>(rest: &mut &'a [u8]) -> Option<Field<'a>> {
+    /// Index of `:authority` in the static table.
     const AUTHORITY: usize = 1;
+
     let first = *rest.first()?;
-    let name_prefix = match first {
+    let prefix_bits = match first {
         // An indexed field, or a change of the table's size: no text follows.
-        0x80.. => return take_integer(rest, 7).map(|_| None),
-        0x20..0x40 => return take_integer(rest, 5).map(|_| None),
+        0x80.. => return take_integer(rest, 7).map(|_| Field::Other),
+        0x20..0x40 => return take_integer(rest, 5).map(|_| Field::Other),
         // A literal that is added to the table, or is not.
         0x40..0x80 => 6,
         0x00..0x20 => 4,
     };
 
-    let name = take_integer(rest, name_prefix)?;
-    let is_authority = if name == 0 { take_string(rest)?.is_authority_name() } else { name == AUTHORITY };
+    // Index 0 means that the name follows as a string.
+    let name_index = take_integer(rest, prefix_bits)?;
+    let is_authority =
+        if name_index == 0 { take_string(rest)?.is_authority_name() } else { name_index == AUTHORITY };
     let value = take_string(rest)?;
-    Some(is_authority.then_some(value))
+    Some(if is_authority { Field::Authority(value) } else { Field::Other })
 }
 
 /// A string literal (section 5.2).
@@ -71,6 +81,7 @@ struct StringLiteral<'a> {
 
 const STRING_PREFIX_BITS: u32 = 7;
 
+/// Reads a string literal: a bit that marks Huffman coding, the length, and the bytes.
 fn take_string<'a>(rest: &mut &'a [u8]) -> Option<StringLiteral<'a>> {
     let initial_len = rest.len();
     let huffman = rest.first()? & 0x80 != 0;
@@ -99,6 +110,7 @@ fn take_integer(rest: &mut &[u8], prefix: u32) -> Option<usize> {
     let mut bytes = rest.iter();
     let mut value = usize::from(*bytes.next()?) & prefix_max;
 
+    // A full prefix is followed by 7 bits per byte, lowest first. The high bit means "more follow".
     if value == prefix_max {
         let mut shift = 0;
         loop {
@@ -126,6 +138,7 @@ fn put_integer(mut value: usize, prefix: u32, out: &mut Vec<u8>) {
         return;
     }
 
+    // The remainder follows with 7 bits per byte, lowest first. The high bit means "more follow".
     out.push(prefix_max as u8);
     value -= prefix_max;
     while value >= 0x80 {
@@ -151,6 +164,7 @@ const HUFFMAN_CODE: [(u32, &[u8]); 10] = [
     (15, b"<`{"),
 ];
 
+/// Decodes a Huffman-coded string. Returns `None` for invalid padding or a code of over 15 bits.
 fn decode_huffman(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut bits =
         bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| usize::from(byte >> shift & 1)));
@@ -159,6 +173,7 @@ fn decode_huffman(bytes: &[u8]) -> Option<Vec<u8>> {
     'symbols: loop {
         let mut bit_count = 0;
         let mut code = 0;
+        // The lowest code of the current length; a symbol's index is the distance from it.
         let mut first_code = 0;
 
         for (length, symbols) in HUFFMAN_CODE {

@@ -42,6 +42,7 @@ fn request(stream: u8, authority: &[u8]) -> Vec<u8> {
     frame(HEADERS, END_HEADERS, stream, &block(authority))
 }
 
+/// Encodes an `:authority` field as a literal without Huffman coding.
 fn raw(authority: &str) -> Vec<u8> {
     [&[0x41, u8::try_from(authority.len()).unwrap()], authority.as_bytes()].concat()
 }
@@ -168,6 +169,7 @@ fn header_block_with_padding_and_priority_is_rewritten() {
 fn oversized_rewritten_block_is_split_into_frames() {
     // A field that fills the frame except for the extra length of the replacement.
     let value_len = FRAME_BYTES_MAX - BEFORE.len() - URL.len() - 6;
+    // A literal named `y`, then the value's length as a three-byte HPACK integer.
     let mut field = b"\x00\x01y\x7f".to_vec();
     field.extend([0x80 | ((value_len - 127) & 0x7f) as u8, ((value_len - 127) >> 7) as u8]);
     field.extend(vec![b'x'; value_len]);

@@ -114,6 +114,8 @@ impl Acceptor {
         TlsSocket::opening(opening, socket_info)
     }
 
+    /// Detects TLS by the first byte, checks that `schemes` allows the connection, and performs the
+    /// handshake if there is one.
     async fn open<S>(&self, mut socket: S, info: &ConnectionInfo, schemes: Schemes) -> io::Result<Opened<S>>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -148,13 +150,16 @@ impl Acceptor {
         }
     }
 
+    /// Performs the TLS handshake. If configured, checks the caller's address against its
+    /// certificate, and records the certificate's common name in `info`.
     async fn handshake<S>(&self, socket: FirstByte<S>, info: &ConnectionInfo) -> io::Result<Opened<S>>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let stream = TlsAcceptor::from(self.config.get()).accept(socket).await?;
 
-        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let (_, session) = stream.get_ref();
+        let certificate = session.peer_certificates().and_then(|chain| chain.first());
         if self.checks_addresses
             && let Some(certificate) = certificate
             && let Some(address) = info.address

@@ -54,6 +54,7 @@ struct AllowedNamesVerifier {
 }
 
 impl AllowedNamesVerifier {
+    /// Returns true if the certificate matches both lists of names. An empty list allows any name.
     fn allows(&self, certificate: &CertificateDer<'_>) -> bool {
         let has_hostname = || self.hostnames.iter().any(|name| is_valid_for(certificate, name));
         let has_common_name =
@@ -116,9 +117,9 @@ fn is_valid_for(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool
     parsed.is_ok_and(|parsed| verify_server_name(&parsed, name).is_ok())
 }
 
-/// Returns whether a member's certificate allows a call from this address, by etcd's rules: it is
-/// one of those in the certificate, a host name in it resolves to it, or its own host name matches,
-/// which is how wildcards count. A certificate without addresses and host names allows all.
+/// Returns whether a member's certificate allows a call from this address. As in etcd, the
+/// certificate must list the address, a host name that resolves to the address, or a name that
+/// matches the address's reverse lookup. A certificate without any such entries allows all.
 pub async fn allows_address(certificate: &CertificateDer<'_>, address: IpAddr) -> bool {
     // Callers at an IPv6 listener can have IPv4 addresses.
     let address = address.to_canonical();

@@ -49,6 +49,7 @@ fn config(tls: &Tls, identity: &KeyPair) -> Result<ClientConfig, Error> {
         .with_protocol_versions(&versions(&tls.protocol))
         .map_err(Error::new)?;
 
+    // Self-signed certificates have no CA. Others are verified, by default with the system's CAs.
     let roots = match (&tls.identity, &tls.trust) {
         (Identity::SelfSigned { .. }, _) => None,
         (Identity::Files(_), Trust::Anyone) => files::root_store(&Trust::System)?,

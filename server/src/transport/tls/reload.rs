@@ -32,7 +32,7 @@ struct Current<T> {
 type FileVersion = Option<(u64, u64, i64, i64)>;
 
 impl<T> Reloadable<T> {
-    /// Makes the first value.
+    /// Loads the initial value.
     ///
     /// # Errors
     /// The files cannot be used.
@@ -50,6 +50,8 @@ impl<T> Reloadable<T> {
         self.get_with_interval(CHECK_INTERVAL)
     }
 
+    /// Returns the value, after reloading it if the files have changed. Checks the files at most
+    /// once per `interval`.
     pub(super) fn get_with_interval(&self, interval: Duration) -> Arc<T> {
         let mut current = self.current.lock();
         if current.last_check.elapsed() < interval {
@@ -59,6 +61,7 @@ impl<T> Reloadable<T> {
         current.last_check = Stopwatch::start();
         let versions = versions(&self.files);
         if versions != current.versions {
+            // Recorded even if loading fails, so that an invalid file causes only one warning.
             current.versions = versions;
             match (self.load)() {
                 Ok(value) => {

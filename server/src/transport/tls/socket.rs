@@ -1,5 +1,5 @@
 //! An accepted connection that begins with a handshake. Reading or writing carries out the
-//! handshake first, in the connection's own task, so that a slow caller delays nobody.
+//! handshake first, in the connection's own task, so that a slow caller delays no other.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -47,6 +47,7 @@ impl<S> TlsSocket<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsSocket<S> {
+    /// Drives a pending handshake, and returns the open connection.
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<&mut Opened<S>>> {
         if let State::Opening(opening) = &mut self.state {
             let opened = ready!(opening.as_mut().poll(context));

@@ -103,7 +103,7 @@ async fn certificates_must_be_signed_by_the_trusted_ca() {
     let untrusted = connector(pair(&other_ca, "caller", 2), &ca);
     assert!(call(&acceptor, &untrusted).await.is_err());
 
-    // The caller checks the member likewise.
+    // The caller also verifies the member's certificate.
     let distrusting = connector(pair(&ca, "caller", 3), &other_ca);
     assert!(call(&acceptor, &distrusting).await.is_err());
 }
@@ -194,12 +194,12 @@ async fn idle_connections_do_not_block_new_handshakes() {
     assert_eq!(idle[0].read(&mut [0]).await.unwrap(), 0);
     let last = idle.last_mut().unwrap();
     let waiting = tokio::time::timeout(Duration::from_secs(9), last.read(&mut [0])).await;
-    assert!(waiting.is_err(), "a handshake has ten seconds");
+    assert!(waiting.is_err(), "the handshake timed out before ten seconds");
     assert_eq!(last.read(&mut [0]).await.unwrap(), 0);
 }
 
 #[tokio::test]
-async fn self_signed_certificates_are_kept_and_renewed() {
+async fn self_signed_certificate_is_reused_unless_its_key_is_missing() {
     let dir = TempDir::new().unwrap();
     let hosts = ["127.0.0.1".to_owned(), "member".to_owned()];
     let pair = self_signed::load_or_create(dir.path(), &hosts, 1).unwrap();
