@@ -43,8 +43,8 @@ fn move_subcommand_first(command: &Command, args: Vec<OsString>) -> Vec<OsString
     let mut reordered: Vec<OsString> = rest.pop_front().into_iter().collect();
 
     let mut flags = Vec::new();
-    while let Some(values) = rest.front().and_then(|arg| global_flag_arity(command, &arg.to_string_lossy())) {
-        flags.extend(rest.drain(..rest.len().min(1 + values)));
+    while let Some(arity) = rest.front().and_then(|arg| global_flag_arity(command, &arg.to_string_lossy())) {
+        flags.extend(rest.drain(..rest.len().min(1 + arity)));
     }
 
     let mut subcommand = command;
@@ -53,6 +53,7 @@ fn move_subcommand_first(command: &Command, args: Vec<OsString>) -> Vec<OsString
         subcommand = nested;
     }
 
+    // Without a subcommand, clap must see the original arguments to report the right error.
     if reordered.len() <= 1 {
         return args;
     }
@@ -60,20 +61,19 @@ fn move_subcommand_first(command: &Command, args: Vec<OsString>) -> Vec<OsString
     reordered
 }
 
-/// Returns the number of further words that belong to `arg`, or `None` if `word` is not a general
-/// flag.
+/// Returns the number of following arguments that the global flag `arg` consumes, or `None` if
+/// `arg` is not a global flag.
 fn global_flag_arity(command: &Command, arg: &str) -> Option<usize> {
-    let (name, has_value) = arg.split_once('=').map_or((arg, false), |(name, _)| (name, true));
+    let name = arg.split_once('=').map_or(arg, |(name, _)| name);
 
-    command.get_arguments().find_map(|argument| {
-        let long = argument.get_long().is_some_and(|long| name.strip_prefix("--") == Some(long));
-        let short = argument.get_short().map(|short| format!("-{short}"));
-        match short {
-            _ if long => Some(usize::from(!has_value)),
-            Some(short) if arg == short => Some(1),
-            Some(short) if arg.starts_with(&short) => Some(0),
-            _ => None,
+    command.get_arguments().find_map(|flag| {
+        // `--flag=VALUE` and `-fVALUE` contain their value.
+        if flag.get_long().is_some_and(|long| name.strip_prefix("--") == Some(long)) {
+            return Some(if arg.contains('=') { 0 } else { 1 });
         }
+
+        let inline_value = arg.strip_prefix('-')?.strip_prefix(flag.get_short()?)?;
+        Some(if inline_value.is_empty() { 1 } else { 0 })
     })
 }
 

@@ -7,7 +7,8 @@ use tenure_client::proto::tenure::v1::{LastChange, LastChangesRequest};
 use crate::failure::Failure;
 use crate::output::{self, Format, print_all};
 
-/// Prints the newest change of each key from `key` up to `end`. An empty `end` means `key` alone.
+/// Prints the newest change of each key from `key` up to `end`. An empty `end` means `key` alone,
+/// and a `limit` of 0 means no limit.
 pub async fn print(
     client: &Client,
     key: Vec<u8>,
@@ -28,9 +29,11 @@ pub async fn print(
 
         let last = response.changes.last().map(|change| change.key.clone());
         changes.extend(response.changes);
-        match last.filter(|_| response.more && (limit == 0 || (changes.len() as i64) < limit)) {
-            Some(last) => from = [&last[..], &[0]].concat(),
-            None => break,
+        let below_limit = limit == 0 || (changes.len() as i64) < limit;
+        match last {
+            // Appending a zero byte gives the smallest key after `last`.
+            Some(last) if response.more && below_limit => from = [&last[..], &[0]].concat(),
+            _ => break,
         }
     }
 

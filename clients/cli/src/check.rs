@@ -21,7 +21,7 @@ use tokio::net::unix::pipe;
 
 use crate::duration;
 
-/// Maximum size of a script's output, in bytes. The rest is read and dropped.
+/// Number of bytes kept from the end of a script's output.
 const OUTPUT_MAX: usize = 64 << 10;
 /// Runs the first argument as a script and prints its exit code after its output. The process
 /// itself may be reaped elsewhere, see `running/descendants.rs`.
@@ -107,7 +107,7 @@ async fn run_script(script: &str) -> io::Result<Verdict> {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", SCRIPT, script]).stdin(Stdio::null()).stdout(writer).process_group(0);
     let _group = ProcessGroupGuard(Pid::from_child(&command.spawn()?));
-    // The parent's end of the pipe is in the command.
+    // `command` owns the write end of the pipe, which must be closed for the reader to see EOF.
     drop(command);
 
     let mut output = pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?;
@@ -118,7 +118,7 @@ async fn run_script(script: &str) -> io::Result<Verdict> {
             0 => return Ok(script_verdict(&String::from_utf8_lossy(&text))),
             count => text.extend_from_slice(&chunk[..count]),
         }
-        // The exit code comes last.
+        // Keep only the tail, which contains the exit code.
         text.drain(..text.len().saturating_sub(OUTPUT_MAX));
     }
 }
@@ -128,11 +128,12 @@ struct ProcessGroupGuard(Pid);
 
 impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
-        // Fails if it has ended, as it should.
+        // Normally fails, because the group has already exited.
         let _ = kill_process_group(self.0, Signal::KILL);
     }
 }
 
+/// Interprets the output of [`SCRIPT`], whose last line is the exit code.
 fn script_verdict(output: &str) -> Verdict {
     let (printed, code) = output.rsplit_once('\n').unwrap_or_default();
     let last_line = printed.trim_end().lines().last().unwrap_or_default();

@@ -15,7 +15,7 @@ use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::StatusRequest;
 use tokio::sync::mpsc;
 
-use self::member::{ExitDescription, Member, MemberEvent};
+use self::member::{Member, MemberEvent};
 use crate::endpoints::plain_endpoint;
 use crate::failure::Failure;
 use crate::output::print_line;
@@ -140,8 +140,7 @@ impl Cluster {
         self.client_port + number * PORT_STRIDE
     }
 
-    /// Returns the path of the server's program. If it is not next to this one, it is looked up in
-    /// `PATH`.
+    /// Returns the server binary: `--tenured`, else the one next to this binary, else from `PATH`.
     fn program(&self) -> PathBuf {
         let sibling = || {
             let path = std::env::current_exe().ok()?.with_file_name("tenured");
@@ -162,6 +161,7 @@ impl Cluster {
         (0..self.members).map(|number| self.client_url(number)).collect()
     }
 
+    /// Returns the server's command line for the member with this zero-based number.
     fn arguments(&self, number: u16) -> Vec<String> {
         let client = self.client_url(number);
         let peer = self.peer_url(number);
@@ -184,6 +184,7 @@ impl Cluster {
         flags.chain(self.flags.iter().cloned()).collect()
     }
 
+    /// Prints that the cluster is ready, with example commands.
     fn announce(&self) -> Result<(), Failure> {
         let endpoints: Vec<String> =
             self.endpoints().iter().map(|url| url.trim_start_matches("http://").to_owned()).collect();
@@ -218,12 +219,13 @@ impl RunningMembers {
             MemberEvent::Line { member, line } => {
                 let number = member.trim_start_matches('m').parse::<u8>().unwrap_or(0);
                 if self.colours {
+                    // Cycle through the six ANSI colours from red (31) to cyan (36).
                     print_line(&format!("\x1b[{}m{member} |\x1b[0m {line}", 31 + number % 6))
                 } else {
                     print_line(&format!("{member} | {line}"))
                 }
             }
-            MemberEvent::Exited { member, end: ExitDescription(status) } => {
+            MemberEvent::Exited { member, status } => {
                 self.members.remove(&member);
                 print_line(&format!("{member} ended: {status}"))
             }
@@ -248,19 +250,24 @@ impl RunningMembers {
             tokio::select! {
                 biased;
                 Some(event) = events.recv() => self.handle_event(event)?,
-                _ = signals.next(), if !killed => killed = self.kill(),
-                () = &mut timeout, if !killed => killed = self.kill(),
+                _ = signals.next(), if !killed => {
+                    self.kill();
+                    killed = true;
+                }
+                () = &mut timeout, if !killed => {
+                    self.kill();
+                    killed = true;
+                }
             }
         }
 
         if killed { Err(Failure::failed("some members had to be killed")) } else { Ok(()) }
     }
 
-    fn kill(&self) -> bool {
+    fn kill(&self) {
         for member in self.members.values() {
             member.kill();
         }
-        true
     }
 }
 
@@ -268,6 +275,7 @@ impl RunningMembers {
 fn restart_hint(peer_urls: &BTreeSet<String>, dir: &Path) -> String {
     let ports = peer_urls.iter().filter_map(|url| url.rsplit_once(':')?.1.parse::<u16>().ok());
     match ports.min() {
+        // The first client port is one below the lowest peer port.
         Some(first) => format!(
             "restart it with `tenure cluster --dir {} --members {} --client-port {}`",
             dir.display(),
@@ -282,7 +290,7 @@ fn name(number: u16) -> String {
     format!("m{}", number + 1)
 }
 
-/// Returns once every member answers and knows a leader.
+/// Returns once every member responds and knows a leader.
 async fn wait_until_ready(endpoints: Vec<String>) {
     for url in endpoints {
         while !is_ready(&url).await {

@@ -97,6 +97,7 @@ impl Elect {
                             close_session(&session).await;
                             return Err(Failure::not_acquired(format!("received {name} before being elected")));
                         }
+                        // The command has exited, so the signal interrupts the resignation.
                         if let Some(result) = progress.exit_code.take() {
                             warn(&format!("received {name}: the leadership ends when the session expires"));
                             return result;
@@ -107,6 +108,7 @@ impl Elect {
         };
 
         close_session(&session).await;
+        // The command's result takes precedence over that of the campaign.
         match (progress.exit_code.take(), result) {
             (Some(code), _) => code,
             (None, Err(error)) if progress.elected.get() => Err(Failure::lost(error)),
@@ -117,6 +119,7 @@ impl Elect {
         }
     }
 
+    /// Runs the command during `term` and returns its exit code.
     async fn lead(&self, term: Term) -> Result<u8, Failure> {
         let mut environment = environment(&term, &self.endpoints);
         environment.push(("TENURE_EPOCH", term.epoch().to_string()));

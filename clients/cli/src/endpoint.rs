@@ -73,7 +73,8 @@ impl EndpointArgs {
 
     async fn health(&self) -> Result<(), Failure> {
         let statuses = self.client().await?.status().await;
-        let client = |member: &MemberStatus| {
+        // Each member gets its own client, so that a check cannot fail over to another member.
+        let client_for = |member: &MemberStatus| {
             let options = self.endpoints.options(&member.address)?;
             let client = Client::with_options(
                 &member.address,
@@ -81,7 +82,7 @@ impl EndpointArgs {
             )?;
             self.endpoints.with_login(client)
         };
-        let clients: Vec<Client> = statuses.iter().map(client).collect::<Result<_, _>>()?;
+        let clients: Vec<Client> = statuses.iter().map(client_for).collect::<Result<_, _>>()?;
 
         let checks =
             statuses.iter().zip(clients).map(|(member, member_client)| Health::check(member, member_client));
@@ -99,13 +100,12 @@ impl EndpointArgs {
         let header = &["ENDPOINT", "HEALTHY", "TOOK", "ERROR"];
         output::print_all(self.output, header, rows.collect(), json.collect())?;
 
-        let failed_addresses = |reachable: bool| {
-            let failed = checks.iter().filter(|check| check.error.is_some() && check.reachable == reachable);
-            failed.map(|check| check.address).collect::<Vec<_>>()
-        };
-        require_reachable(&failed_addresses(false))?;
+        let failed = checks.iter().filter(|check| check.error.is_some());
+        let unreachable: Vec<&str> =
+            failed.clone().filter(|check| !check.reachable).map(|check| check.address).collect();
+        require_reachable(&unreachable)?;
 
-        let unhealthy = failed_addresses(true);
+        let unhealthy: Vec<&str> = failed.map(|check| check.address).collect();
         if !unhealthy.is_empty() {
             return Err(Failure::failed(format!("not healthy: {}", unhealthy.join(", "))));
         }
@@ -113,7 +113,7 @@ impl EndpointArgs {
     }
 }
 
-/// Returns an error if any member did not answer.
+/// Returns an error if any member did not respond.
 fn require_reachable(unreachable: &[&str]) -> Result<(), Failure> {
     if unreachable.is_empty() {
         Ok(())
@@ -132,7 +132,7 @@ pub async fn cluster_client(client: &Client, endpoints: &Endpoints) -> Result<Cl
 /// Returns a member's table row and its JSON.
 fn status(member: &MemberStatus) -> (Vec<String>, Value) {
     let Ok(status) = &member.status else {
-        let row = vec![member.address.clone(), "does not answer".into()];
+        let row = vec![member.address.clone(), "unreachable".into()];
         return (row, json!({ "endpoint": member.address, "answers": false }));
     };
 
@@ -188,11 +188,12 @@ impl Health<'_> {
         let error = match &member.status {
             Err(error) => Some(error.to_string()),
             Ok(status) if !status.errors.is_empty() => Some(status.errors.join("; ")),
+            // A learner cannot serve linearizable reads.
             Ok(status) if status.is_learner => {
-                (status.leader == 0).then(|| "it knows of no leader".to_owned())
+                (status.leader == 0).then(|| "the learner has no known leader".to_owned())
             }
             Ok(_) => match member_client.kv().get("health").count_only().await {
-                // As for etcdctl, a member that checks permissions is healthy.
+                // As in etcdctl, a permission error shows that the member serves requests.
                 Err(Error::Refused { text, .. }) if text.ends_with("permission denied") => None,
                 result => result.err().map(|error| error.to_string()),
             },

@@ -50,7 +50,7 @@ pub struct Endpoints {
 pub type MemberChannel = InterceptedService<Channel, Token>;
 
 impl Endpoints {
-    /// Returns a client whose calls go to any member that answers.
+    /// Returns a client whose calls go to any member that is reachable.
     pub fn client(&self) -> Result<Client, Failure> {
         let client = self.client_for(&self.list())?;
         // If a run has several clients, the first one explains failures.
@@ -78,6 +78,7 @@ impl Endpoints {
         Ok(Options { tls, ..self.timeouts() })
     }
 
+    /// Returns whether the flags or the addresses require TLS. Fails if they contradict each other.
     fn needs_tls(&self, addresses: &str) -> Result<bool, Failure> {
         if self.certificates.is_configured() && addresses.to_ascii_lowercase().contains("http://") {
             let advice = "use https://, or remove --cacert and --cert";
@@ -189,6 +190,7 @@ pub async fn add_hint(result: Result<u8, Failure>) -> Result<u8, Failure> {
         return result;
     }
 
+    // A call without a response does not reveal the cause, so query the members' status.
     let availability = client.availability().await;
     let text = match (availability.answering, availability.leader) {
         (0, _) => unreachable_message(&failure.to_string()),
@@ -207,7 +209,9 @@ pub async fn add_hint(result: Result<u8, Failure>) -> Result<u8, Failure> {
     result.map_err(|failure| failure.with_message(text))
 }
 
+/// Adds advice to the connection errors of all endpoints.
 fn unreachable_message(errors: &str) -> String {
+    // rustls reports an untrusted server certificate under this name.
     if errors.contains("UnknownIssuer") {
         return format!("{errors}; pass the cluster's CA certificate with --cacert");
     }

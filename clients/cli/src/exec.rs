@@ -55,6 +55,7 @@ pub fn spawn_failure(error: std::io::Error) -> Failure {
     Failure::command_not_run(format!("cannot spawn a process for the command: {error}"))
 }
 
+/// Asks the kernel to kill this process when `parent` exits.
 #[cfg(target_os = "linux")]
 fn bind(parent: i32) -> Result<(), Failure> {
     let result = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
@@ -64,6 +65,7 @@ fn bind(parent: i32) -> Result<(), Failure> {
     check_parent_alive(parent)
 }
 
+/// Only checks that `parent` is alive, because the parent-death signal is specific to Linux.
 #[cfg(not(target_os = "linux"))]
 fn bind(parent: i32) -> Result<(), Failure> {
     check_parent_alive(parent)

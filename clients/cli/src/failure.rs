@@ -66,18 +66,17 @@ impl Failure {
         Failure::new(Kind::Failed, text)
     }
 
-    /// Returns the failure for a cluster of which no member answered.
+    /// Returns the failure for a cluster with no reachable member.
     pub fn unreachable(text: impl fmt::Display) -> Failure {
         Failure::new(Kind::Unreachable, text)
     }
 
-    /// Returns the failure for a command that was not run because another client holds what it
-    /// needs.
+    /// Returns the failure for a command that was not run because its grant was not acquired.
     pub fn not_acquired(text: impl fmt::Display) -> Failure {
         Failure::new(Kind::NotAcquired, text)
     }
 
-    /// Returns the failure for a command that was stopped because it lost what it needed.
+    /// Returns the failure for a command that was stopped because its grant was lost.
     pub fn lost(text: impl fmt::Display) -> Failure {
         Failure::new(Kind::Lost, text)
     }
@@ -98,6 +97,7 @@ impl Failure {
         Failure::new(Kind::NotRunnable, text)
     }
 
+    /// Returns the failure for an `exec` error, with the exit code that a shell would use.
     pub fn command_not_started(program: &str, error: &std::io::Error) -> Failure {
         let missing = error.kind() == std::io::ErrorKind::NotFound;
         let kind = if missing { Kind::NotFound } else { Kind::NotRunnable };

@@ -137,7 +137,7 @@ impl Get {
     }
 
     /// Reads and prints all keys from `key` up to `end`, one page at a time. All pages have the
-    /// revision of the first one. Any member may answer each request.
+    /// revision of the first one. Any member may serve each request.
     async fn print_range(&self, client: &Client, key: Vec<u8>, end: &[u8]) -> Result<(), Failure> {
         // An empty prefix starts at the smallest possible key.
         let mut from = if key.is_empty() { vec![0] } else { key };
@@ -152,11 +152,13 @@ impl Get {
             printer.print_page(&response.pairs)?;
             remaining -= limit;
 
-            let Some(last) =
-                response.pairs.last().filter(|_| response.more && (self.limit == 0 || remaining > 0))
-            else {
-                return printer.finish();
+            let has_next_page = response.more && (self.limit == 0 || remaining > 0);
+            let last = match response.pairs.last() {
+                Some(last) if has_next_page => last,
+                _ => return printer.finish(),
             };
+
+            // Continue at the smallest key after `last`, and at the revision of the first page.
             from = [&last.key[..], &[0]].concat();
             if revision == 0 {
                 revision = response.revision;
@@ -215,7 +217,7 @@ impl Printer {
     }
 
     fn print_page(&mut self, pairs: &[KeyValue]) -> Result<(), Failure> {
-        let first = !std::mem::replace(&mut self.started, true);
+        let is_first_page = !std::mem::replace(&mut self.started, true);
         match self.format {
             Format::Value | Format::Raw => {
                 let lines = pairs.iter().flat_map(|pair| [&pair.value[..], b"\n"]);
@@ -223,12 +225,14 @@ impl Printer {
             }
             Format::Table => {
                 let header: &[&str] = &["KEY", "VALUE", "REVISION", "LEASE"];
-                print_line(&self.columns.lines(first.then_some(header), pairs.iter().map(row).collect()))
+                print_line(
+                    &self.columns.lines(is_first_page.then_some(header), pairs.iter().map(row).collect()),
+                )
             }
             Format::Json => {
                 let pairs: Vec<String> =
                     pairs.iter().map(|pair| output::json_line(&pair_json(pair))).collect();
-                let separator = if first { "[" } else { "," };
+                let separator = if is_first_page { "[" } else { "," };
                 output::write(format!("{separator}{}", pairs.join(",")).as_bytes())
             }
         }

@@ -41,6 +41,7 @@ pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Val
     if !checks.is_empty() {
         header.push("LATEST-CHECK");
         for (row, object) in rows.iter_mut().zip(&mut objects) {
+            // The first cell is the instance ID.
             let check = row.first().and_then(|id| checks.get(id));
             row.push(check.map_or_else(|| "-".into(), check_text));
             object["check"] = check.map_or(Value::Null, check_json);
@@ -67,7 +68,7 @@ async fn latest_checks(
         let request = InspectChecksRequest { service: service.to_owned(), ids: ids.to_vec() };
         match client.admin().inspect_checks(request).await {
             Ok(response) => checks.extend(response.checks.into_iter().map(|check| (check.id.clone(), check))),
-            // A server of an earlier version.
+            // Earlier server versions do not have this RPC.
             Err(Error::Refused { code: Code::Unimplemented, .. }) => break,
             Err(error) => return Err(error.into()),
         }
@@ -94,18 +95,19 @@ fn check_json(check: &LatestCheck) -> Value {
     })
 }
 
+/// Returns the cells for the columns of [`HEADER`].
 pub fn row(instance: &Instance) -> Vec<String> {
     let registration = instance.registration.clone().unwrap_or_default();
     let endpoints = registration.endpoints.iter().map(|endpoint| {
         let name = if endpoint.name.is_empty() { String::new() } else { format!("{}=", endpoint.name) };
         format!("{name}{}:{}", endpoint.host, endpoint.port)
     });
-    let state = match (&instance.drain, instance.maintenance, instance.stale) {
-        (Some(drain), _, _) if drain.over => "drained",
-        (Some(_), _, _) => "draining",
-        (None, true, _) => "maintenance",
-        (None, false, true) => "stale",
-        (None, false, false) => "-",
+    let state = match &instance.drain {
+        Some(drain) if drain.over => "drained",
+        Some(_) => "draining",
+        None if instance.maintenance => "maintenance",
+        None if instance.stale => "stale",
+        None => "-",
     };
 
     vec![

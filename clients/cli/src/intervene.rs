@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use tenure_client::proto::tenure::v1::set_instance_request::Change;
-use tenure_client::proto::tenure::v1::set_instance_response::Outcome as Set;
+use tenure_client::proto::tenure::v1::set_instance_response::Outcome;
 use tenure_client::proto::tenure::v1::transfer_event::{Phase, Reason};
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::whole_seconds;
@@ -147,6 +147,8 @@ impl Transfer {
                 Phase::Requested => print_line("asked the leader to hand over")?,
                 Phase::Vacant => {
                     print_line("the leader is gone; waiting for the successor")?;
+                    // The successor waits for a deposed leader only if that leader's client tracks
+                    // its acquisition. The session's TTL bounds the wait.
                     if let Some(leader) =
                         leader.as_ref().filter(|leader| leader.acquisition_id != 0 && !self.skip_delay)
                         && let Ok(response) =
@@ -245,10 +247,12 @@ impl Drain {
 
 impl Undrain {
     pub async fn run(self) -> Result<(), Failure> {
-        update_instance(&self.endpoints, self.service, self.id, Change::Undrain(true), false).await
+        let force = false;
+        update_instance(&self.endpoints, self.service, self.id, Change::Undrain(true), force).await
     }
 }
 
+/// Applies `change` to an instance. `force` overrides the service's minimum of available instances.
 async fn update_instance(
     endpoints: &Endpoints,
     service: String,
@@ -261,15 +265,17 @@ async fn update_instance(
     let response = endpoints.client()?.admin().set_instance(request).await?;
 
     match response.outcome() {
-        Set::Set | Set::Unspecified => print_line("done"),
-        Set::NotRegistered => Err(Failure::failed(format!("instance {instance} not found"))),
-        Set::MinAvailable => {
+        Outcome::Set | Outcome::Unspecified => print_line("done"),
+        Outcome::NotRegistered => Err(Failure::failed(format!("instance {instance} not found"))),
+        Outcome::MinAvailable => {
             let remaining = response.routable;
             Err(Failure::failed(format!(
                 "only {remaining} routable instances would remain; use --force to drain anyway"
             )))
         }
-        Set::Changed => Err(Failure::failed(format!("instance {instance} was modified concurrently; retry"))),
+        Outcome::Changed => {
+            Err(Failure::failed(format!("instance {instance} was modified concurrently; retry")))
+        }
     }
 }
 

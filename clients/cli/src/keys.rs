@@ -32,11 +32,12 @@ pub fn key_bytes(argument: &OsStr, hex: bool) -> Result<Vec<u8>, Failure> {
         return Ok(bytes.to_vec());
     }
 
-    let digits = std::str::from_utf8(bytes).ok().filter(|text| text.len() % 2 == 0);
-    let digits = digits.filter(|text| text.bytes().all(|byte| byte.is_ascii_hexdigit()));
-    let byte = |digits: &str, offset: usize| u8::from_str_radix(&digits[offset..offset + 2], 16).ok();
-    let key =
-        digits.and_then(|digits| (0..digits.len()).step_by(2).map(|offset| byte(digits, offset)).collect());
+    let decode_byte = |digits: &[u8]| {
+        let &[high, low] = digits else { return None };
+        let value = char::from(high).to_digit(16)? * 16 + char::from(low).to_digit(16)?;
+        u8::try_from(value).ok()
+    };
+    let key: Option<Vec<u8>> = bytes.chunks(2).map(decode_byte).collect();
 
     key.ok_or_else(|| {
         let text = output::escape_bytes(bytes);
@@ -68,6 +69,7 @@ pub struct GuardArgs {
 }
 
 impl GuardArgs {
+    /// Returns a KV client whose writes are conditional on `--guard`, if that is set.
     pub fn kv(&self, client: &Client) -> Result<Kv, Failure> {
         let mut kv = client.kv();
         let Some(guard) = &self.guard else { return Ok(kv) };

@@ -53,7 +53,7 @@ pub struct Ls {
     endpoints: Endpoints,
 }
 
-/// Parses a lease ID in hexadecimal, as this process and etcdctl print it.
+/// Parses a lease ID in hexadecimal, as `tenure` and etcdctl print it.
 pub fn id(text: &str) -> Result<i64, String> {
     let id = u64::from_str_radix(text.trim_start_matches("0x"), 16);
     id.map(u64::cast_signed).map_err(|_| match text.parse::<i64>() {
@@ -73,6 +73,7 @@ impl Lease {
             }
             Lease::Revoke(args) => {
                 let leases = args.endpoints.client()?.leases();
+                // Check first, so that a mistyped ID is not reported as revoked.
                 if leases.time_to_live(args.id).await?.is_none() {
                     return print_line(&format!(
                         "there is no lease {:x} any more; nothing was revoked",
@@ -112,8 +113,8 @@ impl LeaseArgs {
 
         let fields = vec![
             Field::new("id", "lease", format!("{:x}", self.id)),
-            Field::new("remaining", "left", lease.remaining_s).note("s"),
-            Field::new("granted", "of", lease.granted_s).note("s"),
+            Field::new("remaining", "remaining TTL", lease.remaining_s).note("s"),
+            Field::new("granted", "granted TTL", lease.granted_s).note("s"),
             Field::new("keys", "keys", keys),
         ];
         output::print(self.output, fields)

@@ -115,6 +115,7 @@ impl Sem {
 }
 
 impl AcquireArgs {
+    /// Runs the command under the lock and returns its exit code. `configure` sets the lock mode.
     async fn run(self, name: &str, configure: impl Fn(Lock) -> Lock) -> Result<u8, Failure> {
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let labels = whoami::labels(&self.command);
@@ -137,6 +138,7 @@ impl AcquireArgs {
         result
     }
 
+    /// Waits for the lock as `--try` and `--wait` allow, and shows the progress meanwhile.
     async fn acquire(
         &self,
         client: &Client,
@@ -145,10 +147,12 @@ impl AcquireArgs {
         session: i64,
     ) -> Result<Locked, Failure> {
         let acquisition = async {
-            match (self.r#try, self.wait) {
-                (true, _) => lock.try_acquire().await,
-                (false, Some(wait)) => lock.acquire_within(wait).await,
-                (false, None) => lock.acquire().await.map(Some),
+            if self.r#try {
+                lock.try_acquire().await
+            } else if let Some(wait) = self.wait {
+                lock.acquire_within(wait).await
+            } else {
+                lock.acquire().await.map(Some)
             }
         };
 
@@ -160,7 +164,8 @@ impl AcquireArgs {
         });
 
         let grant = grant.await?.map_err(|signal| interrupted(signal, name))?;
-        let grant = grant.map_err(|error| acquire_failure(error, self.r#try || self.wait.is_some()))?;
+        let has_time_limit = self.r#try || self.wait.is_some();
+        let grant = grant.map_err(|error| acquire_failure(error, has_time_limit))?;
         grant.ok_or_else(|| {
             Failure::not_acquired(format!("{name} is held by another client; see `tenure why {name}`"))
         })

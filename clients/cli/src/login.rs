@@ -34,7 +34,7 @@ impl Login {
         Login { user, password: None, prompted_password: OnceLock::new() }
     }
 
-    /// Returns the client with this user.
+    /// Makes the client authenticate as the configured user, if there is one.
     pub fn apply_to(&self, client: Client) -> Result<Client, Failure> {
         Ok(match self.user()? {
             Some((name, password)) => client.as_user(name, password),
@@ -42,7 +42,7 @@ impl Login {
         })
     }
 
-    /// Returns the user name and password, or `None` if no user is configured.
+    /// Returns the user name and password, if a user is set. Prompts for a missing password.
     pub fn user(&self) -> Result<Option<(String, String)>, Failure> {
         let Some(user) = self.user.as_ref().filter(|user| !user.is_empty()) else { return Ok(None) };
         if let Some(password) = &self.password {
@@ -53,7 +53,7 @@ impl Login {
         }
 
         if self.prompted_password.get().is_none() {
-            // If another thread has set it meanwhile, that one counts.
+            // If another thread has prompted meanwhile, its password is kept.
             let _ = self.prompted_password.set(prompt_password(&format!("Password of {user}: "))?);
         }
         Ok(Some((user.clone(), self.prompted_password.get().cloned().unwrap_or_default())))
@@ -80,7 +80,7 @@ impl Login {
     }
 }
 
-/// Adds the token of a login to calls.
+/// Adds the authentication token to calls.
 #[derive(Clone)]
 pub struct Token(Option<MetadataValue<Ascii>>);
 

@@ -74,8 +74,9 @@ impl Ls {
             return print_json(&Value::Object(object));
         }
 
-        let single = listings.len() == 1;
-        listings.retain(|listing| single || !listing.rows.is_empty());
+        // An empty table is printed only if its kind was requested explicitly.
+        let is_single_kind = listings.len() == 1;
+        listings.retain(|listing| is_single_kind || !listing.rows.is_empty());
         let tables = listings.into_iter().map(|listing| output::table(listing.header, listing.rows));
         print_line(&tables.collect::<Vec<_>>().join("\n\n"))
     }
@@ -103,6 +104,7 @@ async fn locks(client: &Client, prefix: &str) -> Result<Listing, Failure> {
     }
 }
 
+/// Returns the cells for the columns of [`LOCK_HEADER`]. Only the first holder is named.
 pub fn lock_row(lock: &LockSummary) -> Vec<String> {
     let mode = match lock.mode() {
         LockMode::Exclusive => "exclusive".to_owned(),
@@ -168,8 +170,8 @@ pub fn holder_json(holder: &LockHolder) -> Value {
 }
 
 async fn elections(client: &Client, prefix: &str) -> Result<Listing, Failure> {
-    const HEAD: &[&str] = &["ELECTION", "EPOCH", "LEADER", "TOKEN", "VALUE", "CANDIDATES"];
-    let mut listing = Listing { name: "elections", header: HEAD, rows: Vec::new(), json: Vec::new() };
+    const HEADER: &[&str] = &["ELECTION", "EPOCH", "LEADER", "TOKEN", "VALUE", "CANDIDATES"];
+    let mut listing = Listing { name: "elections", header: HEADER, rows: Vec::new(), json: Vec::new() };
     let mut request = ListElectionsRequest { prefix: prefix.to_owned(), ..ListElectionsRequest::default() };
 
     loop {
@@ -210,6 +212,7 @@ fn election_row(election: &Election) -> Vec<String> {
     }
 }
 
+/// Returns the candidate ID of the term's leader, or `?` if it is unknown.
 pub fn leader(term: &ElectionTerm) -> String {
     term.leader.as_ref().map_or_else(|| "?".into(), |leader| leader.id.clone())
 }
@@ -233,15 +236,15 @@ pub fn term_json(term: &ElectionTerm) -> Value {
 }
 
 async fn services(client: &Client, prefix: &str) -> Result<Listing, Failure> {
-    const HEAD: &[&str] = &["SERVICE", "INSTANCES", "ROUTABLE", "LOST", "STATE"];
-    let mut listing = Listing { name: "services", header: HEAD, rows: Vec::new(), json: Vec::new() };
+    const HEADER: &[&str] = &["SERVICE", "INSTANCES", "ROUTABLE", "LOST", "STATE"];
+    let mut listing = Listing { name: "services", header: HEADER, rows: Vec::new(), json: Vec::new() };
     let mut request =
         ListServicesRequest { prefix: prefix.to_owned(), limit: 1_000, ..ListServicesRequest::default() };
 
     loop {
         let page = client.admin().list_services(request.clone()).await?;
         for service in &page.services {
-            let state = if service.protection.is_some() { "protected: many were lost at once" } else { "-" };
+            let state = if service.protection.is_some() { "protected after a mass loss" } else { "-" };
             let counts = [service.instances, service.routable, service.lost].map(|count| count.to_string());
             let mut row = vec![service.name.clone()];
             row.extend(counts);
@@ -265,8 +268,8 @@ async fn services(client: &Client, prefix: &str) -> Result<Listing, Failure> {
 }
 
 async fn sessions(client: &Client) -> Result<Listing, Failure> {
-    const HEAD: &[&str] = &["SESSION", "WHO", "TTL", "OPENED", "COMMAND"];
-    let mut listing = Listing { name: "sessions", header: HEAD, rows: Vec::new(), json: Vec::new() };
+    const HEADER: &[&str] = &["SESSION", "CLIENT", "TTL", "OPENED", "COMMAND"];
+    let mut listing = Listing { name: "sessions", header: HEADER, rows: Vec::new(), json: Vec::new() };
     let mut request = ListSessionsRequest { limit: PAGE_SIZE, after: 0 };
 
     loop {

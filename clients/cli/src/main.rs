@@ -101,7 +101,7 @@ Examples:
 #[command(name = "tenure", version, after_help = AFTER)]
 struct Tenure {
     #[command(flatten)]
-    _general: arguments::GlobalArgs,
+    _global: arguments::GlobalArgs,
     #[command(subcommand)]
     subcommand: PublicCommand,
 }
@@ -266,6 +266,7 @@ fn run_internal(subcommand: InternalCommand) -> Result<u8, Failure> {
     }
 }
 
+/// Runs a subcommand and returns its exit code. Those that run a command return that command's.
 async fn run(subcommand: PublicCommand) -> Result<u8, Failure> {
     let result = match subcommand {
         PublicCommand::Lock(lock) => return lock.run().await,
@@ -274,7 +275,7 @@ async fn run(subcommand: PublicCommand) -> Result<u8, Failure> {
         PublicCommand::Register(register) => return register.run().await,
         PublicCommand::Ls(ls) => ls.run().await,
         PublicCommand::Show(show) => show.run().await,
-        PublicCommand::Why(reason) => reason.run().await,
+        PublicCommand::Why(why) => why.run().await,
         PublicCommand::Queue(queue) => queue.run().await,
         PublicCommand::History(history) => history.run().await,
         PublicCommand::Break(break_lock) => break_lock.run().await,

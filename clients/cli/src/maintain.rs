@@ -107,9 +107,10 @@ impl Alarm {
                 if alarms.is_empty() {
                     return print_line("no alarm was raised");
                 }
-                alarms.iter().try_for_each(|alarm| {
-                    print_line(&format!("disarmed {} of member {:x}", alarm_name(alarm), alarm.member_id))
-                })
+                for alarm in &alarms {
+                    print_line(&format!("disarmed {} of member {:x}", alarm_name(alarm), alarm.member_id))?;
+                }
+                Ok(())
             }
         }
     }
@@ -119,7 +120,7 @@ fn alarm_name(alarm: &AlarmMember) -> String {
     alarm.alarm().as_str_name().to_owned()
 }
 
-/// Requests the alarms of all members, of every type.
+/// Applies `action` to the alarms of all members and types, and returns those alarms.
 async fn request_alarms(endpoints: &Endpoints, action: AlarmAction) -> Result<Vec<AlarmMember>, Failure> {
     let (_, channel) = endpoints.connect().await?;
     let request = AlarmRequest { action: action.into(), member_id: 0, alarm: AlarmType::None.into() };
@@ -184,6 +185,7 @@ impl MoveLeader {
         let members = client.members().list().await?;
         let target = find_member(&members, &self.member)?;
 
+        // The request must go to the leader, which may not be among --endpoints.
         let found = match find_leader(&client).await {
             Some(leader) => Some(leader),
             None => find_leader(&cluster_client(&client, &self.endpoints).await?).await,
@@ -219,9 +221,9 @@ fn find_member(members: &[Member], id_or_name: &str) -> Result<u64, Failure> {
     }
 }
 
-/// Returns the leader's ID and address if the leader is among these members.
-async fn find_leader(members: &Client) -> Option<(u64, String)> {
-    members.status().await.into_iter().find_map(|member| {
+/// Returns the leader's ID and address if the leader is among the client's endpoints.
+async fn find_leader(client: &Client) -> Option<(u64, String)> {
+    client.status().await.into_iter().find_map(|member| {
         let status = member.status.ok()?;
         let member_id = status.header.as_ref()?.member_id;
         (member_id == status.leader).then_some((member_id, member.address))

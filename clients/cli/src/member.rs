@@ -113,10 +113,14 @@ impl Member {
 /// Returns the `--initial-cluster` value for a member that was added. Members that have not started
 /// yet have no name, so their ID is used instead. Servers compare only the addresses.
 fn initial_cluster(members: &[MemberInfo], added: u64, name: &str) -> String {
-    let name_of = |member: &MemberInfo| match (member.id == added, member.name.is_empty()) {
-        (true, _) => name.to_owned(),
-        (false, true) => format!("{:x}", member.id),
-        (false, false) => member.name.clone(),
+    let name_of = |member: &MemberInfo| {
+        if member.id == added {
+            name.to_owned()
+        } else if member.name.is_empty() {
+            format!("{:x}", member.id)
+        } else {
+            member.name.clone()
+        }
     };
 
     let pairs = members.iter().flat_map(|member| {

@@ -147,7 +147,8 @@ impl Migrate {
         let leases = Leases::new(source.clone(), target.clone());
         let range = KeyRange::from_prefix(&self.prefix);
         let migration = Migration { source, target, leases, range, keep_others: self.keep_others };
-        let mut empty = interruptible(&mut signals, self.check_target(&migration)).await?;
+        let mut target_is_empty = interruptible(&mut signals, self.check_target(&migration)).await?;
+        // Users belong to the whole cluster, so a partial migration omits them.
         if self.prefix.is_empty() {
             interruptible(&mut signals, users::copy(&migration.source, &migration.target)).await?;
         }
@@ -156,18 +157,18 @@ impl Migrate {
         let mut revisions = interruptible(&mut signals, Revisions::new(&migration, replaces_all)).await?;
         let revision = loop {
             interruptible(&mut signals, revisions.raise(&migration)).await?;
-            let copied = interruptible(&mut signals, self.copy(&migration, empty)).await?;
+            let copied_revision = interruptible(&mut signals, self.copy(&migration, target_is_empty)).await?;
             if self.once || matches!(migration.source, Source::File(_)) {
-                break copied;
+                break copied_revision;
             }
             if !self.until_caught_up {
                 output::print_line("following; Ctrl-C or SIGTERM cuts over")?;
             }
-            match migration.follow(copied, self.until_caught_up, &mut signals).await? {
+            match migration.follow(copied_revision, self.until_caught_up, &mut signals).await? {
                 FollowOutcome::Until(revision) => break revision,
                 FollowOutcome::Compacted => {
                     warn("the source compacted changes that were not replicated yet; restarting the copy");
-                    empty = false;
+                    target_is_empty = false;
                 }
             }
         };
@@ -184,6 +185,7 @@ impl Migrate {
             return Ok(empty);
         }
 
+        // A target with a subset of the source's keys, as after an interrupted run, loses nothing.
         let comparison = compare_with_retries(migration, migration.source.revision().await?).await?;
         if comparison.different + comparison.extra == 0 {
             return Ok(false);
@@ -199,20 +201,21 @@ impl Migrate {
     }
 
     /// Copies the source in one pass. Returns the source revision that the target then matches.
-    async fn copy(&self, migration: &Migration, mut empty: bool) -> Result<i64, Failure> {
+    async fn copy(&self, migration: &Migration, mut target_is_empty: bool) -> Result<i64, Failure> {
         let started = Instant::now();
         for _ in 0..PASSES_MAX {
             let revision = migration.source.revision().await?;
-            let copied = match migration.copy(revision, empty).await {
+            let copied = match migration.copy(revision, target_is_empty).await {
                 Ok(copied) => copied,
                 Err(ScanError::Compacted) => {
                     warn(&format!("revision {revision} was compacted at the source; restarting the copy"));
-                    empty = false;
+                    target_is_empty = false;
                     continue;
                 }
                 Err(ScanError::Failed(failure)) => return Err(failure),
             };
 
+            // Leases without keys belong to no prefix, so only a full migration copies them.
             if self.prefix.is_empty() {
                 migration.leases.copy_all().await?;
             }
@@ -249,7 +252,8 @@ impl Migrate {
             let mut comparison = compare_with_retries(migration, revision).await?;
             if !comparison.is_equal() {
                 warn(&format!("{}; copying the differences", comparison.differences()));
-                let revision = self.copy(migration, false).await?;
+                let target_is_empty = false;
+                let revision = self.copy(migration, target_is_empty).await?;
                 comparison = compare_with_retries(migration, revision).await?;
             }
 
@@ -271,6 +275,7 @@ impl Comparison {
         )
     }
 
+    /// Prints the digests of both sides. Fails if they differ.
     fn report(&self) -> Result<(), Failure> {
         for (name, side) in [("source", &self.source), ("target", &self.target)] {
             let bytes = output::format_bytes(side.bytes);
@@ -311,6 +316,7 @@ fn target_read_failure(error: ScanError) -> Failure {
     }
 }
 
+/// Runs `work`, and fails if a signal arrives first.
 async fn interruptible<T>(
     signals: &mut Signals,
     work: impl Future<Output = Result<T, Failure>>,
@@ -333,7 +339,7 @@ fn client(addresses: &str, certificates: &Certificates, login: &Login) -> Result
     login.apply_to(Client::with_options(addresses, options)?)
 }
 
-/// Checks that a member of this side answers. At the start there are no retries.
+/// Checks that a member of the source or target (`side`) responds, without retries.
 async fn check_reachable(client: &Client, side: &str) -> Result<(), Failure> {
     let mut errors = Vec::new();
     for member in client.status().await {

@@ -127,6 +127,7 @@ pub fn escape_bytes(bytes: &[u8]) -> String {
 
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
+        // Printable non-ASCII characters are kept, although `escape_ascii` would escape them.
         if character.is_ascii() || is_terminal_control(character) {
             let mut bytes = [0; 4];
             escaped.extend(character.encode_utf8(&mut bytes).as_bytes().escape_ascii().map(char::from));

@@ -184,6 +184,7 @@ impl Lock {
     async fn run(self) -> Result<(), Failure> {
         let admin = self.endpoints.client()?.admin();
         let request = |set| LockPolicyRequest { name: self.name.clone(), set };
+        // A request without a policy reads the current one.
         let mut policy = admin.lock_policy(request(None)).await?.policy.unwrap_or_default();
 
         let before = policy;
@@ -195,9 +196,9 @@ impl Lock {
         }
 
         let fields = vec![
-            Field::new("capacity", "permits", policy.capacity),
-            Field::new("delaySeconds", "delay in seconds", policy.delay_s),
-            Field::new("queueMax", "longest queue", policy.queue_max),
+            Field::new("capacity", "capacity", policy.capacity),
+            Field::new("delaySeconds", "lock delay in seconds", policy.delay_s),
+            Field::new("queueMax", "maximum queue length", policy.queue_max),
         ];
         output::print(self.output, fields)
     }
@@ -207,6 +208,7 @@ impl Election {
     async fn run(self) -> Result<(), Failure> {
         let admin = self.endpoints.client()?.admin();
         let request = |set| ElectionPolicyRequest { name: self.name.clone(), set };
+        // A request without a policy reads the current one.
         let mut policy = admin.election_policy(request(None)).await?.policy.unwrap_or_default();
 
         let before = policy.clone();
@@ -232,12 +234,12 @@ impl Election {
         let labels: Vec<String> =
             policy.required_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         let fields = vec![
-            Field::new("settleSeconds", "settle in seconds", policy.settle_s),
+            Field::new("settleSeconds", "settle time in seconds", policy.settle_s),
             Field::new("lockDelaySeconds", "lock delay in seconds", policy.lock_delay_s),
-            Field::new("minTenureSeconds", "shortest term in seconds", policy.min_tenure_s),
+            Field::new("minTenureSeconds", "minimum term in seconds", policy.min_tenure_s),
             Field::new("preemption", "preemption", preemption),
             Field::new("preemptionGraceSeconds", "preemption grace in seconds", policy.preemption_grace_s),
-            Field::new("historyTerms", "terms on record", policy.history_terms),
+            Field::new("historyTerms", "terms kept in history", policy.history_terms),
             Field::new("requiredLabels", "required labels", labels.join(",")),
         ];
         output::print(self.output, fields)
@@ -268,23 +270,28 @@ impl Service {
         let check = policy.check.as_ref().and_then(|check| check.question.as_ref());
         let fields = vec![
             Field::new("ttlSeconds", "TTL in seconds", policy.ttl_s),
-            Field::new("up", "reports for a better health", policy.up),
-            Field::new("down", "reports for a worse health", policy.down),
-            Field::new("deregisterAfterSeconds", "removed after seconds", policy.deregister_after_s),
-            Field::new("minAvailable", "left by a drain", policy.min_available),
-            Field::new("maxLossPercent", "protected above percent", policy.max_loss_percent),
-            Field::new("protectMin", "protected from instances", policy.protect_min),
-            Field::new("windowSeconds", "window in seconds", policy.window_s),
-            Field::new("maxProtectSeconds", "protected for seconds", policy.max_protect_s),
+            Field::new("up", "reports to upgrade health", policy.up),
+            Field::new("down", "reports to downgrade health", policy.down),
+            Field::new(
+                "deregisterAfterSeconds",
+                "deregistration delay in seconds",
+                policy.deregister_after_s,
+            ),
+            Field::new("minAvailable", "minimum available instances", policy.min_available),
+            Field::new("maxLossPercent", "mass-loss threshold in percent", policy.max_loss_percent),
+            Field::new("protectMin", "mass-loss threshold in instances", policy.protect_min),
+            Field::new("windowSeconds", "mass-loss window in seconds", policy.window_s),
+            Field::new("maxProtectSeconds", "maximum protection in seconds", policy.max_protect_s),
             Field::new(
                 "check",
-                "check of remote instances",
+                "remote health check",
                 check.map_or_else(String::new, tenure_health::format_probe),
             ),
         ];
         output::print(self.output, fields)
     }
 
+    /// Applies `--no-check` and the `--check*` flags to the policy's health check.
     fn change_check(&self, policy: &mut ServicePolicy) -> Result<(), Failure> {
         let has_check_flags = self.check.is_some()
             || self.check_endpoint.is_some()
@@ -304,15 +311,15 @@ impl Service {
         let check = policy.check.get_or_insert_default();
         set_if_some(&mut check.question, self.check.clone().map(Some));
         set_if_some(&mut check.endpoint, self.check_endpoint.clone());
+
         let saturate = |number: u128| u32::try_from(number).unwrap_or(u32::MAX);
-        set_if_some(
-            &mut check.every_s,
-            self.check_every.map(|every| saturate(whole_seconds(every).unsigned_abs().into())),
-        );
-        set_if_some(
-            &mut check.timeout_ms,
-            self.check_timeout.map(|timeout| saturate(timeout.as_nanos().div_ceil(1_000_000))),
-        );
+        if let Some(interval) = self.check_every {
+            check.every_s = saturate(whole_seconds(interval).unsigned_abs().into());
+        }
+        if let Some(timeout) = self.check_timeout {
+            // Round up, because 0 would select the default.
+            check.timeout_ms = saturate(timeout.as_nanos().div_ceil(1_000_000));
+        }
         Ok(())
     }
 }
@@ -333,7 +340,7 @@ pub async fn get_service(client: &Client, name: &str) -> Result<(ServicePolicy, 
     }))
 }
 
-/// Replaces a service's policy, if it is still the one of `if_revision`.
+/// Replaces a service's policy, unless it has changed since `if_revision`.
 pub async fn set_service(
     client: &Client,
     name: &str,

@@ -11,7 +11,7 @@ impl ByteProgress {
     pub fn start(label: &'static str, total: u64) -> ByteProgress {
         let template =
             "{prefix:>10} {wide_bar} {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {eta}";
-        let style = ProgressStyle::with_template(template).expect("a constant template");
+        let style = ProgressStyle::with_template(template).expect("the template is valid");
         let bar = ProgressBar::new(total).with_style(style).with_prefix(label);
         bar.enable_steady_tick(Duration::from_millis(250));
         ByteProgress(bar)
@@ -35,7 +35,7 @@ pub struct KeyProgress(ProgressBar);
 impl KeyProgress {
     pub fn start(label: &'static str, total: u64) -> KeyProgress {
         let template = "{prefix:>10} {wide_bar} {human_pos}/{human_len} keys {per_sec} {eta}";
-        let style = ProgressStyle::with_template(template).expect("a constant template");
+        let style = ProgressStyle::with_template(template).expect("the template is valid");
         let bar = ProgressBar::new(total).with_style(style).with_prefix(label);
         bar.enable_steady_tick(Duration::from_millis(250));
         KeyProgress(bar)
@@ -59,7 +59,7 @@ pub struct StatusLine(ProgressBar);
 impl StatusLine {
     pub fn start(label: &'static str) -> StatusLine {
         let style =
-            ProgressStyle::with_template("{prefix:>10} {spinner} {wide_msg}").expect("a constant template");
+            ProgressStyle::with_template("{prefix:>10} {spinner} {wide_msg}").expect("the template is valid");
         let line = ProgressBar::new_spinner().with_style(style).with_prefix(label);
         line.enable_steady_tick(Duration::from_millis(250));
         StatusLine(line)

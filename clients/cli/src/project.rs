@@ -69,8 +69,8 @@ impl Project {
             Into::Skydns(SkyDns { domain: domain.clone(), path: self.dns_path.clone(), ttl_s })
         });
 
-        let into = naming.chain(skydns);
-        into.map(|into| Projection { into: Some(into), endpoint: self.endpoint.clone() }).collect()
+        let targets = naming.chain(skydns);
+        targets.map(|target| Projection { into: Some(target), endpoint: self.endpoint.clone() }).collect()
     }
 }
 

@@ -136,6 +136,7 @@ fn write_arguments(page: &mut String, arguments: &[&Arg]) {
     }
 }
 
+/// Escapes text for a cell of a Markdown table.
 fn cell(text: &str) -> String {
     text.replace('|', "\\|").replace('*', "\\*")
 }
@@ -143,6 +144,7 @@ fn cell(text: &str) -> String {
 /// Writes the text that `--help` shows after the flags: paragraphs, and commands as code blocks.
 fn write_after_help(page: &mut String, text: &str) {
     for part in text.split("\n\n") {
+        // `reflow_help` has put prose on one line, so several lines are a heading and code.
         match part.split_once('\n') {
             Some((heading, code)) => {
                 let code: Vec<&str> =
@@ -163,9 +165,9 @@ fn cli_reference_is_up_to_date() {
     }
 
     let written = std::fs::read_to_string(&path).unwrap_or_default();
-    let differs = written.lines().zip(page.lines()).position(|(actual, expected)| actual != expected);
-    let differs = differs.or((written != page).then(|| written.lines().count().min(page.lines().count())));
-    if let Some(line) = differs {
+    if written != page {
+        let line =
+            written.lines().zip(page.lines()).take_while(|(actual, expected)| actual == expected).count();
         panic!(
             "docs/cli.md:{} should be: {}\nregenerate it: TENURE_WRITE_DOCUMENTS=1 cargo test \
              --workspace --bin tenure cli_reference",

@@ -122,9 +122,9 @@ impl Register {
 
         let variables = [("TENURE_SERVICE", self.service.clone()), ("TENURE_INSTANCE", id)];
         let environment = variables.into_iter().chain(self.endpoints.environment()).collect();
-        let work =
+        let job =
             Job { command: self.command, environment, held: None, keep_background: self.keep_background };
-        let result = match Running::start(work) {
+        let result = match Running::start(job) {
             Ok(running) => running.wait(replaced(&registered), std::future::pending()).await,
             Err(failure) => Err(failure),
         };
@@ -164,6 +164,7 @@ impl Register {
     }
 }
 
+/// Waits until another process takes over the instance's ID.
 async fn replaced(registered: &Registered) -> Lost {
     registered.replaced().await;
     let reason = "another process was registered under this ID".to_owned();

@@ -108,6 +108,7 @@ impl Render {
         let mut written = Vec::new();
         for (template, file) in &self.templates {
             let source = fs::read_to_string(template).map_err(|error| io_failure(template, &error))?;
+            // Rendering reveals the dependencies, so repeat it until all of them have been read.
             let text = loop {
                 match template::render(&source, &values) {
                     Rendered::Text(text) => break text,
@@ -168,6 +169,7 @@ async fn spawn_watch(client: &Client, dependency: &Dependency, changed: Arc<Noti
     tokio::spawn(async move {
         loop {
             match watch.next().await {
+                // A progress notification has no events.
                 Ok(change) if change.events.is_empty() => {}
                 Ok(_) => changed.notify_one(),
                 // Render again, which reports the error if it persists.

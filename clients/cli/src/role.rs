@@ -160,6 +160,7 @@ pub struct Grant {
 /// A key range with its access level.
 pub type KeyPermission = Permission;
 
+/// Returns the permission to read and write all keys.
 pub fn full_access() -> KeyPermission {
     new_permission(Type::Readwrite, Vec::new(), vec![0])
 }
@@ -172,9 +173,10 @@ fn new_permission(perm_type: Type, key: Vec<u8>, range_end: Vec<u8>) -> KeyPermi
 pub fn parse_role_argument(text: &str) -> Result<(String, Option<KeyPermission>), Failure> {
     let Some((role, rest)) = text.split_once(':') else { return Ok((text.to_owned(), None)) };
 
+    let ignore_case = true;
     let parsed = rest
         .split_once(':')
-        .and_then(|(access, prefix)| Some((Access::from_str(access, true).ok()?, prefix)));
+        .and_then(|(access, prefix)| Some((Access::from_str(access, ignore_case).ok()?, prefix)));
     let Some((access, prefix)) = parsed.filter(|(_, prefix)| !prefix.is_empty()) else {
         let text = format!("--role {text:?} is neither ROLE nor ROLE:read|write|readwrite:PREFIX");
         return Err(Failure::failed(text));
@@ -211,7 +213,7 @@ impl Role {
                 let response = ls.endpoints.client()?.users().role(AuthRoleGetRequest { role }).await?;
                 let rows = response.perm.iter().map(row).collect();
                 let json = response.perm.iter().map(self::json).collect();
-                output::print_all(ls.output, &["MAY", "KEYS"], rows, Value::Array(json))
+                output::print_all(ls.output, &["ACCESS", "KEYS"], rows, Value::Array(json))
             }
             Role::Add(RoleArgs { role, endpoints }) => {
                 endpoints.client()?.users().add_role(AuthRoleAddRequest { name: role }).await?;
@@ -254,7 +256,7 @@ impl Grant {
         print_line("granted")
     }
 
-    /// Returns the keys behind the name. Their layout is described in docs/key-layout.md.
+    /// Returns the start and end of the resource's key range; see docs/key-layout.md.
     fn keys(&self) -> (Vec<u8>, Vec<u8>) {
         let is_prefix = self.name.ends_with('/');
         let kind = match self.kind {
@@ -279,7 +281,7 @@ impl Grant {
     }
 }
 
-/// Returns a permission's cells: what is allowed, and the keys.
+/// Returns a permission's table cells: the access level and the keys.
 pub fn row(permission: &Permission) -> Vec<String> {
     let access = match permission.perm_type() {
         Type::Read => "read",
@@ -290,12 +292,13 @@ pub fn row(permission: &Permission) -> Vec<String> {
     let end = output::escape_bytes(&permission.range_end);
     let prefix_end = tenure_client::end_of_prefix(&permission.key);
 
+    // As in etcd, an empty end means a single key, and a zero byte means no upper bound.
     let keys = match &permission.range_end[..] {
         [] => key,
         [0] if permission.key.iter().all(|byte| *byte == 0) => "all".to_owned(),
-        [0] => format!("from {key} on"),
+        [0] => format!("from {key} onwards"),
         end if *end == prefix_end[..] => format!("{key}*"),
-        _ => format!("from {key} to before {end}"),
+        _ => format!("from {key} to {end} (exclusive)"),
     };
     vec![access.to_owned(), keys]
 }

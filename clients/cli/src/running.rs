@@ -97,6 +97,7 @@ pub struct Lost {
 pub async fn lost(held: &Held) -> Lost {
     let reason = held.lost().await.to_string();
     let has_expired = held.session().state() == State::Lost(Loss::NotRenewed);
+    // After an expiry, the grant's own deadline already limits the time to stop.
     Lost { reason, grace: if has_expired { Duration::MAX } else { REVOKED_GRACE } }
 }
 
@@ -110,6 +111,7 @@ impl Drop for Running {
 }
 
 impl Running {
+    /// Spawns the supervisor, which starts the command. Fails if the grant is already lost.
     pub fn start(job: Job) -> Result<Running, Failure> {
         if let Some(held) = &job.held {
             held.check().map_err(|error| Failure::from(error).before_command())?;
@@ -147,6 +149,7 @@ impl Running {
 
         let supervisor = Pid::from_child(&child);
         let held = job.held;
+        // Under a grant, `extend_deadline` sets the first real deadline.
         let kill_at = if held.is_some() { Duration::ZERO } else { Duration::MAX };
         Ok(Running { children, signals, supervisor, control, held, grouped, kill_at, finished: false })
     }
@@ -163,7 +166,7 @@ impl Running {
         let mut request = std::pin::pin!(request.fuse());
         let mut lost = None;
         let mut stop_requested = false;
-        let mut reporting = true;
+        let mut connected = true;
         loop {
             if lost.is_some() {
                 self.enforce_deadline();
@@ -174,10 +177,10 @@ impl Running {
             let interval = self.interval();
             tokio::select! {
                 biased;
-                report = self.control.next(), if reporting => match report {
+                report = self.control.next(), if connected => match report {
                     Some(Report::Warning(text)) => warn(&text),
                     Some(Report::Expired) => drop(lost.get_or_insert_with(expired)),
-                    None => reporting = false,
+                    None => connected = false,
                 },
                 exited = self.children.next() => match exited {
                     Some(exited) if exited.pid == self.supervisor => {
@@ -251,6 +254,7 @@ impl Running {
         }
     }
 
+    /// Returns the time until the deadline should be sent to the supervisor again.
     fn interval(&self) -> Duration {
         let remaining = self.held.as_ref().map_or(Duration::MAX, Held::remaining);
         (remaining / 4).clamp(UPDATE_INTERVAL_MIN, UPDATE_INTERVAL_MAX)
@@ -275,7 +279,7 @@ impl Running {
         self.control.send(&Instruction::Deadline { stop: self.kill_at - margin / 2, kill: self.kill_at });
     }
 
-    /// Passes a signal on to the command. The second request to end kills it. At a terminal, the
+    /// Passes a signal on to the command. A second termination signal kills it. At a terminal, the
     /// command has already received Ctrl-C and Ctrl-\ itself.
     fn forward_signal(&self, signal: Signal, stop_requested: &mut bool) {
         let from_keyboard = matches!(signal, Signal::INT | Signal::QUIT);
@@ -296,7 +300,7 @@ impl Running {
 
 /// Returns the reason for a loss that the supervisor reported.
 fn expired() -> String {
-    "lost: not renewed in time, because the tenure process was paused or starved of CPU".to_owned()
+    "lost: the session was not renewed in time, because tenure was paused or starved of CPU".to_owned()
 }
 
 /// Writes a line to standard error.

@@ -74,11 +74,18 @@ struct Host {
 }
 
 impl Host {
-    /// Returns a URL. Members use the port after the clients' one.
-    fn url(&self, host: &str, is_peer: bool) -> String {
-        let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-        format!("https://{host}:{}", self.port + u16::from(is_peer))
+    fn client_url(&self, address: &str) -> String {
+        https_url(address, self.port)
     }
+
+    fn peer_url(&self, address: &str) -> String {
+        https_url(address, self.port + 1)
+    }
+}
+
+fn https_url(address: &str, port: u16) -> String {
+    let is_ipv6 = address.contains(':');
+    if is_ipv6 { format!("https://[{address}]:{port}") } else { format!("https://{address}:{port}") }
 }
 
 impl Secure {
@@ -97,6 +104,7 @@ impl Secure {
 
         create_private_dir(&self.out)?;
         let ca = self.load_or_create_ca()?;
+        // If an earlier run has set up any of the hosts, the new ones join that cluster.
         let joins_existing = self.hosts.iter().any(|host| self.out.join(&host.name).exists());
         for host in &self.hosts {
             self.write_member_files(host, &ca, joins_existing)?;
@@ -144,6 +152,7 @@ impl Secure {
         Ok(Issuer::new(parameters, key_pair))
     }
 
+    /// Writes a member's key pair, a copy of the CA certificate and its configuration file.
     fn write_member_files(
         &self,
         host: &Host,
@@ -161,32 +170,27 @@ impl Secure {
         let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         self.write_key_pair(&directory.join("server"), MEMBER_COMMON_NAME, parameters, &usages, ca)?;
 
-        let ca_certificate = fs::read_to_string(self.out.join("ca.crt"));
-        write(
-            &directory.join("ca.crt"),
-            &ca_certificate.map_err(|error| Failure::failed(error.to_string()))?,
-            0o644,
-        )?;
+        let ca_certificate = fs::read_to_string(self.out.join("ca.crt")).map_err(Failure::failed)?;
+        write(&directory.join("ca.crt"), &ca_certificate, 0o644)?;
         write(&directory.join("tenured.yml"), &self.configuration(host, is_new && joins_existing), 0o644)
     }
 
+    /// Returns the contents of a member's `tenured.yml`.
     fn configuration(&self, host: &Host, joins_existing: bool) -> String {
+        // A JSON string is also a valid YAML scalar.
         let quoted = |text: &str| serde_json::Value::from(text).to_string();
         let file = |name: &str| quoted(&self.installed_in.join(name).to_string_lossy());
-        let members: Vec<String> = self
-            .hosts
-            .iter()
-            .map(|host| format!("{}={}", host.name, host.url(&host.address, true)))
-            .collect();
+        let members: Vec<String> =
+            self.hosts.iter().map(|host| format!("{}={}", host.name, host.peer_url(&host.address))).collect();
         let wildcard = if host.address.contains(':') { "::" } else { "0.0.0.0" };
 
         let mut lines = vec![
             format!("name: {}", quoted(&host.name)),
             format!("data-dir: {}", quoted(&self.data_dir.to_string_lossy())),
-            format!("listen-client-urls: {}", quoted(&host.url(wildcard, false))),
-            format!("advertise-client-urls: {}", quoted(&host.url(&host.address, false))),
-            format!("listen-peer-urls: {}", quoted(&host.url(wildcard, true))),
-            format!("initial-advertise-peer-urls: {}", quoted(&host.url(&host.address, true))),
+            format!("listen-client-urls: {}", quoted(&host.client_url(wildcard))),
+            format!("advertise-client-urls: {}", quoted(&host.client_url(&host.address))),
+            format!("listen-peer-urls: {}", quoted(&host.peer_url(wildcard))),
+            format!("initial-advertise-peer-urls: {}", quoted(&host.peer_url(&host.address))),
             format!("initial-cluster: {}", quoted(&members.join(","))),
             format!("initial-cluster-state: {}", if joins_existing { "existing" } else { "new" }),
             "initial-auth: root-certificate".to_owned(),
@@ -202,6 +206,7 @@ impl Secure {
             lines.push(format!("  trusted-ca-file: {}", file("ca.crt")));
             lines.push("  client-cert-auth: true".to_owned());
         }
+        // This line belongs to the last section, which is for peers.
         lines.push(format!("  allowed-cn: {MEMBER_COMMON_NAME}"));
         lines.join("\n") + "\n"
     }
@@ -263,7 +268,7 @@ impl Secure {
         print_line("Then, as the administrator:")?;
         print_line(&format!(
             "  export TENURE_ENDPOINTS={} TENURE_CACERT={out}/ca.crt",
-            first.url(&first.address, false)
+            first.client_url(&first.address)
         ))?;
         print_line(&format!(
             "  export TENURE_CERT={out}/{ROOT}.crt TENURE_KEY={out}/{ROOT}.key\n  tenure whoami\n"
@@ -272,8 +277,10 @@ impl Secure {
     }
 }
 
+/// Parses `[NAME=]HOST[:PORT]`. The name defaults to the host.
 fn host(text: &str) -> Result<Host, String> {
     let (name, rest) = text.split_once('=').map_or((None, text), |(name, rest)| (Some(name), rest));
+    // Try a bare IP address first, because the colons of IPv6 do not introduce a port.
     let (address, port) = match rest.parse::<IpAddr>() {
         Ok(address) => (address.to_string(), None),
         Err(_) => match rest.rsplit_once(':') {
@@ -302,6 +309,7 @@ fn host(text: &str) -> Result<Host, String> {
     Ok(Host { name, address, port })
 }
 
+/// Validates a user name, which also becomes the file name of the user's certificate.
 fn user(name: &str) -> Result<String, String> {
     match name {
         "" => Err("the name is empty".to_owned()),
@@ -334,7 +342,7 @@ fn create_private_dir(path: &Path) -> Result<bool, Failure> {
     }
 }
 
-/// Writes a new file. One that exists is kept.
+/// Creates a file with this content and mode. An existing file is left unchanged.
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
     let failed = |error: std::io::Error| Failure::failed(format!("cannot write {}: {error}", path.display()));
     match OpenOptions::new().write(true).create_new(true).mode(mode).open(path) {

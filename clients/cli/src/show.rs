@@ -75,7 +75,7 @@ impl Show {
             ("service", instances::describe(&client, &self.name).await?),
         ];
         let sections: Vec<_> =
-            sections.into_iter().filter_map(|(kind, sections)| Some((kind, sections?))).collect();
+            sections.into_iter().filter_map(|(kind, section)| Some((kind, section?))).collect();
         if sections.is_empty() {
             return Err(Failure::failed(format!("no lock, election or service named {}", self.name)));
         }
@@ -122,7 +122,10 @@ async fn describe_lock(client: &Client, name: &str) -> Result<Option<(String, Va
     let mut text = format!("lock {}\n", escape(name));
     if let Some(delay) = &summary.delay {
         let remaining = duration::format_seconds(delay.remaining_s);
-        text.push_str(&format!("delayed for {remaining} since {} was lost\n", escape(&delay.lost_owner_id)));
+        text.push_str(&format!(
+            "delayed for {remaining} because {} was lost\n",
+            escape(&delay.lost_owner_id)
+        ));
     }
     for holder in &summary.revoked {
         text.push_str(&format!("{}\n", escape(&why::describe_revoked(holder))));
@@ -158,7 +161,7 @@ fn queue_table(waiters: &[LockWaiter]) -> String {
             requested.collect::<Vec<_>>().join(", "),
         ]
     });
-    output::table(&["PLACE", "WAITER", "SINCE", "WANTS"], rows.collect())
+    output::table(&["POSITION", "WAITER", "WAITED", "REQUESTED"], rows.collect())
 }
 
 fn queue_json(waiters: &[LockWaiter]) -> Value {
@@ -197,7 +200,7 @@ async fn describe_election(client: &Client, name: &str) -> Result<Option<(String
         text.push_str(&format!("\n{role} {}", escape(&process)));
     }
     if let Some(handover) = &state.handover {
-        text.push_str(&format!("\nasked to hand over to {}", escape(&handover.to_candidate_id)));
+        text.push_str(&format!("\nhandover to {} requested", escape(&handover.to_candidate_id)));
     }
 
     if !state.candidates.is_empty() {
@@ -231,9 +234,10 @@ pub async fn inspect_election(client: &Client, name: &str) -> Result<ElectionLea
 
 /// Returns the host and process of the leader, or of a revoked one that may still be working.
 pub fn leader_process(state: &ElectionLeaderResponse) -> Option<String> {
-    let may_work = !state.vacant || state.pause() == election_leader_response::Pause::Revocation;
+    let may_be_running = !state.vacant || state.pause() == election_leader_response::Pause::Revocation;
     let leader = state.term.as_ref()?.leader.as_ref()?;
-    (may_work && leader.labels.contains_key("pid")).then(|| whoami::display_name(&leader.labels, &leader.id))
+    (may_be_running && leader.labels.contains_key("pid"))
+        .then(|| whoami::display_name(&leader.labels, &leader.id))
 }
 
 impl Queue {
@@ -252,7 +256,7 @@ impl History {
 
         let row = |term: &ElectionTerm| {
             let end = match term.end() {
-                election_term::End::Running => "(leads)".to_owned(),
+                election_term::End::Running => "(current)".to_owned(),
                 end => end.as_str_name().to_lowercase().replace('_', " "),
             };
             vec![term.epoch.to_string(), leader(term), term.token.to_string(), end, term.note.clone()]

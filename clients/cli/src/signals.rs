@@ -76,9 +76,8 @@ pub async fn unless_signalled<T>(work: impl Future<Output = T>) -> Result<Result
     }
 }
 
-/// Returns an exit code when a signal should end this process and no other code waits for signals.
-/// The kernel ends other processes by itself, but not the first process of a container. For all
-/// others this function never returns.
+/// Emulates the default action of termination signals, which the kernel skips for PID 1. Returns
+/// the exit code once a signal arrives that no other code handles. Never returns for other PIDs.
 pub async fn wait_as_pid_one() -> u8 {
     let is_pid_one = getpid().as_raw_nonzero().get() == 1;
     let Some(mut signals) = is_pid_one.then(|| Signals::listen().ok()).flatten() else {
@@ -94,6 +93,7 @@ pub async fn wait_as_pid_one() -> u8 {
     }
 }
 
+/// Returns the name of a signal in [`TERMINATION`] or [`USER_DEFINED`].
 pub fn name(signal: Number) -> &'static str {
     match signal {
         Number::INT => "SIGINT",
@@ -118,6 +118,7 @@ fn ignores_hangup() -> bool {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
         let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
+        // Signal N is bit N - 1 of the mask.
         mask & (1 << (Number::HUP.as_raw() - 1)) != 0
     })
 }

@@ -75,8 +75,9 @@ impl Supervise {
             let stdin = receive_fd(&socket)?;
             Ok((Control::new(socket)?, stdin))
         };
-        let (mut control, stdin) = connect()
-            .map_err(|error: std::io::Error| Failure::failed(format!("cannot reach the parent: {error}")))?;
+        let (mut control, stdin) = connect().map_err(|error: std::io::Error| {
+            Failure::failed(format!("cannot connect to the parent process: {error}"))
+        })?;
 
         // `tenure` may be paused at any point, so the command never runs without a deadline.
         let mut grant = Deadlines::NONE;
@@ -128,6 +129,7 @@ struct Deadlines {
 impl Deadlines {
     const NONE: Deadlines = Deadlines { stop: Duration::MAX, kill: Duration::MAX, stopped: false };
 
+    /// Returns the earliest deadline that has not been acted on.
     fn next(&self) -> Duration {
         if self.stopped { self.kill } else { self.stop.min(self.kill) }
     }
@@ -160,6 +162,7 @@ struct Supervisor {
 }
 
 impl Supervisor {
+    /// Supervises the command and its descendants, and returns the command's exit code.
     async fn run(mut self) -> u8 {
         loop {
             // A steady stream of ending orphans would otherwise keep the timer from firing.
@@ -173,6 +176,7 @@ impl Supervisor {
                 instruction = self.control.next(), if self.connected => match instruction {
                     Some(instruction) => self.handle(instruction),
                     None => {
+                        // `tenure` has died, so the grant is no longer renewed.
                         self.connected = false;
                         self.kill();
                     }
@@ -180,6 +184,7 @@ impl Supervisor {
                 exited = self.children.next() => match exited {
                     Some(exited) if exited.pid == self.command => {
                         self.code = Some(exited.code());
+                        // Background processes are not kept after a kill or a lost grant.
                         if self.keep_background && self.killing_since.is_none() && !self.grant.stopped {
                             return exited.code();
                         }
@@ -220,6 +225,7 @@ impl Supervisor {
         };
     }
 
+    /// Returns the time at which [`Self::enforce_deadlines`] must run next.
     fn next_check(&self) -> Duration {
         match self.killing_since {
             Some(_) => now() + KILL_INTERVAL,
@@ -230,15 +236,15 @@ impl Supervisor {
     /// Stops or kills the processes if a deadline has passed.
     fn enforce_deadlines(&mut self) {
         let now = now();
-        let expires = self.grant.take_stop_due(now);
-        if expires {
+        let grant_expired = self.grant.take_stop_due(now);
+        if grant_expired {
             self.control.send(&Report::Expired);
         }
 
         if self.killing_since.is_some() || now >= self.grant.kill || now >= self.background.kill {
             return self.kill();
         }
-        if expires {
+        if grant_expired {
             stop_all();
         }
         if self.background.take_stop_due(now) {
@@ -267,6 +273,7 @@ fn stop_all() {
     signal_all(Signal::CONT);
 }
 
+/// Formats the names and IDs of the first five processes.
 fn list(processes: &[Process]) -> String {
     let name = |process: &Process| format!("{} ({})", process.name, process.pid.as_raw_nonzero());
     processes.iter().take(5).map(name).collect::<Vec<_>>().join(", ")

@@ -84,7 +84,7 @@ pub fn render(source: &str, known: &ResolvedValues) -> Rendered {
 fn syntax() -> SyntaxConfig {
     let mut syntax = SyntaxConfig::builder();
     syntax.trim_blocks(true).lstrip_blocks(true).keep_trailing_newline(true);
-    syntax.build().expect("the markers are the default ones")
+    syntax.build().expect("the default delimiters are valid")
 }
 
 /// Formats a template error with its line number and source line.
@@ -100,7 +100,7 @@ fn describe_error(source: &str, error: &Error) -> String {
 }
 
 impl Dependency {
-    /// Returns the key to watch, and whether all keys that begin with it count.
+    /// Returns the key to watch, and whether it is a prefix.
     pub fn watch_key(&self) -> (Vec<u8>, bool) {
         match self {
             Dependency::Key(key) => (key.clone().into_bytes(), false),
@@ -110,7 +110,7 @@ impl Dependency {
         }
     }
 
-    /// Reads the value; undefined, if there is none.
+    /// Reads the value from the cluster. A missing key or leader gives an undefined value.
     pub async fn read(&self, client: &Client) -> Result<Value, Failure> {
         match self {
             Dependency::Key(key) => {
@@ -156,12 +156,16 @@ async fn instances(client: &Client, service: &str) -> Result<Value, Failure> {
     }
 }
 
+/// Converts an instance to a template value. `host` and `port` are those of its first endpoint.
 fn instance(instance: &Instance) -> Value {
     let registration = instance.registration.clone().unwrap_or_default();
     let endpoints = registration.endpoints.iter().map(|endpoint| {
-        let name = [("name", &endpoint.name), ("host", &endpoint.host), ("protocol", &endpoint.protocol)];
-        let texts = name.map(|(name, value)| (name, Value::from(value.as_str())));
-        Value::from(texts.into_iter().chain([("port", endpoint.port.into())]).collect::<BTreeMap<_, _>>())
+        Value::from(BTreeMap::<&str, Value>::from([
+            ("name", endpoint.name.as_str().into()),
+            ("host", endpoint.host.as_str().into()),
+            ("protocol", endpoint.protocol.as_str().into()),
+            ("port", endpoint.port.into()),
+        ]))
     });
     let endpoints: Vec<Value> = endpoints.collect();
     let first = registration.endpoints.first().cloned().unwrap_or_default();

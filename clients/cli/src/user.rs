@@ -150,10 +150,10 @@ const RECOMMENDED_PASSWORD_LENGTH: usize = 12;
 impl NewPassword {
     /// Returns the new password, and whether it was generated and has to be printed.
     fn resolve(self) -> Result<(String, bool), Failure> {
-        let password = match (self.new_password, self.ask) {
-            (Some(password), _) => password,
-            (None, true) => prompt_password("New password: ")?,
-            (None, false) => return Ok((random_password(), true)),
+        let password = match self.new_password {
+            Some(password) => password,
+            None if self.ask => prompt_password("New password: ")?,
+            None => return Ok((random_password(), true)),
         };
 
         if password.chars().count() < RECOMMENDED_PASSWORD_LENGTH {
@@ -163,7 +163,7 @@ impl NewPassword {
     }
 }
 
-/// Returns 24 random letters and digits, which are 142 bits.
+/// Returns 24 random letters and digits (about 140 bits), without look-alikes such as 0 and O.
 fn random_password() -> String {
     const LETTERS: &[u8] = b"abcdefghijkmnopqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
     (0..24).map(|_| char::from(LETTERS[rand::random_range(0..LETTERS.len())])).collect()
@@ -175,8 +175,8 @@ impl Auth {
             Auth::Status(args) => {
                 let status = args.endpoints.client()?.users().status(AuthStatusRequest {}).await?;
                 let fields = vec![
-                    Field::new("enabled", "logins", status.enabled),
-                    Field::new("revision", "changes of users", status.auth_revision),
+                    Field::new("enabled", "authentication enabled", status.enabled),
+                    Field::new("revision", "auth revision", status.auth_revision),
                 ];
                 output::print(args.output, fields)
             }
@@ -234,7 +234,7 @@ impl User {
 
 impl Add {
     async fn run(mut self) -> Result<(), Failure> {
-        // A name with a colon could not be used to log in.
+        // Split NAME:PASSWORD. Only the name of a user without a password may contain a colon.
         if !self.no_password
             && let Some((name, password)) = self.name.clone().split_once(':')
         {
@@ -271,14 +271,14 @@ impl Add {
     }
 }
 
-/// Prints a user's roles and what they allow.
+/// Prints a user's roles and their permissions.
 async fn show(users: &Users, name: &str, format: Format) -> Result<(), Failure> {
     let roles = users.get(AuthUserGetRequest { name: name.to_owned() }).await?.roles;
     let mut permissions = Vec::new();
     for role in &roles {
         match users.role(AuthRoleGetRequest { role: role.clone() }).await {
             Ok(response) => permissions.extend(response.perm.into_iter().map(|perm| (role.clone(), perm))),
-            // The role `root` needs no record.
+            // The role `root` grants full access even if it was never added.
             Err(_) if role == "root" => permissions.push((role.clone(), role::full_access())),
             Err(error) => return Err(error.into()),
         }
@@ -295,7 +295,7 @@ async fn show(users: &Users, name: &str, format: Format) -> Result<(), Failure> 
     if format == Format::Table {
         print_line(&format!("{}: {}", output::escape(name), output::escape(&roles.join(", "))))?;
     }
-    output::print_all(format, &["ROLE", "MAY", "KEYS"], rows, json)
+    output::print_all(format, &["ROLE", "ACCESS", "KEYS"], rows, json)
 }
 
 #[derive(Args)]
@@ -310,9 +310,7 @@ impl Whoami {
         match users.whoami().await? {
             Some(name) => show(&users, &name, self.args.output).await,
             None if self.args.output == Format::Json => output::print_json(&json!({ "user": null })),
-            None => {
-                print_line("nobody: authentication is off, or neither a user nor a certificate was given")
-            }
+            None => print_line("anonymous: authentication is off, or no user or certificate was given"),
         }
     }
 }

@@ -52,6 +52,7 @@ fn in_foreground() -> bool {
 struct Screen {
     /// `None` while it is being dropped.
     texts: Option<SyncSender<Vec<String>>>,
+    /// Disconnects once the drawing thread has cleared the lines.
     cleared: Receiver<Infallible>,
 }
 
@@ -76,6 +77,7 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
+        // Closing the channel ends the drawing thread.
         self.texts = None;
         // Waits until the lines are cleared, before other output follows. After a timeout there is
         // nothing left to do.
@@ -83,9 +85,10 @@ impl Drop for Screen {
     }
 }
 
+/// Draws each update until the channel closes, then clears the lines.
 fn draw(updates: &Receiver<Vec<String>>) {
     let display = MultiProgress::new();
-    let style = |template| ProgressStyle::with_template(template).expect("a constant template");
+    let style = |template| ProgressStyle::with_template(template).expect("the template is valid");
     let line = |index| {
         let template = if index == 0 { "{spinner} {wide_msg}" } else { "  {wide_msg}" };
         display.add(ProgressBar::new_spinner().with_style(style(template)))
@@ -104,6 +107,7 @@ fn draw(updates: &Receiver<Vec<String>>) {
     let _ = display.clear();
 }
 
+/// Returns the progress lines for the waiter with this session.
 fn lines(name: &str, state: &InspectLockResponse, session: i64) -> Vec<String> {
     let waiters = &state.waiters;
     let position = waiters.iter().position(|waiter| waiter.session_id == session);
@@ -133,6 +137,7 @@ fn describe_blocker(state: &InspectLockResponse) -> Vec<String> {
         let shared = if holder.mode() == LockMode::Shared { " shared" } else { "" };
         let name = whoami::display_name(&holder.labels, &holder.owner_id);
         let command = holder.labels.get("command").map(|command| format!(": {command}")).unwrap_or_default();
+        // A negative remaining time means that it is unknown.
         let expiry = match holder.remaining_s {
             0.. => format!("or in {} if the holder is dead", duration::format_seconds(holder.remaining_s)),
             _ => "or when the holder's session expires".to_owned(),

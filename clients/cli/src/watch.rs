@@ -93,22 +93,24 @@ impl Watch {
         loop {
             let change = watch.next().await?;
             for event in change.events {
-                let put = event.r#type() == EventType::Put;
+                let is_put = event.r#type() == EventType::Put;
                 let pair = event.kv.unwrap_or_default();
-                let kind = if put { "put" } else { "del" };
+                let revision = change.revision;
                 let key = output::escape_bytes(&pair.key);
-                print_line(&match self.output {
-                    Format::Json if put => {
-                        output::json_line(&json!({ "revision": change.revision, "put": pair_json(&pair) }))
+
+                let line = match self.output {
+                    Format::Json if is_put => {
+                        output::json_line(&json!({ "revision": revision, "put": pair_json(&pair) }))
                     }
-                    Format::Json => output::json_line(
-                        &json!({ "revision": change.revision, "del": output::json(&pair.key) }),
-                    ),
-                    Format::Table if put => {
-                        format!("{}  {kind}  {key} = {}", change.revision, output::escape_bytes(&pair.value))
+                    Format::Json => {
+                        output::json_line(&json!({ "revision": revision, "del": output::json(&pair.key) }))
                     }
-                    Format::Table => format!("{}  {kind}  {key}", change.revision),
-                })?;
+                    Format::Table if is_put => {
+                        format!("{revision}  put  {key} = {}", output::escape_bytes(&pair.value))
+                    }
+                    Format::Table => format!("{revision}  del  {key}"),
+                };
+                print_line(&line)?;
             }
         }
     }
@@ -129,6 +131,7 @@ impl Watch {
 
         loop {
             let mut response = watch.next().await?;
+            // After a reset or a reconnect, the server sends the full state again.
             if response.reset || generation != watch.openings() {
                 generation = watch.openings();
                 missing = locks.keys().cloned().collect();
@@ -138,6 +141,7 @@ impl Watch {
             for lock in &response.locks {
                 missing.remove(&lock.name);
             }
+            // Locks that the full state omits were released in the meantime.
             if response.complete {
                 let free = |name| LockSummary { name, ..LockSummary::default() };
                 response.locks.extend(std::mem::take(&mut missing).into_iter().map(free));
@@ -191,9 +195,9 @@ impl Watch {
                 ObserverEvent::Proclaimed(proclamation) => {
                     format!("epoch {}  proclaims {}", proclamation.epoch, proclamation.value)
                 }
-                ObserverEvent::Vacant(_) => "nobody leads".to_owned(),
+                ObserverEvent::Vacant(_) => "no leader".to_owned(),
                 ObserverEvent::Gap(gap) => {
-                    format!("epochs {} to {} are not on record any more", gap.from, gap.to)
+                    format!("epochs {} to {} are no longer in the history", gap.from, gap.to)
                 }
                 ObserverEvent::Progress(_) => continue,
             }))?;
@@ -210,6 +214,7 @@ impl Watch {
 
         loop {
             let event = watch.next().await?.event;
+            // After a reset or a reconnect, the server starts a new snapshot.
             if matches!(event, Some(Event::Reset(_))) || generation != watch.openings() {
                 generation = watch.openings();
                 snapshot.clear();
@@ -248,6 +253,7 @@ impl Watch {
         }
     }
 
+    /// Prints that an instance was removed, unless the output is a redrawn table.
     fn print_removal(&self, id: &str) -> Result<(), Failure> {
         match self.output {
             _ if self.is_interactive() => Ok(()),
@@ -256,6 +262,7 @@ impl Watch {
         }
     }
 
+    /// Prints a new or changed instance, unless the output is a redrawn table.
     fn print_instance(&self, instance: &Instance) -> Result<(), Failure> {
         match self.output {
             _ if self.is_interactive() => Ok(()),

@@ -39,8 +39,10 @@ impl Why {
             paragraphs.push(explain_election(&self.name, &election));
         }
         // If the name is that of an election, a free lock of the same name is not mentioned.
-        let delayed = lock.lock.as_ref().is_some_and(|lock| lock.delay.is_some() || !lock.revoked.is_empty());
-        if paragraphs.is_empty() || !lock.holders.is_empty() || !lock.waiters.is_empty() || delayed {
+        let is_blocked =
+            lock.lock.as_ref().is_some_and(|lock| lock.delay.is_some() || !lock.revoked.is_empty());
+        let is_in_use = !lock.holders.is_empty() || !lock.waiters.is_empty() || is_blocked;
+        if paragraphs.is_empty() || is_in_use {
             paragraphs.push(explain_lock(&self.name, &lock));
         }
 
@@ -119,6 +121,7 @@ fn describe_holder(holder: &LockHolder) -> String {
 /// Explains why successors wait for a revoked holder.
 pub fn describe_revoked(holder: &LockHolder) -> String {
     let client = whoami::display_name(&holder.labels, &holder.owner_id);
+    // A negative remaining time means that it is unknown.
     let limit = if holder.remaining_s < 0 {
         "its TTL".to_owned()
     } else {

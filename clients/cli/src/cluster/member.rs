@@ -12,14 +12,11 @@ use tokio::sync::{mpsc, watch};
 
 use crate::failure::Failure;
 
-/// A line of a member's output, or its end.
+/// A line of a member's output, or its exit status.
 pub enum MemberEvent {
     Line { member: String, line: String },
-    Exited { member: String, end: ExitDescription },
+    Exited { member: String, status: String },
 }
-
-/// A member's exit status as text.
-pub struct ExitDescription(pub String);
 
 /// A running member.
 pub struct Member {
@@ -29,6 +26,7 @@ pub struct Member {
 }
 
 impl Member {
+    /// Spawns the server, and tasks that send its output and exit status to `events`.
     pub fn start(
         program: &Path,
         name: &str,
@@ -59,13 +57,12 @@ impl Member {
         let member = name.to_owned();
         tokio::spawn(async move {
             let status = wait(&mut child, killed).await;
-            // The last lines of output are reported before the end.
+            // Report the last lines of output before the exit.
             for output in outputs.into_iter().flatten() {
                 let _ = output.await;
             }
-            let end =
-                ExitDescription(status.map_or_else(|error| error.to_string(), |status| status.to_string()));
-            let _ = events.send(MemberEvent::Exited { member, end }).await;
+            let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
+            let _ = events.send(MemberEvent::Exited { member, status }).await;
         });
 
         Ok(Member { pid, kill })
@@ -81,6 +78,7 @@ impl Member {
     }
 }
 
+/// Waits for the child to exit, and kills it once `killed` becomes true.
 async fn wait(child: &mut Child, mut killed: watch::Receiver<bool>) -> std::io::Result<ExitStatus> {
     tokio::select! {
         status = child.wait() => return status,
@@ -93,7 +91,6 @@ async fn wait(child: &mut Child, mut killed: watch::Receiver<bool>) -> std::io::
 async fn forward_lines(output: impl AsyncRead + Unpin, member: String, events: mpsc::Sender<MemberEvent>) {
     let mut lines = BufReader::new(output).lines();
 
-    // Lines that are not UTF-8 are skipped.
     loop {
         match lines.next_line().await {
             Ok(Some(line)) => {
@@ -102,6 +99,7 @@ async fn forward_lines(output: impl AsyncRead + Unpin, member: String, events: m
                 }
             }
             Ok(None) => return,
+            // Skip lines that are not UTF-8.
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {}
             Err(_) => return,
         }

@@ -123,8 +123,8 @@ struct Meta {
 /// Returns the page size and the newer of the two valid meta pages. The second one's offset is the
 /// page size, which is stored in the first, so if the first is damaged, all possible sizes are
 /// tried.
-fn read_meta(file: &File, bytes: u64) -> Result<(u64, Meta), Error> {
-    let first = meta_at(file, bytes, 0)?;
+fn read_meta(file: &File, file_bytes: u64) -> Result<(u64, Meta), Error> {
+    let first = meta_at(file, file_bytes, 0)?;
     let candidates: Vec<u32> = match &first {
         Some((page_bytes, _)) => vec![*page_bytes],
         None => (9..=20).map(|bits| 1 << bits).collect(),
@@ -132,7 +132,7 @@ fn read_meta(file: &File, bytes: u64) -> Result<(u64, Meta), Error> {
 
     let mut newest = first;
     for page_bytes in candidates {
-        if let Some((stored_page_bytes, meta)) = meta_at(file, bytes, u64::from(page_bytes))?
+        if let Some((stored_page_bytes, meta)) = meta_at(file, file_bytes, u64::from(page_bytes))?
             && stored_page_bytes == page_bytes
             && newest.as_ref().is_none_or(|(_, other)| other.transaction < meta.transaction)
         {
@@ -142,16 +142,19 @@ fn read_meta(file: &File, bytes: u64) -> Result<(u64, Meta), Error> {
     newest.map(|(page_bytes, meta)| (u64::from(page_bytes), meta)).ok_or(Error::UnknownFormat)
 }
 
-fn meta_at(file: &File, bytes: u64, offset: u64) -> Result<Option<(u32, Meta)>, Error> {
+/// Returns the page size and the meta page at `offset`, or `None` if no valid one is there.
+fn meta_at(file: &File, file_bytes: u64, offset: u64) -> Result<Option<(u32, Meta)>, Error> {
     let mut page = [0; HEADER_BYTES + META_BYTES];
-    if bytes < offset + page.len() as u64 {
+    if file_bytes < offset + page.len() as u64 {
         return Ok(None);
     }
     file.read_exact_at(&mut page, offset)?;
 
+    // Layout: magic (0), version (4), page size (8), root page (16), page count (40),
+    // transaction (48), and a checksum of all preceding bytes (56).
     let body = &page[HEADER_BYTES..];
     let page_bytes = u32_at(body, 8);
-    let is_valid = u16_at(&page, 8) & META != 0
+    let is_valid = page_flags(&page) & META != 0
         && u32_at(body, 0) == MAGIC
         && u32_at(body, 4) == VERSION
         && PAGE_BYTES.contains(&page_bytes)
@@ -171,6 +174,7 @@ fn parse_bucket(element: &Element<'_>) -> Result<Bucket, Error> {
     if element.value.len() < HEADER_BYTES {
         return Err(Error::Damaged(format!("the bucket {:?} has no header", element.key.escape_ascii())));
     }
+    // A root page of 0 means that the bucket's page follows its header.
     Ok(match u64_at(element.value, 0) {
         0 => Bucket::Inline(element.value[HEADER_BYTES..].to_vec(), element.offset + HEADER_BYTES as u64),
         root => Bucket::Root(root),
@@ -178,6 +182,7 @@ fn parse_bucket(element: &Element<'_>) -> Result<Bucket, Error> {
 }
 
 impl Pages {
+    /// Visits the leaf elements of a bucket's B+tree in key order.
     fn for_each(
         &self,
         bucket: &Bucket,
@@ -193,19 +198,22 @@ impl Pages {
         while let Some(number) = stack.pop() {
             let page = self.read(number)?;
             visited += page.len() as u64 / self.page_bytes;
+            // A valid tree contains each page at most once.
             if visited > self.count {
                 return Err(Error::Damaged(format!("page cycle detected at page {number}")));
             }
 
             let name = format!("page {number}");
-            match u16_at(&page, 8) & (BRANCH | LEAF) {
+            match page_flags(&page) & (BRANCH | LEAF) {
                 LEAF => visit_leaf(&page, number * self.page_bytes, &name, &mut visit)?,
                 BRANCH => {
                     let first_child = stack.len();
-                    for index in 0..usize::from(u16_at(&page, 10)) {
+                    for index in 0..element_count(&page) {
                         let element = element_offset(&page, index, &name)?;
-                        stack.push(u64_at(&page, element + 8));
+                        let child_page = u64_at(&page, element + 8);
+                        stack.push(child_page);
                     }
+                    // The leftmost child must be popped first.
                     stack[first_child..].reverse();
                 }
                 _ => return Err(Error::Damaged(format!("{name} is neither a branch nor a leaf"))),
@@ -228,7 +236,8 @@ impl Pages {
             return Err(corrupt("has the wrong page number in its header"));
         }
 
-        let page_count = 1 + u64::from(u32_at(&header, 12));
+        let overflow_pages = u32_at(&header, 12);
+        let page_count = 1 + u64::from(overflow_pages);
         if page_count > self.count - number || page_count * self.page_bytes > RUN_BYTES_MAX {
             return Err(corrupt("has an invalid overflow count"));
         }
@@ -239,17 +248,19 @@ impl Pages {
     }
 }
 
+/// Visits the elements of the leaf page at the file offset `offset`. `name` is for error messages.
 fn visit_leaf(
     page: &[u8],
     offset: u64,
     name: &str,
     visit: &mut impl FnMut(Element<'_>) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    if page.len() < HEADER_BYTES || u16_at(page, 8) & LEAF == 0 {
+    if page.len() < HEADER_BYTES || page_flags(page) & LEAF == 0 {
         return Err(Error::Damaged(format!("{name} is not a leaf page")));
     }
 
-    for index in 0..usize::from(u16_at(page, 10)) {
+    for index in 0..element_count(page) {
+        // Layout: flags (0), relative key offset (4), key length (8), value length (12).
         let element = element_offset(page, index, name)?;
         let field = |field_offset| u32_at(page, element + field_offset) as usize;
         // The sum of three 32-bit lengths and an offset within a page cannot overflow 64 bits.
@@ -280,6 +291,15 @@ fn element_offset(page: &[u8], index: usize, name: &str) -> Result<usize, Error>
     }
 }
 
+fn page_flags(page: &[u8]) -> u16 {
+    u16_at(page, 8)
+}
+
+fn element_count(page: &[u8]) -> usize {
+    usize::from(u16_at(page, 10))
+}
+
+/// Computes the 64-bit FNV-1a hash, which bbolt uses as the checksum of meta pages.
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes
         .iter()

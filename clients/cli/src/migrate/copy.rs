@@ -76,22 +76,23 @@ impl Migration {
         Source::Live(self.target.clone()).scan(&self.range, 0)
     }
 
-    /// Makes the target equal to the source at `revision`. If `empty` is set, the target has no
-    /// keys yet and is not read.
-    pub async fn copy(&self, revision: i64, empty: bool) -> Result<CopyStats, ScanError> {
+    /// Makes the target equal to the source at `revision`. If `target_is_empty` is set, the target
+    /// is not read.
+    pub async fn copy(&self, revision: i64, target_is_empty: bool) -> Result<CopyStats, ScanError> {
         let total = self.source.count(&self.range, revision).await?;
-        let bar = KeyProgress::start(if empty { "copying" } else { "updating" }, total);
+        let bar = KeyProgress::start(if target_is_empty { "copying" } else { "updating" }, total);
         let mut source_scan = self.source.scan(&self.range, revision);
-        let mut target_scan = if empty { Scan::empty() } else { self.scan_target() };
+        let mut target_scan = if target_is_empty { Scan::empty() } else { self.scan_target() };
         let mut writer = Writer::new(self.target.clone());
         let mut copied = CopyStats::default();
 
-        while let Some(step) = self.next(&mut source_scan, &mut target_scan).await? {
-            match step {
+        while let Some(entry) = self.next(&mut source_scan, &mut target_scan).await? {
+            match entry {
                 MergedEntry::OnlyRight(_) if self.keep_others => {}
                 MergedEntry::OnlyRight(pair) => writer.delete(pair.key).await?,
                 MergedEntry::OnlyLeft(pair) => {
                     copied.count(&pair);
+                    // A key whose lease has expired is not copied.
                     if let Some(lease) = self.leases.target_id(pair.lease) {
                         writer.put(pair, lease).await?;
                     }
@@ -105,6 +106,7 @@ impl Migration {
                             writer.put(source_pair, lease).await?;
                         }
                         Some(_) => {}
+                        // The key's lease has expired at the source.
                         None => writer.delete(source_pair.key).await?,
                     }
                 }
@@ -131,10 +133,10 @@ impl Migration {
         let mut different = 0;
         let mut extra = 0;
         let mut expired = 0;
-        let mut first = None;
+        let mut first_difference = None;
 
-        while let Some(step) = self.next(&mut source_scan, &mut target_scan).await? {
-            let differing_key = match step {
+        while let Some(entry) = self.next(&mut source_scan, &mut target_scan).await? {
+            let differing_key = match entry {
                 MergedEntry::OnlyRight(_) if self.keep_others => None,
                 MergedEntry::OnlyRight(pair) => {
                     target.add(&pair);
@@ -153,27 +155,29 @@ impl Migration {
                 MergedEntry::Both(source_pair, target_pair) => {
                     source.add(&source_pair);
                     target.add(&target_pair);
-                    let same = source_pair.value == target_pair.value
-                        && self
-                            .leases
-                            .target_id(source_pair.lease)
-                            .is_none_or(|lease| lease == target_pair.lease);
-                    different += u64::from(!same);
-                    (!same).then_some(source_pair.key)
+                    // A lease that has expired at the source has no target ID to compare.
+                    let expected_lease = self.leases.target_id(source_pair.lease);
+                    let same_lease = expected_lease.is_none_or(|lease| lease == target_pair.lease);
+                    if source_pair.value == target_pair.value && same_lease {
+                        None
+                    } else {
+                        different += 1;
+                        Some(source_pair.key)
+                    }
                 }
             };
-            if first.is_none() {
-                first = differing_key.map(|key| key.escape_ascii().to_string());
+            if first_difference.is_none() {
+                first_difference = differing_key.map(|key| key.escape_ascii().to_string());
             }
             bar.set_progress(source.keys, total);
         }
 
         let source = source.finish();
         let target = target.finish();
-        Ok(Comparison { source, target, missing, different, extra, expired, first_difference: first })
+        Ok(Comparison { source, target, missing, different, extra, expired, first_difference })
     }
 
-    /// Returns the next key of both sides. Its lease has been copied before.
+    /// Returns the next key of the merged scans. Copies the leases of each source page first.
     async fn next(
         &self,
         source_scan: &mut Scan,
@@ -192,6 +196,7 @@ impl Migration {
     /// Returns whether a key is missing at the target because its lease has ended.
     async fn lease_expired(&self, pair: &KeyValue) -> Result<bool, Failure> {
         let id = match self.leases.target_id(pair.lease) {
+            // The key has no lease.
             Some(0) => return Ok(false),
             None => return Ok(true),
             Some(id) => id,

@@ -141,10 +141,11 @@ impl EtcdFile {
     /// Returns the keys in a range. An `end` of `\0` means no upper limit, as in etcd's API.
     fn range(&self, start: &[u8], end: &[u8]) -> impl Iterator<Item = (&Vec<u8>, &RecordLocation)> {
         let upper = if end == [0] { Bound::Unbounded } else { Bound::Excluded(end) };
-        let empty = matches!(upper, Bound::Excluded(end) if end <= start);
-        let lower = if empty { Bound::Excluded(&[][..]) } else { Bound::Included(start) };
-        let upper = if empty { Bound::Excluded(&[0][..]) } else { upper };
-        self.keys.range::<[u8], _>((lower, upper))
+
+        // `BTreeMap::range` panics on reversed bounds, so they are replaced by an empty range.
+        let is_empty = matches!(upper, Bound::Excluded(end) if end <= start);
+        let upper = if is_empty { Bound::Excluded(start) } else { upper };
+        self.keys.range::<[u8], _>((Bound::Included(start), upper))
     }
 }
 
@@ -192,9 +193,11 @@ fn keys(bolt: &Bolt) -> Result<(BTreeMap<Vec<u8>, RecordLocation>, i64), Error> 
             return Err(Error::Damaged(format!("invalid revision {}", record.key.escape_ascii())));
         }
 
-        // Records are sorted by revision, so later ones overwrite earlier ones.
+        // The record's key starts with the main revision in big-endian order.
         let revision = record.key[..8].iter().fold(0, |value, byte| value << 8 | i64::from(*byte));
         newest = newest.max(revision);
+
+        // Records are sorted by revision, so later ones overwrite earlier ones.
         let pair = decode_pair(record.value)?;
         if deleted {
             keys.remove(&pair.key[..]);
@@ -208,6 +211,7 @@ fn keys(bolt: &Bolt) -> Result<(BTreeMap<Vec<u8>, RecordLocation>, i64), Error> 
     Ok((keys, newest))
 }
 
+/// Reads all leases and attaches their keys.
 fn leases(bolt: &Bolt, keys: &BTreeMap<Vec<u8>, RecordLocation>) -> Result<BTreeMap<i64, LeaseTtl>, Error> {
     let mut leases = BTreeMap::new();
     bolt.for_each("lease", |record| {

@@ -91,7 +91,7 @@ impl Migration {
     }
 
     /// Writes a change together with others that have already arrived. Returns the last revision
-    /// written, or the goal if the next change is after it.
+    /// written, or `cutover_revision` if the next change is after it.
     async fn write_batch(
         &self,
         mut change: Change,
@@ -123,19 +123,20 @@ impl Migration {
         Ok(reached)
     }
 
+    /// Queues the events of one revision in `writer`, after copying their leases.
     async fn write(&self, writer: &mut Writer, events: Vec<Event>) -> Result<(), Failure> {
         let lease = |event: &Event| event.kv.as_ref().map_or(0, |pair| pair.lease);
         self.leases.copy_missing(events.iter().map(lease)).await?;
         writer.reserve_batch(events.len()).await?;
 
         for event in events {
-            let put = event.r#type() == EventType::Put;
+            let is_put = event.r#type() == EventType::Put;
             let pair = event.kv.unwrap_or_default();
             if pair.key.starts_with(RESERVED) {
                 continue;
             }
             match self.leases.target_id(pair.lease) {
-                Some(lease) if put => writer.put(pair, lease).await?,
+                Some(lease) if is_put => writer.put(pair, lease).await?,
                 // `None` stands for a put whose lease has ended. The source's deletion of the key
                 // follows.
                 None | Some(_) => writer.delete(pair.key).await?,

@@ -18,8 +18,8 @@ use crate::running::warn;
 
 /// Maximum number of concurrent requests.
 const CONCURRENCY: usize = 32;
-/// Interval at which the keeper looks for due leases, and the longest time between two checks of
-/// the same lease.
+/// Interval at which the renewal task looks for due leases, and the longest time between two checks
+/// of the same lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// A practically infinite duration.
@@ -93,8 +93,8 @@ impl Leases {
                 let shared = self.shared.clone();
                 let id = *id;
                 tasks.spawn(async move {
-                    let known = shared.copy(id).await?;
-                    shared.lock().insert(id, known);
+                    let state = shared.copy(id).await?;
+                    shared.lock().insert(id, state);
                     Ok(())
                 });
             }
@@ -128,7 +128,7 @@ impl Leases {
 
     /// Returns the number of leases that still exist.
     pub fn count(&self) -> usize {
-        self.shared.lock().values().filter(|known| matches!(known, LeaseState::Copied(_))).count()
+        self.shared.lock().values().filter(|state| matches!(state, LeaseState::Copied(_))).count()
     }
 
     /// Revokes the target's leases that have ended at the source and have no keys. No client uses
@@ -136,7 +136,7 @@ impl Leases {
     pub async fn revoke_expired(&self) -> Result<(), Failure> {
         let expired: Vec<i64> = {
             let known = self.shared.lock();
-            let expired = known.values().filter_map(|known| match known {
+            let expired = known.values().filter_map(|state| match state {
                 LeaseState::Expired(target_id) => *target_id,
                 LeaseState::Copied(_) => None,
             });
@@ -166,6 +166,7 @@ impl Shared {
         }
     }
 
+    /// Grants the source's lease `id` at the target, under the same ID if that is free.
     async fn copy(&self, id: i64) -> Result<LeaseState, Error> {
         let Some(source_lease) = self.read_source_lease(id).await? else {
             return Ok(match &self.source {
@@ -218,10 +219,11 @@ impl Shared {
             tokio::time::sleep(POLL_INTERVAL).await;
             let due: Vec<(i64, Copied)> = {
                 let known = self.lock();
-                let copied = known.iter().filter_map(|(id, known)| match known {
+                let copied = known.iter().filter_map(|(id, state)| match state {
                     LeaseState::Copied(copied) => Some((*id, *copied)),
                     LeaseState::Expired(_) => None,
                 });
+                // ID 0 marks a lease that was missing from a snapshot and has no copy.
                 copied.filter(|(_, copied)| copied.id != 0 && copied.due <= Instant::now()).collect()
             };
 
@@ -243,10 +245,12 @@ impl Shared {
         self.lock().insert(id, LeaseState::Copied(copied));
     }
 
+    /// Renews the target's copy of lease `id` if it would expire before the original. After an
+    /// error the lease stays due, so the next round retries.
     async fn renew(&self, id: i64, copied: Copied) {
-        let remaining = match &self.source {
+        let source_remaining = match &self.source {
             Source::Live(client) => match client.leases().time_to_live(id).await {
-                Ok(Some(remaining)) => seconds(remaining.remaining_s),
+                Ok(Some(lease)) => seconds(lease.remaining_s),
                 Ok(None) => {
                     // The source's watch reports the deletion of its keys.
                     self.lock().insert(id, LeaseState::Expired(Some(copied.id)));
@@ -259,7 +263,8 @@ impl Shared {
             Source::File(_) => FOREVER,
         };
 
-        if copied.ttl.saturating_sub(copied.renewed.elapsed()) >= remaining {
+        let target_remaining = copied.ttl.saturating_sub(copied.renewed.elapsed());
+        if target_remaining >= source_remaining {
             self.record(id, Copied::new(copied.id, copied.ttl, copied.renewed));
             return;
         }

@@ -25,8 +25,8 @@ pub struct Revisions {
 }
 
 impl Revisions {
-    /// `replaces_all` says that no key of the target outlasts the migration. Otherwise its history
-    /// belongs to other applications too, and is kept.
+    /// Decides whether the target's history may be compacted: only if the target is unused or the
+    /// migration `replaces_all` its keys. Otherwise other applications may still need the history.
     pub async fn new(migration: &Migration, replaces_all: bool) -> Result<Revisions, Failure> {
         let compact = replaces_all || target_revision(migration).await? == INITIAL_REVISION;
         Ok(Revisions { compact, raised_to: 0, warned_at: 0 })
@@ -69,7 +69,8 @@ impl Revisions {
     }
 }
 
-/// Reads within the copied range, which a user limited to a prefix may do.
+/// Returns the target's revision. The read stays within the copied range, so that it also works for
+/// a user who is limited to that prefix.
 async fn target_revision(migration: &Migration) -> Result<i64, Error> {
     let kv = migration.target.kv();
     Ok(with_retries(|| kv.get(&migration.range.start).count_only().into_future()).await?.revision)

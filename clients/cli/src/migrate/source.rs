@@ -148,6 +148,7 @@ impl Scan {
         self.limit = scaled_limit.clamp(1, (self.limit * 4).min(PAGE_KEYS_MAX));
 
         if let Some(last) = pairs.last() {
+            // Appending a zero byte gives the smallest key after `last`.
             self.range.start = [&last.key[..], &[0]].concat();
         }
         if !more {
@@ -164,6 +165,7 @@ impl Scan {
         Ok(())
     }
 
+    /// Returns the next page of a running cluster, and whether more keys follow.
     async fn request_page(&self, client: &Client) -> Result<(Vec<KeyValue>, bool), Error> {
         let get = client.kv().get(&self.range.start).to(&self.range.end);
         let get = get.revision(self.revision).limit(self.limit);
@@ -204,8 +206,8 @@ pub async fn latest_revision(client: &Client) -> Result<i64, Error> {
     Ok(with_retries(|| client.kv().get("\0").count_only().into_future()).await?.revision)
 }
 
-/// Retries a request while no member answers, for at most `RETRY_TIMEOUT`, so that operators can restart
-/// a member. The request must be safe to repeat.
+/// Retries a request while no member responds, for at most `RETRY_TIMEOUT`, so that operators can
+/// restart a member. The request must be idempotent.
 pub async fn with_retries<T, A: Future<Output = Result<T, Error>>>(
     request: impl Fn() -> A,
 ) -> Result<T, Error> {

@@ -67,6 +67,7 @@ impl Writer {
         self.add(Change::Delete(key)).await
     }
 
+    /// Adds a change to the batch. Flushes first if the batch is full or already changes the key.
     async fn add(&mut self, change: Change) -> Result<(), Failure> {
         let (key, bytes) = match &change {
             Change::Put { key, value, .. } => (key.clone(), key.len() + value.len()),
@@ -84,6 +85,7 @@ impl Writer {
         Ok(())
     }
 
+    /// Writes the batch to the target.
     pub async fn flush(&mut self) -> Result<(), Failure> {
         self.keys.clear();
         self.bytes = 0;
@@ -93,6 +95,7 @@ impl Writer {
             if batch.len() == 1 {
                 return Err(write_failure(&batch[0], error));
             }
+            // The target's --max-txn-ops is below the default, so later batches must be smaller.
             if is_too_many_operations(&error) {
                 self.batch_max = (batch.len() / 2).max(1);
             }
@@ -111,6 +114,7 @@ impl Writer {
         Ok(())
     }
 
+    /// Writes the changes atomically and counts them.
     async fn send(&mut self, batch: &[Change]) -> Result<(), Error> {
         let kv = self.client.kv();
         match batch {

@@ -23,7 +23,7 @@ pub struct Accounts {
     pub auth_enabled: bool,
 }
 
-/// Adds the roles and users that the target does not have. It keeps those that it has.
+/// Adds the roles and users that the target does not have. Existing ones are not changed.
 pub async fn copy(source: &Source, target: &Client) -> Result<(), Failure> {
     let fetched;
     let accounts = match source {
@@ -38,11 +38,11 @@ pub async fn copy(source: &Source, target: &Client) -> Result<(), Failure> {
     }
 
     let admin = target.users();
-    let roles = add_roles(&admin, &accounts.roles).await?;
-    let (users, without_password) = add_users(&admin, &accounts.users).await?;
+    let added_roles = add_roles(&admin, &accounts.roles).await?;
+    let (added_users, without_password) = add_users(&admin, &accounts.users).await?;
     let all_users = accounts.users.len();
     let all_roles = accounts.roles.len();
-    print_line(&format!("users {all_users}, roles {all_roles}; added {users} and {roles}"))?;
+    print_line(&format!("users {all_users}, roles {all_roles}; added {added_users} and {added_roles}"))?;
 
     if !without_password.is_empty() {
         warn(&format!(
@@ -57,7 +57,7 @@ pub async fn copy(source: &Source, target: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the number of new roles.
+/// Adds the missing roles with their permissions, and returns their number.
 async fn add_roles(admin: &Users, roles: &[Role]) -> Result<usize, Failure> {
     let existing = admin.roles(AuthRoleListRequest {}).await?.roles;
     // The role root needs no permissions and exists without being added.
@@ -75,7 +75,7 @@ async fn add_roles(admin: &Users, roles: &[Role]) -> Result<usize, Failure> {
     Ok(new.len())
 }
 
-/// Returns the number of new users, and the names of those whose password is unknown.
+/// Adds the missing users. Returns their number, and the names of those with an unknown password.
 async fn add_users(admin: &Users, users: &[User]) -> Result<(usize, Vec<String>), Failure> {
     let existing = admin.list(AuthUserListRequest {}).await?.users;
     let new: Vec<&User> = users.iter().filter(|user| !existing.contains(&text(&user.name))).collect();
@@ -86,7 +86,7 @@ async fn add_users(admin: &Users, users: &[User]) -> Result<(usize, Vec<String>)
         let no_password = user.options.as_ref().is_some_and(|options| options.no_password);
         let add = AuthUserAddRequest {
             name: name.clone(),
-            // A random password, with which nobody can log in.
+            // A random placeholder prevents authentication until the real password is set.
             password: random::<[u64; 4]>().iter().map(|part| format!("{part:016x}")).collect(),
             options: Some(UserAddOptions { no_password }),
             ..AuthUserAddRequest::default()
@@ -113,6 +113,7 @@ async fn add_users(admin: &Users, users: &[User]) -> Result<(usize, Vec<String>)
     Ok((new.len(), without_password))
 }
 
+/// Reads the users and roles of a running cluster, without passwords.
 async fn read(source: &Client) -> Result<Accounts, Failure> {
     let admin = source.users();
     let names = match admin.roles(AuthRoleListRequest {}).await {

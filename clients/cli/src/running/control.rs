@@ -146,6 +146,7 @@ pub fn send_fd(mut socket: &UnixStream, file: impl AsFd) -> std::io::Result<()> 
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     ancillary.push(SendAncillaryMessage::ScmRights(&files));
 
+    // Ancillary data needs at least one byte of regular data to travel with.
     sendmsg(socket, &[IoSlice::new(b"\n")], &mut ancillary, SendFlags::empty())?;
     socket.flush()
 }
@@ -172,9 +173,10 @@ mod tests {
 
     #[test]
     fn control_messages_round_trip() {
-        let until = Instruction::Deadline { stop: Duration::from_millis(1), kill: Duration::from_millis(2) };
+        let deadline =
+            Instruction::Deadline { stop: Duration::from_millis(1), kill: Duration::from_millis(2) };
         for instruction in
-            [Instruction::Signal(Signal::HUP), Instruction::Signal(Signal::TERM), until, Instruction::Kill]
+            [Instruction::Signal(Signal::HUP), Instruction::Signal(Signal::TERM), deadline, Instruction::Kill]
         {
             assert_eq!(Instruction::decode(&instruction.encode()), Some(instruction));
         }

@@ -34,11 +34,13 @@ impl Children {
     /// wait for children only by [`Children::next`].
     pub fn adopt() -> Result<Children, Failure> {
         #[cfg(target_os = "linux")]
-        rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
-            .map_err(|error| Failure::failed(format!("cannot adopt processes: {error}")))?;
+        rustix::process::set_child_subreaper(Some(rustix::process::getpid())).map_err(|error| {
+            Failure::failed(format!("cannot become a subreaper for orphaned processes: {error}"))
+        })?;
+
         let sigchld = signal(SignalKind::child());
-        let sigchld =
-            sigchld.map_err(|error| Failure::failed(format!("cannot wait for processes: {error}")))?;
+        let sigchld = sigchld
+            .map_err(|error| Failure::failed(format!("cannot install a handler for SIGCHLD: {error}")))?;
         Ok(Children { sigchld })
     }
 
@@ -77,6 +79,7 @@ pub fn descendants() -> Vec<Process> {
     let mut found: Vec<Process> = Vec::new();
     let mut parent = rustix::process::getpid().as_raw_nonzero().get();
 
+    // Search breadth-first, with `found` as the queue.
     for next in 0.. {
         found.extend(remaining.extract_if(.., |process| process.parent == parent));
         match found.get(next) {
@@ -104,6 +107,7 @@ fn parse(pid: i32, stat: &[u8]) -> Option<Process> {
     let mut fields = rest.split(' ');
     let state = fields.next()?;
     let parent = fields.next()?.parse().ok()?;
+    // `num_threads` is field 20 in proc(5).
     let threads: u32 = fields.nth(15)?.parse().ok()?;
 
     let running = !matches!(state, "Z" | "X") || threads > 1;

@@ -76,7 +76,7 @@ impl Restore {
         let backup = file.verify()?;
 
         let token = self.initial_cluster_token.clone().unwrap_or_else(|| default_token(&backup));
-        // As in the server, an empty flag counts as left out.
+        // As in the server, an empty flag counts as unset.
         let non_empty = |dir: &Option<PathBuf>| dir.clone().filter(|dir| !dir.as_os_str().is_empty());
         let plan = Plan {
             bootstrap: self.bootstrap(&token)?,

@@ -47,10 +47,18 @@ pub struct Save {
     endpoints: Endpoints,
 }
 
+/// A backup that has been written, but not yet verified.
+struct WrittenBackup {
+    /// Description of the member that the backup came from.
+    source: String,
+    bytes: u64,
+    target: Target,
+}
+
 impl Save {
     pub async fn run(self) -> Result<(), Failure> {
         let started = Instant::now();
-        let (source, received, target) = match &self.data_dir {
+        let WrittenBackup { source, bytes, target } = match &self.data_dir {
             Some(data_dir) => self.copy_directory(data_dir).await?,
             None => self.download().await?,
         };
@@ -60,15 +68,15 @@ impl Save {
         report(&format!(
             "saved {} from {source}: revision {revision}, {}, verified, in {:.1} s",
             self.file.display(),
-            output::format_bytes(received),
+            output::format_bytes(bytes),
             started.elapsed().as_secs_f64()
         ))
     }
 
-    async fn copy_directory(&self, data_dir: &Path) -> Result<(String, u64, Target), Failure> {
+    async fn copy_directory(&self, data_dir: &Path) -> Result<WrittenBackup, Failure> {
         let stopped = OfflineState::open(data_dir, self.wal_dir.as_deref())?;
         let mut target = Target::open(&self.file)?;
-        let written = stopped.write(&mut target)?;
+        let bytes = stopped.write(&mut target)?;
 
         warn(
             "this backup contains only one member's state; if other members still have data, save each \
@@ -80,10 +88,12 @@ impl Save {
                 stopped.uncommitted
             ));
         }
-        Ok((format!("the stopped member in {}", data_dir.display()), written, target))
+
+        let source = format!("the stopped member in {}", data_dir.display());
+        Ok(WrittenBackup { source, bytes, target })
     }
 
-    async fn download(&self) -> Result<(String, u64, Target), Failure> {
+    async fn download(&self) -> Result<WrittenBackup, Failure> {
         let (endpoint, channel) = self.endpoints.connect().await?;
         let mut target = Target::open(&self.file)?;
         let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);
@@ -116,6 +126,6 @@ impl Save {
         }
 
         drop(bar);
-        Ok((endpoint, received, target))
+        Ok(WrittenBackup { source: endpoint, bytes: received, target })
     }
 }

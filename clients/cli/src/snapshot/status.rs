@@ -47,7 +47,7 @@ impl Status {
 fn summary_fields(backup: &VerifiedBackup, hash: u32) -> Vec<Field> {
     let VerifiedBackup { head, summary, machine } = backup;
     let leases = machine.leases().len();
-    let index = head.applied.clone().unwrap_or_default().position.unwrap_or_default();
+    let position = head.applied.clone().unwrap_or_default().position.unwrap_or_default();
     let sha256: String = summary.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
 
     vec![
@@ -55,15 +55,15 @@ fn summary_fields(backup: &VerifiedBackup, hash: u32) -> Vec<Field> {
         Field::new("revision", "revision", machine.revision().0),
         Field::new("compacted", "compacted at", machine.compacted().0),
         Field::new("totalKey", "keys", machine.index().live_keys()),
-        Field::new("records", "records", summary.records).note("with earlier values of keys"),
+        Field::new("records", "records", summary.records).note("(including earlier revisions)"),
         Field::new("leases", "leases", leases),
         Field::new("totalSize", "size", summary.size)
             .note(format!("({})", output::format_bytes(summary.size))),
         Field::new("version", "version", head.version.clone()),
         Field::new("cluster", "cluster", ClusterId(head.cluster).to_string()),
         Field::new("member", "member", MemberId(head.member).to_string()).note(&head.member_name),
-        Field::new("term", "raft term", index.term),
-        Field::new("index", "raft index", index.index),
+        Field::new("term", "raft term", position.term),
+        Field::new("index", "raft index", position.index),
         Field::new("takenAt", "taken", head.taken_unix_seconds).note(age(head.taken_unix_seconds)),
         Field::new("sha256", "sha256", sha256),
     ]

@@ -33,6 +33,7 @@ pub struct OfflineState {
 }
 
 impl OfflineState {
+    /// Locks the data directory and recovers the member's state from a temporary copy of it.
     pub fn open(data_dir: &Path, wal_dir: Option<&Path>) -> Result<OfflineState, Failure> {
         let member = StoppedMember::lock(data_dir).map_err(|error| match error {
             data_dir::Error::InUse(_) => Failure::failed(format!(
@@ -63,8 +64,8 @@ impl OfflineState {
             );
             Failure::failed(text)
         })?;
-        mirror(&data_dir.join("state"), &copy.path().join("state"), false)?;
-        mirror(&log, &copy.path().join("wal"), false)?;
+        mirror(&data_dir.join("state"), &copy.path().join("state"), FileMode::Copy)?;
+        mirror(&log, &copy.path().join("wal"), FileMode::Copy)?;
 
         let read_failure = |error: &dyn std::fmt::Display| {
             // Replace the copy's paths in the message by the original ones.
@@ -105,6 +106,7 @@ impl OfflineState {
             version: env!("CARGO_PKG_VERSION").into(),
         };
 
+        // The callback can only abort by returning false, so its error is kept in `written`.
         let mut size = 0;
         let mut written = Ok(());
         let send = |chunk: prost::bytes::Bytes| {
@@ -117,8 +119,16 @@ impl OfflineState {
     }
 }
 
-/// Copies a directory recursively. Immutable files are linked instead.
-fn mirror(from: &Path, to: &Path, immutable: bool) -> Result<(), Failure> {
+/// The way in which [`mirror`] reproduces a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FileMode {
+    Copy,
+    Symlink,
+}
+
+/// Reproduces a directory recursively. `mode` applies to the files directly in it. In
+/// subdirectories, files are linked if they are immutable, and otherwise copied.
+fn mirror(from: &Path, to: &Path, mode: FileMode) -> Result<(), Failure> {
     let failed = |error: std::io::Error| {
         let text = format!("cannot copy {} to {}: {error}", from.display(), to.display());
         Failure::failed(format!("{text}; set TMPDIR to a directory with space for the log"))
@@ -131,8 +141,9 @@ fn mirror(from: &Path, to: &Path, immutable: bool) -> Result<(), Failure> {
         let name = entry.file_name();
         let copy = to.join(&name);
         if path.is_dir() {
-            mirror(&path, &copy, IMMUTABLE_DIRS.iter().any(|directory| name == *directory))?;
-        } else if immutable {
+            let is_immutable = IMMUTABLE_DIRS.iter().any(|directory| name == *directory);
+            mirror(&path, &copy, if is_immutable { FileMode::Symlink } else { FileMode::Copy })?;
+        } else if mode == FileMode::Symlink {
             let original = path.canonicalize().map_err(failed)?;
             std::os::unix::fs::symlink(original, copy).map_err(failed)?;
         } else {

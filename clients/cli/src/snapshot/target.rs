@@ -185,6 +185,7 @@ impl PartialFile {
 
         let mut reader =
             Reader::open(bar.wrap_reader(file.open()?)).map_err(|error| damaged(error.into()))?;
+        // The reader validates the records as it iterates over them.
         for item in reader.by_ref() {
             item.map_err(|error| damaged(error.into()))?;
         }
@@ -200,7 +201,12 @@ impl PartialFile {
             .sync_all()
             .and_then(|()| std::fs::rename(&self.path, &self.target))
             .and_then(|()| File::open(parent)?.sync_all());
-        finished.map_err(|error| Failure::failed(format!("cannot finish {}: {error}", self.target.display())))
+        finished.map_err(|error| {
+            Failure::failed(format!(
+                "cannot sync and rename the backup to {}: {error}",
+                self.target.display()
+            ))
+        })
     }
 }
 

@@ -39,12 +39,12 @@ pub fn compare(text: &[u8]) -> Result<Compare, String> {
     }
 
     let (operator, value) = parse_operator(rest).ok_or_else(invalid)?;
-    let number = || {
+    let operand = || {
         let value = value.trim_ascii();
         let value = quotes::parse_exact(value).unwrap_or_else(|| value.to_vec());
         String::from_utf8(value).map_err(|_| invalid())
     };
-    let count = || number()?.parse::<i64>().map_err(|_| invalid());
+    let integer = || operand()?.parse::<i64>().map_err(|_| invalid());
 
     Ok(match target {
         b"value" | b"val" => match value.strip_prefix(b"=") {
@@ -52,10 +52,10 @@ pub fn compare(text: &[u8]) -> Result<Compare, String> {
             // For example `value(KEY)==TEXT`.
             Some(remainder) => return Err(ambiguous(text, "the value", value, remainder.trim_ascii())),
         },
-        b"version" | b"ver" => when::version(key, operator, count()?),
-        b"created" | b"create" => when::created(key, operator, count()?),
-        b"changed" | b"mod" => when::changed(key, operator, count()?),
-        b"lease" => when::lease(key, operator, crate::lease::id(&number()?)?),
+        b"version" | b"ver" => when::version(key, operator, integer()?),
+        b"created" | b"create" => when::created(key, operator, integer()?),
+        b"changed" | b"mod" => when::changed(key, operator, integer()?),
+        b"lease" => when::lease(key, operator, crate::lease::id(&operand()?)?),
         _ => return Err(invalid()),
     })
 }
@@ -139,6 +139,7 @@ pub fn operation(text: &[u8]) -> Result<Operation, String> {
 fn put(text: &[u8], rest: &[u8]) -> Result<Operation, String> {
     let quoted = quotes::parse_prefix(rest).filter(|quoted| quoted.rest.is_empty() || quoted.rest[0] == b' ');
     let (key, remainder) = match quoted {
+        // An unquoted key ends at the first space. Other whitespace in it might be a separator.
         Some(quoted) => (quoted.word, quoted.rest),
         None => {
             let end = rest.iter().position(|byte| *byte == b' ').unwrap_or(rest.len());
@@ -151,6 +152,7 @@ fn put(text: &[u8], rest: &[u8]) -> Result<Operation, String> {
 
     let value = remainder.strip_prefix(b" ").unwrap_or(remainder);
     let inner = value.trim_ascii();
+    // Text or whitespace around a quoted word leaves open whether the quotes belong to the value.
     let value = match quotes::parse_exact(inner) {
         Some(word) if inner.len() == value.len() => word,
         Some(word) => return Err(ambiguous(text, "the value", value, &word)),
@@ -177,6 +179,7 @@ fn parse_keys(text: &[u8], keyword: &[u8], rest: &[u8]) -> Result<Keys, String> 
     }
 
     let inner = rest.trim_ascii();
+    // Unquoted words may be one key that contains whitespace, or the bounds of a range.
     if !quotes::starts_with_quote(inner)
         && let Some(space) = inner.iter().position(u8::is_ascii_whitespace)
     {
@@ -210,11 +213,12 @@ fn parse_word(text: &[u8], label: &str, part: &[u8]) -> Result<Vec<u8>, String> 
     }
 }
 
-/// Returns `text` without the kind of quotes that it begins with.
+/// Removes every occurrence of the quote character that `text` starts with.
 fn strip_quotes(text: &[u8]) -> Vec<u8> {
     text.trim_ascii().iter().copied().filter(|byte| *byte != text[0]).collect()
 }
 
+/// Returns the error for `text`, whose part named `label` could mean `first` or `second`.
 fn ambiguous(text: &[u8], label: &str, first: &[u8], second: &[u8]) -> String {
     format!(
         "`{}` is ambiguous: {label} may be {} or {}; use one of these quoted forms",
@@ -233,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_parse() {
+    fn condition_parser_accepts_only_valid_syntax() {
         for (text, expected) in [
             ("absent(a)", when::absent("a")),
             (r#"absent("a")"#, when::absent("a")),

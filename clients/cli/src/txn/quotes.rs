@@ -49,6 +49,7 @@ fn unescape<'a>(text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
         b'f' => 0x0c,
         b'r' => b'\r',
         b'\\' | b'"' | b'\'' | b'/' => kind,
+        // An octal escape has no marker, so `kind` is its first digit.
         b'0'..=b'7' => {
             let (value, rest) = number(text, 3, 8)?;
             word.push(u8::try_from(value).ok()?);
@@ -75,6 +76,7 @@ fn unescape<'a>(text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
 /// Parses a number of exactly `digits` digits. Returns it with the text after it.
 fn number(text: &[u8], digits: usize, radix: u32) -> Option<(u32, &[u8])> {
     let (number, rest) = text.split_at_checked(digits)?;
+    // `from_str_radix` would accept a leading plus sign.
     let number = std::str::from_utf8(number).ok().filter(|number| !number.starts_with('+'))?;
     Some((u32::from_str_radix(number, radix).ok()?, rest))
 }
