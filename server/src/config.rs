@@ -69,7 +69,7 @@ pub enum Invocation {
 /// A function that reads a whole file.
 pub type Files<'a> = &'a dyn Fn(&Path) -> std::io::Result<Vec<u8>>;
 
-/// Like [`read_with_files`], for callers without a configuration file.
+/// Reads the configuration from `arguments` and `environment`. Fails if they name a file.
 pub fn read(
     arguments: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -116,21 +116,23 @@ struct Validation {
     warnings: Vec<String>,
 }
 
+/// Parses and checks the settings, and collects all errors and warnings.
 fn validate(sources: Sources) -> Validation {
     let Sources { settings, mut warnings, mut errors } = sources;
 
     // Parse each value separately, so that all invalid values are reported.
-    let mut valid: Vec<(&str, &str)> =
-        settings.iter().map(|(name, setting)| (name.as_str(), setting.value.as_str())).collect();
+    let mut valid = Vec::new();
     let mut invalid_flags = Vec::new();
-    valid.retain(|(name, value)| match Flags::read(std::iter::once((*name, *value))) {
-        Ok(_) => true,
-        Err(invalid) => {
-            errors.push(settings[*name].invalid(&invalid.reason));
-            invalid_flags.push(format!("--{name}"));
-            false
+    for (name, setting) in &settings {
+        let pair = (name.as_str(), setting.value.as_str());
+        match Flags::read(std::iter::once(pair)) {
+            Ok(_) => valid.push(pair),
+            Err(invalid) => {
+                errors.push(setting.invalid(&invalid.reason));
+                invalid_flags.push(format!("--{name}"));
+            }
         }
-    });
+    }
 
     let checked = match Flags::read(valid.into_iter()) {
         Ok(flags) => check::build_config(flags, &mut warnings),
@@ -177,7 +179,7 @@ pub struct Config {
     pub corrupt_check_time: Duration,
     /// Time above which applying a batch of entries is logged as a warning.
     pub warning_apply_duration: Duration,
-    /// Time above which answering a request is logged as a warning.
+    /// Time above which serving a request is logged as a warning.
     pub warning_unary_request_duration: Duration,
     /// Size of the cache for the newest values of keys; 0 disables it.
     pub value_cache_bytes: u64,
@@ -302,7 +304,7 @@ pub enum InitialAuth {
     RootCertificate,
 }
 
-/// Calls in the audit log besides refusals, logins and changes by administrators.
+/// Calls to audit in addition to denied requests, authentication and administrative changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum AuditedCalls {
     None,
@@ -377,10 +379,12 @@ impl Error {
         first
     }
 
+    /// Returns the error for a setting that cannot be parsed.
     fn usage(message: String) -> Error {
         Error { message, exit_code: 2, json_requested: false }
     }
 
+    /// Returns the error for a setting that parses but cannot be used.
     fn check(message: String) -> Error {
         Error { message, exit_code: 1, json_requested: false }
     }

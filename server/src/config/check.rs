@@ -37,6 +37,7 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
     let listen = errors.record(listen(&member, &clustering, metrics_urls, &flags.tls, warnings));
     let advertise_client_urls = urls_or_default(clustering.advertise_client_urls.clone(), default_url(2379));
     let initial = initial(&clustering);
+    // Assume TLS if the listeners are invalid, to avoid a misleading warning.
     let has_tls = listen.as_ref().is_none_or(|listen| listen.client_tls.is_some());
     warn_unreachable_urls(&advertise_client_urls, &initial.advertise_peer_urls, has_tls, warnings);
 
@@ -46,6 +47,8 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
     let auth = errors.record(auth(&flags.security));
     errors.record(check_logger(&observability));
     let log = errors.record(log(&observability));
+
+    // Continue only if every part is valid and the list of errors is empty.
     let (Some(listen), Some(request_limits), Some(raft), Some(compaction), Some(auth), Some(log), []) =
         (listen, request_limits, raft, compaction, auth, log, errors.0.as_slice())
     else {
@@ -109,6 +112,7 @@ impl ErrorCollector {
         }
     }
 
+    /// Returns the value, or stores the error and returns `None`.
     fn record<T>(&mut self, outcome: Result<T, Error>) -> Option<T> {
         outcome.map_err(|error| self.0.push(error)).ok()
     }
@@ -136,6 +140,7 @@ fn warn_ineffective_flags(limits: &LimitFlags, unsafe_flags: &UnsafeFlags, warni
     }
 }
 
+/// Returns the listen addresses with their TLS settings.
 fn listen(
     member: &MemberFlags,
     clustering: &ClusteringFlags,
@@ -158,7 +163,7 @@ fn listen(
 
     let peer = urls_or_default(member.listen_peer_urls.clone(), default_listener(2380));
     let metrics = metrics.map(|list| list.0.clone()).unwrap_or_default();
-    let (client_tls, peer_tls) = super::tls::tls(tls, [&client, &metrics, &peer], warnings)?;
+    let (client_tls, peer_tls) = super::tls::tls(tls, &client, &metrics, &peer, warnings)?;
     Ok(Listen { client, client_tls, peer, peer_tls, metrics, reuse_port: member.socket_reuse_port })
 }
 
@@ -174,6 +179,7 @@ fn initial(clustering: &ClusteringFlags) -> InitialFlags {
     }
 }
 
+/// Warns about advertised URLs that other machines probably cannot connect to.
 fn warn_unreachable_urls(client: &[Url], peer: &[Url], has_tls: bool, warnings: &mut Vec<String>) {
     for (flag, urls) in [("--advertise-client-urls", client), ("--initial-advertise-peer-urls", peer)] {
         if let Some(url) = urls.iter().find(|url| url.is_unspecified()) {
@@ -266,6 +272,7 @@ fn request_limits(flags: &LimitFlags) -> Result<Limits, Error> {
         response_budget_bytes: flags.response_budget_bytes,
         quota_bytes: match flags.quota_backend_bytes {
             0 => Some(Limits::QUOTA_BYTES_DEFAULT),
+            // A negative quota disables the limit.
             value => u64::try_from(value).ok(),
         },
         txn_ops_max: flags.max_txn_ops as usize,

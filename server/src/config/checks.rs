@@ -17,7 +17,9 @@ pub enum CheckNetworks {
 }
 
 impl CheckNetworks {
+    /// Returns whether health checks may connect to `address`.
     pub fn include(&self, address: IpAddr) -> bool {
+        // An IPv4-mapped IPv6 address is checked as the IPv4 address that it reaches.
         let address = address.to_canonical();
         match self {
             CheckNetworks::Routed => is_routed(address),
@@ -26,6 +28,7 @@ impl CheckNetworks {
     }
 }
 
+/// Returns whether `address` is an ordinary unicast address beyond this machine and its link.
 fn is_routed(address: IpAddr) -> bool {
     let is_special = match address {
         IpAddr::V4(v4) => v4.is_link_local() || v4.is_broadcast() || v4.octets()[0] == 0,
@@ -36,9 +39,11 @@ fn is_routed(address: IpAddr) -> bool {
 
 /// Returns whether the address contains an IPv4 address, which a gateway may translate it to.
 fn embeds_v4(address: Ipv6Addr) -> bool {
+    // The prefixes of NAT64, 6to4 and IPv4-compatible addresses.
     matches!(address.segments(), [0x64, 0xff9b, ..] | [0x2002, ..] | [0, 0, 0, 0, 0, 0, ..])
 }
 
+/// Parses `--check-networks`. An empty list selects the default.
 pub(super) fn networks(text: &str) -> Result<CheckNetworks, String> {
     let network = |text: &str| {
         let single_host = text.parse::<IpAddr>().map(IpNet::from);

@@ -9,7 +9,7 @@ const PORT: u16 = 8600;
 
 #[derive(Debug, Clone)]
 pub struct Dns {
-    /// Addresses to listen on, for UDP and TCP. None: there is no DNS server.
+    /// Addresses to listen on, for UDP and TCP. An empty list disables the DNS server.
     pub listen: Vec<SocketAddr>,
     /// The labels of the domain, in lower case.
     pub domain: Vec<String>,
@@ -40,16 +40,19 @@ pub(super) struct Addresses(pub Vec<SocketAddr>);
 #[derive(Debug, Clone)]
 pub(super) struct Domain(pub Vec<String>);
 
+/// Parses a comma-separated list of `IP[:PORT]`.
 pub(super) fn addresses(text: &str) -> Result<Addresses, String> {
     let address = |text: &str| {
-        let plain = text.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT));
+        let with_default_port =
+            text.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT));
         text.parse()
-            .or(plain)
+            .or(with_default_port)
             .map_err(|_| format!("invalid address {text:?}; expected IP[:PORT], such as 127.0.0.1:{PORT}"))
     };
     items(text).map(address).collect::<Result<_, _>>().map(Addresses)
 }
 
+/// Parses a domain of at most 128 bytes into lower-case labels.
 pub(super) fn domain(text: &str) -> Result<Domain, String> {
     let labels: Vec<String> = text.trim_matches('.').split('.').map(str::to_ascii_lowercase).collect();
     let is_valid = |label: &String| {
@@ -64,6 +67,7 @@ pub(super) fn domain(text: &str) -> Result<Domain, String> {
     }
 }
 
+/// Parses a comma-separated list of name prefixes, each with an optional trailing `*`.
 pub(super) fn names(text: &str) -> Result<Names, String> {
     let prefixes: Vec<String> = items(text).map(|prefix| prefix.trim_end_matches('*').to_owned()).collect();
     Ok(if prefixes.is_empty() { Names::AllUnlessAuthEnabled } else { Names::StartingWith(prefixes) })

@@ -5,29 +5,30 @@
 /// # Errors
 /// The text states which encoding the file seems to have, and what to do.
 pub(super) fn text(bytes: Vec<u8>) -> Result<String, String> {
-    const SAVE: &str = "save it as UTF-8";
+    const ADVICE: &str = "save it as UTF-8";
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
         let text = String::from_utf16(&units).ok().filter(|_| bytes.len().is_multiple_of(2));
-        text.ok_or_else(|| format!("invalid UTF-16 after the byte-order mark; {SAVE}"))
+        text.ok_or_else(|| format!("invalid UTF-16 after the byte-order mark; {ADVICE}"))
     };
 
     match bytes.as_slice() {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(format!("UTF-32 is not supported; {SAVE}")),
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(format!("UTF-32 is not supported; {ADVICE}")),
         [0xff, 0xfe] | [0xfe, 0xff] => {
-            Err(format!("the file is not UTF-8 and contains only a UTF-16 byte-order mark; {SAVE}"))
+            Err(format!("the file is not UTF-8 and contains only a UTF-16 byte-order mark; {ADVICE}"))
         }
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        // In UTF-16, one of the two bytes of an ASCII character is zero.
         [0, _, ..] | [_, 0, ..] => {
-            Err(format!("the file appears to be UTF-16 without a byte-order mark; {SAVE}"))
+            Err(format!("the file appears to be UTF-16 without a byte-order mark; {ADVICE}"))
         }
         _ => match String::from_utf8(bytes) {
             Ok(text) => Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text)),
             Err(error) => {
                 let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
                 let line = valid.iter().filter(|byte| **byte == b'\n').count() + 1;
-                Err(format!("the file is not UTF-8 in line {line}; {SAVE}"))
+                Err(format!("the file is not UTF-8 in line {line}; {ADVICE}"))
             }
         },
     }

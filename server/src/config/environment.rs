@@ -56,6 +56,7 @@ fn inherited_grant_name(variables: &[(String, OsString)]) -> Option<String> {
 mod tests {
     use super::*;
 
+    /// Returns the names of the variables that are kept, and the number of warnings.
     fn kept(variables: &[(&str, &str)]) -> (Vec<String>, usize) {
         let mut variables =
             variables.iter().map(|(name, value)| ((*name).to_owned(), OsString::from(value))).collect();

@@ -158,6 +158,7 @@ impl Reader<'_> {
         }
     }
 
+    /// Keeps the first pair for each key, and reports the others as errors.
     fn deduplicate(&mut self, pairs: Vec<Pair>, section: &str) -> Vec<Pair> {
         let mut unique: Vec<Pair> = Vec::new();
         for pair in pairs {
@@ -234,16 +235,20 @@ pub(super) fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>)
 /// Returns the edit distance: the number of letters to insert, delete or replace to turn one word
 /// into the other.
 fn edit_distance(from: &str, to: &str) -> usize {
+    // Bounds the work for a very long key. Each further byte counts as one deletion.
+    const COMPARED_BYTES_MAX: usize = 100;
+
+    // The Wagner-Fischer algorithm, keeping only one row of its matrix.
     let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (i, left) in from.bytes().take(100).enumerate() {
+    for (i, left) in from.bytes().take(COMPARED_BYTES_MAX).enumerate() {
         let mut diagonal = std::mem::replace(&mut row[0], i + 1);
         for (j, right) in to.bytes().enumerate() {
-            let changed = diagonal + usize::from(left != right);
+            let substitution = diagonal + usize::from(left != right);
             diagonal = row[j + 1];
-            row[j + 1] = changed.min(row[j] + 1).min(diagonal + 1);
+            row[j + 1] = substitution.min(row[j] + 1).min(diagonal + 1);
         }
     }
-    row[to.len()] + from.len().saturating_sub(100)
+    row[to.len()] + from.len().saturating_sub(COMPARED_BYTES_MAX)
 }
 
 #[derive(Debug)]
@@ -289,12 +294,14 @@ fn parse_document(text: &str) -> Result<Option<Node>, ConfigError> {
         }
     }
 
+    // A document that contains only `null` counts as empty.
     Ok(root.filter(|node| !matches!(&node.content, Content::Scalar { text, plain: true } if is_null(text))))
 }
 
 struct Events<'a>(Parser<'a, StrInput<'a>>);
 
 impl<'a> Events<'a> {
+    /// Returns the next event with its line number.
     fn next(&mut self) -> Result<(Event<'a>, usize), ConfigError> {
         match self.0.next_event() {
             Some(Ok((event, Span { start, .. }))) => Ok((event, start.line())),
@@ -306,6 +313,7 @@ impl<'a> Events<'a> {
         }
     }
 
+    /// Parses the node that begins with `start_event`, including its children.
     fn node(&mut self, start_event: Event<'a>, line: usize, depth: usize) -> Result<Node, ConfigError> {
         let reject = |text: &str| Err(ConfigError { line, text: text.to_owned() });
         if depth > DEPTH_MAX {
@@ -419,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn sections_set_flags() {
+    fn section_keys_map_to_flags() {
         let text = "client-transport-security:\n  cert-file: c\npeer-transport-security:\n  client-cert-auth: true\n";
         assert_eq!(settings(text), [set("cert-file", "c", 2), set("peer-client-cert-auth", "true", 4)]);
     }

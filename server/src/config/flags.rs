@@ -487,6 +487,7 @@ fn text(text: &str) -> Result<String, std::convert::Infallible> {
     Ok(text.to_owned())
 }
 
+/// Extracts the flag's name and a one-line reason from a clap error.
 fn explain(error: &clap::Error) -> InvalidValue {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.as_str(),
@@ -496,13 +497,13 @@ fn explain(error: &clap::Error) -> InvalidValue {
 
     let choices = match error.get(ContextKind::ValidValue) {
         Some(ContextValue::Strings(values)) if !values.is_empty() => {
-            Some(format!("it must be {}", values.join(" or ")))
+            Some(format!("expected {}", values.join(" or ")))
         }
         _ => None,
     };
     let cause = || {
         std::error::Error::source(error).map(|cause| match cause.downcast_ref() {
-            Some(ParseIntError { .. }) => "it must be a whole number within the allowed range".to_owned(),
+            Some(ParseIntError { .. }) => "expected a whole number within the allowed range".to_owned(),
             None => cause.to_string(),
         })
     };

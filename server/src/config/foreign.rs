@@ -33,7 +33,7 @@ const NO_TRACING: Handling = Ignored("distributed tracing is not supported");
 const NO_CORRUPTION_CHECK: Handling =
     Ignored("corruption checks run only at the interval of --corrupt-check-time");
 const CHECKPOINTS: Handling = Ignored("remaining lease TTLs are always replicated");
-const OBSOLETE: Handling = Ignored("etcd itself ignores it");
+const OBSOLETE: Handling = Ignored("the flag is obsolete, and etcd ignores it too");
 const OLD_FILES: Handling = Ignored("obsolete files are removed automatically");
 
 /// Flag, kind of its value, and handling.
@@ -184,12 +184,13 @@ pub(super) fn names() -> impl Iterator<Item = (&'static str, Kind)> {
 /// Returns the handling of a flag, or `None` if it is not foreign or requests nothing with this
 /// `value`.
 pub(super) fn handling(name: &str, value: &str) -> Option<Handling> {
-    let (_, kind, action) = FOREIGN.iter().find(|(foreign, ..)| *foreign == name)?;
+    let (_, kind, handling) = FOREIGN.iter().find(|(foreign, ..)| *foreign == name)?;
     let has_effect = match kind {
+        // A boolean has an effect only if it differs from etcd's default.
         Boolean => tenure_units::boolean(value) != Ok(ON_BY_DEFAULT.contains(&name)),
         Duration | List | Number | Value => !value.is_empty() && !NEUTRAL.contains(&(name, value)),
     };
-    has_effect.then_some(*action)
+    has_effect.then_some(*handling)
 }
 
 /// Returns the warnings for a list such as `A=true,B=false`, or an error if it is invalid.
@@ -197,6 +198,7 @@ pub(super) fn feature_gates(list: &str) -> Result<Vec<String>, String> {
     list.split(',').filter(|gate| !gate.trim().is_empty()).map(feature_gate).collect()
 }
 
+/// Returns the warning for one `NAME=BOOL`, or an error if the gate is unknown or malformed.
 fn feature_gate(gate: &str) -> Result<String, String> {
     let (name, value) =
         gate.split_once('=').ok_or(format!("missing bool value for feature gate {:?}", gate.trim()))?;

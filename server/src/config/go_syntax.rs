@@ -36,6 +36,7 @@ pub(super) fn split(
     kind_of: impl Fn(&str) -> Option<Kind>,
 ) -> Result<Vec<Pair>, SyntaxError> {
     let mut pairs: Vec<Pair> = Vec::new();
+    // Remembered for the hint in the error for `--flag false`.
     let mut bare_boolean = None;
     let mut rest = arguments.iter();
 
@@ -64,6 +65,7 @@ pub(super) fn split(
         pairs.push((name.to_owned(), value));
     }
 
+    // Anything after `--` is a positional argument, and the server takes none.
     match rest.next() {
         Some(stray) => Err(SyntaxError::UnexpectedArgument(stray.clone(), None)),
         None => Ok(pairs),

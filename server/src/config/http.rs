@@ -89,6 +89,7 @@ impl Hosts {
     }
 }
 
+/// Returns the host of `HOST[:PORT]`, without the brackets of an IPv6 address.
 fn without_port(authority: &str) -> &str {
     match authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((address, _)) => address,
@@ -96,6 +97,7 @@ fn without_port(authority: &str) -> &str {
     }
 }
 
+/// Parses `--cors`. An empty list allows only the same origin.
 pub(super) fn origins(text: &str) -> Result<Origins, String> {
     let mut origins = Vec::new();
     for origin in items(text) {
@@ -114,6 +116,7 @@ pub(super) fn origins(text: &str) -> Result<Origins, String> {
     Ok(if origins.is_empty() { Origins::SameOrigin } else { Origins::Listed(origins) })
 }
 
+/// Parses `--host-whitelist`. An empty list allows any host.
 pub(super) fn hosts(text: &str) -> Result<Hosts, String> {
     let mut hosts = Vec::new();
     for host in items(text) {
@@ -143,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn origins_are_schemes_and_hosts() {
+    fn origin_parser_requires_scheme_and_host() {
         for all in ["*", "http://a:1,*"] {
             assert_eq!(origins(all).unwrap(), Origins::All, "{all}");
         }

@@ -15,7 +15,7 @@ const PATH_FLAGS: [&str; 2] = ["data-dir", "wal-dir"];
 /// Flags that belong to a member's or cluster's identity.
 const IDENTITY_FLAGS: [&str; 2] = ["name", "initial-cluster-token"];
 
-/// Removes what does not belong to the value of one of Tenure's own flags.
+/// Strips surrounding quotes and whitespace from a flag's value, and expands exponents in numbers.
 ///
 /// # Errors
 /// Fails if the value has control characters, or if it is a path in quotes or whitespace. The value is

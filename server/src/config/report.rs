@@ -45,6 +45,7 @@ impl Report {
     }
 }
 
+/// Renders all effective settings as YAML, each with its source in a comment.
 fn render_settings(config: &Config, provided: &BTreeMap<String, RawSetting>) -> String {
     let mut text = String::new();
     for (flag, default) in flags::defaults().into_iter().filter(|(flag, _)| flag != "config-file") {
@@ -93,15 +94,17 @@ fn effective_value(config: &Config, flag: &str) -> Option<String> {
 
 /// Quotes a text if YAML would otherwise not read it back unchanged. An empty text stays empty.
 fn quoted(text: &str) -> String {
-    let plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "/.-_:,=+".contains(c));
-    let starts_plainly = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/');
-    let is_string = !["null", "Null", "NULL"].contains(&text) && !text.ends_with(':');
-    let negative =
+    let has_safe_characters = text.chars().all(|c| c.is_ascii_alphanumeric() || "/.-_:,=+".contains(c));
+    let has_safe_start = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/');
+    let is_null_or_key = ["null", "Null", "NULL"].contains(&text) || text.ends_with(':');
+    let is_plain_scalar = has_safe_characters && has_safe_start && !is_null_or_key;
+    let is_negative_number =
         text.strip_prefix('-').is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
 
-    if text.is_empty() || negative || plain && starts_plainly && is_string {
+    if text.is_empty() || is_negative_number || is_plain_scalar {
         text.to_owned()
     } else {
+        // A JSON string is also a valid YAML scalar.
         serde_json::Value::from(text).to_string()
     }
 }

@@ -95,8 +95,9 @@ pub(super) fn gather(
     let mut variables = sorted_variables(environment);
     let mut sources = Sources::default();
     environment::remove_foreign(&mut variables, &mut sources.warnings);
-    match check.as_ref().and_then(|check| check.file.clone()).or_else(|| config_file_path(&pairs, &variables))
-    {
+
+    let file_to_check = check.as_ref().and_then(|check| check.file.clone());
+    match file_to_check.or_else(|| config_file_path(&pairs, &variables)) {
         Some(path) => sources.read_file(&known, &path, files, overridden_by_file(&known, &pairs, &variables)),
         None => {
             for (name, value) in pairs {
@@ -149,6 +150,7 @@ impl Check {
 }
 
 impl Sources {
+    /// Adds the settings of the file at `path`. `ignored` names the settings that it overrides.
     fn read_file(
         &mut self,
         known: &BTreeMap<String, Kind>,
@@ -196,8 +198,8 @@ impl Sources {
         self.warn_of_missing_advertised_address(path);
     }
 
-    /// Warns if a file sets `listen-client-urls` without `advertise-client-urls`. Like etcd, this
-    /// is an error on a command line only; with a file, clients are given the default address.
+    /// Advertises the default URL, with a warning, if a file sets only `listen-client-urls`. As in
+    /// etcd, the missing `advertise-client-urls` is an error only on the command line.
     fn warn_of_missing_advertised_address(&mut self, path: &str) {
         if self.settings.contains_key("listen-client-urls")
             && !self.settings.contains_key("advertise-client-urls")
@@ -233,11 +235,13 @@ impl Sources {
         }
     }
 
+    /// Adds a setting from the environment, unless a source with higher precedence has set it.
     fn add_variable(&mut self, name: String, variable: String, value: String) {
         match self.settings.get(&name) {
             None => {
                 self.settings.insert(name, RawSetting { value, origin: variable, location: None });
             }
+            // As in etcd, a flag together with its `ETCD_*` variable is an error.
             Some(flag) if flag.origin.starts_with('-') && variable.starts_with(ETCD_PREFIX) => {
                 self.errors.push(Error::check(format!(
                     "conflicting environment variable {variable} is shadowed by the flag {}; remove \
@@ -299,6 +303,7 @@ impl Sources {
         }
     }
 
+    /// Stores a setting that was given under an old name as `new`, unless `new` is set as well.
     fn rename(&mut self, new: &str, setting: RawSetting) {
         if let Some(newer) = self.settings.get(new) {
             let text = format!("{} is not used: {} takes precedence", setting.origin, newer.origin);
@@ -368,8 +373,7 @@ fn utf8_arguments(arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<S
     arguments.into_iter().map(utf8).collect()
 }
 
-/// Returns the variables with those of `TENURE_` first, because the first value of a setting
-/// counts.
+/// Sorts the variables by precedence: `TENURE_*` first, because a setting's first value is used.
 fn sorted_variables(environment: impl IntoIterator<Item = (OsString, OsString)>) -> Vec<(String, OsString)> {
     let named = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value));
     let mut variables: Vec<_> = environment.into_iter().filter_map(named).collect();
@@ -380,8 +384,8 @@ fn sorted_variables(environment: impl IntoIterator<Item = (OsString, OsString)>)
 /// Returns the setting that a variable names, for example `data-dir` for `ETCD_DATA_DIR`.
 fn setting_name(variable: &str) -> Option<String> {
     let rest = variable.strip_prefix(TENURE_PREFIX).or_else(|| variable.strip_prefix(ETCD_PREFIX))?;
-    let upper = !rest.bytes().any(|byte| byte.is_ascii_lowercase() || byte == b'-');
-    Some(if upper { rest.to_ascii_lowercase().replace('_', "-") } else { rest.to_owned() })
+    let is_upper_snake_case = !rest.bytes().any(|byte| byte.is_ascii_lowercase() || byte == b'-');
+    Some(if is_upper_snake_case { rest.to_ascii_lowercase().replace('_', "-") } else { rest.to_owned() })
 }
 
 fn explain(error: SyntaxError) -> Error {

@@ -82,25 +82,29 @@ const TLS13_SUITES: &[&str] =
 /// Parts of the names of suites that etcd has and that are no longer safe.
 const INSECURE_SUITE_PATTERNS: &[&str] = &["_CBC_", "_RC4_", "TLS_RSA_WITH_"];
 
-/// Returns the settings of the client port and of the peer port. `urls` are those to listen on for
-/// clients, metrics and peers.
+/// Returns the TLS settings of the client port and of the peer port, and checks them against the
+/// schemes of the listen URLs.
 pub(super) fn tls(
     flags: &TlsFlags,
-    urls: [&[ListenUrl]; 3],
+    client_urls: &[ListenUrl],
+    metrics_urls: &[ListenUrl],
+    peer_urls: &[ListenUrl],
     warnings: &mut Vec<String>,
 ) -> Result<(Option<Tls>, Option<Tls>), Error> {
     let protocol = protocol(flags, warnings)?;
     let clients = clients(flags, &protocol, warnings)?;
     let peers = peers(flags, &protocol, warnings)?;
 
-    let ports = [("client", &clients), ("metrics", &clients), ("peer", &peers)];
-    for ((kind, tls), urls) in ports.into_iter().zip(urls) {
+    let ports =
+        [("client", client_urls, &clients), ("metrics", metrics_urls, &clients), ("peer", peer_urls, &peers)];
+    for (kind, urls, tls) in ports {
         let urls: Vec<&Url> = urls.iter().map(ListenUrl::url).collect();
         check_schemes(kind, &urls, tls.as_ref(), warnings)?;
     }
     Ok((clients, peers))
 }
 
+/// Returns the TLS settings of the client port, or `None` if it has no certificate.
 fn clients(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> Result<Option<Tls>, Error> {
     let pair = pair("", &flags.cert_file, &flags.key_file)?;
     let identity = identity(pair, flags.auto_tls, flags.self_signed_cert_validity);
@@ -129,14 +133,15 @@ fn clients(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) ->
     }))
 }
 
+/// Returns the TLS settings of the peer port, or `None` if it has no certificate.
 fn peers(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> Result<Option<Tls>, Error> {
-    let caller = pair("peer-client-", &flags.peer_client_cert_file, &flags.peer_client_key_file)?;
+    let client_key_pair = pair("peer-client-", &flags.peer_client_cert_file, &flags.peer_client_key_file)?;
     let key_pair = pair("peer-", &flags.peer_cert_file, &flags.peer_key_file)?;
     let identity = identity(key_pair, flags.peer_auto_tls, flags.self_signed_cert_validity);
 
     // Self-signed peer certificates have no CA to verify them against.
-    let is_checked = !matches!(identity, Some(Identity::SelfSigned { .. }));
-    let trust = if is_checked {
+    let verifies_peers = !matches!(identity, Some(Identity::SelfSigned { .. }));
+    let trust = if verifies_peers {
         trust(&flags.peer_trusted_ca_file, flags.peer_client_cert_auth)
     } else {
         Trust::Anyone
@@ -149,7 +154,7 @@ fn peers(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> R
         ("peer-cert-allowed-cn", !flags.peer_cert_allowed_cn.is_empty()),
         ("peer-cert-allowed-hostname", !flags.peer_cert_allowed_hostname.is_empty()),
     ];
-    warn_unused_checks("peer-", identity.as_ref().filter(|_| is_checked), &trust, &checks, warnings);
+    warn_unused_checks("peer-", identity.as_ref().filter(|_| verifies_peers), &trust, &checks, warnings);
 
     let Some(identity) = identity else { return Ok(None) };
     let allowed_hostnames = list(&flags.peer_cert_allowed_hostname);
@@ -164,7 +169,7 @@ fn peers(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> R
     Ok(Some(Tls {
         prefix: "peer-",
         identity,
-        client_key_pair: caller,
+        client_key_pair,
         trust,
         crl_file: file(&flags.peer_crl_file),
         allowed_hostnames,
@@ -212,6 +217,7 @@ fn check_schemes(
             "TLS key/cert (--{prefix}cert-file, --{prefix}key-file) must be provided for {kind} url \
              {url} with HTTPS scheme"
         ))),
+        // The certificate belongs to the client port, so metrics URLs need not use it.
         (None, Some(_)) if kind != "metrics" => {
             let url = urls.first().map(ToString::to_string).unwrap_or_default();
             warnings.push(format!(
@@ -231,6 +237,7 @@ fn identity(pair: Option<KeyPair>, automatic: bool, years: u32) -> Option<Identi
     }
 }
 
+/// Returns the key pair of two flags, which must be set together. `prefix` starts their names.
 fn pair(prefix: &str, certificate: &Option<String>, key: &Option<String>) -> Result<Option<KeyPair>, Error> {
     match (file(certificate), file(key)) {
         (Some(certificate), Some(key)) => Ok(Some(KeyPair { certificate, key })),
@@ -247,11 +254,12 @@ fn trust(ca_file: &Option<String>, required: bool) -> Trust {
     }
 }
 
-/// Returns the path that a flag names. An empty one names none, as in etcd.
+/// Returns the path in a flag. As in etcd, an empty value counts as unset.
 fn file(path: &Option<String>) -> Option<PathBuf> {
     path.as_deref().filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
+/// Validates the TLS versions and cipher suites. Insecure suites are dropped with a warning.
 fn protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protocol, Error> {
     let version = |flag, text: &str, default| match text {
         "" => Ok(default),
@@ -275,6 +283,7 @@ fn protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protocol, Er
 
     let mut cipher_suites = Vec::new();
     for name in &requested {
+        // Go also accepts the ChaCha20 suites without their hash suffix.
         let full = if name.ends_with("_CHACHA20_POLY1305") { format!("{name}_SHA256") } else { name.clone() };
         if let Some(known) = SUITES.iter().find(|known| **known == full) {
             cipher_suites.push(*known);
@@ -288,6 +297,7 @@ fn protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protocol, Er
         }
     }
 
+    // An empty result would allow all suites, so a list of only insecure ones is rejected.
     let only_tls13 = requested.iter().all(|name| TLS13_SUITES.contains(&name.as_str()));
     if cipher_suites.is_empty() && !only_tls13 {
         return Err(Error::check(format!(
