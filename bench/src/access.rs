@@ -39,7 +39,7 @@ pub(crate) struct AccessFlags {
     user: Option<(String, String)>,
 }
 
-/// Settings of connections besides the address, and the token of their login.
+/// TLS settings, credentials and the cached auth token, shared by all connections to a cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Access {
     pub(crate) tls: Option<Arc<ClientConfig>>,
@@ -48,14 +48,14 @@ pub(crate) struct Access {
 }
 
 impl AccessFlags {
-    /// Reads the files.
+    /// Loads the TLS files, and combines them with the user's credentials.
     pub(crate) fn read(&self) -> Result<Access, String> {
         Ok(Access::new(self.tls.read()?, self.user.clone()))
     }
 }
 
 impl TlsFlags {
-    /// Reads the files. Returns `None` without a CA certificate.
+    /// Builds the TLS configuration from the PEM files. Returns `None` without `--cacert`.
     pub(crate) fn read(&self) -> Result<Option<Arc<ClientConfig>>, String> {
         let Some(cacert) = &self.cacert else { return Ok(None) };
         let mut roots = RootCertStore::empty();
@@ -91,6 +91,7 @@ impl Access {
     pub(crate) async fn token(&self, connection: &Connection) -> Result<Option<HeaderValue>, Failure> {
         let Some((name, password)) = self.user.clone() else { return Ok(None) };
 
+        // The lock is held during the login, so that concurrent connections log in only once.
         let mut token = self.token.lock().await;
         if token.is_none() {
             let request = AuthenticateRequest { name, password };
@@ -109,6 +110,7 @@ impl Access {
     }
 }
 
+/// Reads all certificates in a PEM file. Fails if there is none.
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
     match parsed {

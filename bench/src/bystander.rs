@@ -105,7 +105,8 @@ impl Bystander {
         Ok((comparison, problem))
     }
 
-    /// Returns the number of problems that it has reported. Fails if a server does not start.
+    /// Runs every job on each side in each round. Prints the problems and returns their number.
+    /// Fails if a server does not start.
     async fn run_rounds(
         &self,
         options: &ClusterOptions,
@@ -118,6 +119,7 @@ impl Bystander {
 
         for round in 0..self.rounds {
             for &job in jobs {
+                // A job that writes needs an empty cluster. Dropping the shared ones stops them.
                 if !job.is_read_only() {
                     for side in &mut sides {
                         side.shared = None;
@@ -145,6 +147,8 @@ impl Bystander {
         Ok(problem_count)
     }
 
+    /// Measures one job on the side's shared cluster, or on a new one. With `--share`, keeps the
+    /// cluster for the next job if its data is unchanged.
     async fn run_job(
         &self,
         job: Job,

@@ -17,7 +17,7 @@ use crate::process::Sample;
 use crate::run::{Limit, Measured};
 use crate::session::{Session, connections_for};
 use crate::status;
-use crate::workload::put::Putter;
+use crate::workload::put::{KeyOrder, Putter};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Tolerated delay of the follower. While writes continue, it is always a few entries behind, so it
@@ -25,10 +25,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_LAG: Duration = Duration::from_millis(250);
 /// Minimum time over which a rate is measured.
 const MIN_RATE_WINDOW: Duration = Duration::from_secs(1);
-/// Time limit for the writes while the follower is away.
+/// Time limit for the writes while the follower is stopped.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// Ways to take the follower away.
+/// Ways to stop the follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OutageMode {
     /// Kill the follower, then restart it
@@ -38,7 +38,7 @@ pub(crate) enum OutageMode {
 }
 
 pub(crate) struct CatchUp {
-    /// Number of puts while the follower is away.
+    /// Number of puts while the follower is stopped.
     pub(crate) writes: u64,
     pub(crate) mode: OutageMode,
     /// Time limit for catching up.
@@ -46,6 +46,7 @@ pub(crate) struct CatchUp {
 }
 
 impl CatchUp {
+    /// Writes in three phases: with all members, without one follower, and while it catches up.
     pub(crate) async fn measure(&self, cluster: &mut Cluster, session: &Session) -> Result<Outcome, Failure> {
         if session.endpoints.len() < 3 {
             return Err(Failure::setup("catch-up requires at least 3 members; use --members 3"));
@@ -119,6 +120,7 @@ impl CatchUp {
         }
     }
 
+    /// Returns the summed peak RSS of all members except the follower, in MiB.
     fn peak_rss(&self, cluster: &Cluster, follower: usize) -> Result<f64, Failure> {
         let mut others = cluster.process_ids();
         others.remove(follower);
@@ -138,11 +140,13 @@ async fn wait_until_caught_up(
 
     let mut applied = VecDeque::new();
     let check_caught_up = async || {
+        // The target is the oldest sample of the others' applied index within `MAX_LAG`.
         applied.push_back((Instant::now(), status::log_end(&others).await?.applied_index));
         while applied.front().is_some_and(|(sampled_at, _)| sampled_at.elapsed() > MAX_LAG) {
             applied.pop_front();
         }
         let target = applied.front().map_or(u64::MAX, |(_, index)| *index);
+
         match status::fetch(&follower).await?.raft_applied_index {
             index if index >= target => Ok(started.elapsed()),
             index => Err(Failure::wrong_response(format!("{index} of {target} entries applied"))),
@@ -167,6 +171,7 @@ fn session_without(session: &Session, follower: usize) -> Session {
     remaining
 }
 
+/// Puts random keys with all of the session's clients until `limit` is reached.
 async fn write(
     session: &Session,
     connections: &[Connection],
@@ -181,10 +186,11 @@ async fn write(
 fn putters(session: &Session, connections: &[Connection]) -> Vec<Putter> {
     let values = session.values();
     session.callers(connections, |connection, index| {
-        Putter::new(session, connection, index, values.clone(), false)
+        Putter::new(session, connection, index, values.clone(), KeyOrder::Random)
     })
 }
 
+/// Returns a limit that bounds only the duration, not the rate or the number of requests.
 fn unthrottled(duration: Duration) -> Limit {
     Limit { total: None, duration, warmup: Duration::ZERO, rate: None }
 }

@@ -91,6 +91,7 @@ impl Process {
         }
     }
 
+    /// Kills and reaps the process, unless it has been reaped already.
     fn kill(&mut self) {
         let mut running = running();
         if running.contains(&self.child.id()) {
@@ -118,10 +119,10 @@ pub(crate) fn kill_all() {
 
 /// Installs a panic hook that kills all children before the panic is reported.
 pub(crate) fn kill_all_on_panic() {
-    let report = std::panic::take_hook();
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         kill_all();
-        report(panic);
+        previous_hook(panic);
     }));
 }
 

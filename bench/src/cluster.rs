@@ -56,11 +56,12 @@ struct Member {
 }
 
 impl Cluster {
-    /// Starts the members and waits until each of them knows a leader and answers reads.
+    /// Starts the members and waits until each of them knows a leader and serves reads.
     pub(crate) async fn start(template: &Template, options: &ClusterOptions) -> Result<Self, Failure> {
         let mut attempt = 1;
         loop {
             match Self::start_once(template, options).await {
+                // Another process took one of the ports. The next attempt chooses new ones.
                 Err(failure) if attempt < START_ATTEMPTS && failure.message.contains("in use") => {
                     attempt += 1
                 }
@@ -73,8 +74,9 @@ impl Cluster {
         let scratch = ScratchDir::new(&options.dir)?;
         let mut members = Vec::with_capacity(options.members);
         let access = Arc::new(Access::new(options.tls.clone(), None));
+        let client_scheme = if template.is_tls() { "https" } else { "http" };
 
-        for config in member_configs(options.members, &scratch.path, template.is_tls())? {
+        for config in member_configs(options.members, &scratch.path, client_scheme)? {
             let endpoint = config.client.parse::<Endpoint>().map_err(Failure::setup)?.with_access(&access);
             let command = template.fill(&config);
             let log = scratch.path.join(format!("{}.log", config.name));
@@ -156,6 +158,7 @@ impl Cluster {
                 Err(_) => Failure::timed_out(format!("no response within {RESPONSE_TIMEOUT:?}")),
             };
 
+            // Retrying is pointless once a member has exited.
             for member in &mut self.members {
                 if let Some(status) = member.process.exit_status() {
                     return Err(Failure::setup(format!(
@@ -189,28 +192,28 @@ pub(crate) fn warn_if_tmpfs(dir: &Path) {
     const TMPFS: rustix::fs::FsWord = 0x0102_1994;
     if rustix::fs::statfs(dir).is_ok_and(|stats| stats.f_type == TMPFS) {
         print_stderr(&format!(
-            "tenure-bench: {} is in memory, where syncing is free; use --dir on a disk",
+            "tenure-bench: {} is on tmpfs, so results omit the cost of fsync; set --dir to a disk",
             dir.display()
         ));
     }
 }
 
-/// Chooses ports, names and directories for `count` members.
-fn member_configs(count: usize, scratch: &Path, is_tls: bool) -> Result<Vec<MemberConfig>, Failure> {
+/// Chooses ports, names and directories for `count` members. Peer URLs never use TLS.
+fn member_configs(count: usize, scratch: &Path, client_scheme: &str) -> Result<Vec<MemberConfig>, Failure> {
     let ports = free_ports(count * 2)
         .map_err(|error| Failure::setup(format!("cannot find free ports on 127.0.0.1: {error}")))?;
 
-    let url = |port: &u16| format!("http://127.0.0.1:{port}");
-    let scheme = if is_tls { "https" } else { "http" };
+    let peer_url = |port: &u16| format!("http://127.0.0.1:{port}");
     let name = |number| if count == 1 { "default".to_owned() } else { format!("m{number}") };
-    let (clients, peers) = ports.split_at(count);
-    let cluster = peers.iter().enumerate().map(|(number, port)| format!("{}={}", name(number), url(port)));
+    let (client_ports, peer_ports) = ports.split_at(count);
+    let cluster =
+        peer_ports.iter().enumerate().map(|(number, port)| format!("{}={}", name(number), peer_url(port)));
     let cluster = cluster.collect::<Vec<_>>().join(",");
 
     let config = |number: usize| MemberConfig {
         dir: scratch.join(name(number)).to_string_lossy().into_owned(),
-        client: format!("{scheme}://127.0.0.1:{}", clients[number]),
-        peer: url(&peers[number]),
+        client: format!("{client_scheme}://127.0.0.1:{}", client_ports[number]),
+        peer: peer_url(&peer_ports[number]),
         name: name(number),
         number,
         cluster: cluster.clone(),
@@ -265,12 +268,12 @@ mod tests {
 
     #[test]
     fn member_configs_have_unique_ports_and_one_peer_list() {
-        let single = member_configs(1, Path::new("/s"), true).unwrap();
+        let single = member_configs(1, Path::new("/s"), "https").unwrap();
         assert_eq!((single[0].name.as_str(), single[0].dir.as_str()), ("default", "/s/default"));
         assert_eq!(single[0].cluster, format!("default={}", single[0].peer));
         assert!(single[0].client.starts_with("https:") && single[0].peer.starts_with("http:"));
 
-        let three = member_configs(3, Path::new("/s"), false).unwrap();
+        let three = member_configs(3, Path::new("/s"), "http").unwrap();
         let ports: BTreeSet<_> = three.iter().flat_map(|config| [&config.client, &config.peer]).collect();
         assert_eq!(ports.len(), 6);
         let cluster: Vec<_> = three.iter().map(|config| format!("{}={}", config.name, config.peer)).collect();

@@ -104,6 +104,7 @@ impl Template {
         template
     }
 
+    /// Returns the command for one member, with all placeholders replaced.
     pub(crate) fn fill(&self, member: &MemberConfig) -> Command {
         let mut words = self.words.iter().map(|word| member.fill(word));
         Command {
@@ -139,6 +140,7 @@ fn split(text: &str) -> Result<Vec<String>, String> {
             (Some(open), _) if character == open => quote = None,
             (None, '\'' | '"') => {
                 quote = Some(character);
+                // Start a word now, so that empty quotes yield an empty argument.
                 word.get_or_insert_default();
             }
             (None, _) if character.is_whitespace() => words.extend(word.take()),
@@ -154,6 +156,7 @@ fn split(text: &str) -> Result<Vec<String>, String> {
     if quote.is_some() { Err("missing closing quote".to_owned()) } else { Ok(words) }
 }
 
+/// Splits a `NAME=value` word. Returns `None` unless `NAME` is a valid variable name.
 fn parse_env_var(word: &str) -> Option<(String, String)> {
     let (name, value) = word.split_once('=')?;
     let is_valid_name = !name.is_empty()

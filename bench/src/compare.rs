@@ -22,7 +22,7 @@ use crate::stop::Stop;
 const EXAMPLES: &str = "\
 Placeholders: {dir} data directory, {client} client URL, {peer} peer URL, {name} member name, {i} member number,
 {cluster} all members as name=peer,name=peer. Leading NAME=value words are environment variables; there is no shell.
-A server whose command has --cert-file is measured over TLS; it needs --cacert. `tenure secure --hosts 127.0.0.1` generates the files.
+A server whose command has --cert-file is measured over TLS, which requires --cacert. `tenure secure --hosts 127.0.0.1` generates the files.
 
 Example:
   tenure-bench compare --workloads failover,catch-up --members 3 --rounds 3 --a '...' --b '...'
@@ -68,8 +68,9 @@ enum Sides {
 }
 
 impl Sides {
-    fn includes(self, number: usize) -> bool {
-        matches!((self, number), (Self::Both, _) | (Self::A, 0) | (Self::B, 1))
+    /// Returns whether the side with this index is selected: 0 is A, and 1 is B.
+    fn includes(self, index: usize) -> bool {
+        matches!((self, index), (Self::Both, _) | (Self::A, 0) | (Self::B, 1))
     }
 }
 
@@ -105,6 +106,7 @@ impl Compare {
         Ok((comparison, problem))
     }
 
+    /// Starts one cluster per side, and enables authentication on those selected by `--auth`.
     async fn start(&self, stop: &Stop) -> Result<Vec<Cluster>, Failure> {
         let options = self.plan.cluster_options(self.tls.read().map_err(Failure::setup)?, stop);
 
@@ -119,6 +121,8 @@ impl Compare {
         Ok(clusters)
     }
 
+    /// Measures one case on each side and adds the outcomes to `comparison`. Returns the reason if
+    /// a run failed its checks.
     async fn measure(
         &self,
         case: Case,
@@ -142,6 +146,7 @@ impl Compare {
                 ));
             }
 
+            // An interrupted run is not comparable, so the whole case is left out.
             if stop.is_set() {
                 return Ok(None);
             }
@@ -151,6 +156,7 @@ impl Compare {
             outcomes.push((side, outcome));
         }
 
+        // Every second round measures B first, but the comparison expects A first.
         outcomes.sort_by_key(|(side, _)| *side);
         comparison.add(case.clients, &outcomes.into_iter().map(|(_, outcome)| outcome).collect::<Vec<_>>());
         Ok(problem)
@@ -169,7 +175,7 @@ mod tests {
         let base = ["tenure-bench", "compare", "--a", "etcd --data-dir {dir}", "--b", "/x/tenured {client}"];
         match Flags::try_parse_from(base.iter().chain(extra_args)).unwrap().command {
             Command::Comparison(ComparisonCommand::Compare(compare)) => compare,
-            _ => panic!("compare was parsed as something else"),
+            _ => panic!("expected the compare subcommand"),
         }
     }
 

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 
-use crate::outcome::{Better, Metric, Outcome};
+use crate::outcome::{Better, Metric, Outcome, metric_label};
 use crate::table::{Table, number};
 
 /// The output format of a comparison.
@@ -101,22 +101,23 @@ impl Comparison {
 
     pub(crate) fn render(&self, format: Format) -> String {
         match format {
-            Format::Text => format!("{}\n{}", self.heading("", "\n"), self.table().text()),
-            Format::Markdown => format!("{}\n{}", self.heading("- ", "\n"), self.table().markdown()),
+            Format::Text => format!("{}\n{}", self.heading(""), self.table().text()),
+            Format::Markdown => format!("{}\n{}", self.heading("- "), self.table().markdown()),
             Format::Json => self.json(),
         }
     }
 
-    fn heading(&self, bullet: &str, end: &str) -> String {
+    /// Returns one line per side with its name and command, each prefixed by `bullet`.
+    fn heading(&self, bullet: &str) -> String {
         let mut text = String::new();
         for (letter, (name, command)) in ["A", "B"].iter().zip(self.names.iter().zip(&self.commands)) {
             let command = command.split_whitespace().collect::<Vec<_>>().join(" ");
-            write!(text, "{bullet}{letter} = {name}: `{command}`{end}")
-                .expect("writing to a string succeeds");
+            writeln!(text, "{bullet}{letter} = {name}: `{command}`").expect("writing to a string succeeds");
         }
         text
     }
 
+    /// Builds the table of medians and ratios. With only one side, there are no ratios.
     fn table(&self) -> Table {
         let [a, b] = &self.names[..] else { return self.single_side_table() };
         let headers = ["workload", "clients", "metric", a, b, "B/A", "spread", "better", "rounds"];
@@ -131,7 +132,7 @@ impl Comparison {
             table.row(vec![
                 row.workload.clone(),
                 row.clients.to_string(),
-                format!("{} {}", row.metric, row.unit).trim_end().to_owned(),
+                row.label(),
                 median(&row.a).map(number).unwrap_or_default(),
                 median(&row.b).map(number).unwrap_or_default(),
                 median(&ratios).map(|ratio| format!("{ratio:.2}")).unwrap_or_default(),
@@ -153,7 +154,7 @@ impl Comparison {
             table.row(vec![
                 row.workload.clone(),
                 row.clients.to_string(),
-                format!("{} {}", row.metric, row.unit).trim_end().to_owned(),
+                row.label(),
                 median(&row.a).map(number).unwrap_or_default(),
                 format!("{}-{}", number(min.unwrap_or_default()), number(max.unwrap_or_default())),
                 row.a.len().to_string(),
@@ -162,6 +163,7 @@ impl Comparison {
         table
     }
 
+    /// Serializes the values of all rounds, and adds the medians and ratios to each row.
     fn json(&self) -> String {
         let mut value = serde_json::to_value(self).expect("plain numbers and strings are JSON");
 
@@ -178,6 +180,11 @@ impl Comparison {
 }
 
 impl Row {
+    /// Returns the metric's label and unit, as tables show them.
+    fn label(&self) -> String {
+        format!("{} {}", metric_label(self.metric), self.unit).trim_end().to_owned()
+    }
+
     /// Returns B/A for each round in which A is not zero, in ascending order.
     fn ratios(&self) -> Vec<f64> {
         let mut ratios: Vec<_> =
@@ -192,7 +199,8 @@ impl Row {
         self.better != Better::Neither || self.a != self.b
     }
 
-    /// Returns the side that was better in every round, if there were enough rounds.
+    /// Returns the index of the side that was better in every round, if there were enough rounds.
+    /// `ratios` must be in ascending order.
     fn winner(&self, ratios: &[f64]) -> Option<usize> {
         if ratios.len() < ROUNDS_TO_WIN {
             return None;
@@ -200,11 +208,13 @@ impl Row {
 
         let b_is_higher = ratios.first().is_some_and(|min| *min > 1.0);
         let a_is_higher = ratios.last().is_some_and(|max| *max < 1.0);
-        match (self.better, a_is_higher, b_is_higher) {
-            (Better::Higher, true, _) | (Better::Lower, _, true) => Some(0),
-            (Better::Higher, _, true) | (Better::Lower, true, _) => Some(1),
-            (Better::Neither, ..) | (_, false, false) => None,
-        }
+        let (a_wins, b_wins) = match self.better {
+            Better::Higher => (a_is_higher, b_is_higher),
+            Better::Lower => (b_is_higher, a_is_higher),
+            Better::Neither => return None,
+        };
+
+        if a_wins { Some(0) } else { b_wins.then_some(1) }
     }
 }
 
@@ -226,6 +236,7 @@ mod tests {
     use super::*;
     use crate::outcome::tests::outcome;
 
+    /// Builds a comparison from the operation counts of A and B in each round.
     fn compared(rounds: &[(u64, u64)]) -> Comparison {
         let mut comparison = Comparison::new(
             vec!["etcd".into(), "tenured".into()],

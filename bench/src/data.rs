@@ -51,12 +51,13 @@ pub(crate) struct Keys {
 impl Keys {
     /// Creates `count` keys of `size` bytes. Returns an error if the size is too small.
     pub(crate) fn new(prefix: &str, size: usize, count: u64) -> Result<Self, String> {
-        let needed = (count.max(2) - 1).ilog10() as usize + 1;
+        // The highest key number is `count - 1`, and `ilog10` requires at least 1.
+        let min_digits = (count.max(2) - 1).ilog10() as usize + 1;
         match size.checked_sub(prefix.len()) {
-            Some(digits) if digits >= needed => Ok(Self { prefix: prefix.to_owned(), digits, count }),
+            Some(digits) if digits >= min_digits => Ok(Self { prefix: prefix.to_owned(), digits, count }),
             _ => Err(format!(
                 "{count} keys with prefix {prefix:?} do not fit in {size} bytes: use --key-size {} or more",
-                prefix.len() + needed
+                prefix.len() + min_digits
             )),
         }
     }
@@ -98,6 +99,7 @@ impl Keys {
         (self.numbered(first), end.into())
     }
 
+    /// Returns the prefix followed by `number`, padded with zeros to the key length.
     fn numbered(&self, number: u64) -> Bytes {
         let mut key = Vec::with_capacity(self.prefix.len() + self.digits);
         key.extend_from_slice(self.prefix.as_bytes());

@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_need_a_unit_and_have_a_bound() {
+    fn duration_requires_a_unit_and_is_at_most_24_hours() {
         for (text, ms) in
             [("500ms", 500), ("5s", 5000), ("1.5s", 1500), ("2m", 120_000), ("24h", 86_400_000), ("0s", 0)]
         {

@@ -1,5 +1,5 @@
 //! Measures how long a cluster is unavailable when its leader is killed. Puts and linearizable gets
-//! are sent to every member at a constant rate, even while earlier ones are unanswered. Then the
+//! are sent to every member at a constant rate, even while earlier ones are in flight. Then the
 //! leader is killed. The result is the longest time without a successful call. The killed member is
 //! started again, and once it has caught up, the next round kills the current leader.
 //!
@@ -24,7 +24,7 @@ use crate::tally::{Errors, empty_histogram};
 use crate::usage::Meter;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Time for which a cluster is still observed after it answers again, because another election may
+/// Time for which a cluster is still observed after it has recovered, because another election may
 /// follow.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
@@ -49,6 +49,7 @@ struct Round {
 }
 
 impl Failover {
+    /// Kills the leader `rounds` times under a constant load, and reports the outages.
     pub(crate) async fn measure(&self, cluster: &mut Cluster, session: &Session) -> Result<Outcome, Failure> {
         if session.endpoints.len() < 3 {
             return Err(Failure::setup("failover requires at least 3 members; use --members 3"));
@@ -80,6 +81,7 @@ impl Failover {
         Ok(outcome)
     }
 
+    /// Kills the leader, measures the outage, then restarts the member and lets it catch up.
     async fn round(
         &self,
         cluster: &mut Cluster,
@@ -118,7 +120,7 @@ impl Failover {
         Ok(Round { outage: outage.map(ms), slowest: slowest.map(ms), recovery: ms(started.elapsed()) })
     }
 
-    /// Waits until each of the members has answered a put and a get that were sent after `since`.
+    /// Waits until each of the members has served a put and a get that were sent after `since`.
     async fn wait_until_serving(
         &self,
         stats: &Mutex<ProbeStats>,
@@ -126,17 +128,19 @@ impl Failover {
         since: Instant,
     ) -> Result<(), Failure> {
         loop {
-            let missing = lock_stats(stats).find_unavailable(members, since);
-            let Some(missing) = missing else { return Ok(()) };
+            let unavailable = lock_stats(stats).find_unavailable(members, since);
+            let Some(unavailable) = unavailable else { return Ok(()) };
             if since.elapsed() > self.timeout {
-                return Err(Failure::timed_out(format!("{missing} for {:?}", self.timeout)));
+                return Err(Failure::timed_out(format!("{unavailable} for {:?}", self.timeout)));
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 }
 
+/// Summarizes the rounds: the median and worst outages, and the median recovery time.
 fn round_metrics(rounds: &[Round]) -> Vec<Metric> {
+    // Puts first, then gets, as in the arrays of `Round`.
     let names = [
         ["put away, median", "put away, worst", "put away at the slowest member, median"],
         ["get away, median", "get away, worst", "get away at the slowest member, median"],

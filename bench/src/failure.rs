@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn status_numbers_become_names() {
+    fn status_maps_grpc_code_numbers_to_names() {
         assert_eq!(Failure::status("14", "no leader").to_string(), "Unavailable: no leader");
         assert_eq!(Failure::status("99", "").code, "Unknown");
         assert_eq!(Failure::status("x", "").code, "Unknown");

@@ -111,7 +111,7 @@ pub(crate) struct CommonFlags {
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     clients: u32,
 
-    /// Number of HTTP/2 connections [default: one per 16 clients, equally many per endpoint]
+    /// Number of HTTP/2 connections [default: one per 16 clients, the same number per endpoint]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     connections: Option<u32>,
 
@@ -156,6 +156,7 @@ pub(crate) struct CommonFlags {
 }
 
 impl CommonFlags {
+    /// Builds the workload's session. Fails if a TLS file is invalid or `--key-size` is too small.
     pub(crate) fn session(&self, stop: Stop) -> Result<Session, String> {
         let clients = self.clients as usize;
         let default_duration = if self.total.is_some() { DURATION_WITH_TOTAL } else { DURATION_DEFAULT };
@@ -190,19 +191,19 @@ impl Command {
     /// the error.
     pub(crate) fn into_single(self) -> Result<(CommonFlags, Workload), ComparisonCommand> {
         Ok(match self {
-            Self::Put(single) => (single.common, Workload::Put(single.workload)),
-            Self::Range(single) => (single.common, Workload::Range(single.workload)),
-            Self::Txn(single) => (single.common, Workload::Txn(single.workload)),
-            Self::Lease(single) => (single.common, Workload::Lease(single.workload)),
-            Self::Keepalive(single) => (single.common, Workload::Keepalive(single.workload)),
-            Self::Watch(single) => (single.common, Workload::Watch(single.workload)),
-            Self::Expiry(single) => (single.common, Workload::Expiry(single.workload)),
-            Self::MassExpiry(single) => (single.common, Workload::MassExpiry(single.workload)),
-            Self::Registry(single) => (single.common, Workload::Registry(single.workload)),
-            Self::Lock(single) => (single.common, Workload::Lock(single.workload)),
-            Self::Idle(single) => (single.common, Workload::Idle(single.workload)),
-            Self::Load(single) => (single.common, Workload::Load(single.workload)),
-            Self::Login(single) => (single.common, Workload::Login(single.workload)),
+            Self::Put(flags) => (flags.common, Workload::Put(flags.workload)),
+            Self::Range(flags) => (flags.common, Workload::Range(flags.workload)),
+            Self::Txn(flags) => (flags.common, Workload::Txn(flags.workload)),
+            Self::Lease(flags) => (flags.common, Workload::Lease(flags.workload)),
+            Self::Keepalive(flags) => (flags.common, Workload::Keepalive(flags.workload)),
+            Self::Watch(flags) => (flags.common, Workload::Watch(flags.workload)),
+            Self::Expiry(flags) => (flags.common, Workload::Expiry(flags.workload)),
+            Self::MassExpiry(flags) => (flags.common, Workload::MassExpiry(flags.workload)),
+            Self::Registry(flags) => (flags.common, Workload::Registry(flags.workload)),
+            Self::Lock(flags) => (flags.common, Workload::Lock(flags.workload)),
+            Self::Idle(flags) => (flags.common, Workload::Idle(flags.workload)),
+            Self::Load(flags) => (flags.common, Workload::Load(flags.workload)),
+            Self::Login(flags) => (flags.common, Workload::Login(flags.workload)),
             Self::Comparison(command) => return Err(command),
         })
     }
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_above_zero() {
+    fn rate_must_be_positive_and_finite() {
         assert_eq!(rate("0.5"), Ok(0.5));
         for text in ["0", "-1", "NaN", "inf", "x"] {
             assert!(rate(text).is_err(), "{text}");

@@ -59,12 +59,13 @@ impl FromStr for Endpoint {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let tls = text.strip_prefix("https://");
-        let bare = tls.or_else(|| text.strip_prefix("http://")).unwrap_or(text).trim_end_matches('/');
-        let authority = Authority::from_str(bare)
+        let https_address = text.strip_prefix("https://");
+        let address =
+            https_address.or_else(|| text.strip_prefix("http://")).unwrap_or(text).trim_end_matches('/');
+        let authority = Authority::from_str(address)
             .map_err(|error| format!("invalid endpoint {text}: {error}; expected host:port"))?;
         match authority.port() {
-            Some(_) => Ok(Self { authority, is_tls: tls.is_some(), access: Arc::default() }),
+            Some(_) => Ok(Self { authority, is_tls: https_address.is_some(), access: Arc::default() }),
             None => Err(format!("endpoint {text} has no port; expected host:port")),
         }
     }
@@ -103,7 +104,8 @@ impl Connection {
                 .access
                 .tls
                 .clone()
-                .ok_or_else(|| connect_error("https needs --cacert".to_owned()))?;
+                .ok_or_else(|| connect_error("https endpoints require --cacert".to_owned()))?;
+            // A server name has no brackets around an IPv6 address.
             let host = endpoint.authority.host().trim_matches(['[', ']']).to_owned();
             let name = ServerName::try_from(host).map_err(|error| connect_error(error.to_string()))?;
             let socket = TlsConnector::from(tls)
@@ -166,10 +168,12 @@ pub(crate) struct Method {
 impl Method {
     /// Calls the method and returns the response message, not decoded.
     pub(crate) async fn call(&mut self, message: &impl Message) -> Result<Bytes, Failure> {
+        let end_of_stream = true;
         let (response, mut body) = self.start().await?;
-        body.send_data(frame(message), true).map_err(from_h2)?;
+        body.send_data(frame(message), end_of_stream).map_err(from_h2)?;
 
         let (head, mut body) = response.await.map_err(from_h2)?.into_parts();
+        // A call that fails at once has its status in the headers instead of the trailers.
         if let Some(status) = status_of(&head.headers) {
             status?;
         }
@@ -178,6 +182,7 @@ impl Method {
         while let Some(chunk) = body.data().await {
             let chunk = chunk.map_err(from_h2)?;
             body.flow_control().release_capacity(chunk.len()).map_err(from_h2)?;
+            // Most responses arrive in one chunk, which is then not copied.
             payload = if payload.is_empty() { chunk } else { append(payload, &chunk) };
         }
 
@@ -201,13 +206,16 @@ impl Method {
     /// Sends a single request, and returns the stream of its responses.
     pub(crate) async fn send(&mut self, message: &impl Message) -> Result<Incoming, Failure> {
         let (mut outgoing, incoming) = self.open().await?;
-        outgoing.body.send_data(frame(message), true).map_err(from_h2)?;
+        let end_of_stream = true;
+        outgoing.body.send_data(frame(message), end_of_stream).map_err(from_h2)?;
         Ok(incoming)
     }
 
+    /// Waits until the connection accepts another stream, and sends the request headers.
     async fn start(&mut self) -> Result<(ResponseFuture, SendStream<Bytes>), Failure> {
         poll_fn(|context| self.requests.poll_ready(context)).await.map_err(from_h2)?;
-        self.requests.send_request(self.head.clone(), false).map_err(from_h2)
+        let end_of_stream = false;
+        self.requests.send_request(self.head.clone(), end_of_stream).map_err(from_h2)
     }
 }
 
@@ -217,9 +225,10 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
-    /// Queues a message. The queue is unbounded, so callers must limit their unanswered messages.
+    /// Queues a message. The queue is unbounded, so callers must limit their messages in flight.
     pub(crate) fn send(&mut self, message: &impl Message) -> Result<(), Failure> {
-        self.body.send_data(frame(message), false).map_err(from_h2)
+        let end_of_stream = false;
+        self.body.send_data(frame(message), end_of_stream).map_err(from_h2)
     }
 }
 
@@ -256,11 +265,13 @@ impl Incoming {
         Ok(bytes)
     }
 
+    /// Returns the next chunk of the body, or `None` if the stream has ended without an error.
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, Failure> {
         loop {
             match &mut self.source {
                 Source::Opening(response) => {
                     let (head, body) = response.await.map_err(from_h2)?.into_parts();
+                    // A status in the headers means that no body follows.
                     if let Some(status) = status_of(&head.headers) {
                         return status.map(|()| None);
                     }
@@ -294,22 +305,25 @@ fn append(bytes: Bytes, chunk: &[u8]) -> Bytes {
     buffer.freeze()
 }
 
+/// Encodes a message with the gRPC prefix: a compression flag of 0, and the length.
 fn frame(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + length);
     buffer.put_u8(0);
     buffer.put_u32(u32::try_from(length).expect("flags bound requests far below 4 GiB"));
-    message.encode(&mut buffer).expect("the buffer has room for the message");
+    message.encode(&mut buffer).expect("the buffer has enough capacity");
     buffer.freeze()
 }
 
+/// Removes the first message from `unread`. Returns `None` if the message is still incomplete.
 fn take_message(unread: &mut BytesMut) -> Result<Option<Bytes>, Failure> {
-    let Some(length) = unread.get(1..PREFIX_BYTES) else { return Ok(None) };
-    let length = length.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
-    if unread[0] != 0 || length > MESSAGE_BYTES_MAX {
+    let Some(mut prefix) = unread.get(..PREFIX_BYTES) else { return Ok(None) };
+    let compression_flag = prefix.get_u8();
+    let length = prefix.get_u32() as usize;
+
+    if compression_flag != 0 || length > MESSAGE_BYTES_MAX {
         return Err(Failure::malformed(format!(
-            "invalid gRPC frame: compression flag {}, length {length}",
-            unread[0]
+            "invalid gRPC frame: compression flag {compression_flag}, length {length}"
         )));
     }
     if unread.len() < PREFIX_BYTES + length {
@@ -320,6 +334,7 @@ fn take_message(unread: &mut BytesMut) -> Result<Option<Bytes>, Failure> {
     Ok(Some(unread.split_to(length).freeze()))
 }
 
+/// Returns the result that `grpc-status` reports, or `None` if that header is missing.
 fn status_of(headers: &HeaderMap) -> Option<Result<(), Failure>> {
     let code = headers.get("grpc-status")?;
     if code == "0" {
@@ -343,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_host_and_port() {
+    fn endpoint_requires_host_and_port() {
         for text in ["127.0.0.1:2379", "http://127.0.0.1:2379", "http://127.0.0.1:2379/"] {
             assert_eq!(text.parse::<Endpoint>().unwrap().to_string(), "127.0.0.1:2379");
         }

@@ -96,6 +96,7 @@ fn main() -> ExitCode {
     ExitCode::from(code)
 }
 
+/// Runs one workload and prints its report. Returns the reason if the run failed its checks.
 async fn run_workload(common: &CommonFlags, workload: &Workload) -> Result<Option<String>, Failure> {
     let stop =
         Stop::on_signals().map_err(|error| Failure::setup(format!("cannot listen for signals: {error}")))?;
@@ -106,6 +107,7 @@ async fn run_workload(common: &CommonFlags, workload: &Workload) -> Result<Optio
     Ok(outcome.failure_reason(common.max_error_share))
 }
 
+/// Runs a comparison and prints its results, even partial ones. Returns its problem, if any.
 async fn run_comparison(
     run: impl AsyncFnOnce(Stop) -> Result<(Comparison, Option<String>), Failure>,
     format: Format,

@@ -34,6 +34,7 @@ pub(crate) struct Outcome {
 /// One number of the results.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Metric {
+    /// Stable identifier in the JSON output. Tables show its [`metric_label`].
     pub(crate) name: &'static str,
     pub(crate) unit: &'static str,
     pub(crate) value: f64,
@@ -62,6 +63,35 @@ impl Metric {
 
     pub(crate) fn neutral(name: &'static str, unit: &'static str, value: f64) -> Self {
         Self { name, unit, value, better: Better::Neither }
+    }
+}
+
+/// Returns the label of a metric in human-readable output. Unclear names get a separate label,
+/// because renaming them would break consumers of the JSON output.
+pub(crate) fn metric_label(name: &str) -> &str {
+    match name {
+        "put away, median" => "put outage, median",
+        "put away, worst" => "put outage, worst",
+        "put away at the slowest member, median" => "put outage at the slowest member, median",
+        "get away, median" => "get outage, median",
+        "get away, worst" => "get outage, worst",
+        "get away at the slowest member, median" => "get outage at the slowest member, median",
+        "back and caught up, median" => "restart and catch-up time, median",
+        "caught up" => "catch-up time",
+        "rate kept" => "write rate during catch-up",
+        "writes before" => "writes with all members",
+        "writes without it" => "writes without the follower",
+        "peak RSS of the others" => "peak RSS of the other members",
+        "last late" => "max expiry delay",
+        "early" => "expired early",
+        "never" => "never expired",
+        "first due to last gone" => "time to expire all leases",
+        "log entries to count them" => "extra log entries before expiry",
+        "log entries to remove them" => "extra log entries during expiry",
+        "RSS held" => "RSS while idle",
+        "RSS for each" => "RSS per object",
+        "CPU held" => "CPU while idle",
+        _ => name,
     }
 }
 
@@ -116,11 +146,14 @@ impl Outcome {
             metrics.push(Metric::lower("p99", "µs", self.latency.value_at_quantile(0.99) as f64));
         }
 
-        if let Some(cpu_us) = self.server_cpu_us().filter(|_| self.has_throughput) {
-            metrics.push(Metric::lower("server CPU", "µs/op", cpu_us));
-        }
-        if let Some(cpu_us) = self.busiest_thread_us().filter(|_| self.has_throughput) {
-            metrics.push(Metric::lower("busiest thread", "µs/op", cpu_us));
+        // CPU time per operation is meaningless for a workload that waits for timers.
+        if self.has_throughput {
+            if let Some(cpu_us) = self.server_cpu_us() {
+                metrics.push(Metric::lower("server CPU", "µs/op", cpu_us));
+            }
+            if let Some(cpu_us) = self.busiest_thread_us() {
+                metrics.push(Metric::lower("busiest thread", "µs/op", cpu_us));
+            }
         }
         if let Some(server) = self.usage.server {
             metrics.push(Metric::lower("peak RSS", "MiB", server.peak_rss_bytes as f64 / MIB));
@@ -142,11 +175,12 @@ impl Outcome {
             return Some(format!("no operation succeeded; {errors} errors {example}"));
         }
 
+        // A caller that is disconnected or hangs sends no more requests, so a single such error
+        // invalidates the run.
+        let has_lost_caller =
+            self.errors.0.contains_key(DISCONNECTED) || self.errors.0.contains_key(UNANSWERED);
         let share = errors as f64 / (errors + self.operations) as f64;
-        if share > error_share_max
-            || self.errors.0.contains_key(DISCONNECTED)
-            || self.errors.0.contains_key(UNANSWERED)
-        {
+        if share > error_share_max || has_lost_caller {
             return Some(format!("{errors} errors ({:.3} % of requests), mostly {example}", share * 100.0));
         }
         None
@@ -161,6 +195,7 @@ pub(crate) mod tests {
     use crate::tally::Counts;
     use std::time::Duration;
 
+    /// Returns the outcome of `operations` puts in 2 s, with latencies from 100 µs upwards.
     pub(crate) fn outcome(operations: u64) -> Outcome {
         let mut counts = Counts::default();
         for index in 0..operations {

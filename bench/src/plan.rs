@@ -92,7 +92,7 @@ pub(crate) struct Plan {
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     failover_rounds: u32,
 
-    /// Puts, and as many gets, that `failover` sends to each member per second
+    /// Rate of puts, and of gets, per member and second for `failover`
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     failover_rate: u32,
 
@@ -187,6 +187,7 @@ impl Plan {
         self.dir.clone().unwrap_or_else(std::env::temp_dir)
     }
 
+    /// Returns one case per workload and client count, or a single one if the count does not apply.
     pub(crate) fn cases(&self) -> Vec<Case> {
         let cases = |kind: &Kind| {
             let sizes = if kind.scales_with_clients() {
@@ -199,6 +200,7 @@ impl Plan {
         self.workloads.iter().flat_map(cases).collect()
     }
 
+    /// Runs one case against the cluster of one side.
     pub(crate) async fn measure(
         &self,
         case: Case,
@@ -226,8 +228,10 @@ impl Plan {
         }
     }
 
+    /// Builds the load settings of one case for a running cluster.
     fn session(&self, case: Case, cluster: &Cluster, stop: &Stop) -> Result<Session, String> {
         let (clients, warmup, duration, keys) = match case.kind {
+            // The client count is the number of watchers here; the number of writers is fixed.
             Kind::Watch => (PUTTERS, self.warmup, self.duration, self.data.keys),
             Kind::Restart => (case.clients, Duration::ZERO, RESTART_LOAD_TIMEOUT, self.restart_keys),
             _ => (case.clients, self.warmup, self.duration, self.data.keys),
@@ -251,11 +255,12 @@ impl Plan {
         })
     }
 
-    fn action(&self, case: Case, endpoints: usize) -> Action {
+    /// Returns the action for a case, with the workload's parameters taken from the plan.
+    fn action(&self, case: Case, endpoint_count: usize) -> Action {
         let range = range::Range::default;
         let idle = |kind| idle::Idle { kind, count: self.idle_count, streams: None, hold: self.duration };
-        // The clients are split into streams, each with a window of unanswered renewals.
-        let window = case.clients.div_ceil(connections_for(case.clients, endpoints)) as u32;
+        // The clients are split into streams, each with a window of renewals in flight.
+        let window = case.clients.div_ceil(connections_for(case.clients, endpoint_count)) as u32;
 
         Action::Workload(match case.kind {
             Kind::Put => Workload::Put(put::Put { sequential: false }),

@@ -1,5 +1,5 @@
 //! Sends puts and gets to each member at a constant rate. It records when each member last
-//! answered, and the longest time without an answer. Broken connections are replaced.
+//! responded, and the longest time without a response. Broken connections are replaced.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use crate::tally::Counts;
 /// Time limit of a call. It is longer than the server's own request timeout, so that the server's
 /// error is received.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of unanswered calls per probe. At this limit no further calls are sent.
+/// Maximum number of calls in flight per probe. At this limit no further calls are sent.
 const CALLS_MAX: usize = 10_000;
 
 /// The type of a call.
@@ -52,12 +52,14 @@ impl GapTracker {
         Self { last: now, longest: Duration::ZERO, sent: None }
     }
 
+    /// Records a successful call that was sent at `sent`, which ends the current gap.
     fn record(&mut self, sent: Instant, now: Instant) {
         self.longest = self.longest(now);
         self.last = now;
         self.sent = self.sent.max(Some(sent));
     }
 
+    /// Returns the longest gap between successes, including the one that is still open at `now`.
     fn longest(&self, now: Instant) -> Duration {
         self.longest.max(now.saturating_duration_since(self.last))
     }
@@ -94,13 +96,18 @@ impl ProbeStats {
         [longest(Kind::Put), longest(Kind::Get)].map(Option::unwrap_or_default)
     }
 
-    /// Returns a description of a member that has not answered a call sent after `since`, or `None`
+    /// Returns a description of a member that has not served a call sent after `since`, or `None`
     /// if all have.
     pub(crate) fn find_unavailable(&self, members: &[usize], since: Instant) -> Option<String> {
-        let kinds = members.iter().flat_map(|member| KINDS.map(|(kind, name)| (*member, kind, name)));
-        let mut unavailable =
-            kinds.filter(|(member, kind, _)| self.members[*member][*kind as usize].sent < Some(since));
-        unavailable.next().map(|(member, _, name)| format!("no {name} succeeded at member {member}"))
+        for &member in members {
+            for (kind, name) in KINDS {
+                let tracker = &self.members[member][kind as usize];
+                if tracker.sent.is_none_or(|sent| sent < since) {
+                    return Some(format!("no {name} succeeded at member {member}"));
+                }
+            }
+        }
+        None
     }
 
     /// Removes and returns the latencies of successful calls, and the failures.
@@ -122,7 +129,7 @@ pub(crate) fn start(session: &Session, rate: u32, stats: &Arc<Mutex<ProbeStats>>
                 stats: stats.clone(),
                 keys: session.keys.clone(),
                 values: session.values(),
-                rng: session.rng(2 * member + kind as usize),
+                rng: session.rng(KINDS.len() * member + kind as usize),
             };
             probes.spawn(probe.run(Duration::from_secs(1) / rate));
         }
@@ -141,6 +148,7 @@ struct Probe {
 }
 
 impl Probe {
+    /// Sends one call every `period` without waiting for earlier ones, and reconnects as needed.
     async fn run(mut self, period: Duration) {
         let mut ticks = interval(period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -154,7 +162,7 @@ impl Probe {
         loop {
             ticks.tick().await;
             while let Some(joined) = calls.try_join_next() {
-                if joined.is_ok_and(|broken| broken == Some(generation)) {
+                if joined.is_ok_and(|broken_generation| broken_generation == Some(generation)) {
                     connection = None;
                 }
             }
@@ -167,13 +175,15 @@ impl Probe {
                 generation += 1;
             }
 
-            if let Some(connection) = connection.as_ref().filter(|_| calls.len() < CALLS_MAX) {
+            if let Some(connection) = &connection
+                && calls.len() < CALLS_MAX
+            {
                 calls.spawn(self.call(connection, generation));
             }
         }
     }
 
-    /// Sends one call. Returns the connection's number if the connection is broken.
+    /// Sends one call and records its result. Returns `generation` if the connection is broken.
     fn call(
         &mut self,
         connection: &Connection,

@@ -92,11 +92,16 @@ fn ticks_to_duration(ticks: u64) -> Duration {
 /// Returns the sum of fields 14 and 15 of `/proc/PID/stat`. The second field, the name in
 /// parentheses, may itself contain spaces and parentheses.
 fn cpu_ticks(stat: &str) -> Option<u64> {
-    let mut after_name = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(11);
-    let mut ticks = || after_name.next()?.parse::<u64>().ok();
-    Some(ticks()? + ticks()?)
+    // The fields after the name start with field 3.
+    let (_, after_name) = stat.rsplit_once(')')?;
+    let mut fields = after_name.split_ascii_whitespace().skip(11);
+
+    let user_ticks: u64 = fields.next()?.parse().ok()?;
+    let system_ticks: u64 = fields.next()?.parse().ok()?;
+    Some(user_ticks + system_ticks)
 }
 
+/// Returns a field of `/proc/PID/status` in bytes. `name` includes the colon.
 fn status_bytes(status: &str, name: &str) -> Option<u64> {
     let kilobytes = status.lines().find_map(|line| line.strip_prefix(name))?.trim().strip_suffix(" kB")?;
     kilobytes.parse::<u64>().ok().map(|kb| kb * 1024)

@@ -47,6 +47,7 @@ impl Drop for Bar {
     }
 }
 
+/// Creates a bar, and spawns the task that redraws it from the counter `done`.
 fn draw(
     label: &'static str,
     total: Option<u64>,
@@ -54,7 +55,7 @@ fn draw(
     done: Arc<AtomicU64>,
 ) -> (ProgressBar, AbortHandle) {
     let milliseconds = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let style = ProgressStyle::with_template("{prefix:>14} {wide_bar} {msg}").expect("a constant template");
+    let style = ProgressStyle::with_template("{prefix:>14} {wide_bar} {msg}").expect("the template is valid");
     let bar = ProgressBar::new(total.unwrap_or(milliseconds)).with_style(style).with_prefix(label);
 
     let task_bar = bar.clone();

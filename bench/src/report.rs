@@ -7,7 +7,7 @@ use std::io::Write as _;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::outcome::{MIB, Metric, Outcome};
+use crate::outcome::{MIB, Metric, Outcome, metric_label};
 use crate::table::{Table, number};
 use crate::tally::Errors;
 
@@ -24,16 +24,18 @@ pub(crate) fn print_stderr(text: &str) {
 
 /// Returns the metrics on one line.
 pub(crate) fn summary(metrics: &[Metric]) -> String {
-    let part = |metric: &Metric| {
-        format!("{} {} {}", metric.name, number(metric.value), metric.unit).trim_end().to_owned()
+    let format_metric = |metric: &Metric| {
+        format!("{} {} {}", metric_label(metric.name), number(metric.value), metric.unit)
+            .trim_end()
+            .to_owned()
     };
-    metrics.iter().map(part).collect::<Vec<_>>().join(", ")
+    metrics.iter().map(format_metric).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the table of one outcome.
 pub(crate) fn text(outcome: &Outcome) -> String {
-    let mut lines = Table::new(2, &[]);
-    lines.row(vec![
+    let mut table = Table::new(2, &[]);
+    table.row(vec![
         outcome.workload.clone(),
         format!("{} clients, {} connections", outcome.clients, outcome.connections),
     ]);
@@ -42,8 +44,8 @@ pub(crate) fn text(outcome: &Outcome) -> String {
     let seconds = outcome.usage.elapsed.as_secs_f64();
     let rate =
         if outcome.has_throughput { format!(": {}/s", number(outcome.per_second())) } else { String::new() };
-    lines.row(vec![outcome.unit.to_owned(), format!("{operations} in {seconds:.2} s{rate}")]);
-    lines.row(vec!["errors".to_owned(), errors_text(&outcome.errors)]);
+    table.row(vec![outcome.unit.to_owned(), format!("{operations} in {seconds:.2} s{rate}")]);
+    table.row(vec!["errors".to_owned(), errors_text(&outcome.errors)]);
 
     if let Some(server) = outcome.usage.server {
         let cpu = cpu_text(
@@ -52,27 +54,31 @@ pub(crate) fn text(outcome: &Outcome) -> String {
         );
         let peak = number(server.peak_rss_bytes as f64 / MIB);
         let rss = number(server.rss_bytes as f64 / MIB);
-        lines.row(vec!["server".to_owned(), format!("{cpu}; peak RSS {peak} MiB, RSS {rss} MiB")]);
+        table.row(vec!["server".to_owned(), format!("{cpu}; peak RSS {peak} MiB, RSS {rss} MiB")]);
         if let Some(us) = outcome.busiest_thread_us().filter(|_| outcome.has_throughput) {
-            let text = format!("CPU {} µs/op, the limit on a machine with many cores", number(us));
-            lines.row(vec!["busiest thread".to_owned(), text]);
+            let text = format!("CPU {} µs/op, which limits throughput on many cores", number(us));
+            table.row(vec!["busiest thread".to_owned(), text]);
         }
     }
 
     let client_cores = outcome.usage.client_cpu.as_secs_f64() / seconds;
-    lines.row(vec![
+    table.row(vec![
         "client".to_owned(),
         cpu_text(outcome.has_throughput.then(|| outcome.client_cpu_us()), client_cores),
     ]);
 
     for metric in &outcome.extra_metrics {
-        lines.row(vec![metric.name.to_owned(), format!("{} {}", number(metric.value), metric.unit)]);
+        table.row(vec![
+            metric_label(metric.name).to_owned(),
+            format!("{} {}", number(metric.value), metric.unit),
+        ]);
     }
     for violation in &outcome.violations {
-        lines.row(vec!["BROKEN".to_owned(), violation.clone()]);
+        table.row(vec!["BROKEN".to_owned(), violation.clone()]);
     }
 
-    let mut text = lines.text().trim_start().to_owned();
+    // The table has no headers, so its first line is empty.
+    let mut text = table.text().trim_start().to_owned();
     if !outcome.kinds.is_empty() {
         text.push_str(&latencies(outcome).text());
     }
@@ -211,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_one_line_with_the_same_numbers() {
+    fn json_report_is_one_line_with_all_results() {
         let text = json(&outcome(1000));
         assert_eq!(text.lines().count(), 1);
         let value: serde_json::Value = serde_json::from_str(&text).unwrap();

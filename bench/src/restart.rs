@@ -44,6 +44,7 @@ pub(crate) async fn measure(
     let loaded = Sample::of(&cluster.process_ids())?;
     let signal = if stop_signal == StopSignal::Kill { Signal::KILL } else { Signal::TERM };
 
+    // The downtime lasts from the start of the processes to the first successful read.
     let started = cluster.restart(signal).await?;
     let endpoint = session.endpoints[0].clone();
     let last_key = session.keys.key(outcome.operations.saturating_sub(1));
@@ -57,10 +58,11 @@ pub(crate) async fn measure(
     let downtime = started.elapsed();
     let restarted = Sample::of(&cluster.process_ids())?;
 
+    // Every acknowledged write must have survived the restart.
     let (key, range_end) = session.keys.all();
-    let count = RangeRequest { key, range_end, count_only: true, ..Default::default() };
+    let count_request = RangeRequest { key, range_end, count_only: true, ..Default::default() };
     let key_count =
-        decode::<RangeResponse>(connection.method(RANGE).call(&count).await?)?.count.unsigned_abs();
+        decode::<RangeResponse>(connection.method(RANGE).call(&count_request).await?)?.count.unsigned_abs();
     if key_count < outcome.operations {
         outcome.violations.push(format!(
             "{} of {} keys were lost in the restart",

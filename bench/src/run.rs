@@ -107,6 +107,7 @@ impl Run {
         tasks
     }
 
+    /// Sends one request per ticket, until the run is over or the caller's connection is lost.
     async fn run_caller<C: Caller>(self: Arc<Self>, caller_id: usize, mut caller: C) {
         while let Some(ticket) = self.next_ticket() {
             self.wait_until_due(ticket).await;
@@ -135,6 +136,7 @@ impl Run {
             return None;
         }
 
+        // With a rate, tickets follow a fixed schedule. Otherwise each one is due at once.
         let due =
             self.limit.rate.map_or(now, |rate| self.start + Duration::from_secs_f64(number as f64 / rate));
         (due < self.deadline).then_some(Ticket { number, due })
@@ -178,6 +180,7 @@ impl Run {
         tasks: JoinSet<()>,
         tail: impl Future<Output = ()>,
     ) -> Result<Measured, Failure> {
+        // CPU time is measured only from the end of the warm-up.
         if Instant::now() < self.measured_from {
             tokio::select! {
                 () = sleep_until(self.measured_from.into()) => {}
@@ -191,6 +194,7 @@ impl Run {
         Ok(Measured { usage: meter.end()?, counts: self.tally.take() })
     }
 
+    /// Waits for the tasks until [`GRACE`] after the end of the run, then aborts the rest.
     async fn join(&self, mut tasks: JoinSet<()>) {
         let overdue = async {
             tokio::select! {
@@ -211,7 +215,9 @@ impl Run {
                 },
                 () = &mut overdue => {
                     let failure = Failure::timed_out(format!("no response within {GRACE:?} after the end of the run"));
-                    for caller_id in 0..tasks.len() { self.record_failure(caller_id, &failure); }
+                    for caller_id in 0..tasks.len() {
+                        self.record_failure(caller_id, &failure);
+                    }
                     return tasks.shutdown().await;
                 }
             }

@@ -114,13 +114,15 @@ impl Session {
         }
     }
 
-    /// Returns the random generator for caller number `stream`. It depends only on the seed.
+    /// Returns the random generator for caller number `stream`, reproducible from the seed.
     pub(crate) fn rng(&self, stream: usize) -> SmallRng {
+        // The multiplier (2^64 / golden ratio) keeps the streams of adjacent seeds apart.
         SmallRng::seed_from_u64(
             self.load.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(stream as u64),
         )
     }
 
+    /// Returns the pool of random values, generated from a stream that no caller uses.
     pub(crate) fn values(&self) -> Values {
         Values::new(self.value_size, &mut self.rng(usize::MAX))
     }

@@ -11,15 +11,15 @@ pub(crate) struct SideFlags {
     #[arg(long)]
     a: Template,
 
-    /// Command line of server B; without it A is measured alone
+    /// Command line of server B; if omitted, only server A is measured
     #[arg(long)]
     b: Option<Template>,
 
-    /// Name of A [default: its program's name]
+    /// Name of server A in the results [default: the name of its executable]
     #[arg(long)]
     name_a: Option<String>,
 
-    /// Name of B [default: its program's name]
+    /// Name of server B in the results [default: the name of its executable]
     #[arg(long)]
     name_b: Option<String>,
 }
@@ -39,6 +39,7 @@ impl SideFlags {
     /// Returns the indexes of the sides in the order in which a round measures them.
     pub(crate) fn order(&self, round: u32) -> Vec<usize> {
         let mut order: Vec<_> = (0..self.templates().count()).collect();
+        // Alternating the order cancels out any advantage of running first.
         if !round.is_multiple_of(2) {
             order.reverse();
         }
@@ -59,10 +60,12 @@ pub(crate) struct FormatFlags {
 
 impl FormatFlags {
     pub(crate) fn format(&self) -> Format {
-        match (self.json, self.markdown) {
-            (true, _) => Format::Json,
-            (_, true) => Format::Markdown,
-            _ => Format::Text,
+        if self.json {
+            Format::Json
+        } else if self.markdown {
+            Format::Markdown
+        } else {
+            Format::Text
         }
     }
 }

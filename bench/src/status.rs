@@ -23,7 +23,7 @@ pub(crate) async fn fetch(endpoint: &Endpoint) -> Result<StatusResponse, Failure
     timeout(RESPONSE_TIMEOUT, request).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
-/// Checks that the member knows a leader and answers a linearizable read.
+/// Checks that the member knows a leader and serves a linearizable read.
 pub(crate) async fn check_ready(endpoint: &Endpoint) -> Result<(), Failure> {
     if fetch(endpoint).await?.leader == 0 {
         return Err(Failure::wrong_response("the member has no leader yet"));
@@ -38,7 +38,10 @@ pub(crate) async fn find_leader(endpoints: &[Endpoint]) -> Result<usize, Failure
     let mut leaders = Vec::new();
     for (number, endpoint) in endpoints.iter().enumerate() {
         let Ok(status) = fetch(endpoint).await else { continue };
-        if status.leader != 0 && status.header.is_some_and(|header| header.member_id == status.leader) {
+        // A leader ID of 0 means that the member knows no leader.
+        let is_leader =
+            status.leader != 0 && status.header.is_some_and(|header| header.member_id == status.leader);
+        if is_leader {
             leaders.push((status.raft_term, number));
         }
     }

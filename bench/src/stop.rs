@@ -5,6 +5,9 @@ use tokio::sync::watch;
 
 use crate::child;
 
+/// Exit code by which shells report SIGINT.
+const EXIT_INTERRUPTED: i32 = 130;
+
 /// A handle to the stop signal, for every task that waits or repeats.
 #[derive(Clone)]
 pub(crate) struct Stop(watch::Receiver<bool>);
@@ -25,9 +28,11 @@ impl Stop {
                     _ = terminate.recv() => {}
                     _ = hang_up.recv() => {}
                 }
-                if sender.send_replace(true) {
+
+                let was_stopping = sender.send_replace(true);
+                if was_stopping {
                     child::kill_all();
-                    std::process::exit(130);
+                    std::process::exit(EXIT_INTERRUPTED);
                 }
             }
         });
@@ -41,6 +46,7 @@ impl Stop {
     /// Waits until the stop signal is set.
     pub(crate) async fn wait(&self) {
         if self.0.clone().wait_for(|is_set| *is_set).await.is_err() {
+            // The sender is gone, so the signal can never be set.
             std::future::pending::<()>().await;
         }
     }

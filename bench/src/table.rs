@@ -20,29 +20,19 @@ impl Table {
     /// Returns the table with two spaces between columns.
     pub(crate) fn text(&self) -> String {
         let widths = self.widths();
-        let line = |row: &Vec<String>| {
-            let cells = row
-                .iter()
-                .zip(&widths)
-                .enumerate()
-                .map(|(index, (cell, width))| self.pad(index, cell, *width));
-            cells.collect::<Vec<_>>().join("  ").trim_end().to_owned() + "\n"
-        };
-        self.rows.iter().map(line).collect()
+        let format_row =
+            |row: &Vec<String>| format!("{}\n", self.pad_row(row, &widths).join("  ").trim_end());
+        self.rows.iter().map(format_row).collect()
     }
 
     pub(crate) fn markdown(&self) -> String {
         let widths = self.widths();
         let mut lines = Vec::new();
         for row in &self.rows {
-            let cells = row
-                .iter()
-                .zip(&widths)
-                .enumerate()
-                .map(|(index, (cell, width))| self.pad(index, cell, *width));
-            lines.push(format!("| {} |\n", cells.collect::<Vec<_>>().join(" | ")));
+            lines.push(format!("| {} |\n", self.pad_row(row, &widths).join(" | ")));
         }
 
+        // The colons in the rule under the headers set each column's alignment.
         let rule = widths.iter().enumerate().map(|(index, width)| {
             let dashes = "-".repeat(width.saturating_sub(1).max(2));
             if index < self.left { format!(":{dashes}") } else { format!("{dashes}:") }
@@ -51,12 +41,17 @@ impl Table {
         lines.concat()
     }
 
+    /// Returns the width of each column's longest cell, in characters.
     fn widths(&self) -> Vec<usize> {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let width = |index: usize| {
             self.rows.iter().filter_map(|row| row.get(index)).map(|cell| cell.chars().count()).max()
         };
         (0..columns).map(|index| width(index).unwrap_or(0)).collect()
+    }
+
+    fn pad_row(&self, row: &[String], widths: &[usize]) -> Vec<String> {
+        row.iter().enumerate().map(|(column, cell)| self.pad(column, cell, widths[column])).collect()
     }
 
     fn pad(&self, column: usize, cell: &str, width: usize) -> String {
@@ -75,6 +70,7 @@ pub(crate) fn number(value: f64) -> String {
     }
 }
 
+/// Formats an integer with commas as thousands separators.
 fn grouped(value: i64) -> String {
     let digits = value.unsigned_abs().to_string();
     let mut text = String::from(if value < 0 { "-" } else { "" });

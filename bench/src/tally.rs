@@ -56,13 +56,14 @@ impl Tally {
         sum
     }
 
-    fn with_shard(&self, caller_id: usize, count: impl FnOnce(&mut Counts)) {
+    fn with_shard(&self, caller_id: usize, update: impl FnOnce(&mut Counts)) {
         let shard = &self.shards[caller_id % self.shards.len()];
-        count(&mut shard.lock().expect("the mutex is not poisoned"));
+        update(&mut shard.lock().expect("the mutex is not poisoned"));
     }
 }
 
 impl Counts {
+    /// Records one latency, clamped to the range of the histogram.
     pub(crate) fn record(&mut self, kind: &'static str, latency: Duration) {
         let latency_us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         self.histogram(kind).saturating_record(latency_us.max(1));
@@ -89,6 +90,7 @@ impl Counts {
         self.errors.merge(other.errors);
     }
 
+    /// Returns the histogram of `kind`, and creates it on first use.
     fn histogram(&mut self, kind: &'static str) -> &mut Histogram<u64> {
         let index = self.kinds.iter().position(|(name, _)| *name == kind).unwrap_or_else(|| {
             self.kinds.push((kind, empty_histogram()));
@@ -99,8 +101,10 @@ impl Counts {
 }
 
 impl Errors {
+    /// Counts `count` failures. Only the first message of each code is kept.
     pub(crate) fn add(&mut self, failure: &Failure, count: u64) {
-        self.0.entry(failure.code).or_insert_with(|| (0, failure.message.clone())).0 += count;
+        let (total, _) = self.0.entry(failure.code).or_insert_with(|| (0, failure.message.clone()));
+        *total += count;
     }
 
     pub(crate) fn merge(&mut self, other: Self) {

@@ -42,6 +42,7 @@ impl Meter {
         })
     }
 
+    /// Returns the time and CPU time used since the start, and the servers' current memory.
     pub(crate) fn end(self) -> Result<Usage, Failure> {
         let elapsed = self.start.elapsed();
         let server = match (self.server, sample(&self.server_pids)?) {

@@ -36,7 +36,7 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    /// Returns once every bystander has a lease of `ttl` seconds.
+    /// Starts one bystander per endpoint, and returns once each has a lease of `ttl` seconds.
     pub(super) async fn start(endpoints: Vec<Endpoint>, ttl: i64) -> Result<Self, Failure> {
         let runtime = runtime(1)?;
         let (finishing, is_finishing) = watch::channel(false);
@@ -50,8 +50,11 @@ impl Clients {
                     endpoints.iter().map(|endpoint| Client::connect(endpoint, ttl, &is_finishing));
                 let clients = try_join_all(connecting).await;
                 report_start.send(clients.as_ref().map(|_| ()).map_err(Failure::clone)).ok();
+
+                // If connecting failed, there are no clients to run and the thread ends.
                 join_all(clients.iter().flatten().map(|client| client.run(&observations))).await;
             };
+
             runtime.block_on(async {
                 tokio::select! {
                     () = work => {}
@@ -61,8 +64,9 @@ impl Clients {
             observations
         });
 
-        let timed_out =
-            |_| Failure::timed_out(format!("the bystanders got no lease within {START_TIMEOUT:?}"));
+        let timed_out = |_| {
+            Failure::timed_out(format!("the bystanders' leases were not granted within {START_TIMEOUT:?}"))
+        };
         let started = tokio::time::timeout(START_TIMEOUT, started).await.map_err(timed_out)?;
         started.expect("the thread reports its start")?;
         Ok(Self { finishing, cancel, thread })
@@ -71,6 +75,7 @@ impl Clients {
     /// Waits for one more renewal and put of each bystander, which shows whether its lease survived.
     pub(super) async fn finish(&self) {
         self.finishing.send_replace(true);
+        // The thread drops the receiver when all bystanders have finished.
         self.finishing.closed().await;
     }
 
@@ -99,12 +104,15 @@ impl<'a> Client<'a> {
         Ok(Self { endpoint, connection, lease, is_finishing })
     }
 
+    /// Renews the lease and writes a key, concurrently, until the bystanders are asked to finish.
     async fn run(&self, observations: &Observations) {
         let renewals = self.repeat(&observations.longest_renewal, async |connection| {
             let request = LeaseKeepAliveRequest { id: self.lease };
             let mut responses = connection.method(LEASE_KEEP_ALIVE).send(&request).await?;
-            let response =
-                responses.next().await?.ok_or_else(|| Failure::wrong_response("the stream has ended"))?;
+            let response = responses
+                .next()
+                .await?
+                .ok_or_else(|| Failure::wrong_response("the keepalive stream has ended"))?;
             if decode::<LeaseKeepAliveResponse>(response)?.ttl <= 0 {
                 observations.is_lease_lost.set(true);
             }
@@ -129,6 +137,7 @@ impl<'a> Client<'a> {
         let mut connection = self.connection.clone();
         let mut is_last = false;
         while !is_last {
+            // The flag is read first, so that the last request starts after the job has ended.
             is_last = *self.is_finishing.borrow();
 
             let timer = Timer { started: Instant::now(), longest };

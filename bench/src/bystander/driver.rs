@@ -34,15 +34,15 @@ pub(super) struct Settings {
     #[arg(long, default_value_t = 300_000, value_parser = clap::value_parser!(u64).range(10..=100_000_000))]
     pub(super) keys: u64,
 
-    /// Number of leases for the jobs lease-list and mass-expiry
+    /// Number of leases for the `lease-list` and `mass-expiry` jobs
     #[arg(long, default_value_t = 50_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub(super) leases: u64,
 
-    /// Time from the first grant of mass-expiry until all of its leases expire
+    /// Time from the first grant of the `mass-expiry` job until all of its leases expire
     #[arg(long, default_value = "30s", value_parser = duration)]
     pub(super) expire_after: Duration,
 
-    /// Duration of the job idle, and of the stall in stalled-readers
+    /// Duration of the `idle` job, and of the stall in the `stalled-readers` job
     #[arg(long, default_value = "5s", value_parser = duration)]
     pub(super) hold: Duration,
 
@@ -54,7 +54,7 @@ pub(super) struct Settings {
     #[arg(long, default_value = "2s", value_parser = duration)]
     pub(super) settle: Duration,
 
-    /// Anonymous memory above which a member is killed
+    /// Limit on a member's anonymous RSS; a member that exceeds it is killed
     #[arg(long, default_value = "4GiB", value_parser = tenure_units::bytes)]
     pub(super) memory_cap: u64,
 
@@ -78,6 +78,7 @@ impl<'a> Driver<'a> {
         let leader = status::find_leader(&endpoints).await?;
         endpoints.rotate_left(leader);
 
+        // The lease jobs attach one key to each lease.
         let key_count = settings.keys.max(settings.leases);
         let keys = Keys::new(PREFIX, KEY_BYTES as usize, key_count).map_err(Failure::setup)?;
         let values = Values::new(LARGE_VALUE_BYTES as usize, &mut SmallRng::seed_from_u64(1));

@@ -42,7 +42,7 @@ pub(super) enum Job {
     ListJson,
     /// Read a tenth of the keys with each of 60 clients
     ListStorm,
-    /// Request a tenth of the keys with 20 clients that stop reading, then with one that reads
+    /// Stall 20 clients that each request a tenth of the keys, then read with another client
     StalledReaders,
     /// Write one key and read all keys in one transaction
     TxnList,
@@ -54,13 +54,13 @@ pub(super) enum Job {
     DeleteWatched,
     /// Revoke a lease to which all keys are attached
     Revoke,
-    /// Let --leases leases with one key each expire within a second
+    /// Expire many leases (--leases) with one key each within one second
     MassExpiry,
-    /// List --leases leases
+    /// List many leases (--leases) in one request
     LeaseList,
     /// Compact one old version of each key
     Compact,
-    /// Defragment the leader after such a compaction
+    /// Defragment the leader after compacting one old version of each key
     Defragment,
     /// Write one value of 1 MiB per 300 keys
     LargeValues,
@@ -105,6 +105,7 @@ impl Job {
         }
     }
 
+    /// Sends the job's requests, and checks the counts or sizes in the responses.
     pub(super) async fn run(self, driver: &Driver<'_>) -> Result<(), Failure> {
         let keys = driver.settings.keys;
         let all = driver.range();

@@ -42,6 +42,8 @@ pub(super) async fn measure(
 }
 
 impl Measurement {
+    /// Loads the data if necessary, runs the job next to the bystanders, and records the results.
+    /// An error means that the cluster cannot be reused.
     async fn run(
         &mut self,
         job: Job,
@@ -71,6 +73,8 @@ impl Measurement {
             clients.finish().await;
         };
         let supervised = watchdog.supervise(observed_job).await;
+
+        // The observations are reported even if the watchdog cancelled the job.
         self.add_observations(&clients.stop());
         self.metrics.extend(watchdog.metrics());
         supervised?;
@@ -83,13 +87,14 @@ impl Measurement {
         Ok(())
     }
 
-    fn add_job(&mut self, result: Result<(), Failure>, time: Duration, received_bytes: u64) {
+    /// Records the job's duration and response size, or its failure as a problem.
+    fn add_job(&mut self, result: Result<(), Failure>, elapsed: Duration, received_bytes: u64) {
         if let Err(failure) = result {
-            self.problems.push(format!("the job failed after {time:.1?}: {failure}"));
+            self.problems.push(format!("the job failed after {elapsed:.1?}: {failure}"));
             return;
         }
 
-        self.metrics.push(Metric::lower("job time", "ms", time.as_secs_f64() * 1e3));
+        self.metrics.push(Metric::lower("job time", "ms", elapsed.as_secs_f64() * 1e3));
         if received_bytes > 0 {
             self.metrics.push(Metric::neutral("received", "MiB", received_bytes as f64 / MIB));
         }
@@ -142,9 +147,10 @@ impl<'a> Watchdog<'a> {
                 return Ok(output);
             }
         }
-        Err(Failure::timed_out(format!("not finished within {limit:?} (--time-limit)")))
+        Err(Failure::timed_out(format!("timed out after {limit:?}; raise --time-limit")))
     }
 
+    /// Updates the memory peaks. If a member exceeds `--memory-cap`, kills it and fails.
     fn sample(&mut self) -> Result<(), Failure> {
         for (member, pid) in self.cluster.process_ids().into_iter().enumerate() {
             let bytes = anonymous_bytes(pid)?;
@@ -155,7 +161,7 @@ impl<'a> Watchdog<'a> {
             if bytes > cap {
                 self.cluster.signal(member, Signal::KILL);
                 return Err(Failure::setup(format!(
-                    "member {member} was killed: it used {bytes} bytes, and --memory-cap is {cap}"
+                    "killed member {member} for using {bytes} bytes; --memory-cap is {cap}"
                 )));
             }
         }

@@ -36,6 +36,7 @@ pub(super) async fn wait_until_empty(driver: &Driver<'_>) -> Result<(), Failure>
     Ok(())
 }
 
+/// Sends a transaction whose compare holds for every key, so that the server must visit them all.
 pub(super) async fn range_compare(driver: &Driver<'_>) -> Result<(), Failure> {
     let (key, range_end) = driver.keys.all();
     let compare = Compare {
@@ -53,6 +54,7 @@ pub(super) async fn range_compare(driver: &Driver<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Reads all keys in pages at one revision, and checks that none is missing.
 pub(super) async fn pages(driver: &Driver<'_>) -> Result<(), Failure> {
     let mut range = driver.connect().await?.method(RANGE);
     let mut request = RangeRequest { limit: PAGE_KEYS, ..driver.range() };
@@ -62,12 +64,15 @@ pub(super) async fn pages(driver: &Driver<'_>) -> Result<(), Failure> {
         let response = range.call(&request).await?;
         driver.record_response(response.len() as u64, 0)?;
         let page: RangeResponse = decode(response)?;
+        // A page's count covers the rest of the range, regardless of the limit.
         check_count("keys in total", driver.settings.keys, key_count + page.count as u64)?;
         key_count += page.kvs.len() as u64;
 
         let Some(last) = page.kvs.last().filter(|_| page.more) else {
             return check_count("keys", driver.settings.keys, key_count);
         };
+
+        // Continue directly after the last key, at the revision of the first page.
         request.key = [&last.key[..], b"\0"].concat().into();
         if request.revision == 0 {
             request.revision = page.header.unwrap_or_default().revision;
@@ -75,6 +80,7 @@ pub(super) async fn pages(driver: &Driver<'_>) -> Result<(), Failure> {
     }
 }
 
+/// Reads all keys through the leader's HTTP gateway, and checks the status and the response size.
 pub(super) async fn list_json(driver: &Driver<'_>) -> Result<(), Failure> {
     let address = driver.leader().to_string();
     let length = JSON_RANGE.len();
@@ -83,22 +89,23 @@ pub(super) async fn list_json(driver: &Driver<'_>) -> Result<(), Failure> {
          Content-Length: {length}\r\n\r\n{JSON_RANGE}"
     );
 
-    let mut start = Vec::new();
+    let mut head = Vec::new();
     let exchange = async {
         let mut socket = TcpStream::connect(&address).await?;
         socket.write_all(request.as_bytes()).await?;
-        (&mut socket).take(HTTP_START_BYTES).read_to_end(&mut start).await?;
+        (&mut socket).take(HTTP_START_BYTES).read_to_end(&mut head).await?;
         tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
     };
-    let rest = exchange.await.map_err(|error| Failure::disconnected(error.to_string()))?;
+    let discarded_bytes = exchange.await.map_err(|error| Failure::disconnected(error.to_string()))?;
 
-    if !start.starts_with(b"HTTP/1.1 200") {
-        return Err(Failure::wrong_response(String::from_utf8_lossy(&start).replace("\r\n", " ")));
+    if !head.starts_with(b"HTTP/1.1 200") {
+        return Err(Failure::wrong_response(String::from_utf8_lossy(&head).replace("\r\n", " ")));
     }
     let base64_bytes = driver.settings.keys * VALUE_BYTES * 4 / 3;
-    driver.record_response(start.len() as u64 + rest, base64_bytes)
+    driver.record_response(head.len() as u64 + discarded_bytes, base64_bytes)
 }
 
+/// Reads a tenth of the keys with each of `clients` concurrent clients.
 pub(super) async fn list_storm(driver: &Driver<'_>, clients: usize) -> Result<(), Failure> {
     let list = async |connection: &Connection, _| {
         let bytes = request_tenth(driver, connection).await?.discard().await?;
@@ -117,6 +124,7 @@ pub(super) async fn stalled_readers(driver: &Driver<'_>, clients: usize) -> Resu
     list_storm(driver, 1).await
 }
 
+/// Requests the first tenth of the keys, and returns the response unread.
 async fn request_tenth(driver: &Driver<'_>, connection: &Connection) -> Result<Incoming, Failure> {
     let range_end = driver.keys.key(driver.settings.keys / 10);
     connection.method(RANGE).send(&RangeRequest { range_end, ..driver.range() }).await
@@ -125,7 +133,7 @@ async fn request_tenth(driver: &Driver<'_>, connection: &Connection) -> Result<I
 pub(super) async fn list_leases(driver: &Driver<'_>) -> Result<(), Failure> {
     let response: LeaseLeasesResponse = driver.call(LEASE_LEASES, &LeaseLeasesRequest::default()).await?;
 
-    // The bystanders have leases too.
+    // More leases than expected are accepted, because the bystanders have leases too.
     let expected = driver.settings.leases;
     check_count("leases", expected, expected.min(response.leases.len() as u64))
 }
@@ -137,7 +145,8 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Returns once the server has confirmed the watch. Revision 0 stands for the next one.
+    /// Creates the watch and waits for the server's confirmation. A `start_revision` of 0 starts
+    /// with the next change.
     pub(super) async fn open(driver: &Driver<'_>, start_revision: i64) -> Result<Self, Failure> {
         let (key, range_end) = driver.keys.all();
         let create = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
@@ -158,6 +167,7 @@ impl Watch {
         check_count("events", driver.settings.keys, event_count)
     }
 
+    /// Returns the next response and counts its bytes. Fails if the watch has ended.
     async fn next(&mut self, driver: &Driver<'_>) -> Result<WatchResponse, Failure> {
         let message = self
             .responses

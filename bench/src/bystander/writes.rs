@@ -42,6 +42,7 @@ pub(super) async fn load(driver: &Driver<'_>, lease: i64) -> Result<(), Failure>
     driver.concurrently(LOADING_CLIENTS, keys.div_ceil(BATCH_KEYS), write_batch).await.map(drop)
 }
 
+/// Writes every key twice, so that each has one old version to compact.
 pub(super) async fn load_twice(driver: &Driver<'_>) -> Result<(), Failure> {
     load(driver, 0).await?;
     load(driver, 0).await
@@ -61,6 +62,7 @@ pub(super) async fn load_leases(driver: &Driver<'_>) -> Result<(), Failure> {
 pub(super) async fn load_expiring_leases(driver: &Driver<'_>) -> Result<(), Failure> {
     let expiry = Instant::now() + driver.settings.expire_after;
     let remaining = || expiry.saturating_duration_since(Instant::now());
+    // Rounded up, so that no lease expires before `expiry`.
     let ttl = || remaining().as_secs() as i64 + 1;
     grant_with_keys(driver, || ttl().max(SHORT_TTL)).await?;
 
@@ -73,6 +75,7 @@ pub(super) async fn load_expiring_leases(driver: &Driver<'_>) -> Result<(), Fail
     Ok(())
 }
 
+/// Grants `--leases` leases with one key each. `ttl` is evaluated for each grant.
 async fn grant_with_keys(driver: &Driver<'_>, ttl: impl Fn() -> i64) -> Result<(), Failure> {
     let grant_one = async |connection: &Connection, number| {
         let lease = grant(connection, 0, ttl()).await?;
@@ -81,6 +84,7 @@ async fn grant_with_keys(driver: &Driver<'_>, ttl: impl Fn() -> i64) -> Result<(
     driver.concurrently(GRANTING_CLIENTS, driver.settings.leases, grant_one).await.map(drop)
 }
 
+/// Writes one key and reads all keys in the same transaction.
 pub(super) async fn txn_list(driver: &Driver<'_>) -> Result<(), Failure> {
     let request =
         txn([Request::RequestPut(driver.put(0, VALUE_BYTES, 0)), Request::RequestRange(driver.range())]);
@@ -100,6 +104,7 @@ pub(super) async fn revoke(driver: &Driver<'_>) -> Result<(), Failure> {
 
 /// Compacts the whole history, and waits until the old versions are removed.
 pub(super) async fn compact(driver: &Driver<'_>) -> Result<(), Failure> {
+    // This read only fetches the current revision.
     let read = RangeRequest { key: driver.keys.key(0), ..Default::default() };
     let revision = driver.call::<RangeResponse>(RANGE, &read).await?.header.unwrap_or_default().revision;
     driver.call(COMPACT, &CompactionRequest { revision, physical: true }).await

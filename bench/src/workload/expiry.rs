@@ -1,7 +1,7 @@
 //! Lets leases expire. No lease may expire early, and the last one should not expire much too late.
 //! Each lease has a key, and a watcher records when the keys are deleted.
 //!
-//! A lease's time starts between the moment its grant was sent and the moment it was answered.
+//! A lease's time starts between the moment its grant was sent and the moment it was confirmed.
 //! *Early* is measured from the first and *late* from the second, so neither is ever overstated.
 
 use std::sync::{Arc, Mutex};
@@ -59,9 +59,11 @@ pub(super) struct Granted {
 pub(super) type Deletions = Vec<Option<Instant>>;
 
 impl Expiry {
+    /// Grants the leases, waits until their keys are deleted, and reports early and late expiries.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         let keys = session.keys.resized(self.leases).map_err(Failure::setup)?;
+        // Watch before granting, so that no deletion is missed.
         let stream = Stream::open(&connections[0], std::iter::once(keys.all())).await?;
         let deletions = Arc::new(Mutex::new(vec![None; self.leases as usize]));
         let recorder = tokio::spawn(record_deletions(stream, keys.clone(), deletions.clone()));
@@ -144,7 +146,10 @@ pub(super) async fn record_deletions(
         let mut deletions = deletions.lock().expect("the mutex is not poisoned");
         let deleted = response.events.iter().filter(|event| event.r#type() == EventType::Delete);
         for number in deleted.filter_map(|event| keys.number_of(&event.kv.as_ref()?.key)) {
-            missing -= u64::from(deletions[number as usize].replace(now).is_none());
+            let is_first_deletion = deletions[number as usize].replace(now).is_none();
+            if is_first_deletion {
+                missing -= 1;
+            }
         }
     }
     Ok(())
@@ -158,6 +163,7 @@ pub(super) struct ExpiryStats {
 }
 
 impl ExpiryStats {
+    /// Compares each lease's deletion time with its TTL. Both slices are indexed by key number.
     pub(super) fn of(grants: &[Granted], deletions: &[Option<Instant>]) -> Self {
         let mut stats = Self { lateness: Counts::default(), early: 0, unexpired: 0 };
         for (granted, deleted) in grants.iter().zip(deletions) {
@@ -165,6 +171,8 @@ impl ExpiryStats {
                 stats.unexpired += 1;
                 continue;
             };
+
+            // The TTL started between `sent` and `received`. Use the bound that favours the server.
             stats.early += u64::from(*deleted < granted.sent + granted.ttl);
             let late = deleted.saturating_duration_since(granted.received + granted.ttl);
             stats.lateness.record("late", late);
@@ -179,6 +187,7 @@ impl ExpiryStats {
         if early > 0 {
             outcome.violations.push(format!("{early} leases expired before their time"));
         }
+        // After an interrupted run, leases may simply not have been due yet.
         if unexpired > 0 && !session.stop.is_set() {
             outcome.violations.push(format!("{unexpired} leases had not expired {timeout_s} s late"));
         }

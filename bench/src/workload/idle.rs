@@ -80,10 +80,12 @@ impl Idle {
         Ok(outcome)
     }
 
+    /// Grants the leases, measures the server while they are idle, and revokes them.
     async fn hold_leases(&self, session: &Session, connections: &[Connection]) -> Result<Usage, Failure> {
         let ids = lease::grant_many(session, connections, self.count as usize, TTL_S).await?;
         let usage = self.hold(session, JoinSet::new()).await?;
 
+        // The measurement is valid only if the leases still exist. Check the first and the last.
         let mut time_to_live = connections[0].method(LEASE_TIME_TO_LIVE);
         for id in [ids.first(), ids.last()].into_iter().flatten() {
             let request = LeaseTimeToLiveRequest { id: *id, keys: false };
@@ -97,15 +99,19 @@ impl Idle {
         Ok(usage)
     }
 
+    /// Creates the watchers, spread over the streams, and measures the server while they are idle.
     async fn hold_watchers(&self, session: &Session, connections: &[Connection]) -> Result<Usage, Failure> {
-        let count = self.count as usize;
-        let streams = self.streams.map_or(connections.len(), |streams| streams as usize).min(count);
+        let watcher_count = self.count as usize;
+        let streams = self.streams.map_or(connections.len(), |streams| streams as usize).min(watcher_count);
 
         let mut tasks = JoinSet::new();
         for index in 0..streams {
-            let keys =
-                (index..count).step_by(streams).map(|number| (session.keys.key(number as u64), Bytes::new()));
+            let keys = (index..watcher_count)
+                .step_by(streams)
+                .map(|number| (session.keys.key(number as u64), Bytes::new()));
             let mut stream = Stream::open(&connections[index % connections.len()], keys).await?;
+
+            // No events are expected. The stream is read only to notice a failure.
             tasks.spawn(async move {
                 loop {
                     if let Err(failure) = stream.next().await {

@@ -1,4 +1,4 @@
-//! Renews many leases over few streams. Each stream has a window of unanswered renewals, as in
+//! Renews many leases over few streams. Each stream has a window of renewals in flight, as in
 //! clients with many leases.
 
 use std::collections::HashMap;
@@ -49,6 +49,7 @@ impl Keepalive {
         let streams =
             self.streams.map_or(session.load.connections, |streams| streams as usize).min(leases.len());
 
+        // Distribute the leases over the streams round-robin.
         let mut renewers = Vec::with_capacity(streams);
         for index in 0..streams {
             let assigned = leases.iter().skip(index).step_by(streams).copied().collect();
@@ -83,7 +84,7 @@ struct Renewer {
     incoming: Incoming,
     leases: Vec<i64>,
     index_by_id: HashMap<i64, usize>,
-    /// Time at which the unanswered renewal of each lease was due.
+    /// Time at which the pending renewal of each lease was due.
     due: Vec<Option<Instant>>,
     in_flight: usize,
     window: usize,
@@ -98,12 +99,14 @@ impl Renewer {
             index_by_id: leases.iter().enumerate().map(|(index, id)| (*id, index)).collect(),
             due: vec![None; leases.len()],
             in_flight: 0,
+            // Each lease has at most one renewal in flight.
             window: window.min(leases.len()),
             next: 0,
             leases,
         }
     }
 
+    /// Keeps up to `window` renewals in flight until the run is over, then awaits their responses.
     async fn renew(mut self, run: &Arc<Run>, caller_id: usize) -> Result<(), Failure> {
         let mut ticket = None;
         let mut is_finished = false;
@@ -132,7 +135,7 @@ impl Renewer {
         }
     }
 
-    /// Renews the next lease without an unanswered renewal. The window ensures that there is one.
+    /// Renews the next lease without a renewal in flight. The window ensures that there is one.
     fn send(&mut self, ticket: Ticket) -> Result<(), Failure> {
         while self.due[self.next].is_some() {
             self.next = (self.next + 1) % self.leases.len();
@@ -142,6 +145,7 @@ impl Renewer {
         self.outgoing.send(&LeaseKeepAliveRequest { id: self.leases[self.next] })
     }
 
+    /// Records the latency of the matching renewal, or a failure if the lease no longer exists.
     fn handle_response(&mut self, response: LeaseKeepAliveResponse, run: &Run, caller_id: usize) {
         let due = self.index_by_id.get(&response.id).and_then(|index| self.due[*index].take());
         let Some(due) = due else {
@@ -166,6 +170,8 @@ impl Renewer {
     }
 }
 
+/// Waits until the ticket is due. Takes an `Option`, because `select!` also evaluates the
+/// expressions of disabled branches.
 async fn wait(run: &Run, ticket: Option<Ticket>) {
     if let Some(ticket) = ticket {
         run.wait_until_due(ticket).await;

@@ -24,7 +24,7 @@ const BATCH_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Load {
-    /// Keys per request; more than one are written in a transaction
+    /// Keys per request; batches of several keys are written in a transaction
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=BATCH_MAX))]
     pub(crate) batch: u64,
 }
@@ -41,6 +41,8 @@ impl Load {
         let connections = session.connect().await?;
         let batch = clamp_batch(self.batch, session);
         let requests = session.keys.count.div_ceil(batch);
+
+        // Stop after the last key. There is no warm-up, because every written key is counted.
         let mut limit = session.load.limit.clone();
         limit.total = Some(limit.total.unwrap_or(u64::MAX).min(requests));
         limit.warmup = Duration::ZERO;
@@ -71,6 +73,7 @@ pub(crate) async fn fill(session: &Session, connections: &[Connection]) -> Resul
     session.prepare("filling", session.keys.count.div_ceil(batch), connections, new_caller).await.map(drop)
 }
 
+/// Reduces the number of keys per request so that it fits in [`BATCH_BYTES_MAX`], to at least 1.
 fn clamp_batch(batch: u64, session: &Session) -> u64 {
     let pair_bytes = (session.keys.key(0).len() + session.value_size) as u64;
     batch.min(BATCH_BYTES_MAX / pair_bytes).max(1)
@@ -116,6 +119,7 @@ impl Filler {
 }
 
 impl Caller for Filler {
+    /// Writes the batch of consecutive keys that has the ticket's number.
     async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
         let first = ticket.number * self.batch;
         let end = (first + self.batch).min(self.keys.count);

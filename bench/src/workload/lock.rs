@@ -42,7 +42,7 @@ pub(crate) struct Lock {
 /// Lock services.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Service {
-    /// Tenure's if the server has it, else etcd's
+    /// tenure.v1.Locks if the server supports it, otherwise v3lockpb.Lock
     #[default]
     Any,
     /// tenure.v1.Locks
@@ -61,6 +61,7 @@ impl Lock {
         };
         let leases = lease::grant_many(session, &connections, session.load.clients, TTL_S).await?;
 
+        // `--names 0` gives each client its own lock.
         let lock_count = if self.names == 0 { session.load.clients } else { self.names as usize };
         let held_flags: Vec<Arc<AtomicBool>> = (0..lock_count).map(|_| Arc::default()).collect();
         let callers = session.callers(&connections, |connection, index| Locker {
@@ -82,6 +83,7 @@ impl Lock {
     }
 }
 
+/// Probes for `tenure.v1.Locks` with a read-only call.
 async fn has_tenure_service(connection: &Connection) -> Result<bool, Failure> {
     let request = InspectLockRequest { name: "bench-lock-0".to_owned(), limit: 1 };
     match connection.method(INSPECT).call(&request).await {
@@ -108,6 +110,7 @@ impl Caller for Locker {
 }
 
 impl Locker {
+    /// Acquires the lock through `tenure.v1.Locks`, checks mutual exclusion, and releases it.
     async fn cycle_tenure_lock(&mut self) -> Result<&'static str, Failure> {
         let spec = LockSpec { name: self.name.clone(), ..LockSpec::default() };
         let request = AcquireLockRequest {
@@ -132,6 +135,7 @@ impl Locker {
         }
     }
 
+    /// Acquires the lock through `v3lockpb.Lock`, checks mutual exclusion, and releases it.
     async fn cycle_etcd_lock(&mut self) -> Result<&'static str, Failure> {
         let request = LockRequest { name: self.name.clone().into(), lease: self.lease };
         let LockResponse { key, .. } = decode(self.acquire.call(&request).await?)?;
@@ -140,6 +144,7 @@ impl Locker {
         Ok("hold")
     }
 
+    /// Fails if another caller in this process holds the same lock at the same time.
     async fn check_exclusive(&self) -> Result<(), Failure> {
         if self.is_held.swap(true, Ordering::SeqCst) {
             return Err(Failure::wrong_response(format!("lock {} has two holders at once", self.name)));

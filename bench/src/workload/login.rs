@@ -55,6 +55,7 @@ impl Caller for UserCreator {
         let user = AuthUserAddRequest { name: name.clone(), password: PASSWORD.into(), ..Default::default() };
         self.add.call(&user).await?;
 
+        // Set a precomputed hash, so that logins cost the same whatever the server's bcrypt cost.
         let change =
             AuthUserChangePasswordRequest { name, hashed_password: HASH.into(), ..Default::default() };
         self.change.call(&change).await?;

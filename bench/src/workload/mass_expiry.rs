@@ -5,7 +5,7 @@
 //! Granting takes long, so all leases are renewed in one burst afterwards, and their time counts
 //! from there. The constant load is measured from the burst until the first lease is due
 //! (*before*), and from then until the last one is gone (*during*). Between the two phases no
-//! request is unanswered, so the log's growth minus the puts is caused by the cluster itself.
+//! request is in flight, so the log's growth minus the puts is caused by the cluster itself.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -29,7 +29,7 @@ use crate::workload::watch::Stream;
 
 /// Default rate of the other clients' requests per second, without `--rate`.
 const RATE_DEFAULT: f64 = 2000.0;
-/// Maximum number of unanswered renewals per stream in the burst.
+/// Maximum number of renewals in flight per stream in the burst.
 const WINDOW: usize = 256;
 /// Minimum time for measuring the constant load before the first lease is due.
 const MIN_BASELINE: Duration = Duration::from_secs(2);
@@ -60,6 +60,7 @@ impl Default for MassExpiry {
 }
 
 impl MassExpiry {
+    /// Measures the background load before and while the leases expire.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         let keys = session.keys.resized(self.leases).map_err(Failure::setup)?;
@@ -67,17 +68,20 @@ impl MassExpiry {
         let background_keys =
             Keys::new(BACKGROUND_PREFIX, size, session.keys.count).map_err(Failure::setup)?;
 
+        // Watch before granting, so that no deletion is missed.
         let stream = Stream::open(&connections[0], std::iter::once(keys.all())).await?;
         let deletions = Arc::new(Mutex::new(vec![None; self.leases as usize]));
         let mut recorder = JoinSet::new();
         recorder.spawn(record_deletions(stream, keys.clone(), deletions.clone()));
 
+        // Granting takes long. Renewing all leases in one burst aligns their expiry times.
         let granted = grant_with_keys(session, &connections, &keys, self.ttl).await?;
         let renewed = renew_all(&connections, &granted).await?;
         let expiry = |granted: &Granted| granted.sent + granted.ttl;
         let baseline_end = renewed.iter().map(expiry).min().unwrap_or_else(Instant::now) - BASELINE_MARGIN;
         let last_expiry = renewed.iter().map(expiry).max().unwrap_or_else(Instant::now);
 
+        // First phase: the baseline, until shortly before the first lease is due.
         let start_index = status::log_end(&session.endpoints).await?.index;
         let baseline_time = baseline_end.saturating_duration_since(Instant::now());
         if baseline_time < MIN_BASELINE {
@@ -87,28 +91,30 @@ impl MassExpiry {
         }
         let load = BackgroundLoad { session, connections: &connections, keys: &background_keys };
         let baseline = load
-            .drive("before", ["put before", "get before"], baseline_time, std::future::pending::<()>())
+            .drive("before", "put before", "get before", baseline_time, std::future::pending::<()>())
             .await?;
         let middle_index = status::log_end(&session.endpoints).await?.index;
 
+        // Second phase: until all keys are deleted.
         let timeout =
             last_expiry.saturating_duration_since(Instant::now()) + Duration::from_secs(self.timeout_s);
         let all_deleted = async { recorder.join_next().await };
-        let expiring = load.drive("during", ["put", "get"], timeout, all_deleted).await?;
+        let expiring = load.drive("during", "put", "get", timeout, all_deleted).await?;
         let end_index = status::log_end(&session.endpoints).await?.index;
         let deletions = deletions.lock().expect("the mutex is not poisoned").clone();
         let stats = ExpiryStats::of(&renewed, &deletions);
 
-        let entries = |from: u64, to: u64, puts: &str, measured: &Measured| {
-            to as f64 - from as f64 - measured.counts.count(puts) as f64
+        // Log entries other than the background puts were written by the cluster itself.
+        let extra_entries = |from: u64, to: u64, put_kind: &str, measured: &Measured| {
+            to as f64 - from as f64 - measured.counts.count(put_kind) as f64
         };
-        let baseline_entries = entries(start_index, middle_index, "put before", &baseline);
-        let expiry_entries = entries(middle_index, end_index, "put", &expiring);
+        let baseline_entries = extra_entries(start_index, middle_index, "put before", &baseline);
+        let expiry_entries = extra_entries(middle_index, end_index, "put", &expiring);
         let expiry_time = deletions
             .iter()
             .flatten()
             .max()
-            .map(|last_expiry| last_expiry.saturating_duration_since(baseline_end + BASELINE_MARGIN));
+            .map(|last_deletion| last_deletion.saturating_duration_since(baseline_end + BASELINE_MARGIN));
         let p99_before = baseline.counts.all().value_at_quantile(0.99) as f64 / 1000.0;
 
         let mut outcome = Outcome::from_requests(session, "mass-expiry", expiring);
@@ -135,7 +141,7 @@ impl MassExpiry {
     }
 }
 
-/// Renews all leases as fast as the server answers, and returns them with the interval of their
+/// Renews all leases as fast as the server responds, and returns them with the interval of their
 /// renewal.
 async fn renew_all(connections: &[Connection], granted: &[Granted]) -> Result<Vec<Granted>, Failure> {
     let mut streams = JoinSet::new();
@@ -146,15 +152,17 @@ async fn renew_all(connections: &[Connection], granted: &[Granted]) -> Result<Ve
     }
 
     let mut renewed = granted.to_vec();
-    while let Some(stream) = streams.join_next().await {
-        let stream = stream.map_err(|error| Failure::setup(error.to_string()))??;
-        for (position, lease) in stream {
+    while let Some(joined) = streams.join_next().await {
+        let leases = joined.map_err(|error| Failure::setup(error.to_string()))??;
+        for (position, lease) in leases {
             renewed[position] = lease;
         }
     }
     Ok(renewed)
 }
 
+/// Renews each lease once on a single stream, with up to [`WINDOW`] renewals in flight. Each lease
+/// is paired with its position in the caller's list.
 async fn renew(
     mut method: Method,
     assigned: Vec<(usize, Granted)>,
@@ -202,11 +210,13 @@ struct BackgroundLoad<'a> {
 }
 
 impl BackgroundLoad<'_> {
-    /// Generates the load for `duration`, or until `done` completes.
+    /// Generates the load for `duration`, or until `done` completes. Latencies are recorded under
+    /// `put_kind` and `get_kind`.
     async fn drive<T>(
         &self,
         label: &'static str,
-        kinds: [&'static str; 2],
+        put_kind: &'static str,
+        get_kind: &'static str,
         duration: Duration,
         done: impl Future<Output = T>,
     ) -> Result<Measured, Failure> {
@@ -221,7 +231,8 @@ impl BackgroundLoad<'_> {
             keys: self.keys.clone(),
             values: values.clone(),
             rng: self.session.rng(index),
-            kinds,
+            put_kind,
+            get_kind,
         }));
 
         let finishing = run.finish(tasks, async {});
@@ -243,7 +254,8 @@ struct BackgroundCaller {
     keys: Keys,
     values: Values,
     rng: SmallRng,
-    kinds: [&'static str; 2],
+    put_kind: &'static str,
+    get_kind: &'static str,
 }
 
 impl Caller for BackgroundCaller {
@@ -252,10 +264,10 @@ impl Caller for BackgroundCaller {
         if ticket.number.is_multiple_of(2) {
             let value = self.values.random(&mut self.rng);
             self.put.call(&PutRequest { key, value, ..Default::default() }).await?;
-            Ok(self.kinds[0])
+            Ok(self.put_kind)
         } else {
             self.range.call(&RangeRequest { key, ..Default::default() }).await?;
-            Ok(self.kinds[1])
+            Ok(self.get_kind)
         }
     }
 }

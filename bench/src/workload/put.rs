@@ -23,8 +23,9 @@ impl Put {
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         let values = session.values();
+        let order = if self.sequential { KeyOrder::Sequential } else { KeyOrder::Random };
         let callers = session.callers(&connections, |connection, index| {
-            Putter::new(session, connection, index, values.clone(), self.sequential)
+            Putter::new(session, connection, index, values.clone(), order)
         });
 
         let measured = session.drive("put", callers).await?;
@@ -32,12 +33,19 @@ impl Put {
     }
 }
 
+/// The order in which keys are written.
+#[derive(Clone, Copy)]
+pub(crate) enum KeyOrder {
+    Random,
+    Sequential,
+}
+
 pub(crate) struct Putter {
     method: Method,
     keys: Keys,
     values: Values,
     rng: SmallRng,
-    sequential: bool,
+    order: KeyOrder,
 }
 
 impl Putter {
@@ -47,18 +55,20 @@ impl Putter {
         connection: &Connection,
         index: usize,
         values: Values,
-        sequential: bool,
+        order: KeyOrder,
     ) -> Self {
         let keys = session.keys.clone();
         let rng = session.rng(index);
-        Self { method: connection.method(PUT), keys, values, rng, sequential }
+        Self { method: connection.method(PUT), keys, values, rng, order }
     }
 }
 
 impl Caller for Putter {
     async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
-        let key =
-            if self.sequential { self.keys.key(ticket.number) } else { self.keys.random(&mut self.rng) };
+        let key = match self.order {
+            KeyOrder::Random => self.keys.random(&mut self.rng),
+            KeyOrder::Sequential => self.keys.key(ticket.number),
+        };
         let value = self.values.random(&mut self.rng);
         self.method.call(&PutRequest { key, value, ..Default::default() }).await?;
         Ok("put")

@@ -15,7 +15,7 @@ use crate::paths::RANGE;
 use crate::run::{Caller, Ticket};
 use crate::session::Session;
 use crate::workload::load;
-use crate::workload::put::Putter;
+use crate::workload::put::{KeyOrder, Putter};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Range {
@@ -23,7 +23,7 @@ pub(crate) struct Range {
     #[arg(long)]
     pub(crate) serializable: bool,
 
-    /// Keys per read, as a prefix read would return
+    /// Number of consecutive keys per read
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub(crate) span: u64,
 
@@ -51,7 +51,7 @@ impl Range {
 
         let values = session.values();
         let callers = session.callers(&connections, |connection, index| Reader {
-            putter: Putter::new(session, connection, index, values.clone(), false),
+            putter: Putter::new(session, connection, index, values.clone(), KeyOrder::Random),
             method: connection.method(RANGE),
             keys: session.keys.clone(),
             value_size: session.value_size,
@@ -63,6 +63,7 @@ impl Range {
         Ok(Outcome::from_requests(session, self.name(), measured))
     }
 
+    /// Returns the workload's name in reports, such as `range-100` or `80% range`.
     fn name(&self) -> String {
         let consistency = if self.serializable { "range-serializable" } else { "range" };
         match (self.puts, self.span) {
@@ -91,6 +92,7 @@ struct RangeCount {
 
 impl Caller for Reader {
     async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
+        // `puts` is the percentage of requests that write instead.
         if self.rng.random_range(0..100) < self.range.puts {
             return self.putter.step(ticket).await;
         }
@@ -103,6 +105,7 @@ impl Caller for Reader {
             (request.key, request.range_end) = self.keys.random_span(span, &mut self.rng);
         }
 
+        // To save CPU time, the values are not decoded. The size shows that they are present.
         let response = self.method.call(&request).await?;
         let size = response.len() as u64;
         let count = decode::<RangeCount>(response)?.count;

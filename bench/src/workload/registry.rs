@@ -1,5 +1,5 @@
 //! Registers instances and sends their heartbeats, many per message, either as often as necessary
-//! or as fast as the server answers. It measures the cost of a heartbeat and the number of log
+//! or as fast as the server responds. It measures the cost of a heartbeat and the number of log
 //! entries, which should be close to zero in the steady state.
 
 use std::sync::Arc;
@@ -52,6 +52,7 @@ impl Default for Registry {
 }
 
 impl Registry {
+    /// Registers the instances, measures their heartbeats, and deregisters them.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         let instances: Arc<[Heartbeat]> = (0..self.instances).map(|number| self.heartbeat(number)).collect();
@@ -66,6 +67,7 @@ impl Registry {
             .chunks(self.per_message as usize)
             .map(|chunk| HeartbeatRequest { heartbeats: chunk.to_vec() })
             .collect();
+
         // Renew all instances once before the measurement, because the first ones were registered
         // long ago.
         let unmeasured = Limit {
@@ -74,22 +76,24 @@ impl Registry {
             warmup: Duration::ZERO,
             rate: None,
         };
-        self.send(session, &connections, &messages, "settling", unmeasured).await?;
+        self.send(session, &connections, &messages, "warming up", unmeasured).await?;
 
+        // By default, each instance sends three heartbeats per TTL, as the client libraries do.
         let interval_s = self.ttl as f64 / 3.0;
         let default_rate = (!self.flat_out).then_some(messages.len() as f64 / interval_s);
         let limit = Limit { rate: session.load.limit.rate.or(default_rate), ..session.load.limit.clone() };
-        let before = status::log_end(&session.endpoints).await?.index;
+        let start_index = status::log_end(&session.endpoints).await?.index;
         let mut outcome = self.send(session, &connections, &messages, "registry", limit).await?;
-        let after = status::log_end(&session.endpoints).await?.index;
+        let end_index = status::log_end(&session.endpoints).await?.index;
 
+        // The run counted messages, but the report counts the heartbeats in them.
         let seconds = outcome.usage.elapsed.as_secs_f64().max(1e-9);
         let heartbeats = outcome.operations * u64::from(self.instances) / messages.len() as u64;
         outcome.operations = heartbeats;
         outcome.unit = "heartbeats";
         outcome.extra_metrics = vec![
             Metric::neutral("instances", "", f64::from(self.instances)),
-            Metric::lower("log entries", "/s", (after - before) as f64 / seconds),
+            Metric::lower("log entries", "/s", (end_index - start_index) as f64 / seconds),
         ];
         if let Some(server) = outcome.usage.server {
             let share = server.cpu.as_secs_f64() / seconds * 100.0;
@@ -104,15 +108,18 @@ impl Registry {
         Ok(outcome)
     }
 
+    /// Returns the heartbeat of instance `number`, whose ID is a distinct address in 10.0.0.0/8.
     fn heartbeat(&self, number: u32) -> Heartbeat {
+        let [_, high, middle, low] = number.to_be_bytes();
         Heartbeat {
             service: format!("bench-{}", number % self.services),
-            id: format!("10.{}.{}.{}:8080", number >> 16, number >> 8 & 0xff, number & 0xff),
+            id: format!("10.{high}.{middle}.{low}:8080"),
             incarnation: 1,
             ..Heartbeat::default()
         }
     }
 
+    /// Sends the messages round-robin, on one stream per caller, until `limit` is reached.
     async fn send(
         &self,
         session: &Session,

@@ -53,6 +53,7 @@ impl Txn {
         let connections = session.connect().await?;
         let values = session.values();
         let callers = session.callers(&connections, |connection, index| {
+            // Each caller uses either one key of its own, or all shared keys.
             let (first, count) = if self.shared == 0 { (index as u64, 1) } else { (0, self.shared) };
             Swapper {
                 method: connection.method(TXN),
@@ -95,6 +96,7 @@ struct Swapper {
 }
 
 impl Caller for Swapper {
+    /// Attempts one swap, and remembers the key's resulting revision or version for the next one.
     async fn step(&mut self, _: Ticket) -> Result<&'static str, Failure> {
         let index = if self.expected.len() == 1 { 0 } else { self.rng.random_range(0..self.expected.len()) };
         let key = self.keys.key(self.first + index as u64);
@@ -110,11 +112,13 @@ impl Caller for Swapper {
             };
             return Ok(SWAPPED);
         }
+
         self.expected[index] = current(self.compare, response)?;
         Ok(REFUSED)
     }
 }
 
+/// Builds a transaction that puts `value` if the field equals `expected`, or else reads the key.
 fn swap_request(compare: CompareField, key: Bytes, expected: i64, value: Bytes) -> TxnRequest {
     let (target, union) = match compare {
         CompareField::Mod => (CompareTarget::Mod, TargetUnion::ModRevision(expected)),
@@ -137,7 +141,7 @@ fn swap_request(compare: CompareField, key: Bytes, expected: i64, value: Bytes) 
     }
 }
 
-/// Returns the revision or version that a failed transaction read.
+/// Returns the revision or version that a failed transaction read; 0 if the key does not exist.
 fn current(compare: CompareField, response: TxnResponse) -> Result<i64, Failure> {
     match response.responses.into_iter().next().and_then(|op| op.response) {
         Some(response_op::Response::ResponseRange(range)) => {

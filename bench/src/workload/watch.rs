@@ -56,9 +56,12 @@ impl Default for Watch {
 }
 
 impl Watch {
+    /// Puts keys while all watchers receive the events, then checks that none is missing.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         if session.value_size < STAMP_BYTES {
-            return Err(Failure::setup(format!("watch needs --value-size {STAMP_BYTES} or more")));
+            return Err(Failure::setup(format!(
+                "the watch workload requires --value-size {STAMP_BYTES} or more"
+            )));
         }
 
         let connections = session.connect().await?;
@@ -69,14 +72,16 @@ impl Watch {
         let delivered = Arc::new(AtomicU64::new(0));
         let acknowledged = Arc::new(AtomicU64::new(0));
 
-        let (end, ended) = tokio::sync::watch::channel(false);
+        let (stop_sender, stop_receiver) = tokio::sync::watch::channel(false);
         let mut receivers = JoinSet::new();
         for (caller_id, mut stream) in streams.into_iter().enumerate() {
             let run = run.clone();
             let delivered = delivered.clone();
-            let mut ended = ended.clone();
+            let mut stop_receiver = stop_receiver.clone();
             receivers.spawn(async move {
-                if let Err(failure) = stream.receive(&run, caller_id, epoch, &delivered, &mut ended).await {
+                if let Err(failure) =
+                    stream.receive(&run, caller_id, epoch, &delivered, &mut stop_receiver).await
+                {
                     run.record_failure(caller_id, &failure);
                 }
                 stream.stats
@@ -94,9 +99,10 @@ impl Watch {
             acknowledged: acknowledged.clone(),
         }));
 
+        // The measurement continues after the last put, until its events have arrived.
         let drain = wait_until_drained(&delivered, &acknowledged, u64::from(self.watchers), self.silence);
         let measured = run.finish(writers, drain).await?;
-        end.send_replace(true);
+        stop_sender.send_replace(true);
         let stats = receivers.join_all().await.into_iter().flatten().collect::<Vec<_>>();
 
         let mut outcome = Outcome::from_requests(session, "watch", measured);
@@ -113,6 +119,7 @@ impl Watch {
 
         let mut streams = Vec::with_capacity(count);
         for index in 0..count {
+            // Watchers are distributed over the streams round-robin.
             let watchers = (index..self.watchers as usize).step_by(count).count();
             let requests = (0..watchers).map(|_| (key.clone(), range_end.clone()));
             streams.push(Stream::open(&connections[index % connections.len()], requests).await?);
@@ -120,6 +127,7 @@ impl Watch {
         Ok(streams)
     }
 
+    /// Reports lost and reordered events, and makes events the unit of the outcome.
     fn add_results(&self, outcome: &mut Outcome, stats: &[WatcherStats], acknowledged: u64) {
         let lost = stats.iter().map(|watcher| acknowledged.saturating_sub(watcher.events)).sum::<u64>();
         let out_of_order = stats.iter().map(|watcher| watcher.out_of_order).sum::<u64>();
@@ -210,6 +218,8 @@ impl Stream {
         Ok(response)
     }
 
+    /// Counts events and records their latency until `ended` is set. The timestamps in the values
+    /// count from `epoch`.
     async fn receive(
         &mut self,
         run: &Run,
@@ -224,6 +234,8 @@ impl Stream {
                 response = self.next() => response?,
                 _ = ended.wait_for(|ended| *ended) => return Ok(()),
             };
+
+            // Watch IDs start at 1, because 0 would let the server choose one.
             let index = usize::try_from(response.watch_id - 1).ok().filter(|index| *index < self.stats.len());
             let Some(index) = index else {
                 return Err(Failure::wrong_response(format!(
@@ -259,10 +271,11 @@ async fn wait_until_drained(
 
     loop {
         let count = delivered.load(Ordering::Relaxed);
-        if count >= acknowledged.load(Ordering::Relaxed) * watchers || last_progress.elapsed() > idle_timeout
-        {
+        let expected = acknowledged.load(Ordering::Relaxed) * watchers;
+        if count >= expected || last_progress.elapsed() > idle_timeout {
             return;
         }
+
         if count > last_count {
             last_count = count;
             last_progress = Instant::now();
@@ -284,6 +297,8 @@ struct Putter {
 impl Caller for Putter {
     async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
         let key = self.keys.as_ref().map_or_else(|| self.key.clone(), |keys| keys.random(&mut self.rng));
+
+        // The value starts with the put's due time, from which watchers compute the latency.
         let mut value = BytesMut::from(self.values.random(&mut self.rng));
         let timestamp =
             u64::try_from(ticket.due.saturating_duration_since(self.epoch).as_nanos()).unwrap_or(u64::MAX);
