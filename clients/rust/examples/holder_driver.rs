@@ -22,6 +22,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     LocalSet::new().run_until(serve()).await
 }
 
+/// Executes one JSON command per line of standard input, until the input is closed.
 async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     let mut owners = HashMap::new();
     let mut jobs: HashMap<String, (mpsc::Sender<String>, AbortHandle)> = HashMap::new();
@@ -44,6 +45,7 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
             }
             ("cancel", Some((_, task))) => task.abort(),
             (operation, Some((sender, _))) => drop(sender.try_send(operation.to_owned())),
+            // The job has already finished.
             (_, None) => {}
         }
     }
@@ -64,6 +66,7 @@ impl Owner {
         Ok(Owner { client, ttl: seconds(&command["ttl"]), session: Mutex::default() })
     }
 
+    /// Returns the shared session, and opens a new one if there is none or it was lost.
     async fn session(&self) -> Result<Session, Error> {
         let mut current = self.session.lock().await;
         match &*current {
@@ -86,6 +89,7 @@ struct Job {
     operations: mpsc::Receiver<String>,
 }
 
+/// Acquires the term or lock that a `start` command describes, and runs the job under it.
 async fn run(owner: Arc<Owner>, command: Value, job: Job) -> Result<(), Error> {
     let session = owner.session().await?;
     let name = text(&command["names"][0]);
@@ -124,10 +128,13 @@ async fn run(owner: Arc<Owner>, command: Value, job: Job) -> Result<(), Error> {
     locked.release().await
 }
 
+/// Runs the job, and upgrades or downgrades its lock on command.
 async fn work_with_conversions(job: Job, locked: &mut Locked) -> Result<(), Error> {
     let mut work = Work::enter(job, locked);
 
     while let Some(operation) = work.next_conversion(locked, locked.release_requested()).await {
+        // A holder counts as shared before it sends a downgrade, but as exclusive only after its
+        // upgrade has succeeded.
         if operation == "downgrade" {
             emit(&work.job.id, "downgrade", json!({ "token": locked.token() }));
             locked.downgrade().await?;
@@ -156,6 +163,7 @@ impl Work {
         let mut release_request = std::pin::pin!(release_request);
         let mut was_requested = false;
 
+        // After a loss, the work deliberately continues for `linger`.
         while self.lost_at.is_none_or(|lost_at| now() < lost_at + self.job.linger) {
             self.tick(held);
             tokio::select! {
@@ -170,6 +178,8 @@ impl Work {
         None
     }
 
+    /// Emits `lost` when the grant first fails its check. Emits `tick` when its deadline has
+    /// advanced, or when it is wrongly valid again after a loss.
     fn tick(&mut self, held: &Held) {
         // The clock is read first, so that a pause can only make the deadline earlier.
         let until = now() + held.remaining();
@@ -194,6 +204,7 @@ impl Drop for Work {
     }
 }
 
+/// Prints an event for the test as one line of JSON, with the current time.
 fn emit(job: &str, kind: &str, mut event: Value) {
     event["time"] = now().as_secs_f64().into();
     event["job"] = job.into();
@@ -203,6 +214,7 @@ fn emit(job: &str, kind: &str, mut event: Value) {
     let _ = writeln!(std::io::stdout(), "{event}");
 }
 
+/// Reads the machine-wide monotonic clock, so that the times of different processes are comparable.
 fn now() -> Duration {
     #[cfg(target_os = "linux")]
     let clock = ClockId::Boottime;

@@ -63,7 +63,10 @@ impl Acquisition {
                 return None;
             }
 
-            let id = ledger.begin().inspect(|_| ledger.candidacies.extend(candidacy));
+            let id = ledger.begin();
+            if id.is_ok() {
+                ledger.candidacies.extend(candidacy);
+            }
             Some(id.map(|id| (id, ledger.tracks)))
         });
         let (id, tracked) = registered.await?;
@@ -132,6 +135,7 @@ impl Acquisition {
 
     /// Ends an acquisition that another one in the same session will replace.
     pub async fn discard(mut self) {
+        // The session stays open for the replacement. A failed end continues in the background.
         self.owns_session = false;
         let _ = self.end().await;
     }
@@ -148,6 +152,8 @@ impl Acquisition {
         Some(token)
     }
 
+    /// Removes the acquisition from the server, and closes its session if it owns one. `token` is
+    /// that of a grant to release. May be repeated after a failure.
     async fn end_on_server(&mut self, token: Option<i64>) -> Result<(), Error> {
         // The work was interrupted and the session is about to expire. A release that won that race
         // would cancel the lock delay.
@@ -220,7 +226,8 @@ impl Acquisition {
 
     /// Retries until a member responds or the session has expired.
     async fn end_in_background(mut self, token: Option<i64>) {
-        // Without an id, a cancelled request can take effect after its end. It is ended twice.
+        // Without an id, a cancelled request can reach the server after the request that
+        // ends it. So leave now, and again below once the cancelled request has timed out.
         if !self.tracked && self.held.is_none() && !self.owns_session {
             let _ = self.leave().await;
             tokio::time::sleep(self.session().client().options().attempt_timeout).await;
@@ -239,6 +246,7 @@ impl Acquisition {
 
 impl Drop for Acquisition {
     fn drop(&mut self) {
+        // `drop` cannot await, so a task takes over a copy. Dropping that copy frees the slot.
         if self.ends_on_drop {
             let token = self.invalidate();
             let cleanup = Acquisition {
@@ -252,15 +260,16 @@ impl Drop for Acquisition {
             return;
         }
 
-        let life = self.session().core();
-        life.ledger.lock().finish(self.id);
+        let core = self.session().core();
+        core.ledger.lock().finish(self.id);
         if let Some(candidacy) = self.identity.candidacy() {
-            life.update(|ledger| ledger.candidacies.remove(&candidacy));
+            core.update(|ledger| ledger.candidacies.remove(&candidacy));
         }
     }
 }
 
 impl Identity {
+    /// Returns the election name and the candidate id, or `None` for a lock.
     fn candidacy(&self) -> Option<(String, String)> {
         (self.kind == Kind::Term).then(|| (self.name.clone(), self.owner.clone()))
     }

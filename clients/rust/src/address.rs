@@ -27,6 +27,7 @@ pub fn url(address: &str, tls: bool) -> Result<String, Error> {
         return Err(invalid("the scheme must be http or https"));
     }
 
+    // The last colon separates the port, unless it is part of an IPv6 address.
     let rest = rest.trim_end_matches('/');
     let (host, port) = match rest.rsplit_once(':') {
         _ if rest.parse::<Ipv6Addr>().is_ok() => (format!("[{rest}]"), None),

@@ -16,7 +16,7 @@ use crate::lock::locks;
 use crate::registry::registry;
 
 /// Access to the calls for operators. All of them are idempotent, and are repeated until a member
-/// answers or the timeout passes.
+/// responds or the timeout passes.
 #[derive(Clone)]
 pub struct Admin {
     client: Client,
@@ -42,7 +42,7 @@ calls! {
     /// Lists the locks that are held or waited for, in pages.
     list_locks(LocksClient.list: ListLocksRequest) -> ListLocksResponse;
     inspect_lock(LocksClient.inspect: InspectLockRequest) -> InspectLockResponse;
-    /// Ends the grant with this token, whoever holds it.
+    /// Ends the grant with this token, regardless of its holder.
     break_lock(LocksClient.r#break: BreakLockRequest) -> BreakLockResponse;
     /// Asks a holder to release its lock.
     request_release(LocksClient.request_release: RequestLockReleaseRequest) -> RequestLockReleaseResponse;
@@ -53,19 +53,19 @@ calls! {
     list_elections(ElectionsClient.list: ListElectionsRequest) -> ListElectionsResponse;
     election(ElectionsClient.leader: ElectionLeaderRequest) -> ElectionLeaderResponse;
     election_history(ElectionsClient.history: ElectionHistoryRequest) -> ElectionHistoryResponse;
-    /// Ends the term with this token, whoever leads.
+    /// Ends the term with this token, regardless of its leader.
     depose(ElectionsClient.depose: DeposeRequest) -> DeposeResponse;
     /// Reads or replaces an election's policy.
     election_policy(ElectionsClient.policy: ElectionPolicyRequest) -> ElectionPolicyResponse;
     /// Becomes a candidate, or returns the state of its candidacy. [`Candidate::run`](crate::Candidate::run)
     /// does this and leads.
     stand(ElectionsClient.stand: CampaignRequest) -> StandResponse;
-    /// Updates a candidate that stands, without changing its place.
+    /// Updates a registered candidate without changing its position in the queue.
     update_candidate(ElectionsClient.update_candidate: UpdateCandidateRequest) -> UpdateCandidateResponse;
     list_services(RegistryClient.list_services: ListServicesRequest) -> ListServicesResponse;
     lookup(RegistryClient.lookup: LookupRequest) -> LookupResponse;
     set_service_policy(RegistryClient.set_service_policy: SetServicePolicyRequest) -> SetServicePolicyResponse;
-    /// Returns what the members found when they last checked remote instances.
+    /// Returns the results of the latest health checks of remote instances.
     inspect_checks(RegistryClient.inspect_checks: InspectChecksRequest) -> InspectChecksResponse;
     /// Confirms that the instances kept by mass-loss protection are lost.
     end_protection(RegistryClient.end_protection: EndProtectionRequest) -> EndProtectionResponse;

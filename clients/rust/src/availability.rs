@@ -13,14 +13,14 @@ use crate::login::Channel;
 /// Time limit for each response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The number of members that answer, and whether they have a leader.
+/// The number of members that respond, and whether they have a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Availability {
-    /// Number of members in the cluster. If none answers, the number of addresses that the client
+    /// Number of members in the cluster. If none responds, the number of addresses that the client
     /// was given.
     pub members: usize,
     pub answering: usize,
-    /// At least one member that answers knows a leader.
+    /// At least one member that responds knows a leader.
     pub leader: bool,
 }
 
@@ -31,20 +31,21 @@ impl Client {
         let channels = self.channels();
         let responses =
             futures::future::join_all(channels.iter().map(|channel| status(channel.clone()))).await;
-        let Some(first) = responses.iter().position(Option::is_some) else {
+        let Some(first_responder) = responses.iter().position(Option::is_some) else {
             return Availability { members: channels.len(), answering: 0, leader: false };
         };
 
         // Query the members that are not among the configured endpoints too.
-        let responding: BTreeSet<u64> = responses.iter().flatten().map(member_id).collect();
-        let members = members(channels[first].clone()).await;
-        let others = members.iter().filter(|member| !responding.contains(&member.id));
+        let responding_ids: BTreeSet<u64> = responses.iter().flatten().map(member_id).collect();
+        let members = members(channels[first_responder].clone()).await;
+        let others = members.iter().filter(|member| !responding_ids.contains(&member.id));
         let others = futures::future::join_all(others.map(|member| self.member_status(member))).await;
 
+        // Several endpoints may lead to the same member, so count distinct ids.
         let statuses: Vec<&StatusResponse> = responses.iter().chain(&others).flatten().collect();
-        let responding = statuses.iter().map(|status| member_id(status)).collect::<BTreeSet<_>>().len();
+        let answering = statuses.iter().map(|status| member_id(status)).collect::<BTreeSet<_>>().len();
         let leader = statuses.iter().any(|status| status.leader != 0);
-        Availability { members: members.len().max(responding), answering: responding, leader }
+        Availability { members: members.len().max(answering), answering, leader }
     }
 
     /// Asks a member for its status, at the first client URL that it advertises.
@@ -53,13 +54,14 @@ impl Client {
     }
 }
 
+/// Returns a member's status, or `None` if the call fails or times out.
 async fn status(channel: Channel) -> Option<StatusResponse> {
     let mut client = MaintenanceClient::new(channel);
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.status(StatusRequest {})).await;
     Some(response.ok()?.ok()?.into_inner())
 }
 
-/// Returns the members known to the contacted one. This needs no leader.
+/// Returns the members known to the contacted one, or none if the call fails. Needs no leader.
 async fn members(channel: Channel) -> Vec<Member> {
     let mut client = ClusterClient::new(channel);
     let request = client.member_list(MemberListRequest { linearizable: false });

@@ -15,6 +15,8 @@ pub(crate) struct Balancer {
 }
 
 impl Balancer {
+    /// Picks the less loaded of two random instances, and counts one request in flight for it.
+    /// Returns `None` if no instance has a positive weight.
     pub fn pick(&self, instances: &[Instance]) -> Option<Picked> {
         let eligible: Vec<&Instance> = instances
             .iter()
@@ -30,6 +32,7 @@ impl Balancer {
         let mut in_flight = self.in_flight.lock();
         let load = |instance: &Instance| {
             let count = in_flight.get(&key(instance)).copied().unwrap_or_default();
+            // Including the new request lets the weight decide between idle instances.
             f64::from(count + 1) / f64::from(instance.weight)
         };
         let chosen = if load(second) < load(first) { second } else { first };
@@ -39,6 +42,7 @@ impl Balancer {
     }
 }
 
+/// Returns the instance's service and id.
 fn key(instance: &Instance) -> (String, String) {
     let registration = instance.registration.as_ref();
     registration

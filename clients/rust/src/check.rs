@@ -29,7 +29,7 @@ impl<E: Display> From<Result<(), E>> for CheckResult {
     }
 }
 
-/// When an instance is checked, and when failures count.
+/// The interval, timeout and failure threshold of a health check.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckTimes {
     /// Time between two checks.
@@ -66,11 +66,14 @@ impl Check {
     /// Checks for as long as it is polled, and reports changes of the health.
     pub async fn run(self, report: impl Fn(CheckResult)) {
         let mut tracker = HealthTracker::new(self.times.failures);
+        // `interval` panics if the period is zero.
         let mut ticker = interval(self.times.every.max(Duration::from_millis(1)));
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
             ticker.tick().await;
+
+            // A probe that panics or hangs counts as a failed check.
             let check = AssertUnwindSafe(async { (self.probe)().await }).catch_unwind();
             let check = check.map(|result| result.unwrap_or_else(|_| Err("the check panicked").into()));
             let result = timeout(self.times.timeout, check).await;
@@ -96,7 +99,7 @@ impl HealthTracker {
         HealthTracker { failures_max, failures: 0, health: Health::Starting }
     }
 
-    /// Returns the new health if it has changed.
+    /// Records a result. Returns it, with its note truncated, if it changes the reported health.
     fn record(&mut self, mut result: CheckResult) -> Option<CheckResult> {
         self.failures = if result.health == Health::Passing { 0 } else { self.failures.saturating_add(1) };
         let is_confirmed = self.failures == 0 || self.failures >= self.failures_max;
@@ -140,7 +143,8 @@ mod tests {
             results.map(|result| tracker.record(result).map(|reported| reported.health)).into();
 
         let mut expected = vec![None; 9];
-        (expected[1], expected[7]) = (Some(Health::Passing), Some(Health::Critical));
+        expected[1] = Some(Health::Passing);
+        expected[7] = Some(Health::Critical);
         assert_eq!(reported, expected);
         assert_eq!(tracker.record(passing()), Some(passing()));
 

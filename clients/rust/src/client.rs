@@ -63,6 +63,7 @@ impl Client {
         Client::with_options(endpoints, Options::default())
     }
 
+    /// Creates a client for the comma-separated `endpoints`, with custom timeouts or TLS settings.
     pub fn with_options(endpoints: &str, options: Options) -> Result<Client, Error> {
         let login = Arc::default();
         let pool = Pool::new(endpoints, &options, &login)?;
@@ -85,7 +86,7 @@ impl Client {
         self.shared.login.has_user()
     }
 
-    /// Replaces the token by a new one.
+    /// Logs in again to replace the current auth token, trying the members in turn.
     pub(crate) async fn log_in(&self) -> Result<(), Error> {
         let send = |channel: Channel| async move { channel.log_in(channel.token()).await.map(Response::new) };
         self.open_stream(send).await.map(drop)
@@ -96,7 +97,7 @@ impl Client {
         self.shared.pool.members().iter().map(|member| member.address.as_str()).collect()
     }
 
-    /// Asks every member for its status. Members that do not answer are included, with an error.
+    /// Asks every member for its status. Members that do not respond are included, with an error.
     pub async fn status(&self) -> Vec<MemberStatus> {
         let queries = self.shared.pool.members().iter().map(|member| async {
             if self.lifecycle().is_closed() {
@@ -151,7 +152,8 @@ impl Client {
         self.call_with_wait(Duration::ZERO, retry, message, send).await
     }
 
-    /// Like `call`, for a request that the server may hold for up to `max_wait` before it answers.
+    /// Sends a request that the server may hold for up to `max_wait` before it responds. The
+    /// timeouts are extended by that time.
     pub(crate) async fn call_with_wait<M, T, F, A>(
         &self,
         max_wait: Duration,
@@ -173,7 +175,7 @@ impl Client {
         .map(|(_, response)| response)
     }
 
-    /// Like `call`, for a response that is an endless stream. The time limit applies to its start.
+    /// Opens a response stream, trying the members in turn. The timeout applies only to opening it.
     /// Also returns the route to the member, for [`Client::receive`].
     pub(crate) async fn open_stream<T, F, A>(&self, send: F) -> Result<(Route, T), Error>
     where
@@ -184,7 +186,7 @@ impl Client {
     }
 
     /// Sends a request to the current member once, with the time limit `timeout`. If the member does
-    /// not answer, later calls go to the next one.
+    /// not respond, later calls go to the next one.
     pub(crate) async fn call_once<T, F, A>(&self, timeout: Duration, send: F) -> Result<(Route, T), Fault>
     where
         F: Fn(Channel) -> A,
@@ -214,6 +216,7 @@ impl Client {
         tracing::debug!(member = member.address, ?fault, "attempt failed");
         match fault {
             Fault::Answered(_) => {}
+            // A member that is silent until the timeout may be frozen, so move its streams too.
             Fault::Lost(_) if Moment::now() >= deadline => {
                 pool.reconnect(route);
                 pool.abandon(route);
@@ -232,6 +235,7 @@ impl Client {
         F: Fn(Channel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
+        // If only the login's response is lost, the request itself was certainly not executed.
         let login_failed = |status| match Fault::from_status(&status) {
             Fault::Lost(text) => Fault::NotDone(text),
             fault => fault,
@@ -285,6 +289,9 @@ impl Client {
         Ok(None)
     }
 
+    /// Tries the members in turn until one gives a definite response, `retry` forbids another
+    /// attempt, or the request timeout plus `max_wait` has passed. `send` receives the timeout of
+    /// each attempt.
     async fn call_with_retries<T, F, A>(
         &self,
         retry: Retry,
@@ -332,9 +339,9 @@ impl Client {
 
             // All members were tried, and none has ever accepted a connection.
             let never_connected = attempt >= self.shared.pool.len() && !self.shared.pool.was_reached();
-            let resume = Moment::now().after(delay);
-            if resume >= deadline
-                || (never_connected && resume >= start.after(self.options().first_contact_timeout))
+            let retry_at = Moment::now().after(delay);
+            if retry_at >= deadline
+                || (never_connected && retry_at >= start.after(self.options().first_contact_timeout))
             {
                 let error = fault.into_error(&format!("after {attempt} attempts"));
                 // An earlier attempt may have been executed, whatever the last one reported.
@@ -348,6 +355,7 @@ impl Client {
 }
 
 impl Fault {
+    /// Prefixes the message with the member's address, unless every member would respond alike.
     fn with_address(self, address: &str) -> Fault {
         match self {
             Fault::NotConnected(text) => Fault::NotConnected(format!("{address}: {text}")),
@@ -357,6 +365,7 @@ impl Fault {
         }
     }
 
+    /// Converts the fault to the caller's error. `context` is appended to transient errors.
     pub(crate) fn into_error(self, context: &str) -> Error {
         match self {
             Fault::NotConnected(text) | Fault::NotDone(text) => {

@@ -33,7 +33,7 @@ impl Moment {
         Moment(self.0.saturating_add(duration))
     }
 
-    /// Returns the time from `earlier` to this moment, or zero if this moment has passed by then.
+    /// Returns the time from `earlier` to this moment, or zero if `earlier` is in fact later.
     pub fn since(self, earlier: Moment) -> Duration {
         self.0.saturating_sub(earlier.0)
     }

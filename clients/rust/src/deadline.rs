@@ -18,7 +18,7 @@ use crate::clock::Moment;
 const DRIFT: u32 = 20;
 /// Minimum time reserved for stopping the work.
 const MARGIN_MIN: Duration = Duration::from_millis(200);
-/// At least 1/30 of the TTL is reserved for it.
+/// At least 1/30 of the TTL is reserved for stopping the work.
 const MARGIN_SHARE: u32 = 30;
 
 /// The deadlines that follow from the last confirmed renewal.
@@ -56,6 +56,7 @@ impl Deadline {
             return;
         }
 
+        // A slow response widens the margin for stopping at once, and is forgotten only gradually.
         let decayed = self.round_trip - self.round_trip / 8;
         *self = Deadline { ttl, sent, round_trip: received.since(sent).max(decayed) };
     }
@@ -72,32 +73,35 @@ impl Deadline {
         self.ttl / 6
     }
 
+    /// Returns the time from which the renewal counts as overdue.
     pub fn doubtful_at(&self) -> Moment {
         self.sent.after(self.ttl / 2)
     }
 
-    /// Returns the time at which the work that the lease protects is told to stop.
+    /// Returns the time at which the work under the lease is signalled to stop.
     pub fn stop_at(&self) -> Moment {
+        // The margin grows with the TTL and the round trip. Its cap leaves time to retry renewals.
         let margin = MARGIN_MIN.max(self.ttl / MARGIN_SHARE).max(self.round_trip * 2).min(self.ttl / 4);
         Moment(self.limit().0 - margin)
     }
 
-    /// Returns the time by which that work must have stopped.
+    /// Returns the time by which the work under the lease must have stopped, allowing for drift.
     pub fn limit(&self) -> Moment {
         self.sent.after(self.ttl - self.ttl / DRIFT)
     }
 
-    /// Returns the time, by this machine's clock, from which the server may have granted to others
-    /// what the lease protects.
+    /// Returns the time, by this machine's clock, from which the server may expire the lease.
     pub fn end_at(&self) -> Moment {
         self.sent.after(self.ttl)
     }
 
     pub fn phase(&self, now: Moment) -> Phase {
-        match now {
-            now if now >= self.stop_at() => Phase::Expired,
-            now if now >= self.doubtful_at() => Phase::Doubtful,
-            _ => Phase::Held,
+        if now >= self.stop_at() {
+            Phase::Expired
+        } else if now >= self.doubtful_at() {
+            Phase::Doubtful
+        } else {
+            Phase::Held
         }
     }
 }
@@ -165,9 +169,9 @@ mod tests {
             prop_assert!(true_stop_ms < true_end_ms, "stops after {true_stop_ms} ms, server ends after {true_end_ms} ms");
         }
 
-        /// Shows that the previous test can fail: beyond the permitted drift there is no guarantee.
+        /// Negative control: beyond the permitted drift, the holder may still run after the expiry.
         #[test]
-        fn excessive_drift_breaks_the_guarantee(ttl_ms in 60_000_u64..3_600_000) {
+        fn holder_outlives_the_lease_if_drift_is_excessive(ttl_ms in 60_000_u64..3_600_000) {
             let deadline = Deadline::confirmed(ms(ttl_ms), ORIGIN, ORIGIN);
             let true_end_ms = ttl_ms as f64 / 1.25;
             prop_assert!(deadline.stop_at().since(ORIGIN).as_secs_f64() * 1_000.0 > true_end_ms);

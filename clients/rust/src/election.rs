@@ -65,8 +65,8 @@ impl Election {
         Election { client, name: name.into() }
     }
 
-    /// Describes a candidate, which stands once [`Candidate::run`] is called. `id` is unique among
-    /// the candidates of an election.
+    /// Describes a candidate, which campaigns once [`Candidate::run`] is called. `id` is unique
+    /// among the candidates of an election.
     pub fn candidate(&self, id: impl Into<String>) -> Candidate {
         let request = CampaignRequest {
             name: self.name.clone(),
@@ -110,7 +110,7 @@ impl Election {
     }
 }
 
-/// A candidate of an election. It stands while [`Candidate::run`] runs.
+/// A candidate of an election. It campaigns while [`Candidate::run`] runs.
 #[derive(Clone)]
 #[must_use = "a candidate does not campaign until it is run"]
 pub struct Candidate {
@@ -158,13 +158,14 @@ impl Candidate {
         self
     }
 
-    /// Stands with this session instead of a session of its own.
+    /// Campaigns with this session instead of a session of its own.
     pub fn session(mut self, session: &Session) -> Candidate {
         self.session = Some(session.clone());
         self
     }
 
-    /// Names sessions that wait for the caller, as [`Lock::nested_in`](crate::Lock::nested_in) does.
+    /// Names sessions whose grants last until the caller has finished, such as that of a parent
+    /// process. A campaign that they block fails with the reason [`DEADLOCK`](crate::DEADLOCK).
     pub fn nested_in(mut self, sessions: impl IntoIterator<Item = i64>) -> Candidate {
         self.outer_sessions.extend(sessions);
         self
@@ -175,7 +176,7 @@ impl Candidate {
     /// the next candidate in order. Candidates with the same id and session lead in turn.
     ///
     /// Returns an error if the term is lost, or if the session is lost before the election. If the
-    /// future is dropped, the candidate withdraws. If no member answers after `lead` has returned,
+    /// future is dropped, the candidate withdraws. If no member responds after `lead` has returned,
     /// resigning continues in the background, or the candidate's own session expires.
     pub async fn run<T, F, A>(&self, lead: F) -> Result<T, Error>
     where
@@ -186,8 +187,9 @@ impl Candidate {
         elected.ok_or_else(|| Error::refused("an unlimited wait timed out"))?.run(lead).await
     }
 
-    /// Like [`Candidate::run`], but withdraws and returns `None` if it is not elected within `wait`.
-    /// The limit does not apply to `lead`, nor to the first request.
+    /// Waits up to `wait` to be elected, runs `lead` for that term, and resigns. If the time passes
+    /// first, withdraws and returns `None`. The limit does not apply to `lead`, nor to the first
+    /// request. See [`Candidate::run`] for errors and cancellation.
     pub async fn run_within<T, F, A>(&self, wait: Duration, lead: F) -> Result<Option<T>, Error>
     where
         F: FnOnce(Term) -> A,
@@ -199,9 +201,9 @@ impl Candidate {
         }
     }
 
-    /// Runs `lead` for one term after another until `stop` completes. Stands again after every term,
-    /// loss and outage. `stop` ends a running term as a loss does: [`Held::lost`] returns, and the
-    /// leader resigns once `lead` has ended.
+    /// Runs `lead` for one term after another until `stop` completes. Campaigns again after every
+    /// term, loss and outage. `stop` ends a running term as a loss does: [`Held::lost`] returns,
+    /// and the leader resigns once `lead` has ended.
     ///
     /// Fails if the candidate is invalid or not permitted, the client is closed, or the session of
     /// [`Candidate::session`] is lost.
@@ -231,11 +233,13 @@ impl Candidate {
         }
     }
 
+    /// Campaigns until elected. Retries after outages, full queues and the loss of its session.
     async fn campaign_with_retries(&self) -> Result<Leadership, Error> {
         let mut backoff = Backoff::default();
         loop {
             match self.wait_until_elected(None).await {
                 Ok(Some(leadership)) => return Ok(leadership),
+                // The next attempt opens a new session, unless the caller supplied one.
                 Ok(None) | Err(Error::Lost(_)) => self.session.as_ref().map_or(Ok(()), Session::check)?,
                 Err(error) if error.is_transient() || error.is_exhausted() => {
                     tracing::warn!(election = self.request.name, %error, "campaign failed; retrying");
@@ -271,13 +275,16 @@ impl Candidate {
         Ok(elected)
     }
 
-    /// Stands, with a new acquisition whenever one ends before its term could be used.
+    /// Campaigns until elected, or returns `None` at `deadline`. Starts a new acquisition whenever
+    /// one ends before its term could be used.
     async fn campaign(&self, identity: &Identity, deadline: Moment) -> Result<Option<Leadership>, Error> {
+        let owns_session = self.session.is_none();
         let mut backoff = Backoff::default();
+
         loop {
             let mut acquisition = tokio::select! {
                 biased;
-                acquisition = Acquisition::begin(identity.clone(), self.session.is_none()) => acquisition?,
+                acquisition = Acquisition::begin(identity.clone(), owns_session) => acquisition?,
                 () = sleep_until(deadline) => return Ok(None),
             };
             let session_id = identity.session.id();
@@ -288,6 +295,7 @@ impl Candidate {
                 ..self.request.clone()
             };
 
+            // Session reports do not list an untracked candidacy, so it needs its own stream.
             let mut stream =
                 (!acquisition.is_tracked()).then(|| Campaign::new(&identity.session, request.clone()));
             let elected = match &mut stream {
@@ -305,6 +313,7 @@ impl Candidate {
                 return Ok(Some(Leadership { term, acquisition }));
             }
 
+            // The time is over, or the acquisition ended before its term could be used.
             drop(stream);
             identity.session.check()?;
             acquisition.discard().await;
@@ -336,12 +345,12 @@ impl Candidate {
                 return Ok(response.term.map(|term| Elected { epoch: term.epoch, token: term.token, guard }));
             }
 
+            // Repeat the request once a newer report no longer lists the candidacy as waiting.
             min_revision = min_revision.max(response.header.map_or(0, |header| header.revision));
             let changed = acquisition.session().core().wait_for(move |ledger| {
                 let revision = ledger.report_revision();
-                (revision >= min_revision
-                    && acquisition.reported_state(ledger) != Some(ReportedState::Waiting))
-                .then_some(revision)
+                let is_waiting = acquisition.reported_state(ledger) == Some(ReportedState::Waiting);
+                (revision >= min_revision && !is_waiting).then_some(revision)
             });
             tokio::select! {
                 revision = changed => min_revision = revision + 1,
@@ -358,9 +367,10 @@ struct Leadership {
 }
 
 impl Leadership {
+    /// Runs `lead` under the term, and resigns afterwards.
     async fn run<A: Future>(self, lead: impl FnOnce(Term) -> A) -> Result<A::Output, Error> {
         let result = self.term.run_guarded(|| lead(self.term.clone())).await;
-        // The work is done even if no member answers. Resigning then continues in the background.
+        // The work is done even if no member responds. Resigning then continues in the background.
         let _ = self.acquisition.end().await;
         result
     }
@@ -398,6 +408,7 @@ impl Term {
     /// Publishes a new value for this leader, which observers receive. Returns [`Error::Stale`] if
     /// the term has ended.
     pub async fn proclaim(&self, value: impl Into<String>) -> Result<(), Error> {
+        // The sequence number keeps a delayed request from overwriting a later value.
         let seq = self.seq.fetch_add(1, Ordering::Relaxed) + 1;
         let name = self.name().to_owned();
         let token = self.token();

@@ -96,14 +96,16 @@ const REASONS_NOT_PROPOSED: [&str; 3] = ["NO_LEADER", "OVERLOADED", "NO_QUORUM"]
 const HTTP1_SYMPTOMS: [&str; 2] = ["frame with invalid size", "missing grpc-status trailer"];
 
 impl Fault {
+    /// Classifies a status. A transient failure counts as possibly executed, unless the request is
+    /// known not to have been sent or proposed.
     pub(crate) fn from_status(status: &Status) -> Fault {
         let text = status.message();
         let reason = reason(status);
-        let proposed = !NOT_PROPOSED.contains(&text) && !REASONS_NOT_PROPOSED.contains(&reason.as_str());
+        let not_proposed = NOT_PROPOSED.contains(&text) || REASONS_NOT_PROPOSED.contains(&reason.as_str());
 
         match status.code() {
             _ if never_sent(status) => Fault::NotConnected(root_cause(status)),
-            Code::Unavailable | Code::Unknown if !proposed => Fault::NotDone(text.to_owned()),
+            Code::Unavailable | Code::Unknown if not_proposed => Fault::NotDone(text.to_owned()),
             Code::Unavailable
             | Code::Unknown
             | Code::DeadlineExceeded
@@ -160,6 +162,7 @@ fn root_cause(status: &Status) -> String {
     cause.to_string()
 }
 
+/// Describes a lost response, with a hint if the symptoms point to an HTTP/1 proxy.
 fn describe_lost_response(status: &Status) -> String {
     let text = match status.source() {
         Some(_) => format!("connection lost ({})", root_cause(status)),
@@ -247,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn error_pages_of_proxies_are_retried_unless_they_are_final() {
+    fn proxy_error_502_is_transient_and_413_is_final() {
         let fault = |status: u16| {
             let page = Response::builder().status(status).body(Body::empty()).unwrap();
             Fault::from_status(&Status::from_header_map(translate_error_page(page).headers()).unwrap())
@@ -266,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn reasons_are_read_from_the_details() {
+    fn error_reason_is_decoded_from_status_details() {
         let info = ErrorInfo { reason: "STALE_TOKEN".into() }.encode_to_vec();
         let detail = Detail { type_url: "type.googleapis.com/google.rpc.ErrorInfo".into(), value: info };
         let details = Details { details: vec![detail] }.encode_to_vec();

@@ -68,7 +68,8 @@ impl<M: Clone, T> Feed<M, T> {
         }
     }
 
-    /// Like [`Feed::next`], but returns `None` each time the stream has been opened.
+    /// Returns the next message, or `None` each time the stream has been opened or reopened.
+    /// Cancel-safe.
     pub async fn step(&mut self) -> Result<Option<T>, Error> {
         if let Some(stream) = &mut self.stream {
             let received = self.client.receive(stream, self.last_received.after(self.idle_timeout)).await;
@@ -78,6 +79,7 @@ impl<M: Clone, T> Feed<M, T> {
                 return received;
             }
 
+            // The stream has failed. Reopen it, unless the error is final.
             self.stream = None;
             received?;
             tokio::time::sleep(self.backoff.next_delay()).await;

@@ -71,11 +71,14 @@ impl Grant {
     /// the report vouches for it.
     pub fn verify(&self, revision: i64, entry: Option<&Acquisition>, limit: Moment) {
         let (token, upgrade_sent) = self.read(|status| (status.token, status.upgrade_sent));
+
+        // A token is the revision of its grant, so an older report cannot list the grant yet.
         if token > revision {
             return;
         }
 
-        let is_ours = |reported: i64| reported == token || upgrade_sent && reported > token;
+        // An upgrade raises the token, and the report may arrive before the upgrade's response.
+        let is_ours = |reported: i64| reported == token || (upgrade_sent && reported > token);
         match entry {
             Some(entry) if entry.state() == State::Granted && is_ours(entry.token) => self.update(|status| {
                 status.release_requested.clone_from(&entry.release_requested);
@@ -87,6 +90,7 @@ impl Grant {
     }
 }
 
+/// Returns the text of the error that the holder of a revoked grant receives.
 fn describe(revocation: &Revocation) -> String {
     let event = match revocation.cause() {
         Cause::Broken => "the lock was broken",

@@ -68,18 +68,19 @@ impl Held {
     /// Returns an error if the grant has ended. Sends no request and takes no time, so call it
     /// before each step that has effects outside this process.
     pub fn check(&self) -> Result<(), Error> {
-        // Here and below, the session is read first: a renewal in between may extend the session
+        // The session is read before the grant, because a renewal in between may extend the session
         // and end the grant.
-        let session = self.session().check();
+        let session_result = self.session().check();
         match self.grant.read(|status| status.end.clone()) {
             Some(end) => Err(Error::Lost(end.reason)),
-            None => session,
+            None => session_result,
         }
     }
 
     /// Returns how long the grant may still be relied on. Zero once it has ended. Use it as the
     /// time limit for any step that cannot be cancelled.
     pub fn remaining(&self) -> Duration {
+        // The session is read first, because a renewal may extend it and end the grant at once.
         let remaining = self.session().remaining();
         if self.grant.has_ended() { Duration::ZERO } else { remaining }
     }
@@ -90,7 +91,9 @@ impl Held {
         self.limit().since(Moment::now())
     }
 
+    /// Returns the time by which the work must have stopped. Renewals do not extend an ended grant.
     fn limit(&self) -> Moment {
+        // The session is read first, because a renewal may extend it and end the grant at once.
         let limit = self.session().core().deadline().limit();
         self.grant.read(|status| status.end.as_ref().map_or(limit, |end| end.limit))
     }
@@ -134,6 +137,7 @@ impl Held {
         output.ok_or_else(|| Error::Lost("the grant's deadline has passed".into()))
     }
 
+    /// Waits until the grant has ended and the time for stopping its work has run out.
     async fn limit_passed(&self) {
         let error = self.lost().await;
         tracing::warn!(name = self.name(), token = self.token(), %error, "grant ended; stopping its work");

@@ -9,6 +9,7 @@ pub(crate) fn bytes(text: impl AsRef<[u8]>) -> Bytes {
 /// Returns the end of the range of all keys that start with `prefix`: the first key after them. If
 /// there is none, returns `\0`, which stands for the end of all keys.
 pub fn end_of_prefix(prefix: &[u8]) -> Bytes {
+    // Increment the last byte that does not overflow, and drop the bytes after it.
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if last < 0xff {

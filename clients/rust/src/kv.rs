@@ -56,16 +56,19 @@ impl Kv {
         guarded
     }
 
+    /// Prepares a read of a key, which is sent when it is awaited.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Get {
         let range = RangeRequest { key: key::bytes(key), ..RangeRequest::default() };
         Get { client: self.client.clone(), range }
     }
 
+    /// Prepares a write of a key, which is sent when it is awaited.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Put {
         let put = PutRequest { key: key::bytes(key), value: key::bytes(value), ..PutRequest::default() };
         Put { kv: self.clone(), put }
     }
 
+    /// Prepares a deletion of a key, which is sent when it is awaited.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Delete {
         let delete = DeleteRangeRequest { key: key::bytes(key), ..DeleteRangeRequest::default() };
         Delete { kv: self.clone(), delete }
@@ -87,6 +90,7 @@ impl Kv {
         }
     }
 
+    /// Sends a transaction under the guards, if there are any.
     pub(crate) async fn send_txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
         if self.guards.is_empty() {
             let send = |channel, request| async move { client(channel).txn(request).await };
@@ -103,13 +107,14 @@ impl Kv {
         }
     }
 
+    /// Executes `op` only if all guards hold, and otherwise fails with [`Error::Stale`].
     async fn send_guarded(&self, op: RequestOp) -> Result<ResponseOp, Error> {
         let txn = TxnRequest { compare: self.guards.clone(), success: vec![op], failure: Vec::new() };
         let send = |channel, request| async move { client(channel).txn(request).await };
         let mut response = self.client.call(Retry::IfNotExecuted, txn, send).await?;
 
-        match (response.succeeded, response.responses.pop()) {
-            (true, Some(result)) => Ok(result),
+        match response.responses.pop() {
+            Some(result) if response.succeeded => Ok(result),
             _ => Err(Error::Stale(
                 "the guard does not hold because its grant has ended; stop and acquire again before writing"
                     .into(),
@@ -155,6 +160,7 @@ impl Get {
     pub fn prefix(mut self) -> Get {
         self.range.range_end = end_of_prefix(&self.range.key);
         if self.range.key.is_empty() {
+            // The protocol rejects an empty key; `\0` is the smallest valid one.
             self.range.key = Bytes::from_static(&[0]);
         }
         self
@@ -281,6 +287,7 @@ impl Delete {
     pub fn prefix(mut self) -> Delete {
         self.delete.range_end = end_of_prefix(&self.delete.key);
         if self.delete.key.is_empty() {
+            // The protocol rejects an empty key; `\0` is the smallest valid one.
             self.delete.key = Bytes::from_static(&[0]);
         }
         self

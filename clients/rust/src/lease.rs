@@ -39,6 +39,7 @@ impl Leases {
             Ok(ttl_s) => Ok((id, ttl_s)),
             // The id is random, so the lease was created by an earlier attempt of this call.
             Err(Error::Refused { text, .. }) if text.contains("lease already exists") => {
+                // A renewal returns the TTL that the lost response contained.
                 let ttl_s = self.keep_alive(id).await?;
                 ttl_s
                     .map(|ttl_s| (id, ttl_s))
@@ -59,6 +60,7 @@ impl Leases {
         }
     }
 
+    /// Grants the lease `id` under the given retry policy, and returns its TTL.
     pub(crate) async fn grant_with_retry(&self, retry: Retry, id: i64, ttl_s: i64) -> Result<i64, Error> {
         let grant = LeaseGrantRequest { id, ttl: ttl_s };
         let send = |channel, request| async move { LeaseClient::new(channel).lease_grant(request).await };
@@ -77,6 +79,7 @@ impl Leases {
         self.revoke_with_retry(Retry::Idempotent, id).await.map(|_| ())
     }
 
+    /// Revokes a lease under the given retry policy. Returns whether the lease existed.
     pub(crate) async fn revoke_with_retry(&self, retry: Retry, id: i64) -> Result<bool, Error> {
         let revoke = LeaseRevokeRequest { id };
         let send = |channel, request| async move { LeaseClient::new(channel).lease_revoke(request).await };
@@ -94,6 +97,7 @@ impl Leases {
             |channel, request| async move { LeaseClient::new(channel).lease_time_to_live(request).await };
         let response = self.client.call(Retry::Idempotent, request, send).await?;
 
+        // The server reports a missing lease with a TTL of -1.
         let exists = response.ttl >= 0;
         Ok(exists.then_some(LeaseTtl {
             remaining_s: response.ttl,
@@ -121,6 +125,7 @@ pub(crate) async fn keep_alive(
     request: Request<i64>,
 ) -> Result<Response<Option<i64>>, Status> {
     let (mut metadata, extensions, id) = request.into_parts();
+    // This makes a member without a leader fail the call instead of waiting.
     metadata.insert("hasleader", tonic::metadata::MetadataValue::from_static("true"));
     let requests = stream::iter([LeaseKeepAliveRequest { id }]);
     let request = Request::from_parts(metadata, extensions, requests);

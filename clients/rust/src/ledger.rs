@@ -48,10 +48,10 @@ pub(crate) struct Renewal {
 }
 
 impl Ledger {
-    pub fn new(deadline: Deadline, tracks: bool) -> Ledger {
+    pub fn new(deadline: Deadline, tracks_acquisitions: bool) -> Ledger {
         Ledger {
             deadline,
-            tracks,
+            tracks: tracks_acquisitions,
             candidacies: HashSet::new(),
             newest_revision: 0,
             loss: None,
@@ -62,6 +62,7 @@ impl Ledger {
         }
     }
 
+    /// Returns the session's state at `now`. A recorded loss takes precedence over the deadline.
     pub fn state(&self, now: Moment) -> State {
         match (self.loss, self.deadline.phase(now)) {
             (Some(loss), _) => State::Lost(loss),
@@ -89,11 +90,13 @@ impl Ledger {
 
     /// Applies a renewal: first its report, so that its TTL extends only valid grants.
     pub fn renew(&mut self, renewal: Renewal, now: Moment) {
+        // A loss is final, even if a late response confirms a renewal.
         if let State::Lost(_) = self.state(now) {
             return;
         }
 
         if let Some(report) = renewal.report {
+            // Revisions only go back if the cluster was reset, for example to a backup.
             if report.revision < renewal.known_revision {
                 return self.lose(Loss::Ended, "the cluster has lost history", now, Duration::MAX);
             }
@@ -115,6 +118,7 @@ impl Ledger {
         }
     }
 
+    /// Checks an acquisition's grant against the latest report. Reports list only tracked ones.
     fn verify(&self, id: i64) {
         if let Some(Entry { tracked: true, grant: Some(grant) }) = self.live.get(&id) {
             grant.verify(self.report.revision, self.reported(id), self.deadline.limit());
@@ -134,15 +138,19 @@ impl Ledger {
     /// Returns the ids in the latest report that are finished in this client.
     pub fn leftovers(&self) -> impl Iterator<Item = i64> {
         let ids = self.report.acquisitions.iter().map(|entry| entry.id);
-        ids.filter(|id| id >> SEQUENCE_BITS < self.slots && !self.live.contains_key(id))
+        // Ids in slots that this client never allocated were not assigned by it.
+        ids.filter(|id| slot_of(*id) < self.slots && !self.live.contains_key(id))
     }
 
     /// Starts an acquisition and returns its id.
     pub fn begin(&mut self) -> Result<i64, Error> {
+        // The server stores one key per slot, so free slots are reused before new ones are added.
         let previous = match self.finished.pop() {
             Some(id) => id,
             None if self.slots == SLOTS_MAX => {
-                let text = format!("the session has {SLOTS_MAX} acquisitions, the maximum; open another one");
+                let text = format!(
+                    "the session has reached its limit of {SLOTS_MAX} acquisitions; open another session"
+                );
                 return Err(Error::refused(text));
             }
             None => {
@@ -151,8 +159,9 @@ impl Ledger {
             }
         };
 
-        self.live.insert(previous + 1, Entry { tracked: self.tracks, grant: None });
-        Ok(previous + 1)
+        let id = previous + 1;
+        self.live.insert(id, Entry { tracked: self.tracks, grant: None });
+        Ok(id)
     }
 
     /// Records an acquisition's grant or its new token. Ends the grant if the latest report has
@@ -168,10 +177,17 @@ impl Ledger {
     /// Frees an acquisition's slot.
     pub fn finish(&mut self, id: i64) {
         self.live.remove(&id);
-        if (id + 1) >> SEQUENCE_BITS == id >> SEQUENCE_BITS {
+
+        // A slot whose sequence numbers are exhausted is never reused.
+        if slot_of(id + 1) == slot_of(id) {
             self.finished.push(id);
         }
     }
+}
+
+/// Returns the slot that an acquisition id belongs to.
+fn slot_of(id: i64) -> i64 {
+    id >> SEQUENCE_BITS
 }
 
 #[cfg(test)]
@@ -188,13 +204,15 @@ mod tests {
 
     /// Returns a session, opened at time 0, whose acquisition 1 has token 10.
     fn holding() -> (Ledger, Grant) {
-        let mut ledger = Ledger::new(Deadline::confirmed(TTL, at(0), at(0)), true);
+        let tracks_acquisitions = true;
+        let mut ledger = Ledger::new(Deadline::confirmed(TTL, at(0), at(0)), tracks_acquisitions);
         let grant = Grant::new(10);
         let id = ledger.begin().unwrap();
         ledger.record(id, &grant);
         (ledger, grant)
     }
 
+    /// Returns a report that lists acquisition 1 with this state and token, or nothing.
     fn report(revision: i64, entry: Option<(ReportedState, i64)>) -> SessionReport {
         let entry = entry.map(|(state, token)| Acquisition {
             id: 1,
@@ -231,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn grant_that_a_report_has_overtaken_is_invalid() {
+    fn late_grant_is_invalid_if_a_newer_report_omits_it() {
         let (mut ledger, _) = holding();
         let id = ledger.begin().unwrap();
         ledger.apply(report(12, None));
@@ -252,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn finished_ids_free_their_slot_and_count_as_leftovers() {
+    fn finished_id_frees_its_slot_and_is_swept_if_reported() {
         let (mut ledger, _) = holding();
         ledger.apply(report(10, Some((Granted, 10))));
         assert_eq!(ledger.begin(), Ok((1 << 40) + 1));

@@ -188,10 +188,12 @@ impl Client {
         Session::open(self, ttl, labels).await
     }
 
+    /// Prepares an acquisition of the named lock. Sends no request yet.
     pub fn lock(&self, name: impl Into<String>) -> Lock {
         Lock::new(self.clone(), name)
     }
 
+    /// Returns access to the named election. Sends no request yet.
     pub fn election(&self, name: impl Into<String>) -> Election {
         Election::new(self.clone(), name)
     }

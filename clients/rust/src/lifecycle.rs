@@ -61,6 +61,8 @@ impl Lifecycle {
     /// Makes [`Client::close`] end the resource. If closing has already begun, ends it and fails.
     pub async fn adopt(&self, resource: Arc<dyn Resource>) -> Result<(), Error> {
         if let Some(resources) = self.resources.lock().as_mut() {
+            // Prune dropped resources only when the vector is full, and leave half of it free, so
+            // that pruning takes amortized constant time.
             if resources.len() == resources.capacity() {
                 resources.retain(|resource| resource.strong_count() > 0);
                 resources.reserve(resources.len());
@@ -85,8 +87,9 @@ impl Lifecycle {
         self.closed.borrow().is_some()
     }
 
+    /// Publishes a session's new state to the readers of [`Client::connection_events`].
     pub fn announce(&self, session: i64, state: ConnectionState) {
-        // Fails only if nobody listens.
+        // Fails only if there are no subscribers.
         let _ = self.events.send(ConnectionEvent { session, state });
     }
 }
@@ -118,6 +121,7 @@ impl Client {
     ///
     /// [`Session::close`]: crate::Session::close
     pub async fn close(&self) -> Result<(), Error> {
+        // Only the first call starts closing. A task completes it even if that call is cancelled.
         let resources = self.lifecycle().resources.lock().take();
         if let Some(resources) = resources {
             let closing: Vec<_> = resources.iter().filter_map(Weak::upgrade).map(Resource::close).collect();
@@ -129,9 +133,10 @@ impl Client {
             });
         }
 
-        let is_inside = nesting::enclosing()
+        // Closing waits for code under this client's grants, so such code must not wait for it.
+        let is_under_grant = nesting::enclosing()
             .iter()
             .any(|grant| std::ptr::eq(grant.session.client().lifecycle(), self.lifecycle()));
-        if is_inside { Ok(()) } else { self.lifecycle().closed().await }
+        if is_under_grant { Ok(()) } else { self.lifecycle().closed().await }
     }
 }

@@ -1,6 +1,6 @@
 //! Locks: acquires a lock, holds it while the holder's code runs, and releases it afterwards. The
 //! server keeps the queue and decides on grants. The client chooses the id of an acquisition, so
-//! that a repeated request continues at the same place in the queue.
+//! that a repeated request continues at the same position in the queue.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -173,12 +173,15 @@ impl Lock {
         Ok(self.client.admin().check_lock_token(request).await?.current)
     }
 
+    /// Waits for the lock, or returns `None` after `wait`. Starts a new acquisition whenever one
+    /// ends before its grant could be used.
     async fn acquire_with_timeout(&self, wait: Option<Duration>) -> Result<Option<Locked>, Error> {
         let deadline = Moment::now().after(wait.unwrap_or(Duration::MAX));
         let session = match &self.session {
             Some(session) => session.clone(),
             None => self.client.session(self.ttl).await?,
         };
+        let owns_session = self.session.is_none();
 
         let mut backoff = Backoff::default();
         loop {
@@ -186,7 +189,7 @@ impl Lock {
             let identity =
                 Identity { session: session.clone(), kind: Kind::Lock, name: self.spec.name.clone(), owner };
             let callers = Callers::of(&identity, &self.outer_sessions, wait.is_some());
-            let mut acquisition = Acquisition::begin(identity.clone(), self.session.is_none()).await?;
+            let mut acquisition = Acquisition::begin(identity.clone(), owns_session).await?;
 
             let granted = tokio::select! {
                 biased;
@@ -201,6 +204,7 @@ impl Lock {
                     }
                 }
                 Ok(None) => {
+                    // If leaving the queue fails, it continues in the background.
                     let _ = acquisition.end().await;
                     return Ok(None);
                 }
@@ -216,7 +220,7 @@ impl Lock {
     }
 
     /// Repeats the request until the lock is granted or the time is over. Retries while no member
-    /// answers; the session's end stops the caller.
+    /// responds; the caller cancels this future when the session is lost.
     async fn wait_for_grant(
         &self,
         acquisition: &mut Acquisition,
@@ -236,13 +240,15 @@ impl Lock {
         let attempts = AtomicU32::new(0);
 
         loop {
-            let life = acquisition.session().core();
-            let reported = acquisition.reported_state(&life.ledger.lock());
+            // If a report already shows the grant, the request only fetches it and need not wait.
+            let core = acquisition.session().core();
+            let reported = acquisition.reported_state(&core.ledger.lock());
             let max_wait = deadline.since(Moment::now()).min(WAIT_MAX);
             let max_wait =
                 if reported == Some(ReportedState::Granted) { max_wait.min(WAIT_MIN) } else { max_wait };
             let wait_until = Moment::now().after(max_wait);
 
+            // Each attempt waits only for the time that remains.
             let send = |channel, mut request: Request<AcquireLockRequest>| {
                 attempts.fetch_add(1, Ordering::Relaxed);
                 if request.get_ref().keep_place {
@@ -263,6 +269,7 @@ impl Lock {
                     Outcome::Granted => return Ok(response.grants.pop()),
                     Outcome::Queued | Outcome::Unspecified if has_time => {}
                     outcome => {
+                        // A busy lock stores nothing, but an earlier attempt may still be granted.
                         acquisition.is_settled = outcome == Outcome::Busy && attempts.into_inner() == 1;
                         return Ok(None);
                     }
@@ -303,6 +310,7 @@ impl Deref for Locked {
 }
 
 impl Locked {
+    /// Wraps a new grant. Session reports omit an untracked one, so it gets a stream of its own.
     fn new(mut acquisition: Acquisition, held: Held) -> Locked {
         if !acquisition.is_tracked() {
             acquisition.follow(untracked::follow_lock(held.clone()));
@@ -336,16 +344,20 @@ impl Locked {
         self.convert(LockMode::Exclusive).await
     }
 
+    /// Converts the grant to `mode`. Returns false if other holders prevent that.
     async fn convert(&mut self, mode: LockMode) -> Result<bool, Error> {
-        // Otherwise a delayed copy of the earlier conversion could undo this one.
+        // Confirm an earlier conversion first, or a delayed copy of it could undo this one.
         if let Some(earlier) = self.unconfirmed.filter(|earlier| *earlier != mode) {
             self.send_conversion(earlier).await?;
         }
         self.send_conversion(mode).await
     }
 
+    /// Sends one conversion and applies its response. Returns false if other holders prevent it.
     async fn send_conversion(&mut self, mode: LockMode) -> Result<bool, Error> {
         self.check()?;
+
+        // Recorded before sending, because the request may take effect even if this call fails.
         self.unconfirmed = Some(mode);
         self.grant().update(|status| status.upgrade_sent |= mode == LockMode::Exclusive);
 
@@ -379,7 +391,7 @@ impl Locked {
         A: Future<Output = T>,
     {
         let result = self.held.run_guarded(|| work(self.held.clone())).await;
-        // The work is done even if no member answers. The lock is then released in the background.
+        // The work is done even if no member responds. The lock is then released in the background.
         let _ = self.release().await;
         result
     }

@@ -18,7 +18,7 @@ use crate::error::translate_error_page;
 /// Metadata with the token, as etcd's clients name it. HTTP/2 sends a repeated value in one byte, but
 /// not that of `authorization`.
 const TOKEN: &str = "token";
-/// Texts with which a member asks for a login although the code is another one.
+/// Error messages that call for a login although their code is not `Unauthenticated`.
 const LOGIN_NEEDED: [&str; 2] =
     ["etcdserver: user name is empty", "etcdserver: revision of auth store is old"];
 const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
@@ -48,15 +48,18 @@ impl Login {
 
     /// Returns whether a login may help after this status.
     pub fn is_needed_after(&self, status: &Status) -> bool {
-        let needs_login = status.code() == Code::Unauthenticated
-            || status.code() == Code::InvalidArgument && LOGIN_NEEDED.contains(&status.message());
-        needs_login && self.user.read().is_some()
+        let is_auth_error = match status.code() {
+            Code::Unauthenticated => true,
+            Code::InvalidArgument => LOGIN_NEEDED.contains(&status.message()),
+            _ => false,
+        };
+        is_auth_error && self.has_user()
     }
 
-    /// Like [`Login::is_needed_after`], for the reason that a stream's message contains.
+    /// Returns whether a login may help after the server cancelled a stream with this reason.
     pub fn is_needed_after_reason(&self, reason: &str) -> bool {
-        let needs_login = LOGIN_NEEDED.iter().chain([&INVALID_TOKEN]).any(|text| reason.contains(text));
-        needs_login && self.user.read().is_some()
+        let is_auth_error = LOGIN_NEEDED.iter().chain([&INVALID_TOKEN]).any(|text| reason.contains(text));
+        is_auth_error && self.has_user()
     }
 }
 
@@ -94,6 +97,7 @@ impl Channel {
 
         let Some((name, password)) = self.login.user.read().clone() else { return Ok(()) };
         let request = AuthenticateRequest { name, password };
+        // The login itself must not carry the rejected token.
         let anonymous = Channel::new(self.inner.clone(), Arc::default());
         let token = match AuthClient::new(anonymous).authenticate(request).await {
             Ok(response) => HeaderValue::try_from(response.into_inner().token).map_err(|_| {

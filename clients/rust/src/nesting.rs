@@ -33,7 +33,7 @@ pub(crate) fn scope<A: Future>(grant: Identity, work: A) -> impl Future<Output =
     ENCLOSING.scope(grants, work)
 }
 
-/// The holders that wait for the caller of an acquisition.
+/// The holders whose grants last until the code that starts an acquisition has finished.
 pub(crate) struct Callers {
     grants: Vec<Identity>,
     sessions: Vec<i64>,
@@ -42,6 +42,7 @@ pub(crate) struct Callers {
 impl Callers {
     /// Collects the given sessions and, for a wait without a time limit, the enclosing grants.
     pub fn of(waiter: &Identity, sessions: &[i64], has_time_limit: bool) -> Callers {
+        // A wait with a time limit ends by itself, and only grants of the same name can block it.
         let mut grants = if has_time_limit { Vec::new() } else { enclosing() };
         grants.retain(|grant| grant.kind == waiter.kind && grant.name == waiter.name);
         Callers { grants, sessions: sessions.to_vec() }
@@ -52,7 +53,7 @@ impl Callers {
             || self.grants.iter().any(|grant| grant.session.id() == session && grant.owner == owner)
     }
 
-    /// Returns an error once `waiter` is found to wait for these callers, and otherwise never.
+    /// Completes with an error once these holders are found to block `waiter`, and otherwise never.
     pub async fn deadlock(self, waiter: &Identity) -> Error {
         while !self.grants.is_empty() || !self.sessions.is_empty() {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -65,19 +66,22 @@ impl Callers {
                     );
                     return Error::Refused { code: Code::FailedPrecondition, reason: DEADLOCK.into(), text };
                 }
+                // Check again after an outage, or if the waiter is not in the queue yet.
                 Err(error) if error.is_transient() => {}
                 Ok(None) => {}
+                // There is no deadlock, or the check is refused. The waiter simply keeps waiting.
                 Ok(Some(false)) | Err(_) => break,
             }
         }
         std::future::pending().await
     }
 
-    /// Returns whether the callers block `waiter`, or `None` if it is not in the queue yet.
+    /// Returns whether these holders block `waiter`, or `None` if it is not in the queue yet.
     async fn block(&self, waiter: &Identity) -> Result<Option<bool>, Error> {
         let client = waiter.session.client();
         if waiter.kind == Kind::Term {
             let state = client.election(&waiter.name).leader().await?;
+            // The term of a vacant election has ended, so its leader blocks no candidate.
             let leader = state.term.filter(|_| !state.vacant).and_then(|term| term.leader);
             return Ok(Some(leader.is_some_and(|leader| self.contains(leader.session_id, &leader.id))));
         }
@@ -101,8 +105,14 @@ impl Callers {
     }
 }
 
+/// Returns whether a request cannot be granted alongside `holders`, which are not exclusive: their
+/// modes differ, or too few permits are left.
 fn conflicts(requested: &LockSpec, holders: &[LockHolder], capacity: u32) -> bool {
+    if holders.iter().any(|holder| holder.mode() != requested.mode()) {
+        return true;
+    }
+
+    // A request for 0 permits counts as 1.
     let used: u32 = holders.iter().map(|holder| holder.permits).sum();
-    holders.iter().any(|holder| holder.mode() != requested.mode())
-        || requested.mode() == LockMode::Permits && used + requested.permits.max(1) > capacity
+    requested.mode() == LockMode::Permits && used + requested.permits.max(1) > capacity
 }

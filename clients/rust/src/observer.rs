@@ -81,9 +81,11 @@ impl Observer {
             }
 
             let Some(message) = self.feed.step().await? else {
+                // The stream was opened. A restore may have undone the terms reported so far.
                 self.unverified = self.position.epoch > 0;
                 continue;
             };
+
             let revision = message.header.map_or(i64::MAX, |header| header.revision);
             if let Some(event) = message.event.filter(|event| self.record_if_new(event, revision)) {
                 return Ok(event);
@@ -104,6 +106,7 @@ impl Observer {
                 self.feed.request.from_epoch = 0;
                 self.feed.restart();
             }
+            // Reopening the stream makes `next` repeat this check.
             Err(error) if error.is_transient() => self.feed.restart(),
             Err(error) => return Err(error),
         }
@@ -112,6 +115,7 @@ impl Observer {
         Ok(())
     }
 
+    /// Returns whether the server's history is consistent with the last reported event.
     async fn history_continues(&mut self) -> Result<bool, Error> {
         let name = self.feed.request.name.clone();
         let request =
@@ -121,6 +125,7 @@ impl Observer {
             return Ok(!self.client.election(name).history(1).await?.is_empty());
         };
 
+        // After a restore, the epoch is missing, has a newer token, or is running again.
         let is_revived = self.position.phase >= Phase::Ended && term.end() == End::Running;
         Ok(term.epoch == self.position.epoch && term.token <= self.token_max && !is_revived)
     }
@@ -142,6 +147,7 @@ impl Observer {
         let is_new = position > self.position;
         if is_new {
             self.position = position;
+            // An epoch of 0 would resume from the current state and could skip terms.
             self.feed.request.from_epoch = position.epoch.max(1);
             self.token_max = match event {
                 Event::Started(term) | Event::Ended(term) => term.token,

@@ -51,6 +51,7 @@ impl Options {
 
     pub(crate) fn apply_tls(&self, endpoint: Endpoint) -> Result<Endpoint, Error> {
         let Some(tls) = &self.tls else { return Ok(endpoint) };
+        // Members speak HTTP/2 even if a proxy that terminates TLS does not negotiate it by ALPN.
         let secured = endpoint.tls_config(tls.clone().assume_http2(true));
         secured.map_err(|error| Error::Setup(format!("invalid TLS options: {error}")))
     }

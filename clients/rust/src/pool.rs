@@ -37,7 +37,7 @@ pub(crate) struct Pool {
 pub(crate) struct Member {
     pub address: String,
     link: Mutex<Link>,
-    /// Number of times that streams were told to leave this member.
+    /// Number of times that this member was abandoned, which moves its streams to another one.
     evictions: watch::Sender<u64>,
 }
 
@@ -55,10 +55,11 @@ pub(crate) struct Route {
 }
 
 impl Pool {
+    /// Validates the addresses and picks a random first member. Opens no connection yet.
     pub fn new(addresses: &str, options: &Options, login: &Arc<Login>) -> Result<Pool, Error> {
         // A list that spells out both schemes mixes them on purpose.
-        let has = |scheme| addresses.to_ascii_lowercase().contains(scheme);
-        if options.is_tls() && has("http://") && !has("https://") {
+        let has_scheme = |scheme| addresses.to_ascii_lowercase().contains(scheme);
+        if options.is_tls() && has_scheme("http://") && !has_scheme("https://") {
             let hint = "use https://, or remove the TLS settings";
             return Err(Error::Setup(format!(
                 "{addresses}: http:// is clear text, but TLS is configured; {hint}"
@@ -106,6 +107,7 @@ impl Pool {
         &self.members
     }
 
+    /// Returns the route to the current member.
     pub fn route(&self) -> Route {
         let number = self.current.load(Ordering::Relaxed);
         Route { number, evictions: *self.members[number % self.len()].evictions.borrow() }
@@ -123,12 +125,14 @@ impl Pool {
 
         let Link { endpoint, connection } = &mut *member.link.lock();
         let connect = || {
+            // The connection's task must run in the client's runtime, not in the caller's.
             let _runtime = self.runtime.enter();
             (Channel::new(endpoint.connect_lazy(), self.login.clone()), Moment::now())
         };
         connection.get_or_insert_with(connect).0.clone()
     }
 
+    /// If the certificate files have changed, makes later calls use new connections with them.
     fn reload_certificates(&self) -> Result<(), Error> {
         let mut reload = self.reload.lock();
         let Some(options) = reload.as_mut().and_then(|reload| reload()) else { return Ok(()) };
@@ -147,9 +151,11 @@ impl Pool {
         let _ = self.current.compare_exchange(route.number, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Like [`Pool::fail_over`], and also moves the member's streams and waiting calls.
+    /// Makes later calls go to the next member, and moves this one's streams and waiting calls too.
     pub fn abandon(&self, route: Route) {
         self.fail_over(route);
+
+        // Several failures on the same route move the streams only once.
         self.member(route).evictions.send_if_modified(|evictions| {
             let is_first = *evictions == route.evictions;
             *evictions += u64::from(is_first);
@@ -179,6 +185,7 @@ impl Pool {
     }
 }
 
+/// Builds the transport settings for one member: its URL, timeouts, keepalive and TLS.
 fn endpoint(address: &str, options: &Options) -> Result<Endpoint, Error> {
     let url = address::url(address, options.is_tls())?;
     if url.starts_with("https://") && !options.is_tls() {

@@ -47,6 +47,7 @@ impl Registry {
         let registration = Registration {
             service: service.into(),
             id: id.into(),
+            // The wall clock gives a restarted process a greater incarnation than its predecessor.
             incarnation: unix_ms().max(1),
             ..Registration::default()
         };
@@ -194,13 +195,17 @@ impl Instance {
         self.health(Health::Starting)
     }
 
+    /// Registers the instance, and starts its heartbeats and its health check. Fails with the
+    /// reason [`ALREADY_REGISTERED`] if another live process has the id, unless
+    /// [`Instance::takeover`] is set.
     pub async fn register(self) -> Result<Registered, Error> {
         let service = self.registration.service.clone();
         let id = self.registration.id.clone();
         let desired = Desired { registration: self.registration, health: self.health, note: String::new() };
 
         let sent = Moment::now();
-        let response = register(&self.client, &desired, self.takeover).await?;
+        let request = RegisterRequest { takeover: self.takeover, ..desired.register_request() };
+        let response = self.client.admin().register(request).await?;
         let ttl = match response.outcome() {
             RegisterOutcome::Registered => seconds(response.ttl_s),
             RegisterOutcome::AlreadyRegistered => {
@@ -284,6 +289,8 @@ impl Registered {
             let mut desired = self.shared.desired.lock();
             let previous = desired.registration.clone();
             change(&mut desired.registration);
+
+            // Keep the identity. The sequence number lets the server ignore delayed updates.
             desired.registration.service = previous.service;
             desired.registration.id = previous.id;
             desired.registration.incarnation = previous.incarnation;
@@ -291,7 +298,7 @@ impl Registered {
             desired.clone()
         };
 
-        let response = register(&self.client, &desired, false).await?;
+        let response = self.client.admin().register(desired.register_request()).await?;
         if is_registered(&response, &desired.registration) {
             return Ok(());
         }
@@ -310,6 +317,7 @@ impl Registered {
         let drain = Drain { deadline_s, ..Drain::default() };
         Registry::new(self.client.clone()).drain(&service, &id, drain.clone()).await?;
 
+        // Kept so that the drain can be restored if the registry loses the instance.
         *self.shared.drain.lock() = Some(drain);
         Ok(())
     }
@@ -344,6 +352,16 @@ impl Desired {
         (self.registration.service.clone(), self.registration.id.clone())
     }
 
+    /// Returns a request that registers this data without replacing another process's instance.
+    fn register_request(&self) -> RegisterRequest {
+        RegisterRequest {
+            registration: Some(self.registration.clone()),
+            health: self.health.into(),
+            note: self.note.clone(),
+            takeover: false,
+        }
+    }
+
     fn heartbeat(&self) -> HeartbeatRequest {
         let (service, id) = self.identity();
         let incarnation = self.registration.incarnation;
@@ -351,18 +369,6 @@ impl Desired {
         let note = self.note.clone();
         HeartbeatRequest { heartbeats: vec![Heartbeat { service, id, incarnation, health, note }] }
     }
-}
-
-async fn register(client: &Client, desired: &Desired, takeover: bool) -> Result<RegisterResponse, Error> {
-    let request = RegisterRequest {
-        registration: Some(desired.registration.clone()),
-        health: desired.health.into(),
-        note: desired.note.clone(),
-        takeover,
-    };
-
-    let send = |channel, request| async move { registry(channel).register(request).await };
-    client.call(Retry::Idempotent, request, send).await
 }
 
 /// Returns whether the registry has this registration, or a later one of the same process.
@@ -382,14 +388,15 @@ fn is_registered(response: &RegisterResponse, registration: &Registration) -> bo
 /// it again with its latest data.
 async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: Moment) {
     let mut backoff = Backoff::default();
-    let mut drain_due = false;
+    let mut must_restore_drain = false;
     let mut round_trip = Duration::ZERO;
 
     loop {
-        if drain_due {
-            drain_due = shared.restore_drain().await.is_err();
+        if must_restore_drain {
+            must_restore_drain = shared.restore_drain().await.is_err();
         }
 
+        // The jitter keeps many instances from sending in step. A health change is sent at once.
         let due = sent.after((ttl / 3).mul_f64(rand::random_range(0.9..1.1)));
         tokio::select! {
             () = sleep_until(due) => {}
@@ -398,6 +405,7 @@ async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration,
 
         let mut desired = shared.desired.lock().clone();
         let now = Moment::now();
+        // The timeout adapts to a slow link, but leaves time to try another member.
         let timeout = (2 * round_trip).clamp(ttl / 6, ttl / 2);
         let attempt = client
             .call_once(timeout, |channel| async { registry(channel).beat(desired.heartbeat()).await })
@@ -406,6 +414,7 @@ async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration,
         let result = match attempt {
             Ok((_, response)) => response.results.into_iter().next().unwrap_or_default(),
             Err(_) => {
+                // `sent` is unchanged, so a heartbeat that was due is retried after this pause.
                 tokio::time::sleep(backoff.next_delay().min(ttl / 6)).await;
                 continue;
             }
@@ -419,11 +428,11 @@ async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration,
             }
             HeartbeatOutcome::NotRegistered | HeartbeatOutcome::Unspecified => {
                 // A draining instance must not be routable until its drain is restored.
-                drain_due = shared.drain.lock().is_some();
-                if drain_due {
+                must_restore_drain = shared.drain.lock().is_some();
+                if must_restore_drain {
                     desired.health = Health::Starting;
                 }
-                let response = register(&client, &desired, false).await;
+                let response = client.admin().register(desired.register_request()).await;
                 match response {
                     Ok(response) if is_registered(&response, &desired.registration) => sent = now,
                     Ok(_) => return shared.mark_replaced(),
@@ -448,6 +457,7 @@ impl Shared {
         let Some(drain) = self.drain.lock().clone() else { return Ok(()) };
         let (service, id) = self.desired.lock().identity();
 
+        // The drain was accepted before, so the policy's minimum of instances must not refuse it.
         let request = SetInstanceRequest {
             service,
             id,
@@ -459,6 +469,7 @@ impl Shared {
         self.client.call(Retry::Idempotent, request, send).await.map(drop)
     }
 
+    /// Stops the heartbeats and checks, and wakes [`Registered::replaced`].
     fn mark_replaced(&self) {
         let (service, id) = self.desired.lock().identity();
         tracing::warn!(service, id, "the instance was deregistered or replaced");
@@ -484,6 +495,7 @@ fn renewed_ttl(result: &HeartbeatResult, previous: Duration) -> Duration {
     if result.ttl_s > 0 { seconds(result.ttl_s) } else { previous }
 }
 
+/// Converts a TTL to a duration of at least one second, so that heartbeats cannot spin.
 fn seconds(count: i64) -> Duration {
     Duration::from_secs(u64::try_from(count).unwrap_or_default().max(1))
 }

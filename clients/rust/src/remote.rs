@@ -22,8 +22,8 @@ impl Remote {
         Remote { client }
     }
 
-    /// Finds the first revision that is still available. The error of a range request does not
-    /// contain it, but that of a watch does.
+    /// Returns the failure for a read of a compacted revision, with the first revision that is
+    /// still available. The error of a range request does not contain it, but that of a watch does.
     async fn compaction_failure(&self, key: Vec<u8>, revision: i64) -> Failure {
         let first_change = async { Changes::next(&mut self.watch(key, Vec::new(), revision).await?).await };
         match tokio::time::timeout(self.client.options().attempt_timeout, first_change).await {

@@ -44,6 +44,7 @@ pub(crate) async fn maintain(session: Arc<SessionCore>) {
     }
 }
 
+/// Renews the session about every third of its TTL, until the future is dropped.
 async fn renew(session: &SessionCore) -> Infallible {
     loop {
         sleep_until(session.deadline().renew_at(rand::random_range(0.0..1.0))).await;
@@ -70,7 +71,9 @@ async fn renew_once(session: &SessionCore) {
         attempts.push(attempt(session));
         let error = match tokio::time::timeout(deadline.attempt_timeout(), attempts.next()).await {
             Ok(Some(Err(error @ Error::Refused { .. }))) => {
-                session.refusal.lock().insert(error.to_string()).clone()
+                // Kept to explain the loss if no later renewal succeeds.
+                *session.refusal.lock() = Some(error.to_string());
+                error.to_string()
             }
             Ok(Some(Err(error))) => error.to_string(),
             Ok(_) => break,
@@ -81,7 +84,8 @@ async fn renew_once(session: &SessionCore) {
         };
 
         pool.abandon(route);
-        if !std::mem::replace(&mut suspended, true) {
+        if !suspended {
+            suspended = true;
             tracing::warn!(session = format_args!("{:x}", session.id), error, "renewal failed; retrying");
             session.client.lifecycle().announce(session.id, ConnectionState::Suspended);
         }
@@ -109,12 +113,14 @@ async fn attempt(session: &SessionCore) -> Result<(), Error> {
 
     let beat = response.beats.pop().ok_or_else(|| Error::refused("the renewal's response is empty"))?;
     if beat.ttl <= 0 {
+        // The session no longer exists.
         end(session, &beat.ended.unwrap_or_default());
         return Ok(());
     }
 
     session.update(|ledger| {
         ledger.tracks |= response.tracks_acquisitions;
+        // Without a report, the renewal could extend a grant that has been revoked.
         if ledger.tracks && beat.report.is_none() {
             return Err(Error::refused("the renewal's response has no report"));
         }
@@ -125,21 +131,25 @@ async fn attempt(session: &SessionCore) -> Result<(), Error> {
     })
 }
 
+/// Renews by `Sessions.Beat`, or by a lease keepalive whose result is converted to the same form.
 async fn send_renewal(
     session: &SessionCore,
     known_revision: i64,
     channel: Channel,
 ) -> Result<Response<BeatResponse>, Status> {
     if !session.is_plain_lease {
+        // With a known revision, even 1, the renewal does not wait for other clients' large writes.
         let request =
             BeatRequest { sessions: vec![session.id], report: true, known_revision: known_revision.max(1) };
         return sessions(channel).beat(request).await;
     }
 
+    // A TTL of 0 stands for a lease that no longer exists.
     let ttl = lease::keep_alive(channel, Request::new(session.id)).await?.into_inner().unwrap_or(0);
     Ok(Response::new(BeatResponse { beats: vec![Beat { ttl, ..Beat::default() }], ..Default::default() }))
 }
 
+/// Marks the session as lost, with the reason that the server gave for its end.
 fn end(session: &SessionCore, ended: &Ended) {
     let reason = match ended.how() {
         How::Killed => with_attribution("the session was killed", &ended.by, &ended.reason),
@@ -181,6 +191,7 @@ async fn follow(session: &SessionCore) -> Infallible {
 async fn sweep(session: &SessionCore) -> Infallible {
     let mut swept_revision = 0;
     loop {
+        // Each report is swept once, or again if ending its acquisitions failed.
         let leftovers = session.wait_for(|ledger| {
             let revision = ledger.report_revision();
             (revision > swept_revision).then(|| (revision, ledger.leftovers().collect::<Vec<_>>()))

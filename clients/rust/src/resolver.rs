@@ -57,6 +57,7 @@ impl Drop for Resolver {
 }
 
 impl Resolver {
+    /// Starts watching the service's routable instances, and waits for the first complete snapshot.
     pub(crate) async fn start(client: Client, service: &str) -> Result<Resolver, Error> {
         let request = WatchInstancesRequest {
             services: Some(ServiceRange { which: Some(Which::Service(service.to_owned())) }),
@@ -92,11 +93,13 @@ impl Resolver {
     /// Waits until [`Resolver::instances`] differs from what it was when this method returned last.
     pub async fn changed(&mut self) -> Result<(), Error> {
         loop {
+            // The block ends the borrow before the await below.
             {
                 let state = self.state.borrow_and_update();
                 if let Some(error) = &state.error {
                     return Err(error.clone());
                 }
+                // Every message updates the state, but only a change replaces the `Arc`.
                 if !Arc::ptr_eq(&state.instances, &self.seen) {
                     self.seen = state.instances.clone();
                     return Ok(());
@@ -117,6 +120,7 @@ impl Resolver {
     }
 }
 
+/// Applies the watch's messages and publishes the resulting instances, until a final error.
 async fn follow(
     mut feed: Feed<WatchInstancesRequest, WatchInstancesResponse>,
     sender: watch::Sender<ResolverState>,
@@ -133,10 +137,12 @@ async fn follow(
             }
         };
 
+        // A reopened stream starts an interrupted snapshot from the beginning.
         if feed.open_count != open_count {
             open_count = feed.open_count;
             mirror.discard_partial_snapshot();
         }
+
         let changed = response.event.is_some_and(|event| mirror.apply(event));
         feed.request.after_revision = mirror.revision;
 
@@ -189,6 +195,7 @@ impl Mirror {
                 self.revision = delta.revision;
                 true
             }
+            // The set already includes this revision.
             Event::Delta(_) => false,
             Event::Bookmark(bookmark) => {
                 self.revision = self.revision.max(bookmark.revision);
@@ -205,6 +212,7 @@ impl Mirror {
     }
 }
 
+/// Returns the instance's service and id.
 fn identity(instance: &Instance) -> (String, String) {
     let registration = instance.registration.as_ref();
     registration

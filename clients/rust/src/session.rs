@@ -113,7 +113,7 @@ pub(crate) struct SessionCore {
     closed_on_server: AtomicBool,
     /// Acquisitions whose end the server has not confirmed.
     ids_to_end: Mutex<BTreeSet<i64>>,
-    /// Held by the caller that sends them.
+    /// Held by the caller that sends `ids_to_end` to the server.
     end_lock: tokio::sync::Mutex<()>,
 }
 
@@ -126,6 +126,7 @@ impl Session {
         labels: BTreeMap<String, String>,
     ) -> Result<Session, Error> {
         let ttl = whole_seconds(ttl).max(1);
+        // The random key makes the request idempotent: a retry returns the same session.
         let client_key = format!("{:016x}{:016x}", lease::new_id(), lease::new_id());
         let request = OpenSessionRequest { ttl, labels: with_process_labels(labels), client_key };
 
@@ -202,7 +203,7 @@ impl Session {
         }
     }
 
-    /// Returns the time until the server may grant to others what the session holds. This is
+    /// Returns the time until the server may expire the session and hand over its grants. This is
     /// slightly longer than [`Session::remaining`].
     pub fn remaining_at_server(&self) -> Duration {
         self.handle.core.deadline().end_at().since(Moment::now())
@@ -227,6 +228,8 @@ impl Session {
     /// [`Locked`](crate::Locked) that the caller manages: stop that work first.
     pub async fn close(&self) -> Result<(), Error> {
         let closing = tokio::spawn(self.handle.core.clone().close());
+
+        // Closing waits for code under this session's grants, so such code must not wait for it.
         if nesting::enclosing().iter().any(|grant| grant.session.id() == self.id()) {
             return Ok(());
         }
@@ -251,6 +254,7 @@ impl SessionCore {
         self.ledger.lock().deadline
     }
 
+    /// Waits until the session is ended or its deadline passes, and returns the reason.
     pub async fn lost(&self) -> Loss {
         let mut changes = self.changed.subscribe();
         loop {
@@ -307,17 +311,20 @@ impl SessionCore {
         let guard = tokio::time::timeout(self.client.options().request_timeout, self.end_lock.lock()).await;
         let _guard = guard.map_err(|_| Error::Unknown("earlier releases are still in progress".into()))?;
 
+        // The previous holder of the lock may have ended these ids along with its own.
         while ids.iter().any(|id| self.ids_to_end.lock().contains(id)) {
             let batch: Vec<i64> = self.ids_to_end.lock().iter().copied().take(END_BATCH_MAX).collect();
             let request = EndAcquisitionsRequest { session: self.id, acquisition_ids: batch.clone() };
             let send = |channel, request| async move { sessions(channel).end_acquisitions(request).await };
             self.client.call(Retry::Idempotent, request, send).await?;
 
+            // The batch is sorted, because it was taken from an ordered set.
             self.ids_to_end.lock().retain(|id| batch.binary_search(id).is_err());
         }
         Ok(())
     }
 
+    /// Waits for the work under the session's grants to stop, then ends the session on the server.
     async fn close_on_server(&self) -> Result<(), Error> {
         if self.is_closed_on_server() {
             return Ok(());

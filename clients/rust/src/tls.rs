@@ -79,8 +79,11 @@ impl Client {
             }
             read_at = Moment::now();
 
-            let current = files.are_regular().then(|| files.contents())?;
-            contents = current.ok().filter(|current| *current != contents)?;
+            // Reload only if the files can be read again, are complete, and have changed.
+            if !files.are_regular() {
+                return None;
+            }
+            contents = files.contents().ok().filter(|current| *current != contents)?;
             Some(Options { tls: Some(contents.config()), ..options.clone() })
         }));
         Ok(client)

@@ -46,21 +46,25 @@ impl Txn {
         Txn { kv, txn: TxnRequest::default() }
     }
 
+    /// Adds a condition. The transaction succeeds if all conditions hold.
     pub fn when(mut self, compare: Compare) -> Txn {
         self.txn.compare.push(compare);
         self
     }
 
+    /// Adds an operation to execute if all conditions hold.
     pub fn then(mut self, operation: impl Into<RequestOp>) -> Txn {
         self.txn.success.push(operation.into());
         self
     }
 
+    /// Adds an operation to execute if any condition fails.
     pub fn otherwise(mut self, operation: impl Into<RequestOp>) -> Txn {
         self.txn.failure.push(operation.into());
         self
     }
 
+    /// Sends the transaction. It is not retried if its outcome is unknown.
     pub async fn commit(self) -> Result<Outcome, Error> {
         let response = self.kv.send_txn(self.txn).await?;
         let revision = response.header.map_or(0, |header| header.revision);

@@ -29,6 +29,8 @@ pub(crate) async fn follow_lock(held: Held) {
         Box::pin(async move { locks(channel).follow(request).await })
     })
     .with_heartbeat(HEARTBEAT);
+
+    // An upgrade changes the token, so any token is accepted once one was sent.
     let is_ours = |token| token == held.token() || held.grant().read(|status| status.upgrade_sent);
 
     let reason = loop {
@@ -95,6 +97,7 @@ impl Campaign {
                     held.grant().update(|status| status.handover = Some(handover));
                 }
                 Ok(Some(Event::HandoverEnded(_))) => held.grant().update(|status| status.handover = None),
+                // A reopened stream repeats the current term.
                 Ok(Some(Event::Elected(elected))) if elected.token == held.token() => {}
                 Ok(Some(Event::Progress(_)) | None) => {}
                 Ok(Some(Event::Ended(ended))) => break self.record_end(&ended),

@@ -51,6 +51,7 @@ impl WatchBuilder {
     pub fn prefix(mut self) -> WatchBuilder {
         self.create.range_end = end_of_prefix(&self.create.key);
         if self.create.key.is_empty() {
+            // The protocol rejects an empty key; `\0` is the smallest valid one.
             self.create.key = Bytes::from_static(&[0]);
         }
         self
@@ -142,7 +143,7 @@ struct Progress {
     due: Moment,
     /// The revision of the last response, if no event has followed it.
     revision: i64,
-    /// That revision when the current stream was opened.
+    /// The value of `revision` when the current stream was opened.
     revision_at_open: i64,
     /// Number of requests since the last event or progress.
     pending_requests: u32,
@@ -160,7 +161,10 @@ impl Progress {
     fn send_request(&mut self) -> bool {
         self.request.notify_one();
         self.pending_requests = self.pending_requests.wrapping_add(1);
-        !matches!(self.pending_requests, 5 | 15 | 40) && !self.pending_requests.is_multiple_of(100)
+
+        let should_reopen =
+            matches!(self.pending_requests, 5 | 15 | 40) || self.pending_requests.is_multiple_of(100);
+        !should_reopen
     }
 }
 
@@ -193,6 +197,8 @@ impl Watch {
             if let Some(error) = &self.error {
                 return Err(error.clone());
             }
+
+            // Open the stream here so that an outage fails the call. `receive` would retry forever.
             if self.stream.is_none() && self.logins == 0 {
                 self.stream = Some(self.open().await?);
             }
@@ -201,6 +207,8 @@ impl Watch {
         Ok(())
     }
 
+    /// Opens the stream if necessary, or else handles its next response or idle timeout. Changes
+    /// are queued in `ready`, and a final error is stored in `error`.
     async fn receive(&mut self) {
         let Some(stream) = &mut self.stream else {
             match self.open().await {
@@ -216,9 +224,11 @@ impl Watch {
         self.progress.due = Moment::now().after(PROGRESS_INTERVAL);
 
         match received {
+            // The watch is idle. Request its progress, and fail over if requests get no response.
             Err(_) if self.progress.send_request() => return,
             Err(_) => self.client.pool().fail_over(stream.0),
             Ok(Ok(Some(response))) => return self.handle_response(response),
+            // The stream broke, and is reopened by the next call.
             Ok(Ok(None)) => {}
             Ok(Err(error)) => self.error = Some(error),
         }
@@ -229,7 +239,9 @@ impl Watch {
         }
     }
 
+    /// Opens a stream that sends the create request, and then progress requests on demand.
     async fn open(&mut self) -> Result<(Route, Streaming<WatchResponse>), Error> {
+        // The member refused the auth token on the previous stream.
         if self.logins > 0 {
             self.client.log_in().await?;
         }
@@ -248,6 +260,8 @@ impl Watch {
                     let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
                     Some((WatchRequest { request_union: Some(request) }, requested))
                 });
+
+                // With `hasleader`, a member that loses its leader ends the stream.
                 let mut request = Request::new(stream::iter([create]).chain(progress));
                 request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
                 let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
@@ -256,6 +270,7 @@ impl Watch {
             .await
     }
 
+    /// Handles a cancellation, confirmation, progress notification or batch of events.
     fn handle_response(&mut self, response: WatchResponse) {
         let revision = response.header.map_or(0, |header| header.revision);
 
@@ -269,7 +284,8 @@ impl Watch {
 
         // If the compacted revisions are known to contain no events, resume after them.
         let resume_at = self.progress.revision_at_open + 1;
-        if (1..=resume_at).contains(&response.compact_revision) && resume_at > self.create.start_revision {
+        let is_gap_empty = (1..=resume_at).contains(&response.compact_revision);
+        if is_gap_empty && resume_at > self.create.start_revision {
             self.create.start_revision = resume_at;
             self.stream = None;
             return;
@@ -287,6 +303,7 @@ impl Watch {
         let next_revision = &mut self.create.start_revision;
         if response.created {
             self.logins = 0;
+            // Pin the start revision, so that a reconnect misses no change.
             if *next_revision == 0 {
                 *next_revision = revision + 1;
             }
@@ -299,6 +316,7 @@ impl Watch {
             self.progress.revision = 0;
             self.progress.revision_at_open = 0;
         } else if response.watch_id == PROGRESS_WATCH_ID {
+            // Requested progress may overtake events, so it does not advance the start revision.
             self.progress.revision = revision;
             return;
         }
@@ -308,6 +326,7 @@ impl Watch {
             return;
         }
 
+        // Group the events by revision, and skip revisions that were already reported.
         for event in self.partial_events.drain(..) {
             let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             match self.ready.back_mut() {
