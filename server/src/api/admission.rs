@@ -45,6 +45,7 @@ impl Admission {
         Admission { services, shared: Arc::new(Shared { headers, message_bytes_max, client_streaming }) }
     }
 
+    /// Responds with `status`, unless the method is unknown.
     async fn reject(mut self, request: Request<Body>, status: Status) -> Result<Response<Body>, Infallible> {
         let client_streaming = self.shared.client_streaming.get().await;
         let Some(&is_stream) = client_streaming.get(request.uri().path()) else {
@@ -79,6 +80,7 @@ impl Service<Request<Body>> for Admission {
     }
 }
 
+/// Checks that this member may serve the method at `path` in its current state.
 fn check(path: &str, metadata: &HeaderMap, headers: &Headers) -> Result<(), Status> {
     match path {
         // The result depends on the message, so the handler calls `check_range`.
@@ -165,9 +167,18 @@ mod tests {
     use super::*;
     use crate::raft::Leadership;
 
-    fn leaderless_member(is_learner: bool) -> Headers {
-        let (_, leadership) = watch::channel(Leadership { lost: true, ..Leadership::default() });
-        Headers::new(1, 1, leadership, Arc::new(is_learner.into()))
+    fn leaderless_voter() -> Headers {
+        Headers::new(1, 1, lost_leadership(), Arc::default())
+    }
+
+    fn leaderless_learner() -> Headers {
+        let is_learner = Arc::new(true.into());
+        Headers::new(1, 1, lost_leadership(), is_learner)
+    }
+
+    fn lost_leadership() -> watch::Receiver<Leadership> {
+        let (_, receiver) = watch::channel(Leadership { lost: true, ..Leadership::default() });
+        receiver
     }
 
     /// Returns the admitted methods, except those of gRPC's own services.
@@ -177,14 +188,14 @@ mod tests {
     }
 
     async fn call_learner(path: &str, body: Body) -> Code {
-        let mut admission = Admission::new(Services::new([]), leaderless_member(true), 1_024);
+        let mut admission = Admission::new(Services::new([]), leaderless_learner(), 1_024);
         let response = admission.call(Request::post(path).body(body).unwrap()).await.unwrap();
         Status::from_header_map(response.headers()).unwrap().code()
     }
 
     #[test]
     fn learner_admits_only_the_listed_methods() {
-        let learner = leaderless_member(true);
+        let learner = leaderless_learner();
         let metadata = HeaderMap::new();
 
         assert_eq!(
@@ -197,20 +208,22 @@ mod tests {
             ]
         );
         assert!(check("/grpc.health.v1.Health/Check", &metadata, &learner).is_ok());
-        assert!(check_range(&metadata, &learner, true).is_ok());
-        assert!(check_range(&metadata, &learner, false).is_err());
+        for serializable in [true, false] {
+            assert_eq!(check_range(&metadata, &learner, serializable).is_ok(), serializable);
+        }
     }
 
     #[test]
     fn call_that_requires_a_leader_fails_without_one() {
-        let voter = leaderless_member(false);
+        let voter = leaderless_voter();
         let metadata = HeaderMap::from_iter([(HAS_LEADER.clone(), "true".parse().unwrap())]);
 
         assert_eq!(
             admitted_methods(&metadata, &voter),
             ["/etcdserverpb.Auth/AuthStatus", "/etcdserverpb.KV/Range"]
         );
-        assert!(check_range(&metadata, &voter, true).is_err());
+        let serializable = true;
+        assert!(check_range(&metadata, &voter, serializable).is_err());
         assert!(check("/etcdserverpb.KV/Put", &HeaderMap::new(), &voter).is_ok());
     }
 
@@ -229,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stream_is_rejected_before_its_first_message() {
+    async fn learner_rejects_stream_before_its_first_message() {
         let frames = stream::pending::<Result<Frame<bytes::Bytes>, Status>>();
         let code = call_learner("/etcdserverpb.Watch/Watch", Body::new(StreamBody::new(frames))).await;
         assert_eq!(code, Code::FailedPrecondition);

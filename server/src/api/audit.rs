@@ -14,9 +14,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
-use prost_reflect::{
-    DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, ServiceDescriptor, Value,
-};
+use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, Value};
 use serde_json::{Map, Value as Json, json};
 use tenure_state::auth::BY_CERTIFICATE;
 use tonic::body::Body;
@@ -111,6 +109,7 @@ struct Audit {
 fn is_auth_failure(status: &Status) -> bool {
     match status.code() {
         Code::Unauthenticated | Code::PermissionDenied => true,
+        // etcd uses this code for missing credentials and for a wrong password.
         Code::InvalidArgument => {
             let text = status.message();
             text.contains("user name is empty") || text.contains("authentication failed")
@@ -120,6 +119,7 @@ fn is_auth_failure(status: &Status) -> bool {
 }
 
 impl Audit {
+    /// Returns whether a call with this result belongs in the audit log.
     fn is_logged(&self, path: &str, status: &Status) -> bool {
         let method = path.rsplit('/').next().unwrap_or_default();
         is_auth_failure(status)
@@ -131,6 +131,7 @@ impl Audit {
             }
     }
 
+    /// Appends one entry to the audit log.
     fn write(&self, origin: &Origin, caller: Option<&Caller>, request: Json, status: &Status) {
         let (user, known_by) = match caller {
             Some(Caller::User(author)) => {
@@ -156,7 +157,8 @@ impl Audit {
         self.log.write(entry);
     }
 
-    fn request(&self, call: &Call) -> Json {
+    /// Returns the call's first message as JSON, or null if it is incomplete or cannot be decoded.
+    fn request_json(&self, call: &Call) -> Json {
         let bytes = call.message.lock().concat();
         // The message follows a flag byte and its length.
         let length = bytes.get(1..5).and_then(|length| length.try_into().ok()).map(u32::from_be_bytes);
@@ -203,12 +205,14 @@ pub struct AuditLayer {
 }
 
 impl AuditLayer {
+    /// Opens the audit log, if one is configured.
+    ///
     /// # Errors
     /// The file cannot be opened.
     pub fn new(config: &Config) -> Result<AuditLayer, Error> {
         let Some(path) = &config.auth.audit_log else { return Ok(AuditLayer { audit: None }) };
 
-        let messages = messages();
+        let messages = request_descriptors();
         let log = AuditLog::open(path)?;
         let member = config.name.clone();
         let calls = config.auth.audited;
@@ -217,16 +221,17 @@ impl AuditLayer {
 }
 
 /// Returns the request message of each method, by path.
-fn messages() -> BTreeMap<String, MessageDescriptor> {
+fn request_descriptors() -> BTreeMap<String, MessageDescriptor> {
     let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).expect("embedded descriptors are valid");
-    let service_entries = |service: ServiceDescriptor| {
-        let entry = |method: MethodDescriptor| {
-            (format!("/{}/{}", service.full_name(), method.name()), method.input())
-        };
-        service.methods().map(entry).collect::<Vec<_>>()
-    };
 
-    pool.services().flat_map(service_entries).collect()
+    let mut messages = BTreeMap::new();
+    for service in pool.services() {
+        for method in service.methods() {
+            let path = format!("/{}/{}", service.full_name(), method.name());
+            messages.insert(path, method.input());
+        }
+    }
+    messages
 }
 
 #[derive(Clone)]
@@ -257,20 +262,20 @@ struct Call {
 }
 
 impl Call {
-    /// Logs the call, if it has to be. Its response may be a stream in which something is refused
-    /// later.
+    /// Logs the call if required, and wraps the response body to log a later denial in a stream.
     fn finish(self, response: Response<Body>) -> Response<Body> {
         let origin = self.origin.clone();
         let status = Status::from_header_map(response.headers());
         let caller = response.extensions().get::<Caller>();
-        let ended = status.is_some();
+        // A status in the headers means that no body follows.
+        let is_complete = status.is_some();
         let status = status.unwrap_or_else(|| Status::ok(""));
 
         if origin.audit.is_logged(&origin.path, &status) {
-            origin.audit.write(&origin, caller, origin.audit.request(&self), &status);
+            origin.audit.write(&origin, caller, origin.audit.request_json(&self), &status);
         }
 
-        if ended {
+        if is_complete {
             return response;
         }
 
@@ -296,6 +301,7 @@ where
             return ResponseFuture { future: self.service.call(request), call: None };
         };
 
+        // Ask the authentication layer to attach the caller to the response.
         let origin = request.extensions_mut().get_or_insert_default::<RequestOrigin>();
         origin.is_audited = true;
         let address = origin.connection.address;
@@ -306,6 +312,7 @@ where
         });
         request.extensions_mut().insert(origin.clone());
 
+        // Record the start of the body as the handler reads it.
         let call = Call { origin, message: Arc::default() };
         let recorded = Arc::downgrade(&call.message);
         let request = request
@@ -335,8 +342,8 @@ where
     }
 }
 
-/// A request's body, whose first bytes are kept until the call is logged. A stream may stay open for
-/// much longer.
+/// A request's body, whose first bytes are kept until the call is logged. A stream may stay open
+/// for much longer.
 struct RecordedBody {
     body: Body,
     recorded: Weak<Mutex<Vec<Bytes>>>,
@@ -377,8 +384,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listed_methods_exist() {
-        let messages = messages();
+    fn audit_lists_name_only_existing_methods() {
+        let messages = request_descriptors();
         for path in ALWAYS_LOGGED {
             assert!(messages.contains_key(*path), "{path}");
         }

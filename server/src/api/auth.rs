@@ -32,7 +32,7 @@ pub struct AuthService {
     pub credentials: Credentials,
 }
 
-/// Permission that members report for the role `root`, which has no others.
+/// Returns the permission reported for the role `root`: read and write access to all keys.
 fn root_permission() -> tenure_proto::authpb::Permission {
     tenure_proto::authpb::Permission {
         perm_type: tenure_proto::authpb::permission::Type::Readwrite.into(),
@@ -42,7 +42,7 @@ fn root_permission() -> tenure_proto::authpb::Permission {
 }
 
 impl AuthService {
-    /// Proposes a change. The cluster itself has no `author`.
+    /// Proposes a change. `author` is `None` for a change that the cluster makes itself.
     async fn write(&self, author: Option<Author>, change: Change) -> Result<Option<ResponseHeader>, Status> {
         let operation = Some(Operation::AuthChange(AuthChange { change: Some(change) }));
         let command = Command { author, operation, ..Command::default() };
@@ -80,7 +80,8 @@ impl AuthService {
         Ok(hash.into())
     }
 
-    /// Returns the key that signs tokens. After a restore there is none, and this member creates one.
+    /// Returns the key that signs tokens. After a restore there is none, and this member creates
+    /// one.
     async fn signing_key(&self) -> Result<Bytes, Status> {
         if let Some(key) = self.authorizer.signing_key() {
             return Ok(key.0);
@@ -140,13 +141,13 @@ impl Auth for AuthService {
     ) -> Result<Response<AuthenticateResponse>, Status> {
         let AuthenticateRequest { name, password } = request.into_inner();
         let header = self.catch_up().await?;
-        let token = self.credentials.verify(name, password).await?;
+        let content = self.credentials.verify(name, password).await?;
 
         let key = self.signing_key().await?;
         let token = self
             .credentials
             .tokens
-            .issue(&token, &key)
+            .issue(&content, &key)
             .map_err(|SignError| Status::unknown("auth: token signing attempted with verify-only key"))?;
         Ok(Response::new(AuthenticateResponse { header, token }))
     }
@@ -255,10 +256,11 @@ impl Auth for AuthService {
         }
 
         let role = auth.role(name).ok_or_else(|| status::denied(AuthRefusal::RoleNotFound))?;
-        let mut perm: Vec<_> = role.permissions().collect();
-        if name == tenure_state::auth::ROOT {
-            perm = vec![root_permission()];
-        }
+        let perm = if name == tenure_state::auth::ROOT {
+            vec![root_permission()]
+        } else {
+            role.permissions().collect()
+        };
         Ok(Response::new(AuthRoleGetResponse { header, perm }))
     }
 

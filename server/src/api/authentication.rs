@@ -71,6 +71,7 @@ impl Authenticator {
     /// This is the case for nearly all requests.
     fn identify_cached(&self, request: &Request<Body>) -> Option<Caller> {
         let RequestOrigin { connection, is_audited, .. } = request.extensions().get()?;
+        // Only the slow path checks method requirements and reports the caller to the audit log.
         if *is_audited || authorization::requirement(request.uri().path()) != Requirement::Permission {
             return None;
         }
@@ -83,6 +84,8 @@ impl Authenticator {
         connection.cached_author(token, now_ms).map(Caller::User)
     }
 
+    /// Identifies the caller by password or token, or by certificate if the request has neither.
+    /// Caches a valid token on the connection.
     async fn identify(&self, headers: &HeaderMap, connection: &ConnectionInfo) -> Result<Caller, Status> {
         let Some(token) = token(headers) else { return Ok(caller_from_certificate(connection)) };
 
@@ -121,10 +124,9 @@ impl Authenticator {
         if *self.applied.borrow() < token.index {
             let mut applied = self.applied.clone();
             let reached = applied.wait_for(|index| *index >= token.index);
-            match tokio::time::timeout(CATCH_UP_MAX, reached).await {
-                Ok(reached) => drop(reached.map_err(|_| Unavailable::Stopped)?),
-                Err(_) => return Err(Unavailable::TimedOut.into()),
-            }
+            let reached =
+                tokio::time::timeout(CATCH_UP_MAX, reached).await.map_err(|_| Unavailable::TimedOut)?;
+            reached.map_err(|_| Unavailable::Stopped)?;
         }
 
         Ok(Some(token))
@@ -194,6 +196,8 @@ where
     }
 }
 
+/// Identifies the caller, checks the method's requirement and calls the service. The response
+/// carries the caller in an extension for the audit log.
 async fn authenticate_and_call<S>(
     mut service: S,
     authenticator: Arc<Authenticator>,
@@ -213,9 +217,9 @@ where
 
     if let Err(error) = authorization::check_method(&authenticator.authorizer, head.uri.path(), &caller).await
     {
-        let mut refusal = status::from_error(error).into_http();
-        refusal.extensions_mut().insert(caller);
-        return Ok(refusal);
+        let mut denial = status::from_error(error).into_http();
+        denial.extensions_mut().insert(caller);
+        return Ok(denial);
     }
 
     let audited_caller = is_audited.then(|| caller.clone());
@@ -260,8 +264,8 @@ where
     }
 }
 
-/// Returns the author for a stream with an invalid token. Everything is refused to it for that
-/// reason, because no user has authenticated at revision 0.
+/// Returns a placeholder author for a stream with an invalid token. Permission checks reject it as
+/// an invalid token, because no user has authenticated at revision 0.
 pub fn invalid_token_author() -> Author {
     Author { user: "invalid token".to_owned(), auth_revision: 0 }
 }
@@ -271,7 +275,7 @@ pub fn author<T>(request: &tonic::Request<T>) -> Result<Author, Status> {
     author_in(request.extensions()).cloned()
 }
 
-/// Like [`author`], for a request in parts.
+/// Returns the author in a request's extensions, or an error if its token is invalid.
 pub fn author_in(extensions: &Extensions) -> Result<&Author, Status> {
     let origin = extensions.get::<RequestOrigin>();
     origin.map_or(Ok(&ANONYMOUS), |origin| origin.caller.author().map_err(status::denied))

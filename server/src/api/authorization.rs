@@ -35,7 +35,7 @@ const FOR_USERS: &[&str] = &[
     "/etcdserverpb.Maintenance/Status",
 ];
 
-/// The most frequent ones are found first.
+/// Methods that check permissions themselves. The search is linear, so frequent ones come first.
 const WITH_PERMISSION: &[&str] = &[
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.KV/Put",

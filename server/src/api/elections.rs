@@ -77,14 +77,16 @@ impl ElectionsService {
             return Ok(Cow::Borrowed(&self.elections));
         }
 
+        // Find the session that holds the token. A stale token has none (0); the recipe handles it.
         let request = ElectionLeaderRequest { name: name.to_owned(), detail: false };
         let term = self.elections.leader(&request).await.map_err(reason::from_error)?.term;
         let leader = term.filter(|term| term.token == token).and_then(|term| term.leader);
         self.for_session(author, name, leader.map_or(0, |leader| leader.session_id)).await
     }
 
-    fn header(&self, header: Option<ResponseHeader>) -> Option<ResponseHeader> {
-        header.map(|header| self.headers.at(Revision(header.revision)))
+    /// Returns this member's header with the revision of the recipe's header.
+    fn header(&self, recipe_header: Option<ResponseHeader>) -> Option<ResponseHeader> {
+        recipe_header.map(|recipe_header| self.headers.at(Revision(recipe_header.revision)))
     }
 }
 
@@ -189,6 +191,7 @@ impl ElectionsApi for ElectionsService {
         request: Request<ElectionPolicyRequest>,
     ) -> Result<Response<ElectionPolicyResponse>, Status> {
         let author = authentication::author(&request)?;
+        // Setting a policy requires root; reading it does not.
         let claims = match request.get_ref().set {
             Some(_) => claims::to_administer(),
             None => claims::to_read(ELECTION, &request.get_ref().name),
@@ -332,6 +335,7 @@ async fn next_election_event(observation: &mut Observation<LocalStore>) -> Resul
     }
 }
 
+/// Returns the next event of a transfer, or a progress event after [`PROGRESS_INTERVAL`].
 async fn next_transfer_event(
     transfer: &mut TransferProgress<LocalStore>,
 ) -> Result<Option<TransferEvent>, Error> {
@@ -356,18 +360,18 @@ impl Candidacy {
         Ok(Candidacy { campaign: elections.campaign(request).await?, _guard: None })
     }
 
-    /// Starts the campaign in a task of its own. If the caller disconnected while its own task did
-    /// this, the candidate would be left behind.
+    /// Starts the campaign in a separate task, so that a disconnect cannot cancel it halfway and
+    /// leak the candidate. `system_elections` withdraws the candidate without permission checks.
     async fn start_detached(
         elections: Elections,
-        cluster_elections: Elections,
+        system_elections: Elections,
         request: CampaignRequest,
     ) -> Result<Candidacy, Error> {
         let (sender, receiver) = oneshot::channel();
         tokio::spawn(offload::run(Lane::Bulk, async move {
             let CampaignRequest { name, session_id, candidate_id, .. } = request.clone();
             let withdrawal = WithdrawRequest { name, session_id, candidate_id };
-            let guard = WithdrawGuard { elections: cluster_elections, request: withdrawal };
+            let guard = WithdrawGuard { elections: system_elections, request: withdrawal };
 
             let campaign = elections.campaign(&request).await;
             // If the caller is gone, this drops the candidacy, which withdraws it.
@@ -397,6 +401,7 @@ struct WithdrawGuard {
 
 impl Drop for WithdrawGuard {
     fn drop(&mut self) {
+        // There may be no runtime during shutdown. The candidate then ends with its session.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(offload::run(
             Lane::Bulk,
@@ -405,6 +410,7 @@ impl Drop for WithdrawGuard {
     }
 }
 
+/// Withdraws a candidate. Retries after failures such as a leader outage; a refusal is final.
 async fn withdraw_with_retries(elections: Elections, request: WithdrawRequest) {
     for _ in 0..WITHDRAW_ATTEMPTS_MAX {
         match elections.withdraw(&request).await {

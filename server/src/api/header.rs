@@ -48,7 +48,7 @@ impl Headers {
         self.cluster_id
     }
 
-    /// Completes once there has been no leader for a long time.
+    /// Completes once there has been no leader for three election timeouts.
     pub fn wait_for_leader_loss(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
         let leadership = self.leadership.clone();
         async move {

@@ -24,6 +24,7 @@ impl HealthService {
         HealthService { health: node.consensus.health(), stopping }
     }
 
+    /// Returns the status of a service. The empty name stands for the whole server.
     fn status(&self, service: &str) -> ServingStatus {
         match service {
             "" if *self.stopping.borrow() || self.health.borrow().problem.is_some() => {
@@ -78,8 +79,8 @@ impl Health for HealthService {
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
 
-    /// Sends the current status and each change. When this member stops, the stream ends with a last
-    /// status, which is `NOT_SERVING` unless the service is unknown.
+    /// Sends the current status and each change. When this member stops, the stream ends with a
+    /// last status, which is `NOT_SERVING` unless the service is unknown.
     async fn watch(
         &self,
         request: Request<HealthCheckRequest>,

@@ -51,6 +51,7 @@ impl KvService {
         })
     }
 
+    /// Reads a range within the response budget, and sets the response header.
     async fn read(&self, author: &Author, request: &RangeRequest) -> Result<Read<RangeResponse>, Status> {
         let read = self.reader.range_within(Some(&self.budget), Some(author), request).await;
         let mut read = read.map_err(status::from_error)?;
@@ -100,8 +101,8 @@ fn unexpected_response(outcome: &Outcome) -> Status {
     Status::internal(format!("tenure: unexpected response type: {outcome:?}"))
 }
 
-/// Changes the shape of a response, on a blocking thread if it is large.
-async fn rearrange<T: Send + 'static>(
+/// Runs `work` on a blocking thread if the response is large enough to count toward the budget.
+async fn offload_if_large<T: Send + 'static>(
     reservation: &Reservation,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
@@ -146,6 +147,7 @@ impl Kv for KvService {
         let request = request.into_inner();
         check::delete_range(&request).map_err(|refusal| status::from_refusal(&refusal))?;
 
+        // A range that spans reserved keys becomes a transaction that deletes around them.
         let operation = match reserved::unreserved_parts(&request)? {
             None => Operation::DeleteRange(request),
             Some(parts) => Operation::Txn(reserved::to_txn(parts)),
@@ -156,7 +158,7 @@ impl Kv for KvService {
         let response = match response {
             Outcome::DeleteRange(response) => response,
             Outcome::Txn(parts) => {
-                rearrange(&reservation, || reserved::merge_responses(parts.responses)).await?
+                offload_if_large(&reservation, || reserved::merge_responses(parts.responses)).await?
             }
             other => return Err(unexpected_response(&other)),
         };
@@ -169,6 +171,7 @@ impl Kv for KvService {
         let request = request.into_inner();
         check::txn(&request, self.txn_operations_max).map_err(|refusal| status::from_refusal(&refusal))?;
 
+        // A read-only transaction bypasses the log, unless it has guards, which apply evaluates.
         if txn::is_read_only(&request) && guards.is_empty() {
             let read = self.reader.txn(Some(&self.budget), Some(&author), &request).await;
             let Read { response, revision, reservation } = read.map_err(status::from_error)?;
@@ -185,12 +188,13 @@ impl Kv for KvService {
         let Read { response, revision, reservation } = self.write_and_read(command).await?;
         let Outcome::Txn(mut response) = response else { return Err(unexpected_response(&response)) };
 
+        // Deletions were split around reserved keys. Merge their responses to match the request.
         if let Some(original) = original {
             let restore = move || {
                 reserved::restore_response(&original, &mut response);
                 response
             };
-            response = rearrange(&reservation, restore).await?;
+            response = offload_if_large(&reservation, restore).await?;
         }
         Ok(self.reply(TxnResponse { header: self.header(revision), ..response }, reservation))
     }
@@ -208,6 +212,7 @@ impl Kv for KvService {
         self.authorizer.check_proposal(&command).await.map_err(status::from_error)?;
         let written = self.writer.write(command).await.map_err(status::from_error)?;
 
+        // A physical compaction responds only after this member has deleted the old records.
         if physical {
             self.sweeper.swept(revision).await.map_err(status::from_error)?;
         }
@@ -251,6 +256,7 @@ impl Kv for KvService {
 const FIRST_CHUNK_KEYS: usize = 10;
 const CHUNK_BYTES: usize = 1 << 20;
 
+/// Splits a range response into stream messages. Only the last has the header, count and `more`.
 fn split_into_chunks(mut response: RangeResponse) -> Vec<RangeStreamResponse> {
     let kvs = std::mem::take(&mut response.kvs);
     let mut chunks = Vec::new();

@@ -16,8 +16,8 @@ use crate::node::{Authorizer, Error, Leases, Quota, Renewed, View};
 
 /// Maximum number of keepalives of one stream that share one proof of leadership.
 const RENEWAL_BATCH_MAX: usize = 256;
-/// Maximum number of pending slow renewals per stream. At this limit, no further requests are read.
-const SLOW_RENEWALS_MAX: usize = 64;
+/// Maximum number of delayed renewals per stream. At this limit, no further requests are read.
+const DELAYED_RENEWALS_MAX: usize = 64;
 /// Size of a lease for the quota, in bytes; etcd's value.
 const LEASE_BYTES: usize = 64;
 
@@ -73,7 +73,7 @@ impl Lease for LeaseService {
 
         let state = KeepAliveStream {
             requests: Some(request.into_inner().ready_chunks(RENEWAL_BATCH_MAX)),
-            slow: FuturesUnordered::new(),
+            delayed: FuturesUnordered::new(),
             caller: self.caller(author),
         };
         let responses = stream::unfold(state, |mut state| async move {
@@ -103,6 +103,7 @@ impl Lease for LeaseService {
                 granted_ttl: lease.granted_s,
                 keys: lease.keys,
             },
+            // Like etcd, report an unknown lease with a TTL of -1.
             None => LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() },
         };
         Ok(reply::charged(response, &self.budget))
@@ -139,7 +140,7 @@ impl LeaseService {
 struct KeepAliveStream {
     /// `None` once the client has closed its side.
     requests: Option<ReadyChunks<Streaming<LeaseKeepAliveRequest>>>,
-    slow: FuturesUnordered<BoxFuture<'static, Responses>>,
+    delayed: FuturesUnordered<BoxFuture<'static, Responses>>,
     caller: LeaseCaller,
 }
 
@@ -150,11 +151,11 @@ impl KeepAliveStream {
     /// were sent.
     async fn next(&mut self) -> Option<Responses> {
         loop {
-            if self.requests.is_none() && self.slow.is_empty() {
+            if self.requests.is_none() && self.delayed.is_empty() {
                 return None;
             }
 
-            let is_full = self.slow.len() >= SLOW_RENEWALS_MAX;
+            let is_full = self.delayed.len() >= DELAYED_RENEWALS_MAX;
             let next_batch = async {
                 match &mut self.requests {
                     Some(requests) if !is_full => requests.next().await,
@@ -163,7 +164,7 @@ impl KeepAliveStream {
             };
             tokio::select! {
                 biased;
-                Some(responses) = self.slow.next() => return Some(responses),
+                Some(responses) = self.delayed.next() => return Some(responses),
                 batch = next_batch => match batch {
                     Some(batch) => return Some(self.renew_batch(batch).await),
                     None => self.requests = None,
@@ -172,6 +173,7 @@ impl KeepAliveStream {
         }
     }
 
+    /// Renews a batch of leases. Returns the responses that are ready, and queues delayed renewals.
     async fn renew_batch(&mut self, batch: Vec<Result<LeaseKeepAliveRequest, Status>>) -> Responses {
         // Like etcd, the header shows the revision before the renewal.
         let header = self.caller.headers.at(self.caller.view.machine().revision());
@@ -185,27 +187,29 @@ impl KeepAliveStream {
             }
         }
 
+        // A denial keeps its status code. Other errors become `Unavailable`, so that clients retry.
         match self.caller.authorize(&ids).await {
             Ok(()) => {}
             Err(error @ Error::Refused(_)) => return vec![Err(status::from_error(error))],
             Err(error) => return vec![Err(status::from_renewal_error(error))],
         }
 
-        let Renewed { completed: known, delayed: slow } = match self.caller.leases.renew(&ids).await {
+        let Renewed { completed, delayed } = match self.caller.leases.renew(&ids).await {
             Ok(renewed) => renewed,
             Err(error) => return vec![Err(status::from_renewal_error(error))],
         };
-        if !slow.is_empty() {
-            self.slow.push(Box::pin(self.caller.clone().renew_slow(header, slow)));
+        if !delayed.is_empty() {
+            self.delayed.push(Box::pin(self.caller.clone().renew_delayed(header, delayed)));
         }
 
         let mut responses: Responses =
-            known.into_iter().map(|(id, ttl)| Ok(keep_alive_response(header, id, ttl))).collect();
+            completed.into_iter().map(|(id, ttl)| Ok(keep_alive_response(header, id, ttl))).collect();
         responses.extend(stream_error.map(Err));
         responses
     }
 }
 
+/// A caller, with the handles to authorize and renew its leases.
 #[derive(Clone)]
 struct LeaseCaller {
     author: Author,
@@ -224,7 +228,8 @@ impl LeaseCaller {
         check.await
     }
 
-    async fn renew_slow(self, header: ResponseHeader, ids: Vec<LeaseId>) -> Responses {
+    /// Renews leases that could not be renewed immediately.
+    async fn renew_delayed(self, header: ResponseHeader, ids: Vec<LeaseId>) -> Responses {
         match self.leases.renew_waiting(&ids).await {
             Ok(ttls) => {
                 ids.into_iter().zip(ttls).map(|(id, ttl)| Ok(keep_alive_response(header, id, ttl))).collect()

@@ -65,13 +65,17 @@ impl Locks for LocksService {
             acquisition_id: request.acquisition_id,
             notify: request.notify,
         };
-        let mut pending = PendingAcquire::new(&store, request, wait != Some(Duration::ZERO), keep_place);
+
+        let may_queue = wait != Some(Duration::ZERO);
+        let mut pending = PendingAcquire::new(&store, request, may_queue, keep_place);
         let acquire = async { pending.acquire(wait).await.map_err(reason::from_error) };
         let outcome = claims::while_permitted(&self.store, &author, &claims, acquire).await;
 
-        // A caller that has lost its permission loses its queue position too.
-        let outcome = outcome.inspect_err(|_| pending.keep_place = false)?;
-        Ok(Response::new(self.respond(&names, outcome, pending).await?))
+        // After an error, such as a revoked permission, a remaining queue entry is not kept.
+        if outcome.is_err() {
+            pending.keep_place = false;
+        }
+        Ok(Response::new(self.respond(&names, outcome?, pending).await?))
     }
 
     async fn follow(
@@ -118,11 +122,9 @@ impl Locks for LocksService {
         let claims = claims::with_session(claims, session_id);
         let store = claims::on_behalf(&self.store, &author, claims).await?;
 
-        let left = lock::leave(&*store, &self.root, &names, &owner, self.store.unix_ms()).await;
-        Ok(Response::new(LeaveLockResponse {
-            left: left.map_err(reason::from_error)?,
-            header: self.header(),
-        }))
+        let result = lock::leave(&*store, &self.root, &names, &owner, self.store.unix_ms()).await;
+        let left = result.map_err(reason::from_error)?;
+        Ok(Response::new(LeaveLockResponse { header: self.header(), left }))
     }
 
     async fn convert(
@@ -262,6 +264,7 @@ impl Locks for LocksService {
             lock::break_grant(&*store, &self.root, &name, token, owner.as_ref(), &break_request).await;
         let broken = broken.map_err(reason::from_error)?.is_some();
 
+        // Report how long the revoked grant may still block its successors.
         let max_wait_s = lock::revocation_wait_s(&self.store, &self.root, &name, token, owner.as_ref()).await;
         let max_wait_s = max_wait_s.map_err(reason::from_failure)?;
         Ok(Response::new(BreakLockResponse { header: self.header(), broken, max_wait_s }))
@@ -291,8 +294,8 @@ impl LocksService {
         LocksService { headers, store, budget, root: Root::server() }
     }
 
-    /// Returns the owner that a call acts for. While authentication is on, it must be known, because
-    /// the caller must be allowed to use its session.
+    /// Returns the owner that a call acts for. While authentication is on, it must be known,
+    /// because the caller must be allowed to use its session.
     async fn resolve_owner(
         &self,
         name: &str,
@@ -354,6 +357,7 @@ impl LocksService {
                 }
             }
             Outcome::TimedOut { waiter } => {
+                // The lock may have been granted between the timeout and leaving the queue.
                 match pending.leave_queue().await.map_err(reason::from_failure)? {
                     Waited::Granted { grants, revision } => self.granted_response(names, grants, revision),
                     Waited::Gone { revision } => {
@@ -372,6 +376,7 @@ impl LocksService {
         Ok(response)
     }
 
+    /// Builds the response to a successful acquisition, with the grants in the order of `names`.
     fn granted_response(
         &self,
         names: &[String],
@@ -397,6 +402,7 @@ impl LocksService {
     }
 }
 
+/// Converts `wait_ms` to a timeout. `None` means no limit.
 fn parse_wait(wait_ms: Option<i64>) -> Result<Option<Duration>, Status> {
     let wait_ms = wait_ms.map(u64::try_from).transpose();
     let wait_ms =
@@ -404,7 +410,7 @@ fn parse_wait(wait_ms: Option<i64>) -> Result<Option<Duration>, Status> {
     Ok(wait_ms.map(Duration::from_millis))
 }
 
-/// Returns the owner that a call names to avoid a search, or `None` if it names none.
+/// Returns the owner given in a request, which saves a lookup by token, or `None` if it is unset.
 fn explicit_owner(session: i64, id: String) -> Option<Owner> {
     (session != 0 && !id.is_empty()).then_some(Owner { session, id })
 }

@@ -50,6 +50,7 @@ impl Maintenance for MaintenanceService {
         let author = authentication::author(&request)?;
         let request = request.into_inner();
 
+        // Any user may list alarms, from local state. Changes go through the log.
         if request.action() == AlarmAction::Get {
             let machine = self.view.machine();
             let access = machine.access(Some(&author));
@@ -80,6 +81,7 @@ impl Maintenance for MaintenanceService {
         let machine = self.view.machine();
         let size = DatabaseSize::of(&machine);
 
+        // Member 0 and type `None` are wildcards.
         let alarms = machine.alarms().list(0, AlarmType::None);
         let mut errors: Vec<String> = alarms.iter().map(alarm_text).collect();
         if leadership.lost {
@@ -121,6 +123,7 @@ impl Maintenance for MaintenanceService {
 
     async fn hash(&self, _request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
         let _permit = self.full_scans.acquire().await;
+        // Revision 0 selects the current revision.
         let hash = hash::history(self.view.clone(), Revision(0)).await.map_err(status::from_error)?;
         Ok(Response::new(HashResponse { header: Some(self.headers.at(hash.current)), hash: hash.hash }))
     }
@@ -128,6 +131,8 @@ impl Maintenance for MaintenanceService {
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
         let revision = Revision(request.into_inner().revision.max(0));
         let _permit = self.full_scans.acquire().await;
+
+        // Reuse the hash of a recent compaction at this revision, if there is one.
         let hash = match self.sweeper.hash(revision).await.map_err(status::from_error)? {
             Some(hash) => hash,
             None => hash::history(self.view.clone(), revision).await.map_err(status::from_error)?,
@@ -149,13 +154,16 @@ impl Maintenance for MaintenanceService {
         _request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let permit = self.full_scans.clone().acquire_owned().await;
+
+        // Wait for pending writes to the store, so that the snapshot includes them.
         let store = self.view.store().clone();
         store.settled().await.map_err(|fatal| status::from_error(fatal.into()))?;
         let snapshot = simulation::blocking(move || store.snapshot()).await.map_err(|_| status::stopped())?;
         let snapshot = snapshot.map_err(|fatal| status::from_error(fatal.into()))?;
-        let total = self.view.machine().index().record_bytes();
+        let total_bytes = self.view.machine().index().record_bytes();
         let head = self.backup_head(&snapshot).map_err(status::from_error)?;
 
+        // A background thread encodes the backup, and holds the permit until it has finished.
         let (sender, receiver) = mpsc::channel(SNAPSHOT_CHUNKS_MAX);
         let write = move || {
             let _permit = permit;
@@ -171,12 +179,17 @@ impl Maintenance for MaintenanceService {
             ))
         })?;
 
-        let mut sent = 0u64;
+        let mut sent_bytes = 0u64;
         let stream = until_stalled(receiver).map(move |chunk| {
             chunk.map(|blob: bytes::Bytes| {
-                sent += blob.len() as u64;
+                sent_bytes += blob.len() as u64;
                 let version = ETCD_COMPATIBILITY_VERSION.into();
-                SnapshotResponse { header: None, remaining_bytes: total.saturating_sub(sent), blob, version }
+                SnapshotResponse {
+                    header: None,
+                    remaining_bytes: total_bytes.saturating_sub(sent_bytes),
+                    blob,
+                    version,
+                }
             })
         });
         Ok(Response::new(Box::pin(stream)))

@@ -93,6 +93,7 @@ where
             call.end(code as i32);
             return Poll::Ready(Ok(response));
         }
+        // A unary call that has a response message has succeeded.
         if !call.method().kind.server_streaming {
             call.end(Code::Ok as i32);
             return Poll::Ready(Ok(response));
@@ -124,6 +125,7 @@ impl CountedBody {
         CountedBody { body, counter: MessageCounter::default(), direction }
     }
 
+    /// Counts the messages in a data frame, or ends the call with the status in the trailers.
     fn record(&mut self, frame: &Frame<Bytes>) {
         if let Some(data) = frame.data_ref() {
             let messages = self.counter.count(data);
@@ -137,6 +139,7 @@ impl CountedBody {
         }
     }
 
+    /// Records the call's status, at most once. Does nothing for a request body.
     fn end(&mut self, code: Code) {
         if let Direction::Out(call) = &mut self.direction
             && let Some(call) = call.take()
@@ -195,7 +198,7 @@ impl MessageCounter {
             self.missing -= skipped;
             chunk = &chunk[skipped..];
 
-            // Read one byte of the prefix. The first is the compression flag.
+            // Read one byte of the prefix: the compression flag, then the big-endian length.
             let Some((byte, rest)) = chunk.split_first() else { return messages };
             chunk = rest;
             self.length = if self.prefix_read == 0 { 0 } else { self.length << 8 | usize::from(*byte) };

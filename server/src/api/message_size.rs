@@ -14,7 +14,7 @@ use tower_layer::Layer;
 /// Layer that adds [`MessageSize`] to the services.
 #[derive(Clone, Copy, Debug)]
 pub struct MessageSizeLayer {
-    /// Limit of the services, for the text.
+    /// The services' message size limit, which the error message quotes.
     pub bytes_max: usize,
 }
 
@@ -74,7 +74,7 @@ where
 /// Returns the message's size if tonic refused it as too large. It reports `OutOfRange` with
 /// its own text, percent-encoded in the header.
 fn rejected_size(headers: &HeaderMap) -> Option<u64> {
-    if headers.get(Status::GRPC_STATUS)? != "11" {
+    if Code::from_bytes(headers.get(Status::GRPC_STATUS)?.as_bytes()) != Code::OutOfRange {
         return None;
     }
 

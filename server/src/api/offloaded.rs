@@ -36,6 +36,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
+        // Renewals and releases have their own lane, so that they never wait for bulk work.
         let method = request.uri().path().rsplit('/').next().unwrap_or_default();
         let lane = match method {
             "Beat" | "Heartbeat" | "KeepAlive" | "Release" | "Resign" => Lane::Urgent,

@@ -22,6 +22,7 @@ pub fn from_error(error: Error) -> Status {
     }
 }
 
+/// Converts a failure of the store to a status with a machine-readable reason.
 pub fn from_failure(failure: Failure) -> Status {
     let text = failure.to_string();
     match failure {
@@ -48,6 +49,7 @@ pub fn from_failure(failure: Failure) -> Status {
     }
 }
 
+/// Converts a recipe's refusal to a status. Its details become the error's metadata.
 pub fn from_refusal(refusal: Refusal) -> Status {
     let code = match refusal.reason {
         Reason::SessionGone | Reason::NotFound => Code::NotFound,
@@ -101,6 +103,7 @@ fn reason_name(cause: Cause) -> &'static str {
     }
 }
 
+/// Returns an `Unavailable` status with a reason and a suggested retry delay.
 fn unavailable(reason: &str, text: String) -> Status {
     let mut details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::<String, String>::new());
     details.set_retry_info(Some(RETRY_DELAY));
@@ -125,6 +128,7 @@ mod tests {
 
     use super::*;
 
+    /// Returns the code, the reason, and whether the status suggests a retry delay.
     fn summarize(status: &Status) -> (Code, String, bool) {
         let details = status.get_error_details();
         let info = details.error_info().unwrap();

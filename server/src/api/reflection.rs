@@ -39,6 +39,7 @@ pub fn v1alpha_service() -> v1alpha::ServerReflectionServer<impl v1alpha::Server
         .expect(VALID_DESCRIPTORS)
 }
 
+/// Returns the encoded descriptor set without the internal packages.
 fn public_descriptors() -> Vec<u8> {
     let mut files = Files::decode(tenure_proto::DESCRIPTORS).expect(VALID_DESCRIPTORS);
     files.files.retain(|file| {

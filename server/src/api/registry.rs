@@ -72,7 +72,7 @@ impl Registry for RegistryService {
 
     type HeartbeatStream = ResponseStream<HeartbeatResponse>;
 
-    /// Answers the messages of a stream one after the other. A client with many instances should
+    /// Processes the messages of a stream sequentially. A client with many instances should
     /// put many heartbeats into one message, or use several streams.
     async fn heartbeat(
         &self,
@@ -88,8 +88,7 @@ impl Registry for RegistryService {
                 Ok(request) => service.process_heartbeats(&author, request).await,
                 Err(status) => Err(status),
             };
-            // A message that fails ends the stream, so that the client does not take the next
-            // response for its own.
+            // An error ends the stream, so that the client cannot mismatch later responses.
             let next_state = response.is_ok().then_some((service, author, requests));
             Some((response, next_state))
         });
@@ -225,13 +224,14 @@ impl RegistryService {
             return Ok(());
         }
 
-        // This member may be behind.
+        // This member may not have applied the new feature level yet, so catch up and check again.
         self.store.authorizer().catch_up().await.map_err(status::from_error)?;
         if self.store.has_remote_instances() {
             return Ok(());
         }
 
-        let text = "tenure: a member runs an earlier version, which cannot check instances; upgrade all members first";
+        let text =
+            "tenure: a member runs an earlier version without health checks; upgrade all members first";
         Err(Status::failed_precondition(text))
     }
 
@@ -253,6 +253,7 @@ impl RegistryService {
         })
     }
 
+    /// Authorizes and processes a batch of heartbeats.
     async fn process_heartbeats(
         &self,
         author: &Author,
@@ -273,7 +274,7 @@ impl RegistryService {
     }
 }
 
-/// Returns the permission to read about these services.
+/// Returns the permission to read these services.
 fn read_claims(services: Option<&ServiceRange>) -> Claims {
     match services.and_then(|services| services.which.as_ref()) {
         Some(service_range::Which::Service(service)) => claims::to_read(SERVICE, service),
@@ -296,8 +297,10 @@ struct InstancesWatch {
 }
 
 impl InstancesWatch {
+    /// Returns the next message of the stream, coalescing changes if the client requested it.
     async fn next(&mut self) -> Result<WatchInstancesResponse, Status> {
         loop {
+            // Timers fire only after the snapshot is complete.
             let update = if self.follow.is_current() {
                 let timer = self.pending.as_mut().map_or(&mut self.bookmark, |(_, timer)| timer);
                 tokio::select! {
@@ -343,6 +346,7 @@ impl InstancesWatch {
         }
 
         let revision = self.follow.reported();
+        // Lets the next bookmark advance even if no instance changes.
         self.follow.request_progress();
         self.response(revision, Event::Bookmark(Bookmark { revision }))
     }
@@ -351,6 +355,7 @@ impl InstancesWatch {
         self.response(delta.revision, Event::Delta(delta.into_response()))
     }
 
+    /// Builds a message and restarts the bookmark timer.
     fn response(&mut self, revision: i64, event: Event) -> WatchInstancesResponse {
         self.bookmark = Box::pin(sleep(BOOKMARK_INTERVAL));
         let header = Some(self.service.headers.at(Revision(revision)));

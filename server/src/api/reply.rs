@@ -1,7 +1,7 @@
 //! Sends large responses in frames, without copying or encoding them as a whole.
 //!
-//! tonic encodes a message in one step. So a handler returns an empty message, with the real body in
-//! an extension of the response, and [`substitute`] exchanges the two.
+//! tonic encodes a message in one step. So a handler returns an empty message, with the real body
+//! in an extension of the response, and [`substitute`] exchanges the two.
 
 mod parts;
 #[cfg(test)]
@@ -51,6 +51,7 @@ impl From<Refused> for Status {
 
 /// Returns the response of a unary call, whose memory was reserved before it was built.
 pub fn unary<M: Divisible>(message: M, reservation: Reservation) -> Response<M> {
+    // tonic encodes a small message itself.
     if !reservation.is_counted() && size(&message).is_some_and(|bytes| bytes <= FRAME_BYTES) {
         return Response::new(message);
     }
@@ -64,6 +65,7 @@ pub fn charged<M: Divisible>(message: M, budget: &Budget) -> Response<M> {
         return unary(message, budget.charge(bytes));
     }
 
+    // The message is too large to measure here, so it is charged once it has been divided.
     let budget = budget.clone();
     with_body(M::default(), frames(message, |message| [message], move |bytes| budget.charge(bytes)))
 }
@@ -71,7 +73,7 @@ pub fn charged<M: Divisible>(message: M, budget: &Budget) -> Response<M> {
 /// Returns a plain HTTP body that is charged to the budget.
 pub fn charged_body(content: Bytes, budget: &Budget) -> Body {
     let mut parts = Parts::default();
-    parts.encoded(content);
+    parts.push_encoded(content);
 
     let frames = send(budget.charge(parts.length()), parts);
     Body::new(StreamBody::new(frames.map(|frame| frame.map(Frame::data))))
@@ -102,6 +104,7 @@ pub fn streaming<M: Divisible>(
     let mut large: Option<Messages<Bytes>> = None;
 
     let body = stream::poll_fn(move |context| {
+        // Small messages are batched. A large one is sent frame by frame, after the current batch.
         let mut batch = Vec::new();
         while batch.len() < BATCH_BYTES {
             if let Some(frames) = &mut large {
@@ -121,8 +124,9 @@ pub fn streaming<M: Divisible>(
                 },
                 Poll::Ready(Some(Ok(Item::Encoded(frames)))) => large = Some(frames),
                 Poll::Ready(Some(Err(status))) => large = Some(stream::iter([Err(status)]).boxed()),
-                idle if batch.is_empty() => return idle.map(|_| None),
-                _ => break,
+                Poll::Ready(None) | Poll::Pending if !batch.is_empty() => break,
+                Poll::Ready(None) => return Poll::Ready(None),
+                Poll::Pending => return Poll::Pending,
             }
         }
         Poll::Ready(Some(Ok(batch.into())))
@@ -142,6 +146,7 @@ pub fn substitute(response: &mut http::Response<Body>) {
 #[derive(Clone)]
 struct Substitute(Arc<Mutex<Option<Messages<Bytes>>>>);
 
+/// Returns a response with a placeholder message, which [`substitute`] replaces with `frames`.
 fn with_body<T>(placeholder: T, frames: Messages<Bytes>) -> Response<T> {
     let mut response = Response::new(placeholder);
     response.extensions_mut().insert(Substitute(Arc::new(Mutex::new(Some(frames)))));
@@ -161,21 +166,23 @@ fn frames<W: Divisible, I: IntoIterator<Item: Divisible> + 'static>(
 ) -> Messages<Bytes> {
     let is_inline = whole.elements() <= INLINE_ELEMENTS_MAX;
     let divide = move || Parts::of(split(whole));
-    let send = move |parts: Result<Parts, Status>| match parts {
+    let into_frames = move |parts: Result<Parts, Status>| match parts {
         Ok(parts) => send(reserve(parts.length()), parts),
         Err(status) => stream::iter([Err(status)]).boxed(),
     };
     if is_inline {
-        return send(divide());
+        return into_frames(divide());
     }
 
     // In a task of its own, so that a cancelled call does not drop the message on this thread, and
     // the budget can cancel the response even if its body is never polled.
     let divided = bulk::run(divide).unwrap_or_else(|error| Err(Status::unavailable(error.to_string())));
-    let task = tokio::spawn(Client::current().scope(divided.map(send)));
+    let task = tokio::spawn(Client::current().scope(divided.map(into_frames)));
     task.map_err(|error| Status::unavailable(error.to_string())).try_flatten_stream().boxed()
 }
 
+/// Encodes `parts` into frames as the client reads them. If the client stalls, the budget drops the
+/// unsent parts and the stream fails.
 fn send(reservation: Reservation, parts: Parts) -> Messages<Bytes> {
     let parts = Arc::new(Mutex::new(Some(parts)));
     let unsent = Arc::downgrade(&parts);
@@ -185,6 +192,8 @@ fn send(reservation: Reservation, parts: Parts) -> Messages<Bytes> {
         if parts.lock().as_ref().is_some_and(|parts| parts.length() == 0) {
             return Ok(None);
         }
+
+        // Yield regularly to other tasks. This wait does not count as a stall of the client.
         if sent % FRAMES_PER_TURN == 1 {
             reservation.start_encoding();
             bulk::turn().await;

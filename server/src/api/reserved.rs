@@ -18,13 +18,14 @@ use super::reason;
 /// The range of the reserved keys: the first key, and the end, which is excluded.
 static RESERVED: LazyLock<(Vec<u8>, Vec<u8>)> = LazyLock::new(|| Root::server().below(&[]));
 
-/// Refuses a key that a client wants to write if it is reserved.
+/// Fails if `key` is reserved, and so must not be written by a client.
 pub fn check(key: &[u8]) -> Result<(), Status> {
     let (start, end) = &*RESERVED;
     if !(&start[..]..&end[..]).contains(&key) {
         return Ok(());
     }
 
+    // Truncate the key to keep the error message short.
     let key = String::from_utf8_lossy(key).chars().take(128).collect::<String>();
     Err(reason::reserved(format!(
         "tenure: key {key:?} is reserved for the server's own services; change it through those services, or revoke its lease"
@@ -34,13 +35,17 @@ pub fn check(key: &[u8]) -> Result<(), Status> {
 /// Returns the parts of a client's deletion that lie outside the reserved keys, or `None` if it
 /// does not touch them.
 pub fn unreserved_parts(delete: &DeleteRangeRequest) -> Result<Option<Vec<DeleteRangeRequest>>, Status> {
-    let (start, end) = &*RESERVED;
-    let is_unbounded = *delete.range_end == [0];
+    // An empty range end selects a single key.
     if delete.range_end.is_empty() {
         check(&delete.key)?;
         return Ok(None);
     }
-    if delete.key[..] >= end[..] || !is_unbounded && delete.range_end[..] <= start[..] {
+
+    let (start, end) = &*RESERVED;
+    let is_unbounded = *delete.range_end == [0];
+    let starts_after = delete.key[..] >= end[..];
+    let ends_before = !is_unbounded && delete.range_end[..] <= start[..];
+    if starts_after || ends_before {
         return Ok(None);
     }
 
@@ -52,6 +57,7 @@ pub fn unreserved_parts(delete: &DeleteRangeRequest) -> Result<Option<Vec<Delete
         parts.push(DeleteRangeRequest { key: end.clone().into(), ..delete.clone() });
     }
 
+    // A range that lies entirely within the reserved keys is rejected.
     if parts.is_empty() {
         check(&delete.key)?;
     }
@@ -70,6 +76,8 @@ pub fn exclude_from_txn(txn: &TxnRequest) -> Result<Option<TxnRequest>, Status> 
     Ok(Some(rewritten))
 }
 
+/// Returns whether any deletion in `txn` overlaps the reserved keys. Visits every operation, to
+/// fail if one writes only reserved keys.
 fn touches_reserved(txn: &TxnRequest) -> Result<bool, Status> {
     let mut touches = false;
     for op in txn.success.iter().chain(&txn.failure) {
@@ -83,6 +91,7 @@ fn touches_reserved(txn: &TxnRequest) -> Result<bool, Status> {
     Ok(touches)
 }
 
+/// Replaces each deletion that overlaps the reserved keys with a nested txn that skips them.
 fn split_deletions(txn: &mut TxnRequest) -> Result<(), Status> {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
@@ -104,13 +113,14 @@ pub fn to_txn(parts: Vec<DeleteRangeRequest>) -> TxnRequest {
     TxnRequest { success: parts.into_iter().map(op).collect(), ..TxnRequest::default() }
 }
 
-/// Converts the response to a txn from [`exclude_from_txn`] into the response to the client's original txn.
+/// Converts the response to a txn from [`exclude_from_txn`] into the response to the original.
 pub fn restore_response(original: &TxnRequest, response: &mut TxnResponse) {
     let branch = if response.succeeded { &original.success } else { &original.failure };
     for (request_op, response_op) in branch.iter().zip(&mut response.responses) {
         let Some(Response::ResponseTxn(nested)) = &mut response_op.response else { continue };
         match &request_op.request {
             Some(Request::RequestTxn(txn)) => restore_response(txn, nested),
+            // A txn response to a deletion means that the deletion was split.
             Some(Request::RequestDeleteRange(_)) => {
                 let parts = std::mem::take(&mut nested.responses);
                 response_op.response = Some(Response::ResponseDeleteRange(merge_responses(parts)));

@@ -25,8 +25,8 @@ use crate::node::{LocalStore, Renewed};
 
 /// Maximum number of sessions in one `BeatRequest`.
 const BEATS_MAX: usize = 10_000;
-/// Maximum number of pending slow renewals per stream. At this limit, no further requests are read.
-const SLOW_RENEWALS_MAX: usize = 64;
+/// Maximum number of delayed renewals per stream. At this limit, no further requests are read.
+const DELAYED_RENEWALS_MAX: usize = 64;
 /// Default number of sessions per page of a listing.
 const DEFAULT_PAGE_SIZE: i64 = 100;
 /// Maximum number of sessions of one request whose reports are read concurrently.
@@ -82,7 +82,7 @@ impl Sessions for SessionService {
 
         let state = KeepAliveStream {
             requests: Some(request.into_inner()),
-            slow: FuturesUnordered::new(),
+            delayed: FuturesUnordered::new(),
             service: self.clone(),
             author,
         };
@@ -102,10 +102,11 @@ impl Sessions for SessionService {
 
     async fn beat(&self, request: Request<BeatRequest>) -> Result<Response<BeatResponse>, Status> {
         let author = authentication::author(&request)?;
-        let (mut response, slow) = self.renew(&author, request.get_ref()).await?;
+        let (mut response, delayed) = self.renew(&author, request.get_ref()).await?;
 
-        if !slow.is_empty() {
-            response.beats.extend(self.renew_slow(slow, reporting(request.get_ref())).await?.beats);
+        // A unary call has only one response, so it waits for the delayed renewals too.
+        if !delayed.is_empty() {
+            response.beats.extend(self.renew_delayed(delayed, reporting(request.get_ref())).await?.beats);
         }
         Ok(Response::new(response))
     }
@@ -143,6 +144,8 @@ impl Sessions for SessionService {
         let author = authentication::author(&request)?;
         let EndAcquisitionsRequest { session, acquisition_ids } = request.into_inner();
         self.check_may_acknowledge(&author, session).await?;
+
+        // One id is enough to check that the cluster supports acquisition ids.
         let any_id = acquisition_ids.first().copied().unwrap_or(0);
         self.store.admit_acquisition(any_id).await.map_err(reason::from_failure)?;
 
@@ -162,13 +165,14 @@ impl Sessions for SessionService {
         let id = request.into_inner().session;
         self.check_may_acknowledge(&author, id).await?;
 
+        // Resign and acknowledge revocations first, so that successors need not wait.
         self.resign(id).await.map_err(reason::from_error)?;
         let lease_id = self.store.next_lease_id();
-        let now = self.store.unix_ms();
-        acquisitions::acknowledge_all(&self.store, &Root::server(), id, now)
+        let unix_ms = self.store.unix_ms();
+        acquisitions::acknowledge_all(&self.store, &Root::server(), id, unix_ms)
             .await
             .map_err(reason::from_error)?;
-        let closed = session::close(&self.store, &Root::server(), lease_id, id, now).await;
+        let closed = session::close(&self.store, &Root::server(), lease_id, id, unix_ms).await;
         let closed = closed.map_err(reason::from_error)?;
         Ok(Response::new(CloseSessionResponse { header: self.header(), closed }))
     }
@@ -178,9 +182,12 @@ impl Sessions for SessionService {
         let id = request.into_inner().session;
         let found = self.find(id).await.map_err(reason::from_failure)?;
 
+        // The response reveals the lease's keys. Check after the read, when this member is current.
         let authorizer = self.store.authorizer();
-        let may_read =
-            |access: Access<'_>, machine: &Machine| access.time_to_live(LeaseId(id), true, machine.leases());
+        let with_keys = true;
+        let may_read = |access: Access<'_>, machine: &Machine| {
+            access.time_to_live(LeaseId(id), with_keys, machine.leases())
+        };
         authorizer.check(&author, may_read).await.map_err(status::from_error)?;
         Ok(Response::new(GetSessionResponse { header: self.header(), ..found }))
     }
@@ -220,6 +227,7 @@ impl Sessions for SessionService {
         let killed = tokio::spawn(kill).await.map_err(|_| reason::stopping())?;
         let killed = killed.map_err(reason::from_error)?;
 
+        // Report how long the session's revoked grants may still block their successors.
         let max_wait_s = revocation::session_wait_s(&self.store, &Root::server(), session).await;
         let max_wait_s = max_wait_s.map_err(reason::from_failure)?;
         Ok(Response::new(KillSessionResponse { header: self.header(), killed, max_wait_s }))
@@ -248,7 +256,7 @@ impl SessionService {
         self.store.authorizer().check_claims(author, &required).await.map_err(status::from_error)
     }
 
-    /// Returns the next message of a `Follow` stream.
+    /// Returns the next message of a `Follow` stream: a report, the session's end, or a heartbeat.
     async fn next_report(
         &self,
         session: i64,
@@ -260,7 +268,7 @@ impl SessionService {
         changed?;
 
         let report = reports.read().await?;
-        let ended = if report.is_none() { Some(self.ended(session).await) } else { None };
+        let ended = if report.is_none() { Some(self.end_record(session).await) } else { None };
         Ok(FollowSessionResponse { header: self.header(), report, ended })
     }
 
@@ -271,7 +279,8 @@ impl SessionService {
     /// Withdraws the session's candidates before its lease ends. The next leader of an election
     /// then starts in the revision in which this one ends, and the record states the reason.
     async fn resign(&self, session: i64) -> Result<(), Error> {
-        let Some(lease) = self.store.lease(session, true).await? else { return Ok(()) };
+        let with_keys = true;
+        let Some(lease) = self.store.lease(session, with_keys).await? else { return Ok(()) };
         for key in lease.keys {
             election::leave(&self.store, &Root::server(), &key).await?;
         }
@@ -300,69 +309,80 @@ impl SessionService {
 
         // The header shows the revision before the renewal, as in a lease's keepalive.
         let header = self.header();
-        let Renewed { completed: known, delayed: slow } =
+        let Renewed { completed, delayed } =
             self.store.renew(&request.sessions).await.map_err(reason::from_failure)?;
-        Ok((self.respond(header, known, reporting(request)).await?, slow))
+        Ok((self.respond(header, completed, reporting(request)).await?, delayed))
     }
 
-    async fn renew_slow(&self, sessions: Vec<LeaseId>, reporting: Reporting) -> Result<BeatResponse, Status> {
+    /// Renews sessions that could not be renewed immediately.
+    async fn renew_delayed(
+        &self,
+        sessions: Vec<LeaseId>,
+        reporting: Reporting,
+    ) -> Result<BeatResponse, Status> {
         let header = self.header();
         let ttls = self.store.renew_waiting(&sessions).await.map_err(reason::from_failure)?;
         self.respond(header, sessions.into_iter().zip(ttls).collect(), reporting).await
     }
 
+    /// Builds the response for renewed sessions and their TTLs, with reports if requested.
     async fn respond(
         &self,
         header: Option<ResponseHeader>,
         renewed: Vec<(LeaseId, i64)>,
         reporting: Reporting,
     ) -> Result<BeatResponse, Status> {
-        let mut reports = None;
-        if let Some(known_revision) = reporting.filter(|_| !renewed.is_empty()) {
+        let mut report_store = None;
+        if let Some(known_revision) = reporting
+            && !renewed.is_empty()
+        {
             let sessions: Vec<LeaseId> = renewed.iter().map(|(id, _)| *id).collect();
-            reports =
+            report_store =
                 Some(self.store.for_reports(&sessions, known_revision).await.map_err(reason::from_failure)?);
         }
 
-        let beats = stream::iter(renewed).map(|(id, ttl)| self.describe_renewal(id.0, ttl, reports.as_ref()));
+        let beats =
+            stream::iter(renewed).map(|(id, ttl)| self.describe_renewal(id.0, ttl, report_store.as_ref()));
         let beats =
             beats.buffered(CONCURRENT_REPORTS_MAX).try_collect().await.map_err(reason::from_failure)?;
         Ok(BeatResponse { header, beats, tracks_acquisitions: self.store.tracks_acquisitions() })
     }
 
-    /// Describes a completed renewal. The report must be read after it: a revocation that the report
-    /// misses then waits for the renewed TTL.
+    /// Describes a completed renewal. The report must be read after it: a revocation that the
+    /// report misses then waits for the renewed TTL.
     async fn describe_renewal(
         &self,
         session: i64,
         ttl: i64,
-        reports: Option<&LocalStore>,
+        report_store: Option<&LocalStore>,
     ) -> Result<Beat, Failure> {
-        if ttl > 0 && reports.is_none() {
-            return Ok(Beat { session, ttl, ..Beat::default() });
+        if ttl > 0 {
+            let Some(store) = report_store else { return Ok(Beat { session, ttl, ..Beat::default() }) };
+            if let Some(report) = acquisitions::report(store, &Root::server(), session).await? {
+                return Ok(Beat { session, ttl, report: Some(report), ended: None });
+            }
         }
-        if ttl > 0
-            && let Some(store) = reports
-            && let Some(report) = acquisitions::report(store, &Root::server(), session).await?
-        {
-            return Ok(Beat { session, ttl, report: Some(report), ended: None });
-        }
-        Ok(Beat { session, ended: Some(self.ended(session).await), ..Beat::default() })
+
+        // A TTL of 0 or a missing report means that the session has ended.
+        Ok(Beat { session, ended: Some(self.end_record(session).await), ..Beat::default() })
     }
 
     /// Returns why a session has ended. If that is unknown or cannot be read, reports it as
     /// expired, because the caller must learn in any case that the session is gone.
-    async fn ended(&self, session: i64) -> Ended {
+    async fn end_record(&self, session: i64) -> Ended {
         let expired = Ended { session, how: ended::How::Expired.into(), ..Ended::default() };
         session::ended(&self.store, &Root::server(), session).await.ok().flatten().unwrap_or(expired)
     }
 
+    /// Describes a session and the keys attached to it, or how it has ended.
     async fn find(&self, id: i64) -> Result<GetSessionResponse, Failure> {
         let root = Root::server();
-        let Some(lease) = self.store.lease(id, true).await? else {
-            return Ok(GetSessionResponse { ended: Some(self.ended(id).await), ..Default::default() });
+        let with_keys = true;
+        let Some(lease) = self.store.lease(id, with_keys).await? else {
+            return Ok(GetSessionResponse { ended: Some(self.end_record(id).await), ..Default::default() });
         };
 
+        // A plain lease has no session record.
         let recorded = session::get(&self.store, &root, id).await?;
         let session = recorded.unwrap_or(Session { id, ttl: lease.granted_s, ..Session::default() });
         let keys = lease.keys.into_iter();
@@ -387,7 +407,7 @@ fn reporting(request: &BeatRequest) -> Reporting {
 struct KeepAliveStream {
     /// `None` once the client has closed its side.
     requests: Option<Streaming<BeatRequest>>,
-    slow: FuturesUnordered<BoxFuture<'static, Result<BeatResponse, Status>>>,
+    delayed: FuturesUnordered<BoxFuture<'static, Result<BeatResponse, Status>>>,
     service: SessionService,
     author: Author,
 }
@@ -397,16 +417,16 @@ impl KeepAliveStream {
     /// were sent.
     async fn next(&mut self) -> Option<Result<BeatResponse, Status>> {
         loop {
-            let is_full = self.slow.len() >= SLOW_RENEWALS_MAX;
+            let is_full = self.delayed.len() >= DELAYED_RENEWALS_MAX;
             let next: Pin<Box<dyn Future<Output = _> + Send>> = match &mut self.requests {
                 Some(requests) if !is_full => Box::pin(requests.next()),
-                None if self.slow.is_empty() => return None,
+                None if self.delayed.is_empty() => return None,
                 Some(_) | None => Box::pin(std::future::pending()),
             };
 
             tokio::select! {
                 biased;
-                Some(response) = self.slow.next() => return Some(response),
+                Some(response) = self.delayed.next() => return Some(response),
                 request = next => match request {
                     Some(Ok(request)) => return Some(self.handle_request(&request).await),
                     Some(Err(status)) => return Some(Err(status)),
@@ -416,12 +436,13 @@ impl KeepAliveStream {
         }
     }
 
+    /// Renews sessions. Returns the results that are ready, and queues the delayed renewals.
     async fn handle_request(&mut self, request: &BeatRequest) -> Result<BeatResponse, Status> {
-        let (response, slow) = self.service.renew(&self.author, request).await?;
-        if !slow.is_empty() {
+        let (response, delayed) = self.service.renew(&self.author, request).await?;
+        if !delayed.is_empty() {
             let service = self.service.clone();
             let reporting = reporting(request);
-            self.slow.push(Box::pin(async move { service.renew_slow(slow, reporting).await }));
+            self.delayed.push(Box::pin(async move { service.renew_delayed(delayed, reporting).await }));
         }
         Ok(response)
     }

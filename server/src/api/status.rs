@@ -34,8 +34,8 @@ pub fn stopped() -> Status {
     Status::new(Code::Unavailable, "etcdserver: server stopped")
 }
 
-/// Returns the status of a failed renewal, which is always `Unavailable`. Clients take any other
-/// code for the end of the lease.
+/// Returns the status of a failed renewal, which is always `Unavailable`. Clients treat any other
+/// code as the end of the lease.
 pub fn from_renewal_error(error: Error) -> Status {
     Status::new(Code::Unavailable, from_error(error).message())
 }

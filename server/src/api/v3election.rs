@@ -29,7 +29,8 @@ impl Election for ElectionService {
         self.store.check_quota(request.get_ref()).await.map_err(status::from_failure)?;
         let author = authentication::author(&request)?;
         let CampaignRequest { name, lease, value } = request.into_inner();
-        reserved::check(&line::keys(&name).0)?;
+        let (prefix, _) = line::keys(&name);
+        reserved::check(&prefix)?;
         let claims = claims::with_session(claims::to_join_queue(&name), lease);
         let store = claims::on_behalf(&self.store, &author, claims.clone()).await?;
 

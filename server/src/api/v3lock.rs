@@ -1,5 +1,6 @@
 //! etcd's Lock service.
 
+use bytes::Bytes;
 use tenure_grpc::v3lockpb::lock_server::Lock;
 use tenure_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tenure_recipes::etcd::{line, line::Turn, lock};
@@ -23,13 +24,13 @@ impl Lock for LockService {
         self.store.check_quota(request.get_ref()).await.map_err(status::from_failure)?;
         let author = authentication::author(&request)?;
         let LockRequest { name, lease } = request.into_inner();
-        reserved::check(&line::keys(&name).0)?;
+        let (prefix, _) = line::keys(&name);
+        reserved::check(&prefix)?;
         let claims = claims::with_session(claims::to_join_queue(&name), lease);
         let store = claims::on_behalf(&self.store, &author, claims.clone()).await?;
 
-        let waiter = QueueGuard::enqueue(&store, name, lease, Default::default())
-            .await
-            .map_err(status::from_failure)?;
+        let waiter =
+            QueueGuard::enqueue(&store, name, lease, Bytes::new()).await.map_err(status::from_failure)?;
         let wait = async { waiter.wait().await.map_err(status::from_failure) };
         match claims::while_permitted(&self.store, &author, &claims, wait).await? {
             Turn::Front { revision } => {

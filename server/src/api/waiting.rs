@@ -36,8 +36,7 @@ impl QueueGuard {
         lease: i64,
         value: Bytes,
     ) -> Result<QueueGuard, Failure> {
-        // Runs in a task of its own. If the caller disconnected while its own task joined the
-        // queue, the entry would be left behind.
+        // Use a separate task, so that a disconnect cannot cancel it halfway and leak the entry.
         let (sender, receiver) = oneshot::channel();
         let store = store.clone();
         tokio::spawn(async move {
@@ -48,6 +47,8 @@ impl QueueGuard {
         receiver.await.unwrap_or_else(|_| Err(Failure::Unavailable(Cause::Stopping.into())))
     }
 
+    /// Waits until the entry is first in the queue or is removed. Meanwhile renews a lease that was
+    /// created for this call.
     pub async fn wait(&self) -> Result<Turn, Failure> {
         if !self.owns_lease {
             return line::wait(&self.store, &self.entry).await;
@@ -76,6 +77,7 @@ impl QueueGuard {
     }
 }
 
+/// Creates the queue entry, after granting a lease for it if `lease` is 0.
 async fn join(store: LocalStore, name: Bytes, lease: i64, value: Bytes) -> Result<QueueGuard, Failure> {
     let owns_lease = lease == 0;
     let lease = if owns_lease { store.next_lease_id() } else { lease };
@@ -94,6 +96,7 @@ impl Drop for QueueGuard {
             return;
         }
 
+        // There may be no runtime during shutdown. The entry then expires with its lease.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(dequeue_with_retries(
             self.store.as_system(),
@@ -103,6 +106,8 @@ impl Drop for QueueGuard {
     }
 }
 
+/// Removes a disconnected caller's entry, by revoking its lease if the call created one. Retries to
+/// outlast a leader outage.
 async fn dequeue_with_retries(store: LocalStore, entry: QueuePlace, owned_lease: Option<i64>) {
     for _ in 0..DEQUEUE_ATTEMPTS_MAX {
         let result = match owned_lease {

@@ -49,6 +49,7 @@ impl Watch for WatchService {
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let requires_leader = admission::requires_leader(request.metadata());
+        // An invalid token does not fail the stream; each of its watchers is denied instead.
         let author =
             authentication::author(&request).unwrap_or_else(|_| authentication::invalid_token_author());
         let audit = StreamAudit::for_request(&request);
@@ -124,6 +125,7 @@ impl StreamState {
         match request.request_union? {
             RequestUnion::CreateRequest(request) => Some(self.create_watcher(&request)),
             RequestUnion::CancelRequest(cancel) => {
+                // Cancelling an unknown watcher gets no response.
                 self.stream.cancel(WatchId(cancel.watch_id)).then(|| WatchResponse {
                     header: Some(self.headers.at(self.stream.watches().current())),
                     watch_id: cancel.watch_id,
@@ -169,6 +171,7 @@ impl StreamState {
         status::to_go_string(&status)
     }
 
+    /// Converts the stream's next item to a response. Counts events and audits denials.
     fn to_response(&self, next: Result<Next, Fatal>) -> Result<Item<WatchResponse>, Status> {
         match next.map_err(|fatal| status::from_error(Error::Fatal(fatal)))? {
             Next::Events(delivery) => {

@@ -71,7 +71,9 @@ impl Jwt {
         let lifetime_s = lifetime.as_secs();
 
         if let Some((algorithm, hash)) = SHARED_ALGORITHMS.iter().find(|(name, _)| name == method) {
-            let path = private_key.as_deref().ok_or("sign-method=HS… needs priv-key=FILE with the secret")?;
+            let path = private_key
+                .as_deref()
+                .ok_or("sign-method HS256, HS384 or HS512 requires priv-key=FILE with the secret")?;
             // Every byte of the file counts, a line feed too, as in etcd.
             let key = hmac::Key::new(*hash, &read_file(path)?);
             return Ok(Jwt { algorithm, lifetime_s, keys: Keys::Shared(key) });
@@ -95,13 +97,14 @@ impl Jwt {
                 let public = key.public_key().ok_or("this key type also requires pub-key=FILE")?;
                 key_bits(&public)?
             }
-            (None, None) => return Err("priv-key=FILE or pub-key=FILE is needed".to_owned()),
+            (None, None) => return Err("priv-key=FILE or pub-key=FILE is required".to_owned()),
         };
 
         let private = private.map(|key| (key, scheme));
         Ok(Jwt { algorithm, lifetime_s, keys: Keys::Pair { private, public, verification } })
     }
 
+    /// Returns a signed JWT whose lifetime starts at `unix_s`. Fails without a private key.
     pub fn issue(&self, token: &Token, unix_s: u64) -> Result<String, SignError> {
         let Author { user, auth_revision } = &token.author;
         let header = json!({ "alg": self.algorithm, "typ": "JWT" });
@@ -135,15 +138,18 @@ impl Jwt {
         let expires_s = number("exp")?;
         let author =
             Author { user: claims.get("username")?.as_str()?.to_owned(), auth_revision: number("revision")? };
+        // A JWT carries no log index to wait for.
         (unix_s < expires_s).then_some((Token { author, index: 0 }, expires_s))
     }
 
+    /// Signs `text`. Returns `None` if there is no private key or signing fails.
     fn sign(&self, text: &[u8]) -> Option<Vec<u8>> {
         match &self.keys {
             Keys::Shared(key) => Some(hmac::sign(key, text).as_ref().to_vec()),
             Keys::Pair { private, .. } => {
                 let (key, scheme) = private.as_ref()?;
                 let signature = key.choose_scheme(&[*scheme])?.sign(text).ok()?;
+                // rustls encodes ECDSA signatures in DER, but JWTs use fixed-length integers.
                 match scheme {
                     SignatureScheme::ECDSA_NISTP256_SHA256 => der_to_fixed(&signature, 32),
                     SignatureScheme::ECDSA_NISTP384_SHA384 => der_to_fixed(&signature, 48),
@@ -167,14 +173,16 @@ impl Jwt {
 /// Converts an ECDSA signature from ASN.1, a sequence of two integers, to the two numbers with
 /// `length` bytes each.
 fn der_to_fixed(signature: &[u8], length: usize) -> Option<Vec<u8>> {
-    // The sequence has a short length, as it has at most 2 * (48 + 3) bytes.
+    // Skip the sequence's tag and length. The length is one byte, as it is at most 2 * (48 + 3).
     let mut rest = signature.get(2..)?;
     let mut fixed = Vec::with_capacity(2 * length);
     for _ in 0..2 {
+        // Each integer has a tag byte, a length byte and its content.
         let size = usize::from(*rest.get(1)?);
         let number = rest.get(2..2 + size)?;
         rest = rest.get(2 + size..)?;
 
+        // Drop DER's leading sign byte, then pad with zeros on the left.
         let digits = number.strip_prefix(&[0]).unwrap_or(number);
         fixed.resize(fixed.len() + length.checked_sub(digits.len())?, 0);
         fixed.extend(digits);
@@ -186,6 +194,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
+/// Reads a PEM private key and checks that it supports `scheme`.
 fn read_signing_key(path: &Path, scheme: SignatureScheme) -> Result<Arc<dyn SigningKey>, String> {
     let invalid = |cause: String| {
         format!("{} is not a valid private key for this sign-method: {cause}", path.display())
@@ -214,6 +223,7 @@ fn read_public_key(path: &Path) -> Result<Vec<u8>, String> {
     Ok(parsed.public_key().subject_public_key.data.to_vec())
 }
 
+/// Extracts the raw public key, which is the form that ring verifies with.
 fn key_bits(key: &SubjectPublicKeyInfoDer<'_>) -> Result<Vec<u8>, String> {
     let parsed = SubjectPublicKeyInfo::from_der(key.as_ref());
     let (_, parsed) = parsed.map_err(|error| format!("cannot parse the public key: {error}"))?;
@@ -290,7 +300,7 @@ mod tests {
     #[test]
     fn invalid_settings_produce_descriptive_errors() {
         for (method, expected) in
-            [("ES512", "not available"), ("RS256", "is needed"), ("HS256", "needs priv-key")]
+            [("ES512", "not available"), ("RS256", "is required"), ("HS256", "requires priv-key")]
         {
             let error = jwt(method, None, None).err().unwrap();
             assert!(error.contains(expected), "{error}");

@@ -45,7 +45,7 @@ pub struct Passwords {
 }
 
 impl Passwords {
-    /// `cost` is the base-2 logarithm of bcrypt's rounds.
+    /// Creates a password hasher. `cost` is the base-2 logarithm of bcrypt's rounds.
     pub fn new(cost: u32, rng: &mut Rng) -> Passwords {
         Passwords {
             cost,
@@ -66,7 +66,7 @@ impl Passwords {
         let cost = self.cost;
         let salt = Rng::from_system().bytes();
         let hashed = self.run_in_background(move || bcrypt::hash_with_salt(password, cost, salt)).await?;
-        // The cost was checked with the flags.
+        // Hashing fails only for an invalid cost, which is rejected at startup.
         hashed.map(|parts| parts.to_string().into()).map_err(|_| PasswordError::Busy)
     }
 
@@ -84,12 +84,12 @@ impl Passwords {
             return Ok(true);
         }
 
+        // Back off exponentially. The exponent is capped so that the shift cannot overflow.
         let failures = self.failures.get(user).unwrap_or(0);
         if let Some(doublings) = failures.checked_sub(FAILURES_BEFORE_DELAY) {
             tokio::time::sleep(INITIAL_DELAY.saturating_mul(1 << doublings.min(10)).min(DELAY_MAX)).await;
         }
 
-        let user_exists = hash.is_some();
         let cost = self.cost;
         let matches = self.matches.clone();
         let compare = move || match hash.as_deref().map(std::str::from_utf8) {
@@ -103,9 +103,12 @@ impl Passwords {
                 is_correct
             }
             // Hash anyway, so that the timing does not reveal whether the user exists.
-            _ => bcrypt::hash_with_salt(password, cost, [0; 16]).is_err(),
+            _ => {
+                let _ = std::hint::black_box(bcrypt::hash_with_salt(password, cost, [0; 16]));
+                false
+            }
         };
-        let is_correct = self.run_in_background(compare).await? && user_exists;
+        let is_correct = self.run_in_background(compare).await?;
 
         if is_correct {
             self.failures.invalidate(user);
@@ -115,14 +118,17 @@ impl Passwords {
         Ok(is_correct)
     }
 
+    /// Returns the cache key for a password and its hash. It is an HMAC, so no password is cached.
     fn digest(&self, password: &str, hash: &[u8]) -> Bytes {
         let mut digest = hmac::Context::with_key(&self.digest_key);
+        // The length makes the boundary between hash and password unambiguous.
         digest.update(&hash.len().to_be_bytes());
         digest.update(hash);
         digest.update(password.as_bytes());
         Bytes::copy_from_slice(digest.sign().as_ref())
     }
 
+    /// Runs `work` on a hashing thread, starting the threads if needed. Fails if the queue is full.
     async fn run_in_background<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -153,6 +159,7 @@ struct QueueSlot<'a> {
 
 impl QueueSlot<'_> {
     fn acquire(waiting: &AtomicUsize) -> Result<QueueSlot<'_>, PasswordError> {
+        // Create the slot first, so that dropping it undoes the increment if the queue is full.
         let slot = QueueSlot { waiting, index: waiting.fetch_add(1, Ordering::Relaxed) };
         if slot.index >= WAITING_MAX { Err(PasswordError::Busy) } else { Ok(slot) }
     }
@@ -199,7 +206,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn repeated_failures_delay_only_the_affected_user() {
+    async fn repeated_wrong_passwords_delay_only_that_user() {
         let passwords = passwords();
         let hash = passwords.hash("secret".to_owned()).await.unwrap();
         let attempt = async |user: &str, password: &str| {

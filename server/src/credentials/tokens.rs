@@ -59,6 +59,8 @@ enum Kind {
 }
 
 impl Tokens {
+    /// Creates an issuer and validator for the configured kind of token.
+    ///
     /// # Errors
     /// The keys for JSON Web Tokens cannot be used.
     pub fn new(kind: &TokenKind, clock: Arc<dyn Clock>) -> Result<Tokens, String> {
@@ -93,6 +95,7 @@ impl Tokens {
     pub fn validate(&self, text: &[u8], key: &[u8]) -> Option<Arc<Token>> {
         match &self.kind {
             Kind::Native { lifetime_ms, used } => {
+                // A cache hit resets the idle timer, so a token that is in use does not expire.
                 if let Some(token) = used.get(text) {
                     return Some(token);
                 }
@@ -116,6 +119,7 @@ impl Tokens {
         }
     }
 
+    /// Encodes and signs a token in the format described in the module documentation.
     fn sign(&self, token: &Token, key: &[u8]) -> String {
         let mut bytes = vec![VERSION];
         for number in [self.clock.unix_ms(), token.author.auth_revision, token.index] {
@@ -128,6 +132,7 @@ impl Tokens {
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
+    /// Decodes a token. Returns `None` if it is invalid or is at least `lifetime_ms` old.
     fn verify(&self, text: &[u8], key: &[u8], lifetime_ms: u64) -> Option<Token> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (signed, signature) = bytes.split_at_checked(bytes.len().checked_sub(SIGNATURE_BYTES)?)?;

@@ -34,7 +34,7 @@ impl StreamAudit {
         }
     }
 
-    /// Logs that one request of the stream was refused.
+    /// Logs one request of the stream, if `status` is an authentication or authorization failure.
     pub fn log_denial(&self, request: impl FnOnce() -> Json, status: &Status) {
         if let Some((origin, caller)) = self.0.as_deref()
             && is_auth_failure(status)
@@ -44,7 +44,7 @@ impl StreamAudit {
     }
 }
 
-/// The body of a response that has begun. Its end is logged if it is a refusal.
+/// A response body whose final status is logged if it is a denial.
 pub(super) struct AuditedBody {
     pub body: Body,
     pub audit: StreamAudit,

@@ -25,6 +25,7 @@ impl Credentials {
 
     /// Returns the content of a token for this user, if the password is correct.
     pub async fn verify(&self, name: String, password: String) -> Result<Token, Status> {
+        // Copy the user's data, so that the state is not locked while the password is hashed.
         let (user, auth_revision, index) = {
             let (machine, index) = self.view.machine_with_index();
             if !machine.auth().is_enabled() {

@@ -24,28 +24,27 @@ pub const LOCK: &str = "lock";
 pub const ELECTION: &str = "election";
 pub const SERVICE: &str = "registry";
 
-/// Returns the permission to read everything about a name.
+/// Returns the permission to read all keys of a lock, election or service.
 pub fn to_read(kind: &str, name: &str) -> Claims {
-    for_name(kind, name, false)
+    for_keys(vec![read_claim(Root::server().below(&[kind, name]))])
 }
 
-/// Returns the permission to use a name.
+/// Returns the permission to write all keys of a lock, election or service.
 pub fn to_write(kind: &str, name: &str) -> Claims {
-    for_name(kind, name, true)
+    for_keys(vec![write_claim(Root::server().below(&[kind, name]))])
 }
 
-/// Returns the permission to use several names.
+/// Returns the permission to write the keys of several locks, elections or services.
 pub fn to_write_all<'a>(kind: &str, names: impl IntoIterator<Item = &'a str>) -> Claims {
-    let keys = names.into_iter().flat_map(|name| to_write(kind, name).keys).collect();
-    Claims { keys, ..Claims::default() }
+    for_keys(names.into_iter().flat_map(|name| to_write(kind, name).keys).collect())
 }
 
-/// Returns the permission to read about all names with a prefix.
+/// Returns the permission to read the keys of all names that start with `prefix`.
 pub fn to_list(kind: &str, prefix: &str) -> Claims {
-    for_range(Root::server().starting(&[kind], prefix), false)
+    for_keys(vec![read_claim(Root::server().starting(&[kind], prefix))])
 }
 
-/// Returns the permission to act against other users.
+/// Returns the permission for administrative operations, which require the role `root`.
 pub fn to_administer() -> Claims {
     Claims { root: true, ..Claims::default() }
 }
@@ -53,21 +52,18 @@ pub fn to_administer() -> Claims {
 /// Returns the permissions that etcd's Lock and Election services need for a name: to read and
 /// write the keys below it.
 pub fn to_join_queue(name: &[u8]) -> Claims {
-    let (key, range_end) = line::keys(name);
-    let claim = |write| KeyClaim { key: key.clone(), range_end: range_end.clone(), write };
-    Claims { keys: vec![claim(false), claim(true)], ..Claims::default() }
+    let range = line::keys(name);
+    for_keys(vec![read_claim(range.clone()), write_claim(range)])
 }
 
-/// Returns the permission that reading an election of etcd's service needs.
+/// Returns the permission to read an election of etcd's Election service.
 pub fn to_read_queue(name: &[u8]) -> Claims {
-    let (key, range_end) = line::keys(name);
-    Claims { keys: vec![KeyClaim { key, range_end, write: false }], ..Claims::default() }
+    for_keys(vec![read_claim(line::keys(name))])
 }
 
 /// Returns the permission to write a single key.
 pub fn to_write_key(key: &Bytes) -> Claims {
-    let claim = KeyClaim { key: key.clone(), range_end: Bytes::new(), write: true };
-    Claims { keys: vec![claim], ..Claims::default() }
+    for_keys(vec![KeyClaim { key: key.clone(), range_end: Bytes::new(), write: true }])
 }
 
 /// Adds the permission to renew a session, which its owner has.
@@ -75,13 +71,16 @@ pub fn with_session(claims: Claims, session: i64) -> Claims {
     Claims { leases: vec![session], ..claims }
 }
 
-fn for_name(kind: &str, name: &str, write: bool) -> Claims {
-    for_range(Root::server().below(&[kind, name]), write)
+fn for_keys(keys: Vec<KeyClaim>) -> Claims {
+    Claims { keys, ..Claims::default() }
 }
 
-fn for_range((start, end): (Vec<u8>, Vec<u8>), write: bool) -> Claims {
-    let claim = KeyClaim { key: start.into(), range_end: end.into(), write };
-    Claims { keys: vec![claim], ..Claims::default() }
+fn read_claim<K: Into<Bytes>>((start, end): (K, K)) -> KeyClaim {
+    KeyClaim { key: start.into(), range_end: end.into(), write: false }
+}
+
+fn write_claim<K: Into<Bytes>>((start, end): (K, K)) -> KeyClaim {
+    KeyClaim { key: start.into(), range_end: end.into(), write: true }
 }
 
 /// Returns the store for writes on behalf of the caller.
@@ -143,7 +142,7 @@ pub fn stream_while_permitted<T: Send + 'static>(
     }))
 }
 
-/// Waits until a change of users or roles takes the permission away, and returns the refusal.
+/// Waits until a change of users or roles revokes the permission, and returns the error status.
 async fn wait_for_denial(store: &LocalStore, author: &Author, claims: &Claims) -> Status {
     let mut changes = store.auth_changes();
     loop {

@@ -19,7 +19,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 pub struct PendingAcquire {
     store: LocalStore,
     request: LockRequest,
-    queue: bool,
+    may_queue: bool,
     pub keep_place: bool,
     /// The queue entry, removed on drop unless `keep_place` is set.
     waiter: Option<QueuePlace>,
@@ -42,8 +42,13 @@ pub enum Outcome {
 }
 
 impl PendingAcquire {
-    pub fn new(store: &LocalStore, request: LockRequest, queue: bool, keep_place: bool) -> PendingAcquire {
-        PendingAcquire { store: store.clone(), request, queue, keep_place, waiter: None }
+    pub fn new(
+        store: &LocalStore,
+        request: LockRequest,
+        may_queue: bool,
+        keep_place: bool,
+    ) -> PendingAcquire {
+        PendingAcquire { store: store.clone(), request, may_queue, keep_place, waiter: None }
     }
 
     /// Requests the locks and waits until they are granted, at most for `wait`; `None` waits
@@ -92,20 +97,22 @@ impl PendingAcquire {
         outcome
     }
 
-    /// Requests the locks in a task of its own. If the caller disconnected while its own task
-    /// joined the queue, the waiter would be left behind.
+    /// Requests the locks in a separate task, so that a disconnect cannot cancel the request
+    /// halfway and leak a queue entry.
     async fn request_detached(&self) -> Result<Acquired, Error> {
         let (sender, receiver) = oneshot::channel();
         let store = self.store.clone();
         let request = self.request.clone();
-        let queue = self.queue;
+        let may_queue = self.may_queue;
         // Without an acquisition id, the caller's Leave may have overtaken this request.
         let keep_place = self.keep_place && request.acquisition_id != 0;
 
         tokio::spawn(offload::run(Lane::Urgent, async move {
-            // A lock's holder may release it at the same time, and that comes first.
+            // Yield, so that a concurrent release by the holder is processed first.
             tokio::task::yield_now().await;
-            let acquired = lock::acquire(&store, &Root::server(), request, queue).await;
+            let acquired = lock::acquire(&store, &Root::server(), request, may_queue).await;
+
+            // Sending fails if the caller has disconnected.
             if let Err(Ok(Acquired::Queued(waiter))) = sender.send(acquired)
                 && !keep_place
             {
@@ -120,12 +127,18 @@ impl PendingAcquire {
 
 impl Drop for PendingAcquire {
     fn drop(&mut self) {
-        let Some(waiter) = self.waiter.take().filter(|_| !self.keep_place) else { return };
+        if self.keep_place {
+            return;
+        }
+        let Some(waiter) = self.waiter.take() else { return };
+
+        // There may be no runtime during shutdown. The waiter is then removed with its session.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(offload::run(Lane::Urgent, dequeue_with_retries(self.store.as_system(), waiter)));
     }
 }
 
+/// Removes a disconnected caller from the queue. Retries to outlast a leader outage.
 async fn dequeue_with_retries(store: LocalStore, waiter: QueuePlace) {
     for _ in 0..DEQUEUE_ATTEMPTS_MAX {
         match lock::abandon(&store, &Root::server(), &waiter, store.unix_ms()).await {

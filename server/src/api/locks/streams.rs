@@ -19,6 +19,7 @@ use crate::node::LocalStore;
 /// Maximum time between two messages of a `Follow` stream.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Streams the state changes of an acquisition, with progress events while nothing changes.
 pub fn follow(
     headers: Headers,
     store: LocalStore,
@@ -52,6 +53,7 @@ pub fn follow(
     }))
 }
 
+/// Converts an acquisition's state to an event. For a waiter, this reads its queue position.
 async fn to_event(store: &LocalStore, name: &str, acquire_state: AcquireState) -> Result<Event, Failure> {
     let root = Root::server();
     Ok(match acquire_state {
@@ -66,6 +68,7 @@ async fn to_event(store: &LocalStore, name: &str, acquire_state: AcquireState) -
     })
 }
 
+/// Streams the changes of the watched locks until an error occurs.
 pub fn watch(headers: Headers, watch: LocksWatch<LocalStore>) -> ResponseStream<WatchLocksResponse> {
     Box::pin(stream::unfold(Some((headers, watch)), |state| async move {
         let (headers, mut watch) = state?;
@@ -81,6 +84,7 @@ pub fn watch(headers: Headers, watch: LocksWatch<LocalStore>) -> ResponseStream<
     }))
 }
 
+/// Streams a lock's token floor until an error occurs.
 pub fn floor(headers: Headers, floor: Floor<LocalStore>) -> ResponseStream<LockTokenFloorResponse> {
     Box::pin(stream::unfold(Some((headers, floor)), |state| async move {
         let (headers, mut floor) = state?;

@@ -28,6 +28,7 @@ pub trait Divisible: Message + Default + 'static {
     /// Returns the number of list elements, without visiting those of long lists.
     fn elements(&self) -> usize;
 
+    /// Appends the message's fields to `parts`, in the order of their numbers.
     fn divide(self, parts: &mut Parts);
 }
 
@@ -51,7 +52,7 @@ pub fn append(message: &impl Message, length: usize, frame: &mut Vec<u8>) {
     let start = frame.len();
     frame.resize(start + PREFIX_BYTES + length, 0);
 
-    // A slice is faster to write to than a buffer that can grow.
+    // Skip the compression flag, which stays 0. Writing to a slice is faster than to a `Vec`.
     let mut rest = &mut frame[start + 1..];
     rest.put_u32(length as u32);
     message.encode_raw(&mut rest);
@@ -62,7 +63,7 @@ impl Parts {
     pub fn of(messages: impl IntoIterator<Item: Divisible>) -> Result<Parts, Status> {
         let mut parts = Parts::default();
         for message in messages {
-            let length = parts.prefixed(message, |length, prefix| {
+            let length = parts.push_prefixed(message, |length, prefix| {
                 prefix.put_u8(0);
                 prefix.put_u32(length as u32);
             });
@@ -79,6 +80,7 @@ impl Parts {
         self.length
     }
 
+    /// Encodes the next frame, of at most [`FRAME_BYTES`].
     pub fn next_frame(&mut self) -> Vec<u8> {
         let mut frame = Vec::with_capacity(self.length.min(FRAME_BYTES));
         while frame.len() < FRAME_BYTES_MIN
@@ -91,7 +93,13 @@ impl Parts {
                 }
                 Part::List { encode_next, .. } => encode_next(&mut frame),
             };
-            if !has_more && let Some(list @ Part::List { is_long: true, .. }) = self.queue.pop_front() {
+            if has_more {
+                continue;
+            }
+
+            // Freeing a long list would block the runtime thread.
+            let finished = self.queue.pop_front();
+            if let Some(list @ Part::List { is_long: true, .. }) = finished {
                 bulk::discard(list);
             }
         }
@@ -107,36 +115,42 @@ impl Parts {
         frame
     }
 
-    pub fn encoded(&mut self, bytes: Bytes) {
+    /// Adds bytes that are already encoded.
+    pub fn push_encoded(&mut self, bytes: Bytes) {
         self.length += bytes.len();
         self.queue.push_back(Part::Encoded(bytes));
     }
 
     /// Adds a message after a prefix that depends on its length. Returns that length.
-    fn prefixed(&mut self, message: impl Divisible, write: impl FnOnce(usize, &mut Vec<u8>)) -> usize {
+    fn push_prefixed(
+        &mut self,
+        message: impl Divisible,
+        write_prefix: impl FnOnce(usize, &mut Vec<u8>),
+    ) -> usize {
+        // Reserve a slot for the prefix, and fill it once the length is known.
         let position = self.queue.len();
-        let before = self.length;
-        self.encoded(Bytes::new());
+        let initial_length = self.length;
+        self.push_encoded(Bytes::new());
         message.divide(self);
 
-        let length = self.length - before;
+        let length = self.length - initial_length;
         let mut prefix = Vec::new();
-        write(length, &mut prefix);
+        write_prefix(length, &mut prefix);
         self.length += prefix.len();
         self.queue[position] = Part::Encoded(prefix.into());
         length
     }
 
     /// Adds a message as the field with the number `tag`.
-    fn nested(&mut self, tag: u32, message: impl Divisible) {
-        self.prefixed(message, |length, prefix| {
+    fn push_nested(&mut self, tag: u32, message: impl Divisible) {
+        self.push_prefixed(message, |length, prefix| {
             encoding::encode_key(tag, WireType::LengthDelimited, prefix);
             encoding::encode_varint(length as u64, prefix);
         });
     }
 
     /// Adds a list whose encoding has `length` bytes.
-    fn list<T: Send + 'static>(&mut self, list: Vec<T>, length: usize, encode: fn(&T, &mut Vec<u8>)) {
+    fn push_list<T: Send + 'static>(&mut self, list: Vec<T>, length: usize, encode: fn(&T, &mut Vec<u8>)) {
         let is_long = list.len() > INLINE_ELEMENTS_MAX;
         let mut list = list.into_iter();
         let encode_next = move |frame: &mut Vec<u8>| list.next().map(|next| encode(&next, frame)).is_some();
@@ -146,7 +160,7 @@ impl Parts {
     }
 
     /// Moves the fields with numbers below `tag` here from the front of an encoded message.
-    fn fields_before(&mut self, tag: u32, fields: &mut Bytes) {
+    fn push_fields_before(&mut self, tag: u32, fields: &mut Bytes) {
         let mut rest = &fields[..];
         let mut length = 0;
         while !rest.is_empty()
@@ -157,12 +171,13 @@ impl Parts {
             length = fields.len() - rest.len();
         }
 
-        self.encoded(fields.split_to(length));
+        self.push_encoded(fields.split_to(length));
     }
 }
 
 impl Drop for Parts {
     fn drop(&mut self) {
+        // Freeing a large response would block the runtime thread.
         let is_long = |part: &Part| matches!(part, Part::List { is_long: true, .. });
         if self.length > INLINE_DROP_BYTES_MAX || self.queue.iter().any(is_long) {
             bulk::discard(take(&mut self.queue));
@@ -182,11 +197,11 @@ macro_rules! lists {
                 $(let $list = take(&mut self.$list);)+
                 let mut others = Bytes::from(self.encode_to_vec());
                 $(
-                    parts.fields_before($tag, &mut others);
+                    parts.push_fields_before($tag, &mut others);
                     let length = encoding::$kind::encoded_len_repeated($tag, &$list);
-                    parts.list($list, length, |element, frame| encoding::$kind::encode($tag, element, frame));
+                    parts.push_list($list, length, |element, frame| encoding::$kind::encode($tag, element, frame));
                 )+
-                parts.encoded(others);
+                parts.push_encoded(others);
             }
         })+
 
@@ -222,7 +237,7 @@ impl Divisible for PutResponse {
 
     fn divide(self, parts: &mut Parts) {
         let length = self.encoded_len();
-        parts.list(vec![self], length, |response, frame| response.encode_raw(frame));
+        parts.push_list(vec![self], length, |response, frame| response.encode_raw(frame));
     }
 }
 
@@ -233,7 +248,8 @@ impl Divisible for RangeStreamResponse {
 
     fn divide(self, parts: &mut Parts) {
         if let Some(range) = self.range_response {
-            parts.nested(1, range);
+            // Field 1 is `range_response`.
+            parts.push_nested(1, range);
         }
     }
 }
@@ -245,9 +261,10 @@ impl Divisible for TxnResponse {
 
     fn divide(mut self, parts: &mut Parts) {
         let responses = take(&mut self.responses);
-        parts.encoded(self.encode_to_vec().into());
+        parts.push_encoded(self.encode_to_vec().into());
         for response in responses {
-            parts.nested(3, response);
+            // Field 3 is `responses`, the last one.
+            parts.push_nested(3, response);
         }
     }
 }
@@ -263,11 +280,12 @@ impl Divisible for ResponseOp {
     }
 
     fn divide(self, parts: &mut Parts) {
+        // The numbers are those of the fields in the `response` oneof.
         match self.response {
-            Some(Response::ResponseRange(range)) => parts.nested(1, range),
-            Some(Response::ResponsePut(put)) => parts.nested(2, put),
-            Some(Response::ResponseDeleteRange(delete)) => parts.nested(3, delete),
-            Some(Response::ResponseTxn(txn)) => parts.nested(4, txn),
+            Some(Response::ResponseRange(range)) => parts.push_nested(1, range),
+            Some(Response::ResponsePut(put)) => parts.push_nested(2, put),
+            Some(Response::ResponseDeleteRange(delete)) => parts.push_nested(3, delete),
+            Some(Response::ResponseTxn(txn)) => parts.push_nested(4, txn),
             None => {}
         }
     }

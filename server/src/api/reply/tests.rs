@@ -9,6 +9,7 @@ use tenure_proto::mvccpb::KeyValue;
 use super::*;
 use crate::metrics::{Registry, Responses};
 
+/// Encodes a message with prost and prepends gRPC's prefix.
 fn prefixed(message: &impl Message) -> Vec<u8> {
     [&[0][..], &(message.encoded_len() as u32).to_be_bytes(), &message.encode_to_vec()].concat()
 }
@@ -32,6 +33,7 @@ fn range(keys: i64, value: &Bytes) -> RangeResponse {
     RangeResponse { header, kvs: (0..keys).map(kv).collect(), more: true, count: keys }
 }
 
+/// Returns the body and status that a client would receive.
 async fn receive<T>(response: Response<T>) -> (Bytes, Status) {
     let mut sent = http::Response::new(Body::empty());
     *sent.extensions_mut() = response.into_parts().2;
@@ -67,6 +69,7 @@ fn nested_transactions_encode_like_prost() {
 async fn stream_preserves_message_order_until_an_error() {
     let messages = [1, 10_000, 2, 5_000, 3].map(|keys| range(keys, &"value".into()));
     let expected: Vec<u8> = messages.iter().flat_map(prefixed).collect();
+    // One message is passed already encoded. The item after the error must not be sent.
     let items = messages.into_iter().map(|message| match message.count {
         5_000 => Ok(Item::Encoded(stream::iter([Ok(prefixed(&message).into())]).boxed())),
         _ => Ok(Item::Ready(message)),
@@ -79,7 +82,7 @@ async fn stream_preserves_message_order_until_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unpolled_response_is_freed() {
+async fn unpolled_response_is_freed_after_a_timeout() {
     let budget = Budget::new(1 << 20, 1 << 30, Responses::new(&Registry::default()));
     tokio::spawn(budget.clone().supervise());
     let value = Bytes::from(vec![7; 1_000]);

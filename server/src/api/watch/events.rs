@@ -1,7 +1,7 @@
 //! Turns a delivery into responses. A revision can have millions of events and must be one message
 //! unless the watcher accepts fragments. So a large response is never built: one pass computes its
-//! length, and a second one encodes a frame whenever the client can take one. A stream then needs the
-//! memory of one frame, and none from the budget for responses.
+//! length, and a second one encodes a frame whenever the client can take one. A stream then needs
+//! the memory of one frame, and none from the budget for responses.
 
 use std::sync::Arc;
 
@@ -42,6 +42,7 @@ pub fn respond(
         ..WatchResponse::default()
     };
 
+    // A small response that needs no disk read is built immediately.
     let needs_disk = |event: &Event| delivery.prev_kv && matches!(event.previous, Previous::At(_));
     if delivery.count() <= INLINE_EVENTS_MAX && !delivery.events().any(needs_disk) {
         let events = delivery.events().map(|event| convert(event, floors, view.store()));
@@ -60,6 +61,7 @@ pub fn respond(
     Ok(Item::Encoded(stream::try_unfold(encoder, Encoder::next_frame).boxed()))
 }
 
+/// Encodes a large delivery in two passes: one measures a message, the other writes its frames.
 struct Encoder {
     view: Arc<View>,
     /// `None` if replaced values are not wanted.
@@ -74,6 +76,7 @@ struct Encoder {
 }
 
 impl Encoder {
+    /// Runs steps on a blocking thread until one yields a frame. Returns `None` at the end.
     async fn next_frame(mut self) -> Result<Option<(Bytes, Encoder)>, Status> {
         while self.unsent.count() > 0 {
             let frame;
@@ -113,6 +116,7 @@ impl Encoder {
 
         for event in self.unmeasured.events() {
             let size = message::encoded_len(EVENTS_TAG, &convert(event, self.floors, self.view.store())?);
+            // A fragment takes at least one event, however large.
             is_full = self.bytes > 0 && self.bytes + size > bytes_max;
             if is_full || self.bytes >= step_end {
                 break;
@@ -134,12 +138,13 @@ impl Encoder {
             ))
         })?;
 
-        frame.put_u8(0);
+        frame.put_u8(0); // Not compressed.
         frame.put_u32(length);
         self.head.encode_raw(frame);
         Ok(())
     }
 
+    /// Appends measured events until the frame has [`STEP_BYTES`] or the message is complete.
     fn encode_events(&mut self, frame: &mut Vec<u8>) -> Result<(), Status> {
         let measured = self.unsent.count() - self.unmeasured.count();
         let start = frame.len();
@@ -153,13 +158,13 @@ impl Encoder {
         }
         self.unsent.take_front(count);
 
-        // Records never change, but a compaction can remove one between the passes.
-        let remaining = self
-            .bytes
-            .checked_sub(frame.len() - start)
-            .filter(|remaining| (*remaining == 0) == (count == measured));
+        // The measured bytes must run out exactly at the last event. They do not if a compaction
+        // has removed a previous value between the two passes.
+        let is_complete = count == measured;
+        let remaining = self.bytes.checked_sub(frame.len() - start);
+        let remaining = remaining.filter(|remaining| (*remaining == 0) == is_complete);
         self.bytes = remaining.ok_or_else(|| {
-            Status::unavailable("tenure: previous values were compacted while they were sent; watch again")
+            Status::unavailable("tenure: previous values were compacted while being sent; recreate the watch")
         })?;
         Ok(())
     }
@@ -168,8 +173,9 @@ impl Encoder {
 /// Converts an event. With `floors`, it includes the replaced value unless that is compacted.
 fn convert(event: &Event, floors: Option<Floors>, records: &impl Records) -> Result<mvccpb::Event, Status> {
     let to_status = |fatal: Fatal| status::from_error(fatal.into());
+    let include_previous = floors.is_some_and(|floors| event.record_id.revision() > floors.of(&event.key));
     let previous = match &event.previous {
-        _ if floors.is_none_or(|floors| event.record_id.revision() <= floors.of(&event.key)) => None,
+        _ if !include_previous => None,
         Previous::Nothing => None,
         Previous::Record(record) => Some(record.clone()),
         Previous::At(record_id) => records.record(*record_id).map_err(to_status)?,
