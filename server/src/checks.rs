@@ -1,6 +1,6 @@
-//! Health checks of remote instances, which cannot send heartbeats. The leader decides what to check
-//! when, has members do it, and reports the results to the registry as the instances' heartbeats. So
-//! the registry treats remote instances like all others.
+//! Health checks of remote instances, which cannot send heartbeats. The leader decides what to
+//! check when, has members do it, and reports the results to the registry as the instances'
+//! heartbeats. So the registry treats remote instances like all others.
 //!
 //! | file       | content                                                                            |
 //! |------------|------------------------------------------------------------------------------------|
@@ -52,8 +52,7 @@ impl Checks {
         Checks { leader, checker }
     }
 
-    /// Returns the service through which the leader has this member check instances, and the others
-    /// ask for results.
+    /// Returns the peer service, which runs checks for the leader and serves results to followers.
     pub fn service(&self) -> ServiceEntry {
         ServiceEntry::new(Service::server(self.leader.peers.clone(), self.checker.clone(), self.results()))
     }
@@ -62,7 +61,7 @@ impl Checks {
         self.leader.results.clone()
     }
 
-    /// Runs on every member, works on the leader, and ends when `stopping` is ready.
+    /// Schedules health checks whenever this member is the leader, until `stopping` completes.
     pub async fn run_until(self, stopping: impl Future<Output = ()>) {
         tokio::select! {
             // Urgent, because it renews the instances' leases.

@@ -1,5 +1,5 @@
-//! Checks the health of an application at its address. The members use this for remote instances, and
-//! `tenure register` for the command that it runs.
+//! Checks the health of an application at its address. The members use this for remote instances,
+//! and `tenure register` for the command that it runs.
 
 use std::error::Error;
 use std::fmt;
@@ -76,6 +76,7 @@ fn root_cause(mut error: &(dyn Error + 'static)) -> String {
     text.split(" (os error").next().unwrap_or_default().to_owned()
 }
 
+/// Formats `host:port`, with brackets around an IPv6 address.
 fn authority(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
@@ -84,12 +85,12 @@ fn authority(host: &str, port: u16) -> String {
 /// CPU time for the whole check.
 async fn probe_http(host: &str, addresses: &[SocketAddr], path: &str) -> Result<Verdict, BoxError> {
     if !path.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(format!("the path {path:?} has characters that must be written as %XX").into());
+        return Err(format!("the path {path:?} contains characters that must be percent-encoded").into());
     }
 
     let mut stream = TcpStream::connect(addresses).await?;
     let authority = authority(host, addresses.first().map_or(80, SocketAddr::port));
-    // The server closes first, so that its side waits for late packets.
+    // With `connection: close` the server closes first, so TIME_WAIT stays on its side.
     let request = format!(
         "GET {path} HTTP/1.1\r\nhost: {authority}\r\nuser-agent: tenure-check\r\nconnection: close\r\n\r\n"
     );
@@ -115,8 +116,8 @@ async fn probe_http(host: &str, addresses: &[SocketAddr], path: &str) -> Result<
     })
 }
 
-/// Returns the status of a response whose rest may be missing. Informational responses before it are
-/// skipped.
+/// Parses the status of a possibly incomplete response, skipping informational (1xx) responses.
+/// Returns `None` if more input is needed.
 fn parse_status(mut input: &[u8]) -> Result<Option<StatusCode>, BoxError> {
     loop {
         let mut headers = [httparse::EMPTY_HEADER; 32];
@@ -127,14 +128,15 @@ fn parse_status(mut input: &[u8]) -> Result<Option<StatusCode>, BoxError> {
             (Some(100..200) | None, Ok(_)) => return Ok(None),
             // Nothing after the status matters.
             (Some(code @ 200..), _) => return Ok(Some(StatusCode::from_u16(code)?)),
-            (_, Err(error)) => return Err(format!("it does not speak HTTP: {error}").into()),
+            (_, Err(error)) => return Err(format!("invalid HTTP response: {error}").into()),
             (Some(_), Ok(_)) => return Err("the response has no status".into()),
         }
     }
 }
 
+/// Calls the gRPC health service at the first address that accepts a connection.
 async fn probe_grpc(host: &str, addresses: &[SocketAddr], service: &str) -> Result<Verdict, BoxError> {
-    let mut last_error: BoxError = "it has no address".into();
+    let mut last_error: BoxError = "the host has no IP address".into();
     for address in addresses {
         let origin = format!("http://{}", authority(host, address.port())).parse()?;
         match Endpoint::from_shared(format!("http://{address}"))?.origin(origin).connect().await {
@@ -215,7 +217,7 @@ mod tests {
 
         for (invalid, reason) in [
             ("", "without a response"),
-            ("SSH-2.0-x\r\n", "does not speak HTTP"),
+            ("SSH-2.0-x\r\n", "invalid HTTP response"),
             ("HTTP/1.1 099 x\r\n", "no status"),
         ] {
             let verdict = probe_with_response(invalid).await;

@@ -78,6 +78,7 @@ struct LeaderState<'a> {
 }
 
 impl Leader {
+    /// Runs the schedule during each leadership of this member, and restarts it after an error.
     pub async fn run(self) {
         let mut leadership = self.leadership.clone();
         while leadership.wait_for(|state| state.is_leader).await.is_ok() {
@@ -86,6 +87,7 @@ impl Leader {
                 _ = leadership.wait_for(|state| !state.is_leader) => Ok(()),
             };
 
+            // The next run rebuilds the schedule from the registry.
             *self.results.schedule() = Schedule::default();
             if let Err(failure) = result {
                 tracing::debug!(%failure, "restarting health checks after an error");
@@ -94,7 +96,7 @@ impl Leader {
         }
     }
 
-    /// Works until the registry fails. The next call lists everything again.
+    /// Loads the checked services and runs their checks until a registry operation fails.
     async fn lead(&self) -> Result<(), Failure> {
         let mut services = self.registry.checked_services().await?;
         let (updates, mut receiver) = mpsc::channel(UPDATES_MAX);
@@ -113,7 +115,7 @@ impl Leader {
         state.watch_services(&services)?;
 
         loop {
-            let wait = state.wait();
+            let next_batch = state.wait_for_next_batch();
             tokio::select! {
                 changed = services.changed() => {
                     changed?;
@@ -123,10 +125,10 @@ impl Leader {
                     let (service, update) = received?;
                     // Any update may concern all instances of a service.
                     offload::leave_runtime().await;
-                    state.update(&service, update);
+                    state.apply_update(&service, update);
                 }
-                Some(completion) = state.running.next() => state.finish(completion),
-                () = wait => state.start(),
+                Some(completion) = state.running.next() => state.handle_completion(completion),
+                () = next_batch => state.start_batch(),
             }
         }
     }
@@ -137,12 +139,14 @@ impl Leader {
             return Some(self.checker.run(&targets).await);
         }
 
+        // A check may wait one timeout for a permit, and another for the instance.
         let longest_ms = targets.iter().filter_map(|target| target.check.as_ref()).map(timeout_ms).max();
         let timeout = RESPONSE_TIMEOUT + 2 * Duration::from_millis(longest_ms.unwrap_or_default());
 
         let mut client = HealthChecksClient::new(self.peers.channel(member, Lane::Forwarding)?);
         let call = client.run(self.peers.request_to(member, CheckRequest { targets }));
-        Some(tokio::time::timeout(timeout, call).await.ok()?.ok()?.into_inner().results)
+        let result = tokio::time::timeout(timeout, call).await.ok()?;
+        Some(result.ok()?.into_inner().results)
     }
 }
 
@@ -155,6 +159,7 @@ impl<'a> LeaderState<'a> {
     fn watch_services(&mut self, services: &CheckedServices<LocalStore>) -> Result<(), Failure> {
         let changed: BTreeSet<String> = self.schedule().set_policies(services.policies());
         for service in changed {
+            // The schedule has dropped this service's instances. A new watch lists them again.
             if let Some(task) = self.watched_services.remove(&service) {
                 task.abort();
             }
@@ -174,7 +179,8 @@ impl<'a> LeaderState<'a> {
         Ok(())
     }
 
-    fn update(&mut self, service: &str, update: Update) {
+    /// Applies a change of a service's instances to the schedule.
+    fn apply_update(&mut self, service: &str, update: Update) {
         let now_ms = self.leader.clock.now_ms();
         match update {
             Update::Part(instances) => {
@@ -196,8 +202,8 @@ impl<'a> LeaderState<'a> {
         }
     }
 
-    /// Waits until something is due.
-    fn wait(&self) -> impl Future<Output = ()> + use<> {
+    /// Waits until a check, heartbeat or report is due and the batch interval has elapsed.
+    fn wait_for_next_batch(&self) -> impl Future<Output = ()> + use<> {
         let now_ms = self.leader.clock.now_ms();
         let next_ms = if self.reports.is_empty() { self.schedule().next_ms() } else { Some(now_ms) };
         let next_ms = next_ms.map(|next_ms| next_ms.max(self.last_batch_ms + BATCH_INTERVAL_MS));
@@ -213,7 +219,7 @@ impl<'a> LeaderState<'a> {
     }
 
     /// Starts the heartbeats and checks that are due.
-    fn start(&mut self) {
+    fn start_batch(&mut self) {
         let now_ms = self.leader.clock.now_ms();
         self.last_batch_ms = now_ms;
         self.send_heartbeats(now_ms);
@@ -230,6 +236,7 @@ impl<'a> LeaderState<'a> {
         self.dispatch(due);
     }
 
+    /// Sends each member its checks, in requests of at most [`TARGETS_MAX`] targets.
     fn dispatch(&mut self, due: BTreeMap<u64, Vec<Check>>) {
         let leader = self.leader;
         for (member, mut checks) in due {
@@ -250,6 +257,7 @@ impl<'a> LeaderState<'a> {
             return;
         }
 
+        // Results have priority; plain heartbeats fill the rest of the message.
         let rest = self.reports.split_off(self.reports.len().min(HEARTBEATS_MAX));
         let mut heartbeats = std::mem::replace(&mut self.reports, rest);
         heartbeats.extend(self.schedule().take_heartbeats(HEARTBEATS_MAX - heartbeats.len(), now_ms));
@@ -280,7 +288,8 @@ impl<'a> LeaderState<'a> {
             .collect()
     }
 
-    fn finish(&mut self, completion: Completion) {
+    /// Records the result of a background operation. An unresponsive member goes into backoff.
+    fn handle_completion(&mut self, completion: Completion) {
         let now_ms = self.leader.clock.now_ms();
         match completion {
             Completion::Checked(member, checks, results) => {
@@ -299,17 +308,20 @@ impl<'a> LeaderState<'a> {
         }
     }
 
+    /// Records a member's results, which are in the order of `checks`, and acts on each outcome.
     fn handle_results(&mut self, checks: Vec<Check>, results: Vec<CheckResult>, now_ms: u64) {
         let members = self.available_members(now_ms);
         let mut rechecks: BTreeMap<u64, Vec<Check>> = BTreeMap::new();
-        let has_verdict = |result: &CheckResult| result.health() != Health::Unspecified;
-        let results =
-            results.into_iter().map(|result| Some(result).filter(has_verdict)).chain(std::iter::repeat(None));
+        let mut results = results.into_iter();
 
-        for (check, result) in checks.into_iter().zip(results) {
+        for check in checks {
+            // A result is missing if the member did not respond, and has no health if it was
+            // skipped.
+            let result = results.next().filter(|result| result.health() != Health::Unspecified);
             let next = self.schedule().record_result(check, result, &members, now_ms);
             match next {
                 Next::Recheck(member, check) => {
+                    // The check stays in flight.
                     rechecks.entry(member).or_default().push(check);
                     continue;
                 }

@@ -1,4 +1,5 @@
-//! The latest results of health checks, on every member. The leader has them, and the others ask it.
+//! The latest results of health checks, on every member. The leader has them, and the others ask
+//! it.
 
 use std::sync::Arc;
 
@@ -34,7 +35,7 @@ impl CheckResults {
         self.schedule.lock()
     }
 
-    /// Returns the latest results of a service's instances.
+    /// Returns the latest results of a service's instances. A follower gets them from the leader.
     pub async fn latest(&self, request: InspectChecksRequest) -> Result<Vec<LatestCheck>, Failure> {
         let leadership = *self.leadership.borrow();
         if leadership.is_leader {
@@ -49,7 +50,7 @@ impl CheckResults {
         let mut client = HealthChecksClient::new(channel).max_decoding_message_size(usize::MAX);
         match client.latest(self.peers.request_to(leader, request)).await {
             Ok(response) => Ok(response.into_inner().checks),
-            // An earlier version does not keep them.
+            // A leader on an earlier version does not keep results.
             Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
             Err(_) => Err(Failure::Unavailable(Cause::LeaderChanged.into())),
         }

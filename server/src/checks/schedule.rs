@@ -35,17 +35,18 @@ type InstanceKey = (String, String);
 pub struct Schedule {
     policies: BTreeMap<String, ServicePolicy>,
     instances: BTreeMap<InstanceKey, RemoteInstance>,
-    /// Times of the next check and the next heartbeat. An instance being checked is not in `checks`.
+    /// Times of the next check and the next heartbeat. An instance being checked is not in
+    /// `checks`.
     checks: BTreeSet<(u64, InstanceKey)>,
     heartbeats: BTreeSet<(u64, InstanceKey)>,
-    /// Instances that each member checks as the first one.
+    /// Statistics per member, over the instances that it was the first to check.
     member_stats: BTreeMap<u64, MemberStats>,
 }
 
 struct RemoteInstance {
     incarnation: i64,
     target: CheckTarget,
-    /// The health that the registry has.
+    /// The health recorded in the registry.
     health: Health,
     /// The health of the latest heartbeat that had one.
     reported: Option<Health>,
@@ -69,11 +70,12 @@ struct Latest {
 struct MemberStats {
     instances: usize,
     failing: usize,
-    /// When too many began to fail.
+    /// Time at which `failing` exceeded the threshold.
     suspect_since_ms: Option<u64>,
 }
 
 impl MemberStats {
+    /// Marks the member as suspect while too many instances fail, keeping the earliest start time.
     fn update_suspicion(&mut self, now_ms: u64) {
         let exceeds_threshold =
             self.failing >= FAILING_MIN && self.failing * 100 > self.instances * FAILING_PERCENT;
@@ -88,7 +90,7 @@ impl MemberStats {
 /// A check in progress.
 #[derive(Clone, Debug)]
 pub struct Check {
-    name: InstanceKey,
+    key: InstanceKey,
     incarnation: i64,
     pub target: CheckTarget,
     started_ms: u64,
@@ -112,8 +114,8 @@ pub enum Next {
 }
 
 impl Schedule {
-    /// Replaces the policies of all services that have a check. Returns the services whose check has
-    /// changed. Their instances are forgotten and must be listed anew.
+    /// Replaces the policies of all services that have a check. Returns the services whose check
+    /// has changed. Their instances are forgotten and must be listed anew.
     pub fn set_policies(&mut self, policies: &BTreeMap<String, ServicePolicy>) -> BTreeSet<String> {
         let previous = std::mem::replace(&mut self.policies, policies.clone());
         let check = |policies: &BTreeMap<String, ServicePolicy>, service: &str| {
@@ -129,12 +131,12 @@ impl Schedule {
         changed
     }
 
-    /// Adds or updates an instance; ignores those that are not remote.
+    /// Adds or updates an instance. Removes it if it is not remote or its service has no check.
     pub fn update(&mut self, instance: &Instance, now_ms: u64) {
         let Some(registration) = &instance.registration else { return };
-        let name = (registration.service.clone(), registration.id.clone());
-        let check = self.policies.get(&name.0).and_then(|policy| policy.check.as_ref());
-        let Some(check) = check.filter(|_| registration.remote) else { return self.remove(&name) };
+        let key = (registration.service.clone(), registration.id.clone());
+        let check = self.policies.get(&registration.service).and_then(|policy| policy.check.as_ref());
+        let Some(check) = check.filter(|_| registration.remote) else { return self.remove(&key) };
 
         let is_selected = |name: &str| check.endpoint.is_empty() || check.endpoint == name;
         let endpoint = registration.endpoints.iter().find(|endpoint| is_selected(&endpoint.name));
@@ -142,12 +144,12 @@ impl Schedule {
             endpoint.map(|endpoint| (endpoint.host.clone(), endpoint.port)).unwrap_or_default();
         let target = CheckTarget { host, port, check: Some(check.clone()) };
 
-        // New instances are not used before their first check.
+        // A new instance receives no traffic before its first check, so check it immediately.
         let is_new = instance.health() == Health::Starting;
-        let first_ms = if is_new { now_ms } else { next_check_ms(&name, check, now_ms) };
-        let entry = self.instances.entry(name.clone()).or_insert_with(|| {
-            self.checks.insert((first_ms, name.clone()));
-            self.heartbeats.insert((now_ms + FIRST_HEARTBEAT_MS, name));
+        let first_ms = if is_new { now_ms } else { next_check_ms(&key, check, now_ms) };
+        let entry = self.instances.entry(key.clone()).or_insert_with(|| {
+            self.checks.insert((first_ms, key.clone()));
+            self.heartbeats.insert((now_ms + FIRST_HEARTBEAT_MS, key));
             RemoteInstance {
                 incarnation: 0,
                 target: CheckTarget::default(),
@@ -161,6 +163,7 @@ impl Schedule {
             }
         });
 
+        // Results of an earlier incarnation no longer apply.
         if entry.incarnation != registration.incarnation {
             entry.latest = None;
             entry.reported = None;
@@ -178,16 +181,16 @@ impl Schedule {
 
     /// Forgets a service's instances before they are listed anew.
     pub fn clear(&mut self, service: &str) {
-        let names: Vec<InstanceKey> = self.instances_of(service).map(|(name, _)| name.clone()).collect();
-        for name in &names {
-            self.remove(name);
+        let keys: Vec<InstanceKey> = self.instances_of(service).map(|(key, _)| key.clone()).collect();
+        for key in &keys {
+            self.remove(key);
         }
     }
 
-    fn remove(&mut self, name: &InstanceKey) {
-        let Some(instance) = self.instances.remove(name) else { return };
-        self.checks.remove(&(instance.check_ms, name.clone()));
-        self.heartbeats.remove(&(instance.heartbeat_ms, name.clone()));
+    fn remove(&mut self, key: &InstanceKey) {
+        let Some(instance) = self.instances.remove(key) else { return };
+        self.checks.remove(&(instance.check_ms, key.clone()));
+        self.heartbeats.remove(&(instance.heartbeat_ms, key.clone()));
         if let Some((member, failing)) = instance.first_result {
             self.remove_from_stats(member, failing);
         }
@@ -200,7 +203,7 @@ impl Schedule {
         }
     }
 
-    /// Returns when something is due next.
+    /// Returns the time of the next check or heartbeat.
     pub fn next_ms(&self) -> Option<u64> {
         let first = |queue: &BTreeSet<(u64, InstanceKey)>| queue.first().map(|(at_ms, _)| *at_ms);
         first(&self.checks).into_iter().chain(first(&self.heartbeats)).min()
@@ -212,9 +215,9 @@ impl Schedule {
         while due.len() < limit
             && let Some((at_ms, _)) = self.checks.first()
             && *at_ms <= now_ms
-            && let Some((_, name)) = self.checks.pop_first()
+            && let Some((_, key)) = self.checks.pop_first()
         {
-            let Some(instance) = self.instances.get(&name) else { continue };
+            let Some(instance) = self.instances.get(&key) else { continue };
             let mut check = Check {
                 incarnation: instance.incarnation,
                 target: instance.target.clone(),
@@ -222,11 +225,12 @@ impl Schedule {
                 tried: Vec::new(),
                 result_count: 0,
                 best: None,
-                name,
+                key,
             };
 
             match check.next_member(members) {
                 Some(member) => due.push((member, check)),
+                // No member is available, so skip this interval.
                 None => self.reschedule(&check, now_ms),
             }
         }
@@ -241,7 +245,7 @@ impl Schedule {
         members: &[u64],
         now_ms: u64,
     ) -> Next {
-        let Some(instance) = self.instances.get_mut(&check.name) else { return Next::Nothing };
+        let Some(instance) = self.instances.get_mut(&check.key) else { return Next::Nothing };
         let member = check.tried.last().copied().unwrap_or_default();
         let passed = response.as_ref().is_some_and(|result| result.health() == Health::Passing);
 
@@ -261,6 +265,7 @@ impl Schedule {
             }
 
             check.result_count += 1;
+            // Keep the best result, but ignore a new failure that a suspect member reports.
             let is_suspect = self.member_stats.get(&member).is_some_and(|stats| stats.is_suspect(now_ms));
             let is_better = check.best.as_ref().is_none_or(|(_, best)| rank(&result) > rank(best));
             if is_better && !(failing && is_suspect) {
@@ -268,6 +273,7 @@ impl Schedule {
             }
         }
 
+        // Any result other than a pass needs confirmation by another member.
         if !passed
             && check.result_count < CONFIRMATIONS
             && let Some(member) = check.next_member(members)
@@ -281,25 +287,27 @@ impl Schedule {
 
     /// Schedules the next check of an instance.
     fn reschedule(&mut self, check: &Check, now_ms: u64) {
-        let Some(instance) = self.instances.get_mut(&check.name) else { return };
-        self.checks.remove(&(instance.check_ms, check.name.clone()));
-        let next_ms = |policy| next_check_ms(&check.name, policy, check.started_ms).max(now_ms);
+        let Some(instance) = self.instances.get_mut(&check.key) else { return };
+        self.checks.remove(&(instance.check_ms, check.key.clone()));
+        let next_ms = |policy| next_check_ms(&check.key, policy, check.started_ms).max(now_ms);
         instance.check_ms = instance.target.check.as_ref().map_or(u64::MAX, next_ms);
-        self.checks.insert((instance.check_ms, check.name.clone()));
+        self.checks.insert((instance.check_ms, check.key.clone()));
     }
 
+    /// Stores a check's best result, and decides whether to report it or to remove the instance.
     fn conclude(&mut self, check: Check, now_ms: u64) -> Next {
-        let (Some(instance), Some((member, result))) = (self.instances.get_mut(&check.name), check.best)
+        let (Some(instance), Some((member, result))) = (self.instances.get_mut(&check.key), check.best)
         else {
             return Next::Nothing;
         };
         instance.latest = Some(Latest { member, result: result.clone(), at_ms: now_ms });
 
-        let (service, id) = check.name;
-        let after_s = self.policies.get(&service).map_or(0, |policy| policy.deregister_after_s);
-        let after_ms = u64::try_from(after_s).unwrap_or_default() * 1_000;
+        // Remove an instance that has been critical for too long. A limit of 0 disables this.
+        let (service, id) = check.key;
+        let limit_s = self.policies.get(&service).map_or(0, |policy| policy.deregister_after_s);
+        let limit_ms = u64::try_from(limit_s).unwrap_or_default() * 1_000;
         let critical_ms = instance.critical_since_ms.map_or(0, |since_ms| now_ms - since_ms);
-        if after_ms > 0 && critical_ms >= after_ms && result.health() == Health::Critical {
+        if limit_ms > 0 && critical_ms >= limit_ms && result.health() == Health::Critical {
             return Next::Remove(DeregisterRequest { service, id, incarnation: check.incarnation });
         }
 
@@ -307,7 +315,7 @@ impl Schedule {
         let is_unchanged = instance.health == new_health && instance.reported == Some(new_health);
         let interval_ms = instance.target.check.as_ref().map_or(0, interval_ms);
         if is_unchanged && instance.heartbeat_ms > instance.check_ms + interval_ms / 2 {
-            // The next check comes in time for the next heartbeat.
+            // Nothing changed, and the next check can still serve as the next heartbeat.
             return Next::Nothing;
         }
 
@@ -317,8 +325,8 @@ impl Schedule {
         Next::Report(Heartbeat { service, id, incarnation: check.incarnation, health, note })
     }
 
-    /// Returns the latest results of these instances, or, if there are no ids, of the service's first
-    /// ones. `unix_ms` is the wall clock time at `now_ms`.
+    /// Returns the latest results of these instances, or, if there are no ids, of the service's
+    /// first ones. `unix_ms` is the wall clock time at `now_ms`.
     pub fn latest(&self, service: &str, ids: &[String], now_ms: u64, unix_ms: u64) -> Vec<LatestCheck> {
         let to_proto = |((_, id), instance): (&InstanceKey, &RemoteInstance)| {
             let Latest { member, result, at_ms } = instance.latest.as_ref()?;
@@ -337,8 +345,8 @@ impl Schedule {
             return self.instances_of(service).take(LATEST_MAX).filter_map(to_proto).collect();
         }
 
-        let names: BTreeSet<InstanceKey> = ids.iter().map(|id| (service.to_owned(), id.clone())).collect();
-        names.iter().filter_map(|name| self.instances.get_key_value(name)).filter_map(to_proto).collect()
+        let keys: BTreeSet<InstanceKey> = ids.iter().map(|id| (service.to_owned(), id.clone())).collect();
+        keys.iter().filter_map(|key| self.instances.get_key_value(key)).filter_map(to_proto).collect()
     }
 
     fn instances_of<'a>(
@@ -346,7 +354,7 @@ impl Schedule {
         service: &'a str,
     ) -> impl Iterator<Item = (&'a InstanceKey, &'a RemoteInstance)> {
         let first = (service.to_owned(), String::new());
-        self.instances.range(first..).take_while(move |((name, _), _)| name == service)
+        self.instances.range(first..).take_while(move |((other, _), _)| other == service)
     }
 
     /// Returns up to `limit` heartbeats that are due. They keep the instances registered between
@@ -356,48 +364,49 @@ impl Schedule {
         while due.len() < limit
             && let Some((at_ms, _)) = self.heartbeats.first()
             && *at_ms <= now_ms
-            && let Some((_, name)) = self.heartbeats.pop_first()
+            && let Some((_, key)) = self.heartbeats.pop_first()
         {
-            let Some(instance) = self.instances.get_mut(&name) else { continue };
+            let Some(instance) = self.instances.get_mut(&key) else { continue };
             // Retry after a second, unless a response reschedules the heartbeat.
             instance.heartbeat_ms = now_ms + 1_000;
-            self.heartbeats.insert((instance.heartbeat_ms, name.clone()));
+            self.heartbeats.insert((instance.heartbeat_ms, key.clone()));
 
             let incarnation = instance.incarnation;
-            let (service, id) = name;
+            let (service, id) = key;
             due.push(Heartbeat { service, id, incarnation, ..Heartbeat::default() });
         }
         due
     }
 
-    /// Schedules the next heartbeat from the registry's response.
+    /// Schedules the next heartbeat after half of the TTL, if the instance is still registered.
     pub fn record_heartbeat(&mut self, heartbeat: Heartbeat, result: &HeartbeatResult, now_ms: u64) {
-        let name = (heartbeat.service, heartbeat.id);
-        let Some(instance) = self.instances.get_mut(&name) else { return };
+        let key = (heartbeat.service, heartbeat.id);
+        let Some(instance) = self.instances.get_mut(&key) else { return };
         if result.outcome() == Outcome::Alive {
-            self.heartbeats.remove(&(instance.heartbeat_ms, name.clone()));
+            self.heartbeats.remove(&(instance.heartbeat_ms, key.clone()));
             instance.heartbeat_ms = now_ms + u64::try_from(result.ttl_s).unwrap_or_default() * 1_000 / 2;
-            self.heartbeats.insert((instance.heartbeat_ms, name));
+            self.heartbeats.insert((instance.heartbeat_ms, key));
         }
     }
 }
 
 impl Check {
-    /// Returns the next member to ask, or `None` if all were asked. Each instance has its own order of
-    /// the members, which changes little when one comes or goes.
+    /// Selects an untried member, or returns `None` if all were tried. Rendezvous hashing gives
+    /// each instance its own order of members, which changes little when the membership does.
     fn next_member(&mut self, members: &[u64]) -> Option<u64> {
         let untried = members.iter().filter(|member| !self.tried.contains(member));
-        let next = untried.max_by_key(|member| hash(&(*member, &self.name))).copied()?;
+        let next = untried.max_by_key(|member| hash(&(*member, &self.key))).copied()?;
         self.tried.push(next);
         Some(next)
     }
 }
 
 /// Returns the next check time of an instance. Its offset within the interval depends on
-/// its name, so that not all instances are checked together.
-fn next_check_ms(name: &InstanceKey, check: &HealthCheck, after_ms: u64) -> u64 {
+/// its key, so that not all instances are checked together.
+fn next_check_ms(key: &InstanceKey, check: &HealthCheck, after_ms: u64) -> u64 {
     let interval_ms = interval_ms(check);
-    let offset_ms = hash(name) % interval_ms;
+    let offset_ms = hash(key) % interval_ms;
+    // The first time after `after_ms` that equals the offset, modulo the interval.
     after_ms + interval_ms - (after_ms + interval_ms - offset_ms) % interval_ms
 }
 
@@ -407,6 +416,7 @@ fn hash(value: &impl Hash) -> u64 {
     hasher.finish()
 }
 
+/// Ranks a result; higher is healthier.
 fn rank(result: &CheckResult) -> u8 {
     match result.health() {
         Health::Passing => 2,

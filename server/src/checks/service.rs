@@ -69,7 +69,8 @@ impl Checker {
         let stopwatch = Stopwatch::start();
         let result = tokio::time::timeout(timeout, self.probe(target)).await;
         let latency_us = u32::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u32::MAX);
-        let verdict = result.unwrap_or_else(|_| Verdict::critical(format!("no answer in {limit_ms} ms")));
+        let verdict =
+            result.unwrap_or_else(|_| Verdict::critical(format!("no response within {limit_ms} ms")));
 
         let counter = if verdict.health == Health::Passing { &self.passed } else { &self.failed };
         counter.increment(1);
@@ -78,9 +79,10 @@ impl Checker {
         CheckResult { health: verdict.health.into(), reason, latency_us }
     }
 
+    /// Resolves the target's host and probes the addresses that `--check-networks` allows.
     async fn probe(&self, target: &CheckTarget) -> Verdict {
         let Some(kind) = target.check.as_ref().and_then(|check| check.question.as_ref()) else {
-            return Verdict::critical("this member's version does not know the check");
+            return Verdict::critical("this member's version does not support the check type");
         };
 
         let port = u16::try_from(target.port).unwrap_or_default();
@@ -94,10 +96,10 @@ impl Checker {
         match resolved.first() {
             Some(first) if allowed.is_empty() => {
                 let ip = first.ip();
-                Verdict::critical(format!("members do not connect to {ip}; see --check-networks"))
+                Verdict::critical(format!("health checks of {ip} are not allowed; see --check-networks"))
             }
             Some(_) => tenure_health::probe(kind, &target.host, &allowed).await,
-            None => Verdict::critical("its host has no address"),
+            None => Verdict::critical("the host has no IP address"),
         }
     }
 }
@@ -170,6 +172,6 @@ mod tests {
         assert_eq!(checker.run(&targets).await, [CheckResult::default()]);
 
         drop(all_permits);
-        assert_eq!(checker.run(&targets).await[0].reason, "no answer in 200 ms");
+        assert_eq!(checker.run(&targets).await[0].reason, "no response within 200 ms");
     }
 }

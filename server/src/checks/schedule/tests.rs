@@ -27,6 +27,7 @@ fn instance(id: usize, health: Health) -> Instance {
     Instance { registration: Some(registration), health: health.into(), ..Instance::default() }
 }
 
+/// Returns a schedule with passing instances of the service `db`.
 fn schedule(instances: usize, deregister_after_s: i64) -> Schedule {
     let mut schedule = Schedule::default();
     assert!(schedule.set_policies(&policies(deregister_after_s)).contains("db"));
@@ -155,7 +156,7 @@ fn latest_result_names_the_checking_member() {
 }
 
 #[test]
-fn unresponsive_members_are_skipped() {
+fn schedule_skips_unresponsive_members() {
     let mut schedule = schedule(30, 0);
     let only_member_2 = |member: u64, _: &str| result(Health::Critical).filter(|_| member == 2);
     let reported = run_interval(&mut schedule, 0, only_member_2);
@@ -167,12 +168,14 @@ fn unresponsive_members_are_skipped() {
 fn mass_failure_is_ignored_temporarily() {
     let mut schedule = schedule(100, 0);
     run_interval(&mut schedule, 0, |_, _| result(Health::Passing));
+    // This interval makes the members suspect.
     run_interval(&mut schedule, INTERVAL_MS, |_, _| result(Health::Critical));
 
     let suspect_intervals = SUSPECT_MS / INTERVAL_MS;
     let reported = run_interval(&mut schedule, 2 * INTERVAL_MS, |_, _| result(Health::Critical));
     assert!(reported.is_empty(), "{reported:?}");
 
+    // Failures count again once the suspicion has expired.
     let reported =
         run_interval(&mut schedule, (suspect_intervals + 2) * INTERVAL_MS, |_, _| result(Health::Critical));
     assert_eq!(reported.len(), 100);
@@ -230,6 +233,8 @@ fn heartbeats_continue_without_results() {
     for heartbeat in heartbeats {
         schedule.record_heartbeat(heartbeat, &alive, 1_000);
     }
+
+    // The next heartbeats are due after half of the TTL.
     assert!(schedule.take_heartbeats(100, 8_499).is_empty());
     assert_eq!(schedule.take_heartbeats(100, 8_500).len(), 10);
 }
