@@ -66,8 +66,10 @@ pub struct DnsListener {
 
 impl DnsListener {
     pub async fn bind(address: SocketAddr) -> io::Result<DnsListener> {
-        let tcp = net::listener(address, false)?;
-        // The same port, also if the system has chosen it.
+        let ports_shared = false;
+        let tcp = net::listener(address, ports_shared)?;
+
+        // Use TCP's port for UDP, even if the OS has chosen it.
         Ok(DnsListener { udp: net::udp_socket(tcp.local_addr()?)?, tcp })
     }
 }
@@ -140,11 +142,12 @@ impl Dns {
         .await;
     }
 
+    /// Serves UDP queries, up to [`UDP_QUERIES_MAX`] at a time.
     async fn serve_udp(self: &Arc<Dns>, socket: UdpSocket) {
         let socket = &socket;
         let queries = stream::unfold(vec![0; QUERY_BYTES_MAX], |mut buffer| async move {
             loop {
-                // A small query may take a millisecond, and the socket may hold hundreds.
+                // Yield, because each query may take a millisecond and hundreds may be waiting.
                 tokio::task::yield_now().await;
                 match socket.recv_from(&mut buffer).await {
                     Ok((length, client)) => return Some(((buffer[..length].to_vec(), client), buffer)),
@@ -162,16 +165,19 @@ impl Dns {
         queries.for_each_concurrent(UDP_QUERIES_MAX, respond).await;
     }
 
+    /// Accepts TCP connections. Those beyond [`CONNECTIONS_MAX`] are closed immediately.
     async fn serve_tcp(self: &Arc<Dns>, listener: TcpListener) {
         let mut clients = tokio::task::JoinSet::new();
         loop {
             match listener.accept().await {
                 Ok((socket, _)) => {
+                    // Reap the tasks of closed connections.
                     while clients.try_join_next().is_some() {}
+
                     if let Ok(permit) = self.connections.clone().try_acquire_owned() {
                         let dns = self.clone();
                         clients.spawn(async move {
-                            // An error means that the client has left.
+                            // An error means that the client has disconnected or timed out.
                             let _ = dns.serve_connection(socket).await;
                             drop(permit);
                         });
@@ -202,10 +208,13 @@ impl Dns {
             let length = u16::try_from(response.len()).map_err(io::Error::other)?;
             let message = [&length.to_be_bytes()[..], &response].concat();
             tokio::time::timeout(IDLE_TIMEOUT, socket.write_all(&message)).await??;
+
+            // A client that pipelines queries must not monopolize the thread.
             tokio::task::yield_now().await;
         }
     }
 
+    /// Runs [`Dns::respond`] as a job that leaves the runtime thread if it reads much data.
     async fn respond_offloaded(
         self: &Arc<Dns>,
         packet: Vec<u8>,
@@ -226,10 +235,10 @@ impl Dns {
         let mut response = new_response(&query);
         let domain = &self.settings.domain;
         let Some(subject) = names::parse(&query.labels, domain) else {
-            return Some(response.finish(Code::Refused, false));
+            return Some(response.fail(Code::Refused));
         };
         if !*self.ready.borrow() {
-            return Some(response.finish(Code::ServerFailure, false));
+            return Some(response.fail(Code::ServerFailure));
         }
 
         let (code, is_truncated) = match subject {
@@ -248,7 +257,7 @@ impl Dns {
                 Ok(None) => (Code::NameError, false),
                 Err(error) => {
                     tracing::debug!("cannot resolve a DNS query: {error}");
-                    return Some(response.finish(Code::ServerFailure, false));
+                    return Some(response.fail(Code::ServerFailure));
                 }
             },
         };
@@ -301,6 +310,7 @@ impl Dns {
         response.push(Section::Answers, Owner::Query, query.kind, LEADER_TTL_S, &data).is_none()
     }
 
+    /// Encodes the name `label.DOMAIN`.
     fn name_of(&self, label: &str) -> Vec<u8> {
         let labels = std::iter::once(label).chain(self.settings.domain.iter().map(String::as_str));
         name(labels).expect("the domain's length was checked")
@@ -326,11 +336,12 @@ impl Dns {
         urls.filter_map(|url| Url::advertised(url).ok()?.host().parse().ok()).collect()
     }
 
+    /// Returns the seconds since this member lost its leader, or 0 if it has one.
     fn age_s(&self) -> u64 {
         self.lost_since.lock().map_or(0, |since| self.clock.now_ms().saturating_sub(since) / 1_000)
     }
 
-    /// Notes since when this member has had no leader.
+    /// Records when this member lost its leader, and updates the staleness metric.
     async fn track_leader_loss(&self) {
         const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
         let mut leadership = self.leadership.clone();
@@ -342,20 +353,20 @@ impl Dns {
             }
             self.metrics.age.set(self.age_s() as f64);
 
-            // An error means that the member is stopping.
+            // Wake up periodically too, because the metric grows while there is no leader.
             let _ = tokio::time::timeout(UPDATE_INTERVAL, leadership.changed()).await;
         }
     }
 }
 
-/// Writes the addresses of a host.
+/// Writes the records for a host's addresses. Returns whether the response was truncated.
 fn write_hosts(response: &mut Response, query: &Query, addresses: &[IpAddr], domain: &[String]) -> bool {
-    let host = |address: &IpAddr| Target {
-        parse_host: directory::Host::Address(*address),
+    let to_target = |address: &IpAddr| Target {
+        host: directory::Host::Address(*address),
         port: 0,
         weight: 1,
         texts: Vec::new(),
     };
-    let targets: Vec<Target> = addresses.iter().map(host).collect();
+    let targets: Vec<Target> = addresses.iter().map(to_target).collect();
     answers::write(response, query, &targets, domain, SERVICE_TTL_S)
 }

@@ -150,6 +150,7 @@ fn is_grpc(request: &Request<Body>) -> bool {
     content_type.is_some_and(|content_type| content_type.starts_with(b"application/grpc"))
 }
 
+/// Checks the host and origin of a non-gRPC request, routes it, and adds the CORS headers.
 async fn handle<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Request<Body>) -> Response<Body> {
     if !shared.http.hosts.allow(host(&request)) {
         return unknown_host(host(&request));
@@ -170,11 +171,12 @@ async fn handle<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Reques
         && request.uri().path().starts_with(keys::PATH)
         && request.method() != Method::POST;
     let is_console = shared.has_console() && request.uri().path().starts_with(console::PATH);
+    // Browsers can read these paths without `Origin`, so guard them against DNS rebinding.
     if (is_key || is_console) && !shared.http.is_known(host(&request)) {
         return unknown_host(host(&request));
     }
 
-    // Cloned, because the search for the route waits, and must not borrow the request then.
+    // Cloned, because the request must not be borrowed across the route lookup's await.
     let uri = request.uri().clone();
     let mut response = if request.method() == Method::OPTIONS {
         text_response(StatusCode::OK, "")
@@ -236,6 +238,7 @@ impl Shared {
         self.http.gateway && self.http.console != Some(Console::Off)
     }
 
+    /// Returns the RPC at `path`. The prefix check avoids loading the routes for other requests.
     async fn route(&self, path: &str) -> Option<&routes::Route> {
         if self.http.gateway && routes::may_exist(path) { self.routes.get().await.find(path) } else { None }
     }

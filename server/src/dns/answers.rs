@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::directory::{Host, Target};
 use super::message::{
-    self, A, AAAA, ANY, CNAME, HINFO, Owner, Query, Response, SRV, Section, TXT, encode_txt, name,
+    A, AAAA, ANY, CNAME, HINFO, Owner, Query, Response, SRV, Section, TXT, encode_txt, name,
 };
 use super::names;
 use crate::ids::Rng;
@@ -13,7 +13,8 @@ use crate::ids::Rng;
 /// Shuffles the targets so that each comes first in proportion to its weight. This balances clients
 /// that use only the first record.
 pub fn shuffle(targets: &mut [Target], rng: &mut Rng) {
-    // The smallest of several exponential times belongs to each target in proportion to its rate.
+    // Sort by exponential variates whose rate is the weight (Efraimidis-Spirakis). The uniform
+    // variate is in (0, 1], so that its logarithm is finite.
     let mut draw = |target: &Target| {
         let uniform = (rng.below(1 << 52) + 1) as f64 / (1_u64 << 52) as f64;
         -uniform.ln() / f64::from(target.weight).max(f64::MIN_POSITIVE)
@@ -27,7 +28,7 @@ pub fn shuffle(targets: &mut [Target], rng: &mut Rng) {
     }
 }
 
-/// Writes the records for these targets. Returns whether some did not fit.
+/// Writes the records for these targets. Returns whether the response was truncated.
 pub fn write(
     response: &mut Response,
     query: &Query,
@@ -48,6 +49,7 @@ pub fn write(
     }
 }
 
+/// Writes answer records while they fit. Returns whether the response was truncated.
 fn write_all(response: &mut Response, records: impl Iterator<Item = (u16, Vec<u8>)>, ttl_s: u32) -> bool {
     for (kind, data) in records {
         if response.push(Section::Answers, Owner::Query, kind, ttl_s, &data).is_none() {
@@ -57,8 +59,10 @@ fn write_all(response: &mut Response, records: impl Iterator<Item = (u16, Vec<u8
     false
 }
 
+/// Writes the targets' distinct addresses of `record_type`, or a CNAME if all targets are host
+/// names. Returns whether the response was truncated.
 fn write_addresses(response: &mut Response, record_type: u16, targets: &[Target], ttl_s: u32) -> bool {
-    let address = |target: &Target| match target.parse_host {
+    let address = |target: &Target| match target.host {
         Host::Address(address) => Some(address),
         Host::Name(_) => None,
     };
@@ -70,7 +74,7 @@ fn write_addresses(response: &mut Response, record_type: u16, targets: &[Target]
     }
 
     // A name can have only one CNAME record.
-    let alias = targets.iter().find_map(|target| match &target.parse_host {
+    let alias = targets.iter().find_map(|target| match &target.host {
         Host::Name(host) => name(host.trim_end_matches('.').split('.')),
         Host::Address(_) => None,
     });
@@ -85,17 +89,18 @@ pub fn record(address: IpAddr) -> (u16, Vec<u8>) {
     }
 }
 
-/// Writes SRV records, and the addresses of their targets as far as they fit.
+/// Writes SRV records, and as many of their targets' addresses as fit. Returns whether an SRV
+/// record was left out.
 fn write_services(response: &mut Response, targets: &[Target], domain: &[String], ttl_s: u32) -> bool {
     const PRIORITY: u16 = 1;
     let domain = domain.iter().map(String::as_str);
     let mut name_offsets = Vec::new();
-    for Target { parse_host: host, port, weight, .. } in targets {
+    for Target { host, port, weight, .. } in targets {
         let target_name = match host {
             Host::Name(host) => name(host.trim_end_matches('.').split('.')),
-            Host::Address(address) => message::name(
-                [names::address_label(*address).as_str(), "addr"].into_iter().chain(domain.clone()),
-            ),
+            Host::Address(address) => {
+                name([names::address_label(*address).as_str(), "addr"].into_iter().chain(domain.clone()))
+            }
         };
         let Some(target_name) = target_name else { continue };
 
@@ -127,24 +132,24 @@ mod tests {
 
     #[test]
     fn first_target_is_chosen_by_weight() {
-        let target = |last: u8, weight| Target {
-            parse_host: Host::Address([10, 0, 0, last].into()),
+        let target = |last_octet: u8, weight| Target {
+            host: Host::Address([10, 0, 0, last_octet].into()),
             port: 80,
             weight,
             texts: Vec::new(),
         };
 
         let mut rng = Rng::seeded(1);
-        let mut first = [0; 3];
+        let mut times_first = [0; 3];
         for _ in 0..10_000 {
             let mut targets = [target(0, 300), target(1, 100), target(2, 0)];
             shuffle(&mut targets, &mut rng);
-            let Host::Address(IpAddr::V4(address)) = targets[0].parse_host else {
+            let Host::Address(IpAddr::V4(address)) = targets[0].host else {
                 panic!("expected an IPv4 address")
             };
-            first[usize::from(address.octets()[3])] += 1;
+            times_first[usize::from(address.octets()[3])] += 1;
         }
 
-        assert!((7_300..7_700).contains(&first[0]) && first[2] == 0, "{first:?}");
+        assert!((7_300..7_700).contains(&times_first[0]) && times_first[2] == 0, "{times_first:?}");
     }
 }

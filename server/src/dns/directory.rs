@@ -1,5 +1,5 @@
-//! Finds instances and leaders in this member's own state, so that a member without a quorum answers
-//! as well.
+//! Finds instances and leaders in this member's own state, so that a member without a quorum
+//! answers as well.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ const CACHED_SERVICES_MAX: usize = 1_000;
 /// The address of an instance or a leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    pub parse_host: Host,
+    pub host: Host,
     pub port: u16,
     pub weight: u16,
     /// Strings for TXT records.
@@ -63,18 +63,20 @@ impl Directory {
         }
     }
 
-    /// Returns where the selected instances are reached, or `None` if there is no such service.
+    /// Returns the targets of the selected instances, or `None` if the service does not exist.
     pub async fn service(&self, selection: &Selection) -> Result<Option<Vec<Target>>, Error> {
         let instances = self.instances(&selection.service).await?;
         offload::charge(instances.len()).await;
+        // A service without routable instances still exists if it has a policy record.
         if instances.is_empty() && !self.exists(&["services", &selection.service]).await? {
             return Ok(None);
         }
 
-        let has_tag = |instance: &&Instance| selection.tag.as_ref().is_none_or(|tag| has_tag(instance, tag));
+        let is_selected =
+            |instance: &&Instance| selection.tag.as_ref().is_none_or(|tag| has_tag(instance, tag));
         let targets = instances
             .iter()
-            .filter(has_tag)
+            .filter(is_selected)
             .filter_map(|instance| instance_target(instance, selection.endpoint.as_deref()));
         Ok(Some(targets.collect()))
     }
@@ -92,20 +94,22 @@ impl Directory {
     /// Returns the cache entry of a service, which is empty or fresh.
     fn entry(&self, service: &str) -> Arc<OnceCell<CachedInstances>> {
         let mut cache = self.cache.lock();
+        // Clients choose the names, so bound the cache by clearing it when it is full.
         if cache.len() >= CACHED_SERVICES_MAX {
             bulk::discard(std::mem::take(&mut *cache));
         }
 
         let entry = cache.entry(service.to_owned()).or_default();
-        if entry.get().is_some_and(|cached| self.clock.now_ms().saturating_sub(cached.at_ms) >= CACHE_TTL_MS)
-        {
+        let is_expired =
+            |cached: &CachedInstances| self.clock.now_ms().saturating_sub(cached.at_ms) >= CACHE_TTL_MS;
+        if entry.get().is_some_and(is_expired) {
             bulk::discard(std::mem::take(entry));
         }
         entry.clone()
     }
 
-    /// Returns where the leader of an election is reached: at the value that it publishes. The outer
-    /// `None`: there is no such election.
+    /// Returns the address that an election's leader publishes as its value. Returns `None` if the
+    /// election does not exist, and `Some(None)` if it has no leader with a valid address.
     pub async fn leader(&self, election: &str) -> Result<Option<Option<Target>>, Failure> {
         let root = Root::server();
         let (key, range_end) = root.below(&["election", election, "term", "leader"]);
@@ -113,6 +117,7 @@ impl Directory {
             return Ok(self.exists(&["elections", election]).await?.then_some(None));
         };
 
+        // Once the leader has proclaimed (`seq > 0`), the term's value replaces the candidate's.
         let term = self.read(root.key(&["election", election, "term", "now"]), Vec::new()).await?;
         let term = term.kvs.first().and_then(|record| ElectionTerm::decode(&record.value[..]).ok());
         let value = match term.filter(|term| term.seq > 0) {
@@ -126,6 +131,7 @@ impl Directory {
         Ok(!self.read(Root::server().key(segments), Vec::new()).await?.kvs.is_empty())
     }
 
+    /// Reads a range from local state, which needs no quorum.
     async fn read(&self, key: Vec<u8>, range_end: Vec<u8>) -> Result<RangeResponse, Failure> {
         let key = key.into();
         let range_end = range_end.into();
@@ -151,8 +157,8 @@ fn instance_target(instance: &Instance, selector: Option<&str>) -> Option<Target
             let named = registration.endpoints.iter().find(|endpoint| {
                 [&endpoint.name, &endpoint.protocol].iter().any(|label| label.eq_ignore_ascii_case(selector))
             });
-            let is_any = matches!(selector, "tcp" | "udp") || has_tag(instance, selector);
-            named.or(first.filter(|_| is_any))?
+            let accepts_first = matches!(selector, "tcp" | "udp") || has_tag(instance, selector);
+            named.or(first.filter(|_| accepts_first))?
         }
     };
 
@@ -161,7 +167,7 @@ fn instance_target(instance: &Instance, selector: Option<&str>) -> Option<Target
     let labels = registration.labels.iter().map(|(name, value)| (name.as_str(), value));
     let attributes = attributes.into_iter().filter(|(_, value)| !value.is_empty()).chain(labels);
     Some(Target {
-        parse_host: parse_host(&endpoint.host),
+        host: parse_host(&endpoint.host),
         port: u16::try_from(endpoint.port).unwrap_or_default(),
         weight: u16::try_from(instance.weight).unwrap_or(u16::MAX),
         texts: attributes.map(|(name, value)| format!("{name}={value}")).collect(),
@@ -175,6 +181,7 @@ fn parse_host(text: &str) -> Host {
 
 /// Parses a leader's value: `10.0.0.1:5432`, a host alone, or a URL.
 fn parse_leader_value(value: &str) -> Option<Target> {
+    // Strip a URL's scheme, path, query and user information.
     let address = value.split_once("://").map_or(value, |(_, rest)| rest);
     let address = address.split(['/', '?']).next().unwrap_or_default();
     let address = address.rsplit_once('@').map_or(address, |(_, host)| host);
@@ -188,12 +195,7 @@ fn parse_leader_value(value: &str) -> Option<Target> {
     let is_host = |name: &str| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-:[]".contains(&byte))
     };
-    is_host(name).then(|| Target {
-        parse_host: parse_host(name),
-        port,
-        weight: 1,
-        texts: vec![value.to_owned()],
-    })
+    is_host(name).then(|| Target { host: parse_host(name), port, weight: 1, texts: vec![value.to_owned()] })
 }
 
 #[cfg(test)]
@@ -206,7 +208,7 @@ mod tests {
 
     #[test]
     fn leader_value_parses_as_address_host_or_url() {
-        let parse = |value: &str| parse_leader_value(value).map(|target| (target.parse_host, target.port));
+        let parse = |value: &str| parse_leader_value(value).map(|target| (target.host, target.port));
         let ipv4 = Host::Address("10.0.0.1".parse().unwrap());
 
         for value in ["10.0.0.1:5432", "postgres://me:secret@10.0.0.1:5432/db?x=y"] {

@@ -13,7 +13,7 @@ pub const SRV: u16 = 33;
 const OPT: u16 = 41;
 pub const ANY: u16 = 255;
 
-/// Class of the internet, and the class that stands for all.
+/// The Internet class and the wildcard class.
 const IN: u16 = 1;
 const ANY_CLASS: u16 = 255;
 
@@ -25,6 +25,10 @@ pub const TCP_BYTES_MAX: usize = u16::MAX as usize;
 const LABEL_BYTES_MAX: usize = 63;
 const NAME_BYTES_MAX: usize = 255;
 const OPT_BYTES: usize = 11;
+/// Size of a record before its data: name pointer, type, class, TTL and length.
+const RECORD_HEADER_BYTES: usize = 12;
+/// The two bits that mark a name as a compression pointer.
+const POINTER: u16 = 0xc000;
 
 /// Flags of the header.
 const RESPONSE: u16 = 1 << 15;
@@ -50,7 +54,7 @@ pub enum Code {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Query {
     id: u16,
-    /// Flags that the answer repeats.
+    /// Flags that the response repeats.
     flags: u16,
     /// Name, type and class as they were sent. Some clients check the case of the letters.
     raw_question: Vec<u8>,
@@ -62,17 +66,18 @@ pub struct Query {
 }
 
 impl Query {
-    /// Returns the name without its first labels, as the owner of a record.
+    /// Returns a pointer to the query's name without its first `labels` labels.
     pub fn parent(&self, labels: usize) -> Owner {
         let mut offset = 0;
         for _ in 0..labels {
+            // Each label is preceded by its length.
             offset += 1 + usize::from(self.raw_question[offset]);
         }
         Owner::At(HEADER_BYTES + offset)
     }
 }
 
-/// Reads a packet.
+/// Parses a query packet.
 ///
 /// # Errors
 /// Returns the error response to an invalid query, or `None` if the packet is ignored.
@@ -105,13 +110,14 @@ pub fn parse_query(packet: &[u8]) -> Result<Query, Option<Vec<u8>>> {
     }
 
     let raw_question = rest[..rest.len() - reader.0.len()].to_vec();
-    let Some(udp_bytes) = reader.udp_bytes(additional_count) else { return reject(Code::FormatError) };
+    let Some(udp_bytes) = reader.read_edns_size(additional_count) else { return reject(Code::FormatError) };
     Ok(Query { id, flags: flags & RECURSION_DESIRED, raw_question, labels, kind, udp_bytes })
 }
 
 /// Returns a response that consists only of a header.
 fn error_response(id: u16, flags: u16, code: Code) -> Vec<u8> {
     let flags = RESPONSE | (flags & (OPCODE | RECURSION_DESIRED)) | code as u16;
+    // The four section counts are 0.
     [id, flags, 0, 0, 0, 0].iter().flat_map(|number| number.to_be_bytes()).collect()
 }
 
@@ -133,32 +139,34 @@ impl<'a> Reader<'a> {
     /// Reads a name without compression pointers, which queries do not use.
     fn read_name(&mut self) -> Option<Vec<String>> {
         let mut labels = Vec::new();
-        let mut length = 1;
+        let mut name_bytes = 1; // The terminating empty label.
         loop {
-            let count = usize::from(self.take(1)?[0]);
-            if count == 0 {
+            let label_bytes = usize::from(self.take(1)?[0]);
+            if label_bytes == 0 {
                 return Some(labels);
             }
 
-            length += count + 1;
-            if count > LABEL_BYTES_MAX || length > NAME_BYTES_MAX {
+            name_bytes += label_bytes + 1;
+            if label_bytes > LABEL_BYTES_MAX || name_bytes > NAME_BYTES_MAX {
                 return None;
             }
-            labels.push(String::from_utf8_lossy(self.take(count)?).to_ascii_lowercase());
+            labels.push(String::from_utf8_lossy(self.take(label_bytes)?).to_ascii_lowercase());
         }
     }
 
-    /// Reads the additional records, of which only the accepted size matters.
-    fn udp_bytes(&mut self, records: u16) -> Option<Option<u16>> {
+    /// Reads the additional records and returns the EDNS payload size, if any. The outer `None`
+    /// means that the records are malformed.
+    fn read_edns_size(&mut self, records: u16) -> Option<Option<u16>> {
         let mut size = None;
         for _ in 0..records {
             self.read_name()?;
             let kind = self.read_u16()?;
             let class = self.read_u16()?;
-            self.take(4)?;
+            let _ttl = self.take(4)?;
             let length = usize::from(self.read_u16()?);
-            self.take(length)?;
+            let _data = self.take(length)?;
 
+            // An OPT record stores the payload size in its class field.
             if kind == OPT {
                 size = Some(class);
             }
@@ -194,6 +202,7 @@ pub enum Section {
 }
 
 impl Response {
+    /// Starts a response that is limited to the UDP payload size that the client accepts.
     pub fn over_udp(query: &Query) -> Response {
         let accepted = query.udp_bytes.map_or(UDP_BYTES, usize::from);
         Response::new(query, accepted.clamp(UDP_BYTES, UDP_BYTES_MAX))
@@ -206,19 +215,23 @@ impl Response {
     fn new(query: &Query, bytes_max: usize) -> Response {
         let has_edns = query.udp_bytes.is_some();
         let flags = RESPONSE | AUTHORITATIVE | query.flags;
+        // One question. `finish` fills in the other three counts.
         let header = [query.id, flags, 1, 0, 0, 0];
         let mut bytes: Vec<u8> = header.iter().flat_map(|number| number.to_be_bytes()).collect();
         bytes.extend_from_slice(&query.raw_question);
 
+        // Reserve space for the OPT record that `finish` appends.
         let bytes_max = if has_edns { bytes_max - OPT_BYTES } else { bytes_max };
         Response { bytes, bytes_max, counts: [0; 3], has_edns }
     }
 
+    /// Returns whether the answer section is empty.
     pub fn is_empty(&self) -> bool {
         self.counts[Section::Answers as usize] == 0
     }
 
     pub fn is_over_tcp(&self) -> bool {
+        // Only TCP allows a size above the UDP limit.
         self.bytes_max > UDP_BYTES_MAX
     }
 
@@ -238,13 +251,13 @@ impl Response {
         // A compression pointer has 14 bits.
         let offset = u16::try_from(offset).ok().filter(|offset| *offset < 1 << 14)?;
 
-        let start = self.bytes.len() + 12;
+        let start = self.bytes.len() + RECORD_HEADER_BYTES;
         let length = u16::try_from(data.len()).ok()?;
         if start + data.len() > self.bytes_max {
             return None;
         }
 
-        self.bytes.extend_from_slice(&(0xc000 | offset).to_be_bytes());
+        self.bytes.extend_from_slice(&(POINTER | offset).to_be_bytes());
         self.bytes.extend_from_slice(&kind.to_be_bytes());
         self.bytes.extend_from_slice(&IN.to_be_bytes());
         self.bytes.extend_from_slice(&ttl_s.to_be_bytes());
@@ -255,17 +268,25 @@ impl Response {
         Some(start)
     }
 
+    /// Completes a response that has no records with an error code.
+    pub fn fail(self, code: Code) -> Vec<u8> {
+        let is_truncated = false;
+        self.finish(code, is_truncated)
+    }
+
     /// Completes the response. `is_truncated` tells the client to retry over TCP.
     pub fn finish(mut self, code: Code, is_truncated: bool) -> Vec<u8> {
-        self.bytes[3] |= code as u8;
+        // The flags follow the ID. Their lowest four bits are the result code.
+        let mut flags = u16::from_be_bytes([self.bytes[2], self.bytes[3]]) | code as u16;
         if is_truncated {
-            self.bytes[2] |= (TRUNCATED >> 8) as u8;
+            flags |= TRUNCATED;
         }
         if code == Code::Refused || code == Code::ServerFailure {
-            self.bytes[2] &= !((AUTHORITATIVE >> 8) as u8);
+            flags &= !AUTHORITATIVE;
         }
+        self.bytes[2..4].copy_from_slice(&flags.to_be_bytes());
 
-        // Append the OPT record of EDNS.
+        // Append the OPT record of EDNS: root name, type, payload size, and no flags or options.
         if self.has_edns {
             self.bytes.push(0);
             self.bytes.extend_from_slice(&OPT.to_be_bytes());
@@ -287,8 +308,10 @@ impl Response {
 pub fn name<'a>(labels: impl IntoIterator<Item = &'a str>) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     for label in labels {
-        let length = u8::try_from(label.len()).ok().filter(|length| (1..=63).contains(length))?;
-        bytes.push(length);
+        if !(1..=LABEL_BYTES_MAX).contains(&label.len()) {
+            return None;
+        }
+        bytes.push(label.len() as u8);
         bytes.extend_from_slice(label.as_bytes());
     }
 
@@ -296,7 +319,7 @@ pub fn name<'a>(labels: impl IntoIterator<Item = &'a str>) -> Option<Vec<u8>> {
     (bytes.len() <= NAME_BYTES_MAX).then_some(bytes)
 }
 
-/// Returns texts as a TXT record contains them. Those that are too long are left out.
+/// Encodes the data of a TXT record. Strings longer than 255 bytes are omitted.
 pub fn encode_txt<'a>(texts: impl IntoIterator<Item = &'a str>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for text in texts {

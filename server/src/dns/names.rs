@@ -70,12 +70,12 @@ fn selections(labels: &[&str]) -> Vec<Selection> {
     candidates
 }
 
-/// Joins labels with `/`, the most significant first.
+/// Joins labels with `/` in reverse order: `main.db` becomes `db/main`.
 fn to_path(labels: &[&str]) -> String {
     labels.iter().rev().copied().collect::<Vec<_>>().join("/")
 }
 
-/// Returns the label that stands for an address.
+/// Encodes an IP address as a hexadecimal label.
 pub fn address_label(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("{:08x}", u32::from(address)),
@@ -83,6 +83,7 @@ pub fn address_label(address: IpAddr) -> String {
     }
 }
 
+/// Parses the hexadecimal label that [`address_label`] returns.
 fn parse_address(digits: &str) -> Option<IpAddr> {
     match digits.len() {
         8 => u32::from_str_radix(digits, 16).ok().map(|bits| Ipv4Addr::from(bits).into()),
@@ -105,6 +106,7 @@ mod tests {
         parse(&name, &domain)
     }
 
+    /// Returns the selections that a name parses to, each as `service|tag|endpoint`.
     fn services(name: &str) -> Vec<String> {
         let Some(Subject::Service(candidates)) = parse_name(name) else {
             panic!("{name} is not a service name")

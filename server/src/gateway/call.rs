@@ -29,6 +29,7 @@ const JSON: &str = "application/json";
 /// Size up to which a request is parsed on the runtime's thread.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 
+/// Executes a JSON request as a call of the route's RPC, and returns the response as JSON.
 pub async fn call<S: GrpcRoutes>(
     route: &Route,
     service: S,
@@ -70,6 +71,7 @@ async fn forward<S: GrpcRoutes>(route: &Route, service: S, head: &Parts, message
     convert(route, response.into_body()).await
 }
 
+/// Sends a gRPC request to the in-process services.
 pub async fn send<S: GrpcRoutes>(mut service: S, request: Request<Body>) -> Response<Body> {
     // `Service` requires `poll_ready` on each clone before a call, although the routes are always
     // ready.
@@ -104,7 +106,7 @@ pub fn grpc_request(method: &str, head: &Parts, messages: Body) -> Request<Body>
     request
 }
 
-/// Reads the body of a unary request.
+/// Reads and parses the body of a unary request, on a blocking thread if it is large.
 async fn read_unary(route: &Route, body: Body, bytes_max: usize) -> Result<Decoded, Status> {
     let body = Limited::new(body, bytes_max).collect().await.map_err(|error| {
         Status::invalid_argument(format!(
@@ -213,6 +215,7 @@ async fn convert(route: &Route, body: Body) -> Response<Body> {
         Err(status) if route.server_streaming => return stream_error(&status),
         Err(status) => return unary_error(&status),
         Ok(None) => Body::empty(),
+        // A unary response that is complete in one chunk is sent with a content length.
         Ok(Some(whole)) if !route.server_streaming && !text.is_partial() => Body::new(Full::new(whole)),
         Ok(Some(first)) => Body::new(StreamBody::new(text.into_stream(first).map_ok(Frame::data))),
     };

@@ -1,5 +1,6 @@
 //! Serves the web console below `/ui/`. Its files are in the binary. In a browser they call the
-//! same API as every other client, at the member that served them and, if that fails, at the others.
+//! same API as every other client, at the member that served them and, if that fails, at the
+//! others.
 //!
 //! | path           | response                                                                    |
 //! |----------------|----------------------------------------------------------------------------|
@@ -84,6 +85,7 @@ pub fn redirect() -> Response<Body> {
     response
 }
 
+/// Serves a request for a path below [`PATH`].
 pub async fn handle(shared: &Shared, request: Request<Body>) -> Response<Body> {
     let (head, body) = request.into_parts();
     let name = head.uri.path().strip_prefix(PATH).unwrap_or_default();
@@ -100,6 +102,7 @@ pub async fn handle(shared: &Shared, request: Request<Body>) -> Response<Body> {
     }
 }
 
+/// Reads the body of a `/ui/decode` request and decodes its records on a blocking thread.
 async fn decode(shared: &Shared, body: Body) -> Result<String, String> {
     let body =
         Limited::new(body, shared.body_bytes_max).collect().await.map_err(|error| error.to_string())?;
@@ -110,6 +113,7 @@ async fn decode(shared: &Shared, body: Body) -> Result<String, String> {
     records.await.map_err(|error| error.to_string())?
 }
 
+/// Serves an embedded file with caching and security headers, or 304 if the ETag matches.
 fn serve_file(shared: &Shared, path: &str, request_headers: &HeaderMap) -> Response<Body> {
     let Some((name, content)) = FILES.iter().find(|(name, _)| *name == path) else {
         return text_response(StatusCode::NOT_FOUND, "404 page not found\n");
@@ -163,14 +167,14 @@ fn origin(url: &str) -> Option<String> {
     Some(url.origin().ascii_serialization())
 }
 
-/// Returns whether a page belongs to the console of another member of this cluster, which may go on
-/// here when its own member has failed. `host` is the host that the request is addressed to.
+/// Returns whether `page_origin` is the console of a member of this cluster, which may fail over to
+/// this member. `host` is the host that the request is addressed to.
 pub fn is_member_origin(shared: &Shared, page_origin: &str, host: &str) -> bool {
     if !shared.has_console() || !shared.http.is_known(host) {
         return false;
     }
 
-    // `localhost` is another machine for each browser, so such a page is trusted only there.
+    // A loopback origin is the browser's own machine, so trust it only for loopback requests.
     let is_local =
         |host: &str| host.starts_with("localhost") || host.starts_with("127.") || host.starts_with("[::1]");
     let page_origin = page_origin.to_ascii_lowercase();
@@ -178,8 +182,9 @@ pub fn is_member_origin(shared: &Shared, page_origin: &str, host: &str) -> bool 
     (!is_local(page_host) || is_local(host)) && member_origins(shared).contains(&page_origin)
 }
 
+/// Returns the body of `/ui/settings`. By default, changes require authentication to be enabled.
 fn settings(shared: &Shared) -> Value {
-    let (actions, hint) = match shared.http.console {
+    let (allows_changes, hint) = match shared.http.console {
         Some(Console::Full) => (true, ""),
         None if shared.pages.auth_enabled() => (true, ""),
         None => (
@@ -188,7 +193,7 @@ fn settings(shared: &Shared) -> Value {
         ),
         Some(Console::Read | Console::Off) => (false, "This console is read-only because of --console=read."),
     };
-    json!({ "actions": actions, "hint": hint, "members": member_origins(shared) })
+    json!({ "actions": allows_changes, "hint": hint, "members": member_origins(shared) })
 }
 
 /// Returns the values of `{"records": [{"key": ..., "value": ...}]}` as JSON, each with its type.
@@ -228,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_file_is_served() {
+    fn every_console_file_is_embedded() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
         let mut found: Vec<String> = Vec::new();
         for subfolder in ["", "lib", "pages"] {

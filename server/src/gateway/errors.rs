@@ -28,10 +28,12 @@ pub fn http_status(code: Code) -> StatusCode {
 pub fn unary(status: &Status) -> String {
     let code = status.code() as i32;
     let text = json!(status.message());
+    // Formatted as text to fix the order of the fields.
     format!(r#"{{"error":{text},"code":{code},"message":{text}{}}}"#, details(status))
 }
 
-/// Returns the field with the machine-readable reason, which only Tenure's own services give.
+/// Returns the `details` field with a leading comma, or an empty string if the status has no
+/// machine-readable reason.
 fn details(status: &Status) -> String {
     let Some(info) = status.get_details_error_info() else { return String::new() };
     let info = json!({
@@ -48,11 +50,12 @@ pub fn line(status: &Status) -> String {
     let text = json!(status.message());
     let http_code = http.as_u16();
     let http_reason = json!(http.canonical_reason().unwrap_or_default());
+    let details = details(status);
 
-    format!(
-        "{{\"error\":{{\"grpc_code\":{code},\"http_code\":{http_code},\"message\":{text},\"http_status\":{http_reason},\"code\":{code}{}}}}}\n",
-        details(status)
-    )
+    // Formatted as text to fix the order of the fields.
+    let codes = format!(r#""grpc_code":{code},"http_code":{http_code}"#);
+    let fields = format!(r#"{codes},"message":{text},"http_status":{http_reason},"code":{code}{details}"#);
+    format!(r#"{{"error":{{{fields}}}}}"#) + "\n"
 }
 
 #[cfg(test)]

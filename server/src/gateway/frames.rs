@@ -6,9 +6,10 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 const PREFIX_BYTES: usize = 5;
 
+/// Prepends gRPC's prefix to a message.
 pub fn frame(message: &[u8]) -> Bytes {
     let mut frame = BytesMut::with_capacity(PREFIX_BYTES + message.len());
-    frame.put_u8(0);
+    frame.put_u8(0); // Not compressed.
     frame.put_u32(message.len() as u32);
     frame.put_slice(message);
     frame.freeze()

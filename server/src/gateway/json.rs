@@ -25,6 +25,7 @@ pub struct Decoded {
 /// Fails if the text is not JSON or does not match the message type. The error is one line that
 /// names the position.
 pub fn read(json: &[u8], descriptor: &MessageDescriptor) -> Result<Decoded, String> {
+    // An empty body stands for the default message.
     if json.iter().all(u8::is_ascii_whitespace) {
         return Ok(Decoded::default());
     }
@@ -34,8 +35,8 @@ pub fn read(json: &[u8], descriptor: &MessageDescriptor) -> Result<Decoded, Stri
     let message = DynamicMessage::deserialize(descriptor.clone(), &mut reader)
         .and_then(|message| reader.end().map(|()| message))
         .or_else(|_| {
-            // The library can ignore unknown fields only together with unknown enum names, which
-            // must be refused.
+            // Retry with normalized JSON. prost-reflect's option to ignore unknown fields would
+            // also ignore unknown enum names, which must be rejected.
             let mut value = serde_json::from_slice(json)?;
             normalize(&mut value, descriptor, &mut unknown);
             DynamicMessage::deserialize(descriptor.clone(), value)
@@ -45,7 +46,7 @@ pub fn read(json: &[u8], descriptor: &MessageDescriptor) -> Result<Decoded, Stri
     Ok(Decoded { bytes: message.encode_to_vec(), unknown })
 }
 
-/// Removes what the library refuses and etcd accepts, in this message and nested ones: unknown
+/// Removes what prost-reflect rejects but etcd accepts, in this message and nested ones: unknown
 /// fields, and line ends in base64, which `base64` and PEM tools insert after 76 or 64 characters.
 fn normalize(value: &mut Value, descriptor: &MessageDescriptor, unknown: &mut Vec<UnknownField>) {
     // These types have JSON formats of their own.

@@ -74,7 +74,7 @@ struct KeyRequest {
     if_none_match: Option<Tag>,
 }
 
-/// Answers a request for one key.
+/// Serves a request for one key.
 pub async fn handle<S: GrpcRoutes>(
     service: S,
     request: Request<Body>,
@@ -104,8 +104,8 @@ pub async fn handle<S: GrpcRoutes>(
     result.unwrap_or_else(|status| error_response(&status))
 }
 
-/// Reads the value to write. One that is too large is read as well and dropped, because many clients
-/// look at the response only when they have sent everything. Those that send `Expect` wait for it.
+/// Reads the value to write. An oversized body is drained, because many clients read the response
+/// only after sending everything. A client that sends `Expect` is rejected immediately.
 async fn read_value(head: &Parts, mut body: Body, bytes_max: usize) -> Result<Bytes, (StatusCode, String)> {
     let too_large = || {
         let text = format!("the value is larger than {bytes_max} bytes; see --max-request-bytes\n");
@@ -135,6 +135,7 @@ async fn read_value(head: &Parts, mut body: Body, bytes_max: usize) -> Result<By
 }
 
 impl KeyRequest {
+    /// Parses the key, query parameters and conditional headers. Errors are response bodies.
     fn parse(head: &Parts) -> Result<KeyRequest, String> {
         let key = head.uri.path().strip_prefix(PATH).unwrap_or_default();
         let mut request = KeyRequest { key: percent_decode_str(key).collect(), ..KeyRequest::default() };
@@ -165,32 +166,32 @@ impl KeyRequest {
         Ok(request)
     }
 
-    /// Returns the conditions as those of a transaction.
+    /// Converts `If-Match` and `If-None-Match` to the comparisons of a transaction.
     fn compares(&self) -> Vec<Compare> {
-        let compare = |target: CompareTarget, result: CompareResult, union: TargetUnion| Compare {
-            key: self.key.clone().into(),
-            target: target.into(),
-            result: result.into(),
-            target_union: Some(union),
-            ..Compare::default()
-        };
-        let condition = |tag: Tag, must_match: bool| match (tag, must_match) {
-            (Tag::Any, true) => {
-                compare(CompareTarget::Version, CompareResult::Greater, TargetUnion::Version(0))
-            }
-            (Tag::Any, false) => {
-                compare(CompareTarget::Version, CompareResult::Equal, TargetUnion::Version(0))
-            }
-            (Tag::Revision(revision), true) => {
-                compare(CompareTarget::Mod, CompareResult::Equal, TargetUnion::ModRevision(revision))
-            }
-            (Tag::Revision(revision), false) => {
-                compare(CompareTarget::Mod, CompareResult::NotEqual, TargetUnion::ModRevision(revision))
+        let compare = |tag: Tag, result: CompareResult| {
+            // A key exists if its version is greater than 0.
+            let (target, value) = match tag {
+                Tag::Any => (CompareTarget::Version, TargetUnion::Version(0)),
+                Tag::Revision(revision) => (CompareTarget::Mod, TargetUnion::ModRevision(revision)),
+            };
+            Compare {
+                key: self.key.clone().into(),
+                target: target.into(),
+                result: result.into(),
+                target_union: Some(value),
+                ..Compare::default()
             }
         };
 
-        let if_match = self.if_match.map(|tag| condition(tag, true));
-        if_match.into_iter().chain(self.if_none_match.map(|tag| condition(tag, false))).collect()
+        let if_match = self.if_match.map(|tag| match tag {
+            Tag::Any => compare(tag, CompareResult::Greater),
+            Tag::Revision(_) => compare(tag, CompareResult::Equal),
+        });
+        let if_none_match = self.if_none_match.map(|tag| match tag {
+            Tag::Any => compare(tag, CompareResult::Equal),
+            Tag::Revision(_) => compare(tag, CompareResult::NotEqual),
+        });
+        if_match.into_iter().chain(if_none_match).collect()
     }
 
     fn range(&self) -> RangeRequest {
@@ -198,6 +199,7 @@ impl KeyRequest {
     }
 }
 
+/// Parses a conditional header, which is `*` or one quoted revision.
 fn parse_etag(head: &Parts, name: &HeaderName) -> Result<Option<Tag>, String> {
     let Some(header) = head.headers.get(name) else { return Ok(None) };
     let text = header.to_str().unwrap_or_default().trim();
@@ -219,18 +221,20 @@ struct KeyClient<'a, S> {
 }
 
 impl<S: GrpcRoutes> KeyClient<'_, S> {
-    async fn unary<Q: Message, A: Message + Default>(&self, method: &str, request: &Q) -> Result<A, Status> {
+    /// Makes a unary gRPC call with the caller's credentials.
+    async fn unary<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Status> {
         let message = Body::new(Full::from(frame(&request.encode_to_vec())));
         let response = call::send(self.service.clone(), call::grpc_request(method, self.head, message)).await;
-        A::decode(call::read_message(response).await?).map_err(|error| Status::internal(error.to_string()))
+        R::decode(call::read_message(response).await?).map_err(|error| Status::internal(error.to_string()))
     }
 
+    /// Serves a GET. With `wait`, first waits for the key to differ from the caller's version.
     async fn read(&self, request: &KeyRequest, budget: &Budget) -> Result<Response<Body>, Status> {
         let mut range: RangeResponse = self.unary(RANGE, &request.range()).await?;
         if let Some(wait) = request.wait
             && !is_modified(request, &range)
         {
-            let next = range.header.as_ref().map_or(0, |header| header.revision) + 1;
+            let next_revision = range.header.as_ref().map_or(0, |header| header.revision) + 1;
             // The caller has this value, so it is not kept during the wait.
             range.kvs = range
                 .kvs
@@ -239,7 +243,7 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
                 .collect();
 
             // After a timeout, the first response is still current.
-            if let Ok(changed) = tokio::time::timeout(wait, self.next_change(request, next)).await {
+            if let Ok(changed) = tokio::time::timeout(wait, self.next_change(request, next_revision)).await {
                 changed?;
                 range = self.unary(RANGE, &request.range()).await?;
             }
@@ -302,13 +306,14 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
         Err(Status::unavailable("the member is stopping; retry"))
     }
 
+    /// Serves a PUT. With `ttl`, attaches the key to a new lease.
     async fn write(&self, request: &KeyRequest, value: Bytes) -> Result<Response<Body>, Status> {
         let lease = match request.ttl {
             Some(ttl) => {
                 // Round up to whole seconds.
                 let ttl = ttl.as_millis().div_ceil(1_000).try_into().unwrap_or(i64::MAX);
                 let grant = LeaseGrantRequest { ttl, ..LeaseGrantRequest::default() };
-                self.unary::<_, LeaseGrantResponse>(GRANT, &grant).await?.id
+                self.unary::<LeaseGrantResponse>(GRANT, &grant).await?.id
             }
             None => 0,
         };
@@ -316,9 +321,9 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
         let put = PutRequest { key: request.key.clone().into(), value, lease, ..PutRequest::default() };
         let written = self.conditional_txn(request, Operation::RequestPut(put)).await;
         if lease != 0 && !written.as_ref().is_ok_and(|written| written.succeeded) {
-            // If this fails, the lease expires.
+            // Revoke the lease of a failed write. If that fails too, the lease expires.
             let revoke = LeaseRevokeRequest { id: lease };
-            let _ = self.unary::<_, LeaseRevokeResponse>(REVOKE, &revoke).await;
+            let _ = self.unary::<LeaseRevokeResponse>(REVOKE, &revoke).await;
         }
 
         let written = written?;
@@ -343,7 +348,7 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
         Ok(if removed { empty_response(StatusCode::NO_CONTENT) } else { not_found() })
     }
 
-    /// Makes a change if the conditions hold. Otherwise the response tells the key's revision.
+    /// Runs `operation` if the request's conditions hold, and otherwise reads the key's revision.
     async fn conditional_txn(
         &self,
         request: &KeyRequest,
@@ -390,6 +395,7 @@ fn with_etag(mut response: Response<Body>, revision: i64) -> Response<Body> {
 
 const PRECONDITION_FAILED: &str = "the key does not satisfy If-Match or If-None-Match; nothing was changed\n";
 
+/// Returns status 412, with the key's current ETag if the key exists.
 fn condition_failed(txn: &TxnResponse) -> Response<Body> {
     let response = text_response(StatusCode::PRECONDITION_FAILED, PRECONDITION_FAILED);
     let range = txn.responses.first().and_then(|outcome| outcome.response.as_ref());

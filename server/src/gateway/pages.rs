@@ -69,7 +69,7 @@ const READINESS_CHECKS: &[Check] = &[
 const NOT_SERVING: &str = "this member does not serve clients yet";
 
 impl Pages {
-    /// `scrape` generates the metrics page of `registry`.
+    /// Creates the pages and registers their counters. `scrape` generates the metrics page.
     pub fn new(node: &Node, scrape: Scrape, registry: &Registry) -> Pages {
         Pages {
             scrape,
@@ -100,6 +100,7 @@ impl Pages {
         self.view.auth_enabled()
     }
 
+    /// Serves the page at `uri`.
     pub async fn handle(&self, method: &Method, uri: &Uri) -> Response<Body> {
         let path = uri.path();
         let query = uri.query().unwrap_or_default();
@@ -116,7 +117,7 @@ impl Pages {
         match path {
             "/version" => version(),
             "/health" => self.health(query).await,
-            prometheus::PATH => match self.alarm(&[AlarmType::Nospace.as_str_name()]) {
+            prometheus::PATH => match self.corruption_alarm() {
                 Some(alarm) => {
                     text_response(StatusCode::SERVICE_UNAVAILABLE, format!("alarm activated: {alarm}\n"))
                 }
@@ -136,6 +137,7 @@ impl Pages {
         }
     }
 
+    /// Serves `/health` with etcd's parameters, reasons and body.
     async fn health(&self, query: &str) -> Response<Body> {
         let excluded = query_values(query, "exclude");
         let serializable = query_values(query, "serializable").any(|value| value == "true");
@@ -158,7 +160,7 @@ impl Pages {
         text_response(status, body.to_string())
     }
 
-    /// Runs the checks of `/health`. Its serializable form is used as a liveness probe.
+    /// Returns the first error of the `/health` checks. The serializable form tests only liveness.
     async fn first_failure(&self, serializable: bool) -> Option<String> {
         let checks = if serializable { LIVENESS_CHECKS } else { &[Check::Serving, Check::LinearizableRead] };
         for check in checks {
@@ -169,32 +171,38 @@ impl Pages {
         None
     }
 
+    /// Returns the problem that the health monitor reports, or else the loss of the leader.
     fn problem(&self) -> Option<Problem> {
         let lost = self.leadership.borrow().lost;
         self.health.borrow().problem.or(lost.then_some(Problem::NoLeader))
     }
 
-    /// Fails as soon as a problem is known, instead of waiting for the read's timeout.
+    /// Tries a linearizable read. Fails as soon as a problem is known, before the read times out.
     async fn linearizable_read(&self) -> Result<(), String> {
         let mut health = self.health.clone();
         let problem = async { health.wait_for(|health| health.problem.is_some()).await.ok()?.problem };
         tokio::select! {
             biased;
             Some(problem) = problem => Err(problem.to_string()),
-            result = self.read(false) => result,
+            result = self.read(probe_request()) => result,
         }
     }
 
     /// Returns the first active alarm that is not excluded.
     fn alarm(&self, excluded: &[&str]) -> Option<&'static str> {
         let machine = self.view.machine();
+        // Member 0 and type `None` are wildcards.
         let alarms = machine.alarms().list(0, AlarmType::None);
         alarms.iter().map(|alarm| alarm.alarm().as_str_name()).find(|name| !excluded.contains(name))
     }
 
-    async fn read(&self, serializable: bool) -> Result<(), String> {
-        let request =
-            RangeRequest { key: "health".into(), limit: 1, serializable, ..RangeRequest::default() };
+    /// Returns the first active alarm other than NOSPACE, which does not affect reads.
+    fn corruption_alarm(&self) -> Option<&'static str> {
+        self.alarm(&[AlarmType::Nospace.as_str_name()])
+    }
+
+    /// Tries a read and discards its result.
+    async fn read(&self, request: RangeRequest) -> Result<(), String> {
         match self.reader.range(None, &request).await {
             Ok(_) => Ok(()),
             Err(Error::Unavailable(_)) => Err(Problem::NoLeader.to_string()),
@@ -202,9 +210,9 @@ impl Pages {
         }
     }
 
-    /// Runs the checks of a page. `rest` is empty, or `/` and the name of a single check.
-    async fn run_checks(&self, name: &str, checks: &[Check], rest: &str, query: &str) -> Response<Body> {
-        let requested = rest.trim_start_matches('/');
+    /// Runs the checks of a page. `subpath` is empty, or `/` and the name of a single check.
+    async fn run_checks(&self, page: &str, checks: &[Check], subpath: &str, query: &str) -> Response<Body> {
+        let requested = subpath.trim_start_matches('/');
         let excluded: Vec<&str> = query_values(query, "exclude").collect();
         let selected: Vec<Check> = checks
             .iter()
@@ -229,23 +237,26 @@ impl Pages {
         }
 
         if failed {
-            return text_response(StatusCode::SERVICE_UNAVAILABLE, format!("{report}{name} check failed\n"));
+            return text_response(StatusCode::SERVICE_UNAVAILABLE, format!("{report}{page} check failed\n"));
         }
 
         let verbose = query.split('&').any(|pair| pair == "verbose" || pair.starts_with("verbose="));
         text_response(
             StatusCode::OK,
-            if verbose { format!("{report}{name} check passed\n") } else { "ok\n".to_owned() },
+            if verbose { format!("{report}{page} check passed\n") } else { "ok\n".to_owned() },
         )
     }
 
+    /// Runs one check. The error is the reason shown on the page.
     async fn check(&self, check: Check) -> Result<(), String> {
         match check {
-            Check::DataCorruption => match self.alarm(&[AlarmType::Nospace.as_str_name()]) {
+            Check::DataCorruption => match self.corruption_alarm() {
                 Some(alarm) => Err(format!("alarm activated: {alarm}")),
                 None => Ok(()),
             },
-            Check::SerializableRead => self.read(true).await,
+            Check::SerializableRead => {
+                self.read(RangeRequest { serializable: true, ..probe_request() }).await
+            }
             Check::LinearizableRead => self.linearizable_read().await,
             Check::NonLearner if self.is_learner.load(Ordering::Relaxed) => {
                 Err("not supported for learner".to_owned())
@@ -261,14 +272,21 @@ impl Pages {
     }
 }
 
+/// Returns the linearizable read that health checks make. The key need not exist.
+fn probe_request() -> RangeRequest {
+    RangeRequest { key: "health".into(), limit: 1, ..RangeRequest::default() }
+}
+
 /// Returns the version page. Each version consists of plain numbers and dots, because some clients
 /// parse it.
 fn version() -> Response<Body> {
-    let (minor, _) = ETCD_COMPATIBILITY_VERSION.rsplit_once('.').unwrap_or((ETCD_COMPATIBILITY_VERSION, ""));
-    let body = format!(r#"{{"etcdserver":"{ETCD_COMPATIBILITY_VERSION}","etcdcluster":"{minor}.0"}}"#);
+    let (major_minor, _) =
+        ETCD_COMPATIBILITY_VERSION.rsplit_once('.').unwrap_or((ETCD_COMPATIBILITY_VERSION, ""));
+    let body = format!(r#"{{"etcdserver":"{ETCD_COMPATIBILITY_VERSION}","etcdcluster":"{major_minor}.0"}}"#);
     typed_response(StatusCode::OK, "application/json", body)
 }
 
+/// Returns all values of a query parameter, without percent-decoding them.
 fn query_values<'q>(query: &'q str, name: &'q str) -> impl Iterator<Item = &'q str> {
     let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
     pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value)

@@ -63,6 +63,7 @@ impl Discovery {
         offload::run(Lane::Listing, self.clone().targets(query)).await
     }
 
+    /// Returns the response that lists the selected instances as target groups.
     async fn targets(self, query: Query) -> Response<Body> {
         match self.instances(&query).await {
             Ok(Some(instances)) => {
@@ -109,6 +110,7 @@ impl Discovery {
     }
 
     async fn service_exists(&self, service: &str) -> Result<bool, Error> {
+        // Among the names with this prefix, an exact match sorts first.
         let list =
             ListServicesRequest { prefix: service.to_owned(), limit: 1, ..ListServicesRequest::default() };
         let first = self.registry.list_services(list).await?.services.into_iter().next();
@@ -135,7 +137,7 @@ pub async fn authorize<S: GrpcRoutes>(service: S, head: &Parts) -> Result<(), St
 pub fn is_auth_failure(status: &Status) -> bool {
     match status.code() {
         Code::Unauthenticated | Code::PermissionDenied => true,
-        // etcd's code for a missing login.
+        // etcd uses this code for missing credentials and for a wrong password.
         Code::InvalidArgument => status.message().starts_with("etcdserver: "),
         _ => false,
     }
@@ -215,6 +217,7 @@ fn target_group(instance: &Instance, endpoint: Option<&str>) -> Option<serde_jso
     Some(serde_json::json!({ "targets": [address(endpoint)], "labels": labels }))
 }
 
+/// Formats `host:port`, with brackets around an IPv6 address.
 fn address(Endpoint { host, port, .. }: &Endpoint) -> String {
     if host.contains(':') && !host.starts_with('[') {
         format!("[{host}]:{port}")

@@ -38,6 +38,7 @@ pub fn may_exist(path: &str) -> bool {
 }
 
 impl Routes {
+    /// Builds a route for each RPC that has an HTTP rule in the embedded descriptors.
     pub fn new() -> Routes {
         let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).expect("embedded descriptors are valid");
         let rule =
@@ -65,6 +66,7 @@ impl Routes {
         table
     }
 
+    /// Maps the paths of an HTTP rule and its additional bindings to the route at `index`.
     fn add_paths(&mut self, rule: &DynamicMessage, index: usize) {
         if let Some(Value::String(path)) = rule.get_field_by_name("post").as_deref()
             && !path.is_empty()
@@ -80,11 +82,13 @@ impl Routes {
         }
     }
 
-    /// Returns the description of a message, given its full name.
+    /// Returns the descriptor of a message, given its full name.
     pub fn message(&self, name: &str) -> Option<MessageDescriptor> {
+        // All routes share one descriptor pool.
         self.routes.first()?.input.parent_pool().get_message_by_name(name)
     }
 
+    /// Returns the route for a path. [`OLD_PREFIX`] is an alias of [`PREFIX`].
     pub fn find(&self, path: &str) -> Option<&Route> {
         let index = match path.strip_prefix(OLD_PREFIX) {
             Some(rest) => self.paths.get(&format!("{PREFIX}{rest}")),

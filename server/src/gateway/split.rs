@@ -48,6 +48,7 @@ impl Splitter {
 
     /// Returns the next object, or `None` if more bytes are needed.
     pub fn next(&mut self) -> Result<Option<Bytes>, Malformed> {
+        // Between objects, skip whitespace and expect an opening brace.
         if self.depth == 0 {
             let whitespace = self.bytes.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
             self.bytes.advance(whitespace);
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_input_is_rejected() {
+    fn splitter_rejects_malformed_input() {
         let next = |text: &[u8]| {
             let mut splitter = Splitter::new(10);
             splitter.push(text);

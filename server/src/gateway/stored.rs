@@ -2,8 +2,8 @@
 
 use tenure_recipes::Root;
 
-/// Returns the name of the message that is stored under a key of the server's own; `None` for other
-/// keys, and for those without a message.
+/// Returns the name of the message type stored under a reserved key. Returns `None` for other keys,
+/// and for reserved keys whose value is not a message.
 pub fn type_of(key: &[u8]) -> Option<&'static str> {
     let segments = Root::server().segments(key)?;
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
@@ -51,6 +51,7 @@ mod tests {
                 parent = rest.split('`').next().unwrap_or_default().to_owned();
             }
 
+            // Check each table row whose value column names a message type.
             let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
             let [_, key, value, _, _, ..] = cells[..] else { continue };
             let Some(message) = pool.get_message_by_name(&format!("tenure.v1.{value}")) else { continue };

@@ -51,10 +51,12 @@ impl Text {
     /// Returns the next chunk, or `None` at the end. No chunk spans two messages.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let mut text = Vec::new();
+        // Each line of a stream wraps its message in a `result` object.
         if self.is_stream && !self.is_partial {
-            text.extend_from_slice(b"{\"result\":");
+            text.extend_from_slice(br#"{"result":"#);
         }
 
+        // A stream buffers whole lines; a unary response is sent as soon as there is any text.
         let mut frame = Bytes::new();
         let min_bytes = if self.is_stream { LINE_BYTES_MAX } else { 1 };
         loop {
@@ -66,9 +68,10 @@ impl Text {
                 break;
             }
 
-            let Some(input) = self.input().await? else { return Ok(None) };
+            let Some(input) = self.read_input().await? else { return Ok(None) };
             self.transcoder.push(&input);
             if !self.is_stream {
+                // JSON is about 1.5 times as large. Keeping the frame keeps its budget reserved.
                 text.reserve(input.len() * 3 / 2 + 128);
                 frame = input;
             }
@@ -81,7 +84,8 @@ impl Text {
     }
 
     /// Returns the next bytes of the body, as many as may be converted in one turn.
-    async fn input(&mut self) -> Result<Option<Bytes>, Status> {
+    async fn read_input(&mut self) -> Result<Option<Bytes>, Status> {
+        // Yield to other tasks between the slices of a large frame.
         if !self.unread.is_empty() {
             bulk::turn().await;
         }
@@ -101,7 +105,7 @@ impl Text {
     }
 
     /// Returns `first` and the remaining chunks. A failure between two lines becomes the last line.
-    /// Inside a message it aborts the body, so that the client cannot take it for complete.
+    /// Inside a message it aborts the body, so that the client cannot treat it as complete.
     pub fn into_stream(self, first: Bytes) -> impl Stream<Item = Result<Bytes, Status>> + Send {
         let rest = stream::unfold(Some(self), |text| async move {
             let mut text = text?;

@@ -32,21 +32,20 @@ pub struct Transcoder {
 
 /// A value, with the number of its bytes that are neither converted nor part of an inner value.
 enum Open {
-    /// `last` is the number of the field that was written last, or 0.
     Object {
         shape: usize,
         remaining: usize,
-        last: usize,
-        in_list: bool,
+        writer: ObjectWriter,
     },
     Bytes {
         remaining: usize,
     },
-    /// These two are converted once they are complete.
+    /// A string, converted once it is complete.
     String {
         length: usize,
     },
-    Irregular {
+    /// A message that prost-reflect converts once it is complete.
+    Reflected {
         shape: usize,
         length: usize,
     },
@@ -65,6 +64,7 @@ impl Transcoder {
     pub fn write(&mut self, text: &mut Vec<u8>) -> Result<bool, Invalid> {
         let mut input = &self.input[..];
         if self.open.is_empty() {
+            // Read gRPC's prefix of the next message, whose type is shape 0.
             let (Ok(_), Ok(length)) = (input.try_get_u8(), input.try_get_u32()) else { return Ok(false) };
             self.open.push(begin_message(&self.schema, 0, length as usize, text));
         }
@@ -79,13 +79,14 @@ impl Transcoder {
     }
 }
 
+/// Opens a message of `length` bytes, and writes its opening brace if it is converted by field.
 fn begin_message(schema: &Schema, shape: usize, length: usize, text: &mut Vec<u8>) -> Open {
     if schema.shapes[shape].fields.is_none() {
-        return Open::Irregular { shape, length };
+        return Open::Reflected { shape, length };
     }
 
     text.push(b'{');
-    Open::Object { shape, remaining: length, last: 0, in_list: false }
+    Open::Object { shape, remaining: length, writer: ObjectWriter::default() }
 }
 
 /// Continues the innermost value. Returns false if there is none, or if it needs more input.
@@ -97,14 +98,13 @@ fn step(
 ) -> Result<bool, Invalid> {
     match open.last_mut() {
         None => return Ok(false),
-        Some(Open::Object { remaining: 0, in_list, .. }) => {
-            text.extend_from_slice(if *in_list { b"]}" } else { b"}" });
-        }
-        Some(Open::Object { shape, remaining, last, in_list }) => {
+        Some(Open::Object { remaining: 0, writer, .. }) => writer.close(text),
+        Some(Open::Object { shape, remaining, writer }) => {
             // Each field has a key, then a number that is its value or its length.
             let mut rest = *input;
             let Ok(key) = decode_varint(&mut rest) else { return Ok(false) };
             let Ok(value) = decode_varint(&mut rest) else { return Ok(false) };
+            // The key's lowest three bits are the wire type.
             let number = usize::try_from(key >> 3)?;
             let field = schema.field(*shape, number).ok_or("unknown field")?;
 
@@ -113,8 +113,9 @@ fn step(
             *remaining = remaining.checked_sub(size).ok_or("a field is longer than its message")?;
             *input = rest;
 
+            // Zero and empty values are omitted, except in lists and in fields with presence.
             if value != 0 || field.shows_default {
-                write_name(field, number, last, in_list, text);
+                writer.begin_field(field, number, text);
                 open.extend(begin_value(schema, field, value, text)?);
             }
             return Ok(true);
@@ -137,7 +138,7 @@ fn step(
             let Some(string) = input.split_off(..*length) else { return Ok(false) };
             serde_json::to_writer(text, str::from_utf8(string)?)?;
         }
-        Some(Open::Irregular { shape, length }) => {
+        Some(Open::Reflected { shape, length }) => {
             let Some(message) = input.split_off(..*length) else { return Ok(false) };
             text.extend_from_slice(json::write(message, &schema.shapes[*shape].descriptor)?.as_bytes());
         }
@@ -147,18 +148,34 @@ fn step(
     Ok(true)
 }
 
-/// Writes what precedes a field's value, or the next element of its list.
-fn write_name(field: &Field, number: usize, last: &mut usize, in_list: &mut bool, text: &mut Vec<u8>) {
-    if *in_list && number == *last {
-        return text.push(b',');
+/// Writes the field names and punctuation of a JSON object.
+#[derive(Default)]
+struct ObjectWriter {
+    /// Number of the field that was written last.
+    last_field: Option<usize>,
+    in_list: bool,
+}
+
+impl ObjectWriter {
+    /// Writes the text before a value: the field's name, or a comma if its list continues.
+    fn begin_field(&mut self, field: &Field, number: usize, text: &mut Vec<u8>) {
+        if self.in_list && self.last_field == Some(number) {
+            text.push(b',');
+            return;
+        }
+
+        if self.last_field.is_some() {
+            text.extend_from_slice(if self.in_list { b"]," } else { b"," });
+        }
+        text.extend_from_slice(field.opening.as_bytes());
+        self.last_field = Some(number);
+        self.in_list = field.is_list;
     }
 
-    if *last != 0 {
-        text.extend_from_slice(if *in_list { b"]," } else { b"," });
+    /// Closes the object, and its last field if that is a list.
+    fn close(&self, text: &mut Vec<u8>) {
+        text.extend_from_slice(if self.in_list { b"]}" } else { b"}" });
     }
-    text.extend_from_slice(field.opening.as_bytes());
-    *last = number;
-    *in_list = field.is_list;
 }
 
 /// Writes a number, or opens another type of value whose length is `value`.
@@ -183,6 +200,7 @@ fn begin_value(
     })
 }
 
+/// Writes a varint as JSON: 64-bit integers as strings, and known enum values by name.
 fn write_number(kind: &Kind, value: u64, text: &mut Vec<u8>) -> serde_json::Result<()> {
     let quote = matches!(kind, Kind::Int64 | Kind::Uint64).then_some(b'"');
 

@@ -27,7 +27,9 @@ pub struct UnknownField {
 }
 
 impl UnknownField {
+    /// Records an unknown field, and suggests the most similar field of `message`.
     pub fn new(name: &str, message: &MessageDescriptor) -> UnknownField {
+        // The name is echoed in a response header, so sanitize and truncate it.
         let characters =
             name.chars().map(|character| if character.is_ascii_graphic() { character } else { '?' });
         let name: String = characters.take(NAME_CHARS_MAX).collect();
@@ -64,10 +66,11 @@ pub fn to_status(fields: &[UnknownField]) -> Status {
     Status::invalid_argument(format!("unknown fields: {}", list(fields)))
 }
 
+/// Joins the first [`REPORTED_FIELDS_MAX`] names, followed by the number of the others.
 fn list(fields: &[UnknownField]) -> String {
     let mut names: Vec<String> = fields.iter().take(REPORTED_FIELDS_MAX).map(ToString::to_string).collect();
-    if let Some(more) = fields.len().checked_sub(REPORTED_FIELDS_MAX).filter(|more| *more > 0) {
-        names.push(format!("{more} more"));
+    if fields.len() > REPORTED_FIELDS_MAX {
+        names.push(format!("{} more", fields.len() - REPORTED_FIELDS_MAX));
     }
     names.join(", ")
 }

@@ -1,4 +1,4 @@
-//! RPCs over a WebSocket, for web pages and for programs without gRPC that send further requests
+//! RPCs over a WebSocket, for web pages and for clients without gRPC that send further requests
 //! while they receive responses. As with etcd's gateway, each message of the client is a request,
 //! and each response of the stream is a text message. If the call takes a single request, it uses
 //! the client's first message.
@@ -38,7 +38,7 @@ pub fn is_upgrade(headers: &HeaderMap) -> bool {
     headers.get(UPGRADE).is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// Answers the handshake and starts a task for the call, which ends with the socket.
+/// Completes the handshake and starts a task for the call, which ends with the socket.
 pub fn accept<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, mut request: Request<Body>) -> Response<Body> {
     let upgrade = hyper::upgrade::on(&mut request);
     let (mut head, _) = request.into_parts();
@@ -50,6 +50,7 @@ pub fn accept<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, mut request: Requ
     };
 
     let mut response = response.map(|()| Body::empty());
+    // Browsers send the token as a subprotocol, and require the server to select one.
     if let Some(token) = token(&head.headers) {
         head.headers.insert(AUTHORIZATION, token);
         response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
@@ -60,10 +61,13 @@ pub fn accept<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, mut request: Requ
     response
 }
 
+/// Converts the protocol list `Bearer, TOKEN` to the value of an `Authorization` header.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     let (scheme, token) = headers.get(SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?.split_once(',')?;
-    let is_bearer = scheme.trim().eq_ignore_ascii_case(BEARER);
-    is_bearer.then(|| HeaderValue::try_from(format!("{BEARER} {}", token.trim())).ok())?
+    if !scheme.trim().eq_ignore_ascii_case(BEARER) {
+        return None;
+    }
+    HeaderValue::try_from(format!("{BEARER} {}", token.trim())).ok()
 }
 
 /// Carries the call's messages until the call ends or the client closes the socket.
@@ -95,6 +99,7 @@ async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Part
                 let _ = sender.send(message.into_data()).await;
             }
             if !route.client_streaming {
+                // Dropping the sender ends the request body after its only message.
                 requests = None;
             }
         }
@@ -135,8 +140,10 @@ async fn send(body: Body, socket: &mut (impl Sink<Message> + Unpin)) -> Option<(
         kind = if is_final { Data::Text } else { Data::Continue };
     }
 
+    // The body ended without a newline, so complete the fragmented message.
     if kind == Data::Continue {
-        socket.send(fragment(Bytes::new(), kind, true)).await.ok()?;
+        let is_final = true;
+        socket.send(fragment(Bytes::new(), kind, is_final)).await.ok()?;
     }
     Some(())
 }

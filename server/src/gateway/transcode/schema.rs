@@ -11,7 +11,7 @@ pub struct Schema {
 #[derive(Debug)]
 pub(super) struct Shape {
     pub descriptor: MessageDescriptor,
-    /// The fields by number. `None` for a type that is left to the reflection library.
+    /// The fields by number. `None` for a type that is left to prost-reflect.
     pub fields: Option<Vec<Option<Field>>>,
 }
 
@@ -44,17 +44,20 @@ impl Schema {
         self.shapes[shape].fields.as_ref()?.get(number)?.as_ref()
     }
 
+    /// Adds a message type and the types that it contains. Returns its index in `shapes`.
     fn add(&mut self, message: &MessageDescriptor) -> usize {
         if let Some(existing) = self.shapes.iter().position(|shape| shape.descriptor == *message) {
             return existing;
         }
 
+        // Register the type before its fields, which may refer to it recursively.
         let index = self.shapes.len();
         self.shapes.push(Shape { descriptor: message.clone(), fields: None });
         self.shapes[index].fields = self.fields(message);
         index
     }
 
+    /// Returns a message's fields by number, or `None` if it cannot be transcoded incrementally.
     fn fields(&mut self, message: &MessageDescriptor) -> Option<Vec<Option<Field>>> {
         // These types have JSON formats of their own.
         if message.package_name() == "google.protobuf" {
@@ -88,8 +91,8 @@ impl Schema {
     }
 }
 
-/// Returns whether a field's number lies between those of a oneof to which it does not belong. prost
-/// writes a oneof at its lowest number, so the fields may then be out of order.
+/// Returns whether a field's number lies between those of a oneof to which it does not belong.
+/// prost writes a oneof at its lowest number, so the fields may then be out of order.
 fn splits_oneof(field: &FieldDescriptor) -> bool {
     let containing = field.containing_oneof();
     field.parent_message().oneofs().filter(|oneof| Some(oneof) != containing.as_ref()).any(|oneof| {

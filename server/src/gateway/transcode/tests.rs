@@ -1,4 +1,4 @@
-//! Compares the transcoder with the reflection library, for every type of response.
+//! Compares the transcoder with prost-reflect, for every type of response.
 
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, Value};
@@ -6,18 +6,19 @@ use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, Value};
 use super::*;
 use crate::gateway::frames::frame;
 
-/// Returns the next number below `bound` of a fixed sequence.
-fn pick(seed: &mut u64, bound: usize) -> usize {
+/// Returns a pseudo-random number below `bound`, from a linear congruential generator.
+fn random_below(seed: &mut u64, bound: usize) -> usize {
     *seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
     (*seed >> 33) as usize % bound
 }
 
-fn value(kind: &Kind, depth: usize, seed: &mut u64) -> Value {
-    let number = [0, 1, 2, 300, -1, i64::MIN, i64::MAX][pick(seed, 7)];
+/// Generates a value of this type, favouring boundary numbers and characters that need escaping.
+fn random_value(kind: &Kind, depth: usize, seed: &mut u64) -> Value {
+    let number = [0, 1, 2, 300, -1, i64::MIN, i64::MAX][random_below(seed, 7)];
     match kind {
-        Kind::Message(inner) => Value::Message(message(inner, depth + 1, seed)),
-        Kind::Bytes => Value::Bytes((0..=255).rev().take(pick(seed, 12).pow(2) / 2).collect()),
-        Kind::String => Value::String("a\"\n\u{1}é\\".chars().take(pick(seed, 7)).collect()),
+        Kind::Message(inner) => Value::Message(random_message(inner, depth + 1, seed)),
+        Kind::Bytes => Value::Bytes((0..=255).rev().take(random_below(seed, 12).pow(2) / 2).collect()),
+        Kind::String => Value::String("a\"\n\u{1}é\\".chars().take(random_below(seed, 7)).collect()),
         Kind::Bool => Value::Bool(number > 0),
         Kind::Enum(_) => Value::EnumNumber(number as i32),
         Kind::Int32 => Value::I32(number as i32),
@@ -28,15 +29,16 @@ fn value(kind: &Kind, depth: usize, seed: &mut u64) -> Value {
     }
 }
 
-fn message(kind: &MessageDescriptor, depth: usize, seed: &mut u64) -> DynamicMessage {
+/// Generates a message with a random subset of its fields. `depth` bounds recursive types.
+fn random_message(kind: &MessageDescriptor, depth: usize, seed: &mut u64) -> DynamicMessage {
     let mut message = DynamicMessage::new(kind.clone());
     for field in kind.fields() {
-        let count = pick(seed, 3);
+        let count = random_below(seed, 3);
         if count == 0 || depth > 5 {
             continue;
         }
 
-        let mut next = |kind: Kind| value(&kind, depth, seed);
+        let mut next = |kind: Kind| random_value(&kind, depth, seed);
         let value = match field.kind() {
             // One entry, because the library writes maps in random order.
             Kind::Message(entry) if field.is_map() => {
@@ -56,13 +58,14 @@ fn output_matches_prost_reflect_for_any_chunk_size() {
     let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).unwrap();
     let mut seed = 1;
     for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
-        let kind = method.output();
-        let messages: Vec<_> = (0..20).map(|_| message(&kind, 0, &mut seed).encode_to_vec()).collect();
+        let descriptor = method.output();
+        let messages: Vec<_> =
+            (0..20).map(|_| random_message(&descriptor, 0, &mut seed).encode_to_vec()).collect();
         let input: Vec<u8> = messages.iter().flat_map(|message| frame(message)).collect();
         let expected: String =
-            messages.iter().map(|bytes| json::write(bytes, &kind).unwrap() + "\n").collect();
+            messages.iter().map(|bytes| json::write(bytes, &descriptor).unwrap() + "\n").collect();
 
-        let mut transcoder = Transcoder::new(Arc::new(Schema::new(&kind)));
+        let mut transcoder = Transcoder::new(Arc::new(Schema::new(&descriptor)));
         for size in [1, 7, input.len()] {
             let mut text = Vec::new();
             for chunk in input.chunks(size) {
@@ -71,7 +74,12 @@ fn output_matches_prost_reflect_for_any_chunk_size() {
                     text.push(b'\n');
                 }
             }
-            assert_eq!(String::from_utf8(text).unwrap(), expected, "{} in pieces of {size}", kind.name());
+            assert_eq!(
+                String::from_utf8(text).unwrap(),
+                expected,
+                "{} in pieces of {size}",
+                descriptor.name()
+            );
         }
     }
 }
@@ -79,9 +87,10 @@ fn output_matches_prost_reflect_for_any_chunk_size() {
 #[test]
 fn responses_with_lists_are_transcoded_incrementally() {
     let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).unwrap();
-    let public = pool.all_messages().filter(|kind| kind.package_name() != "tenure.internal");
-    for kind in public.filter(|kind| kind.name().ends_with("Response")) {
-        let has_list = kind.fields().any(|field| field.is_list() && field.kind().as_message().is_some());
-        assert!(!has_list || Schema::new(&kind).shapes[0].fields.is_some(), "{}", kind.name());
+    let public = pool.all_messages().filter(|descriptor| descriptor.package_name() != "tenure.internal");
+    for descriptor in public.filter(|descriptor| descriptor.name().ends_with("Response")) {
+        let has_list =
+            descriptor.fields().any(|field| field.is_list() && field.kind().as_message().is_some());
+        assert!(!has_list || Schema::new(&descriptor).shapes[0].fields.is_some(), "{}", descriptor.name());
     }
 }
