@@ -207,7 +207,7 @@ async fn members_check_health_of_remote_instances() {
     ];
     let notes = wait_for(&mut client, &expected).await;
     assert_eq!(notes["broken"], "GET /healthz: 500 Internal Server Error");
-    assert_eq!(notes["hanging"], "no answer in 500 ms");
+    assert_eq!(notes["hanging"], "no response within 500 ms");
     assert_eq!(redirect_target.requests.load(Ordering::Relaxed), 0, "redirects are not followed");
 
     assert_every_member_reports_checks(&cluster).await;
@@ -281,6 +281,6 @@ async fn loopback_is_not_checked_by_default() {
 
     client.register(remote("local", target.address)).await.unwrap();
     let notes = wait_for(&mut client, &[("local", Health::Critical)]).await;
-    assert_eq!(notes["local"], "members do not connect to 127.0.0.1; see --check-networks");
+    assert_eq!(notes["local"], "health checks of 127.0.0.1 are not allowed; see --check-networks");
     assert_eq!(target.requests.load(Ordering::Relaxed), 0);
 }

@@ -319,15 +319,15 @@ fn unparsable_flags_exit_with_code_2() {
         ("--max-txn-ops 0", "invalid value \"0\" for --max-txn-ops: 0 is not in 1..=4294967295"),
         (
             "--max-txn-ops x",
-            "invalid value \"x\" for --max-txn-ops: it must be a whole number within the allowed range",
+            "invalid value \"x\" for --max-txn-ops: expected a whole number within the allowed range",
         ),
         ("--bcrypt-cost 3", "invalid value \"3\" for --bcrypt-cost: 3 is not in 4..=31"),
         ("--runtime-threads 0", "invalid value \"0\" for --runtime-threads: 0 is not in 1..=256"),
         (
             "--initial-cluster-state foo",
-            "invalid value \"foo\" for --initial-cluster-state: it must be new or existing",
+            "invalid value \"foo\" for --initial-cluster-state: expected new or existing",
         ),
-        ("--log-format xml", "invalid value \"xml\" for --log-format: it must be json or console"),
+        ("--log-format xml", "invalid value \"xml\" for --log-format: expected json or console"),
         (
             "--heartbeat-interval 1x",
             "invalid value \"1x\" for --heartbeat-interval: expected a number of milliseconds such as 100",

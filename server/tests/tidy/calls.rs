@@ -18,7 +18,7 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
             "server/src/metrics/",
             "server/disk/src/",
             "server/src/raft/network.rs",
-            "server/sim/src/trio.rs",
+            "server/sim/src/cluster.rs",
             "server/sim/src/member.rs",
             "server/sim/src/main.rs",
             "server/sim/src/time.rs",

@@ -328,7 +328,7 @@ fn show_includes_the_latest_remote_check() {
         }
     };
 
-    let reason = "members do not connect to 127.0.0.1; see --check-networks";
+    let reason = "health checks of 127.0.0.1 are not allowed; see --check-networks";
     assert_eq!((&check["health"], &check["reason"]), (&"critical".into(), &reason.into()), "{check}");
     let table = run_ok(&["show", "db", "--endpoints", &endpoint]);
     assert!(table.contains("LATEST-CHECK") && table.contains(&format!("critical: {reason}, ")), "{table}");

@@ -91,7 +91,7 @@ fn member_list_and_status_report_each_member() {
     let output = tenure(&["endpoint", "status", "--endpoints", &format!("{endpoint},{unreachable}")]);
     let table = String::from_utf8(output.stdout).unwrap();
     assert_eq!(output.status.code(), Some(3));
-    assert!(table.contains("leader") && table.contains("does not answer"), "{table}");
+    assert!(table.contains("leader") && table.contains("unreachable"), "{table}");
     cluster.stop();
 }
 

@@ -221,7 +221,7 @@ fn late_waiter_with_earlier_position_is_not_skipped() {
             state.step(late);
         }
 
-        // Another write raises the revision, so that the other client gets a later place.
+        // Another write raises the revision, so that the other client gets a later position.
         state.prepare(|store| async move {
             let put = PutRequest { key: b"elsewhere"[..].into(), ..PutRequest::default() };
             let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];

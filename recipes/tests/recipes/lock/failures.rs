@@ -1,4 +1,4 @@
-//! Failures that other lock services have had. The numbers are those in
+//! Failures that other lock services have had. They are listed in
 //! docs/internals/known-failures.md.
 
 use std::collections::BTreeMap;

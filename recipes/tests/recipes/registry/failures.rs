@@ -1,5 +1,5 @@
-//! Tests of the registry on a server in memory, one for each failure of other registries. R1 to R17
-//! are their numbers in docs/internals/known-failures.md.
+//! Tests of the registry on a server in memory, one for each failure of other registries.
+//! They are listed in docs/internals/known-failures.md.
 
 use std::sync::atomic::Ordering;
 

@@ -93,12 +93,12 @@ fn install_drops_pending_writes() {
     let (store, _dir) = new_store_with(gate.observer());
     let held = gate.hold(&store, put(1));
     store.write(vec![put(2)], applied(2)).unwrap();
-    let settled = store.settled();
+    let drained = store.settled();
 
     let mut installer = store.begin_install().unwrap();
     installer.record(record_id(101), record(101)).unwrap();
     installer.finish(applied(500)).unwrap();
-    block_on(settled).unwrap();
+    block_on(drained).unwrap();
     assert_eq!(revisions(&store), [101]);
 
     drop(held);

@@ -659,7 +659,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn single_leader_matches_model(steps in prop::collection::vec(step(), 1..150)) {
+    fn lessor_matches_model_under_single_leader(steps in prop::collection::vec(step(), 1..150)) {
         compare_with_model(steps);
     }
 
