@@ -320,8 +320,8 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
 
         let put = PutRequest { key: request.key.clone().into(), value, lease, ..PutRequest::default() };
         let written = self.conditional_txn(request, Operation::RequestPut(put)).await;
-        if lease != 0 && !written.as_ref().is_ok_and(|written| written.succeeded) {
-            // Revoke the lease of a failed write. If that fails too, the lease expires.
+        if lease != 0 && was_rejected(&written) {
+            // If this fails too, the lease expires.
             let revoke = LeaseRevokeRequest { id: lease };
             let _ = self.unary::<LeaseRevokeResponse>(REVOKE, &revoke).await;
         }
@@ -394,6 +394,18 @@ fn with_etag(mut response: Response<Body>, revision: i64) -> Response<Body> {
 }
 
 const PRECONDITION_FAILED: &str = "the key does not satisfy If-Match or If-None-Match; nothing was changed\n";
+
+/// Returns whether a write certainly had no effect. After an unknown outcome, revoking its lease
+/// could delete the key, leaving neither the old value nor the new one.
+fn was_rejected(result: &Result<TxnResponse, Status>) -> bool {
+    match result {
+        Ok(response) => !response.succeeded,
+        Err(status) => !matches!(
+            status.code(),
+            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown | Code::Internal
+        ),
+    }
+}
 
 /// Returns status 412, with the key's current ETag if the key exists.
 fn condition_failed(txn: &TxnResponse) -> Response<Body> {
