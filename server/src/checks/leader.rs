@@ -176,6 +176,9 @@ impl<'a> LeaderState<'a> {
             let task = self.watch_tasks.spawn(offload::run(offload::Lane::Bulk, task));
             self.watched_services.insert(service, task);
         }
+
+        // The set keeps aborted tasks until they are joined.
+        while self.watch_tasks.try_join_next().is_some() {}
         Ok(())
     }
 

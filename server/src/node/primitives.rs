@@ -294,15 +294,23 @@ impl LocalStore {
         Ok(response)
     }
 
-    /// Returns false if no key has this prefix in the state that this member has applied. Gives up,
-    /// and returns true, after many deleted keys.
+    /// Returns false if this member's state certainly has no key with this prefix.
     pub(super) fn has_keys_below(&self, prefix: &[u8]) -> bool {
+        self.prefix_exists(prefix).unwrap_or(true)
+    }
+
+    /// Returns whether a key has this prefix in this member's state, or `None` if too many deleted
+    /// keys would have to be skipped.
+    pub(super) fn prefix_exists(&self, prefix: &[u8]) -> Option<bool> {
         let interval = Interval::new(prefix, &prefix_end(prefix));
         let machine = self.node.view.machine();
-        let mut histories = machine.index().range(&interval).enumerate();
-        histories.any(|(walked, (_, history))| {
-            walked == DELETED_KEYS_MAX || history.at(machine.revision()).is_some()
-        })
+        let mut histories = machine.index().range(&interval);
+
+        let exists = histories
+            .by_ref()
+            .take(DELETED_KEYS_MAX)
+            .any(|(_, history)| history.at(machine.revision()).is_some());
+        (exists || histories.next().is_none()).then_some(exists)
     }
 
     /// Converts the error of a write. Without a response its outcome is unknown, unless it was

@@ -43,7 +43,7 @@ fn affected(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
 
     // A lookup in the local index rules out checks that would find nothing to do.
     let may_apply = |service: &str, check: ServiceCheck| match check.needs(&root, service) {
-        Some((prefix, must_exist)) => store.has_keys_below(&prefix) == must_exist,
+        Some((prefix, must_exist)) => store.prefix_exists(&prefix).is_none_or(|exists| exists == must_exist),
         None => true,
     };
 

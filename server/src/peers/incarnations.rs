@@ -133,7 +133,9 @@ impl Incarnations {
 
             let before = known.len();
             if conflicts.is_empty() {
-                known.extend(peer_table.iter().take(ENTRIES_MAX.saturating_sub(before)));
+                let unknown: Vec<_> =
+                    peer_table.iter().filter(|(member, _)| !known.contains_key(member)).collect();
+                known.extend(unknown.into_iter().take(ENTRIES_MAX.saturating_sub(before)));
             }
             known.len() > before
         });
@@ -216,6 +218,7 @@ mod tests {
     #[test]
     fn table_is_bounded_and_drops_removed_members() {
         let member = member_one(Stage::Admitted);
+        assert_eq!(member.merge(PEER, &(3..200).map(|id| (id, id)).collect()), Ok(()));
         assert_eq!(member.merge(PEER, &(3..1_000).map(|id| (id, id)).collect()), Ok(()));
         assert_eq!(member.shared().len(), ENTRIES_MAX);
 
