@@ -206,7 +206,7 @@ func TestRestoreRestartsObserversAndEndsWatchesAndGrants(t *testing.T) {
 	eventually(t, "the new leader is observed", func() bool { return next(t, events).Leader.ID == "present" })
 }
 
-func TestLimitedUserOutlastsItsToken(t *testing.T) {
+func TestLimitedUserReauthenticatesAfterTokenExpiry(t *testing.T) {
 	server := start(t, "--auth-token-ttl=1", "--bcrypt-cost=4")
 	server.cli("user", "add", "root:example", "--role", "root")
 	server.cli("user", "add", "app:example", "--role", "app:readwrite:/app/")

@@ -47,7 +47,7 @@ func TestRunOutlastsAFullQuotaOrQueue(t *testing.T) {
 	}
 }
 
-func TestDrainOutlastsTheRecord(t *testing.T) {
+func TestDrainSurvivesRegisteringAgain(t *testing.T) {
 	var removed atomic.Bool
 	var registrations, restores atomic.Int32
 	health, restored := make(chan wire.Health, 10), make(chan error, 10)
@@ -112,7 +112,7 @@ func TestHeartbeatsAdaptToASlowLink(t *testing.T) {
 	}
 }
 
-func TestLossNamesTheLastRefusal(t *testing.T) {
+func TestLossReasonIncludesLastRenewalError(t *testing.T) {
 	var cut atomic.Bool
 	db := connect(t, tenuretest.New(t).Endpoint(), tenure.TTL(3*time.Second), intercept("/Beat", func(exchange) error {
 		if cut.Swap(true) {

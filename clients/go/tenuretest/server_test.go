@@ -9,7 +9,7 @@ import (
 	"example.org/tenure.git/clients/go/tenuretest"
 )
 
-func TestALockIsLostWhenTimePasses(t *testing.T) {
+func TestLockIsLostWhenFakeClockAdvances(t *testing.T) {
 	server := tenuretest.New(t)
 	db, err := tenure.Open(server.Endpoint())
 	if err != nil {

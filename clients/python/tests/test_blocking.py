@@ -87,7 +87,7 @@ def test_election(db, name):
     assert election.leader() is None
 
 
-def test_run_leads_again_and_again(db, name):
+def test_run_campaigns_again_after_each_term(db, name):
     epochs = []
 
     def lead(term):

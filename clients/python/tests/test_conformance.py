@@ -163,7 +163,7 @@ ALONE = [case for case in CASES if not needs_members(case)]
 
 
 @pytest.mark.parametrize("case", ALONE, ids=[case["name"] for case in ALONE])
-def test_the_fake_server_behaves_the_same(case):
+def test_fake_server_passes_conformance_case(case):
     with FakeServer() as server:
 
         def faults(verb, name, *words):

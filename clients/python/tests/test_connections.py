@@ -82,7 +82,7 @@ def test_an_idle_watch_survives_a_compaction(proxy, other, name):
         assert take(changes).pair.text == "after"
 
 
-def test_a_list_is_of_one_revision_and_returns_it(proxy, other, name):
+def test_list_reads_one_revision_and_returns_it(proxy, other, name):
     for start in range(0, 1200, 100):
         other.kv.txn(then=[Put(f"{name}/{number:04}", "old") for number in range(start, start + 100)])
 

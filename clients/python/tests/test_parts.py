@@ -7,7 +7,7 @@ from tenure._kv import end_of_prefix
 from tenure._options import Address
 
 
-def test_a_holder_stops_before_the_server_lets_go():
+def test_holder_stops_before_its_session_expires():
     deadline = Deadline.confirmed(15, 1000, 1000.003)
     assert deadline.stop_at == pytest.approx(1014.05)
     assert deadline.beat_at(0.5) == pytest.approx(1005)
@@ -17,7 +17,7 @@ def test_a_holder_stops_before_the_server_lets_go():
             assert deadline.beat_at(1) < deadline.stop_at < deadline.end_at
 
 
-def test_a_late_answer_to_an_early_renewal_changes_nothing():
+def test_late_response_to_an_older_renewal_is_ignored():
     deadline = Deadline.confirmed(15, 0, 0).renewed(15, 5, 5.004)
     assert deadline.renewed(15, 0.1, 5.1) == deadline
 

@@ -71,7 +71,7 @@ def test_run_ends_on_a_final_refusal_or_after_its_wait(db, name, script, reason,
         election.run(lambda _: election.stop(), wait=wait)
 
 
-def test_a_drain_outlasts_the_record(db, name, script, caplog):
+def test_drain_survives_registering_again(db, name, script, caplog):
     with db.register(name, port=1) as me:
         me.drain()
         script.responses["/v1/registry/register"] = [full()]
@@ -95,7 +95,7 @@ def test_heartbeats_adapt_to_a_slow_link(db, name, script):
         script.round_trip = 0
 
 
-def test_a_loss_names_the_last_refusal(endpoints, name, script):
+def test_loss_reason_includes_the_last_renewal_error(endpoints, name, script):
     script.responses["/v1/sessions/beat"] = [Refused("authentication failed")] + [Fault("cut", True)] * 500
     text = "no renewal was confirmed in time: authentication failed"
     with Client(endpoints, ttl=3) as db, pytest.raises(Lost, match=text), db.lock(name) as held:

@@ -11,7 +11,7 @@ from tenure._check import Check
 from tenure.testing import FakeServer
 
 
-def test_a_lock_is_lost_when_time_passes():
+def test_lock_is_lost_when_the_fake_clock_advances():
     with FakeServer() as server, Client(server.endpoint) as db:
         with pytest.raises(Lost), db.lock("jobs/nightly") as held:
             held.kv.put("step", "1")
@@ -24,7 +24,7 @@ def test_a_lock_is_lost_when_time_passes():
             assert later.token > held.token
 
 
-def test_an_instance_gets_work_while_its_check_passes():
+def test_instance_is_routable_while_its_check_passes():
     answers = [ValueError("no database")]
 
     def ask():
@@ -79,7 +79,7 @@ def test_a_check_that_hangs_is_not_called_again_before_it_ends():
     asyncio.run(run())
 
 
-def test_keys_end_with_their_time():
+def test_keys_expire_after_their_ttl():
     with FakeServer() as server, Client(server.endpoint) as db:
         db.kv.put("a", "1", ttl=30)
         assert db.kv.get("a").text == "1"
@@ -87,7 +87,7 @@ def test_keys_end_with_their_time():
         assert db.kv.get("a") is None
 
 
-def test_an_operator_asks_for_a_lock_and_deposes_a_leader():
+def test_operator_can_request_release_and_depose_leader():
     with FakeServer() as server, Client(server.endpoint) as db:
         held = db.lock("job").acquire()
         held.on_release_requested(lambda _: server.depose("main", "drill"))
