@@ -59,7 +59,7 @@ impl TlsFlags {
     pub(crate) fn read(&self) -> Result<Option<Arc<ClientConfig>>, String> {
         let Some(cacert) = &self.cacert else { return Ok(None) };
         let mut roots = RootCertStore::empty();
-        for ca in certificates(cacert)? {
+        for ca in read_certificates(cacert)? {
             roots.add(ca).map_err(|error| file_error(cacert, &error))?;
         }
 
@@ -71,7 +71,7 @@ impl TlsFlags {
             (Some(cert), Some(key)) => {
                 let private_key =
                     PrivateKeyDer::from_pem_file(key).map_err(|error| file_error(key, &error))?;
-                let result = config.with_client_auth_cert(certificates(cert)?, private_key);
+                let result = config.with_client_auth_cert(read_certificates(cert)?, private_key);
                 result.map_err(|error| file_error(cert, &error))?
             }
             _ => config.with_no_client_auth(),
@@ -111,7 +111,7 @@ impl Access {
 }
 
 /// Reads all certificates in a PEM file. Fails if there is none.
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
     match parsed {
         Ok(parsed) if parsed.is_empty() => Err(file_error(path, &"no certificate found")),

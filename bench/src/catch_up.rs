@@ -92,7 +92,7 @@ impl CatchUp {
             Metric::higher("writes before", "/s", rate_before),
             Metric::higher("writes without it", "/s", rate_degraded),
             Metric::neutral("missed writes", "", missed as f64),
-            Metric::lower("peak RSS of the others", "MiB", self.peak_rss(cluster, follower)?),
+            Metric::lower("peak RSS of the others", "MiB", self.peak_rss_of_others(cluster, follower)?),
         ];
 
         if missed < self.writes && !session.stop.is_set() {
@@ -121,7 +121,7 @@ impl CatchUp {
     }
 
     /// Returns the summed peak RSS of all members except the follower, in MiB.
-    fn peak_rss(&self, cluster: &Cluster, follower: usize) -> Result<f64, Failure> {
+    fn peak_rss_of_others(&self, cluster: &Cluster, follower: usize) -> Result<f64, Failure> {
         let mut others = cluster.process_ids();
         others.remove(follower);
         Ok(Sample::of(&others)?.peak_rss_bytes as f64 / MIB)

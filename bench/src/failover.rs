@@ -26,7 +26,7 @@ use crate::usage::Meter;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time for which a cluster is still observed after it has recovered, because another election may
 /// follow.
-const SETTLE_TIME: Duration = Duration::from_secs(2);
+const OBSERVATION_TIME: Duration = Duration::from_secs(2);
 
 pub(crate) struct Failover {
     /// Number of leaders to kill, one after another.
@@ -62,7 +62,7 @@ impl Failover {
 
         let mut rounds = Vec::new();
         while rounds.len() < self.rounds as usize && !session.stop.is_set() {
-            rounds.push(self.round(cluster, session, &stats).await?);
+            rounds.push(self.run_round(cluster, session, &stats).await?);
             bar.add(1);
         }
         drop((bar, probes));
@@ -82,7 +82,7 @@ impl Failover {
     }
 
     /// Kills the leader, measures the outage, then restarts the member and lets it catch up.
-    async fn round(
+    async fn run_round(
         &self,
         cluster: &mut Cluster,
         session: &Session,
@@ -98,7 +98,7 @@ impl Failover {
         cluster.stop_member(leader, Signal::KILL).await;
         self.wait_until_serving(stats, &survivors, Instant::now()).await?;
         tokio::select! {
-            () = sleep(SETTLE_TIME) => {}
+            () = sleep(OBSERVATION_TIME) => {}
             () = session.stop.wait() => {}
         }
 

@@ -189,7 +189,7 @@ impl CommonFlags {
 impl Command {
     /// Splits a single workload's flags into the common ones and its own. Returns other commands as
     /// the error.
-    pub(crate) fn into_single(self) -> Result<(CommonFlags, Workload), ComparisonCommand> {
+    pub(crate) fn into_workload(self) -> Result<(CommonFlags, Workload), ComparisonCommand> {
         Ok(match self {
             Self::Put(flags) => (flags.common, Workload::Put(flags.workload)),
             Self::Range(flags) => (flags.common, Workload::Range(flags.workload)),
@@ -253,7 +253,7 @@ mod tests {
             "login",
         ] {
             let flags = Flags::try_parse_from(["tenure-bench", name]).unwrap();
-            let (common, _) = flags.command.into_single().ok().unwrap();
+            let (common, _) = flags.command.into_workload().ok().unwrap();
             assert_eq!((common.clients, common.data.value_size), (64, 256));
         }
 

@@ -75,7 +75,7 @@ const EXIT_NOT_RUN: u8 = 2;
 fn main() -> ExitCode {
     child::kill_all_on_panic();
 
-    let result = match Flags::parse().command.into_single() {
+    let result = match Flags::parse().command.into_workload() {
         Ok((common, workload)) => {
             runtime(common.threads).and_then(|rt| rt.block_on(run_workload(&common, &workload)))
         }

@@ -34,7 +34,7 @@ const KINDS: [(Kind, &str); 2] = [(Kind::Put, "put"), (Kind::Get, "get")];
 /// The responses of one member, or of all members together, to one kind of call.
 #[derive(Clone, Copy, Debug)]
 struct GapTracker {
-    last: Instant,
+    last_success: Instant,
     longest: Duration,
     /// Send time of the latest successful call.
     sent: Option<Instant>,
@@ -49,19 +49,19 @@ pub(crate) struct ProbeStats {
 
 impl GapTracker {
     fn new(now: Instant) -> Self {
-        Self { last: now, longest: Duration::ZERO, sent: None }
+        Self { last_success: now, longest: Duration::ZERO, sent: None }
     }
 
     /// Records a successful call that was sent at `sent`, which ends the current gap.
     fn record(&mut self, sent: Instant, now: Instant) {
         self.longest = self.longest(now);
-        self.last = now;
+        self.last_success = now;
         self.sent = self.sent.max(Some(sent));
     }
 
     /// Returns the longest gap between successes, including the one that is still open at `now`.
     fn longest(&self, now: Instant) -> Duration {
-        self.longest.max(now.saturating_duration_since(self.last))
+        self.longest.max(now.saturating_duration_since(self.last_success))
     }
 }
 

@@ -40,7 +40,7 @@ use crate::offload::{self, Lane};
 use crate::raft::{Leadership, View};
 use crate::transport::net;
 use directory::{Directory, Target};
-use message::{Code, NS, Owner, Query, Response, SOA, Section, TXT, encode_txt, name};
+use message::{Code, NS, Owner, Query, Response, SOA, Section, TXT, encode_name, encode_txt};
 use names::Subject;
 
 /// Time that clients may cache an answer about a service, in seconds.
@@ -313,7 +313,7 @@ impl Dns {
     /// Encodes the name `label.DOMAIN`.
     fn name_of(&self, label: &str) -> Vec<u8> {
         let labels = std::iter::once(label).chain(self.settings.domain.iter().map(String::as_str));
-        name(labels).expect("the domain's length was checked")
+        encode_name(labels).expect("the domain's length was checked")
     }
 
     /// Returns the data of the SOA record.

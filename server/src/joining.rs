@@ -100,7 +100,7 @@ pub async fn resolve_identity(
     let others: Vec<Vec<String>> = others.map(|(_, urls)| url_strings(urls)).collect();
 
     if state == ClusterState::New {
-        let identity = bootstrap.founder();
+        let identity = bootstrap.founder_identity();
         check_new(&identity, &describe_all(&others, net, timeout).await)?;
         return Ok(identity);
     }
@@ -161,7 +161,7 @@ fn check_cluster(expected: ClusterId, response: &ClusterDescription) -> Result<(
     Err(Error::AnotherCluster {
         found: ClusterId(response.cluster),
         expected,
-        urls: addresses(&response.members),
+        urls: joined_peer_urls(&response.members),
     })
 }
 
@@ -190,15 +190,15 @@ fn check_unknown(
 /// belongs to its peer URLs.
 fn assigned_identity(bootstrap: &Bootstrap, responses: &[ClusterDescription]) -> Result<Identity, Error> {
     // The member that has applied the most entries has the newest list of members.
-    let Some(cluster) = running(responses).max_by_key(|response| response.applied) else {
+    let Some(cluster) = founded_clusters(responses).max_by_key(|response| response.applied) else {
         let others = bootstrap.members.iter().filter(|(other, _)| **other != bootstrap.name);
         return Err(Error::NoResponse {
             urls: comma_separated(others.flat_map(|(_, urls)| url_strings(urls))),
         });
     };
 
-    let urls = addresses(&cluster.members);
-    if let Some(other) = running(responses).find(|response| response.cluster != cluster.cluster) {
+    let urls = joined_peer_urls(&cluster.members);
+    if let Some(other) = founded_clusters(responses).find(|response| response.cluster != cluster.cluster) {
         let found = ClusterId(cluster.cluster);
         let expected = ClusterId(other.cluster);
         return Err(Error::AnotherCluster { found, expected, urls });
@@ -252,7 +252,7 @@ fn listed_members(bootstrap: &Bootstrap, cluster: &ClusterDescription) -> BTreeM
 
     for member in &cluster.members {
         let (matching, others): (Vec<Url>, Vec<Url>) =
-            unnamed.into_iter().partition(|url| is_among(url, &member.peer_urls));
+            unnamed.into_iter().partition(|url| is_listed_in(url, &member.peer_urls));
         unnamed = others;
         if !matching.is_empty() {
             // A name with a line break cannot collide with one from the flags.
@@ -266,12 +266,12 @@ fn listed_members(bootstrap: &Bootstrap, cluster: &ClusterDescription) -> BTreeM
     listed
 }
 
-fn is_among(url: &Url, peer_urls: &[String]) -> bool {
+fn is_listed_in(url: &Url, peer_urls: &[String]) -> bool {
     peer_urls.iter().filter_map(|other| Url::peer(other).ok()).any(|other| other.same_address(url))
 }
 
 /// Returns the responses that describe a cluster that was already founded.
-fn running(responses: &[ClusterDescription]) -> impl Iterator<Item = &ClusterDescription> {
+fn founded_clusters(responses: &[ClusterDescription]) -> impl Iterator<Item = &ClusterDescription> {
     responses.iter().filter(|response| !response.members.is_empty())
 }
 
@@ -287,7 +287,7 @@ fn url_strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(ToString::to_string).collect()
 }
 
-fn addresses(members: &[StoredMember]) -> String {
+fn joined_peer_urls(members: &[StoredMember]) -> String {
     comma_separated(members.iter().flat_map(|member| member.peer_urls.iter().cloned()))
 }
 
@@ -412,7 +412,7 @@ mod tests {
     #[test]
     fn bootstrap_refuses_known_removed_and_foreign_members() {
         let flags = bootstrap("a", &[("a", A), ("b", B)], "t");
-        let identity = flags.founder();
+        let identity = flags.founder_identity();
         let [local_id, other] = ["a", "b"].map(|name| flags.member_ids()[name].0);
         let cluster = identity.cluster.0;
         let running =

@@ -122,7 +122,7 @@ impl FatalLogger {
             let reason = panic.payload_as_str().unwrap_or("non-string panic payload");
             let location = panic
                 .location()
-                .map(|location| format!("{}:{}", last_two_parts(location.file()), location.line()));
+                .map(|location| format!("{}:{}", short_source_path(location.file()), location.line()));
             let thread = std::thread::current().name().unwrap_or("unnamed").to_owned();
             let backtrace = Backtrace::capture();
 
@@ -271,7 +271,7 @@ where
 
         write!(writer, r#"{{"level":"{}","ts":"{timestamp}""#, level_name(*metadata.level()))?;
         if let (Some(file), Some(line)) = (metadata.file(), metadata.line()) {
-            write!(writer, r#","caller":{}"#, quoted(&format!("{}:{line}", last_two_parts(file))))?;
+            write!(writer, r#","caller":{}"#, quoted(&format!("{}:{line}", short_source_path(file))))?;
         }
         writeln!(writer, r#","msg":{}{}}}"#, quoted(&fields.message), fields.rest)
     }
@@ -333,7 +333,7 @@ fn quoted(text: &str) -> String {
 }
 
 /// Shortens `server/src/node/lease.rs` to `node/lease.rs`, which is enough to find the line.
-fn last_two_parts(file: &str) -> &str {
+fn short_source_path(file: &str) -> &str {
     file.rmatch_indices('/').nth(1).map_or(file, |(slash, _)| &file[slash + 1..])
 }
 

@@ -141,8 +141,8 @@ const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(200);
 const RECIPES: Recipes = &[
     Recipe {
         kind: "election",
-        affected: reconciler::names_with_deletions,
-        item_of: reconciler::name,
+        items_for_events: reconciler::names_with_deletions,
+        item_for_key: reconciler::name,
         reconcile: |store, name| {
             Box::pin(async move { election::reconcile(&store, &Root::server(), &name).await })
         },
@@ -151,8 +151,8 @@ const RECIPES: Recipes = &[
     tracking::RECIPE,
     Recipe {
         kind: "lock",
-        affected: reconciler::names_with_deletions,
-        item_of: reconciler::name,
+        items_for_events: reconciler::names_with_deletions,
+        item_for_key: reconciler::name,
         reconcile: |store, name| {
             Box::pin(async move { lock::reconcile(&store, &Root::server(), &name, store.unix_ms()).await })
         },
@@ -401,7 +401,7 @@ impl Node {
         self.watches.stop();
         self.tasks.shutdown().await;
         self.consensus.stop().await;
-        if let Err(fatal) = self.view.store().settled().await {
+        if let Err(fatal) = self.view.store().drained().await {
             tracing::warn!(%fatal, "cannot flush the last writes to the store; they will be replayed from the log");
         }
     }

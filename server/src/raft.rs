@@ -393,7 +393,7 @@ impl Consensus {
         let mut leadership = self.leadership.clone();
         tokio::select! {
             biased;
-            () = self.acks.quorum(voters, term, read) => Ok(index.index()),
+            () = self.acks.wait_for_quorum(voters, term, read) => Ok(index.index()),
             _ = leadership.wait_for(|state| !state.is_leader || state.term != term) => Err(Unavailable::LeaderChanged),
         }
     }

@@ -328,9 +328,9 @@ fn stopped_early(signal: std::io::Result<&str>) -> Result<(), Error> {
 async fn wait_for_fatal_error(node: &Node) -> Error {
     tokio::select! {
         biased;
-        () = node.members.expelled() => joining::Error::AlreadyBootstrapped(node.peers.local_id()).into(),
+        () = node.members.wait_for_incarnation_conflict() => joining::Error::AlreadyBootstrapped(node.peers.local_id()).into(),
         () = node.members.removed() => Error::Removed(node.peers.local_id()),
-        failure = failure(node) => Error::Failed(failure),
+        failure = wait_for_consensus_failure(node) => Error::Failed(failure),
     }
 }
 
@@ -348,7 +348,7 @@ async fn signal() -> std::io::Result<&'static str> {
 
 /// Waits until consensus on this member fails, for example because of its disk, and returns the
 /// reason.
-async fn failure(node: &Node) -> String {
+async fn wait_for_consensus_failure(node: &Node) -> String {
     loop {
         if let Some(failure) = node.consensus.failure() {
             return failure;

@@ -33,7 +33,7 @@ async fn every_job_completes_and_is_measured() {
 }
 
 #[tokio::test]
-async fn sides_alternate_and_get_a_ratio() {
+async fn compared_servers_alternate_and_ratio_is_reported() {
     let server = server_command();
     let flags = "--jobs large-values --members 3 --rounds 2 --name-a one --name-b two";
     let (code, report, stderr) = run(flags, &[&server, &server]).await;
@@ -46,7 +46,7 @@ async fn sides_alternate_and_get_a_ratio() {
 }
 
 #[tokio::test]
-async fn lost_lease_and_elections_fail_the_run() {
+async fn run_fails_on_lost_lease_and_leader_change() {
     let server = format!("{SERVE_UNSTABLE}=1 {}", server_command());
     let (code, report, stderr) = run("--jobs large-values", &[&server]).await;
 
@@ -57,7 +57,7 @@ async fn lost_lease_and_elections_fail_the_run() {
 }
 
 #[tokio::test]
-async fn rejected_job_has_no_time() {
+async fn rejected_job_fails_without_reporting_a_duration() {
     let server = format!("{} --max-request-bytes 100000", tenured());
     let (code, report, stderr) = run("--jobs large-values", &[&server]).await;
 
@@ -67,7 +67,7 @@ async fn rejected_job_has_no_time() {
 }
 
 #[tokio::test]
-async fn limits_end_a_job() {
+async fn job_is_aborted_at_memory_or_time_limit() {
     for (flag, value) in [("--memory-cap", "1KiB"), ("--time-limit", "1s")] {
         let (code, _, stderr) = run(&format!("--jobs mass-expiry {flag} {value}"), &[&tenured()]).await;
         assert_eq!(code, 1, "{stderr}");

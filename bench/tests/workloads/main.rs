@@ -84,7 +84,7 @@ async fn range_fails_if_keys_are_missing() {
 }
 
 #[tokio::test]
-async fn swaps_succeed_on_own_keys_and_race_on_shared_ones() {
+async fn compare_and_swap_conflicts_only_on_shared_keys() {
     let (_, code, report, stderr) = run("txn --total 400 --clients 8", Faults::default()).await;
     assert_eq!((code, &report["kinds"]["swapped"]["count"]), (0, &400.into()), "{stderr}");
 

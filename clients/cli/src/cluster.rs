@@ -67,9 +67,13 @@ impl Cluster {
         let (sender, mut events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let mut members = BTreeMap::new();
         for number in 0..self.members {
-            let member =
-                Member::start(&self.program(), &name(number), self.arguments(number), sender.clone())?;
-            members.insert(name(number), member);
+            let member = Member::start(
+                &self.server_binary(),
+                &member_name(number),
+                self.arguments(number),
+                sender.clone(),
+            )?;
+            members.insert(member_name(number), member);
         }
 
         let mut running = RunningMembers { members, colours: std::io::stdout().is_terminal() };
@@ -109,7 +113,8 @@ impl Cluster {
 
         let expected: BTreeSet<String> = (0..self.members).map(|number| self.peer_url(number)).collect();
         for number in 0..MEMBERS_MAX {
-            let identity = data_dir::identity_at(&self.dir.join(name(number))).map_err(Failure::failed)?;
+            let identity =
+                data_dir::identity_at(&self.dir.join(member_name(number))).map_err(Failure::failed)?;
             let Some(identity) = identity else { continue };
             let found: BTreeSet<String> = identity.first_members.into_values().flatten().collect();
             if found != expected {
@@ -141,7 +146,7 @@ impl Cluster {
     }
 
     /// Returns the server binary: `--tenured`, else the one next to this binary, else from `PATH`.
-    fn program(&self) -> PathBuf {
+    fn server_binary(&self) -> PathBuf {
         let sibling = || {
             let path = std::env::current_exe().ok()?.with_file_name("tenured");
             path.is_file().then_some(path)
@@ -165,12 +170,13 @@ impl Cluster {
     fn arguments(&self, number: u16) -> Vec<String> {
         let client = self.client_url(number);
         let peer = self.peer_url(number);
-        let members: Vec<String> =
-            (0..self.members).map(|other| format!("{}={}", name(other), self.peer_url(other))).collect();
-        let data_dir = self.dir.join(name(number)).display().to_string();
+        let members: Vec<String> = (0..self.members)
+            .map(|other| format!("{}={}", member_name(other), self.peer_url(other)))
+            .collect();
+        let data_dir = self.dir.join(member_name(number)).display().to_string();
 
         let flags = [
-            ("--name", name(number)),
+            ("--name", member_name(number)),
             ("--data-dir", data_dir),
             ("--listen-client-urls", client.clone()),
             ("--advertise-client-urls", client),
@@ -286,7 +292,7 @@ fn restart_hint(peer_urls: &BTreeSet<String>, dir: &Path) -> String {
     }
 }
 
-fn name(number: u16) -> String {
+fn member_name(number: u16) -> String {
     format!("m{}", number + 1)
 }
 

@@ -108,9 +108,9 @@ impl Failure {
     pub fn from_backup_error(path: &std::path::Path, error: &backup::Error) -> Failure {
         use tenure_disk::backup::ReadError;
         let kind = match error {
-            backup::Error::Read(ReadError::Foreign | ReadError::Damaged { .. }) => Kind::Damaged,
+            backup::Error::Read(ReadError::NotABackup | ReadError::Damaged { .. }) => Kind::Damaged,
             backup::Error::Read(ReadError::Io { .. })
-            | backup::Error::Unknown(_)
+            | backup::Error::Unsupported(_)
             | backup::Error::Changed => Kind::Failed,
         };
         Failure::new(kind, format!("cannot use the backup {}: {error}", path.display()))

@@ -197,8 +197,8 @@ fn election_row(election: &Election) -> Vec<String> {
     let waiting = election.candidates.to_string();
     match election.term.as_ref().filter(|_| !election.vacant) {
         Some(term) => {
-            let leader = leader(term);
-            let value = value(term);
+            let leader = leader_id(term);
+            let value = leader_value(term);
             vec![
                 election.name.clone(),
                 term.epoch.to_string(),
@@ -213,12 +213,12 @@ fn election_row(election: &Election) -> Vec<String> {
 }
 
 /// Returns the candidate ID of the term's leader, or `?` if it is unknown.
-pub fn leader(term: &ElectionTerm) -> String {
+pub fn leader_id(term: &ElectionTerm) -> String {
     term.leader.as_ref().map_or_else(|| "?".into(), |leader| leader.id.clone())
 }
 
 /// Returns the value that the leader proclaimed last, or else the value of its candidacy.
-pub fn value(term: &ElectionTerm) -> String {
+pub fn leader_value(term: &ElectionTerm) -> String {
     let initial_value = term.leader.as_ref().map(|leader| leader.value.clone()).unwrap_or_default();
     if term.seq > 0 { term.value.clone() } else { initial_value }
 }
@@ -227,8 +227,8 @@ pub fn term_json(term: &ElectionTerm) -> Value {
     json!({
         "epoch": term.epoch,
         "token": term.token,
-        "leader": leader(term),
-        "value": value(term),
+        "leader": leader_id(term),
+        "value": leader_value(term),
         "end": term.end().as_str_name(),
         "endRevision": term.end_revision,
         "note": term.note,

@@ -71,7 +71,7 @@ use clap_complete::Shell;
 
 use crate::failure::Failure;
 
-const AFTER: &str = "\
+const AFTER_HELP: &str = "\
 Exit codes:
   0    success
   1    the operation failed; see standard error
@@ -98,7 +98,7 @@ Examples:
 
 /// Command-line client for Tenure: keys, locks, elections, services and cluster administration
 #[derive(Parser)]
-#[command(name = "tenure", version, after_help = AFTER)]
+#[command(name = "tenure", version, after_help = AFTER_HELP)]
 struct Tenure {
     #[command(flatten)]
     _global: arguments::GlobalArgs,

@@ -246,7 +246,7 @@ impl Grant {
         // Fails if there is no such user, before anything is changed.
         users.get(AuthUserGetRequest { name: self.grantee.clone() }).await?;
 
-        let (key, range_end) = self.keys();
+        let (key, range_end) = self.key_range();
         let access = if self.read { Type::Read } else { Type::Readwrite };
         ensure_exists(&users, &self.grantee).await?;
         grant_permission(&users, &self.grantee, new_permission(access, key, range_end)).await?;
@@ -257,7 +257,7 @@ impl Grant {
     }
 
     /// Returns the start and end of the resource's key range; see docs/key-layout.md.
-    fn keys(&self) -> (Vec<u8>, Vec<u8>) {
+    fn key_range(&self) -> (Vec<u8>, Vec<u8>) {
         let is_prefix = self.name.ends_with('/');
         let kind = match self.kind {
             Kind::Keys => {

@@ -174,7 +174,7 @@ impl Running {
                 self.extend_deadline();
             }
 
-            let interval = self.interval();
+            let interval = self.update_interval();
             tokio::select! {
                 biased;
                 report = self.control.next(), if connected => match report {
@@ -255,7 +255,7 @@ impl Running {
     }
 
     /// Returns the time until the deadline should be sent to the supervisor again.
-    fn interval(&self) -> Duration {
+    fn update_interval(&self) -> Duration {
         let remaining = self.held.as_ref().map_or(Duration::MAX, Held::remaining);
         (remaining / 4).clamp(UPDATE_INTERVAL_MIN, UPDATE_INTERVAL_MAX)
     }

@@ -147,8 +147,8 @@ impl Secure {
 
         let key_pair = KeyPair::generate().map_err(generation_failure)?;
         let signed = parameters.self_signed(&key_pair).map_err(generation_failure)?;
-        write(&key, &key_pair.serialize_pem(), 0o600)?;
-        write(&certificate, &signed.pem(), 0o644)?;
+        write_if_absent(&key, &key_pair.serialize_pem(), 0o600)?;
+        write_if_absent(&certificate, &signed.pem(), 0o644)?;
         Ok(Issuer::new(parameters, key_pair))
     }
 
@@ -171,8 +171,12 @@ impl Secure {
         self.write_key_pair(&directory.join("server"), MEMBER_COMMON_NAME, parameters, &usages, ca)?;
 
         let ca_certificate = fs::read_to_string(self.out.join("ca.crt")).map_err(Failure::failed)?;
-        write(&directory.join("ca.crt"), &ca_certificate, 0o644)?;
-        write(&directory.join("tenured.yml"), &self.configuration(host, is_new && joins_existing), 0o644)
+        write_if_absent(&directory.join("ca.crt"), &ca_certificate, 0o644)?;
+        write_if_absent(
+            &directory.join("tenured.yml"),
+            &self.configuration(host, is_new && joins_existing),
+            0o644,
+        )
     }
 
     /// Returns the contents of a member's `tenured.yml`.
@@ -244,8 +248,8 @@ impl Secure {
 
         let key_pair = KeyPair::generate().map_err(generation_failure)?;
         let signed = parameters.signed_by(&key_pair, ca).map_err(generation_failure)?;
-        write(&key, &key_pair.serialize_pem(), 0o600)?;
-        write(&certificate, &signed.pem(), 0o644)
+        write_if_absent(&key, &key_pair.serialize_pem(), 0o600)?;
+        write_if_absent(&certificate, &signed.pem(), 0o644)
     }
 
     fn print_instructions(&self) -> Result<(), Failure> {
@@ -343,7 +347,7 @@ fn create_private_dir(path: &Path) -> Result<bool, Failure> {
 }
 
 /// Creates a file with this content and mode. An existing file is left unchanged.
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
+fn write_if_absent(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
     let failed = |error: std::io::Error| Failure::failed(format!("cannot write {}: {error}", path.display()));
     match OpenOptions::new().write(true).create_new(true).mode(mode).open(path) {
         Ok(mut file) => file.write_all(text.as_bytes()).map_err(failed),

@@ -8,7 +8,7 @@ use tenure_client::proto::tenure::v1::*;
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::ls::{holder_json, leader, lock_json, term_json, value};
+use crate::ls::{holder_json, leader_id, leader_value, lock_json, term_json};
 use crate::output::{self, Format, escape, print_json, print_line};
 use crate::{duration, instances, whoami, why};
 
@@ -188,8 +188,8 @@ async fn describe_election(client: &Client, name: &str) -> Result<Option<(String
     match state.term.as_ref().filter(|_| !state.vacant) {
         Some(term) => text.push_str(&format!(
             "led by {} ({}), epoch {}, token {}",
-            escape(&leader(term)),
-            escape(&value(term)),
+            escape(&leader_id(term)),
+            escape(&leader_value(term)),
             term.epoch,
             term.token
         )),
@@ -259,7 +259,7 @@ impl History {
                 election_term::End::Running => "(current)".to_owned(),
                 end => end.as_str_name().to_lowercase().replace('_', " "),
             };
-            vec![term.epoch.to_string(), leader(term), term.token.to_string(), end, term.note.clone()]
+            vec![term.epoch.to_string(), leader_id(term), term.token.to_string(), end, term.note.clone()]
         };
 
         let rows = terms.iter().map(row).collect();

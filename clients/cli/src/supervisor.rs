@@ -248,7 +248,7 @@ impl Supervisor {
             stop_all();
         }
         if self.background.take_stop_due(now) {
-            let remaining = list(&descendants());
+            let remaining = format_processes(&descendants());
             let text = format!("the command has exited; stopping its background processes: {remaining}");
             self.control.send(&Report::Warning(text));
             stop_all();
@@ -260,7 +260,7 @@ impl Supervisor {
     fn kill(&mut self) {
         let denied = signal_all(Signal::KILL);
         if self.killing_since.is_none() && !denied.is_empty() {
-            let text = format!("cannot kill processes of another user: {}", list(&denied));
+            let text = format!("cannot kill processes of another user: {}", format_processes(&denied));
             self.control.send(&Report::Warning(text));
         }
         self.killing_since.get_or_insert_with(now);
@@ -274,7 +274,7 @@ fn stop_all() {
 }
 
 /// Formats the names and IDs of the first five processes.
-fn list(processes: &[Process]) -> String {
+fn format_processes(processes: &[Process]) -> String {
     let name = |process: &Process| format!("{} ({})", process.name, process.pid.as_raw_nonzero());
     processes.iter().take(5).map(name).collect::<Vec<_>>().join(", ")
 }

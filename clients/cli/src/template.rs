@@ -129,7 +129,7 @@ impl Dependency {
                 let request = ElectionLeaderRequest { name: name.clone(), detail: false };
                 let response = client.admin().election(request).await?;
                 let term = response.term.filter(|_| !response.vacant);
-                Ok(term.map_or(Value::UNDEFINED, |term| ls::value(&term).into()))
+                Ok(term.map_or(Value::UNDEFINED, |term| ls::leader_value(&term).into()))
             }
         }
     }

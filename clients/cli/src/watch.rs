@@ -18,7 +18,7 @@ use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::instances;
 use crate::keys::{key_bytes, pair_json};
-use crate::ls::{LOCK_HEADER, leader, lock_json, lock_row, term_json, value};
+use crate::ls::{LOCK_HEADER, leader_id, leader_value, lock_json, lock_row, term_json};
 use crate::output::{self, Format, print_json, print_line};
 
 const EXAMPLES: &str = "\
@@ -183,8 +183,8 @@ impl Watch {
                     format!(
                         "epoch {}  led by {} ({})  token {}",
                         term.epoch,
-                        leader(term),
-                        value(term),
+                        leader_id(term),
+                        leader_value(term),
                         term.token
                     )
                 }

@@ -7,7 +7,7 @@ use tenure_client::proto::tenure::v1::{ElectionLeaderResponse, InspectLockRespon
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::ls::{leader, value};
+use crate::ls::{leader_id, leader_value};
 use crate::output::{escape, print_line};
 use crate::show::{inspect_election, inspect_lock, leader_process};
 use crate::{duration, whoami};
@@ -140,11 +140,11 @@ fn reason_suffix(reason: &str) -> String {
 fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
     let mut text = match state.term.as_ref().filter(|_| !state.vacant) {
         Some(term) => {
-            let value = value(term);
+            let value = leader_value(term);
             let value = if value.is_empty() { String::new() } else { format!(" ({value})") };
             format!(
                 "The election {name} is led by {}{value}, in epoch {}, under token {}.",
-                leader(term),
+                leader_id(term),
                 term.epoch,
                 term.token
             )

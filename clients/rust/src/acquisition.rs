@@ -45,7 +45,7 @@ pub(crate) struct Acquisition {
     /// The session was opened for this acquisition, and is closed with it.
     pub owns_session: bool,
     /// The server certainly stores nothing for this acquisition.
-    pub is_settled: bool,
+    pub is_absent_on_server: bool,
     held: Option<Held>,
     /// The task that follows an untracked grant.
     follower: Option<JoinHandle<()>>,
@@ -67,7 +67,7 @@ impl Acquisition {
             if id.is_ok() {
                 ledger.candidacies.extend(candidacy);
             }
-            Some(id.map(|id| (id, ledger.tracks)))
+            Some(id.map(|id| (id, ledger.tracks_acquisitions)))
         });
         let (id, tracked) = registered.await?;
 
@@ -79,7 +79,7 @@ impl Acquisition {
             id,
             tracked,
             owns_session,
-            is_settled: false,
+            is_absent_on_server: false,
             held: None,
             follower: None,
             ends_on_drop: true,
@@ -162,11 +162,11 @@ impl Acquisition {
         }
 
         if let Some(token) = token {
-            self.is_settled = self.release(token).await?;
+            self.is_absent_on_server = self.release(token).await?;
         }
-        if !self.is_settled && !self.session().core().is_closed_on_server() {
+        if !self.is_absent_on_server && !self.session().core().is_closed_on_server() {
             self.leave().await?;
-            self.is_settled = true;
+            self.is_absent_on_server = true;
         }
 
         if self.owns_session {

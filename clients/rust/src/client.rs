@@ -201,7 +201,7 @@ impl Client {
         let response = Box::pin(async { self.authenticated(pool.channel(member), send).await });
         let response = tokio::select! {
             biased;
-            _ = self.lifecycle().closed() => return Err(Fault::Answered(Error::Closed)),
+            _ = self.lifecycle().closed() => return Err(Fault::Definite(Error::Closed)),
             response = tokio::time::timeout(timeout, response) => response,
         };
         let fault = match response {
@@ -215,7 +215,7 @@ impl Client {
 
         tracing::debug!(member = member.address, ?fault, "attempt failed");
         match fault {
-            Fault::Answered(_) => {}
+            Fault::Definite(_) => {}
             // A member that is silent until the timeout may be frozen, so move its streams too.
             Fault::Lost(_) if Moment::now() >= deadline => {
                 pool.reconnect(route);
@@ -237,10 +237,10 @@ impl Client {
     {
         // If only the login's response is lost, the request itself was certainly not executed.
         let login_failed = |status| match Fault::from_status(&status) {
-            Fault::Lost(text) => Fault::NotDone(text),
+            Fault::Lost(text) => Fault::NotExecuted(text),
             fault => fault,
         };
-        channel.prepare().await.map_err(login_failed)?;
+        channel.ensure_logged_in().await.map_err(login_failed)?;
 
         let token = channel.token();
         match send(channel.clone()).await {
@@ -256,7 +256,7 @@ impl Client {
     /// Classifies a status. A refused auth token is not final if the client can log in.
     fn classify(&self, status: &Status) -> Fault {
         if self.shared.login.is_needed_after(status) {
-            Fault::NotDone(status.message().to_owned())
+            Fault::NotExecuted(status.message().to_owned())
         } else {
             Fault::from_status(status)
         }
@@ -280,7 +280,7 @@ impl Client {
             () = self.pool().abandoned(*route) => return Ok(None),
             () = tokio::time::sleep(deadline.since(Moment::now())) => Fault::Lost("the stream timed out".into()),
         };
-        if let Fault::Answered(error) = fault {
+        if let Fault::Definite(error) = fault {
             return Err(error);
         }
 
@@ -327,7 +327,7 @@ impl Client {
             };
             let fault = match response {
                 Ok(response) => return Ok(response),
-                Err(Fault::Answered(error)) => return Err(error),
+                Err(Fault::Definite(error)) => return Err(error),
                 Err(Fault::Lost(text)) if retry == Retry::IfNotExecuted => return Err(Error::Unknown(text)),
                 Err(fault) => fault,
             };
@@ -359,7 +359,7 @@ impl Fault {
     fn with_address(self, address: &str) -> Fault {
         match self {
             Fault::NotConnected(text) => Fault::NotConnected(format!("{address}: {text}")),
-            Fault::NotDone(text) => Fault::NotDone(format!("{address}: {text}")),
+            Fault::NotExecuted(text) => Fault::NotExecuted(format!("{address}: {text}")),
             Fault::Lost(text) => Fault::Lost(format!("{address}: {text}")),
             other => other,
         }
@@ -368,11 +368,11 @@ impl Fault {
     /// Converts the fault to the caller's error. `context` is appended to transient errors.
     pub(crate) fn into_error(self, context: &str) -> Error {
         match self {
-            Fault::NotConnected(text) | Fault::NotDone(text) => {
+            Fault::NotConnected(text) | Fault::NotExecuted(text) => {
                 Error::Unavailable(format!("{text} ({context})"))
             }
             Fault::Lost(text) => Error::Unknown(format!("{text} ({context})")),
-            Fault::Answered(error) => error,
+            Fault::Definite(error) => error,
         }
     }
 }

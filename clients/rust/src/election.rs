@@ -26,7 +26,7 @@ use crate::clock::{Moment, sleep_until};
 use crate::error::Error;
 use crate::held::Held;
 use crate::login::Channel;
-use crate::nesting::Callers;
+use crate::nesting::EnclosingHolders;
 use crate::observer::Observer;
 use crate::session::{Session, with_process_labels};
 use crate::untracked::Campaign;
@@ -259,7 +259,7 @@ impl Candidate {
         };
         let owner = self.request.candidate_id.clone();
         let identity = Identity { session, kind: Kind::Term, name: self.request.name.clone(), owner };
-        let callers = Callers::of(&identity, &self.outer_sessions, wait.is_some());
+        let callers = EnclosingHolders::of(&identity, &self.outer_sessions, wait.is_some());
 
         let elected = tokio::select! {
             biased;

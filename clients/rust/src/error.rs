@@ -81,11 +81,11 @@ pub(crate) enum Fault {
     /// Not executed, because there was no connection to the member.
     NotConnected(String),
     /// Not executed. Any call may be sent again.
-    NotDone(String),
+    NotExecuted(String),
     /// May have been executed.
     Lost(String),
     /// A definite response. Every member would give the same one.
-    Answered(Error),
+    Definite(Error),
 }
 
 /// Messages with which etcd and Tenure report that a request was not proposed.
@@ -105,7 +105,7 @@ impl Fault {
 
         match status.code() {
             _ if never_sent(status) => Fault::NotConnected(root_cause(status)),
-            Code::Unavailable | Code::Unknown if not_proposed => Fault::NotDone(text.to_owned()),
+            Code::Unavailable | Code::Unknown if not_proposed => Fault::NotExecuted(text.to_owned()),
             Code::Unavailable
             | Code::Unknown
             | Code::DeadlineExceeded
@@ -113,13 +113,13 @@ impl Fault {
             | Code::Internal
             | Code::Aborted => Fault::Lost(describe_lost_response(status)),
             Code::OutOfRange if text.contains("has been compacted") => {
-                Fault::Answered(Error::Compacted { at: 0 })
+                Fault::Definite(Error::Compacted { at: 0 })
             }
             Code::FailedPrecondition if reason == "STALE_TOKEN" || text.starts_with("tenure: the guard") => {
-                Fault::Answered(Error::Stale(text.to_owned()))
+                Fault::Definite(Error::Stale(text.to_owned()))
             }
-            Code::NotFound if reason == "SESSION_GONE" => Fault::Answered(Error::Lost(text.to_owned())),
-            code => Fault::Answered(Error::Refused { code, reason, text: text.to_owned() }),
+            Code::NotFound if reason == "SESSION_GONE" => Fault::Definite(Error::Lost(text.to_owned())),
+            code => Fault::Definite(Error::Refused { code, reason, text: text.to_owned() }),
         }
     }
 }
@@ -236,8 +236,8 @@ mod tests {
 
     #[test]
     fn outcome_is_unknown_unless_the_request_was_not_proposed() {
-        assert!(matches!(fault(Code::Unavailable, "etcdserver: no leader"), Fault::NotDone(_)));
-        assert!(matches!(fault(Code::Unknown, "etcdserver: too many requests"), Fault::NotDone(_)));
+        assert!(matches!(fault(Code::Unavailable, "etcdserver: no leader"), Fault::NotExecuted(_)));
+        assert!(matches!(fault(Code::Unknown, "etcdserver: too many requests"), Fault::NotExecuted(_)));
 
         for text in
             ["etcdserver: leader changed", "etcdserver: request timed out", "etcdserver: server stopped", ""]
@@ -257,13 +257,13 @@ mod tests {
         };
 
         assert_eq!(fault(502), Fault::Lost("a proxy responded with HTTP 502 Bad Gateway".into()));
-        assert!(matches!(fault(413), Fault::Answered(Error::Refused { code: Code::ResourceExhausted, .. })));
+        assert!(matches!(fault(413), Fault::Definite(Error::Refused { code: Code::ResourceExhausted, .. })));
     }
 
     #[test]
     fn not_found_status_is_final() {
         let text = "etcdserver: requested lease not found";
-        let Fault::Answered(error) = fault(Code::NotFound, text) else { panic!("expected a final error") };
+        let Fault::Definite(error) = fault(Code::NotFound, text) else { panic!("expected a final error") };
         assert!(error.is_not_found());
         assert_eq!(Failure::from(error), Failure::LeaseUnknown);
     }
@@ -275,7 +275,7 @@ mod tests {
         let details = Details { details: vec![detail] }.encode_to_vec();
         let status = Status::with_details(Code::FailedPrecondition, "not the holder", details.into());
 
-        assert_eq!(Fault::from_status(&status), Fault::Answered(Error::Stale("not the holder".into())));
+        assert_eq!(Fault::from_status(&status), Fault::Definite(Error::Stale("not the holder".into())));
         assert_eq!(reason(&Status::with_details(Code::Unavailable, "", vec![0xff, 1].into())), "");
     }
 }

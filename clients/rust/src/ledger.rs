@@ -19,7 +19,7 @@ const SLOTS_MAX: i64 = 1 << 20;
 pub(crate) struct Ledger {
     pub deadline: Deadline,
     /// The cluster accepts acquisition ids.
-    pub tracks: bool,
+    pub tracks_acquisitions: bool,
     /// Election names and candidate ids that are in use.
     pub candidacies: HashSet<(String, String)>,
     /// The greatest token or report revision received.
@@ -51,7 +51,7 @@ impl Ledger {
     pub fn new(deadline: Deadline, tracks_acquisitions: bool) -> Ledger {
         Ledger {
             deadline,
-            tracks: tracks_acquisitions,
+            tracks_acquisitions,
             candidacies: HashSet::new(),
             newest_revision: 0,
             loss: None,
@@ -74,7 +74,7 @@ impl Ledger {
 
     /// Marks the session as lost, unless it already is, and ends its grants. Their work has at most
     /// `grace` to stop.
-    pub fn lose(&mut self, loss: Loss, reason: &str, now: Moment, grace: Duration) {
+    pub fn mark_lost(&mut self, loss: Loss, reason: &str, now: Moment, grace: Duration) {
         let reason = if let State::Lost(earlier) = self.state(now) {
             earlier.to_string()
         } else {
@@ -98,7 +98,7 @@ impl Ledger {
         if let Some(report) = renewal.report {
             // Revisions only go back if the cluster was reset, for example to a backup.
             if report.revision < renewal.known_revision {
-                return self.lose(Loss::Ended, "the cluster has lost history", now, Duration::MAX);
+                return self.mark_lost(Loss::Ended, "the cluster has lost history", now, Duration::MAX);
             }
             self.apply(report);
         }
@@ -160,7 +160,7 @@ impl Ledger {
         };
 
         let id = previous + 1;
-        self.live.insert(id, Entry { tracked: self.tracks, grant: None });
+        self.live.insert(id, Entry { tracked: self.tracks_acquisitions, grant: None });
         Ok(id)
     }
 

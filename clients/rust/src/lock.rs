@@ -26,7 +26,7 @@ use crate::clock::{Moment, whole_seconds};
 use crate::error::Error;
 use crate::held::Held;
 use crate::login::Channel;
-use crate::nesting::Callers;
+use crate::nesting::EnclosingHolders;
 use crate::session::{Session, with_process_labels};
 use crate::{lease, untracked};
 
@@ -188,7 +188,7 @@ impl Lock {
             let owner = format!("{:016x}", lease::new_id());
             let identity =
                 Identity { session: session.clone(), kind: Kind::Lock, name: self.spec.name.clone(), owner };
-            let callers = Callers::of(&identity, &self.outer_sessions, wait.is_some());
+            let callers = EnclosingHolders::of(&identity, &self.outer_sessions, wait.is_some());
             let mut acquisition = Acquisition::begin(identity.clone(), owns_session).await?;
 
             let granted = tokio::select! {
@@ -270,7 +270,8 @@ impl Lock {
                     Outcome::Queued | Outcome::Unspecified if has_time => {}
                     outcome => {
                         // A busy lock stores nothing, but an earlier attempt may still be granted.
-                        acquisition.is_settled = outcome == Outcome::Busy && attempts.into_inner() == 1;
+                        acquisition.is_absent_on_server =
+                            outcome == Outcome::Busy && attempts.into_inner() == 1;
                         return Ok(None);
                     }
                 },

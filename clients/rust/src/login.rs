@@ -80,7 +80,7 @@ impl Channel {
 
     /// Logs in before a user's first call. Otherwise a client certificate could decide as whom the
     /// call is made.
-    pub(crate) async fn prepare(&self) -> Result<(), Status> {
+    pub(crate) async fn ensure_logged_in(&self) -> Result<(), Status> {
         if self.login.is_initialized.load(Ordering::Relaxed) || !self.login.has_user() {
             return Ok(());
         }

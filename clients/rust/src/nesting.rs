@@ -34,18 +34,18 @@ pub(crate) fn scope<A: Future>(grant: Identity, work: A) -> impl Future<Output =
 }
 
 /// The holders whose grants last until the code that starts an acquisition has finished.
-pub(crate) struct Callers {
+pub(crate) struct EnclosingHolders {
     grants: Vec<Identity>,
     sessions: Vec<i64>,
 }
 
-impl Callers {
+impl EnclosingHolders {
     /// Collects the given sessions and, for a wait without a time limit, the enclosing grants.
-    pub fn of(waiter: &Identity, sessions: &[i64], has_time_limit: bool) -> Callers {
+    pub fn of(waiter: &Identity, sessions: &[i64], has_time_limit: bool) -> EnclosingHolders {
         // A wait with a time limit ends by itself, and only grants of the same name can block it.
         let mut grants = if has_time_limit { Vec::new() } else { enclosing() };
         grants.retain(|grant| grant.kind == waiter.kind && grant.name == waiter.name);
-        Callers { grants, sessions: sessions.to_vec() }
+        EnclosingHolders { grants, sessions: sessions.to_vec() }
     }
 
     fn contains(&self, session: i64, owner: &str) -> bool {
@@ -58,7 +58,7 @@ impl Callers {
         while !self.grants.is_empty() || !self.sessions.is_empty() {
             tokio::time::sleep(CHECK_INTERVAL).await;
 
-            match self.block(waiter).await {
+            match self.is_blocking(waiter).await {
                 Ok(Some(true)) => {
                     let text = format!(
                         "waiting for {} would deadlock: the caller already holds it, and it is not reentrant",
@@ -77,7 +77,7 @@ impl Callers {
     }
 
     /// Returns whether these holders block `waiter`, or `None` if it is not in the queue yet.
-    async fn block(&self, waiter: &Identity) -> Result<Option<bool>, Error> {
+    async fn is_blocking(&self, waiter: &Identity) -> Result<Option<bool>, Error> {
         let client = waiter.session.client();
         if waiter.kind == Kind::Term {
             let state = client.election(&waiter.name).leader().await?;

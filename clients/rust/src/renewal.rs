@@ -68,7 +68,7 @@ async fn renew_once(session: &SessionCore) {
 
     loop {
         let route = pool.route();
-        attempts.push(attempt(session));
+        attempts.push(attempt_renewal(session));
         let error = match tokio::time::timeout(deadline.attempt_timeout(), attempts.next()).await {
             Ok(Some(Err(error @ Error::Refused { .. }))) => {
                 // Kept to explain the loss if no later renewal succeeds.
@@ -103,7 +103,7 @@ async fn renew_once(session: &SessionCore) {
 }
 
 /// Sends one renewal and applies its response.
-async fn attempt(session: &SessionCore) -> Result<(), Error> {
+async fn attempt_renewal(session: &SessionCore) -> Result<(), Error> {
     let known_revision = session.ledger.lock().newest_revision;
     let sent = Moment::now();
     let timeout = session.deadline().stop_at().since(sent);
@@ -114,18 +114,18 @@ async fn attempt(session: &SessionCore) -> Result<(), Error> {
     let beat = response.beats.pop().ok_or_else(|| Error::refused("the renewal's response is empty"))?;
     if beat.ttl <= 0 {
         // The session no longer exists.
-        end(session, &beat.ended.unwrap_or_default());
+        record_session_end(session, &beat.ended.unwrap_or_default());
         return Ok(());
     }
 
     session.update(|ledger| {
-        ledger.tracks |= response.tracks_acquisitions;
+        ledger.tracks_acquisitions |= response.tracks_acquisitions;
         // Without a report, the renewal could extend a grant that has been revoked.
-        if ledger.tracks && beat.report.is_none() {
+        if ledger.tracks_acquisitions && beat.report.is_none() {
             return Err(Error::refused("the renewal's response has no report"));
         }
 
-        let report = beat.report.filter(|_| ledger.tracks);
+        let report = beat.report.filter(|_| ledger.tracks_acquisitions);
         ledger.renew(Renewal { sent, known_revision, ttl: seconds(beat.ttl), report }, Moment::now());
         Ok(())
     })
@@ -150,7 +150,7 @@ async fn send_renewal(
 }
 
 /// Marks the session as lost, with the reason that the server gave for its end.
-fn end(session: &SessionCore, ended: &Ended) {
+fn record_session_end(session: &SessionCore, ended: &Ended) {
     let reason = match ended.how() {
         How::Killed => with_attribution("the session was killed", &ended.by, &ended.reason),
         How::Closed | How::Expired | How::Unspecified => Loss::Ended.to_string(),
@@ -173,7 +173,7 @@ async fn follow(session: &SessionCore) -> Infallible {
         match feed.next().await {
             Ok(message) => {
                 if let Some(ended) = message.ended {
-                    end(session, &ended);
+                    record_session_end(session, &ended);
                 } else if let Some(report) = message.report {
                     session.update(|ledger| ledger.apply(report));
                 }

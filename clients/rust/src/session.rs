@@ -289,7 +289,7 @@ impl SessionCore {
 
     /// Records that the server has reported the session as gone.
     pub fn mark_ended(&self, reason: &str) {
-        self.update(|ledger| ledger.lose(Loss::Ended, reason, Moment::now(), Duration::MAX));
+        self.update(|ledger| ledger.mark_lost(Loss::Ended, reason, Moment::now(), Duration::MAX));
     }
 
     pub fn is_closed_on_server(&self) -> bool {
@@ -350,7 +350,7 @@ impl SessionCore {
 impl Resource for SessionCore {
     fn close(self: Arc<Self>) -> BoxFuture<'static, Result<(), Error>> {
         self.update(|ledger| {
-            ledger.lose(Loss::Closed, &Loss::Closed.to_string(), Moment::now(), CLOSE_GRACE)
+            ledger.mark_lost(Loss::Closed, &Loss::Closed.to_string(), Moment::now(), CLOSE_GRACE)
         });
         Box::pin(async move { self.close_on_server().await })
     }

@@ -106,7 +106,7 @@ fn descriptors_cover_older_clients() {
 /// Puts one mistake of each kind into a peer's table. It must be found in both directions: the
 /// peer's fact is missing from ours, and ours is unknown to the peer.
 #[test]
-fn comparison_detects_each_kind_of_mismatch() {
+fn descriptor_comparison_detects_each_kind_of_mismatch() {
     let mutations = [
         ("message mvccpb.Event", "message mvccpb.Evnt"),
         ("field mvccpb.KeyValue.version 4 optional int64", "field mvccpb.KeyValue.revision 4 optional int64"),

@@ -133,7 +133,7 @@ impl<P: LeaseKeys> Call<'_, P> {
             });
             for_each_by_name(items, |item| item.name.clone(), |item| self.clear_one(item, kill)).await?;
         }
-        Err(self.contended())
+        Err(self.contention_error())
     }
 
     /// Deletes the keys of waiters as an expiry would, many per transaction. One by one, a client
@@ -195,7 +195,7 @@ impl<P: LeaseKeys> Call<'_, P> {
             let name = |pending: &Pending| pending.record.revocation.clone().unwrap_or_default().name;
             for_each_by_name(pending, name, |pending| self.acknowledge_one(pending)).await?;
         }
-        Err(self.contended())
+        Err(self.contention_error())
     }
 
     async fn acknowledge_one(&self, pending: Pending) -> Result<(), Failure> {
@@ -247,7 +247,7 @@ impl<P: LeaseKeys> Call<'_, P> {
         Elections::new(self.primitives.clone(), self.root.clone())
     }
 
-    fn contended(&self) -> Error {
+    fn contention_error(&self) -> Error {
         Failure::contended(format!(
             "too many concurrent changes to the acquisitions of session {:x}; retry",
             self.session

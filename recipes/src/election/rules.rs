@@ -253,7 +253,7 @@ fn fill_vacancy(state: &State) -> Transition {
     let settle_s = state.policy.settle_s;
     // Unless a switchover names the successor, allow `settle_s` for better candidates to enter.
     if target.is_none() && state.best().is_some() && settle_s > 0 {
-        if !state.settled() {
+        if !state.has_settling_started() {
             let timers = vec![(Timer::Settle, settle_s)];
             return Transition { settling: true, timers, ..Transition::default() };
         }

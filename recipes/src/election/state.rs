@@ -210,7 +210,7 @@ impl State {
 
     /// Returns whether the settling period after the latest term has started with an eligible
     /// candidate that is still there.
-    pub(super) fn settled(&self) -> bool {
+    pub(super) fn has_settling_started(&self) -> bool {
         let Some(settling) = self.settling.as_ref().filter(|stored| stored.value == self.epoch()) else {
             return false;
         };

@@ -9,7 +9,7 @@ use super::claim::{Claim, QueuePlace, grant_message, grant_messages, queue_entry
 use super::keys::{Keys, ORIGINAL, Owner, UPGRADED, hexadecimal};
 use super::plan::{Grant, Plan};
 use super::reading::{StoredRecord, decode_policy, read_waiters, record_prefix};
-use super::reconcile::{is_overdue, reconcile_once};
+use super::reconcile::{is_overdue, run_due_transitions};
 use super::request::{LockRequest, QUEUE_MAX, admits, settle_capacity};
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::attempt::Attempt;
@@ -227,7 +227,7 @@ impl<P: Primitives> Call<'_, P> {
             if barrier.run(primitives, Fresh::Since(revision)).await?.take_one().is_some() {
                 return Err(identity_conflict(request).into());
             }
-            reconcile_once(primitives, root, &spec.name, request.unix_ms).await?;
+            run_due_transitions(primitives, root, &spec.name, request.unix_ms).await?;
         }
         Ok(Attempt::Retry)
     }
@@ -337,7 +337,7 @@ impl<P: Primitives> Call<'_, P> {
         let behind_waiters = record.holders > 0 && self.has_waiters(spec, lock, revision).await?;
         if !behind_waiters
             && is_overdue(self.primitives, self.root, &spec.name, record, Fresh::Since(revision)).await?
-            && reconcile_once(self.primitives, self.root, &spec.name, request.unix_ms).await?
+            && run_due_transitions(self.primitives, self.root, &spec.name, request.unix_ms).await?
         {
             return Ok(Attempt::Retry);
         }

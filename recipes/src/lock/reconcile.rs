@@ -37,11 +37,11 @@ pub async fn reconcile<P: Primitives>(
     name: &str,
     unix_ms: i64,
 ) -> Result<(), Failure> {
-    reconcile_once(primitives, root, name, unix_ms).await.map(|_| ())
+    run_due_transitions(primitives, root, name, unix_ms).await.map(|_| ())
 }
 
 /// Runs a lock's due transitions until none is left. Returns whether any was due.
-pub(super) async fn reconcile_once<P: Primitives>(
+pub(super) async fn run_due_transitions<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,

@@ -122,7 +122,7 @@ fn waiter_deleted_with_predecessor_gets_no_lock() {
 }
 
 #[test]
-fn second_call_with_same_lease_shares_queue_entry() {
+fn lock_calls_with_same_lease_share_queue_entry() {
     let store = Store::default();
     let mut tasks = Tasks::default();
     let first = enqueue(&store, &mut tasks, 1);
@@ -172,7 +172,7 @@ fn waiters_survive_compaction() {
 }
 
 #[test]
-fn leave_deletes_only_matching_create_revision() {
+fn leave_deletes_key_only_if_create_revision_matches() {
     let store = Store::default();
     let mut tasks = Tasks::default();
     let waiter = enqueue(&store, &mut tasks, 1);

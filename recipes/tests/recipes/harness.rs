@@ -40,7 +40,7 @@ fn watcher_wakes_only_for_its_key() {
 }
 
 #[test]
-fn txn_is_applied_only_if_fault_is_lost_reply() {
+fn failed_txn_is_applied_only_if_its_response_was_lost() {
     for (fault, keys) in [(Fault::ReplyLost, 1), (Fault::RequestLost, 0), (Fault::Refused, 0)] {
         let store = Store::default();
         store.on_txn(0, fault);

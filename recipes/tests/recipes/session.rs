@@ -156,7 +156,7 @@ fn kill_reason_is_readable_when_keys_are_deleted() {
 }
 
 #[test]
-fn first_end_record_is_kept_until_its_ttl() {
+fn session_keeps_first_end_reason_until_record_expires() {
     let store = Store::default();
     let root = Root::server();
     open(&store, 11, "").unwrap();

@@ -80,7 +80,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Returns the outcome of an entry that is not a command.
-    pub fn no_command(&self, effects: Vec<Effect>) -> Outcome {
+    pub fn outcome_without_command(&self, effects: Vec<Effect>) -> Outcome {
         let revision = self.machine.revision();
         Outcome { result: Ok(Response::None), revision, effects, deferred: DeferredReads::default() }
     }
@@ -92,7 +92,7 @@ impl<'a> Batch<'a> {
     /// Passes all writes to the store. `applied` has the position after the last entry; this
     /// function adds the revisions.
     pub fn write(mut self, applied: internal::Applied) -> Result<(), Fatal> {
-        let applied = self.conclude(applied);
+        let applied = self.finalize_writes(applied);
         self.pending.store.write(self.pending.writes, applied)
     }
 
@@ -104,14 +104,14 @@ impl<'a> Batch<'a> {
         applied: internal::Applied,
     ) -> Result<(Outcome, Vec<Lease>), Fatal> {
         let removed_leases = self.machine.commit(assembled.commit);
-        let applied = self.conclude(applied);
+        let applied = self.finalize_writes(applied);
 
         self.pending.store.write_prepared(assembled.writes, self.pending.writes, applied)?;
         Ok((assembled.outcome, removed_leases))
     }
 
     /// Adds the writes for the admitted proposals, and returns the encoded position.
-    fn conclude(&mut self, applied: internal::Applied) -> Bytes {
+    fn finalize_writes(&mut self, applied: internal::Applied) -> Bytes {
         let seen = self.proposers.iter().filter_map(|member| self.machine.write_proposals(*member));
         self.pending.extend(seen.collect());
 
@@ -186,7 +186,7 @@ impl<'a> PendingWrites<'a> {
     }
 
     /// Returns the record with this id if the batch has written it.
-    fn written(&self, record_id: RecordId) -> Option<&Bytes> {
+    fn find_record(&self, record_id: RecordId) -> Option<&Bytes> {
         if record_id.revision() <= self.base {
             return None;
         }
@@ -204,7 +204,7 @@ impl<'a> PendingWrites<'a> {
 
 impl Records for PendingWrites<'_> {
     fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
-        match self.written(record_id) {
+        match self.find_record(record_id) {
             Some(bytes) => Ok(Some(bytes.clone())),
             None => self.store.record(record_id),
         }

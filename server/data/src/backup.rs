@@ -17,14 +17,14 @@ pub enum Error {
     #[error(transparent)]
     Read(#[from] ReadError),
     #[error("unsupported content: {0}; use the version that wrote the backup")]
-    Unknown(String),
+    Unsupported(String),
     #[error("the file changed while it was being read; stop writing to it and retry")]
     Changed,
 }
 
 impl From<Fatal> for Error {
     fn from(fatal: Fatal) -> Error {
-        Error::Unknown(fatal.0)
+        Error::Unsupported(fatal.0)
     }
 }
 
@@ -107,5 +107,5 @@ fn rebuild(reader: &mut Reader<impl Read>) -> Result<(BackupHead, Machine), Erro
 /// Decodes a backup's header. The header is empty if nothing was ever written to the store.
 pub fn head(bytes: &Bytes) -> Result<BackupHead, Error> {
     BackupHead::decode(bytes.clone())
-        .map_err(|error| Error::Unknown(format!("cannot decode the header: {error}")))
+        .map_err(|error| Error::Unsupported(format!("cannot decode the header: {error}")))
 }

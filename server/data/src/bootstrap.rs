@@ -22,15 +22,20 @@ pub struct Bootstrap {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Names {
     /// Every member has a name, because the cluster is being founded.
-    All,
+    Required,
     /// Names may be empty, because `member add` prints members that have not started like that.
-    Known,
+    Optional,
 }
 
 impl Bootstrap {
     /// Returns a cluster of one member.
     pub fn single_member(name: &str, peer_urls: &[Url], token: &str) -> Result<Bootstrap, String> {
-        Bootstrap::checked(BTreeMap::from([(name.to_owned(), peer_urls.to_owned())]), name, peer_urls, token)
+        Bootstrap::from_members(
+            BTreeMap::from([(name.to_owned(), peer_urls.to_owned())]),
+            name,
+            peer_urls,
+            token,
+        )
     }
 
     /// Reads `--initial-cluster` for the member `name`, which advertises `peer_urls`.
@@ -44,11 +49,11 @@ impl Bootstrap {
         peer_urls: &[Url],
         token: &str,
     ) -> Result<Bootstrap, String> {
-        Bootstrap::checked(members(initial_cluster, names)?, name, peer_urls, token)
+        Bootstrap::from_members(members(initial_cluster, names)?, name, peer_urls, token)
     }
 
     /// Builds the cluster after checking that URLs are unique and that this member is listed.
-    fn checked(
+    fn from_members(
         members: BTreeMap<String, Vec<Url>>,
         name: &str,
         peer_urls: &[Url],
@@ -80,7 +85,7 @@ impl Bootstrap {
     }
 
     /// Returns this member's identity as one of the cluster's first members.
-    pub fn founder(&self) -> Identity {
+    pub fn founder_identity(&self) -> Identity {
         let ids = self.member_ids();
         let to_strings = |urls: &Vec<Url>| urls.iter().map(Url::to_string).collect();
         let first_members =
@@ -102,7 +107,7 @@ fn members(text: &str, names: Names) -> Result<BTreeMap<String, Vec<Url>>, Strin
 
     let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
-        let is_valid_name = |name: &str| !name.trim().is_empty() || names == Names::Known;
+        let is_valid_name = |name: &str| !name.trim().is_empty() || names == Names::Optional;
         let pair = entry.split_once('=').filter(|(name, _)| is_valid_name(name));
         let (name, url) = pair.ok_or_else(|| {
             invalid(format!(

@@ -116,7 +116,7 @@ pub fn identity_at(path: &Path) -> Result<Option<Identity>, Error> {
     }
 
     match std::fs::read_to_string(path.join(IDENTITY)) {
-        Ok(text) => Ok(Some(parse(&path.join(IDENTITY), &text)?)),
+        Ok(text) => Ok(Some(parse_identity(&path.join(IDENTITY), &text)?)),
         Err(source) if source.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(Error::Io { attempt: "read the identity in", path: path.to_owned(), source }),
     }
@@ -221,23 +221,23 @@ impl DataDir {
         written.map_err(|source| self.io_error("write the identity in", source))
     }
 
-    pub fn has(&self, marker: Marker) -> bool {
+    pub fn has_marker(&self, marker: Marker) -> bool {
         self.path.join(marker.file_name()).exists()
     }
 
     /// Durably creates a marker, unless it exists.
     pub fn create_marker(&self, disk: &dyn Disk, marker: Marker) -> Result<(), Error> {
-        self.set(disk, marker, true)
+        self.set_marker(disk, marker, true)
     }
 
     /// Durably removes a marker, if it exists.
     pub fn remove_marker(&self, disk: &dyn Disk, marker: Marker) -> Result<(), Error> {
-        self.set(disk, marker, false)
+        self.set_marker(disk, marker, false)
     }
 
     /// Durably creates a marker if `present` is true, and removes it otherwise.
-    pub fn set(&self, disk: &dyn Disk, marker: Marker, present: bool) -> Result<(), Error> {
-        if present == self.has(marker) {
+    pub fn set_marker(&self, disk: &dyn Disk, marker: Marker, present: bool) -> Result<(), Error> {
+        if present == self.has_marker(marker) {
             return Ok(());
         }
 
@@ -314,7 +314,7 @@ pub fn check_empty(path: &Path) -> Result<(), Error> {
 }
 
 /// Parses the output of [`format_identity`]. `path` is used only in errors.
-fn parse(path: &Path, text: &str) -> Result<Identity, Error> {
+fn parse_identity(path: &Path, text: &str) -> Result<Identity, Error> {
     let damaged = || Error::Damaged(path.to_owned());
     let mut lines = text.lines();
     let mut field = |name: &str| {
@@ -418,13 +418,13 @@ mod tests {
     fn malformed_identity_is_rejected() {
         let valid = format_identity(&identity(Origin::Joined));
         let path = Path::new("IDENTITY");
-        assert!(parse(path, &valid).is_ok());
+        assert!(parse_identity(path, &valid).is_ok());
 
         // Every truncation before the member list is an error.
         for length in 0..valid.find("with").unwrap() {
-            assert!(parse(path, &valid[..length]).is_err(), "{:?}", &valid[..length]);
+            assert!(parse_identity(path, &valid[..length]).is_err(), "{:?}", &valid[..length]);
         }
-        assert!(parse(path, &valid.replace("joined", "guessed")).is_err());
-        assert!(parse(path, &(valid + "something else\n")).is_err());
+        assert!(parse_identity(path, &valid.replace("joined", "guessed")).is_err());
+        assert!(parse_identity(path, &(valid + "something else\n")).is_err());
     }
 }

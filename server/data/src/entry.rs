@@ -31,13 +31,13 @@ impl Payload {
             return Ok(Payload::Command(Proposal(bytes)));
         }
 
-        let payload = LogPayload::decode(bytes).map_err(|error| unreadable(id, &error.to_string()))?;
+        let payload = LogPayload::decode(bytes).map_err(|error| decode_error(id, &error.to_string()))?;
         match payload.kind {
             Some(log_payload::Kind::Blank(_)) => Ok(Payload::Blank),
             Some(log_payload::Kind::Membership(membership)) => Ok(Payload::Membership(membership)),
             // A valid command starts with `COMMAND_TAG` and was handled above.
             Some(log_payload::Kind::Command(_)) | None => {
-                Err(unreadable(id, "the payload is empty or of an unknown kind"))
+                Err(decode_error(id, "the payload is empty or of an unknown kind"))
             }
         }
     }
@@ -52,7 +52,7 @@ impl Payload {
     }
 }
 
-fn unreadable(id: LogId, reason: &str) -> io::Error {
+fn decode_error(id: LogId, reason: &str) -> io::Error {
     let text = format!(
         "cannot decode log entry {} (term {}): {reason}; a newer version may have written it",
         id.index, id.term
@@ -131,7 +131,7 @@ impl Proposal {
     /// This version does not know the command. A member that skipped a command that others apply
     /// would diverge from them.
     pub fn command(&self, index: u64) -> io::Result<(Command, Option<ProposalId>)> {
-        self.decoded().ok_or_else(|| {
+        self.try_decode().ok_or_else(|| {
             let text = format!(
                 "log entry {index} contains a command that this version does not know; upgrade this member"
             );
@@ -139,7 +139,7 @@ impl Proposal {
         })
     }
 
-    fn decoded(&self) -> Option<(Command, Option<ProposalId>)> {
+    fn try_decode(&self) -> Option<(Command, Option<ProposalId>)> {
         let payload = LogPayload::decode(self.0.clone()).ok()?;
         // Member 0 is the protobuf default, and means that the proposal has no id.
         let id = (payload.proposal_member != 0).then_some(ProposalId {

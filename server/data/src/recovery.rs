@@ -21,15 +21,15 @@ pub fn begin(disk: &dyn Disk, data_dir: &DataDir, wal: &Wal) -> Result<Option<Re
     // If the log has grown, an earlier version has served from this directory. An upgrade must not
     // compact that history.
     let is_unused = wal.state().last.is_none_or(|last| last.index <= RESTORED_LOG_ID.index);
-    if data_dir.has(Marker::Restored) && is_unused {
+    if data_dir.has_marker(Marker::Restored) && is_unused {
         data_dir.create_marker(disk, Marker::RaiseAfterRestore)?;
     }
     data_dir.remove_marker(disk, Marker::Restored)?;
 
-    if data_dir.has(Marker::RaiseAfterForce) {
+    if data_dir.has_marker(Marker::RaiseAfterForce) {
         return Ok(Some(Recovery::ForcedNewCluster));
     }
-    Ok(data_dir.has(Marker::RaiseAfterRestore).then_some(Recovery::Restore))
+    Ok(data_dir.has_marker(Marker::RaiseAfterRestore).then_some(Recovery::Restore))
 }
 
 /// Records that no recovery is pending. Call it before the first client is served.

@@ -78,7 +78,7 @@ pub enum Error {
     #[error(transparent)]
     Log(#[from] wal::OpenError),
     #[error("could not write the log in {}: {source}; check the disk and its free space", dir.display())]
-    Vote { dir: PathBuf, source: std::io::Error },
+    WriteLog { dir: PathBuf, source: std::io::Error },
     #[error(
         "the restored cluster would have the same id {0} as the cluster that the backup is from; \
          use a new --initial-cluster-token"
@@ -94,7 +94,7 @@ pub enum Error {
 /// the plan has been checked. After a failure the directory stays marked as unfinished, and no
 /// member can start on it.
 pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Result<Restored, Error> {
-    let identity = plan.bootstrap.founder();
+    let identity = plan.bootstrap.founder_identity();
     if identity.cluster.0 == verified.head.cluster {
         return Err(Error::SameCluster(identity.cluster));
     }
@@ -114,7 +114,7 @@ pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Resu
 
     // The directory becomes usable only now that store and log are complete.
     data_dir.claim(&*disk, &identity)?;
-    data_dir.set(&*disk, Marker::Restored, plan.bump.is_none())?;
+    data_dir.set_marker(&*disk, Marker::Restored, plan.bump.is_none())?;
     data_dir.finish_restore(&*disk)?;
     Ok(Restored { identity, data_dir: plan.data_dir.clone(), revision: applied.revision })
 }
@@ -152,7 +152,7 @@ fn initial_applied(plan: &Plan, verified: &VerifiedBackup, identity: &Identity) 
 }
 
 /// Copies the records and the metadata, except what belongs to the old cluster only: see
-/// [`carried_over`].
+/// [`restored_meta_value`].
 fn copy_state(
     mut installer: Installer,
     verified: &VerifiedBackup,
@@ -160,13 +160,13 @@ fn copy_state(
     applied: &Applied,
 ) -> Result<(), Error> {
     // The installer needs ascending keys, so the metadata is merged with the new members first.
-    let mut metadata: BTreeMap<Bytes, Bytes> = applied.membership.iter().flat_map(members).collect();
+    let mut metadata: BTreeMap<Bytes, Bytes> = applied.membership.iter().flat_map(stored_members).collect();
     let mut reader = verified.reopen(input)?;
     for item in reader.by_ref() {
         match item.map_err(backup::Error::from)? {
             Item::Record(record_id, bytes) => installer.record(record_id, bytes)?,
             Item::Meta(key, value) => {
-                if let Some(value) = carried_over(&key, value)? {
+                if let Some(value) = restored_meta_value(&key, value)? {
                     metadata.insert(key, value);
                 }
             }
@@ -182,7 +182,7 @@ fn copy_state(
 }
 
 /// Returns the stored form of members that have never started.
-fn members(membership: &Membership) -> Vec<(Bytes, Bytes)> {
+fn stored_members(membership: &Membership) -> Vec<(Bytes, Bytes)> {
     let encode = |node: &Node| {
         let member =
             StoredMember { id: node.id, peer_urls: node.peer_urls.clone(), ..StoredMember::default() };
@@ -193,13 +193,13 @@ fn members(membership: &Membership) -> Vec<(Bytes, Bytes)> {
 
 /// Returns the stored value for the new cluster, or `None` if it is not kept. A lease starts again
 /// with its full TTL, because renewals since the backup are unknown.
-fn carried_over(key: &[u8], value: Bytes) -> Result<Option<Bytes>, backup::Error> {
+fn restored_meta_value(key: &[u8], value: Bytes) -> Result<Option<Bytes>, backup::Error> {
     match key {
         [stored::MEMBER | stored::REMOVED | stored::ALARM | stored::PROPOSALS, ..] => Ok(None),
         stored::RESTORE_COMPLETED => Ok(None),
         [stored::LEASE, ..] => {
             let lease = StoredLease::decode(value).map_err(|error| {
-                backup::Error::Unknown(format!("cannot decode the lease at {key:?}: {error}"))
+                backup::Error::Unsupported(format!("cannot decode the lease at {key:?}: {error}"))
             })?;
             let lease = StoredLease { epoch: RESTORED_LOG_ID.index, remaining_ttl: 0, ..lease };
             Ok(Some(lease.encode_to_vec().into()))
@@ -211,7 +211,7 @@ fn carried_over(key: &[u8], value: Bytes) -> Result<Option<Bytes>, backup::Error
 /// Creates a log that is purged up to [`RESTORED_LOG_ID`], as after a snapshot, and in which this
 /// member has already voted in that term.
 fn create_log(disk: Arc<Files>, dir: &Path) -> Result<(), Error> {
-    disk.create_dir(dir).map_err(|source| Error::Vote { dir: dir.to_owned(), source })?;
+    disk.create_dir(dir).map_err(|source| Error::WriteLog { dir: dir.to_owned(), source })?;
     let options = WalOptions { workers: Workers::Caller, segment_bytes: 1 << 20, ..WalOptions::default() };
     let wal = Wal::open(disk, dir, options)?;
     wal.purge(RESTORED_LOG_ID);
@@ -220,7 +220,7 @@ fn create_log(disk: Arc<Files>, dir: &Path) -> Result<(), Error> {
     let vote = Vote { term: RESTORED_LOG_ID.term, node: RESTORED_LOG_ID.node, committed: false };
     wal.save_vote(vote, move |outcome| drop(sender.send(outcome)));
     let saved = receiver.recv().unwrap_or_else(|_| Err(std::io::Error::other("the log was closed")));
-    saved.map_err(|source| Error::Vote { dir: dir.to_owned(), source })?;
+    saved.map_err(|source| Error::WriteLog { dir: dir.to_owned(), source })?;
 
     wal.close();
     Ok(())

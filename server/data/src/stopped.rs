@@ -24,10 +24,10 @@ const READ_BYTES: u64 = 4 << 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SoleMembership {
     /// Ids of the members that are no longer in the cluster.
-    pub members: Vec<u64>,
+    pub removed_members: Vec<u64>,
     /// Number of entries at the end of the log that were dropped because they were not known to be
     /// committed.
-    pub entries: u64,
+    pub dropped_entries: u64,
 }
 
 /// The state of a stopped member.
@@ -59,7 +59,7 @@ pub fn make_sole_member(member: u64, wal: &Wal, store: &Store) -> Result<Option<
     }
 
     let committed = committed_index(wal, applied_id.map_or(0, |id| id.index));
-    let membership = membership(wal, &applied, committed)?;
+    let membership = membership_at(wal, &applied, committed)?;
     let Some(local) = membership.nodes.iter().find(|node| node.id == member) else {
         return Err(Fatal(format!(
             "member {member:x} was removed from its cluster, so it cannot become the only member; save its data \
@@ -86,13 +86,13 @@ pub fn make_sole_member(member: u64, wal: &Wal, store: &Store) -> Result<Option<
         configs: vec![VoterSet { ids: vec![member] }],
         nodes: vec![Node { id: member, peer_urls: local.peer_urls.clone(), voter_wanted: true }],
     };
-    append(member, wal, committed + 1, last, sole_membership)?;
+    append_membership(member, wal, committed + 1, last, sole_membership)?;
     let dropped_entries = last.map_or(0, |last| last.index.saturating_sub(committed));
-    Ok(Some(SoleMembership { members: removed_members, entries: dropped_entries }))
+    Ok(Some(SoleMembership { removed_members, dropped_entries }))
 }
 
 /// Appends the membership as the leader of a new term would, and waits until it is durable.
-fn append(
+fn append_membership(
     member: u64,
     wal: &Wal,
     index: u64,
@@ -124,10 +124,10 @@ fn committed_index(wal: &Wal, applied: u64) -> u64 {
 }
 
 /// Returns the membership as of entry `upto`.
-fn membership(wal: &Wal, applied: &Applied, upto: u64) -> Result<Membership, Fatal> {
+fn membership_at(wal: &Wal, applied: &Applied, upto: u64) -> Result<Membership, Fatal> {
     let mut newest = applied.membership.clone().unwrap_or_default();
     let mut next = applied.position.map_or(0, |position| position.index) + 1;
-    while let Some(entries) = read(wal, &mut next, upto)? {
+    while let Some(entries) = read_entries(wal, &mut next, upto)? {
         for (id, bytes) in entries {
             if let Payload::Membership(found) = Payload::decode(id, bytes).map_err(fatal)? {
                 newest = found;
@@ -147,15 +147,15 @@ pub fn recover(wal: &Wal, store: Store) -> Result<Recovered, Fatal> {
     let committed = committed_index(wal, applied_index);
 
     let mut next = applied_index + 1;
-    while let Some(entries) = read(wal, &mut next, committed)? {
+    while let Some(entries) = read_entries(wal, &mut next, committed)? {
         let mut batch = Batch::new(&mut machine, &store, entries.len());
         for (id, bytes) in entries {
             let payload = Payload::decode(id, bytes).map_err(fatal)?;
-            apply(&mut batch, id, payload, &mut applied)?;
+            apply_entry(&mut batch, id, payload, &mut applied)?;
         }
         batch.write(applied.clone())?;
         // Bounds the memory for writes that are not on disk yet.
-        store.settled().wait()?;
+        store.drained().wait()?;
     }
 
     let last = wal.state().last.map_or(0, |last| last.index);
@@ -163,7 +163,12 @@ pub fn recover(wal: &Wal, store: Store) -> Result<Recovered, Fatal> {
 }
 
 /// Applies one entry, unless it is a duplicate proposal, and advances `applied` to it.
-fn apply(batch: &mut Batch<'_>, id: LogId, payload: Payload, applied: &mut Applied) -> Result<(), Fatal> {
+fn apply_entry(
+    batch: &mut Batch<'_>,
+    id: LogId,
+    payload: Payload,
+    applied: &mut Applied,
+) -> Result<(), Fatal> {
     let position = LogPosition { term: id.term, node: id.node, index: id.index };
     applied.position = Some(position);
 
@@ -185,7 +190,7 @@ fn apply(batch: &mut Batch<'_>, id: LogId, payload: Payload, applied: &mut Appli
 }
 
 /// Reads the next entries up to `upto`, and advances `next` past them. Returns `None` at the end.
-fn read(wal: &Wal, next: &mut u64, upto: u64) -> Result<Option<Vec<(LogId, Bytes)>>, Fatal> {
+fn read_entries(wal: &Wal, next: &mut u64, upto: u64) -> Result<Option<Vec<(LogId, Bytes)>>, Fatal> {
     if *next > upto {
         return Ok(None);
     }
@@ -268,7 +273,7 @@ mod tests {
         let (wal, store) = open(dir.path());
 
         let removed = make_sole_member(2, &wal, &store).unwrap();
-        assert_eq!(removed, Some(SoleMembership { members: vec![1, 3], entries: 1 }));
+        assert_eq!(removed, Some(SoleMembership { removed_members: vec![1, 3], dropped_entries: 1 }));
         let last = LogId { term: 4, node: 2, index: 4 };
         assert_eq!((wal.state().last, wal.committed()), (Some(last), Some(last)));
         assert_eq!(wal.vote(), Some(Vote { term: 4, node: 2, committed: true }));

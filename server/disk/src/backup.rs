@@ -45,7 +45,7 @@ impl Kind {
 pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) -> Result<(), Fatal> {
     let mut stream = Stream { digest: Sha256::new(), written: 0, send, is_open: true };
     stream.put(Bytes::from_static(MAGIC));
-    stream.frame(Kind::Head, head);
+    stream.put_frame(Kind::Head, head);
 
     let mut records = 0u64;
     let mut pairs = 0u64;
@@ -79,7 +79,7 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
     }
     stream.flush(Kind::Meta, &mut body);
 
-    stream.frame(Kind::End, &[records.to_be_bytes(), pairs.to_be_bytes()].concat());
+    stream.put_frame(Kind::End, &[records.to_be_bytes(), pairs.to_be_bytes()].concat());
     stream.finish();
     Ok(())
 }
@@ -99,7 +99,7 @@ impl<F: FnMut(Bytes) -> bool> Stream<F> {
         self.is_open = self.is_open && (self.send)(bytes);
     }
 
-    fn frame(&mut self, kind: Kind, body: &[u8]) {
+    fn put_frame(&mut self, kind: Kind, body: &[u8]) {
         let mut frame = BytesMut::with_capacity(5 + body.len());
         frame.put_u32(body.len() as u32);
         frame.put_u8(kind as u8);
@@ -110,7 +110,7 @@ impl<F: FnMut(Bytes) -> bool> Stream<F> {
     /// Sends the collected bytes as a frame. Returns false if the receiver is gone.
     fn flush(&mut self, kind: Kind, body: &mut BytesMut) -> bool {
         if !body.is_empty() {
-            self.frame(kind, body);
+            self.put_frame(kind, body);
             body.clear();
         }
         self.is_open

@@ -80,7 +80,7 @@ pub use self::open_error::OpenError;
 pub use self::options::{Observer, StoreEvent, StoreOptions};
 pub use self::read_ahead::ReadAhead;
 pub use self::scan::{Chunk, MetaScan, Scan};
-pub use self::shared::{Capacity, Settled, StoreStats};
+pub use self::shared::{Capacity, Drained, StoreStats};
 pub use self::snapshot::Snapshot;
 
 use self::batch::Batch;
@@ -89,7 +89,7 @@ use self::thread::StoreThread;
 
 /// A handle to the store; clones share it. Dropping the last one commits what is still in memory
 /// and closes the database, which blocks for the disk. A [`Scan`], [`Snapshot`], [`Capacity`] or
-/// [`Settled`] that outlives it keeps the database open.
+/// [`Drained`] that outlives it keeps the database open.
 #[derive(Clone)]
 pub struct Store {
     thread: Arc<StoreThread>,
@@ -130,7 +130,7 @@ impl Store {
     /// The store has failed. Nothing was written.
     pub fn write(&self, writes: Vec<Write>, applied: Bytes) -> Result<(), Fatal> {
         self.shared().write(Batch::new(writes, applied))?;
-        self.thread.work();
+        self.thread.run_if_inline();
         Ok(())
     }
 
@@ -138,7 +138,7 @@ impl Store {
     /// The rules of [`Store::write`] apply.
     pub fn write_prepared(&self, prepared: Prepared, meta: Vec<Write>, applied: Bytes) -> Result<(), Fatal> {
         self.shared().write(prepared.complete(meta, applied))?;
-        self.thread.work();
+        self.thread.run_if_inline();
         Ok(())
     }
 
@@ -148,9 +148,9 @@ impl Store {
     }
 
     /// Waits until everything written before this call is committed. It then survives a killed
-    /// process, but not a power loss. Cancel-safe. [`Settled::wait`] is the blocking form.
-    pub fn settled(&self) -> Settled {
-        Settled::new(Arc::clone(self.shared()))
+    /// process, but not a power loss. Cancel-safe. [`Drained::wait`] is the blocking form.
+    pub fn drained(&self) -> Drained {
+        Drained::new(Arc::clone(self.shared()))
     }
 
     /// Makes everything written before this call survive power loss. Returns the newest `applied`
@@ -168,7 +168,7 @@ impl Store {
     /// thread and must not block.
     pub fn sync_then(&self, done: Box<dyn FnOnce(Result<Option<Bytes>, Fatal>) + Send>) {
         self.shared().sync_then(done);
-        self.thread.work();
+        self.thread.run_if_inline();
     }
 
     /// Visits the records in `from <= id < to`, in order, as of this call. Blocks for the disk.
@@ -217,7 +217,7 @@ impl Store {
         self.shared().applied()
     }
 
-    /// Returns a consistent view of what is committed, in O(1). Await [`Store::settled`] first to
+    /// Returns a consistent view of what is committed, in O(1). Await [`Store::drained`] first to
     /// include all earlier writes.
     pub fn snapshot(&self) -> Result<Snapshot, Fatal> {
         Snapshot::take(self.shared().engine())

@@ -285,7 +285,7 @@ impl Wal {
         done: impl FnOnce(io::Result<()>) + Send + 'static,
     ) -> bool {
         let must_wake = self.owner.shared.append(entries, Box::new(done));
-        self.owner.work();
+        self.owner.drain_if_eager();
         must_wake
     }
 
@@ -297,7 +297,7 @@ impl Wal {
     /// Saves the vote. `done` is called once it and all earlier requests are durable.
     pub fn save_vote(&self, vote: Vote, done: impl FnOnce(io::Result<()>) + Send + 'static) {
         self.owner.shared.save_vote(vote, Box::new(done));
-        self.owner.work();
+        self.owner.drain_if_eager();
     }
 
     /// Returns the last saved vote.
@@ -309,7 +309,7 @@ impl Wal {
     /// purged. The truncation is durable before any later request is.
     pub fn truncate_after(&self, index: Option<u64>) {
         self.owner.shared.truncate_after(index);
-        self.owner.work();
+        self.owner.drain_if_eager();
     }
 
     /// Forgets the entries up to and including `upto`, which may be after the last one. The caller
@@ -317,7 +317,7 @@ impl Wal {
     /// the purge is durable.
     pub fn purge(&self, upto: LogId) {
         self.owner.shared.purge(upto);
-        self.owner.work();
+        self.owner.drain_if_eager();
     }
 
     /// Records the committed index as a hint, written together with the next write.
@@ -367,7 +367,7 @@ impl Wal {
     }
 
     /// Returns the reason why the log accepts no more writes, if it has failed or was closed.
-    pub fn stopped(&self) -> Option<String> {
+    pub fn stop_reason(&self) -> Option<String> {
         self.owner.shared.state().stopped().map(|stopped| stopped.text.clone())
     }
 
@@ -400,7 +400,7 @@ impl WalOptions {
 impl Owner {
     /// Writes the queue if callers do the work. Requests made by a `done` callback are only queued,
     /// and the running writer handles them before it returns.
-    fn work(&self) {
+    fn drain_if_eager(&self) {
         if let Worker::Caller { eager: true, .. } = &self.worker {
             self.drain_queue();
         }

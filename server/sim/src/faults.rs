@@ -109,7 +109,7 @@ impl Faults {
     /// Returns that fault.
     pub fn tick(&mut self, now_ms: u64, members: &mut [Member], network: &Network) -> Option<Fault> {
         self.repair_due(now_ms, members, network);
-        self.restart(now_ms, members);
+        self.restart_due(now_ms, members);
         let due_transfers = self.transfers_ms.extract_if(.., |due_ms| *due_ms <= now_ms).count();
         if due_transfers > 0 {
             self.transfer_leadership(members);
@@ -139,11 +139,11 @@ impl Faults {
         for (due_ms, _) in &mut self.down {
             *due_ms = now_ms;
         }
-        self.restart(now_ms, members);
+        self.restart_due(now_ms, members);
     }
 
     /// Starts the members that are due, and cleans up after those that have stopped normally.
-    pub fn restart(&mut self, now_ms: u64, members: &mut [Member]) {
+    pub fn restart_due(&mut self, now_ms: u64, members: &mut [Member]) {
         for member in members.iter_mut() {
             if member.exit_result() == Some(Ok(())) {
                 member.crash(CrashKind::Killed);

@@ -10,10 +10,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::cluster::{Cluster, MEMBERS};
 use crate::execute;
 use crate::journal::{ClientRequest, Reply};
 use crate::member::MemberHandles;
-use crate::trio::{MEMBERS, Trio};
 
 /// Number of clients that write, at each member.
 const WRITERS: usize = 8;
@@ -41,7 +41,7 @@ pub struct Reads {
 /// # Errors
 /// A member did not begin to serve, or no other member led in time.
 pub fn read_at_former_leaders(seed: u64, times: usize) -> Result<Reads, String> {
-    let mut cluster = Trio::start(seed, DELAY_MS)?;
+    let mut cluster = Cluster::start(seed, DELAY_MS)?;
     let last_revision = Arc::new(AtomicI64::new(0));
     let reads = Arc::new(Mutex::new(Reads::default()));
     for member in 0..MEMBERS {

@@ -11,17 +11,17 @@ use tenure_disk::FakeDisk;
 use tenure_disk::store::Memory;
 use tenured::raft::{Consensus, Disk, Problem};
 
+use crate::cluster::{Cluster, MEMBERS};
 use crate::execute;
 use crate::journal::{ClientRequest, Reply};
 use crate::member::{DISK_MS, HUNG};
 use crate::network::{Block, HEALTHY_DELAY_MS};
-use crate::trio::{MEMBERS, Trio};
 
 /// Runs a scenario with the leader and the two followers of a new cluster. It gets its own thread,
 /// because libraries keep state per thread.
-fn simulate(scenario: impl FnOnce(&mut Trio, [usize; 3]) + Send + 'static) {
+fn simulate(scenario: impl FnOnce(&mut Cluster, [usize; 3]) + Send + 'static) {
     let run = || {
-        let mut cluster = Trio::start(1, HEALTHY_DELAY_MS).unwrap();
+        let mut cluster = Cluster::start(1, HEALTHY_DELAY_MS).unwrap();
         cluster.advance(500);
         let leader = cluster.leader().unwrap();
         scenario(&mut cluster, [0, 1, 2].map(|offset| (leader + offset) % MEMBERS));
@@ -44,7 +44,7 @@ impl Drop for HungStore {
     }
 }
 
-impl Trio {
+impl Cluster {
     fn consensus(&self, member: usize) -> Consensus {
         self.members[member].handles().unwrap().consensus
     }

@@ -30,7 +30,7 @@ pub struct Commit {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Event {
-    pub position: RecordId,
+    pub record_id: RecordId,
     pub record: Bytes,
     pub kv: KeyValue,
 }
@@ -130,11 +130,11 @@ impl Commit {
     pub fn apply(&self, state: &mut State) {
         for event in &self.events {
             let kv = &event.kv;
-            if event.position.tombstone {
+            if event.record_id.tombstone {
                 state.remove(&kv.key);
             } else {
                 let entry =
-                    KeyState { revision: event.position.main, value: kv.value.clone(), lease: kv.lease };
+                    KeyState { revision: event.record_id.main, value: kv.value.clone(), lease: kv.lease };
                 state.insert(kv.key.clone(), entry);
             }
         }
@@ -150,9 +150,7 @@ fn read_events(handles: &MemberHandles, from: i64, last: i64) -> Result<BTreeMap
 
     let scanned = handles.view.store().scan(from, end, &mut |record_id, record| {
         match KeyValue::decode(record.clone()) {
-            Ok(kv) => {
-                by_revision.entry(record_id.main).or_default().push(Event { position: record_id, record, kv })
-            }
+            Ok(kv) => by_revision.entry(record_id.main).or_default().push(Event { record_id, record, kv }),
             Err(error) => decode_error = Some(format!("cannot decode the record at {record_id:?}: {error}")),
         }
         ControlFlow::Continue(())
@@ -164,7 +162,7 @@ fn read_events(handles: &MemberHandles, from: i64, last: i64) -> Result<BTreeMap
 
 fn describe(events: &[Event]) -> Vec<String> {
     let describe_event = |event: &Event| {
-        let operation = if event.position.tombstone { "delete" } else { "put" };
+        let operation = if event.record_id.tombstone { "delete" } else { "put" };
         format!("{operation} {:?} {:?}", event.kv.key, event.kv.value)
     };
     events.iter().map(describe_event).collect()

@@ -59,7 +59,7 @@ impl MemberProbe {
         match probe {
             Some(probe) => {
                 probe.serving = member.serving();
-                probe.paused = member.paused();
+                probe.paused = member.is_paused();
             }
             None => {
                 let (Some(handles), Some(wal)) = (member.handles(), member.wal()) else { return };

@@ -15,6 +15,7 @@
 //! always.
 
 mod clients;
+mod cluster;
 mod distance;
 mod execute;
 mod faults;
@@ -28,12 +29,11 @@ mod member;
 mod network;
 mod replacement;
 mod time;
-mod trio;
 mod watcher;
 mod world;
 
+pub use cluster::Observations;
 pub use distance::run_with_latency;
 pub use former_leader::{Reads, read_at_former_leaders};
 pub use replacement::{replace_killed_leader, run_with_resets};
-pub use trio::Observations;
 pub use world::{Plan, Planted, RunReport, Violation, simulate};

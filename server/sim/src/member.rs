@@ -181,7 +181,7 @@ impl Member {
     }
 
     /// Returns whether the member's process is suspended.
-    pub fn paused(&self) -> bool {
+    pub fn is_paused(&self) -> bool {
         self.process.as_ref().is_some_and(|process| process.frozen_until_ms > 0)
     }
 
@@ -262,7 +262,7 @@ impl Member {
     }
 
     /// Returns true if the member was asked to stop.
-    pub fn stopping(&self) -> bool {
+    pub fn is_stopping(&self) -> bool {
         self.process.as_ref().is_some_and(|process| process.stop.is_none())
     }
 

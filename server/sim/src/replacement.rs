@@ -1,8 +1,8 @@
 //! Tests leader failure detection: a killed leader is replaced immediately, and connection resets
 //! never depose a running one.
 
+use crate::cluster::{Cluster, MEMBERS, Observations};
 use crate::network::HEALTHY_DELAY_MS;
-use crate::trio::{MEMBERS, Observations, Trio};
 
 /// Maximum time between two resets.
 const MAX_RESET_INTERVAL_MS: u64 = 150;
@@ -14,7 +14,7 @@ const FAILOVER_TIMEOUT_MS: u64 = 5_000;
 /// # Errors
 /// A member did not begin to serve.
 pub fn run_with_resets(seed: u64, duration_ms: u64) -> Result<Observations, String> {
-    let mut cluster = Trio::start(seed, HEALTHY_DELAY_MS)?;
+    let mut cluster = Cluster::start(seed, HEALTHY_DELAY_MS)?;
     cluster.start_clients()?;
 
     let mut elapsed_ms = 0;
@@ -36,7 +36,7 @@ pub fn run_with_resets(seed: u64, duration_ms: u64) -> Result<Observations, Stri
 /// # Errors
 /// No other member leads in time.
 pub fn replace_killed_leader(seed: u64, round_trip_ms: u64) -> Result<u64, String> {
-    let mut cluster = Trio::start(seed, (round_trip_ms / 2, round_trip_ms / 2))?;
+    let mut cluster = Cluster::start(seed, (round_trip_ms / 2, round_trip_ms / 2))?;
     cluster.start_clients()?;
     cluster.advance(1_000);
 

@@ -229,7 +229,7 @@ impl World {
     ) -> Result<(), Violation> {
         let deadline_ms = self.now_ms + timeout_ms;
         loop {
-            self.faults.restart(self.now_ms, &mut self.members);
+            self.faults.restart_due(self.now_ms, &mut self.members);
             match condition(self) {
                 Ok(()) => return Ok(()),
                 Err(reason) if self.now_ms >= deadline_ms => {
@@ -279,7 +279,7 @@ impl World {
         let now = self.journal.moment();
         for probe in self.probes.iter().flatten() {
             // Consensus is expected to end while a member shuts down.
-            let stopping = self.members[probe.member].stopping();
+            let stopping = self.members[probe.member].is_stopping();
             if let Some(reason) = probe.handles.consensus.failure().filter(|_| !stopping) {
                 let message = format!("member {} failed: {reason}", probe.member + 1);
                 return Err(self.violation("no member fails", message));

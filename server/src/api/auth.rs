@@ -178,7 +178,7 @@ impl Auth for AuthService {
         // Users may read their own record.
         let access = machine.access(Some(&author)).map_err(status::denied)?;
         if author.user.is_empty() || author.user != *name {
-            access.root().map_err(status::denied)?;
+            access.require_root().map_err(status::denied)?;
         }
 
         let user = machine.auth().user(name).ok_or_else(|| status::denied(AuthRefusal::UserNotFound))?;
@@ -252,7 +252,7 @@ impl Auth for AuthService {
         let access = machine.access(Some(&author)).map_err(status::denied)?;
         let has_role = auth.user(&author.user).is_some_and(|user| user.roles.contains(name));
         if !has_role {
-            access.root().map_err(status::denied)?;
+            access.require_root().map_err(status::denied)?;
         }
 
         let role = auth.role(name).ok_or_else(|| status::denied(AuthRefusal::RoleNotFound))?;

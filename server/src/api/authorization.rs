@@ -73,8 +73,8 @@ const SERVICES_WITH_PERMISSION: &[&str] = &[
 pub async fn check_method(authorizer: &Authorizer, path: &str, caller: &Caller) -> Result<(), Error> {
     match requirement(path) {
         Requirement::Public | Requirement::Permission => Ok(()),
-        Requirement::User => authorizer.check(caller.author()?, |access, _| access.any_user()).await,
-        Requirement::Root => authorizer.check(caller.author()?, |access, _| access.root()).await,
+        Requirement::User => authorizer.check(caller.author()?, |access, _| access.require_user()).await,
+        Requirement::Root => authorizer.check(caller.author()?, |access, _| access.require_root()).await,
     }
 }
 

@@ -223,7 +223,7 @@ impl LeaseCaller {
     /// Checks that the caller may change these leases.
     async fn authorize(&self, ids: &[LeaseId]) -> Result<(), Error> {
         let check = self.authorizer.check(&self.author, |access, machine| {
-            ids.iter().try_for_each(|id| access.renew(*id, machine.leases()))
+            ids.iter().try_for_each(|id| access.check_lease_id(*id, machine.leases()))
         });
         check.await
     }

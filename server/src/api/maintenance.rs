@@ -54,7 +54,7 @@ impl Maintenance for MaintenanceService {
         if request.action() == AlarmAction::Get {
             let machine = self.view.machine();
             let access = machine.access(Some(&author));
-            access.and_then(|access| access.any_user()).map_err(status::denied)?;
+            access.and_then(|access| access.require_user()).map_err(status::denied)?;
 
             let alarms = machine.alarms().list(request.member_id, request.alarm());
             return Ok(Response::new(AlarmResponse {
@@ -157,7 +157,7 @@ impl Maintenance for MaintenanceService {
 
         // Wait for pending writes to the store, so that the snapshot includes them.
         let store = self.view.store().clone();
-        store.settled().await.map_err(|fatal| status::from_error(fatal.into()))?;
+        store.drained().await.map_err(|fatal| status::from_error(fatal.into()))?;
         let snapshot = simulation::blocking(move || store.snapshot()).await.map_err(|_| status::stopped())?;
         let snapshot = snapshot.map_err(|fatal| status::from_error(fatal.into()))?;
         let total_bytes = self.view.machine().index().record_bytes();

@@ -186,7 +186,7 @@ impl Sessions for SessionService {
         let authorizer = self.store.authorizer();
         let with_keys = true;
         let may_read = |access: Access<'_>, machine: &Machine| {
-            access.time_to_live(LeaseId(id), with_keys, machine.leases())
+            access.check_time_to_live(LeaseId(id), with_keys, machine.leases())
         };
         authorizer.check(&author, may_read).await.map_err(status::from_error)?;
         Ok(Response::new(GetSessionResponse { header: self.header(), ..found }))
@@ -238,8 +238,8 @@ impl SessionService {
     /// Checks that the caller may use these sessions.
     async fn authorize(&self, author: &Author, sessions: &[i64]) -> Result<(), Status> {
         let may_renew = |access: Access<'_>, machine: &Machine| {
-            access.any_user()?;
-            sessions.iter().try_for_each(|id| access.renew(LeaseId(*id), machine.leases()))
+            access.require_user()?;
+            sessions.iter().try_for_each(|id| access.check_lease_id(LeaseId(*id), machine.leases()))
         };
         self.store.authorizer().check(author, may_renew).await.map_err(status::from_error)
     }

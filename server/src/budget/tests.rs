@@ -50,7 +50,7 @@ impl Read {
 }
 
 /// Advances the budget by one tick more than `ticks`, and calls `each_tick` before every tick.
-fn exceed(budget: &Budget, ticks: usize, each_tick: impl Fn()) {
+fn advance_past(budget: &Budget, ticks: usize, each_tick: impl Fn()) {
     for _ in 0..=ticks {
         each_tick();
         budget.tick();
@@ -121,7 +121,7 @@ fn stalled_and_trickling_clients_are_cancelled_while_others_wait() {
     encoding.reservation.start_encoding();
     let _waiting = Read::new(&budget, 160 * MIB);
 
-    exceed(&budget, 2 * CONTENDED_TICKS, || {
+    advance_past(&budget, 2 * CONTENDED_TICKS, || {
         trickling.receive(BYTES_PER_TICK_MIN / 4);
         slow.receive(BYTES_PER_TICK_MIN);
     });
@@ -136,9 +136,9 @@ fn stalled_stream_gets_longer_timeout_without_contention() {
     stalled.send();
     slow.send();
 
-    exceed(&budget, UNCONTENDED_TICKS / 2, || slow.receive(1_000));
+    advance_past(&budget, UNCONTENDED_TICKS / 2, || slow.receive(1_000));
     assert!(!stalled.is_cancelled());
-    exceed(&budget, UNCONTENDED_TICKS, || slow.receive(1_000));
+    advance_past(&budget, UNCONTENDED_TICKS, || slow.receive(1_000));
     assert!(stalled.is_cancelled() && !slow.is_cancelled());
 }
 
@@ -148,11 +148,11 @@ fn timeouts_of_many_stalled_clients_do_not_add_up() {
     let mut stalled: Vec<_> = (0..200).map(|_| Read::new(&budget, 100 * MIB)).collect();
     let healthy = Read::new(&budget, 100 * MIB);
 
-    exceed(&budget, CONTENDED_TICKS, || stalled.iter().for_each(Read::send));
+    advance_past(&budget, CONTENDED_TICKS, || stalled.iter().for_each(Read::send));
     assert!(healthy.is_granted());
     drop(healthy);
 
-    exceed(&budget, LOST_TICKS_MAX, || stalled.iter().for_each(Read::send));
+    advance_past(&budget, LOST_TICKS_MAX, || stalled.iter().for_each(Read::send));
     assert_eq!(stalled[100].granted.as_mut().map(Receiver::try_recv), Some(Err(TryRecvError::Closed)));
     assert_eq!(budget.0.ledger.lock().waiting(), 0);
 }
@@ -172,7 +172,7 @@ fn multiplexed_connection_is_closed_only_if_it_buffers_too_much() {
         }));
         assert!((&mut connection).now_or_never().is_none());
 
-        exceed(&budget, UNCONTENDED_TICKS, || ());
+        advance_past(&budget, UNCONTENDED_TICKS, || ());
         assert_eq!(connection.now_or_never().is_some(), is_closed);
         assert!(budget.0.ledger.lock().accounts.is_empty());
     }

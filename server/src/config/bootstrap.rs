@@ -52,8 +52,8 @@ impl Config {
     pub fn initial_members(&self) -> Result<Bootstrap, Error> {
         let InitialFlags { advertise_peer_urls, cluster, state, token } = &self.initial;
         let names = match state {
-            ClusterState::New => Names::All,
-            ClusterState::Existing => Names::Known,
+            ClusterState::New => Names::Required,
+            ClusterState::Existing => Names::Optional,
         };
 
         let bootstrap = match cluster {

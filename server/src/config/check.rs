@@ -293,8 +293,8 @@ fn keepalive(flags: &LimitFlags) -> Keepalive {
 fn compaction(flags: &HistoryFlags) -> Result<Compaction, Error> {
     let retention = &flags.auto_compaction_retention;
     let auto = match flags.auto_compaction_mode.as_str() {
-        "periodic" => periodic(retention),
-        "revision" => revisions(retention),
+        "periodic" => parse_periodic_retention(retention),
+        "revision" => parse_revision_retention(retention),
         "" => {
             return Err(Error::check(
                 "undefined auto-compaction-mode; expected periodic or revision".to_owned(),
@@ -318,7 +318,7 @@ fn compaction(flags: &HistoryFlags) -> Result<Compaction, Error> {
 }
 
 /// Parses a retention time. A bare number is a number of hours.
-fn periodic(retention: &str) -> Result<AutoCompaction, String> {
+fn parse_periodic_retention(retention: &str) -> Result<AutoCompaction, String> {
     let retained = match retention.parse::<u32>() {
         Ok(hours) => Duration::from_secs(u64::from(hours) * 3600),
         Err(_) => tenure_units::duration(retention)?,
@@ -326,7 +326,7 @@ fn periodic(retention: &str) -> Result<AutoCompaction, String> {
     Ok(if retained.is_zero() { AutoCompaction::Off } else { AutoCompaction::Periodic(retained) })
 }
 
-fn revisions(retention: &str) -> Result<AutoCompaction, String> {
+fn parse_revision_retention(retention: &str) -> Result<AutoCompaction, String> {
     match retention.parse::<i64>() {
         Ok(0) => Ok(AutoCompaction::Off),
         Ok(retained) if retained > 0 => Ok(AutoCompaction::Revision(retained)),
@@ -340,9 +340,9 @@ fn auth(flags: &SecurityFlags) -> Result<Auth, Error> {
     let tokens = match kind {
         "" => TokenKind::None,
         "simple" => TokenKind::Simple { lifetime },
-        "jwt" => {
-            TokenKind::Jwt(jwt(options).map_err(|reason| Error::check(format!("--auth-token: {reason}")))?)
-        }
+        "jwt" => TokenKind::Jwt(
+            parse_jwt_options(options).map_err(|reason| Error::check(format!("--auth-token: {reason}")))?,
+        ),
         other => {
             return Err(Error::check(format!("unknown --auth-token {other:?}; choose simple or jwt,...")));
         }
@@ -363,7 +363,7 @@ fn auth(flags: &SecurityFlags) -> Result<Auth, Error> {
 const JWT_LIFETIME: Duration = Duration::from_secs(300);
 
 /// Parses the options of JSON Web Tokens, `NAME=VALUE` separated by commas.
-fn jwt(options: &str) -> Result<JwtSettings, String> {
+fn parse_jwt_options(options: &str) -> Result<JwtSettings, String> {
     let mut jwt =
         JwtSettings { method: String::new(), private_key: None, public_key: None, lifetime: JWT_LIFETIME };
 

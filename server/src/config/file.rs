@@ -363,9 +363,9 @@ mod tests {
     use super::*;
 
     /// Flag, value, line.
-    type Set = (String, String, usize);
+    type Setting = (String, String, usize);
 
-    fn read_with(text: &str) -> (Vec<Set>, Vec<(usize, String)>) {
+    fn read_with(text: &str) -> (Vec<Setting>, Vec<(usize, String)>) {
         let known = [
             ("name", Kind::Value),
             ("data-dir", Kind::Value),
@@ -385,7 +385,7 @@ mod tests {
         )
     }
 
-    fn settings(text: &str) -> Vec<Set> {
+    fn settings(text: &str) -> Vec<Setting> {
         let (entries, errors) = read_with(text);
         assert!(errors.is_empty(), "{errors:?}");
         entries
@@ -397,7 +397,7 @@ mod tests {
         errors.remove(0)
     }
 
-    fn set(flag: &str, value: &str, line: usize) -> Set {
+    fn set(flag: &str, value: &str, line: usize) -> Setting {
         (flag.to_owned(), value.to_owned(), line)
     }
 

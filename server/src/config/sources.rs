@@ -195,12 +195,12 @@ impl Sources {
                 self.settings.insert(flag, RawSetting { value, origin: key, location });
             }
         }
-        self.warn_of_missing_advertised_address(path);
+        self.default_advertise_client_urls(path);
     }
 
     /// Advertises the default URL, with a warning, if a file sets only `listen-client-urls`. As in
     /// etcd, the missing `advertise-client-urls` is an error only on the command line.
-    fn warn_of_missing_advertised_address(&mut self, path: &str) {
+    fn default_advertise_client_urls(&mut self, path: &str) {
         if self.settings.contains_key("listen-client-urls")
             && !self.settings.contains_key("advertise-client-urls")
         {

@@ -92,8 +92,8 @@ pub(super) fn tls(
     warnings: &mut Vec<String>,
 ) -> Result<(Option<Tls>, Option<Tls>), Error> {
     let protocol = protocol(flags, warnings)?;
-    let clients = clients(flags, &protocol, warnings)?;
-    let peers = peers(flags, &protocol, warnings)?;
+    let clients = client_tls(flags, &protocol, warnings)?;
+    let peers = peer_tls(flags, &protocol, warnings)?;
 
     let ports =
         [("client", client_urls, &clients), ("metrics", metrics_urls, &clients), ("peer", peer_urls, &peers)];
@@ -105,15 +105,19 @@ pub(super) fn tls(
 }
 
 /// Returns the TLS settings of the client port, or `None` if it has no certificate.
-fn clients(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> Result<Option<Tls>, Error> {
+fn client_tls(
+    flags: &TlsFlags,
+    protocol: &Protocol,
+    warnings: &mut Vec<String>,
+) -> Result<Option<Tls>, Error> {
     let pair = pair("", &flags.cert_file, &flags.key_file)?;
     let identity = identity(pair, flags.auto_tls, flags.self_signed_cert_validity);
     let trust = trust(&flags.trusted_ca_file, flags.client_cert_auth);
 
     let checks = [
         ("client-cert-auth", flags.client_cert_auth),
-        ("trusted-ca-file", file(&flags.trusted_ca_file).is_some()),
-        ("client-crl-file", file(&flags.client_crl_file).is_some()),
+        ("trusted-ca-file", optional_path(&flags.trusted_ca_file).is_some()),
+        ("client-crl-file", optional_path(&flags.client_crl_file).is_some()),
         ("client-cert-allowed-hostname", !flags.client_cert_allowed_hostname.is_empty()),
     ];
     warn_unused_checks("", identity.as_ref(), &trust, &checks, warnings);
@@ -124,8 +128,8 @@ fn clients(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) ->
         identity,
         client_key_pair: None,
         trust,
-        crl_file: file(&flags.client_crl_file),
-        allowed_hostnames: list(&flags.client_cert_allowed_hostname),
+        crl_file: optional_path(&flags.client_crl_file),
+        allowed_hostnames: split_list(&flags.client_cert_allowed_hostname),
         allowed_names: Vec::new(),
         checks_addresses: false,
         common_name_is_user: flags.client_cert_auth,
@@ -134,7 +138,7 @@ fn clients(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) ->
 }
 
 /// Returns the TLS settings of the peer port, or `None` if it has no certificate.
-fn peers(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> Result<Option<Tls>, Error> {
+fn peer_tls(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> Result<Option<Tls>, Error> {
     let client_key_pair = pair("peer-client-", &flags.peer_client_cert_file, &flags.peer_client_key_file)?;
     let key_pair = pair("peer-", &flags.peer_cert_file, &flags.peer_key_file)?;
     let identity = identity(key_pair, flags.peer_auto_tls, flags.self_signed_cert_validity);
@@ -149,16 +153,16 @@ fn peers(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> R
 
     let checks = [
         ("peer-client-cert-auth", flags.peer_client_cert_auth),
-        ("peer-trusted-ca-file", file(&flags.peer_trusted_ca_file).is_some()),
-        ("peer-crl-file", file(&flags.peer_crl_file).is_some()),
+        ("peer-trusted-ca-file", optional_path(&flags.peer_trusted_ca_file).is_some()),
+        ("peer-crl-file", optional_path(&flags.peer_crl_file).is_some()),
         ("peer-cert-allowed-cn", !flags.peer_cert_allowed_cn.is_empty()),
         ("peer-cert-allowed-hostname", !flags.peer_cert_allowed_hostname.is_empty()),
     ];
     warn_unused_checks("peer-", identity.as_ref().filter(|_| verifies_peers), &trust, &checks, warnings);
 
     let Some(identity) = identity else { return Ok(None) };
-    let allowed_hostnames = list(&flags.peer_cert_allowed_hostname);
-    let allowed_names = list(&flags.peer_cert_allowed_cn);
+    let allowed_hostnames = split_list(&flags.peer_cert_allowed_hostname);
+    let allowed_names = split_list(&flags.peer_cert_allowed_cn);
     if !allowed_names.is_empty() && !allowed_hostnames.is_empty() {
         return Err(Error::check(
             "--peer-cert-allowed-cn and --peer-cert-allowed-hostname cannot both be given; choose one"
@@ -171,7 +175,7 @@ fn peers(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> R
         identity,
         client_key_pair,
         trust,
-        crl_file: file(&flags.peer_crl_file),
+        crl_file: optional_path(&flags.peer_crl_file),
         allowed_hostnames,
         allowed_names,
         common_name_is_user: false,
@@ -239,7 +243,7 @@ fn identity(pair: Option<KeyPair>, automatic: bool, years: u32) -> Option<Identi
 
 /// Returns the key pair of two flags, which must be set together. `prefix` starts their names.
 fn pair(prefix: &str, certificate: &Option<String>, key: &Option<String>) -> Result<Option<KeyPair>, Error> {
-    match (file(certificate), file(key)) {
+    match (optional_path(certificate), optional_path(key)) {
         (Some(certificate), Some(key)) => Ok(Some(KeyPair { certificate, key })),
         (None, None) => Ok(None),
         _ => Err(Error::check(format!("--{prefix}cert-file and --{prefix}key-file must both be given"))),
@@ -247,7 +251,7 @@ fn pair(prefix: &str, certificate: &Option<String>, key: &Option<String>) -> Res
 }
 
 fn trust(ca_file: &Option<String>, required: bool) -> Trust {
-    match file(ca_file) {
+    match optional_path(ca_file) {
         Some(ca_file) => Trust::CaFile(ca_file),
         None if required => Trust::System,
         None => Trust::Anyone,
@@ -255,7 +259,7 @@ fn trust(ca_file: &Option<String>, required: bool) -> Trust {
 }
 
 /// Returns the path in a flag. As in etcd, an empty value counts as unset.
-fn file(path: &Option<String>) -> Option<PathBuf> {
+fn optional_path(path: &Option<String>) -> Option<PathBuf> {
     path.as_deref().filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
@@ -275,7 +279,7 @@ fn protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protocol, Er
         return Err(Error::check("--tls-min-version is greater than --tls-max-version".to_owned()));
     }
 
-    let requested = list(&flags.cipher_suites);
+    let requested = split_list(&flags.cipher_suites);
     if min_version == 13 && !requested.is_empty() {
         let text = "--cipher-suites cannot be set when only TLS1.3 is enabled; omit it";
         return Err(Error::check(text.to_owned()));
@@ -308,6 +312,6 @@ fn protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protocol, Er
     Ok(Protocol { tls12: min_version == 12, tls13: max_version == 13, cipher_suites })
 }
 
-fn list(text: &str) -> Vec<String> {
+fn split_list(text: &str) -> Vec<String> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }

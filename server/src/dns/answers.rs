@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::directory::{Host, Target};
 use super::message::{
-    A, AAAA, ANY, CNAME, HINFO, Owner, Query, Response, SRV, Section, TXT, encode_txt, name,
+    A, AAAA, ANY, CNAME, HINFO, Owner, Query, Response, SRV, Section, TXT, encode_name, encode_txt,
 };
 use super::names;
 use crate::ids::Rng;
@@ -69,20 +69,20 @@ fn write_addresses(response: &mut Response, record_type: u16, targets: &[Target]
     let mut seen = BTreeSet::new();
     let mut addresses = targets.iter().filter_map(address).filter(|address| seen.insert(*address)).peekable();
     if addresses.peek().is_some() {
-        let records = addresses.map(record).filter(|(kind, _)| *kind == record_type);
+        let records = addresses.map(address_record).filter(|(kind, _)| *kind == record_type);
         return write_all(response, records, ttl_s);
     }
 
     // A name can have only one CNAME record.
     let alias = targets.iter().find_map(|target| match &target.host {
-        Host::Name(host) => name(host.trim_end_matches('.').split('.')),
+        Host::Name(host) => encode_name(host.trim_end_matches('.').split('.')),
         Host::Address(_) => None,
     });
     write_all(response, alias.into_iter().map(|data| (CNAME, data)), ttl_s)
 }
 
 /// Returns the type and data of an address record.
-pub fn record(address: IpAddr) -> (u16, Vec<u8>) {
+pub fn address_record(address: IpAddr) -> (u16, Vec<u8>) {
     match address {
         IpAddr::V4(address) => (A, address.octets().to_vec()),
         IpAddr::V6(address) => (AAAA, address.octets().to_vec()),
@@ -97,10 +97,10 @@ fn write_services(response: &mut Response, targets: &[Target], domain: &[String]
     let mut name_offsets = Vec::new();
     for Target { host, port, weight, .. } in targets {
         let target_name = match host {
-            Host::Name(host) => name(host.trim_end_matches('.').split('.')),
-            Host::Address(address) => {
-                name([names::address_label(*address).as_str(), "addr"].into_iter().chain(domain.clone()))
-            }
+            Host::Name(host) => encode_name(host.trim_end_matches('.').split('.')),
+            Host::Address(address) => encode_name(
+                [names::address_label(*address).as_str(), "addr"].into_iter().chain(domain.clone()),
+            ),
         };
         let Some(target_name) = target_name else { continue };
 
@@ -116,7 +116,7 @@ fn write_services(response: &mut Response, targets: &[Target], domain: &[String]
 
     for (offset, host) in name_offsets {
         if let Host::Address(address) = host {
-            let (kind, data) = record(*address);
+            let (kind, data) = address_record(*address);
             // Clients query for addresses that do not fit.
             let _ = response.push(Section::Additional, Owner::At(offset), kind, ttl_s, &data);
         }

@@ -305,7 +305,7 @@ impl Response {
 }
 
 /// Encodes a domain name. Returns `None` if it is invalid.
-pub fn name<'a>(labels: impl IntoIterator<Item = &'a str>) -> Option<Vec<u8>> {
+pub fn encode_name<'a>(labels: impl IntoIterator<Item = &'a str>) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     for label in labels {
         if !(1..=LABEL_BYTES_MAX).contains(&label.len()) {
@@ -382,9 +382,9 @@ mod tests {
     #[test]
     fn name_and_text_lengths_are_limited() {
         let long = "a".repeat(63);
-        assert!(name([long.as_str(), "tenure"]).is_some());
-        assert!(name([format!("{long}a").as_str()]).is_none() && name([""]).is_none());
-        assert!(name(std::iter::repeat_n(long.as_str(), 4)).is_none());
+        assert!(encode_name([long.as_str(), "tenure"]).is_some());
+        assert!(encode_name([format!("{long}a").as_str()]).is_none() && encode_name([""]).is_none());
+        assert!(encode_name(std::iter::repeat_n(long.as_str(), 4)).is_none());
         assert_eq!(encode_txt(["a=b", &"x".repeat(256)]), b"\x03a=b");
     }
 

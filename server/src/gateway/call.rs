@@ -231,10 +231,10 @@ async fn convert(route: &Route, body: Body) -> Response<Body> {
 
 /// Returns the error response to a unary call.
 fn unary_error(status: &Status) -> Response<Body> {
-    typed_response(errors::http_status(status.code()), JSON, errors::unary(status))
+    typed_response(errors::http_status(status.code()), JSON, errors::unary_body(status))
 }
 
 /// Returns the error response for a stream that failed before its first message.
 fn stream_error(status: &Status) -> Response<Body> {
-    typed_response(errors::http_status(status.code()), JSON, errors::line(status))
+    typed_response(errors::http_status(status.code()), JSON, errors::stream_line(status))
 }

@@ -25,7 +25,7 @@ pub fn http_status(code: Code) -> StatusCode {
 }
 
 /// Returns the body of a failed unary call.
-pub fn unary(status: &Status) -> String {
+pub fn unary_body(status: &Status) -> String {
     let code = status.code() as i32;
     let text = json!(status.message());
     // Formatted as text to fix the order of the fields.
@@ -44,7 +44,7 @@ fn details(status: &Status) -> String {
 }
 
 /// Returns the last line of a failed stream.
-pub fn line(status: &Status) -> String {
+pub fn stream_line(status: &Status) -> String {
     let code = status.code() as i32;
     let http = http_status(status.code());
     let text = json!(status.message());
@@ -71,10 +71,10 @@ mod tests {
     #[test]
     fn error_body_has_the_fields_of_all_gateway_versions() {
         let status = Status::not_found("a \"quoted\" text\n");
-        let body: serde_json::Value = serde_json::from_str(&unary(&status)).unwrap();
+        let body: serde_json::Value = serde_json::from_str(&unary_body(&status)).unwrap();
         assert_eq!(body, json!({ "error": status.message(), "code": 5, "message": status.message() }));
 
-        let line: serde_json::Value = serde_json::from_str(&line(&status)).unwrap();
+        let line: serde_json::Value = serde_json::from_str(&stream_line(&status)).unwrap();
         let error = json!({
             "grpc_code": 5, "http_code": 404, "message": status.message(), "http_status": "Not Found", "code": 5
         });
@@ -87,7 +87,7 @@ mod tests {
             ErrorDetails::with_error_info("STALE_TOKEN", "tenure", HashMap::<String, String>::new());
         let status = Status::with_error_details(Code::FailedPrecondition, "too late", details);
 
-        for text in [unary(&status), line(&status)] {
+        for text in [unary_body(&status), stream_line(&status)] {
             let body: serde_json::Value = serde_json::from_str(&text).unwrap();
             let details = body.get("details").or_else(|| body["error"].get("details")).unwrap();
             assert_eq!(details[0]["reason"], "STALE_TOKEN");

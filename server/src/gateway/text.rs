@@ -111,7 +111,9 @@ impl Text {
             let mut text = text?;
             Some(match text.next().await.transpose()? {
                 Ok(chunk) => (Ok(chunk), Some(text)),
-                Err(status) if text.is_stream && !text.is_partial => (Ok(errors::line(&status).into()), None),
+                Err(status) if text.is_stream && !text.is_partial => {
+                    (Ok(errors::stream_line(&status).into()), None)
+                }
                 Err(status) => (Err(status), None),
             })
         });

@@ -66,7 +66,7 @@ impl<'a> Admission<'a> {
 
             // Members often start together, and the slowest may be the one that has data. So a mere
             // majority waits for one election timeout before it founds a cluster.
-            let may_proceed = self.missing(&responses).is_empty()
+            let may_proceed = self.missing_peer_urls(&responses).is_empty()
                 || responses.values().any(|response| !response.voters.is_empty())
                 || self.clock.now_ms() >= grace_ends_ms;
             if may_proceed && self.is_quorum(&responses) {
@@ -83,7 +83,7 @@ impl<'a> Admission<'a> {
             if self.clock.now_ms() >= next_log_ms {
                 next_log_ms = self.clock.now_ms() + LOG_INTERVAL_MS;
                 tracing::warn!(
-                    waiting_for = self.missing(&responses).join(","),
+                    waiting_for = self.missing_peer_urls(&responses).join(","),
                     "this member has no data and is waiting for a quorum; start the others with the same \
                      --initial-cluster and --initial-cluster-token"
                 );
@@ -100,7 +100,7 @@ impl<'a> Admission<'a> {
             let queried = self.members.clone();
             let responses = self.send(DescribeRequest::default(), |_| true).await?;
             for response in responses.values() {
-                self.follow_membership(response);
+                self.update_membership(response);
             }
             if self.members == queried {
                 return Ok(responses);
@@ -109,7 +109,7 @@ impl<'a> Admission<'a> {
     }
 
     /// Adopts the membership in a response if it is newer than the known one.
-    fn follow_membership(&mut self, response: &ClusterDescription) {
+    fn update_membership(&mut self, response: &ClusterDescription) {
         if response.applied <= self.applied || response.members.is_empty() {
             return;
         }
@@ -184,7 +184,7 @@ impl<'a> Admission<'a> {
     }
 
     /// Returns the peer URLs of the members that did not respond.
-    fn missing(&self, responses: &Responses) -> Vec<String> {
+    fn missing_peer_urls(&self, responses: &Responses) -> Vec<String> {
         let missing = self.members.iter().filter(|(id, _)| !self.is_present(**id, responses));
         missing.flat_map(|(_, urls)| urls.clone()).collect()
     }

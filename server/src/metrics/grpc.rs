@@ -187,10 +187,10 @@ impl Call {
     /// Ends the call with a gRPC code.
     pub fn end(mut self, code: i32) {
         let code = usize::try_from(code).unwrap_or(UNKNOWN);
-        self.count(if code < GRPC_CODES.len() { code } else { UNKNOWN });
+        self.record_end(if code < GRPC_CODES.len() { code } else { UNKNOWN });
     }
 
-    fn count(&mut self, code: usize) {
+    fn record_end(&mut self, code: usize) {
         self.ended = true;
         self.method.handled[code].increment(1);
 
@@ -208,7 +208,7 @@ impl Call {
 impl Drop for Call {
     fn drop(&mut self) {
         if !self.ended {
-            self.count(CANCELED);
+            self.record_end(CANCELED);
         }
     }
 }

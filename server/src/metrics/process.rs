@@ -38,7 +38,7 @@ impl Process {
         let cpu_time = clock_gettime(ClockId::ProcessCPUTime);
         self.cpu.set(cpu_time.tv_sec as f64 + cpu_time.tv_nsec as f64 / 1e9);
 
-        if let Some(memory) = memory_bytes() {
+        if let Some(memory) = memory_usage() {
             self.virtual_memory.set(memory.virtual_bytes);
             self.resident_memory.set(memory.resident_bytes);
         }
@@ -62,7 +62,7 @@ struct MemoryUsage {
 }
 
 /// Reads the first two fields of `statm`: the virtual and the resident size, both in pages.
-fn memory_bytes() -> Option<MemoryUsage> {
+fn memory_usage() -> Option<MemoryUsage> {
     let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
     let mut fields = statm.split(' ');
     let virtual_pages: usize = fields.next()?.parse().ok()?;

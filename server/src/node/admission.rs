@@ -32,14 +32,14 @@ impl Class {
         match &command.operation {
             Some(Operation::Put(_)) => Class::Data,
             // etcd's clients release a lock, and resign, by deleting a key.
-            Some(Operation::Txn(txn)) if !is_internal && puts(txn) => Class::Data,
+            Some(Operation::Txn(txn)) if !is_internal && may_put(txn) => Class::Data,
             _ => Class::Coordination,
         }
     }
 }
 
 /// Returns whether either branch may put a key. Nested transactions are assumed to.
-fn puts(txn: &TxnRequest) -> bool {
+fn may_put(txn: &TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure);
     ops.any(|op| matches!(op.request, Some(Request::RequestPut(_) | Request::RequestTxn(_))))
 }
@@ -90,7 +90,7 @@ impl Admission {
     }
 
     /// Counts a proposal to which the limits do not apply.
-    pub fn count(&self, bytes: usize) -> Admitted {
+    pub fn admit_unchecked(&self, bytes: usize) -> Admitted {
         Admitted::new(&self.shared, bytes)
     }
 

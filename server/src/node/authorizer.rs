@@ -43,14 +43,14 @@ impl Authorizer {
 
     /// Checks the permissions that a call of the server's own services needs.
     pub async fn check_claims(&self, author: &Author, claims: &Claims) -> Result<(), Error> {
-        self.check(author, |access, machine| access.claims(claims, machine.leases())).await
+        self.check(author, |access, machine| access.check_claims(claims, machine.leases())).await
     }
 
     /// Rejects a forbidden command of an anonymous caller early, so that it cannot fill the log.
     pub async fn check_proposal(&self, command: &Command) -> Result<(), Error> {
         match &command.author {
             Some(author) if self.is_anonymous(command) => {
-                self.check(author, |access, machine| access.command(command, machine.leases())).await
+                self.check(author, |access, machine| access.check_command(command, machine.leases())).await
             }
             _ => Ok(()),
         }

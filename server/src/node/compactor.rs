@@ -59,14 +59,14 @@ impl Compactor {
     pub async fn run(self, retention: Retention) {
         match retention {
             Retention::Everything => {}
-            Retention::Time(period) => self.by_time(period).await,
-            Retention::Revisions(kept) => self.by_revisions(kept).await,
+            Retention::Time(period) => self.compact_by_time(period).await,
+            Retention::Revisions(kept) => self.compact_by_revisions(kept).await,
         }
     }
 
     /// Samples the revision ten times per period, or every six minutes if that is more often. Ten
     /// samples apart, it compacts at the oldest one, which is a period old.
-    async fn by_time(&self, period: Duration) {
+    async fn compact_by_time(&self, period: Duration) {
         let sample_interval = period.min(TIME_PERIOD_MAX) / SAMPLES;
         let samples_per_period = (period.as_millis() / sample_interval.as_millis().max(1)) as usize;
         let mut samples = VecDeque::with_capacity(samples_per_period + 1);
@@ -88,7 +88,7 @@ impl Compactor {
         }
     }
 
-    async fn by_revisions(&self, kept: i64) {
+    async fn compact_by_revisions(&self, kept: i64) {
         loop {
             tokio::time::sleep(REVISION_PERIOD).await;
             let revision = Revision(self.view.machine().revision().0 - kept);

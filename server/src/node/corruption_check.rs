@@ -247,7 +247,7 @@ impl CorruptionCheck {
     async fn request_checksum(&self, member: u64, window: Window) -> Option<Outcome> {
         let mut client = AuditClient::new(self.peers.channel(member, Lane::Forwarding)?);
         for _ in 0..ATTEMPTS_MAX {
-            let call = client.sum_history(self.peers.request_to(member, window.request()));
+            let call = client.sum_history(self.peers.request_to(member, window.to_request()));
             match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
                 Ok(Ok(response)) => match Outcome::from_response(response.into_inner())? {
                     Outcome::Behind(_) => tokio::time::sleep(RETRY_DELAY).await,

@@ -71,7 +71,7 @@ async fn read_large(view: Arc<View>, revision: Revision) -> Result<Arc<Change>, 
             let all = Interval::From(Box::default());
             let chunk = scan.chunk(LARGE_EVENTS, BYTES_PER_STEP)?;
             for (record_id, record) in &chunk.records {
-                events.extend(event(view, &all, *record_id, record)?);
+                events.extend(decode_event(view, &all, *record_id, record)?);
             }
             Ok((state, chunk.next.is_some()))
         })
@@ -109,7 +109,7 @@ fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) 
     for revision_records in records.chunk_by(|(a, _), (b, _)| a.main == b.main) {
         let mut events = Vec::new();
         for (record_id, record) in revision_records {
-            events.extend(event(view, interval, *record_id, record)?);
+            events.extend(decode_event(view, interval, *record_id, record)?);
         }
         if !events.is_empty() {
             let revision = Revision(revision_records[0].0.main);
@@ -121,7 +121,7 @@ fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) 
 
 /// Decodes a record into an event. Returns `None` if its key is outside `interval`, or if it is
 /// compacted history of an internal key.
-fn event(
+fn decode_event(
     view: &View,
     interval: &Interval,
     record_id: RecordId,

@@ -165,7 +165,7 @@ impl Leases {
     pub async fn renew(&self, ids: &[LeaseId]) -> Result<Renewed, Error> {
         let mut attempts = self.attempts();
         let ttls = loop {
-            let leader = attempts.leader();
+            let leader = attempts.select_leader();
             let request = async {
                 match leader {
                     Leader::Local => self.renew_as_leader(ids).await,
@@ -192,7 +192,7 @@ impl Leases {
     pub async fn renew_waiting(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Error> {
         let mut attempts = self.attempts();
         loop {
-            let leader = attempts.leader();
+            let leader = attempts.select_leader();
             let request = async {
                 match leader {
                     Leader::Local => self.renew_waiting_as_leader(ids).await,
@@ -232,7 +232,7 @@ impl Leases {
             return Err(Unavailable::TimedOut);
         }
 
-        let index = match self.attempts().leader() {
+        let index = match self.attempts().select_leader() {
             Leader::Local => {
                 replication::last_revocation_as_leader(&self.consensus, &self.read_index, ids).await
             }
@@ -259,7 +259,7 @@ impl Leases {
         let promoted = async {
             loop {
                 // Subscribe before checking, so that no notification is missed.
-                let state_changed = self.shared_lessor.settled.notified();
+                let state_changed = self.shared_lessor.state_changed.notified();
                 if self.shared_lessor.lessor.lock().term().is_some() {
                     return Ok(());
                 }
@@ -284,7 +284,7 @@ impl Leases {
         self.read_index.confirm().await?;
 
         let remaining = loop {
-            let leader = attempts.leader();
+            let leader = attempts.select_leader();
             let request = async {
                 match leader {
                     Leader::Local => self.remaining_as_leader(id).await,
@@ -300,7 +300,7 @@ impl Leases {
         let author = author.cloned();
         let describe = move |view: &View| {
             let machine = view.machine();
-            machine.access(author.as_ref())?.time_to_live(id, with_keys, machine.leases())?;
+            machine.access(author.as_ref())?.check_time_to_live(id, with_keys, machine.leases())?;
 
             let ttl = machine.leases().get(id).zip(remaining).map(|(lease, remaining_s)| TimeToLive {
                 granted_s: lease.ttl_s,
@@ -350,7 +350,7 @@ impl Leases {
         self.read_index.confirm().await?;
 
         loop {
-            let leader = attempts.leader();
+            let leader = attempts.select_leader();
             let request = async {
                 match leader {
                     Leader::Local => self.list_as_leader().await,
@@ -364,7 +364,7 @@ impl Leases {
                 let author = author.cloned();
                 let check = move |view: &View| {
                     let machine = view.machine();
-                    machine.access(author.as_ref())?.all_leases(machine.leases())?;
+                    machine.access(author.as_ref())?.check_lease_list(machine.leases())?;
                     Ok((ids, machine.revision()))
                 };
                 return self.view.inspect(check).await?;
@@ -417,7 +417,7 @@ struct Attempts {
 
 impl Attempts {
     /// Returns the current leader, and makes it the target of the next attempt.
-    fn leader(&mut self) -> Leader {
+    fn select_leader(&mut self) -> Leader {
         let state = *self.leadership.borrow_and_update();
         self.target = state.leader_term();
         match self.target {

@@ -345,7 +345,7 @@ impl Members {
             let waited = Duration::from_millis(clock.now_ms() - started_ms);
             let status = self.cluster_status(waited).ok_or(Unavailable::NoLeader)?;
             let may_wait = waited < *election_timeout;
-            if may_wait && !status.is_settled() {
+            if may_wait && !status.all_started_are_connected() {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }

@@ -35,7 +35,7 @@ use crate::raft::{Leadership, Unavailable, View};
 const OPERATIONS_MAX: usize = 128;
 /// Bytes that a lease counts against the quota, as in etcd.
 const LEASE_BYTES: usize = 64;
-/// Number of deleted keys after which [`LocalStore::has_keys_below`] gives up.
+/// Number of deleted keys after which [`LocalStore::may_have_keys_below`] gives up.
 const DELETED_KEYS_MAX: usize = 4_096;
 
 /// The store as seen from this member. Cheap to clone, because every waiting call keeps one.
@@ -295,7 +295,7 @@ impl LocalStore {
     }
 
     /// Returns false if this member's state certainly has no key with this prefix.
-    pub(super) fn has_keys_below(&self, prefix: &[u8]) -> bool {
+    pub(super) fn may_have_keys_below(&self, prefix: &[u8]) -> bool {
         self.prefix_exists(prefix).unwrap_or(true)
     }
 

@@ -87,7 +87,7 @@ impl ReadIndex {
         }
 
         let (sender, receiver) = oneshot::channel();
-        self.join(|rounds| rounds.readers.push(sender));
+        self.join_round(|rounds| rounds.readers.push(sender));
         receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
@@ -96,7 +96,7 @@ impl ReadIndex {
     /// not lead.
     pub async fn index_as_leader(&self) -> Result<u64, Unavailable> {
         let (sender, receiver) = oneshot::channel();
-        self.join(|rounds| rounds.members.push(sender));
+        self.join_round(|rounds| rounds.members.push(sender));
         receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
@@ -143,7 +143,7 @@ impl ReadIndex {
     }
 
     /// Adds a waiter to the next round, and starts the task unless it is running.
-    fn join(&self, add: impl FnOnce(&mut Rounds)) {
+    fn join_round(&self, add: impl FnOnce(&mut Rounds)) {
         let was_idle = {
             let mut rounds = self.rounds.lock();
             add(&mut rounds);
@@ -180,7 +180,7 @@ impl ReadIndex {
 
             let current = *self.leadership.borrow_and_update();
             let sole_period = self.consensus.sole_voter();
-            let outcome = self.round(current, &mut remote).await;
+            let outcome = self.run_round(current, &mut remote).await;
 
             // After one proof, a sole voter that has caught up needs no further rounds.
             if let (Ok(index), Some(period)) = (outcome, sole_period)
@@ -198,13 +198,13 @@ impl ReadIndex {
             }
             match outcome {
                 Ok(index) => self.release(index, std::mem::take(&mut batches)),
-                Err(unavailable) => self.retry(unavailable, &mut batches).await,
+                Err(unavailable) => self.prepare_retry(unavailable, &mut batches).await,
             }
         }
     }
 
     /// Gets one read index from the current leader, which may be this member.
-    async fn round(&self, current: Leadership, remote: &mut RemoteReadIndex) -> Result<u64, Unavailable> {
+    async fn run_round(&self, current: Leadership, remote: &mut RemoteReadIndex) -> Result<u64, Unavailable> {
         let request = async {
             match current.leader_term() {
                 None => Err(Unavailable::NoLeader),
@@ -249,7 +249,7 @@ impl ReadIndex {
 
     /// Fails the readers whose deadline has passed. If others remain, waits a moment or for another
     /// leader.
-    async fn retry(&mut self, unavailable: Unavailable, batches: &mut VecDeque<ReaderBatch>) {
+    async fn prepare_retry(&mut self, unavailable: Unavailable, batches: &mut VecDeque<ReaderBatch>) {
         let stopped = unavailable == Unavailable::Stopped;
         let now = self.clock.now_ms();
         while let Some(batch) = batches.pop_front_if(|batch| stopped || batch.deadline_ms <= now) {

@@ -69,7 +69,7 @@ impl Reader {
 
         let (scans, revision) = {
             let machine = self.view.machine();
-            machine.access(author)?.range(request)?;
+            machine.access(author)?.check_range(request)?;
 
             let revision = machine.revision();
             let mut scan = Scan::new(request, &machine)?;
@@ -98,7 +98,7 @@ impl Reader {
 
         let (revision, history) = {
             let machine = self.view.machine();
-            machine.access(author)?.txn(request, machine.leases())?;
+            machine.access(author)?.check_txn(request, machine.leases())?;
             (machine.revision(), self.view.retain_history())
         };
 
@@ -166,7 +166,7 @@ impl Reader {
 
         let (mut newest, revision) = {
             let machine = self.view.machine();
-            machine.access(Some(author))?.range(range)?;
+            machine.access(Some(author))?.check_range(range)?;
 
             let revision = machine.revision();
             let histories = machine.index().range(&interval);

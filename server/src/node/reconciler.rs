@@ -26,10 +26,10 @@ pub struct Recipe {
     /// Returns the items to reconcile after a revision with these events, as strings that only
     /// `reconcile` interprets. Runs for every revision on the leader, so it must be fast.
     /// [`names_with_deletions`] suits most recipes.
-    pub affected: fn(&LocalStore, &[&Event]) -> BTreeSet<String>,
+    pub items_for_events: fn(&LocalStore, &[&Event]) -> BTreeSet<String>,
     /// Returns the item to reconcile for an existing key when a new leader takes over, or `None` if
     /// the key requires nothing.
-    pub item_of: fn(&[u8]) -> Option<String>,
+    pub item_for_key: fn(&[u8]) -> Option<String>,
     /// Checks an item and does what is due. Doing it twice has no effect.
     pub reconcile: fn(LocalStore, String) -> BoxFuture<'static, Result<(), Failure>>,
 }
@@ -73,7 +73,7 @@ struct WorkQueue {
 
 impl WorkQueue {
     /// Removes the next item that is not being reconciled.
-    fn take(&mut self, running: &BTreeSet<WorkItem>) -> Option<WorkItem> {
+    fn pop_ready(&mut self, running: &BTreeSet<WorkItem>) -> Option<WorkItem> {
         loop {
             if let Some(item) = self.recent.iter().find(|item| !running.contains(*item)).cloned() {
                 return self.recent.take(&item);
@@ -123,7 +123,7 @@ impl Reconciler {
 
         while queue.backlog.len() <= BACKLOG_MAX {
             while jobs.len() < IN_FLIGHT_MAX
-                && let Some(item) = queue.take(&running)
+                && let Some(item) = queue.pop_ready(&running)
             {
                 running.insert(item.clone());
                 jobs.push(self.reconcile(item));
@@ -140,12 +140,12 @@ impl Reconciler {
                 next = stream.next() => match next {
                     Ok(Next::Events(delivery)) if delivery.count() <= EVENTS_PER_TURN => {
                         work += delivery.count();
-                        queue.recent.extend(self.affected_by(&delivery));
+                        queue.recent.extend(self.items_for_delivery(&delivery));
                     }
                     Ok(Next::Events(delivery)) => {
                         // Too many events to examine on the runtime thread.
                         let reconciler = self.clone();
-                        let items = simulation::blocking(move || reconciler.affected_by(&delivery));
+                        let items = simulation::blocking(move || reconciler.items_for_delivery(&delivery));
                         let Ok(items) = items.await else { return };
                         queue.backlog.push_back(items);
                     }
@@ -196,12 +196,16 @@ impl Reconciler {
         Some((stream, items))
     }
 
-    fn affected_by(&self, delivery: &Delivery) -> BTreeSet<WorkItem> {
-        delivery.pieces.iter().flat_map(|piece| self.affected(&piece.events().collect::<Vec<_>>())).collect()
+    fn items_for_delivery(&self, delivery: &Delivery) -> BTreeSet<WorkItem> {
+        delivery
+            .pieces
+            .iter()
+            .flat_map(|piece| self.items_for_revision(&piece.events().collect::<Vec<_>>()))
+            .collect()
     }
 
     /// Returns the items to reconcile after a revision.
-    fn affected(&self, events: &[&Event]) -> BTreeSet<WorkItem> {
+    fn items_for_revision(&self, events: &[&Event]) -> BTreeSet<WorkItem> {
         let mut items = BTreeSet::new();
         for recipe in self.recipes {
             let recipe_events: Vec<&Event> = events
@@ -210,7 +214,7 @@ impl Reconciler {
                 .filter(|event| kind(&event.key) == Some(recipe.kind.as_bytes()))
                 .collect();
             if !recipe_events.is_empty() {
-                let names = (recipe.affected)(&self.store, &recipe_events);
+                let names = (recipe.items_for_events)(&self.store, &recipe_events);
                 items.extend(names.into_iter().map(|name| (recipe.kind, name)));
             }
         }
@@ -220,7 +224,7 @@ impl Reconciler {
     fn item_for_key(&self, key: &[u8]) -> Option<WorkItem> {
         let kind = kind(key)?;
         let recipe = self.recipes.iter().find(|recipe| recipe.kind.as_bytes() == kind)?;
-        Some((recipe.kind, (recipe.item_of)(key)?))
+        Some((recipe.kind, (recipe.item_for_key)(key)?))
     }
 
     /// Reconciles an item, and returns it with whether that succeeded. A failure is returned only
@@ -259,7 +263,7 @@ pub fn names_with_deletions(store: &LocalStore, events: &[&Event]) -> BTreeSet<S
         }
     }
 
-    let non_empty = deleted.difference(&put).filter(|prefix| store.has_keys_below(prefix));
+    let non_empty = deleted.difference(&put).filter(|prefix| store.may_have_keys_below(prefix));
     non_empty.filter_map(|prefix| name(prefix)).collect()
 }
 
@@ -290,7 +294,7 @@ mod tests {
             |names: &str| names.chars().map(|name| ("lock", name.to_string())).collect::<BTreeSet<_>>();
         let mut queue = WorkQueue { recent: items("z"), backlog: [items("ab"), items("ac")].into() };
         let mut drain = |running| {
-            std::iter::from_fn(|| queue.take(&items(running))).map(|item| item.1).collect::<String>()
+            std::iter::from_fn(|| queue.pop_ready(&items(running))).map(|item| item.1).collect::<String>()
         };
 
         assert_eq!(drain("a"), "zbc");

@@ -14,7 +14,7 @@ use tenure_state::Event;
 use super::primitives::LocalStore;
 use super::reconciler::{self, Recipe};
 
-pub const RECIPE: Recipe = Recipe { kind: "registry", affected, item_of: item_for_key, reconcile };
+pub const RECIPE: Recipe = Recipe { kind: "registry", items_for_events: affected, item_for_key, reconcile };
 
 /// Characters for the kinds of check. An item for the reconciler is one of them, followed by the
 /// service's name.
@@ -34,7 +34,7 @@ pub fn open(store: LocalStore) -> Registry<LocalStore> {
 }
 
 /// Returns the service checks that a revision's events call for, as items for the reconciler.
-fn affected(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
+fn items_for_events(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
     let changes = events.iter().map(|event| {
         let change = if event.record_id.tombstone { KeyChange::Deleted } else { KeyChange::Put };
         (&event.key[..], change)

@@ -175,7 +175,7 @@ async fn sweep(view: &View, floors: Floors, interval: &Interval, pace: Pace) -> 
         let (dropped, last) = view.sweep(floors, interval, after, pace.keys_per_step).await?;
         after = last;
         if after.is_none() {
-            return view.store().settled().await;
+            return view.store().drained().await;
         }
 
         match dropped {

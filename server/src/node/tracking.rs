@@ -25,11 +25,11 @@ const CATCH_UP_WAIT: Duration = Duration::from_millis(20);
 /// The reconciler's items are session ids, which are the second segment of the keys.
 pub const RECIPE: Recipe = Recipe {
     kind: revocation::KIND,
-    affected: |_, events| {
+    items_for_events: |_, events| {
         let written = events.iter().filter(|event| !event.record_id.tombstone);
         written.filter_map(|event| reconciler::name(&event.key)).collect()
     },
-    item_of: reconciler::name,
+    item_for_key: reconciler::name,
     reconcile: |store, session| {
         Box::pin(async move {
             let Some(session) = session::from_hex(&session) else { return Ok(()) };

@@ -137,7 +137,7 @@ impl Writer {
     pub async fn write_internal(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, ProposalTrailer::ID_BYTES);
-        let admitted = self.admission.count(proposal.len());
+        let admitted = self.admission.admit_unchecked(proposal.len());
         self.propose(proposal, admitted).await
     }
 
@@ -146,7 +146,7 @@ impl Writer {
     pub async fn write_as_leader(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, 0);
-        let admitted = self.admission.count(proposal.len());
+        let admitted = self.admission.admit_unchecked(proposal.len());
         self.finish(self.propose_locally(Proposal(proposal.into()), admitted).await)
     }
 
@@ -167,7 +167,7 @@ impl Writer {
         let outcome = match self.propose_locally(proposal.clone(), admitted).await {
             // The command was not proposed, so another leader may propose it.
             Err(Unavailable::NoLeader) => {
-                let admitted = self.admission.count(proposal.0.len());
+                let admitted = self.admission.admit_unchecked(proposal.0.len());
                 self.forward(proposal.0.to_vec(), admitted).await
             }
             outcome => outcome,

@@ -40,7 +40,7 @@ impl FollowerAcks {
     }
 
     /// Returns the stamp of a message that is sent after this call.
-    pub fn sending(&self, term: u64) -> Sent {
+    pub fn stamp(&self, term: u64) -> Sent {
         Sent { term, reads: self.reads.load(Ordering::Acquire) }
     }
 
@@ -57,7 +57,7 @@ impl FollowerAcks {
     /// Waits until a majority of each of these sets of voters has acknowledged a message of this
     /// term that was sent after the read had begun. Then no later leader had been elected before
     /// it.
-    pub async fn quorum(&self, voters: &[BTreeSet<u64>], term: u64, read: u64) {
+    pub async fn wait_for_quorum(&self, voters: &[BTreeSet<u64>], term: u64, read: u64) {
         let mut latest = self.latest.subscribe();
         // Fails only without a sender, and this handle has one.
         let _ = latest.wait_for(|latest| self.is_quorum(latest, voters, term, read)).await;
@@ -93,12 +93,12 @@ impl EntriesInFlight {
     }
 
     /// Records a message whose last entry has the index `last`. Call it before sending.
-    pub fn sending(&self, term: u64, last: u64) {
-        self.unacked.lock().push_back((last, self.acks.sending(term)));
+    pub fn record_send(&self, term: u64, last: u64) {
+        self.unacked.lock().push_back((last, self.acks.stamp(term)));
     }
 
     /// Records that the entries up to this index are durable.
-    pub fn durable(&self, index: u64) {
+    pub fn record_durable(&self, index: u64) {
         let mut unacked = self.unacked.lock();
         let acked = unacked.partition_point(|(last, _)| *last <= index);
         // Only the newest acknowledged message matters.
@@ -117,17 +117,18 @@ mod tests {
     #[test]
     fn quorum_counts_only_later_messages_of_the_same_term() {
         let acks = FollowerAcks::new(1);
-        let earlier = acks.sending(7);
+        let earlier = acks.stamp(7);
         let read = acks.begin_read();
-        let later = acks.sending(7);
-        let proven = |voters: &[BTreeSet<u64>]| acks.quorum(voters, 7, read).now_or_never().is_some();
+        let later = acks.stamp(7);
+        let proven =
+            |voters: &[BTreeSet<u64>]| acks.wait_for_quorum(voters, 7, read).now_or_never().is_some();
         assert!(proven(&[BTreeSet::from([1])]));
 
         let voters = [BTreeSet::from([1, 2, 3, 4, 5])];
         acks.add(2, later);
         acks.add(2, earlier);
         acks.add(3, earlier);
-        acks.add(4, acks.sending(8));
+        acks.add(4, acks.stamp(8));
         acks.add(6, later);
         assert!(!proven(&voters));
 
@@ -141,17 +142,17 @@ mod tests {
         let acks = FollowerAcks::new(1);
         let voters = [BTreeSet::from([1, 2, 3])];
         let entries = EntriesInFlight::new(acks.clone(), 2);
-        entries.sending(7, 10);
+        entries.record_send(7, 10);
         let read = acks.begin_read();
-        entries.sending(7, 12);
-        let proven = || acks.quorum(&voters, 7, read).now_or_never().is_some();
+        entries.record_send(7, 12);
+        let proven = || acks.wait_for_quorum(&voters, 7, read).now_or_never().is_some();
 
         for index in [10, 10, 11] {
-            entries.durable(index);
+            entries.record_durable(index);
             assert!(!proven(), "after the ack of index {index}");
         }
 
-        entries.durable(12);
+        entries.record_durable(12);
         assert!(proven());
     }
 }

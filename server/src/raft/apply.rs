@@ -218,14 +218,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.unsaved_bytes = 0;
         // No entry is being applied, so once the store has caught up, it is exactly at
         // `applied`. If the store has failed, taking the snapshot fails too.
-        let _ = self.view.store().settled().await;
+        let _ = self.view.store().drained().await;
         SnapshotBuilder::new(&self.view, self.applied, self.membership.clone())
     }
 
     async fn install_snapshot(&mut self, meta: &snapshot::Meta, data: Data) -> io::Result<()> {
         // Entries that contradict the snapshot were cut off before. If a crash brought them back
         // after the snapshot was installed, the member could not start.
-        self.durable.truncated().await?;
+        self.durable.wait_for_truncations().await?;
 
         let _guard = self.view.write_lock.clone().lock_owned().await;
         let view = self.view.clone();

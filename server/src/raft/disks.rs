@@ -4,7 +4,7 @@
 use std::sync::Weak;
 
 use futures::FutureExt;
-use tenure_disk::store::Settled;
+use tenure_disk::store::Drained;
 use tenure_disk::wal::Inspector;
 use tenure_proto::internal::DiskReport;
 
@@ -63,7 +63,7 @@ pub struct DiskSampler {
     view: Weak<View>,
     log_write: Option<u64>,
     /// Completes when the store has written the entries up to this index.
-    store_write: Option<(Settled, u64)>,
+    store_write: Option<(Drained, u64)>,
     report: DiskReport,
 }
 
@@ -81,7 +81,7 @@ impl DiskSampler {
         let store_pending = self.poll_store();
         if !store_pending {
             // Track the writes queued since. An idle store completes them at once.
-            self.store_write = self.view.upgrade().map(|view| (view.store().settled(), applied));
+            self.store_write = self.view.upgrade().map(|view| (view.store().drained(), applied));
             self.poll_store();
         }
 

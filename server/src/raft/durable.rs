@@ -143,7 +143,7 @@ impl Durable {
     ///
     /// # Errors
     /// The log failed, so entries that were cut off may come back.
-    pub async fn truncated(&mut self) -> io::Result<()> {
+    pub async fn wait_for_truncations(&mut self) -> io::Result<()> {
         let all_completed = self.truncating.wait_for(|count| *count == 0).await.is_ok();
         if all_completed && *self.reached.borrow() != DurableIndex::Broken {
             return Ok(());
@@ -203,7 +203,8 @@ mod tests {
     #[test]
     fn truncation_wait_covers_all_pending_truncations() {
         let recorder = DurabilityRecorder::new(9, LeaderTerm::default());
-        let is_truncated = || recorder.durable().truncated().now_or_never().map(|result| result.is_ok());
+        let is_truncated =
+            || recorder.durable().wait_for_truncations().now_or_never().map(|result| result.is_ok());
         assert_eq!(is_truncated(), Some(true));
 
         let first = recorder.truncated(7);

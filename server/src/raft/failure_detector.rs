@@ -30,7 +30,7 @@ use crate::peers::Peers;
 const ATTEMPTS: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Time in which the voters learn that the leader has ended, as a fraction of the election timeout.
-const SETTLE_DIVISOR: u32 = 100;
+const DETECTION_DIVISOR: u32 = 100;
 /// The voters ask for votes one after another, so that they do not split them. This is the pause
 /// between two of them, as a fraction of the election timeout: one round trip, if the timeout is
 /// ten of them, as etcd advises.
@@ -166,10 +166,10 @@ async fn replace_leader(
         return Ok(());
     };
     let election_timeout = peers.response_timeout();
-    let mut delay = election_timeout / SETTLE_DIVISOR + election_timeout / STAGGER_DIVISOR * rank as u32;
+    let mut delay = election_timeout / DETECTION_DIVISOR + election_timeout / STAGGER_DIVISOR * rank as u32;
 
     let campaign = async {
-        while !is_replaced(raft, leader_vote, delay).await {
+        while !wait_for_new_vote(raft, leader_vote, delay).await {
             let pre_vote = true;
             raft.trigger().elect(pre_vote).await?;
             delay = election_timeout / STAGGER_DIVISOR * voters.len() as u32;
@@ -181,7 +181,7 @@ async fn replace_leader(
 
 /// Waits until this member has voted for or follows another leader. Returns false if that takes
 /// longer than `max_wait`.
-async fn is_replaced(raft: &Raft, leader_vote: Vote, max_wait: Duration) -> bool {
+async fn wait_for_new_vote(raft: &Raft, leader_vote: Vote, max_wait: Duration) -> bool {
     let mut metrics = raft.server_metrics();
     let replaced =
         async { while metrics.borrow_watched().vote == leader_vote && metrics.changed().await.is_ok() {} };

@@ -47,14 +47,14 @@ impl Cluster {
 
         // A leader whose log is stalled cannot save its vote for the successor.
         let votes = self.able_to_vote() + usize::from(disk != Disk::Log);
-        self.best(self.voters.iter().filter(is_better)).filter(|_| votes >= self.quorum)
+        self.best_successor(self.voters.iter().filter(is_better)).filter(|_| votes >= self.quorum)
     }
 
     /// Returns the successor of a leader to which no quorum can connect. The election must succeed
     /// without the leader's vote, because the request for it may not arrive.
     pub fn successor_for_network(&self) -> Option<u64> {
         let connected = 1 + self.voters.iter().filter(|voter| !voter.disconnected).count();
-        self.best(self.voters.iter())
+        self.best_successor(self.voters.iter())
             .filter(|_| connected < self.quorum && self.able_to_vote() >= self.quorum)
     }
 
@@ -69,7 +69,7 @@ impl Cluster {
     }
 
     /// Returns the best voter without a stalled disk: connected ones first, then the longest log.
-    fn best<'a>(&self, voters: impl Iterator<Item = &'a Voter>) -> Option<u64> {
+    fn best_successor<'a>(&self, voters: impl Iterator<Item = &'a Voter>) -> Option<u64> {
         voters
             .filter(|voter| voter.disks.is_none_or(|disks| Disk::stalled(&disks, self.election_ms).is_none()))
             .max_by_key(|voter| (!voter.disconnected, voter.matched))

@@ -191,7 +191,7 @@ impl Connection {
             let in_flight = in_flight.clone();
             move |request: AppendEntriesRequest<TypeConfig>| {
                 if let Some(last) = request.entries.last() {
-                    in_flight.sending(request.vote.leader_id.term, last.log_id.index);
+                    in_flight.record_send(request.vote.leader_id.term, last.log_id.index);
                 }
                 request
             }
@@ -223,7 +223,7 @@ impl Connection {
                 message::decode_append_response(response).map_err(|error| stream_error(target, error))?;
             match &response {
                 Ok(Some(durable)) => {
-                    in_flight.durable(durable.index);
+                    in_flight.record_durable(durable.index);
                     contacts.lock().acknowledge(target, term, durable.index);
                 }
                 // openraft would repeat the request without a pause, for ever.

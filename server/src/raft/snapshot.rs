@@ -127,14 +127,14 @@ impl StateLoader {
         Ok(StateLoader { installer, load, applied: applied.encode_to_vec().into() })
     }
 
-    pub fn record(&mut self, record_id: RecordId, bytes: Bytes) -> io::Result<()> {
+    pub fn add_record(&mut self, record_id: RecordId, bytes: Bytes) -> io::Result<()> {
         // Copied, because the bytes are part of a larger chunk, which would otherwise stay in
         // memory.
         self.load.record(record_id, Bytes::copy_from_slice(&bytes)).map_err(io::Error::other)?;
         self.installer.record(record_id, bytes).map_err(io::Error::other)
     }
 
-    pub fn pair(&mut self, key: Bytes, value: Bytes) -> io::Result<()> {
+    pub fn add_pair(&mut self, key: Bytes, value: Bytes) -> io::Result<()> {
         self.load.meta(&key, &value).map_err(io::Error::other)?;
         self.installer.meta(key, value).map_err(io::Error::other)
     }
@@ -152,11 +152,11 @@ impl StateLoader {
 
         for record in snapshot.records() {
             let (record_id, bytes) = record.map_err(io::Error::other)?;
-            loader.record(record_id, bytes)?;
+            loader.add_record(record_id, bytes)?;
         }
         for pair in snapshot.meta() {
             let (key, value) = pair.map_err(io::Error::other)?;
-            loader.pair(key, value)?;
+            loader.add_pair(key, value)?;
         }
 
         loader.finish()

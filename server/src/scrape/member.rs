@@ -14,7 +14,7 @@ use crate::raft::{Consensus, Leadership};
 
 pub struct MemberMetrics {
     leadership: Receiver<Leadership>,
-    learning: Arc<AtomicBool>,
+    learner_flag: Arc<AtomicBool>,
     consensus: Consensus,
     writer: Writer,
     leases: Leases,
@@ -40,7 +40,7 @@ impl MemberMetrics {
         let gauge = |name, help| registry.gauge((name, help), &[]);
         MemberMetrics {
             leadership: node.consensus.leadership(),
-            learning: node.members.learner_flag(),
+            learner_flag: node.members.learner_flag(),
             consensus: node.consensus.clone(),
             writer: node.writer.clone(),
             leases: node.leases.clone(),
@@ -79,7 +79,7 @@ impl MemberMetrics {
 
         self.has_leader.set(f64::from(!leadership.lost));
         self.is_leader.set(f64::from(leadership.is_leader));
-        self.is_learner.set(f64::from(self.learning.load(Ordering::Relaxed)));
+        self.is_learner.set(f64::from(self.learner_flag.load(Ordering::Relaxed)));
         self.term.set(leadership.term as f64);
         self.last.set(progress.last as f64);
 

@@ -27,7 +27,7 @@ pub fn force(
         // Clears the marker, so that the flag can take effect again at a later start.
         return Ok(data_dir.remove_marker(disk, Marker::Forced)?);
     }
-    if data_dir.has(Marker::Forced) {
+    if data_dir.has_marker(Marker::Forced) {
         tracing::warn!(
             "--force-new-cluster was already applied at an earlier start and is ignored: remove it; if the majority was lost \
              again, start this member once without it, and then with it"
@@ -38,13 +38,13 @@ pub fn force(
     // Recorded first, so that no crash leaves a sole member at its old revision. A member that is
     // the only one already needs it too: its directory may be an old copy.
     let has_data = wal.state().last.is_some() || store.applied().is_some();
-    data_dir.set(disk, Marker::RaiseAfterForce, has_data)?;
+    data_dir.set_marker(disk, Marker::RaiseAfterForce, has_data)?;
 
     match stopped::make_sole_member(identity.member.0, wal, store)? {
         None => {
             tracing::warn!("--force-new-cluster found no other member to remove; remove the flag")
         }
-        Some(SoleMembership { members: removed_members, entries: dropped_entries }) => {
+        Some(SoleMembership { removed_members, dropped_entries }) => {
             let removed: Vec<String> = removed_members.iter().map(|id| MemberId(*id).to_string()).collect();
             tracing::warn!(
                 member = %identity.member, forgotten = removed.join(","), dropped_entries,

@@ -163,7 +163,7 @@ impl Auth {
     }
 
     /// Computes a user's rights again after its roles or their permissions changed.
-    fn refresh(&mut self, name: &str) {
+    fn recompute_rights(&mut self, name: &str) {
         let Some(user) = self.users.get_mut(name) else { return };
         let granted = user.roles.iter().filter_map(|role| self.roles.get(role));
         user.rights = Rights::of(granted.flat_map(Role::permissions));

@@ -9,7 +9,7 @@ use tenure_proto::mvccpb::KeyValue;
 use crate::records::Fatal;
 
 /// Encodes a record. The user may be empty.
-pub(crate) fn record(kv: &KeyValue, user: &str) -> Bytes {
+pub(crate) fn encode_record(kv: &KeyValue, user: &str) -> Bytes {
     if user.is_empty() {
         return Bytes::from(kv.encode_to_vec());
     }
@@ -44,8 +44,8 @@ mod tests {
     #[test]
     fn user_is_invisible_to_key_value_decoders() {
         let kv = KeyValue { key: "a".into(), value: "b".into(), version: 1, ..KeyValue::default() };
-        let plain = record(&kv, "");
-        let extended = record(&kv, "app");
+        let plain = encode_record(&kv, "");
+        let extended = encode_record(&kv, "app");
 
         assert_eq!(user(&plain), Ok(String::new()));
         assert_eq!(user(&extended), Ok("app".to_owned()));

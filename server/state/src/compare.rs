@@ -45,11 +45,11 @@ impl Comparison {
             effort.spend(effort::VISIT);
 
             let holds = if compare.range_end.is_empty() {
-                self.walk(compare, index.entry(&compare.key).into_iter(), index, records, effort)?
+                self.evaluate(compare, index.entry(&compare.key).into_iter(), index, records, effort)?
             } else {
                 let interval = Interval::new(&compare.key, &compare.range_end);
                 let after = self.after.take();
-                self.walk(compare, index.range_after(&interval, after.as_ref()), index, records, effort)?
+                self.evaluate(compare, index.range_after(&interval, after.as_ref()), index, records, effort)?
             };
             if holds != Some(true) {
                 return Ok(holds);
@@ -62,7 +62,7 @@ impl Comparison {
     }
 
     /// Returns whether one compare holds for all its keys, or `None` if the effort was spent first.
-    fn walk<'a>(
+    fn evaluate<'a>(
         &mut self,
         compare: &Compare,
         keys: impl Iterator<Item = (&'a Key, &'a History)>,

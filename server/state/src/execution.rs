@@ -75,7 +75,7 @@ impl Execution {
                 }
                 Phase::Compares(planner) => match planner.step(machine, records, effort)? {
                     None => return Ok(false),
-                    Some(plan) => self.begin(plan, machine, *effort),
+                    Some(plan) => self.start_actions(plan, machine, *effort),
                 },
                 Phase::Actions(actions) => return actions.step(machine, records, effort),
                 Phase::Done(_) => return Ok(true),
@@ -104,7 +104,7 @@ impl Execution {
         }
 
         let access = machine.access(self.command.author.as_ref());
-        match access.and_then(|access| access.command(&self.command, machine.leases())) {
+        match access.and_then(|access| access.check_command(&self.command, machine.leases())) {
             Ok(()) => Phase::Guards(Comparison::at(machine.revision())),
             Err(refusal) => Phase::Done(machine.refused(refusal.into())),
         }
@@ -136,11 +136,16 @@ impl Execution {
             Operation::Txn(txn) => return Ok(Phase::Compares(Planner::new(txn, machine))),
             other => return machine.apply_keyless(self.position, &other, author).map(Phase::Done),
         };
-        Ok(self.begin(plan, machine, *effort))
+        Ok(self.start_actions(plan, machine, *effort))
     }
 
     /// Starts the actions of a plan, or ends the command if it was refused.
-    fn begin(&mut self, plan: Result<Plan, Refusal>, machine: &Machine, read_allowance: Effort) -> Phase {
+    fn start_actions(
+        &mut self,
+        plan: Result<Plan, Refusal>,
+        machine: &Machine,
+        read_allowance: Effort,
+    ) -> Phase {
         let plan = match plan {
             Ok(plan) => plan,
             Err(refusal) => return Phase::Done(machine.refused(refusal)),

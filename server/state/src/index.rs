@@ -301,7 +301,7 @@ impl Index {
                 removed_keys.push(key.clone());
             }
             if is_internal(key) {
-                internal_bytes += bytes(&dropped[dropped_before..]);
+                internal_bytes += stored_bytes(&dropped[dropped_before..]);
             }
             is_swept
         });
@@ -310,7 +310,7 @@ impl Index {
             self.keys.remove(key);
             self.counts.removed(key);
         }
-        self.record_bytes -= bytes(&dropped);
+        self.record_bytes -= stored_bytes(&dropped);
         self.internal_history_bytes -= internal_bytes;
         (dropped.into_iter().map(|(record_id, _)| record_id).collect(), next_key)
     }
@@ -340,7 +340,7 @@ impl Index {
     }
 }
 
-fn bytes(records: &[(RecordId, u32)]) -> u64 {
+fn stored_bytes(records: &[(RecordId, u32)]) -> u64 {
     records.iter().map(|(_, size)| u64::from(*size) + RECORD_ID_BYTES).sum()
 }
 

@@ -109,7 +109,7 @@ impl Leases {
     }
 
     /// Moves a key between leases; 0 stands for none.
-    pub(crate) fn attach(&mut self, key: &Key, from: LeaseId, to: LeaseId) {
+    pub(crate) fn move_key(&mut self, key: &Key, from: LeaseId, to: LeaseId) {
         if from == to {
             return;
         }

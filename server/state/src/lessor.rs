@@ -432,8 +432,8 @@ impl Lessor {
     /// due sooner.
     pub fn next_due(&mut self) -> Option<Millis> {
         let timers = self.timers.as_mut()?;
-        timers.settle_deadlines();
-        timers.settle_checkpoints();
+        timers.requeue_stale_deadlines();
+        timers.requeue_stale_checkpoints();
         [timers.deadlines.first_due(), timers.checkpoints.first_due()].into_iter().flatten().min()
     }
 

@@ -32,7 +32,7 @@ impl Load {
     /// Starts a load. `revision` and `compacted` are the values stored with the applied index.
     pub fn new(record_bytes_max: usize, revision: Revision, compacted: Revision) -> Load {
         let mut machine = Machine::new(record_bytes_max);
-        machine.restore_floor(revision, compacted);
+        machine.restore_revisions(revision, compacted);
         Load { machine, leased: Vec::new() }
     }
 
@@ -60,7 +60,7 @@ impl Load {
         }
 
         // The revision is at least that of every record. The compaction floor stays as it is.
-        self.machine.restore_floor(record_id.revision(), Revision(0));
+        self.machine.restore_revisions(record_id.revision(), Revision(0));
         Ok(())
     }
 
@@ -120,7 +120,7 @@ impl Load {
             // Only the lease of the key's current value counts.
             let newest = self.machine.index().get(&key).and_then(History::live);
             if newest.is_some_and(|newest| newest.lease == lease.0) {
-                self.machine.leases.attach(&key, LeaseId(0), lease);
+                self.machine.leases.move_key(&key, LeaseId(0), lease);
             }
         }
         self.machine

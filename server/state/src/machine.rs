@@ -81,10 +81,10 @@ impl Machine {
             Operation::Compact(request) => Ok(self.compact(Revision(request.revision), request.physical)),
             Operation::CompactInternal(request) => Ok(self.compact_internal(Revision(request.revision))),
             Operation::RevisionRaise(raise) => Ok(self.raise_revision(raise)),
-            Operation::LeaseGrant(grant) => Ok(self.grant(grant, position.index, author)),
-            Operation::LeaseCheckpoint(checkpoint) => Ok(self.checkpoint(position, checkpoint)),
-            Operation::Alarm(request) => Ok(self.alarm(request)),
-            Operation::MemberPublish(publish) => Ok(self.publish(publish)),
+            Operation::LeaseGrant(grant) => Ok(self.grant_lease(grant, position.index, author)),
+            Operation::LeaseCheckpoint(checkpoint) => Ok(self.checkpoint_leases(position, checkpoint)),
+            Operation::Alarm(request) => Ok(self.apply_alarm(request)),
+            Operation::MemberPublish(publish) => Ok(self.publish_member(publish)),
             Operation::LevelRaise(raise) => self.raise_level(raise),
             Operation::AuthChange(change) => Ok(self.change_auth(change)),
         }
@@ -200,12 +200,12 @@ impl Machine {
         &mut self.index
     }
 
-    pub(crate) fn advance(&mut self, revision: Revision) {
+    pub(crate) fn set_revision(&mut self, revision: Revision) {
         self.revision = revision;
     }
 
     /// Raises the revision and the compaction floor to at least these values.
-    pub(crate) fn restore_floor(&mut self, revision: Revision, compacted: Revision) {
+    pub(crate) fn restore_revisions(&mut self, revision: Revision, compacted: Revision) {
         self.revision = self.revision.max(revision).max(compacted);
         self.compacted = self.compacted.max(compacted);
     }
@@ -227,7 +227,7 @@ impl Machine {
         )
     }
 
-    fn grant(&mut self, grant: &LeaseGrant, epoch: u64, author: Option<&Author>) -> Applied {
+    fn grant_lease(&mut self, grant: &LeaseGrant, epoch: u64, author: Option<&Author>) -> Applied {
         let id = LeaseId(grant.id);
         let ttl_s = grant.ttl;
         // A command without an author comes from the server's own services.
@@ -249,7 +249,7 @@ impl Machine {
 
     /// Stores the remaining times of leases. Ignores a checkpoint computed in another term,
     /// because the leases may have been renewed since.
-    fn checkpoint(&mut self, position: Position, checkpoint: &LeaseCheckpoint) -> Applied {
+    fn checkpoint_leases(&mut self, position: Position, checkpoint: &LeaseCheckpoint) -> Applied {
         let mut effects = Vec::new();
         let mut writes = Vec::new();
         if checkpoint.term == position.term {
@@ -271,7 +271,7 @@ impl Machine {
         self.succeeded(Response::LeasesCheckpointed, effects, writes)
     }
 
-    fn alarm(&mut self, request: &AlarmRequest) -> Applied {
+    fn apply_alarm(&mut self, request: &AlarmRequest) -> Applied {
         let alarm = AlarmType::try_from(request.alarm).unwrap_or(AlarmType::None);
         let (members, effects, writes) = match AlarmAction::try_from(request.action) {
             Ok(AlarmAction::Activate) => self.alarms.raise(request.member_id, alarm),
@@ -283,7 +283,7 @@ impl Machine {
         self.succeeded(Response::Alarm(members), effects, writes)
     }
 
-    fn publish(&mut self, publish: &MemberPublish) -> Applied {
+    fn publish_member(&mut self, publish: &MemberPublish) -> Applied {
         match self.members.publish(publish) {
             Some(write) => {
                 let effects = vec![Effect::MemberPublished { id: publish.id }];

@@ -53,12 +53,12 @@ pub enum Admission {
 /// may arrive late.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Proposals {
-    members: BTreeMap<u64, Applied>,
+    members: BTreeMap<u64, MemberProposals>,
 }
 
 /// The applied proposals of one member.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Applied {
+struct MemberProposals {
     run: u64,
     /// All lower numbers count as applied.
     floor: u64,
@@ -71,7 +71,7 @@ struct Applied {
 /// A member's applied proposals before an admission.
 pub struct AdmissionUndo {
     member: u64,
-    applied: Option<Applied>,
+    applied: Option<MemberProposals>,
 }
 
 impl Proposals {
@@ -113,12 +113,12 @@ impl Proposals {
     }
 
     pub fn restore(&mut self, member: u64, stored: AppliedProposals) -> Result<(), Fatal> {
-        self.members.insert(member, Applied::from_stored(stored)?);
+        self.members.insert(member, MemberProposals::from_stored(stored)?);
         Ok(())
     }
 }
 
-impl Applied {
+impl MemberProposals {
     /// Switches to a new run. Remembers the previous one, to reject its late proposals.
     fn start_run(&mut self, run: u64, floor: u64) {
         let mut earlier_runs = std::mem::take(&mut self.earlier_runs);
@@ -129,7 +129,7 @@ impl Applied {
         let excess = earlier_runs.len().saturating_sub(EARLIER_RUNS_MAX);
         earlier_runs.drain(..excess);
 
-        *self = Applied { run, floor, ranges: Vec::new(), earlier_runs };
+        *self = MemberProposals { run, floor, ranges: Vec::new(), earlier_runs };
     }
 
     /// Counts all numbers below `floor` as applied.
@@ -192,11 +192,11 @@ impl Applied {
             previous_end = *end;
         }
 
-        let Applied { run, floor, earlier_runs, .. } = self.clone();
+        let MemberProposals { run, floor, earlier_runs, .. } = self.clone();
         AppliedProposals { run, floor, ranges, earlier_runs }
     }
 
-    fn from_stored(stored: AppliedProposals) -> Result<Applied, Fatal> {
+    fn from_stored(stored: AppliedProposals) -> Result<MemberProposals, Fatal> {
         let AppliedProposals { run, floor, ranges: lengths, earlier_runs } = stored;
         let damaged = || Fatal("the stored record of applied proposals is damaged".into());
 
@@ -209,7 +209,7 @@ impl Applied {
             ranges.push((start, end));
         }
 
-        Ok(Applied { run, floor, ranges, earlier_runs })
+        Ok(MemberProposals { run, floor, ranges, earlier_runs })
     }
 }
 
@@ -318,7 +318,7 @@ mod tests {
     fn damaged_record_is_rejected() {
         for ranges in [vec![1], vec![u64::MAX, u64::MAX]] {
             let stored = AppliedProposals { run: 1, floor: 5, ranges, earlier_runs: Vec::new() };
-            assert!(Applied::from_stored(stored).is_err());
+            assert!(MemberProposals::from_stored(stored).is_err());
         }
     }
 }

@@ -63,7 +63,7 @@ impl Machine {
 
         let revision = Revision(raise.revision).max(self.revision());
         if revision > self.revision() {
-            self.advance(revision);
+            self.set_revision(revision);
             effects.push(Effect::RevisionRaised { revision });
         }
         if raise.compact {

@@ -138,11 +138,11 @@ impl Scan {
     pub fn select(&mut self, index: &Index, effort: &mut Effort) -> bool {
         let mut spans = match self.selection.spans.take() {
             Some(spans) => spans,
-            None => self.begin(index, effort),
+            None => self.initial_spans(index, effort),
         };
 
         while let Some(span) = spans.pop_if(|_| !effort.is_spent()) {
-            if self.has_enough() {
+            if self.is_response_full() {
                 // The remaining keys only add to the count.
                 let (count, rest) = index.count(&span, self.until, effort);
                 self.selection.count += count;
@@ -161,14 +161,14 @@ impl Scan {
         let is_done = spans.is_empty();
         // A larger selection is pruned by `load`, which does not need the machine.
         if is_done && self.selection.candidates.len() <= CANDIDATES_MAX {
-            self.selection.drop_surpassed();
+            self.selection.drop_outranked();
         }
         self.selection.spans = Some(spans);
         is_done
     }
 
     /// Returns the spans to walk. A single key needs none, and is selected at once.
-    fn begin(&mut self, index: &Index, effort: &mut Effort) -> Vec<Span> {
+    fn initial_spans(&mut self, index: &Index, effort: &mut Effort) -> Vec<Span> {
         let RangeRequest { key, range_end, .. } = &self.request;
         if range_end.is_empty() {
             effort.spend(effort::VISIT);
@@ -196,7 +196,7 @@ impl Scan {
         effort: &mut Effort,
     ) -> Option<Key> {
         for (key, history) in keys {
-            if effort.is_spent() || self.has_enough() {
+            if effort.is_spent() || self.is_response_full() {
                 return Some(key.clone());
             }
             effort.spend(effort::VISIT + effort::of_bytes(key.len()));
@@ -206,7 +206,7 @@ impl Scan {
     }
 
     /// Returns whether no further key can enter the response.
-    fn has_enough(&self) -> bool {
+    fn is_response_full(&self) -> bool {
         self.request.count_only || self.order.stops_early && self.selection.passed >= self.order.wanted
     }
 
@@ -217,7 +217,7 @@ impl Scan {
 
         // For an earlier value, the index knows only the revision of the change.
         let newest = Some(history.newest()).filter(|newest| newest.record_id() == record_id);
-        let passes = order::passes(&self.request, record_id.main, newest.map(|newest| newest.create));
+        let passes = order::passes_filters(&self.request, record_id.main, newest.map(|newest| newest.create));
         if self.request.count_only || passes == Some(false) {
             return;
         }
@@ -239,7 +239,7 @@ impl Scan {
         selection.measured += 1;
         selection.bytes += bytes;
         selection.largest_bytes = selection.largest_bytes.max(bytes);
-        if !selection.make_room(self.is_admitted) {
+        if !selection.try_reserve(self.is_admitted) {
             return;
         }
 
@@ -295,7 +295,7 @@ impl Scan {
     ) -> Result<bool, Fatal> {
         // Nothing is allocated before the first call.
         if self.loaded.capacity() == 0 {
-            self.selection.drop_surpassed();
+            self.selection.drop_outranked();
             self.loaded.reserve_exact(self.selection.candidates.len().min(self.order.loaded_max()));
             self.plan_read_ahead();
         }
@@ -316,7 +316,7 @@ impl Scan {
                 None => self.fetch(candidate.record_id, records, on_fetch)?,
             };
 
-            if order::passes(&self.request, kv.mod_revision, Some(kv.create_revision)) == Some(true) {
+            if order::passes_filters(&self.request, kv.mod_revision, Some(kv.create_revision)) == Some(true) {
                 self.loaded.push(kv);
             }
             // Bound the memory by dropping the records that sort beyond the limit.
@@ -381,9 +381,9 @@ impl Scan {
 impl Selection {
     /// Returns whether another candidate may be kept. A scan without reserved memory prunes its
     /// candidates at the limit, and only measures from then on if that frees less than half.
-    fn make_room(&mut self, is_admitted: bool) -> bool {
+    fn try_reserve(&mut self, is_admitted: bool) -> bool {
         if !is_admitted && self.candidates.len() == CANDIDATES_MAX {
-            self.drop_surpassed();
+            self.drop_outranked();
             if self.candidates.len() > CANDIDATES_MAX / 2 {
                 self.candidates = VecDeque::new();
                 self.has_overflowed = true;
@@ -393,7 +393,7 @@ impl Selection {
     }
 
     /// Drops the candidates that better-ranked ones have pushed beyond the limit.
-    fn drop_surpassed(&mut self) {
+    fn drop_outranked(&mut self) {
         if let Some(worst) = self.ranking.worst() {
             self.candidates.retain(|candidate| candidate.rank <= worst);
         }

@@ -207,11 +207,11 @@ impl Solo {
                 Renewal::Unknown => break 0,
                 // Time does not advance by itself here, and the lease was due.
                 Renewal::Expiring => {
-                    let _refused_while_corrupt = self.expire();
+                    let _refused_while_corrupt = self.expire_leases();
                     break 0;
                 }
                 Renewal::ResetCheckpoint { epoch, ttl_s } => {
-                    self.checkpoint(vec![LeaseRemaining { id: id.0, epoch, remaining_ttl: ttl_s }]);
+                    self.checkpoint_leases(vec![LeaseRemaining { id: id.0, epoch, remaining_ttl: ttl_s }]);
                 }
                 Renewal::NotLeader => unreachable!("a single member is always the leader"),
             }
@@ -285,10 +285,10 @@ impl Solo {
                 epoch: checkpoint.epoch,
                 remaining_ttl: checkpoint.remaining_s,
             });
-            self.checkpoint(remaining.collect());
+            self.checkpoint_leases(remaining.collect());
 
             // Refused leases stay due, so continuing would loop forever.
-            if self.expire().is_err() {
+            if self.expire_leases().is_err() {
                 break;
             }
         }
@@ -358,7 +358,7 @@ impl Solo {
     }
 
     /// Removes expired leases. Refused while an alarm forbids it; the leases stay due.
-    fn expire(&mut self) -> Result<(), Refusal> {
+    fn expire_leases(&mut self) -> Result<(), Refusal> {
         let expired = self.lessor.expired(self.now, usize::MAX);
         if expired.is_empty() {
             return Ok(());
@@ -374,7 +374,7 @@ impl Solo {
     }
 
     /// Applies a checkpoint with these remaining times, unless there are none.
-    fn checkpoint(&mut self, leases: Vec<LeaseRemaining>) {
+    fn checkpoint_leases(&mut self, leases: Vec<LeaseRemaining>) {
         if !leases.is_empty() {
             let checkpoint = LeaseCheckpoint { term: self.position.term, leases };
             self.execute(Operation::LeaseCheckpoint(checkpoint)).expect("a checkpoint is never refused");

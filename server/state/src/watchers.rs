@@ -345,16 +345,16 @@ impl Watchers {
     /// Returns figures for metrics. Takes time in proportion to the number of watchers.
     pub fn stats(&self) -> WatchStats {
         let mut stats = WatchStats::default();
-        self.count(self.watchers.iter(), &mut stats);
+        self.accumulate_stats(self.watchers.iter(), &mut stats);
         stats
     }
 
     /// Adds the watchers in some [`Watchers::slots`] to `stats`.
     pub fn add_stats(&self, slots: Range<u32>, stats: &mut WatchStats) {
-        self.count(slots.filter_map(|slot| self.watchers.get(slot)), stats);
+        self.accumulate_stats(slots.filter_map(|slot| self.watchers.get(slot)), stats);
     }
 
-    fn count<'a>(&self, watchers: impl Iterator<Item = &'a Watcher>, stats: &mut WatchStats) {
+    fn accumulate_stats<'a>(&self, watchers: impl Iterator<Item = &'a Watcher>, stats: &mut WatchStats) {
         stats.streams = self.streams.len();
         for watcher in watchers {
             stats.watchers += 1;

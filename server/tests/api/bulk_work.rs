@@ -112,7 +112,7 @@ async fn large_revision_is_delivered_despite_stalled_clients() {
 }
 
 #[tokio::test]
-async fn large_revision_is_split_among_many_watchers() {
+async fn large_revision_delivers_each_event_to_its_own_watcher() {
     let (server, mut kv) = start_filled_server().await;
     let watcher = |number| WatchCreateRequest { key: key(number).into(), ..Default::default() };
     let responses = watch(&server, (0..KEYS).map(watcher).collect()).await;

@@ -36,7 +36,7 @@ fn register(port: u16, id: &str, health: &str, labels: &Value) {
 }
 
 #[test]
-fn instances_become_targets_and_unknown_service_is_404() {
+fn discovery_lists_targets_and_returns_404_for_unknown_service() {
     let server = Server::start();
     let port = server.launch.client_port;
     let status = |query: &str| send(port, "GET", &format!("/v1/prometheus/sd{query}"), "").0;
@@ -121,7 +121,7 @@ fn learner_serves_targets_only_without_authentication() {
 }
 
 #[test]
-fn service_list_includes_the_prefix_itself_after_an_earlier_name() {
+fn paged_service_list_includes_name_equal_to_prefix() {
     let server = Server::start();
     let port = server.launch.client_port;
     register(port, "web-1", "HEALTH_PASSING", &json!({}));

@@ -188,7 +188,7 @@ async fn expired_holder_is_replaced_without_open_calls() {
 }
 
 #[tokio::test]
-async fn watch_and_token_floor_report_every_change() {
+async fn lock_watch_and_token_floor_stream_report_changes() {
     let server = Server::start();
     let mut client = Client::connect(&server).await;
     client.open_session(1).await;

@@ -121,7 +121,7 @@ impl Mirror {
 }
 
 #[tokio::test]
-async fn instance_is_drained_lost_and_removed() {
+async fn watch_reports_instance_drain_loss_and_removal() {
     let server = Server::start();
     let mut client = client(server.endpoint());
     let policy = ServicePolicy { deregister_after_s: 3, min_available: 1, ..Default::default() };

@@ -81,7 +81,7 @@ async fn displace_stalled_client(server: &Server) {
 }
 
 #[tokio::test]
-async fn response_larger_than_the_budget_arrives_by_every_protocol() {
+async fn response_over_budget_is_delivered_on_every_protocol() {
     let server = start("--response-budget-bytes=1MiB").await;
     let mut kv = connect(&server).await;
 
@@ -116,7 +116,7 @@ async fn response_above_the_limit_is_refused_and_paging_works() {
 }
 
 #[tokio::test]
-async fn stalled_grpc_stream_loses_its_response() {
+async fn stalled_grpc_stream_is_aborted_when_budget_is_full() {
     let server = start("--response-budget-bytes=8MiB").await;
     let mut kv = connect(&server).await;
     let mut stalled = kv.range_stream(list()).await.unwrap().into_inner();
@@ -127,7 +127,7 @@ async fn stalled_grpc_stream_loses_its_response() {
 }
 
 #[tokio::test]
-async fn stalled_http1_client_loses_its_response() {
+async fn stalled_http1_response_is_aborted_when_budget_is_full() {
     let server = start("--response-budget-bytes=8MiB").await;
     let stalled = request(&server, "POST", "/v3/kv/range", LIST).await;
 
@@ -136,7 +136,7 @@ async fn stalled_http1_client_loses_its_response() {
 }
 
 #[tokio::test]
-async fn stalled_websocket_loses_its_response() {
+async fn stalled_websocket_is_aborted_when_budget_is_full() {
     let server = start("--response-budget-bytes=8MiB").await;
     let mut stalled = websocket(&server).await;
 

@@ -295,7 +295,7 @@ async fn reserved_lock_names_are_rejected() {
 
 /// etcd needs 100 ms for each step of such a queue. The speed here is printed, not asserted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn queue_of_256_waiters_drains() {
+async fn lock_queue_of_256_waiters_drains() {
     const WAITERS: usize = 256;
     let server = Server::start();
     let client = Client::connect(&server).await;

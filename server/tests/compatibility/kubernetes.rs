@@ -333,7 +333,7 @@ async fn api_servers_coordinate_compaction_by_key_version() {
 
 /// Events of the same minute share a lease and are deleted with it.
 #[tokio::test]
-async fn events_share_a_lease() {
+async fn events_are_deleted_with_their_shared_lease() {
     let cluster = Cluster::start(3);
     let api = ApiServer::connect(&cluster);
     let mut leases = LeaseClient::new(api.channel.clone());

@@ -150,7 +150,7 @@ fn default_advertise_url_causes_a_warning() {
 }
 
 #[test]
-fn errors_name_file_line_and_key() {
+fn config_errors_include_file_line_and_key() {
     let cases = [
         (
             "name: a\nhartbeat-interval: 1\n",

@@ -223,7 +223,7 @@ fn variables_set_by_tenure_lock_are_ignored() {
 
 /// `docker run --env-file` keeps quotes and Windows line endings in the values.
 #[test]
-fn quotes_and_whitespace_in_env_values_are_never_kept() {
+fn quoted_or_padded_env_values_are_stripped_or_rejected() {
     for (value, cause) in [
         ("\"/volume\"", "surrounded by quotes"),
         ("/volume\r", "Windows to Unix line endings"),

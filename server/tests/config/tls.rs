@@ -3,7 +3,7 @@
 use crate::{error_of, run_with_env};
 
 #[test]
-fn tls_needs_both_files_and_an_https_url() {
+fn tls_requires_certificate_key_and_https_url() {
     const HTTPS: &str = "--advertise-client-urls https://a:2379 --listen-client-urls https://127.0.0.1:2379";
     assert_eq!(run_with_env(&format!("{HTTPS} --cert-file c --key-file k"), &[]).1, [""; 0]);
 

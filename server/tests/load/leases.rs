@@ -379,7 +379,7 @@ async fn abandoned_lease_expires_on_time_without_a_checkpoint() {
 }
 
 #[tokio::test]
-async fn stalled_member_handles_waiting_renewals_before_it_expires_leases() {
+async fn stalled_member_handles_queued_renewals_before_expiry() {
     let _machine = crate::MACHINE.read().await;
     let server = Server::start();
     let mut client = Client::connect(&server).await;

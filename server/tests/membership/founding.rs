@@ -6,7 +6,7 @@ use tenure_harness::{Cluster, free_port, get};
 use super::support::{WAITING, call, start, wait_for_log};
 
 #[test]
-fn founding_majority_has_all_features_before_last_joins() {
+fn new_cluster_enables_all_features_before_last_member_joins() {
     let mut cluster = Cluster::prepared(3, &[]);
     start(&mut cluster, &[0, 1]);
     call(&cluster.members[0], "/v3/auth/role/add", &json!({"name": "shop"}));

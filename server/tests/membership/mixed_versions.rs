@@ -88,7 +88,7 @@ fn level_of_log(member: &mut Server) -> u32 {
 }
 
 #[test]
-fn required_level_covers_operation_claims_and_nested_keys() {
+fn required_feature_level_depends_on_operation_claims_and_keys() {
     let required = |operation, claims| {
         level::required(&Command { operation: Some(operation), claims, ..Command::default() })
     };

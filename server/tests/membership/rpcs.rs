@@ -122,7 +122,7 @@ impl Decoder for DynamicCodec {
 }
 
 #[test]
-fn script_covers_every_public_rpc() {
+fn mixed_version_script_covers_every_public_rpc() {
     let mut missing = public_methods();
     for line in script() {
         missing.remove(line[0]);

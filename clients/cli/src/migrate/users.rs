@@ -29,7 +29,7 @@ pub async fn copy(source: &Source, target: &Client) -> Result<(), Failure> {
     let accounts = match source {
         Source::File(file) => &file.accounts,
         Source::Live(client) => {
-            fetched = read(client).await?;
+            fetched = read_accounts(client).await?;
             &fetched
         }
     };
@@ -61,11 +61,11 @@ pub async fn copy(source: &Source, target: &Client) -> Result<(), Failure> {
 async fn add_roles(admin: &Users, roles: &[Role]) -> Result<usize, Failure> {
     let existing = admin.roles(AuthRoleListRequest {}).await?.roles;
     // The role root needs no permissions and exists without being added.
-    let missing = |role: &&Role| role.name != "root" && !existing.contains(&text(&role.name));
+    let missing = |role: &&Role| role.name != "root" && !existing.contains(&lossy_string(&role.name));
     let new: Vec<&Role> = roles.iter().filter(missing).collect();
 
     for role in &new {
-        let name = text(&role.name);
+        let name = lossy_string(&role.name);
         admin.add_role(AuthRoleAddRequest { name: name.clone() }).await?;
         for permission in &role.key_permission {
             let grant = AuthRoleGrantPermissionRequest { name: name.clone(), perm: Some(permission.clone()) };
@@ -78,11 +78,11 @@ async fn add_roles(admin: &Users, roles: &[Role]) -> Result<usize, Failure> {
 /// Adds the missing users. Returns their number, and the names of those with an unknown password.
 async fn add_users(admin: &Users, users: &[User]) -> Result<(usize, Vec<String>), Failure> {
     let existing = admin.list(AuthUserListRequest {}).await?.users;
-    let new: Vec<&User> = users.iter().filter(|user| !existing.contains(&text(&user.name))).collect();
+    let new: Vec<&User> = users.iter().filter(|user| !existing.contains(&lossy_string(&user.name))).collect();
     let mut without_password = Vec::new();
 
     for user in &new {
-        let name = text(&user.name);
+        let name = lossy_string(&user.name);
         let no_password = user.options.as_ref().is_some_and(|options| options.no_password);
         let add = AuthUserAddRequest {
             name: name.clone(),
@@ -114,7 +114,7 @@ async fn add_users(admin: &Users, users: &[User]) -> Result<(usize, Vec<String>)
 }
 
 /// Reads the users and roles of a running cluster, without passwords.
-async fn read(source: &Client) -> Result<Accounts, Failure> {
+async fn read_accounts(source: &Client) -> Result<Accounts, Failure> {
     let admin = source.users();
     let names = match admin.roles(AuthRoleListRequest {}).await {
         Ok(response) => response.roles,
@@ -142,7 +142,7 @@ async fn read(source: &Client) -> Result<Accounts, Failure> {
     Ok(accounts)
 }
 
-fn text(name: &[u8]) -> String {
+fn lossy_string(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 

@@ -103,7 +103,7 @@ impl Restore {
             .map_err(|reason| Failure::failed(format!("--initial-advertise-peer-urls: {reason}")))?;
         let bootstrap = match &self.initial_cluster {
             None => Bootstrap::single_member(&self.name, &peer_urls, token),
-            Some(text) => Bootstrap::parse(text, Names::All, &self.name, &peer_urls, token),
+            Some(text) => Bootstrap::parse(text, Names::Required, &self.name, &peer_urls, token),
         };
         bootstrap.map_err(Failure::failed)
     }

@@ -154,7 +154,7 @@ fn revocation_is_acknowledged_after_all_descendants_are_dead() {
 }
 
 #[test]
-fn paused_holder_blocks_successors_until_the_operator_skips_the_wait() {
+fn paused_holder_blocks_successors_until_skip_delay() {
     let job = Job::new();
     let run = |args: &[&str]| tenure(&[&args[..1], &["--endpoints", &job.endpoint], &args[1..]].concat());
     let holder = job.start("x", &["lock", "x", "--ttl", "10m"]);

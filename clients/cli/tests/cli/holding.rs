@@ -61,7 +61,7 @@ fn guarded_put_succeeds_while_the_lock_is_held() {
 }
 
 #[test]
-fn contended_lock_queues_and_explains_waiters() {
+fn contended_lock_queues_waiters_and_reports_holder() {
     let home = tempfile::tempdir().unwrap();
     let (cluster, endpoint) = start_single_member(home.path());
     let first = Running::start(&["lock", "jobs/nightly", "--endpoints", &endpoint, "--", "sleep", "1000"]);
@@ -97,7 +97,7 @@ fn contended_lock_queues_and_explains_waiters() {
 }
 
 #[test]
-fn command_stops_on_break_and_on_parent_death() {
+fn command_stops_when_lock_is_broken_or_parent_dies() {
     let home = tempfile::tempdir().unwrap();
     let (cluster, endpoint) = start_single_member(home.path());
     let pid_file = home.path().join("pid");
@@ -127,7 +127,7 @@ fn command_stops_on_break_and_on_parent_death() {
 }
 
 #[test]
-fn nested_command_fails_only_if_it_would_wait_for_its_caller() {
+fn nested_command_fails_only_if_it_would_deadlock() {
     let home = tempfile::tempdir().unwrap();
     let (cluster, endpoint) = start_single_member(home.path());
     for (outer, inner, code) in [

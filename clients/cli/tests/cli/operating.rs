@@ -207,7 +207,7 @@ async fn paged_get_is_consistent_across_failover() {
 }
 
 #[test]
-fn help_is_wrapped_once() {
+fn help_text_has_no_premature_line_breaks() {
     let subcommands = ["lock", "elect", "register", "txn", "get", "transfer", "break", "project", "watch"];
     for args in subcommands
         .iter()
@@ -237,7 +237,7 @@ fn zero_ttl_is_rejected() {
 }
 
 #[test]
-fn likely_mistakes_get_a_tip() {
+fn common_usage_errors_print_a_hint() {
     for (args, tip) in [
         (&["lock", "x", "./run.sh"][..], "tenure lock NAME -- ./run.sh"),
         (&["unlock", "x"], "tenure break"),

@@ -96,7 +96,7 @@ async fn tokens_rise_across_any_sequence_of_recoveries() {
 }
 
 #[tokio::test]
-async fn tokens_rise_when_a_lagging_member_is_forced() {
+async fn tokens_rise_after_force_new_cluster_on_lagging_member() {
     let mut cluster = Cluster::start(3);
     let mut survivor = cluster.members.remove((cluster.leader().await + 1) % 3);
     survivor.kill();
@@ -118,7 +118,7 @@ async fn tokens_rise_when_a_lagging_member_is_forced() {
 
 /// The founders' third member never starts, so the backup has the lowest feature level.
 #[tokio::test]
-async fn restored_majority_raises_once_despite_a_crash_and_a_late_member() {
+async fn restore_raises_revision_once_despite_crash_and_late_member() {
     let mut original = Cluster::prepared(3, &[]);
     start_all(&mut original.members[..2]);
     let backup = save(&original.members[0]);
@@ -142,7 +142,7 @@ async fn restored_majority_raises_once_despite_a_crash_and_a_late_member() {
 }
 
 #[tokio::test]
-async fn explicit_bump_is_exact() {
+async fn restore_bumps_revision_by_exactly_the_given_amount() {
     let original = Server::start();
     let revision = client(&original).put("key", "value", 0).await;
     let backup = save(&original);
@@ -154,7 +154,7 @@ async fn explicit_bump_is_exact() {
 }
 
 #[tokio::test]
-async fn tokens_rise_across_migrations_even_ahead_of_the_clock() {
+async fn tokens_rise_across_migrations_with_revision_ahead_of_clock() {
     let target = Server::start();
     let source = restored(&save(&target), &["--bump-revision=8500000000000000"]);
     let mut last = token(&source);

@@ -136,7 +136,7 @@ fn secure_cluster_starts_with_mtls_and_authentication() {
 }
 
 #[test]
-fn passwords_work_beside_certificates_and_are_not_logged() {
+fn passwords_work_with_mtls_and_are_not_logged() {
     let cluster = Secured::start();
     cluster.run_ok("root", &["user", "add", "app", "--no-password", "--role", "app:readwrite:/app/"]);
     assert!(cluster.run_err("app", &["put", "other", "1"]).contains("permission denied"));
@@ -170,7 +170,7 @@ fn passwords_work_beside_certificates_and_are_not_logged() {
 }
 
 #[test]
-fn added_host_is_configured_to_join() {
+fn secure_configures_added_host_to_join_existing_cluster() {
     let home = tempfile::tempdir().unwrap();
     let secure = |hosts| run_ok(&["secure", "--out", path_str(home.path()), "--hosts", hosts]);
     secure("a,b");
@@ -206,7 +206,7 @@ fn secure_rejects_invalid_settings() {
 }
 
 #[test]
-fn client_uses_a_renewed_certificate_and_never_clear_text() {
+fn client_reloads_certificate_and_never_uses_plaintext() {
     let secured = Secured::start();
     let path = |name: &str| secured.home.path().join(name);
     let files = TlsFiles { ca: Some(path("ca.crt")), identity: Some((path("app.crt"), path("app.key"))) };

@@ -181,7 +181,7 @@ async fn close_stops_the_work_before_releasing_resources() {
 }
 
 #[tokio::test]
-async fn close_inside_the_work_takes_effect_after_it() {
+async fn close_inside_critical_section_is_deferred_until_it_ends() {
     let (cluster, client, session) = start().await;
     let other = cluster.client();
     let mut was_free = None;
@@ -198,7 +198,7 @@ async fn close_inside_the_work_takes_effect_after_it() {
 }
 
 #[tokio::test]
-async fn candidate_survives_an_outage_and_reports_its_connection() {
+async fn candidate_survives_outage_and_reports_connection_state() {
     use ConnectionState::{Connected, Lost, Suspended};
 
     let (cluster, direct, _) = start().await;
@@ -231,7 +231,7 @@ async fn candidate_survives_an_outage_and_reports_its_connection() {
 }
 
 #[tokio::test]
-async fn durations_round_up_and_holders_name_their_process() {
+async fn durations_round_up_and_holder_identifies_its_process() {
     let (_cluster, client, _) = start().await;
     let lock = client.lock("x").ttl(Duration::from_millis(60_001));
     let _locked = lock.acquire().await.unwrap();
@@ -242,7 +242,7 @@ async fn durations_round_up_and_holders_name_their_process() {
 }
 
 #[tokio::test]
-async fn observer_starts_again_when_epochs_go_back() {
+async fn observer_resynchronizes_after_cluster_loses_history() {
     let (mut cluster, client, _) = start().await;
     let mut observer = client.election("e").observe();
 

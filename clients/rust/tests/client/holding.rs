@@ -332,7 +332,7 @@ async fn resolver_and_registration_survive_a_partition() {
 
 /// Two shared holders cannot both become exclusive.
 #[tokio::test]
-async fn upgrade_succeeds_only_for_the_sole_holder() {
+async fn lock_upgrade_succeeds_only_for_the_sole_holder() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let mut first = client.lock("x").shared().acquire().await.unwrap();
@@ -373,7 +373,7 @@ async fn drained_instance_is_drained_again_after_its_record_was_lost() {
 }
 
 #[tokio::test]
-async fn candidate_keeps_running_through_a_full_quota() {
+async fn candidate_keeps_running_while_quota_is_exceeded() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let alarm = async |action: AlarmAction| {

@@ -122,7 +122,7 @@ async fn watch_resumes_without_gaps_after_network_faults() {
 }
 
 #[tokio::test]
-async fn watch_replays_past_revisions_unsplit() {
+async fn watch_replays_history_without_splitting_revisions() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let kv = client.kv();

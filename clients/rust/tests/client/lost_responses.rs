@@ -20,7 +20,7 @@ fn short_timeouts() -> Options {
 }
 
 #[tokio::test]
-async fn write_with_lost_response_is_unknown_and_sent_once() {
+async fn lost_write_response_gives_unknown_outcome_without_retry() {
     let cluster = Cluster::single();
     let proxy = Proxy::start(cluster.endpoint()).await;
     let direct = cluster.client().kv();
@@ -86,7 +86,7 @@ async fn unsent_write_fails_over_or_reports_unavailable() {
 /// Recipes rely on this: an unknown outcome is reported as such, and they find out by themselves
 /// what happened.
 #[tokio::test]
-async fn remote_reports_unknown_outcomes_to_recipes() {
+async fn remote_store_reports_unknown_outcomes_to_recipes() {
     let cluster = Cluster::single();
     let proxy = Proxy::start(cluster.endpoint()).await;
     let options = Options { request_timeout: Duration::from_secs(1), ..short_timeouts() };

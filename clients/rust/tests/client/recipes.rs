@@ -23,7 +23,7 @@ fn request(session: i64, id: &str) -> LockRequest {
 }
 
 #[tokio::test]
-async fn remote_conforms_to_the_store_contract() {
+async fn remote_store_passes_conformance_suite() {
     let cluster = Cluster::with_members(3);
     let client = cluster.client();
     let compact = async |revision| client.kv().compact(revision).await.unwrap();

@@ -329,7 +329,7 @@ fn lagging_observer_receives_all_terms_or_a_gap() {
 }
 
 #[test]
-fn transition_costs_observers_one_event_and_no_read() {
+fn leader_change_costs_observers_one_event_and_no_read() {
     let fixture = Fixture::with([1, 2]);
     fixture.stand("a", 1);
     let mut tasks = Tasks::default();
@@ -424,7 +424,7 @@ fn only_candidates_with_required_labels_are_elected() {
 }
 
 #[test]
-fn settle_period_starts_with_first_candidate() {
+fn wait_for_better_candidates_starts_with_first_candidate() {
     let fixture = Fixture::with([1, 2]);
     fixture.set_policy(ElectionPolicy { settle_s: 5, ..Default::default() });
     fixture.advance(30, &[1, 2]);
@@ -490,7 +490,7 @@ fn closed_session_skips_lock_delay() {
 }
 
 #[test]
-fn leave_elects_successor_in_same_revision() {
+fn leaving_leader_is_replaced_in_same_revision() {
     let fixture = Fixture::with([1, 2]);
     fixture.stand("a", 1);
     fixture.stand("b", 2);

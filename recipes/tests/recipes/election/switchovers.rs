@@ -124,7 +124,7 @@ fn outcome(event: &TransferEvent) -> (Phase, Reason) {
 }
 
 #[test]
-fn missed_deadline_keeps_current_leader() {
+fn switchover_past_its_deadline_keeps_current_leader() {
     let fixture = three_candidates();
     let switchover = TransferRequest { deadline_s: 5, ..transfer("t", "c") };
     assert_eq!(outcome(&fixture.transfer(switchover.clone())), (Phase::Requested, Reason::None));
@@ -255,7 +255,7 @@ fn last_sixteen_switchover_outcomes_are_kept() {
 }
 
 #[test]
-fn switchover_to_leader_commits_and_vacant_one_fails() {
+fn switchover_to_current_leader_commits_but_fails_without_leader() {
     let fixture = three_candidates();
     let event = fixture.transfer(transfer("t", "a"));
     assert_eq!((event.phase(), event.epoch, event.token), (Phase::Committed, 1, fixture.token()));

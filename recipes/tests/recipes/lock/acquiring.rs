@@ -72,7 +72,7 @@ fn acquire_removes_expired_holder_without_reconciler() {
 }
 
 #[test]
-fn handoff_in_long_queue_wakes_one_and_reads_few_keys() {
+fn handoff_in_long_queue_wakes_one_waiter_and_reads_few_keys() {
     let mut fixture = Fixture::with_sessions(&[1]);
     let mut token = fixture.hold(request(1, "holder", &[exclusive("x")])).token;
     let waiters: Vec<_> = (0..500)
@@ -379,7 +379,7 @@ fn lock_delay_applies_to_expiry_but_not_release() {
 }
 
 #[test]
-fn break_applies_lock_delay_unless_skipped() {
+fn breaking_lock_applies_lock_delay_unless_skipped() {
     let mut fixture = Fixture::with_sessions(&[1, 2]);
     fixture.start_reconciler();
     for skip_delay in [true, false] {

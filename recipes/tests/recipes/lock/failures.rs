@@ -13,7 +13,7 @@ use super::fixture::{Fixture, exclusive, owner, permits, request, root, shared};
 use crate::support::Fault;
 
 #[test]
-fn l1_l2_expired_waiter_is_notified_and_never_granted() {
+fn expired_waiter_is_notified_and_never_granted() {
     let mut fixture = Fixture::with_sessions(&[1, 2]);
     let grant = fixture.hold(request(1, "a", &[exclusive("x")]));
     let waiter = fixture.start(request(2, "b", &[exclusive("x")]));
@@ -31,7 +31,7 @@ fn l1_l2_expired_waiter_is_notified_and_never_granted() {
 }
 
 #[test]
-fn l3_l6_repeated_release_keeps_later_grant() {
+fn repeated_release_keeps_later_grant() {
     let fixture = Fixture::with_sessions(&[1]);
     let first = fixture.hold(request(1, "a", &[exclusive("x")]));
     fixture.store.on_txn(0, Fault::ReplyLost);
@@ -44,7 +44,7 @@ fn l3_l6_repeated_release_keeps_later_grant() {
 }
 
 #[test]
-fn l4_two_owners_of_one_session_exclude_each_other() {
+fn two_owners_of_one_session_exclude_each_other() {
     let fixture = Fixture::with_sessions(&[1]);
     fixture.hold(request(1, "a", &[exclusive("x")]));
     fixture.queue(request(1, "b", &[exclusive("x")]));
@@ -52,7 +52,7 @@ fn l4_two_owners_of_one_session_exclude_each_other() {
 }
 
 #[test]
-fn l5_retried_acquire_creates_exactly_one_entry() {
+fn retried_acquire_creates_exactly_one_entry() {
     for fault in [Fault::ReplyLost, Fault::RequestLost] {
         for held in [false, true] {
             for step in 0..6 {
@@ -87,7 +87,7 @@ fn l5_retried_acquire_creates_exactly_one_entry() {
 }
 
 #[test]
-fn l5_same_identity_with_different_request_is_rejected() {
+fn same_identity_with_different_request_is_rejected() {
     let fixture = Fixture::with_sessions(&[1]);
     fixture.hold(request(1, "a", &[exclusive("x")]));
     fixture.queue(request(1, "b", &[exclusive("x"), exclusive("y")]));
@@ -106,7 +106,7 @@ fn l5_same_identity_with_different_request_is_rejected() {
 }
 
 #[test]
-fn l7_l10_expiry_anywhere_in_queue_preserves_exclusion() {
+fn expiry_anywhere_in_queue_preserves_exclusion() {
     // Two readers hold the lock; a writer, a reader and a writer wait. The session of any one of
     // them ends.
     for expired in 1..=5 {
@@ -138,7 +138,7 @@ fn l7_l10_expiry_anywhere_in_queue_preserves_exclusion() {
 }
 
 #[test]
-fn l8_lock_freed_between_read_and_enqueue_is_granted() {
+fn lock_freed_between_read_and_enqueue_is_granted() {
     // The holder's session ends between the waiter's read and its transaction. Each transaction of
     // the waiter is tried.
     for step in 0..4 {
@@ -158,7 +158,7 @@ fn l8_lock_freed_between_read_and_enqueue_is_granted() {
 }
 
 #[test]
-fn l9_spurious_wakeup_grants_nothing() {
+fn spurious_wakeup_grants_nothing() {
     let mut fixture = Fixture::with_sessions(&[1]);
     fixture.hold(request(1, "a", &[exclusive("x")]));
     let ticket = fixture.queue(request(1, "b", &[exclusive("x")]));
@@ -182,7 +182,7 @@ fn l9_spurious_wakeup_grants_nothing() {
 }
 
 #[test]
-fn l11_l12_guard_rejects_writes_of_former_holder() {
+fn guard_rejects_writes_of_former_holder() {
     let mut fixture = Fixture::with_sessions(&[1, 2]);
     fixture.start_reconciler();
     let write = |fixture: &Fixture, guard: Compare| {
@@ -214,7 +214,7 @@ fn l11_l12_guard_rejects_writes_of_former_holder() {
 }
 
 #[test]
-fn l13_tokens_increase_across_restart() {
+fn tokens_increase_across_restart() {
     let fixture = Fixture::with_sessions(&[1]);
     let before = fixture.hold(request(1, "a", &[exclusive("x")]));
     fixture.store.with(|solo| *solo = Solo::restore(Settings::default(), solo.memory().clone(), solo.now()));
@@ -223,7 +223,7 @@ fn l13_tokens_increase_across_restart() {
 }
 
 #[test]
-fn l16_holder_survives_leader_change() {
+fn holder_survives_leader_change() {
     let mut fixture = Fixture::with_sessions(&[1]);
     fixture.start_reconciler();
     let grant = fixture.hold(request(1, "a", &[exclusive("x")]));
@@ -239,7 +239,7 @@ fn l16_holder_survives_leader_change() {
 }
 
 #[test]
-fn l19_failed_acquire_leaks_no_keys() {
+fn failed_acquire_leaks_no_keys() {
     for fault in [Fault::Refused, Fault::RequestLost, Fault::Expires(2), Fault::ExpiresAfter(2)] {
         for step in 0..5 {
             let mut fixture = Fixture::with_sessions(&[1, 2]);
@@ -268,7 +268,7 @@ fn l19_failed_acquire_leaks_no_keys() {
 }
 
 #[test]
-fn l21_overlapping_lock_sets_do_not_deadlock() {
+fn overlapping_lock_sets_do_not_deadlock() {
     let names = ["a", "b", "c", "d"];
     let sets: Vec<Vec<&str>> = (1..16)
         .map(|set| {
@@ -310,7 +310,7 @@ fn l21_overlapping_lock_sets_do_not_deadlock() {
 }
 
 #[test]
-fn l22_each_client_expires_by_its_own_ttl() {
+fn each_client_expires_by_its_own_ttl() {
     let mut fixture = Fixture::default();
     fixture.start_reconciler();
     fixture.run(|store| async move {

@@ -19,7 +19,7 @@ fn reader(session: i64, delay_s: i64) -> LockRequest {
 }
 
 #[test]
-fn former_token_only_repeats_its_owners_upgrade() {
+fn pre_upgrade_token_is_accepted_only_to_retry_the_upgrade() {
     let fixture = Fixture::with_sessions(&[1, 2]);
     let token = fixture.hold(reader(1, 0)).token;
     let upgraded = convert(&fixture, 1, token, LockMode::Exclusive);
@@ -30,7 +30,7 @@ fn former_token_only_repeats_its_owners_upgrade() {
 }
 
 #[test]
-fn lock_delay_survives_a_shorter_one_and_refuses_upgrades() {
+fn longest_lock_delay_applies_and_blocks_upgrades() {
     let fixture = Fixture::with_sessions(&[1, 2, 3]);
     let token = fixture.hold(reader(3, 0)).token;
     fixture.hold(reader(1, 60));
@@ -63,7 +63,7 @@ fn reduced_capacity_rejects_oversized_waiter() {
 }
 
 #[test]
-fn leave_ends_a_call_that_still_waits() {
+fn leaving_queue_aborts_pending_acquire() {
     let fixture = Fixture::with_sessions(&[1, 2]);
     fixture.hold(request(1, "o", &[exclusive("x")]));
     let ticket = fixture.queue(request(2, "o", &[exclusive("x")]));
@@ -74,7 +74,7 @@ fn leave_ends_a_call_that_still_waits() {
 }
 
 #[test]
-fn follow_repeats_a_pending_request_to_release() {
+fn follow_reports_release_request_made_before_it_started() {
     let fixture = Fixture::with_sessions(&[1]);
     let token = fixture.hold(request(1, "o", &[exclusive("x")])).token;
 

@@ -59,7 +59,7 @@ fn without_times(instance: &Instance) -> Instance {
 }
 
 #[test]
-fn r1_gradual_mass_loss_triggers_protection() {
+fn gradual_loss_of_many_instances_triggers_protection() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(10);
     let consumer = fixture.consumer();
@@ -78,7 +78,7 @@ fn r1_gradual_mass_loss_triggers_protection() {
 }
 
 #[test]
-fn r1_protection_depends_on_share_of_lost_instances() {
+fn mass_loss_protection_depends_on_share_of_lost_instances() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(3);
     fixture.advance(TTL + 1);
@@ -91,7 +91,7 @@ fn r1_protection_depends_on_share_of_lost_instances() {
 }
 
 #[test]
-fn r2_protection_ends_after_maximum_duration() {
+fn mass_loss_protection_ends_after_maximum_duration() {
     let mut fixture = Fixture::with_policy(ServicePolicy { max_protect_s: 60, ..Default::default() });
     fixture.populate(100);
     fixture.advance_with_heartbeats(0..10, 30);
@@ -105,7 +105,7 @@ fn r2_protection_ends_after_maximum_duration() {
 }
 
 #[test]
-fn r2_protection_ends_when_all_instances_recover() {
+fn mass_loss_protection_ends_when_all_instances_recover() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(10);
     fixture.advance(TTL + 1);
@@ -125,7 +125,7 @@ fn r2_protection_ends_when_all_instances_recover() {
 }
 
 #[test]
-fn r2_operator_can_end_protection() {
+fn operator_can_end_mass_loss_protection() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(10);
     fixture.advance_with_heartbeats(0..3, 2 * TTL);
@@ -147,7 +147,7 @@ fn protected(fixture: &Fixture) -> Option<bool> {
 }
 
 #[test]
-fn r3_leader_change_does_not_shorten_ttl() {
+fn leader_change_does_not_shorten_ttl() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(50);
 
@@ -162,7 +162,7 @@ fn r3_leader_change_does_not_shorten_ttl() {
 }
 
 #[test]
-fn r3_restart_gives_instances_a_full_ttl() {
+fn restart_gives_instances_a_full_ttl() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(50);
     fixture.advance_with_heartbeats(0..50, 20);
@@ -176,7 +176,7 @@ fn r3_restart_gives_instances_a_full_ttl() {
 }
 
 #[test]
-fn r4_removed_instance_must_register_again() {
+fn removed_instance_must_register_again() {
     let mut fixture = Fixture::with_policy(ServicePolicy { deregister_after_s: 20, ..Default::default() });
     fixture.populate(1);
     fixture.advance(TTL + 21);
@@ -192,7 +192,7 @@ fn r4_removed_instance_must_register_again() {
 }
 
 #[test]
-fn r4_heartbeat_revives_lost_instance() {
+fn heartbeat_revives_lost_instance() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(1);
     fixture.heartbeat(["0".to_owned()], Health::Warning);
@@ -209,7 +209,7 @@ fn r4_heartbeat_revives_lost_instance() {
 }
 
 #[test]
-fn r5_stale_registration_is_superseded() {
+fn stale_registration_is_superseded() {
     let mut fixture = Fixture::with_reconciler();
     let first = Registration { version: "1".into(), ..instance("0", 7) };
     let second = Registration { version: "2".into(), sequence: 1, ..instance("0", 7) };
@@ -227,7 +227,7 @@ fn r5_stale_registration_is_superseded() {
 }
 
 #[test]
-fn r5_late_request_does_not_undo_deregistration() {
+fn late_request_does_not_undo_deregistration() {
     let mut fixture = Fixture::with_reconciler();
     fixture.register(instance("0", 7));
     assert_eq!(deregister(&mut fixture, "0", 6), deregister_response::Outcome::Superseded);
@@ -246,7 +246,7 @@ fn r5_late_request_does_not_undo_deregistration() {
 }
 
 #[test]
-fn r6_update_is_atomic_for_watchers() {
+fn instance_update_is_atomic_for_watchers() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(1);
     let consumer = fixture.consumer();
@@ -266,7 +266,7 @@ fn r6_update_is_atomic_for_watchers() {
 }
 
 #[test]
-fn r7_compacted_watch_resets_and_sends_snapshot() {
+fn compacted_watch_resets_and_sends_snapshot() {
     let mut fixture = Fixture::new();
     // The server buffers only a few changes for slow watchers.
     let watch = Limits { ring_changes: 2, pending: 1, ..Limits::default() };
@@ -303,7 +303,7 @@ fn deregister_without_settling(fixture: &Fixture, id: &str) {
 }
 
 #[test]
-fn r7_idle_watch_survives_compaction() {
+fn idle_watch_survives_compaction() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(3);
     let consumer = fixture.consumer();
@@ -331,7 +331,7 @@ fn r7_idle_watch_survives_compaction() {
 }
 
 #[test]
-fn r7_resumed_watch_misses_no_change() {
+fn resumed_watch_misses_no_change() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(5);
     let consumer = fixture::Consumer::default();
@@ -361,7 +361,7 @@ fn r7_resumed_watch_misses_no_change() {
 }
 
 #[test]
-fn r9_flapping_health_causes_no_writes() {
+fn flapping_health_causes_no_writes() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(1);
     let revision = fixture.store.revision();
@@ -384,7 +384,7 @@ fn r9_flapping_health_causes_no_writes() {
 }
 
 #[test]
-fn r10_dead_instance_is_lost_and_then_removed() {
+fn dead_instance_is_marked_lost_and_then_removed() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(2);
     let consumer = fixture.consumer();
@@ -408,7 +408,7 @@ fn r10_dead_instance_is_lost_and_then_removed() {
 }
 
 #[test]
-fn r10_session_expiry_marks_its_instances_lost() {
+fn session_expiry_marks_its_instances_lost() {
     let mut fixture = Fixture::with_reconciler();
     let store = fixture.store.clone();
     run(async move { store.grant(77, 10).await.unwrap() });
@@ -438,7 +438,7 @@ fn r10_session_expiry_marks_its_instances_lost() {
 }
 
 #[test]
-fn r14_steady_heartbeats_write_nothing() {
+fn steady_heartbeats_write_nothing() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(200);
     let index = |fixture: &Fixture| fixture.store.with(|solo| solo.memory().applied().index);
@@ -450,7 +450,7 @@ fn r14_steady_heartbeats_write_nothing() {
 }
 
 #[test]
-fn r15_duplicate_instance_id_requires_takeover() {
+fn duplicate_instance_id_requires_takeover() {
     let mut fixture = Fixture::with_reconciler();
     let first = Registration { zone: "a".into(), ..instance("0", 1) };
     fixture.register(first.clone());
@@ -475,7 +475,7 @@ fn drain(deadline_s: i64, end: End) -> Change {
 }
 
 #[test]
-fn r16_drain_applies_its_end_action_at_deadline() {
+fn drain_applies_its_end_action_at_deadline() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(4);
     for (id, end) in [("0", End::StayOut), ("1", End::Return), ("2", End::Deregister)] {
@@ -503,7 +503,7 @@ fn r16_drain_applies_its_end_action_at_deadline() {
 }
 
 #[test]
-fn r16_restart_clears_drain_but_keeps_maintenance() {
+fn restart_clears_drain_but_keeps_maintenance() {
     let mut fixture = Fixture::with_reconciler();
     fixture.populate(1);
     fixture.set("0", drain(60, End::StayOut), false);
@@ -527,7 +527,7 @@ fn r16_restart_clears_drain_but_keeps_maintenance() {
 }
 
 #[test]
-fn r16_drain_respects_min_available_unless_forced() {
+fn drain_respects_min_available_unless_forced() {
     use set_instance_response::Outcome::{MinAvailable, NotRegistered, Set};
     let mut fixture = Fixture::with_policy(ServicePolicy { min_available: 2, ..Default::default() });
     fixture.populate(3);
@@ -544,7 +544,7 @@ fn r16_drain_respects_min_available_unless_forced() {
 }
 
 #[test]
-fn r17_wall_clock_jumps_have_no_effect() {
+fn wall_clock_jumps_have_no_effect() {
     let run_with_jump = |jump_ms: i64| {
         let mut fixture = Fixture::with_reconciler();
         fixture.populate(5);

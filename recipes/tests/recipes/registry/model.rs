@@ -380,7 +380,7 @@ async fn set_policy<P: Primitives>(registry: Registry<P>) {
 }
 
 #[test]
-fn r8_watcher_converges_in_any_interleaving() {
+fn watcher_converges_in_any_interleaving() {
     for seed in 0..seeds(60) {
         run_interleaved(seed);
     }

@@ -56,7 +56,7 @@ pub enum ReadError {
     #[error(
         "the file is not a Tenure backup; create one with `tenure snapshot save` or `etcdctl snapshot save`"
     )]
-    Foreign,
+    NotABackup,
     #[error("the file is damaged at byte {offset}: {reason}; use another copy")]
     Damaged { offset: u64, reason: String },
     #[error("cannot read the file at byte {offset}: {source}")]
@@ -91,14 +91,14 @@ impl<R: Read> Reader<R> {
 
         // A file that is shorter than the magic line is not a backup at all.
         let magic = reader.read_exact(MAGIC.len() as u64, "the first line").map_err(|error| match error {
-            ReadError::Damaged { .. } => ReadError::Foreign,
+            ReadError::Damaged { .. } => ReadError::NotABackup,
             other => other,
         })?;
         if magic != MAGIC[..] {
-            return Err(ReadError::Foreign);
+            return Err(ReadError::NotABackup);
         }
 
-        let kind = reader.frame()?;
+        let kind = reader.read_frame()?;
         if kind != Kind::Head as u8 {
             return Err(reader.damaged_frame("the header frame is missing"));
         }
@@ -122,17 +122,17 @@ impl<R: Read> Reader<R> {
     }
 
     /// Returns the next item, reading frames as needed. Returns `None` after verifying the end.
-    fn step(&mut self) -> Result<Option<Item>, ReadError> {
+    fn read_item(&mut self) -> Result<Option<Item>, ReadError> {
         loop {
             if self.stage == Stage::Ended {
                 return Ok(None);
             }
             if self.body.has_remaining() {
-                let item = if self.stage == Stage::Records { self.record()? } else { self.pair()? };
+                let item = if self.stage == Stage::Records { self.read_record()? } else { self.read_pair()? };
                 return Ok(Some(item));
             }
 
-            let kind = self.frame()?;
+            let kind = self.read_frame()?;
             match (Kind::ALL.into_iter().find(|known| *known as u8 == kind), self.stage) {
                 (Some(Kind::End), _) => {
                     self.verify_end()?;
@@ -150,7 +150,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    fn record(&mut self) -> Result<Item, ReadError> {
+    fn read_record(&mut self) -> Result<Item, ReadError> {
         let offset = self.item_offset();
         let record_id = self.take_bytes(RecordId::ENCODED_LEN)?;
         let record_id = RecordId::decode(&record_id)
@@ -165,7 +165,7 @@ impl<R: Read> Reader<R> {
         Ok(Item::Record(record_id, bytes))
     }
 
-    fn pair(&mut self) -> Result<Item, ReadError> {
+    fn read_pair(&mut self) -> Result<Item, ReadError> {
         let offset = self.item_offset();
         let key = self.take_prefixed()?;
         let value = self.take_prefixed()?;
@@ -212,7 +212,7 @@ impl<R: Read> Reader<R> {
     }
 
     /// Reads the next frame and returns its kind.
-    fn frame(&mut self) -> Result<u8, ReadError> {
+    fn read_frame(&mut self) -> Result<u8, ReadError> {
         let offset = self.offset;
         let mut header = self.read_exact(5, "a frame header")?;
         let length = u64::from(header.get_u32());
@@ -282,7 +282,7 @@ impl<R: Read> Iterator for Reader<R> {
     type Item = Result<Item, ReadError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let item = self.step().transpose();
+        let item = self.read_item().transpose();
         if let Some(Err(_)) = item {
             self.stage = Stage::Ended;
         }

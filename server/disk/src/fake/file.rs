@@ -18,7 +18,7 @@ pub(super) struct FakeFile {
 
 impl FakeFile {
     /// Runs `call` on the locked disk, or fails if the power was cut since the file was opened.
-    fn with<T>(&self, call: impl FnOnce(&mut DiskState) -> io::Result<T>) -> io::Result<T> {
+    fn with_state<T>(&self, call: impl FnOnce(&mut DiskState) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.disk.state.lock();
         if state.generation != self.generation {
             return Err(io::Error::other("the power was cut since this file was opened"));
@@ -29,11 +29,11 @@ impl FakeFile {
 
 impl DiskFile for FakeFile {
     fn size(&self) -> io::Result<u64> {
-        self.with(|state| Ok(state.node(self.node).visible.len() as u64))
+        self.with_state(|state| Ok(state.node(self.node).visible.len() as u64))
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.with(|state| {
+        self.with_state(|state| {
             let visible = &state.node(self.node).visible;
             let from = visible.len().min(offset as usize);
             let count = buffer.len().min(visible.len() - from);
@@ -43,7 +43,7 @@ impl DiskFile for FakeFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
-        self.with(|state| {
+        self.with_state(|state| {
             let count = state.write(self.node, bytes, offset)?;
             if self.direct {
                 let is_aligned = offset.is_multiple_of(PAGE) && (bytes.len() as u64).is_multiple_of(PAGE);
@@ -55,7 +55,7 @@ impl DiskFile for FakeFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.with(|state| state.sync(self.node, &(0..u64::MAX)))
+        self.with_state(|state| state.sync(self.node, &(0..u64::MAX)))
     }
 
     fn open_direct(&self) -> Option<Arc<dyn DiskFile>> {

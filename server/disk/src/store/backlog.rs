@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tenure_state::RecordId;
 
-use super::batch::{Batch, last_of_each};
+use super::batch::{Batch, last_per_key};
 
 /// Number of batches at which the backlog counts as full whatever their size, so that a search
 /// takes microseconds.
@@ -23,14 +23,14 @@ pub(super) struct Backlog {
 /// pointer.
 #[derive(Debug)]
 struct Pending {
-    span: Option<(RecordId, RecordId)>,
+    id_range: Option<(RecordId, RecordId)>,
     batch: Arc<Batch>,
 }
 
 impl Backlog {
     pub fn push(&mut self, batch: Batch) {
         self.bytes += batch.weight();
-        self.batches.push_back(Pending { span: batch.span(), batch: Arc::new(batch) });
+        self.batches.push_back(Pending { id_range: batch.id_range(), batch: Arc::new(batch) });
     }
 
     /// Returns the oldest batches: at least one if there is any, up to `bytes_max`.
@@ -61,7 +61,7 @@ impl Backlog {
             .iter()
             .rev()
             .filter(|pending| {
-                pending.span.is_some_and(|(first, last)| first <= record_id && record_id <= last)
+                pending.id_range.is_some_and(|(first, last)| first <= record_id && record_id <= last)
             })
             .find_map(|pending| pending.batch.find(record_id).cloned())
     }
@@ -69,14 +69,14 @@ impl Backlog {
     /// Returns the batches that may change a record with `from <= id < to`, the oldest first.
     pub fn overlapping(&self, from: RecordId, to: RecordId) -> Vec<Arc<Batch>> {
         let overlaps =
-            |pending: &&Pending| pending.span.is_some_and(|(first, last)| first < to && from <= last);
+            |pending: &&Pending| pending.id_range.is_some_and(|(first, last)| first < to && from <= last);
         self.batches.iter().filter(overlaps).map(|pending| Arc::clone(&pending.batch)).collect()
     }
 
     /// Returns the latest change of every key that starts with `prefix`, in order.
     pub fn meta(&self, prefix: &[u8]) -> Vec<(Bytes, Option<Bytes>)> {
         let changes = self.batches.iter().flat_map(|pending| &pending.batch.meta);
-        last_of_each(changes.filter(|(key, _)| key.starts_with(prefix)).cloned().collect())
+        last_per_key(changes.filter(|(key, _)| key.starts_with(prefix)).cloned().collect())
     }
 
     pub fn is_empty(&self) -> bool {

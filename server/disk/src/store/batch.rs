@@ -56,8 +56,8 @@ impl Batch {
         meta: Vec<(Bytes, Option<Bytes>)>,
         applied: Bytes,
     ) -> Batch {
-        let records = last_of_each(records);
-        let meta = last_of_each(meta);
+        let records = last_per_key(records);
+        let meta = last_per_key(meta);
 
         let length = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
         let bytes = records.iter().map(|(_, value)| RecordId::ENCODED_LEN + length(value)).sum::<usize>()
@@ -86,7 +86,7 @@ impl Batch {
     }
 
     /// Returns the first and last record id that the batch changes.
-    pub fn span(&self) -> Option<(RecordId, RecordId)> {
+    pub fn id_range(&self) -> Option<(RecordId, RecordId)> {
         Some((self.records.first()?.0, self.records.last()?.0))
     }
 }
@@ -105,13 +105,13 @@ impl Prepared {
         let later = Batch::new(meta, applied);
         assert!(later.records.is_empty(), "only metadata may follow prepared writes");
 
-        let meta = last_of_each([prepared.meta, later.meta].concat());
+        let meta = last_per_key([prepared.meta, later.meta].concat());
         Batch { records: prepared.records, meta, applied: later.applied, bytes: prepared.bytes + later.bytes }
     }
 }
 
 /// Sorts by key and keeps only the last value of each.
-pub(super) fn last_of_each<K: Ord, V>(mut items: Vec<(K, V)>) -> Vec<(K, V)> {
+pub(super) fn last_per_key<K: Ord, V>(mut items: Vec<(K, V)>) -> Vec<(K, V)> {
     if !items.is_sorted_by(|left, right| left.0 < right.0) {
         items.sort_by(|left, right| left.0.cmp(&right.0));
         // The sort is stable and `dedup_by` keeps the first of a run, so swap the later one in.
@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(batch.find(record_id(7)), Some(&None));
         assert_eq!(batch.find(record_id(3)), Some(&Some(Bytes::from_static(b"again"))));
         assert_eq!(batch.find(record_id(5)), None);
-        assert_eq!(batch.span(), Some((record_id(3), record_id(7))));
+        assert_eq!(batch.id_range(), Some((record_id(3), record_id(7))));
     }
 
     #[test]

@@ -121,7 +121,7 @@ impl Database {
     pub fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
         self.cache.record(record_id, || {
             let found = self.records.get(record_id.encode());
-            let found = found.map_err(|error| self.failed("read a record", &error))?;
+            let found = found.map_err(|error| self.fail_with_error("read a record", &error))?;
             // Copied, because fjall returns a slice of a block of 4 KiB, which the cache would
             // keep alive.
             Ok(found.map(|record| Bytes::copy_from_slice(&record)))
@@ -170,7 +170,7 @@ impl Database {
         writes.insert(&self.meta, APPLIED, batch.applied.clone());
 
         let committing = self.committing.lock();
-        writes.commit().map_err(|error| self.failed("commit a batch", &error))?;
+        writes.commit().map_err(|error| self.fail_with_error("commit a batch", &error))?;
         drop(committing);
         self.invalidate_dropped(batch);
         Ok(())
@@ -210,7 +210,7 @@ impl Database {
                 // This cheap call fails if fjall's worker thread has failed.
                 self.database
                     .persist(PersistMode::Buffer)
-                    .map_err(|error| self.failed("wait for tables to be written", &error))?;
+                    .map_err(|error| self.fail_with_error("wait for tables to be written", &error))?;
             }
             thread::sleep(TABLES_POLL);
         }
@@ -223,7 +223,7 @@ impl Database {
         if full.is_empty() {
             return Ok(());
         }
-        self.close_memtables(&full).map_err(|error| self.failed("start a memtable flush", &error))
+        self.close_memtables(&full).map_err(|error| self.fail_with_error("start a memtable flush", &error))
     }
 
     /// Closes the memtables of these keyspaces, so that they are soon written as tables. Syncs the
@@ -260,13 +260,15 @@ impl Database {
         let started = Instant::now();
         // Every batch writes to `meta`, and no commit runs at the same time.
         let newest = self.meta.tree.get_highest_seqno();
-        self.database.persist(PersistMode::SyncAll).map_err(|error| self.failed("sync", &error))?;
+        self.database.persist(PersistMode::SyncAll).map_err(|error| self.fail_with_error("sync", &error))?;
 
         // The kernel reports a failed sync only once. If fjall's thread received that error,
         // it stops and its memtables remain. The sync above then reported success although pages
         // are lost.
         while self.is_flushing() {
-            self.database.persist(PersistMode::Buffer).map_err(|error| self.failed("sync", &error))?;
+            self.database
+                .persist(PersistMode::Buffer)
+                .map_err(|error| self.fail_with_error("sync", &error))?;
             thread::sleep(TABLES_POLL);
         }
 
@@ -328,7 +330,7 @@ impl Database {
     }
 
     /// Records fjall's error, and reports it if it is the first.
-    pub fn failed(&self, attempt: &str, error: &fjall::Error) -> Fatal {
+    pub fn fail_with_error(&self, attempt: &str, error: &fjall::Error) -> Fatal {
         self.fail(format!("cannot {attempt}: {error}"))
     }
 

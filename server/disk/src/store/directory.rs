@@ -49,7 +49,7 @@ impl Directory {
 
     /// Returns the path of the live database, or `None` if the store is new. Removes the remains of
     /// an interrupted creation or install.
-    pub fn live(&self) -> Result<Option<PathBuf>, OpenError> {
+    pub fn recover_live_path(&self) -> Result<Option<PathBuf>, OpenError> {
         let current = self.read_current()?;
         let databases = self.databases()?;
         match &current {
@@ -70,7 +70,7 @@ impl Directory {
         // database that is removed here.
         sync_directory(&self.path).map_err(io_error("sync", &self.path))?;
         for name in databases.iter().filter(|name| Some(*name) != current.as_ref()) {
-            self.remove(name)?;
+            self.remove_database(name)?;
         }
         if let Some(name) = &current {
             self.remove_file(&self.unfinished_marker(name))?;
@@ -82,7 +82,7 @@ impl Directory {
 
     /// Durably marks the first database as unfinished, and returns its path. It becomes valid only
     /// when [`Directory::switch`] names it.
-    pub fn first(&self) -> Result<PathBuf, OpenError> {
+    pub fn begin_first_database(&self) -> Result<PathBuf, OpenError> {
         let name = database_name(0);
         let marker = self.unfinished_marker(&name);
         File::create(&marker).and_then(|file| file.sync_all()).map_err(io_error("create", &marker))?;
@@ -91,7 +91,7 @@ impl Directory {
     }
 
     /// Returns the path for the successor of the database `live`.
-    pub fn next(&self, live: &Path) -> PathBuf {
+    pub fn next_database_path(&self, live: &Path) -> PathBuf {
         let number = live.file_name().and_then(|name| database_number(name.to_str()?)).unwrap_or(0);
         self.path.join(database_name(number + 1))
     }
@@ -146,7 +146,7 @@ impl Directory {
         Ok(names)
     }
 
-    fn remove(&self, name: &str) -> Result<(), OpenError> {
+    fn remove_database(&self, name: &str) -> Result<(), OpenError> {
         let path = self.path.join(name);
         fs::remove_dir_all(&path).map_err(io_error("remove the leftover", &path))?;
         self.remove_file(&self.unfinished_marker(name))

@@ -51,7 +51,7 @@ impl Engine {
     pub fn applied_in(&self, view: &View) -> Result<Option<Bytes>, Fatal> {
         match view {
             View::Database(view) => {
-                view.applied().map_err(|error| self.failed("read the applied position", &error))
+                view.applied().map_err(|error| self.fail_with_error("read the applied position", &error))
             }
             View::Memory(tables) => Ok(tables.applied()),
         }
@@ -83,7 +83,7 @@ impl Engine {
     }
 
     /// Calls [`Engine::fail`] with the attempted operation and fjall's error.
-    pub fn failed(&self, attempt: &str, error: &fjall::Error) -> Fatal {
+    pub fn fail_with_error(&self, attempt: &str, error: &fjall::Error) -> Fatal {
         self.fail(format!("cannot {attempt}: {error}"))
     }
 

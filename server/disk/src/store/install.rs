@@ -75,8 +75,10 @@ impl Installer {
         if let (Location::Directory(directory), Engine::Database(live)) =
             (&shared.location, &*shared.engine())
         {
-            installer.target =
-                Target::Database(Ingester::start(directory.next(live.directory().path()), shared)?);
+            installer.target = Target::Database(Ingester::start(
+                directory.next_database_path(live.directory().path()),
+                shared,
+            )?);
         }
         Ok(installer)
     }
@@ -227,7 +229,8 @@ impl Ingester {
         let options = shared.options.clone();
         let database_path = path.clone();
         let work = move || {
-            let database = Database::open(&database_path, &options).map_err(failed("create the database"))?;
+            let database =
+                Database::open(&database_path, &options).map_err(install_error("create the database"))?;
             ingest(database, &receiver)
         };
         let thread = background::start("store-install", work).map_err(|error| {
@@ -322,8 +325,8 @@ fn activate(shared: &Shared, engine: Arc<Engine>, applied: Bytes) {
 /// was dropped before [`Message::End`].
 fn ingest(database: Database, messages: &Receiver<Message>) -> Result<Option<Database>, InstallError> {
     let (records, meta) = database.keyspaces();
-    let mut record_tables = records.start_ingestion().map_err(failed("create the record tables"))?;
-    let mut meta_tables = meta.start_ingestion().map_err(failed("create the metadata tables"))?;
+    let mut record_tables = records.start_ingestion().map_err(install_error("create the record tables"))?;
+    let mut meta_tables = meta.start_ingestion().map_err(install_error("create the metadata tables"))?;
 
     loop {
         match messages.recv() {
@@ -334,12 +337,12 @@ fn ingest(database: Database, messages: &Receiver<Message>) -> Result<Option<Dat
                         Item::Record(record_id, bytes) => record_tables.write(record_id.encode(), bytes),
                         Item::Meta(key, value) => meta_tables.write(key, value),
                     }
-                    .map_err(failed("write a table"))?;
+                    .map_err(install_error("write a table"))?;
                 }
             }
             Ok(Message::End { applied }) => {
-                record_tables.finish().map_err(failed("finish the record tables"))?;
-                meta_tables.finish().map_err(failed("finish the metadata tables"))?;
+                record_tables.finish().map_err(install_error("finish the record tables"))?;
+                meta_tables.finish().map_err(install_error("finish the metadata tables"))?;
                 database.seal(applied).map_err(|Fatal(text)| InstallError(text))?;
                 return Ok(Some(database));
             }
@@ -347,7 +350,7 @@ fn ingest(database: Database, messages: &Receiver<Message>) -> Result<Option<Dat
     }
 }
 
-fn failed(attempt: &'static str) -> impl Fn(fjall::Error) -> InstallError {
+fn install_error(attempt: &'static str) -> impl Fn(fjall::Error) -> InstallError {
     move |error| {
         InstallError(format!(
             "snapshot install failed: cannot {attempt}: {error}; check the disk and its free space"

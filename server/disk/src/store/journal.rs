@@ -93,7 +93,7 @@ pub(super) fn record_synced(dir: &Path, seqno: Option<u64>) {
 /// Asks the kernel to begin writing the newest journal. Returns at once, and makes nothing durable.
 pub(super) fn write_back(dir: &Path) {
     // If this fails, the next sync has more to write.
-    if let Ok(Some(path)) = newest(dir)
+    if let Ok(Some(path)) = newest_journal(dir)
         && let Ok(file) = File::open(path)
     {
         // `DontNeed` starts write-back. It also evicts clean pages, which only a restart reads.
@@ -105,7 +105,7 @@ pub(super) fn write_back(dir: &Path) {
 /// the rest durable. Returns `None` if only unused space was cut off, or if there is no journal. If
 /// the `Cut` turns out to be harmless, call [`accept`].
 pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
-    let Some(path) = newest(dir)? else { return Ok(None) };
+    let Some(path) = newest_journal(dir)? else { return Ok(None) };
     let file = File::options().read(true).write(true).open(&path)?;
     let mut batches = Batches { reader: BufReader::with_capacity(BUFFER_BYTES, &file), batch: Vec::new() };
     let synced = read_number(&dir.join(SYNCED_FILE))?;
@@ -171,7 +171,7 @@ fn write_cut_file(dir: &Path, lost_from: u64) -> io::Result<()> {
 }
 
 /// Returns the path of the journal with the highest number, which is the active one.
-fn newest(dir: &Path) -> io::Result<Option<PathBuf>> {
+fn newest_journal(dir: &Path) -> io::Result<Option<PathBuf>> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -200,18 +200,18 @@ impl Batches<'_> {
     /// Reads the next batch and returns its sequence number, or `None` if it is incomplete.
     fn next(&mut self) -> io::Result<Option<u64>> {
         self.batch.clear();
-        if !self.take(START_BYTES)? || self.batch[0] != START {
+        if !self.read_bytes(START_BYTES)? || self.batch[0] != START {
             return Ok(None);
         }
 
         for _ in 0..u32_at(&self.batch, COUNT_OFFSET) {
-            if !self.item()? {
+            if !self.read_item()? {
                 return Ok(None);
             }
         }
 
         let end = self.batch.len();
-        if !self.take(1 + CHECKSUM_BYTES + TRAILER.len())? {
+        if !self.read_bytes(1 + CHECKSUM_BYTES + TRAILER.len())? {
             return Ok(None);
         }
 
@@ -224,23 +224,23 @@ impl Batches<'_> {
     }
 
     /// Appends the next item to the batch. Returns false if it is truncated or has an unknown tag.
-    fn item(&mut self) -> io::Result<bool> {
+    fn read_item(&mut self) -> io::Result<bool> {
         let offset = self.batch.len();
-        if !self.take(1)? {
+        if !self.read_bytes(1)? {
             return Ok(false);
         }
 
         match self.batch[offset] {
-            CLEAR => self.take(CLEAR_BYTES - 1),
+            CLEAR => self.read_bytes(CLEAR_BYTES - 1),
             ITEM => {
-                if !self.take(ITEM_BYTES - 1)? {
+                if !self.read_bytes(ITEM_BYTES - 1)? {
                     return Ok(false);
                 }
                 let header = &self.batch[offset..];
                 let key_length =
                     u16::from_le_bytes([header[KEY_LENGTH_OFFSET], header[KEY_LENGTH_OFFSET + 1]]);
                 let stored_length = u32_at(header, STORED_LENGTH_OFFSET);
-                self.take(usize::from(key_length) + stored_length as usize)
+                self.read_bytes(usize::from(key_length) + stored_length as usize)
             }
             _ => Ok(false),
         }
@@ -252,7 +252,7 @@ impl Batches<'_> {
     }
 
     /// Appends the next `count` bytes to the batch. Returns false if the file ends before.
-    fn take(&mut self, count: usize) -> io::Result<bool> {
+    fn read_bytes(&mut self, count: usize) -> io::Result<bool> {
         Ok(self.reader.by_ref().take(count as u64).read_to_end(&mut self.batch)? == count)
     }
 }

@@ -117,11 +117,11 @@ impl InMemory {
     }
 
     pub fn record(&self, record_id: RecordId) -> Result<Option<Bytes>, Fatal> {
-        self.with(|medium| medium.committed.records.get(&record_id).cloned())
+        self.with_medium(|medium| medium.committed.records.get(&record_id).cloned())
     }
 
     pub fn commit(&self, batches: &[Arc<Batch>]) -> Result<(), Fatal> {
-        self.with(|medium| {
+        self.with_medium(|medium| {
             let committed = Arc::make_mut(&mut medium.committed);
             for batch in batches {
                 committed.apply(batch);
@@ -131,7 +131,7 @@ impl InMemory {
     }
 
     pub fn persist(&self) -> Result<(), Fatal> {
-        self.with(|medium| {
+        self.with_medium(|medium| {
             for batch in std::mem::take(&mut medium.unsynced) {
                 medium.synced.apply(&batch);
             }
@@ -140,7 +140,7 @@ impl InMemory {
 
     /// Replaces the whole contents durably.
     pub fn replace(&self, tables: Tables) -> Result<InMemory, Fatal> {
-        self.with(|medium| {
+        self.with_medium(|medium| {
             medium.unsynced.clear();
             medium.synced = tables.clone();
             medium.committed = Arc::new(tables);
@@ -153,11 +153,11 @@ impl InMemory {
     }
 
     pub fn health(&self) -> Result<(), Fatal> {
-        self.with(|_| ())
+        self.with_medium(|_| ())
     }
 
     /// Runs `call` on the locked medium, or fails if the power was cut since the store was opened.
-    fn with<T>(&self, call: impl FnOnce(&mut Medium) -> T) -> Result<T, Fatal> {
+    fn with_medium<T>(&self, call: impl FnOnce(&mut Medium) -> T) -> Result<T, Fatal> {
         let mut medium = self.memory.medium.lock();
         if medium.generation != self.generation {
             return Err(Fatal(

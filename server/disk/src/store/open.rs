@@ -15,10 +15,10 @@ use super::shared::{Location, Shared};
 /// Locks `dir` and opens its live database, or creates the first one.
 pub(super) fn open(dir: &Path, options: StoreOptions) -> Result<Shared, OpenError> {
     let directory = Directory::open(dir)?;
-    let live = directory.live()?;
+    let live = directory.recover_live_path()?;
     let path = match &live {
         Some(path) => path.clone(),
-        None => directory.first()?,
+        None => directory.begin_first_database()?,
     };
 
     let database = Database::open(&path, &options).map_err(|error| classify(&path, error))?;

@@ -42,7 +42,7 @@ impl ReadCache {
         record_id: RecordId,
         read: impl FnOnce() -> Result<Option<Bytes>, E>,
     ) -> Result<Option<Bytes>, E> {
-        if !self.is_read_again(record_id) {
+        if !self.test_and_mark(record_id) {
             return read();
         }
         if let Some(record) = self.records.get(&record_id) {
@@ -73,7 +73,7 @@ impl ReadCache {
 
     /// Marks a record as read. Returns whether it was already marked. A mark lasts until another
     /// record hashes to the same slot.
-    fn is_read_again(&self, record_id: RecordId) -> bool {
+    fn test_and_mark(&self, record_id: RecordId) -> bool {
         let number = record_id.main.cast_unsigned().rotate_left(20) ^ u64::from(record_id.sub);
         // Fibonacci hashing: neighbours get slots far apart.
         let hash = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);

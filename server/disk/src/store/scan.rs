@@ -68,7 +68,7 @@ impl Scan {
     }
 
     /// Returns the next record in the merge of committed records and pending changes.
-    fn step(&mut self) -> Result<Option<(RecordId, Bytes)>, Fatal> {
+    fn next_merged(&mut self) -> Result<Option<(RecordId, Bytes)>, Fatal> {
         if let Some(item) = self.pushed_back.take() {
             return Ok(Some(item));
         }
@@ -95,7 +95,7 @@ impl Iterator for Scan {
     type Item = Result<(RecordId, Bytes), Fatal>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let item = self.step().transpose();
+        let item = self.next_merged().transpose();
         if let Some(Err(_)) = item {
             // End the scan after its first error.
             self.committed.iter = None;
@@ -126,7 +126,7 @@ impl Iterator for MetaScan {
                 }
                 Err(error) => {
                     self.iter = None;
-                    return Some(Err(self.engine.failed("read metadata", &error)));
+                    return Some(Err(self.engine.fail_with_error("read metadata", &error)));
                 }
             }
         }
@@ -148,7 +148,7 @@ impl Committed {
         }
 
         let Some(pair) = self.iter.as_mut().and_then(Iterator::next) else { return Ok(None) };
-        let (key, record) = pair.map_err(|error| self.engine.failed("read records", &error))?;
+        let (key, record) = pair.map_err(|error| self.engine.fail_with_error("read records", &error))?;
         match RecordId::decode(&key) {
             // Copied, because a slice would keep its whole block of 4 KiB or more in memory.
             Some(record_id) => Ok(Some((record_id, Bytes::copy_from_slice(&record)))),

@@ -15,7 +15,7 @@ use parking_lot::{Condvar, Mutex};
 use tenure_state::{Fatal, RecordId};
 
 use super::backlog::Backlog;
-use super::batch::{Batch, last_of_each};
+use super::batch::{Batch, last_per_key};
 use super::directory::Directory;
 use super::engine::Engine;
 use super::options::StoreOptions;
@@ -66,9 +66,9 @@ pub(super) struct State {
     pub committed: u64,
     pub syncs: Vec<SyncRequest>,
     /// Tasks to wake on the next commit or failure.
-    pub waiting: Vec<Waker>,
+    pub wakers: Vec<Waker>,
     /// Number of threads that wait for the next commit or failure.
-    pub blocked: usize,
+    pub blocked_threads: usize,
     /// True while the store thread sleeps until it is notified.
     pub idle: bool,
     pub stopping: bool,
@@ -99,8 +99,8 @@ impl Shared {
             written: 0,
             committed: 0,
             syncs: Vec::new(),
-            waiting: Vec::new(),
-            blocked: 0,
+            wakers: Vec::new(),
+            blocked_threads: 0,
             idle: false,
             stopping: false,
             installing: false,
@@ -149,7 +149,7 @@ impl Shared {
         drop(state);
 
         let pending =
-            last_of_each(batches.iter().flat_map(|batch| batch.between(from, to)).cloned().collect());
+            last_per_key(batches.iter().flat_map(|batch| batch.between(from, to)).cloned().collect());
         Ok(Scan::new(engine, &view, pending, from, to))
     }
 
@@ -232,7 +232,7 @@ impl Shared {
     /// Wakes everything that waits for a commit. Each waiter checks its own condition.
     pub fn notify_waiters(&self, state: &mut State) {
         self.progress.notify_all();
-        for waker in state.waiting.drain(..) {
+        for waker in state.wakers.drain(..) {
             waker.wake();
         }
     }
@@ -247,8 +247,8 @@ impl Shared {
             return Poll::Ready(Ok(()));
         }
 
-        if !state.waiting.iter().any(|waker| waker.will_wake(context.waker())) {
-            state.waiting.push(context.waker().clone());
+        if !state.wakers.iter().any(|waker| waker.will_wake(context.waker())) {
+            state.wakers.push(context.waker().clone());
         }
         self.wake_thread(&mut state);
         Poll::Pending
@@ -258,7 +258,7 @@ impl Shared {
 impl State {
     /// Returns true if a caller waits for a commit, or the store is closing.
     pub fn is_urgent(&self) -> bool {
-        self.stopping || self.blocked > 0 || !self.waiting.is_empty() || !self.syncs.is_empty()
+        self.stopping || self.blocked_threads > 0 || !self.wakers.is_empty() || !self.syncs.is_empty()
     }
 }
 
@@ -283,23 +283,23 @@ impl Future for Capacity {
     }
 }
 
-/// Future returned by [`super::Store::settled`].
+/// Future returned by [`super::Store::drained`].
 #[must_use = "waits only when awaited"]
-pub struct Settled {
+pub struct Drained {
     shared: Arc<Shared>,
     after: u64,
 }
 
-impl Settled {
-    pub(super) fn new(shared: Arc<Shared>) -> Settled {
+impl Drained {
+    pub(super) fn new(shared: Arc<Shared>) -> Drained {
         let after = shared.state.lock().written;
-        Settled { shared, after }
+        Drained { shared, after }
     }
 
     /// Blocks until the earlier writes are committed. Do not call it on an async runtime's thread.
     pub fn wait(self) -> Result<(), Fatal> {
         let mut state = self.shared.state.lock();
-        state.blocked += 1;
+        state.blocked_threads += 1;
         self.shared.wake_thread(&mut state);
 
         let mut outcome = state.engine.health();
@@ -308,12 +308,12 @@ impl Settled {
             outcome = state.engine.health();
         }
 
-        state.blocked -= 1;
+        state.blocked_threads -= 1;
         outcome
     }
 }
 
-impl Future for Settled {
+impl Future for Drained {
     type Output = Result<(), Fatal>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {

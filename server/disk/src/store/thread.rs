@@ -45,14 +45,14 @@ impl StoreThread {
         Ok(StoreThread { shared, handle: Mutex::new(Some(handle)), worker_lock: Mutex::new(()) })
     }
 
-    /// Creates a handle without a thread. [`StoreThread::work`] does the work instead.
+    /// Creates a handle without a thread. [`StoreThread::run_if_inline`] does the work instead.
     pub fn inline(shared: Shared) -> StoreThread {
         StoreThread { shared: Arc::new(shared), handle: Mutex::new(None), worker_lock: Mutex::new(()) }
     }
 
     /// Does all pending work if there is no thread for it. If a sync's callback requests more work,
     /// this only queues it: the running call picks it up before it returns.
-    pub fn work(&self) {
+    pub fn run_if_inline(&self) {
         while self.shared.is_inline() && self.shared.has_work() {
             let Some(_guard) = self.worker_lock.try_lock() else { return };
             run(&self.shared);
@@ -70,7 +70,7 @@ impl Drop for StoreThread {
         state.stopping = true;
         self.shared.wake_thread(&mut state);
         drop(state);
-        self.work();
+        self.run_if_inline();
 
         // A sync's callback may hold the last handle. This is then the store thread itself, which
         // cannot join itself.
@@ -91,7 +91,7 @@ impl Drop for StoreThread {
 enum Work {
     Commit { engine: Arc<Engine>, batches: Vec<Arc<Batch>> },
     Sync { engine: Arc<Engine>, applied: Option<Bytes>, done: Vec<SyncDone> },
-    Refuse { fatal: Fatal, done: Vec<SyncDone> },
+    RejectSyncs { fatal: Fatal, done: Vec<SyncDone> },
     Stop,
 }
 
@@ -116,7 +116,7 @@ fn run(shared: &Shared) {
                     callback(outcome.clone());
                 }
             }
-            Work::Refuse { fatal, done } => {
+            Work::RejectSyncs { fatal, done } => {
                 for callback in done {
                     callback(Err(fatal.clone()));
                 }
@@ -142,10 +142,10 @@ fn next_work(shared: &Shared) -> Work {
             shared.notify_waiters(&mut state);
             if !state.syncs.is_empty() {
                 let done = std::mem::take(&mut state.syncs).into_iter().map(|sync| sync.done).collect();
-                return Work::Refuse { fatal, done };
+                return Work::RejectSyncs { fatal, done };
             }
         } else {
-            let done = due_syncs(&mut state);
+            let done = take_due_syncs(&mut state);
             if !done.is_empty() {
                 let applied = state.applied_committed.clone();
                 return Work::Sync { engine: Arc::clone(&state.engine), applied, done };
@@ -175,7 +175,7 @@ fn next_work(shared: &Shared) -> Work {
 }
 
 /// Removes the sync requests whose writes are all committed, and returns their callbacks.
-fn due_syncs(state: &mut State) -> Vec<SyncDone> {
+fn take_due_syncs(state: &mut State) -> Vec<SyncDone> {
     let committed = state.committed;
     state.syncs.extract_if(.., |sync| sync.after <= committed).map(|sync| sync.done).collect()
 }

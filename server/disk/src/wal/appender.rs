@@ -23,7 +23,7 @@ pub(super) struct Appender {
     size: u64,
     /// Memory for whole pages. They begin at `aligned_start`, as direct writes need alignment.
     buffer: Vec<u8>,
-    start: usize,
+    aligned_start: usize,
     staged: Option<Staged>,
     /// End of the last batch that bypassed the page cache, and the offset of its last page in the
     /// buffer.
@@ -46,7 +46,7 @@ impl Appender {
         // Three extra pages: one for alignment, and a partial one at each end of the batch.
         let buffer = vec![0; if direct.is_some() { DIRECT_BYTES_MAX + 3 * PAGE } else { 0 }];
         let start = buffer.as_ptr().align_offset(PAGE);
-        Appender { file, direct, size, buffer, start, staged: None, end: 0, last_page: 0 }
+        Appender { file, direct, size, buffer, aligned_start: start, staged: None, end: 0, last_page: 0 }
     }
 
     /// Writes a batch, which [`Appender::sync`] makes durable. Whatever follows it on its last page
@@ -63,7 +63,7 @@ impl Appender {
 
         // Stage whole pages. The start of the first one is still buffered if this batch follows the
         // last.
-        let pages = &mut self.buffer[self.start..];
+        let pages = &mut self.buffer[self.aligned_start..];
         if self.end == offset {
             pages.copy_within(self.last_page..self.last_page + start, 0);
         } else {
@@ -78,7 +78,7 @@ impl Appender {
     /// Makes the last written batch durable. Must not be retried after an error.
     pub fn sync(&mut self) -> io::Result<()> {
         if let (Some(Staged { page_offset, start, end }), Some(direct)) = (self.staged.take(), &self.direct) {
-            let pages = &self.buffer[self.start..self.start + end.next_multiple_of(PAGE)];
+            let pages = &self.buffer[self.aligned_start..self.aligned_start + end.next_multiple_of(PAGE)];
             match direct.write_at(pages, page_offset) {
                 Ok(written) if written == pages.len() => {
                     self.end = page_offset + end as u64;

@@ -162,17 +162,17 @@ impl Span {
         let mut stream = Vec::with_capacity(last_offset + 2 * DATA);
         self.segment.read_stream(u64::from(start), last_offset + ENTRY_HEAD, &mut stream)?;
         // The end of the last entry is known only from its header, so its payload is a second read.
-        let (_, length) = self.head(&stream, last_offset, last)?;
+        let (_, length) = self.entry_header(&stream, last_offset, last)?;
         self.segment.read_stream(u64::from(last) + ENTRY_HEAD as u64, length, &mut stream)?;
 
         let stream = Bytes::from(stream);
         let mut entries = Vec::with_capacity(self.positions.len());
         for (index, &position) in (self.first..).zip(&self.positions) {
             let offset = (position - start) as usize;
-            let (id, length) = self.head(&stream, offset, position)?;
+            let (id, length) = self.entry_header(&stream, offset, position)?;
             let payload_offset = offset + ENTRY_HEAD;
             if id.index != index || payload_offset + length > stream.len() {
-                return Err(self.segment.unreadable(u64::from(position) / DATA as u64));
+                return Err(self.segment.corruption_error(u64::from(position) / DATA as u64));
             }
             entries.push((id, stream.slice(payload_offset..payload_offset + length)));
         }
@@ -180,8 +180,8 @@ impl Span {
     }
 
     /// Decodes the id and payload length at `offset`. `position` is used only in errors.
-    fn head(&self, stream: &[u8], offset: usize, position: u32) -> io::Result<(LogId, usize)> {
+    fn entry_header(&self, stream: &[u8], offset: usize, position: u32) -> io::Result<(LogId, usize)> {
         let head = stream.get(offset..offset + ENTRY_HEAD).and_then(decode_entry_head);
-        head.ok_or_else(|| self.segment.unreadable(u64::from(position) / DATA as u64))
+        head.ok_or_else(|| self.segment.corruption_error(u64::from(position) / DATA as u64))
     }
 }

@@ -85,7 +85,7 @@ impl Batch {
 
     /// Adds an entry. Returns its position in the stream, counted from the sector after the
     /// checkpoint's.
-    pub fn entry(&mut self, id: LogId, payload: &[u8]) -> u32 {
+    pub fn push_entry(&mut self, id: LogId, payload: &[u8]) -> u32 {
         let full_sectors = self.bytes.len() / SECTOR - 1;
         let offset = full_sectors * DATA + self.bytes.len() % SECTOR - HEAD;
 
@@ -99,28 +99,28 @@ impl Batch {
         offset as u32
     }
 
-    pub fn vote(&mut self, vote: Vote) {
+    pub fn push_vote(&mut self, vote: Vote) {
         self.put(&[VOTE]);
         self.put(&vote_bytes(vote));
     }
 
-    pub fn truncate(&mut self, last: Option<LogId>) {
+    pub fn push_truncation(&mut self, last: Option<LogId>) {
         self.put(&[TRUNCATE]);
         self.put(&maybe_id_bytes(last));
     }
 
-    pub fn purge(&mut self, upto: LogId) {
+    pub fn push_purge(&mut self, upto: LogId) {
         self.put(&[PURGE]);
         self.put(&id_bytes(upto));
     }
 
-    pub fn committed(&mut self, id: Option<LogId>) {
+    pub fn push_committed(&mut self, id: Option<LogId>) {
         self.put(&[COMMITTED]);
         self.put(&maybe_id_bytes(id));
     }
 
     /// Fills the reserved first sector and makes it part of the batch.
-    pub fn checkpoint(&mut self, checkpoint: &Checkpoint) {
+    pub fn set_checkpoint(&mut self, checkpoint: &Checkpoint) {
         let LogMetadata { vote, last, purged, committed } = checkpoint.metadata;
         let mut record = vec![CHECKPOINT, u8::from(vote.is_some())];
         record.extend(vote.map_or([0; 17], vote_bytes));
@@ -318,16 +318,16 @@ mod tests {
     fn batch_records_round_trip() {
         for size in [0, 1, 461, 462, 463, 490, 491, 492, 2000] {
             let mut batch = Batch::new();
-            batch.vote(Vote { term: 4, node: 9, committed: true });
-            let positions = [batch.entry(id(1), &vec![1; size]), batch.entry(id(2), &[2; 3])];
-            batch.truncate(None);
-            batch.purge(id(1));
-            batch.committed(Some(id(2)));
+            batch.push_vote(Vote { term: 4, node: 9, committed: true });
+            let positions = [batch.push_entry(id(1), &vec![1; size]), batch.push_entry(id(2), &[2; 3])];
+            batch.push_truncation(None);
+            batch.push_purge(id(1));
+            batch.push_committed(Some(id(2)));
             let checkpoint = Checkpoint {
                 metadata: LogMetadata { last: Some(id(7)), ..LogMetadata::default() },
                 previous: Some((3, 17)),
             };
-            batch.checkpoint(&checkpoint);
+            batch.set_checkpoint(&checkpoint);
             let stream: Vec<u8> =
                 batch.finish().chunks_exact(SECTOR).flat_map(sector::data).copied().collect();
 

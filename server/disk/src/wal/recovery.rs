@@ -80,13 +80,13 @@ pub(super) struct Recovered {
 pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenError> {
     let (segments, mut strays) = list_segments(disk, dir)?;
     let next_number = segments.last().map_or(1, |found| found.segment.number + 1);
-    let (log, unlinked) = link(segments)?;
+    let (log, unlinked) = link_segments(segments)?;
 
     let mut replay = Replay::default();
     for (index, found) in log.iter().enumerate() {
         // The next segment's checkpoint records where this one ends.
         let limit = log.get(index + 1).and_then(|next| next.checkpoint.previous).map(|(_, end)| end);
-        replay.segment(found, limit)?;
+        replay.apply_segment(found, limit)?;
     }
     replay.check_missing(&log)?;
 
@@ -171,7 +171,7 @@ fn list_segments(disk: &dyn Disk, dir: &Path) -> Result<(Vec<SegmentFile>, Vec<P
 
 /// Follows the checkpoints back from the newest segment. Returns the log's segments, oldest first,
 /// and the remaining ones.
-fn link(found: Vec<SegmentFile>) -> Result<(Vec<LogSegment>, Vec<Segment>), OpenError> {
+fn link_segments(found: Vec<SegmentFile>) -> Result<(Vec<LogSegment>, Vec<Segment>), OpenError> {
     let mut log = Vec::new();
     let mut rest = Vec::new();
     // `None` before the newest segment; then the link in the checkpoint that was visited last.
@@ -238,7 +238,7 @@ impl Default for Replay {
 
 impl Replay {
     /// Replays a segment up to `limit`, or, for the newest, up to the first incomplete batch.
-    fn segment(&mut self, found: &LogSegment, limit: Option<u32>) -> Result<(), OpenError> {
+    fn apply_segment(&mut self, found: &LogSegment, limit: Option<u32>) -> Result<(), OpenError> {
         let segment = &found.segment;
         let mut sectors = Sectors::of(segment)?;
         let mut sector_index = 1;
@@ -264,7 +264,7 @@ impl Replay {
             if (batch, prev) != (self.next_batch, self.last_crc) {
                 return Err(damaged(segment, sector_index, "the batch is out of sequence"));
             }
-            if let Err(reason) = self.records(&stream, sector_index) {
+            if let Err(reason) = self.apply_batch(&stream, sector_index) {
                 return Err(damaged(segment, sector_index, reason));
             }
 
@@ -284,18 +284,18 @@ impl Replay {
     }
 
     /// Replays all records of the batch that starts at `sector_index`.
-    fn records(&mut self, stream: &[u8], sector_index: u32) -> Result<(), &'static str> {
+    fn apply_batch(&mut self, stream: &[u8], sector_index: u32) -> Result<(), &'static str> {
         let mut offset = 0;
         while let Some((record, end)) = decode(stream, offset)? {
             let is_first_in_batch = offset == 0;
-            self.record(record, sector_index, is_first_in_batch)?;
+            self.apply_record(record, sector_index, is_first_in_batch)?;
             offset = end;
         }
         Ok(())
     }
 
     /// Applies one record, after checking that it is consistent with the log before it.
-    fn record(
+    fn apply_record(
         &mut self,
         record: Record,
         sector_index: u32,

@@ -68,7 +68,7 @@ impl Segment {
     }
 
     /// Returns the file's length in whole sectors.
-    pub fn sectors(&self) -> io::Result<u32> {
+    pub fn sector_count(&self) -> io::Result<u32> {
         Ok((self.file.size()? / SECTOR as u64) as u32)
     }
 
@@ -94,7 +94,7 @@ impl Segment {
             let offset = (sector_index - first) as usize * SECTOR;
             let sector = bytes.get(offset..offset + SECTOR).unwrap_or_default();
             if sector::verify(sector, self.number, sector_index as u32).is_none() {
-                return Err(self.unreadable(sector_index));
+                return Err(self.corruption_error(sector_index));
             }
             let data = &sector::data(sector)[skip..];
             let data = &data[..remaining.min(data.len())];
@@ -106,7 +106,7 @@ impl Segment {
     }
 
     /// Builds the error for a sector that was valid when it was written.
-    pub fn unreadable(&self, sector_index: u64) -> io::Error {
+    pub fn corruption_error(&self, sector_index: u64) -> io::Error {
         let text = format!(
             "the log file {} is corrupt at byte {}; replace this member, as its disk can no longer be trusted",
             self.path.display(),

@@ -56,7 +56,7 @@ pub(super) struct State {
     /// Number of batches that have become durable since the log was opened.
     batches: u64,
     /// Number of truncations that the map does not know of yet.
-    truncations_ahead: usize,
+    pending_truncations: usize,
     /// Reason why nothing more is written: the first failure, or closing the log.
     stopped: Option<Stopped>,
     closing: bool,
@@ -103,7 +103,7 @@ impl State {
             queue: Vec::new(),
             writing: false,
             batches: 0,
-            truncations_ahead: 0,
+            pending_truncations: 0,
             stopped: None,
             closing: false,
             writer_asleep: false,
@@ -137,7 +137,7 @@ impl State {
     /// Appends all entries, or none if one is too large or their indexes do not continue the log.
     fn append(&mut self, entries: &[(LogId, Bytes)]) -> io::Result<()> {
         if let Some((id, _)) = entries.iter().find(|(_, payload)| payload.len() > PAYLOAD_BYTES_MAX) {
-            return Err(invalid(format!(
+            return Err(append_error(format!(
                 "entry {} exceeds the maximum of {PAYLOAD_BYTES_MAX} bytes",
                 id.index
             )));
@@ -149,7 +149,7 @@ impl State {
         let would_overflow = entries.last().is_some_and(|(id, _)| id.index == u64::MAX);
         if !is_consecutive || would_overflow || !self.extent.is_next(first.index) {
             let end = self.extent.end();
-            return Err(invalid(format!(
+            return Err(append_error(format!(
                 "entries starting at {} are not consecutive; expected index {end}",
                 first.index
             )));
@@ -185,13 +185,13 @@ impl State {
         self.batches += 1;
         for change in changes {
             if matches!(change, Change::Truncated(_)) {
-                self.truncations_ahead -= 1;
+                self.pending_truncations -= 1;
             }
             self.map.apply(change, base);
         }
 
         // While a truncation is queued, the map may still point at entries that were replaced.
-        if self.truncations_ahead == 0 {
+        if self.pending_truncations == 0 {
             self.tail.evict(self.tail_bytes_max, self.map.end());
         }
     }
@@ -242,7 +242,7 @@ impl Shared {
         }
 
         state.vote = Some(vote);
-        self.queue(state, Work::Vote { vote, done });
+        self.enqueue(state, Work::Vote { vote, done });
     }
 
     pub fn truncate_after(&self, index: Option<u64>) {
@@ -250,8 +250,8 @@ impl Shared {
         if let Some(last) = state.extent.last_after_truncation(index) {
             state.extent.truncate(last);
             state.tail.truncate(last);
-            state.truncations_ahead += 1;
-            self.queue(state, Work::Truncate(last));
+            state.pending_truncations += 1;
+            self.enqueue(state, Work::Truncate(last));
         }
     }
 
@@ -259,7 +259,7 @@ impl Shared {
         let mut state = self.state.lock();
         if state.extent.purge(upto) {
             let evicted = state.tail.purge(upto.index);
-            self.queue(state, Work::Purge { upto, evicted });
+            self.enqueue(state, Work::Purge { upto, evicted });
         }
     }
 
@@ -315,7 +315,7 @@ impl Shared {
         }
     }
 
-    fn queue(&self, mut state: MutexGuard<'_, State>, work: Work) {
+    fn enqueue(&self, mut state: MutexGuard<'_, State>, work: Work) {
         // Appends and votes have already been refused. The other changes have no caller to inform.
         if state.stopped.is_some() {
             return;
@@ -348,6 +348,6 @@ fn take(state: &mut State, spare: &mut Vec<Work>) -> Option<WriteBatch> {
     Some(WriteBatch { work, committed })
 }
 
-fn invalid(text: String) -> io::Error {
+fn append_error(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, format!("could not append to the log: {text}"))
 }

@@ -136,7 +136,7 @@ impl Writer {
             && self.failed.is_none()
         {
             self.metadata.committed = committed;
-            self.batch.committed(committed);
+            self.batch.push_committed(committed);
         }
 
         // The error can be ignored: `commit` has passed it to all waiting callers.
@@ -159,19 +159,19 @@ impl Writer {
                 Err(error) => done(Err(error)),
             },
             Work::Vote { vote, done } => {
-                self.batch.vote(vote);
+                self.batch.push_vote(vote);
                 self.metadata.vote = Some(vote);
                 self.callbacks.push(done);
             }
             Work::Truncate(last) => {
-                self.batch.truncate(last);
+                self.batch.push_truncation(last);
                 self.metadata.last = last;
                 self.changes.push(Change::Truncated(last));
             }
             Work::Purge { upto, evicted } => {
                 // Freed here, so that the caller of `purge` does not pay for it.
                 drop(evicted);
-                self.batch.purge(upto);
+                self.batch.push_purge(upto);
                 self.metadata.purged = Some(upto);
                 if self.metadata.last.is_none_or(|last| last.index <= upto.index) {
                     self.metadata.last = Some(upto);
@@ -188,7 +188,7 @@ impl Writer {
                 self.commit(shared)?;
             }
 
-            let position = self.batch.entry(*id, payload);
+            let position = self.batch.push_entry(*id, payload);
             self.changes.push(Change::Appended { index: id.index, position });
             self.metadata.last = Some(*id);
             self.entries += 1;
@@ -254,10 +254,10 @@ impl Writer {
     fn begin_segment(&mut self) -> io::Result<Arc<Segment>> {
         let bytes = if self.active.is_some() { self.next_segment_bytes() } else { self.first_segment_bytes };
         let segment = Arc::new(self.pool.take(bytes)?);
-        let sectors = segment.sectors()?;
+        let sectors = segment.sector_count()?;
 
         let previous = self.active.as_ref().map(|active| (active.segment.number, active.end));
-        self.batch.checkpoint(&Checkpoint { metadata: self.durable_metadata, previous });
+        self.batch.set_checkpoint(&Checkpoint { metadata: self.durable_metadata, previous });
         // Sector 0 is the segment's header.
         self.active = Some(Active::new(segment.clone(), 1, sectors));
         Ok(segment)

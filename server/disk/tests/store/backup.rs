@@ -32,7 +32,7 @@ fn create_backup(records: i64, record_bytes: usize) -> (Vec<u8>, Vec<Item>) {
         items.push(Item::Meta(key.clone(), value.clone()));
         store.write(vec![Write::Meta { key, value: Some(value) }], Bytes::from_static(b"2")).unwrap();
     }
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
 
     let mut file = Vec::new();
     let send = |piece: Bytes| {
@@ -84,13 +84,13 @@ fn backup_round_trips() {
 }
 
 #[test]
-fn every_flipped_bit_is_detected() {
+fn backup_with_any_flipped_bit_is_rejected() {
     let (mut file, _) = create_backup(9, 10);
     for index in 0..file.len() {
         for bit in [1, 1 << 7] {
             file[index] ^= bit;
             match read(&file) {
-                Err(ReadError::Foreign) => {
+                Err(ReadError::NotABackup) => {
                     assert!(index < MAGIC.len(), "byte {index} is not part of the magic")
                 }
                 Err(ReadError::Damaged { offset, .. }) => {
@@ -106,11 +106,11 @@ fn every_flipped_bit_is_detected() {
 }
 
 #[test]
-fn every_truncation_is_detected() {
+fn backup_truncated_at_any_length_is_rejected() {
     let (file, _) = create_backup(9, 10);
     for length in 0..file.len() {
         match read(&file[..length]) {
-            Err(ReadError::Foreign) => assert!(length < MAGIC.len()),
+            Err(ReadError::NotABackup) => assert!(length < MAGIC.len()),
             Err(ReadError::Damaged { offset, .. }) => {
                 assert_eq!(offset, length as u64, "the error has the offset of the truncation")
             }
@@ -163,7 +163,7 @@ fn oversized_frame_length_is_rejected() {
 }
 
 #[test]
-fn foreign_file_is_rejected() {
+fn file_that_is_not_a_backup_is_rejected() {
     assert!(read_error(b"").contains("is not a Tenure backup"));
     assert!(read_error(&[0; 4096]).contains("is not a Tenure backup"));
 }

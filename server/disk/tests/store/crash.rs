@@ -119,7 +119,7 @@ fn copy_of_open_store_can_be_opened() {
     for index in 1..=2000 {
         store.write(batch(index), applied(index)).unwrap();
     }
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
 
     let copy = TempDir::new().unwrap();
     copy_all(dir.path(), copy.path());
@@ -147,7 +147,7 @@ fn store_survives_loss_of_unsynced_pages() {
                 store.write(batch(index), applied(index)).unwrap();
             }
             commits += 1;
-            store.settled().wait().unwrap();
+            store.drained().wait().unwrap();
         }
         index
     };

@@ -24,7 +24,7 @@ fn written_as_tables(last: i64) -> TempDir {
     let (store, dir) = new_store_with(Arc::new(move |event| drop(sender.send(event))));
     let long = |main| Write::Record { at: record_id(main), bytes: vec![main as u8; 1000].into() };
     store.write((1..=last).map(long).collect(), applied(1)).unwrap();
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
 
     store.compact_disk().unwrap();
     assert!(receiver.iter().any(|event| matches!(event, StoreEvent::Reclaimed { .. })));
@@ -61,7 +61,7 @@ fn torn_journal_is_truncated_to_last_complete_batch() {
     let (store, dir) = new_store();
     for main in 1..=99 {
         store.write(vec![put(main)], applied(main as u64)).unwrap();
-        store.settled().wait().unwrap();
+        store.drained().wait().unwrap();
     }
     drop(store);
     let journal = lose_record(dir.path(), 70);
@@ -85,7 +85,7 @@ fn torn_journal_is_truncated_to_last_complete_batch() {
 /// that, and opening the store would silently lose records. The store reports that it can be
 /// rebuilt, and after it has been set aside a new one opens.
 #[test]
-fn damage_in_synced_journal_is_rebuildable() {
+fn damage_in_synced_journal_requires_a_rebuild() {
     let parent = TempDir::new().unwrap();
     let dir = parent.path().join("store");
     let (sender, receiver) = channel();
@@ -93,7 +93,7 @@ fn damage_in_synced_journal_is_rebuildable() {
     let store = Store::open(&dir, StoreOptions { observer, ..options() }).unwrap();
     for main in 11..=99 {
         store.write(vec![put(main)], applied(main as u64)).unwrap();
-        store.settled().wait().unwrap();
+        store.drained().wait().unwrap();
     }
     store.compact_disk().unwrap();
     assert!(receiver.iter().any(|event| matches!(event, StoreEvent::Reclaimed { .. })));
@@ -119,11 +119,11 @@ fn damage_in_synced_journal_is_rebuildable() {
 
 /// The end of the journal is missing. The store opens with a prefix, and `applied` tells which.
 #[test]
-fn truncated_journal_yields_a_prefix() {
+fn truncated_journal_recovers_a_prefix_of_the_writes() {
     let (store, dir) = new_store();
     for main in 1..=100 {
         store.write(vec![put(main)], applied(main as u64)).unwrap();
-        store.settled().wait().unwrap();
+        store.drained().wait().unwrap();
     }
     drop(store);
 
@@ -183,7 +183,7 @@ fn unfinished_first_database_is_recreated() {
 
 /// Any file missing from the database counts as damage.
 #[test]
-fn missing_database_file_is_rebuildable() {
+fn missing_database_file_requires_a_rebuild() {
     for file in ["version", "keyspaces/0/current", "keyspaces/1/tables"] {
         let dir = written_as_tables(1);
         let path = dir.path().join("state-0000").join(file);
@@ -229,8 +229,8 @@ fn corrupt_block_fails_the_store() {
     assert_eq!(store.record(record_id(1)), Err(fatal.clone()));
     assert_eq!(store.meta(b"").unwrap_err(), fatal);
     assert_eq!(block_on(store.capacity()), Err(fatal.clone()));
-    assert_eq!(block_on(store.settled()), Err(fatal.clone()));
-    assert_eq!(store.settled().wait(), Err(fatal.clone()));
+    assert_eq!(block_on(store.drained()), Err(fatal.clone()));
+    assert_eq!(store.drained().wait(), Err(fatal.clone()));
     assert_eq!(store.sync(), Err(fatal.clone()));
     assert_eq!(store.snapshot().map(drop), Err(fatal.clone()));
     let broken = events.lock().unwrap().iter().filter(|event| matches!(event, StoreEvent::Broken(_))).count();
@@ -251,7 +251,7 @@ fn table_write_failure_fails_the_store() {
 
     let fatal = fatal.unwrap();
     assert_eq!(store.health(), Err(fatal.clone()));
-    assert_eq!(store.settled().wait(), Err(fatal));
+    assert_eq!(store.drained().wait(), Err(fatal));
 }
 
 /// The store uses this key of the metadata itself, so the value would be lost at the next
@@ -266,6 +266,6 @@ fn reserved_metadata_key_is_rejected() {
         )
         .unwrap();
 
-    assert!(store.settled().wait().is_err());
+    assert!(store.drained().wait().is_err());
     assert!(store.health().is_err());
 }

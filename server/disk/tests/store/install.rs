@@ -62,7 +62,7 @@ fn install_replaces_all_content() {
 
     store.write(vec![put(30_001)], applied(501)).unwrap();
     check(&store, 30_001, 501);
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
     check(&store, 30_001, 501);
 
     drop(store);
@@ -93,7 +93,7 @@ fn install_drops_pending_writes() {
     let (store, _dir) = new_store_with(gate.observer());
     let held = gate.hold(&store, put(1));
     store.write(vec![put(2)], applied(2)).unwrap();
-    let drained = store.settled();
+    let drained = store.drained();
 
     let mut installer = store.begin_install().unwrap();
     installer.record(record_id(101), record(101)).unwrap();
@@ -103,21 +103,21 @@ fn install_drops_pending_writes() {
 
     drop(held);
     store.write(vec![put(102)], applied(501)).unwrap();
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
     assert_eq!(revisions(&store), [101, 102]);
     assert_eq!(store.snapshot().unwrap().applied(), Some(&applied(501)));
 }
 
 /// Readers of the old store can read it to the end. Its files are removed with the last reader.
 #[test]
-fn readers_keep_the_old_store() {
+fn open_readers_see_old_content_after_install() {
     let (store, dir) = new_store();
     for main in 1..=3000 {
         store
             .write(vec![Write::Record { at: record_id(main), bytes: vec![b'x'; 1000].into() }], applied(1))
             .unwrap();
     }
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
 
     let snapshot = store.snapshot().unwrap();
     let mut scan = store.scanner(FIRST, END).unwrap();

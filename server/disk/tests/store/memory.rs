@@ -18,8 +18,8 @@ fn in_memory_writes_commit_immediately() {
     store.write(vec![put(3), remove(1)], applied(2)).unwrap();
     assert_eq!(store.stats().pending_batches, 0);
     block_on(store.capacity()).unwrap();
-    block_on(store.settled()).unwrap();
-    store.settled().wait().unwrap();
+    block_on(store.drained()).unwrap();
+    store.drained().wait().unwrap();
     assert_eq!(revisions(&store), [2, 3]);
     assert_eq!(store.meta(b"").unwrap().len(), 1);
 
@@ -35,7 +35,7 @@ fn in_memory_writes_commit_immediately() {
 }
 
 #[test]
-fn power_cut_keeps_synced_writes_and_a_prefix() {
+fn power_cut_keeps_synced_and_a_prefix_of_unsynced_writes() {
     for kept in 0..=3 {
         let memory = Memory::default();
         let store = in_memory(&memory);

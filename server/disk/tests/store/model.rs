@@ -14,7 +14,7 @@ use crate::fixture::*;
 #[derive(Clone, Debug)]
 enum Step {
     Batch(Vec<Change>),
-    Settle,
+    Drain,
     Sync,
     Reopen,
     Install(Vec<(RecordId, Bytes)>),
@@ -64,7 +64,7 @@ fn changes() -> impl Strategy<Value = Change> {
 fn steps() -> impl Strategy<Value = Step> {
     prop_oneof![
         12 => prop::collection::vec(changes(), 0..8).prop_map(Step::Batch),
-        3 => Just(Step::Settle),
+        3 => Just(Step::Drain),
         1 => Just(Step::Sync),
         2 => Just(Step::Reopen),
         1 => prop::collection::btree_map(record_ids(), values(), 0..9).prop_map(|map| Step::Install(map.into_iter().collect())),
@@ -150,7 +150,7 @@ proptest! {
                     store.write(writes, index.clone()).unwrap();
                     model.applied = Some(index);
                 }
-                Step::Settle => store.settled().wait().unwrap(),
+                Step::Drain => store.drained().wait().unwrap(),
                 Step::Sync => prop_assert_eq!(store.sync().unwrap(), model.applied.clone()),
                 Step::Reopen => {
                     drop(store);

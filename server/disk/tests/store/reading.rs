@@ -10,11 +10,11 @@ use crate::fixture::*;
 /// Some records are committed, others pending, and some of both are dropped. A scan returns the
 /// same records as single reads.
 #[test]
-fn scan_merges_pending_and_committed() {
+fn scan_merges_pending_and_committed_records() {
     let gate = Gate::new();
     let (store, _dir) = new_store_with(gate.observer());
     store.write((1..=10).map(put).collect(), applied(1)).unwrap();
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
     let held = gate.hold(&store, put(11));
     store.write(vec![remove(1), remove(5), put(12)], applied(3)).unwrap();
     store.write(vec![remove(12), remove(10), put(13)], applied(4)).unwrap();
@@ -37,7 +37,7 @@ fn scan_merges_pending_and_committed() {
     assert_eq!(store.scanner(record_id(9), record_id(3)).unwrap().count(), 0, "an inverted range is empty");
 
     drop(held);
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
     assert_eq!(revisions(&store), expected);
 }
 
@@ -47,7 +47,7 @@ fn scan_chunks_have_no_gaps() {
     let gate = Gate::new();
     let (store, _dir) = new_store_with(gate.observer());
     store.write((1..=20).map(put).collect(), applied(1)).unwrap();
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
     let held = gate.hold(&store, remove(7));
     store.write((21..=30).map(put).collect(), applied(3)).unwrap();
 
@@ -89,7 +89,7 @@ fn records_of_one_revision_stay_in_order() {
         let seen = store.scanner(FIRST, END).unwrap().map(|item| item.unwrap().0).collect::<Vec<_>>();
         assert_eq!(seen, ids);
         assert_eq!(store.record(RecordId { tombstone: true, ..ids[0] }).unwrap(), None);
-        store.settled().wait().unwrap();
+        store.drained().wait().unwrap();
     }
 }
 
@@ -98,13 +98,13 @@ fn records_of_one_revision_stay_in_order() {
 fn read_cache_invalidates_dropped_records() {
     let (store, _dir) = new_store();
     store.write(vec![put(1), put(2)], applied(1)).unwrap();
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
     assert_eq!(store.record(record_id(1)).unwrap(), Some(record(1)));
     assert_eq!(store.record(record_id(1)).unwrap(), Some(record(1)));
 
     store.write(vec![remove(1)], applied(2)).unwrap();
     assert_eq!(store.record(record_id(1)).unwrap(), None);
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
     assert_eq!(store.record(record_id(1)).unwrap(), None);
     assert_eq!(store.record(record_id(2)).unwrap(), Some(record(2)));
 }
@@ -115,7 +115,7 @@ fn read_cache_invalidates_dropped_records() {
 fn snapshots_and_scans_ignore_later_writes() {
     let (store, _dir) = new_store();
     store.write((1..=1000).map(put).chain([set("key", Some("old"))]).collect(), applied(1)).unwrap();
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
     let snapshot = store.snapshot().unwrap();
     let scan = store.scanner(FIRST, END).unwrap();
     let ahead = snapshot.records_ahead().unwrap();
@@ -129,7 +129,7 @@ fn snapshots_and_scans_ignore_later_writes() {
         let more = Write::Record { at: record_id(main + 1000), bytes: vec![b'x'; 2000].into() };
         store.write(vec![remove(main), more, set("key", Some("new"))], applied(main as u64 + 1)).unwrap();
     }
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
     drop(abandoned);
 
     let everything = (1..=1000).collect::<Vec<_>>();

@@ -34,7 +34,7 @@ fn write_is_readable_before_commit() {
     assert_eq!(store.stats().pending_batches, 2);
 
     drop(held);
-    block_on(store.settled()).unwrap();
+    block_on(store.drained()).unwrap();
     assert_eq!(store.stats().pending_batches, 0);
     assert_eq!(store.record(record_id(2)).unwrap(), Some(record(2)));
     assert_eq!(store.snapshot().unwrap().applied(), Some(&applied(2)));
@@ -54,7 +54,7 @@ fn waiting_batches_are_committed_together() {
             .unwrap();
     }
     drop(held);
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
 
     assert_eq!(*gate.commits.lock().unwrap(), [1, 49]);
     assert_eq!(revisions(&store), [50]);
@@ -91,7 +91,7 @@ fn full_backlog_blocks_the_writer() {
 
 /// A sync covers everything written before it and reports how far that is.
 #[test]
-fn sync_returns_covered_position() {
+fn sync_returns_last_durable_position() {
     let events = Arc::new(Mutex::new(Vec::new()));
     let recorded = Arc::clone(&events);
     let (store, _dir) = new_store_with(Arc::new(move |event| recorded.lock().unwrap().push(event)));
@@ -117,7 +117,7 @@ fn metadata_is_listed_by_prefix() {
     store
         .write(vec![set("a/1", Some("x")), set("a/2", Some("y")), set("b/1", Some("z"))], applied(1))
         .unwrap();
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
     store.write(vec![set("a/1", None), set("a/3", Some("w")), set("b/1", Some("zz"))], applied(2)).unwrap();
 
     let list = |prefix: &[u8]| {
@@ -132,7 +132,7 @@ fn metadata_is_listed_by_prefix() {
     for _ in ["pending", "committed"] {
         assert_eq!(list(b"a/"), ["a/2=y", "a/3=w"]);
         assert_eq!(list(b""), ["a/2=y", "a/3=w", "b/1=zz"]);
-        store.settled().wait().unwrap();
+        store.drained().wait().unwrap();
     }
 }
 
@@ -176,7 +176,7 @@ fn compaction_reclaims_space_of_dropped_records() {
             .unwrap();
     }
     store.write((1..=8000).filter(|main| main % 10 != 0).map(remove).collect(), applied(8001)).unwrap();
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
 
     store.compact_disk().unwrap();
     store.compact_disk().unwrap();

@@ -26,7 +26,7 @@ fn interrupt(disk: FakeDisk, changes: u64, last: impl Fn(&Wal)) -> Interrupted {
 
     disk.fail_after(changes);
     last(&wal);
-    assert!(wal.stopped().is_some(), "the last batch was interrupted");
+    assert!(wal.stop_reason().is_some(), "the last batch was interrupted");
     assert!(disk.unsynced_bytes() > 0, "part of the batch was written");
     Interrupted { disk, acknowledged, complete }
 }
@@ -173,7 +173,7 @@ fn lost_pages_affect_only_the_last_batch() {
                 let grown = content(&wal);
                 assert_eq!(content(&try_open(&disk).unwrap()), grown, "{loss:?} after {changes} changes");
             }
-            if wal.stopped().is_none() {
+            if wal.stop_reason().is_none() {
                 break;
             }
         }

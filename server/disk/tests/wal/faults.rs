@@ -26,7 +26,7 @@ fn full_disk_stops_the_log_without_loss() {
     assert!(index > 20);
 
     let after = save_vote(&wal, 9).unwrap_err();
-    assert_eq!((after.kind(), Some(after.to_string())), (io::ErrorKind::StorageFull, wal.stopped()));
+    assert_eq!((after.kind(), Some(after.to_string())), (io::ErrorKind::StorageFull, wal.stop_reason()));
     assert_eq!(wal.vote(), None);
     drop(wal);
 
@@ -69,7 +69,7 @@ fn failed_segment_preparation_is_not_fatal() {
 
     disk.limit_space(None);
     append(&wal, 1, 2..20, 800).unwrap();
-    assert_eq!(wal.stopped(), None);
+    assert_eq!(wal.stop_reason(), None);
 }
 
 /// Writes that accept only a few bytes at a time are continued. One that fails half-way leaves a
@@ -120,7 +120,7 @@ fn failed_sync_stops_the_log() {
     assert!(append(&wal, 1, 5..6, 10).is_err() && save_vote(&wal, 2).is_err());
     wal.truncate_after(None);
     wal.purge(id(1, 1));
-    assert!(wal.stopped().unwrap().contains("restart this member"));
+    assert!(wal.stop_reason().unwrap().contains("restart this member"));
     wal.close();
     assert_eq!(disk.syncs(), syncs, "a failed sync is never repeated");
 }

@@ -198,7 +198,7 @@ fn run(steps: Vec<Step>, direct: bool, options: WalOptions) {
             Step::FailSync => disk.fail_sync_after(0),
         }
 
-        if wal.stopped().is_none() {
+        if wal.stop_reason().is_none() {
             model.check(&wal);
             model.acknowledged();
         } else {

@@ -9,11 +9,11 @@ use tenure_proto::internal::command::Operation;
 use tenure_state::{LeaseId, Response};
 
 use super::{put, simulate};
+use crate::cluster::Cluster;
 use crate::member::MemberHandles;
-use crate::trio::Trio;
 
 /// Runs a call on a member. Returns `None` if it has not ended after 300 simulated milliseconds.
-fn call<F>(cluster: &mut Trio, member: usize, call: impl FnOnce(MemberHandles) -> F) -> Option<F::Output>
+fn call<F>(cluster: &mut Cluster, member: usize, call: impl FnOnce(MemberHandles) -> F) -> Option<F::Output>
 where
     F: Future<Output: Send> + Send + 'static,
 {
@@ -25,24 +25,24 @@ where
     response.try_recv().ok()
 }
 
-fn grant(cluster: &mut Trio, member: usize, ttl_s: i64) -> LeaseId {
+fn grant(cluster: &mut Cluster, member: usize, ttl_s: i64) -> LeaseId {
     call(cluster, member, |handles| async move { handles.leases.grant(None, 0, ttl_s).await.unwrap().0 })
         .unwrap()
 }
 
-fn renew(cluster: &mut Trio, member: usize, lease: LeaseId) -> Option<i64> {
+fn renew(cluster: &mut Cluster, member: usize, lease: LeaseId) -> Option<i64> {
     call(cluster, member, |handles| async move { handles.leases.renew_waiting(&[lease]).await.unwrap()[0] })
 }
 
 /// Returns true if the member is ready in time to build the session's report.
-fn can_report(cluster: &mut Trio, member: usize, session: LeaseId, known_revision: i64) -> bool {
+fn can_report(cluster: &mut Cluster, member: usize, session: LeaseId, known_revision: i64) -> bool {
     let report = |handles: MemberHandles| async move {
         handles.store.for_reports(&[session], known_revision).await.is_ok()
     };
     call(cluster, member, report) == Some(true)
 }
 
-fn write(cluster: &mut Trio, member: usize, operation: Operation) -> tenured::node::Written {
+fn write(cluster: &mut Cluster, member: usize, operation: Operation) -> tenured::node::Written {
     let command = Command { operation: Some(operation), ..Command::default() };
     call(cluster, member, |handles| async move { handles.writer.write(command).await.unwrap() }).unwrap()
 }

@@ -18,14 +18,14 @@ impl Invariant for AcknowledgedKept {
     fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         let mut puts: BTreeMap<Bytes, Vec<i64>> = BTreeMap::new();
         for (revision, commit) in context.history.revisions() {
-            for event in commit.events.iter().filter(|event| !event.position.tombstone) {
+            for event in commit.events.iter().filter(|event| !event.record_id.tombstone) {
                 puts.entry(event.kv.value.clone()).or_default().push(revision);
             }
         }
 
         // Each request removes its own put, so any that remain had no request.
         context.journal.read(|exchanges| {
-            exchanges.iter().try_for_each(|exchange| check(context, &mut puts, exchange))
+            exchanges.iter().try_for_each(|exchange| check_write(context, &mut puts, exchange))
         })?;
 
         match puts.first_key_value() {
@@ -39,7 +39,7 @@ impl Invariant for AcknowledgedKept {
 
 /// Checks a write's response against the history. `puts` maps each value to the revisions that
 /// wrote it; this request's value is removed from it.
-fn check(
+fn check_write(
     context: &CheckContext<'_>,
     puts: &mut BTreeMap<Bytes, Vec<i64>>,
     exchange: &Exchange,
@@ -65,7 +65,7 @@ fn check(
         ClientRequest::Delete { key } => {
             let Some(Reply::Deleted { revision, count: 1 }) = reply else { return Ok(()) };
             let deleted = context.history.at(*revision).is_some_and(|commit| {
-                commit.events.iter().any(|event| event.position.tombstone && event.kv.key == *key)
+                commit.events.iter().any(|event| event.record_id.tombstone && event.kv.key == *key)
             });
             if deleted { Ok(()) } else { Err(format!("{exchange}; but the key was not deleted")) }
         }

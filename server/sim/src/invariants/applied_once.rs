@@ -22,7 +22,7 @@ impl Invariant for AppliedOnce {
     fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         for revision in self.checked_revision + 1..=context.history.last() {
             let events = context.history.at(revision).map_or(&[][..], |commit| &commit.events);
-            for event in events.iter().filter(|event| !event.position.tombstone) {
+            for event in events.iter().filter(|event| !event.record_id.tombstone) {
                 if let Some(first) = self.puts.insert(event.kv.value.clone(), revision) {
                     return Err(format!(
                         "{:?} was put to {:?} at revision {first}, and again at {revision}",

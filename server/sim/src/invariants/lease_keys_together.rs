@@ -48,7 +48,7 @@ impl LeaseKeysTogether {
             let deleted: Vec<&Bytes> = commit
                 .events
                 .iter()
-                .filter(|event| event.position.tombstone && event.kv.key.starts_with(LEASED))
+                .filter(|event| event.record_id.tombstone && event.kv.key.starts_with(LEASED))
                 .map(|event| &event.kv.key)
                 .collect();
             let ended_leases: Vec<i64> =

@@ -17,7 +17,7 @@ pub fn lease_end_times(history: &History) -> BTreeMap<i64, crate::journal::Momen
     let mut ends = BTreeMap::new();
 
     for (_, commit) in history.revisions() {
-        for event in commit.events.iter().filter(|event| event.position.tombstone) {
+        for event in commit.events.iter().filter(|event| event.record_id.tombstone) {
             if let Some(entry) = state.get(&event.kv.key).filter(|entry| entry.lease != 0) {
                 ends.entry(entry.lease).or_insert(commit.applied_at);
             }

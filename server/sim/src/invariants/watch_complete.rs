@@ -17,7 +17,7 @@ impl Invariant for WatchComplete {
     fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         for (number, watcher) in context.watchers.iter().enumerate() {
             for segment in &watcher.segments {
-                check(context, watcher, &segment.lock())
+                check_segment(context, watcher, &segment.lock())
                     .map_err(|error| format!("watcher {number}: {error}"))?;
             }
         }
@@ -26,7 +26,7 @@ impl Invariant for WatchComplete {
 }
 
 /// Checks that a segment contains exactly the history's events for the watcher's prefix.
-fn check(context: &CheckContext<'_>, watcher: &Watcher, segment: &Segment) -> Result<(), String> {
+fn check_segment(context: &CheckContext<'_>, watcher: &Watcher, segment: &Segment) -> Result<(), String> {
     if let Some((before, after)) = segment.regression {
         return Err(format!("the header revision decreased from {before} to {after}"));
     }
@@ -37,7 +37,8 @@ fn check(context: &CheckContext<'_>, watcher: &Watcher, segment: &Segment) -> Re
     let mut expected: Vec<(RecordId, Bytes, Bytes)> = Vec::new();
     for (_, commit) in commits {
         let matching = commit.events.iter().filter(|event| event.kv.key.starts_with(watcher.prefix()));
-        expected.extend(matching.map(|event| (event.position, event.kv.key.clone(), event.kv.value.clone())));
+        expected
+            .extend(matching.map(|event| (event.record_id, event.kv.key.clone(), event.kv.value.clone())));
     }
     if segment.received == expected {
         return Ok(());

@@ -39,6 +39,6 @@ impl Audit for Service {
         let outcome = outcome.map_err(|fatal| {
             Status::internal(format!("tenure: cannot compute the history checksum: {fatal}"))
         })?;
-        Ok(Response::new(outcome.response()))
+        Ok(Response::new(outcome.into_response()))
     }
 }

@@ -36,7 +36,7 @@ pub enum Outcome {
 }
 
 impl Window {
-    pub fn request(self) -> HistorySumRequest {
+    pub fn to_request(self) -> HistorySumRequest {
         HistorySumRequest {
             after: self.after.0,
             upto: self.upto.0,
@@ -60,7 +60,7 @@ impl Window {
 }
 
 impl Outcome {
-    pub fn response(self) -> HistorySumResponse {
+    pub fn into_response(self) -> HistorySumResponse {
         let outcome = match self {
             Outcome::Sum(sum) => Wire::Sum(sum),
             Outcome::Compacted(floor) => Wire::Compacted(floor.0),

@@ -50,7 +50,7 @@ struct Table {
     retries: VecDeque<u64>,
     /// Latest leadership of which an entry was applied here.
     applied_term: LeaderTerm,
-    sender: Option<Waker>,
+    sender_waker: Option<Waker>,
     /// Pairs of a time in milliseconds and the next free number at that time. Slots with lower
     /// numbers are older than the mark.
     marks: VecDeque<(u64, u64)>,
@@ -106,7 +106,7 @@ impl PendingProposals {
             unsent: first,
             retries: VecDeque::new(),
             applied_term: LeaderTerm::default(),
-            sender: None,
+            sender_waker: None,
             marks: VecDeque::new(),
         };
         PendingProposals { member, run: first, timeout_ms, table: Mutex::new(table) }
@@ -145,7 +145,7 @@ impl PendingProposals {
                 responder,
                 reservation,
             }));
-            table.sender.take()
+            table.sender_waker.take()
         };
 
         if let Some(waker) = waker {
@@ -166,8 +166,8 @@ impl PendingProposals {
         let mut table = self.table.lock();
         let batch = table.take_batch(leader_term);
         if batch.is_empty() {
-            if !table.sender.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
-                table.sender = Some(context.waker().clone());
+            if !table.sender_waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+                table.sender_waker = Some(context.waker().clone());
             }
             return Poll::Pending;
         }
@@ -209,7 +209,7 @@ impl PendingProposals {
                     table.retries.push_back(number);
                 }
 
-                let waker = table.sender.take();
+                let waker = table.sender_waker.take();
                 drop(table);
                 if let Some(waker) = waker {
                     waker.wake();
@@ -257,7 +257,7 @@ impl PendingProposals {
                 }
             }
             table.retries.extend(lost);
-            table.sender.take()
+            table.sender_waker.take()
         };
 
         if let Some(waker) = waker {
@@ -288,7 +288,7 @@ impl PendingProposals {
                 slot.sent = None;
                 table.retries.push_back(*number);
             }
-            table.sender.take()
+            table.sender_waker.take()
         };
 
         if let Some(waker) = waker {

@@ -125,7 +125,7 @@ impl Sender {
         let pending = self.pending.clone();
         let batches = stream::poll_fn(move |context| {
             let batch = pending.poll_batch(leader_term, context);
-            batch.map(|batch| Some(message(leader_term, batch)))
+            batch.map(|batch| Some(encode_batch(leader_term, batch)))
         });
 
         // The connection owns the stream, which must end with this call.
@@ -235,7 +235,7 @@ fn root_cause(status: &Status) -> String {
     causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
-fn message(leader_term: LeaderTerm, batch: Vec<Outgoing>) -> ForwardedProposals {
+fn encode_batch(leader_term: LeaderTerm, batch: Vec<Outgoing>) -> ForwardedProposals {
     let deferrable = batch.iter().zip(0..).filter(|(outgoing, _)| outgoing.deferrable);
     ForwardedProposals {
         term: leader_term.term,

@@ -43,7 +43,7 @@ pub struct SharedLessor {
     /// Wakes the expiry task when the next deadline may have become earlier.
     pub(super) deadline_changed: Notify,
     /// Wakes requests that wait for a removal, a checkpoint, or a change of leadership.
-    pub(super) settled: Notify,
+    pub(super) state_changed: Notify,
     pub(in crate::node) meters: Arc<Meters>,
 }
 
@@ -57,7 +57,7 @@ impl SharedLessor {
             view,
             clock,
             deadline_changed: Notify::new(),
-            settled: Notify::new(),
+            state_changed: Notify::new(),
             meters,
         };
         shared_lessor.on_restored();
@@ -85,11 +85,11 @@ impl SharedLessor {
                 lessor.apply_effect(effect, now);
                 drop(lessor);
                 self.meters.leases.record(effect, overdue);
-                self.settled.notify_waiters();
+                self.state_changed.notify_waiters();
             }
             Effect::LeaseCheckpointed { .. } => {
                 self.lessor.lock().apply_effect(effect, self.now());
-                self.settled.notify_waiters();
+                self.state_changed.notify_waiters();
             }
             Effect::MembersChanged { .. } => self.lessor.lock().apply_effect(effect, self.now()),
             Effect::Changed(_)
@@ -114,7 +114,7 @@ impl SharedLessor {
         if let Some(timers) = self.lessor.lock().demote() {
             bulk::discard(timers);
         }
-        self.settled.notify_waiters();
+        self.state_changed.notify_waiters();
     }
 
     pub(super) fn now(&self) -> Millis {
@@ -191,7 +191,7 @@ async fn promote(leases: &Leases, consensus: &Consensus, peers: &Peers, term: u6
     });
     let Ok(applied_index) = promotion.await else { return false };
 
-    leases.shared_lessor.settled.notify_waiters();
+    leases.shared_lessor.state_changed.notify_waiters();
     let shared_lessor = leases.shared_lessor.clone();
     let consensus = consensus.clone();
     let peers = peers.clone();

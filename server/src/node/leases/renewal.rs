@@ -56,7 +56,7 @@ impl Leases {
             let mut renewals = self.confirm_with_quorum(ids).await?;
             loop {
                 // Subscribe before checking, so that no notification is missed.
-                let state_changed = self.shared_lessor.settled.notified();
+                let state_changed = self.shared_lessor.state_changed.notified();
                 let blockers = self.try_renew(&mut renewals)?;
 
                 if !blockers.checkpoints.is_empty() {

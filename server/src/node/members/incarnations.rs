@@ -55,7 +55,7 @@ impl Members {
 
     /// Waits until another member reports a different incarnation of this one, which must then
     /// stop.
-    pub async fn expelled(&self) {
+    pub async fn wait_for_incarnation_conflict(&self) {
         self.membership.peers.incarnations().reached(Stage::Refused).await;
     }
 }

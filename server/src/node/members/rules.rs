@@ -87,7 +87,7 @@ impl ClusterStatus {
     }
 
     /// Returns whether all started members have responded. That takes a moment after an election.
-    pub fn is_settled(&self) -> bool {
+    pub fn all_started_are_connected(&self) -> bool {
         self.members.iter().all(|member| member.connected || !member.started)
     }
 
@@ -109,10 +109,10 @@ impl ClusterStatus {
         }
 
         if rules.strict {
-            if !add.is_learner && !self.has_quorum_started_with_another() {
+            if !add.is_learner && !self.has_started_quorum_after_add() {
                 return Err(Refused::NotEnoughStarted);
             }
-            if !self.keeps_quorum_with_another() {
+            if !self.has_connected_quorum_after_add() {
                 return Err(Refused::Unhealthy);
             }
         }
@@ -120,7 +120,7 @@ impl ClusterStatus {
         if existing.is_some() || self.removed.contains(&add.id) {
             return Err(Refused::IdExists);
         }
-        if self.is_taken(&add.peer_urls, None) {
+        if self.is_any_url_taken(&add.peer_urls, None) {
             return Err(Refused::PeerUrlsExist);
         }
         let learners = self.members.iter().filter(|member| member.learner).count();
@@ -182,7 +182,7 @@ impl ClusterStatus {
 
     fn update(&self, update: &UpdateMember) -> Result<Step, Refused> {
         let existing = self.get(update.id).ok_or(Refused::NotFound)?;
-        if self.is_taken(&update.peer_urls, Some(update.id)) {
+        if self.is_any_url_taken(&update.peer_urls, Some(update.id)) {
             return Err(Refused::PeerUrlsExist);
         }
 
@@ -221,7 +221,7 @@ impl ClusterStatus {
     }
 
     /// Returns whether the started voters are still a quorum with one more that has not started.
-    fn has_quorum_started_with_another(&self) -> bool {
+    fn has_started_quorum_after_add(&self) -> bool {
         let voters = self.voters().count() + 1;
         let started = self.voters().filter(|member| member.started).count();
         // A cluster of one cannot grow to two in any other way.
@@ -231,13 +231,13 @@ impl ClusterStatus {
     /// Returns whether the connected voters are still a quorum with one more that is unreachable,
     /// as a new member is at first. This is the rule of etcd 3.6.16. Earlier releases refused every
     /// addition while any voter was down.
-    fn keeps_quorum_with_another(&self) -> bool {
+    fn has_connected_quorum_after_add(&self) -> bool {
         let voters = self.voters().count();
         let connected = self.voters().filter(|member| member.connected).count();
         voters == 1 || connected > voters.div_ceil(2)
     }
 
-    fn is_taken(&self, peer_urls: &[String], except_id: Option<u64>) -> bool {
+    fn is_any_url_taken(&self, peer_urls: &[String], except_id: Option<u64>) -> bool {
         let others = self.members.iter().filter(|member| Some(member.id) != except_id);
         others.flat_map(|member| &member.peer_urls).any(|url| peer_urls.contains(url))
     }

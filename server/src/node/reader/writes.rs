@@ -32,7 +32,7 @@ impl Reader {
                 // Apply refuses a caller without permission, who must not learn any size.
                 let is_permitted = || {
                     let access = machine.access(command.author.as_ref());
-                    access.and_then(|access| access.command(command, machine.leases())).is_ok()
+                    access.and_then(|access| access.check_command(command, machine.leases())).is_ok()
                 };
                 if !could_exceed || !is_permitted() {
                     continue;

@@ -68,7 +68,7 @@ impl WatchStream {
         {
             let machine = self.watches.view.machine();
             let access = machine.access(self.author.as_ref());
-            access.and_then(|access| access.read(&spec.interval)).map_err(CreateError::Denied)?;
+            access.and_then(|access| access.check_read(&spec.interval)).map_err(CreateError::Denied)?;
         }
         self.watches.hub.lock().watchers.create(self.id, spec)
     }
@@ -87,7 +87,7 @@ impl WatchStream {
             let machine = self.watches.view.machine();
             let access = machine.access(self.author.as_ref());
             for (watch_id, interval) in intervals {
-                if let Err(refusal) = access.and_then(|access| access.read(&interval)) {
+                if let Err(refusal) = access.and_then(|access| access.check_read(&interval)) {
                     denied.push((watch_id, refusal));
                 }
             }
@@ -174,7 +174,7 @@ impl WatchStream {
 
                     // A stream without an author belongs to a recipe, which may have to move to a
                     // blocking thread before it handles the events.
-                    offload::retain(delivery.events().take(WORK_PER_TURN).map(growth).sum());
+                    offload::retain(delivery.events().take(WORK_PER_TURN).map(key_count_delta).sum());
                     state.held = Some(delivery);
                 }
                 Pull::Canceled { watch_id, compact_revision } => {
@@ -217,7 +217,7 @@ impl WatchStream {
 }
 
 /// Returns how an event changes the number of keys.
-fn growth(event: &Event) -> isize {
+fn key_count_delta(event: &Event) -> isize {
     if event.record_id.tombstone { -1 } else { isize::from(event.previous == Previous::Nothing) }
 }
 
@@ -231,7 +231,7 @@ async fn read_history(watches: Watches, request: HistoryRequest) -> Result<(), F
         // Part of what was read may already be removed.
         hub.watchers.history_compacted(&request, compacted);
     } else {
-        hub.watchers.indexed_history(&request, reached, &changes);
+        hub.watchers.receive_indexed_history(&request, reached, &changes);
     }
     Ok(())
 }

@@ -117,13 +117,14 @@ impl StateMachine {
         let mut origin = Origin { log_id: entry.log_id, proposal: None, responder };
         let proposal = match entry.payload {
             EntryPayload::Normal(proposal) => proposal,
-            EntryPayload::Blank => return Ok(origin.applied(batch.no_command(Vec::new()))),
+            EntryPayload::Blank => return Ok(origin.applied(batch.outcome_without_command(Vec::new()))),
             EntryPayload::Membership(membership) => {
                 batch.set_members(&codec::membership_message(&membership));
                 let voters_changed = !membership.voter_ids().eq(self.membership.membership().voter_ids());
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
 
-                let outcome = batch.no_command(vec![Effect::MembersChanged { voters: voters_changed }]);
+                let outcome =
+                    batch.outcome_without_command(vec![Effect::MembersChanged { voters: voters_changed }]);
                 return Ok(origin.applied(outcome));
             }
         };

@@ -71,7 +71,7 @@ async fn large_forwarded_entry_is_applied_once_across_a_restart() {
     // The put's batch reaches the store, and the deletion stops after its first step.
     state.budget = entries::YIELD_BUDGET;
     assert!(state.apply_entries(vec![put(KEYS + 1), delete_all(KEYS + 2)]).now_or_never().is_none());
-    state.view.store().settled().await.unwrap();
+    state.view.store().drained().await.unwrap();
     drop(state);
 
     let mut state = open(dir.path());

@@ -29,12 +29,12 @@ struct ContentSummary {
 }
 
 impl ContentSummary {
-    fn record(&mut self, record_id: &[u8], bytes: &[u8]) {
+    fn add_record(&mut self, record_id: &[u8], bytes: &[u8]) {
         self.records += 1;
         self.checksum = crc32c::crc32c_append(crc32c::crc32c_append(self.checksum, record_id), bytes);
     }
 
-    fn pair(&mut self, key: &[u8], value: &[u8]) {
+    fn add_pair(&mut self, key: &[u8], value: &[u8]) {
         self.pairs += 1;
         self.checksum = crc32c::crc32c_append(crc32c::crc32c_append(self.checksum, key), value);
     }
@@ -109,7 +109,7 @@ impl SnapshotSplitter {
         {
             let (record_id, record) = record.map_err(io::Error::other)?;
             let record_id = Bytes::copy_from_slice(&record_id.encode());
-            self.summary.record(&record_id, &record);
+            self.summary.add_record(&record_id, &record);
             bytes += record_id.len() + record.len();
             records.push(SnapshotRecord { place: record_id, bytes: record });
         }
@@ -125,7 +125,7 @@ impl SnapshotSplitter {
             && let Some(pair) = self.pairs.next()
         {
             let (key, value) = pair.map_err(io::Error::other)?;
-            self.summary.pair(&key, &value);
+            self.summary.add_pair(&key, &value);
             bytes += key.len() + value.len();
             pairs.push(SnapshotPair { key, value });
         }
@@ -159,17 +159,17 @@ impl SnapshotAssembler {
         match chunk.piece {
             Some(Piece::Records(records)) => {
                 for SnapshotRecord { place: record_id, bytes } in records.records {
-                    self.summary.record(&record_id, &bytes);
+                    self.summary.add_record(&record_id, &bytes);
                     let record_id = RecordId::decode(&record_id)
                         .ok_or_else(|| malformed("a record has an invalid revision"))?;
-                    self.loader.record(record_id, bytes)?;
+                    self.loader.add_record(record_id, bytes)?;
                 }
                 Ok(Assembled::Incomplete(self))
             }
             Some(Piece::Pairs(pairs)) => {
                 for SnapshotPair { key, value } in pairs.pairs {
-                    self.summary.pair(&key, &value);
-                    self.loader.pair(key, value)?;
+                    self.summary.add_pair(&key, &value);
+                    self.loader.add_pair(key, value)?;
                 }
                 Ok(Assembled::Incomplete(self))
             }

@@ -44,7 +44,7 @@ impl HeartbeatStream {
         acks: FollowerAcks,
     ) -> Result<HeartbeatStream, Status> {
         let (requests, receiver) = mpsc::channel(UNSENT_MAX);
-        let unacked = VecDeque::from([acks.sending(term(&first))]);
+        let unacked = VecDeque::from([acks.stamp(term(&first))]);
         requests.try_send(first).map_err(|_| stream_closed())?;
 
         let mut request = peers.request_to(target, ReceiverStream::new(receiver));
@@ -68,7 +68,7 @@ impl HeartbeatStream {
         interval: Duration,
         repeat: impl Fn() -> bool,
     ) -> Result<AppendResponse, Status> {
-        let sent = self.acks.sending(term(&request));
+        let sent = self.acks.stamp(term(&request));
         self.requests.send(request.clone()).await.map_err(|_| stream_closed())?;
         self.unacked.push_back(sent);
         self.wait_for_response(request, interval, repeat).await
@@ -104,7 +104,7 @@ impl HeartbeatStream {
                 }
                 () = &mut timer => {
                     timer.set(sleep(interval));
-                    let sent = self.acks.sending(term(&request));
+                    let sent = self.acks.stamp(term(&request));
                     if repeat() && self.requests.try_send(request.clone()).is_ok() {
                         self.unacked.push_back(sent);
                     }

@@ -69,13 +69,13 @@ impl Inbound {
 
     /// Returns the response to a heartbeat, and whether it was accepted.
     pub(super) async fn heartbeat(&self, request: Request) -> io::Result<(AppendResponse, bool)> {
-        let result = self.accept(request).await?;
+        let result = self.handle_heartbeat(request).await?;
         let disks = Some(self.contacts.lock().disks);
         Ok((AppendResponse { disks, ..message::append_response(&result) }, result.is_ok()))
     }
 
     /// Decides the result of a request on the heartbeat stream.
-    async fn accept(&self, request: Request) -> io::Result<StreamAppendResult<TypeConfig>> {
+    async fn handle_heartbeat(&self, request: Request) -> io::Result<StreamAppendResult<TypeConfig>> {
         let stopped = || io::Error::other("consensus has stopped");
 
         // Only an empty request of the current leader can bypass openraft.

@@ -122,7 +122,7 @@ async fn populated_store(dir: &tempfile::TempDir, last: i64) -> Store {
 
     let applied = applied(500, last).encode_to_vec().into();
     store.write((2..=last).map(record).collect(), applied).unwrap();
-    store.settled().await.unwrap();
+    store.drained().await.unwrap();
     store
 }
 

@@ -66,7 +66,7 @@ fn leader_snapshot(dir: &Path) -> Snapshot {
 
     let write = Write::Meta { key: Bytes::from_static(b"~"), value: None };
     store.write(vec![write], applied.encode_to_vec().into()).unwrap();
-    store.settled().wait().unwrap();
+    store.drained().wait().unwrap();
     Snapshot { meta: meta(&applied).unwrap(), snapshot: Data::Local(store.snapshot().unwrap()) }
 }
 

@@ -43,7 +43,7 @@ fn request(stream: u8, authority: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes an `:authority` field as a literal without Huffman coding.
-fn raw(authority: &str) -> Vec<u8> {
+fn plain_authority(authority: &str) -> Vec<u8> {
     [&[0x41, u8::try_from(authority.len()).unwrap()], authority.as_bytes()].concat()
 }
 
@@ -101,21 +101,23 @@ fn valid_authority_disables_the_filter() {
 #[test]
 fn url_authority_is_rewritten() {
     let input = connection(&[settings(), request(1, URL), data(1)]);
-    let rewritten = connection(&[settings(), request(1, &raw("http---127-0-0-1-17171")), data(1)]);
+    let rewritten =
+        connection(&[settings(), request(1, &plain_authority("http---127-0-0-1-17171")), data(1)]);
     assert!(!assert_rewrites(&input, &rewritten));
 }
 
 #[test]
 fn endpoint_list_authority_is_rewritten() {
     let input = connection(&[settings(), request(1, LIST), data(1)]);
-    let rewritten = connection(&[settings(), request(1, &raw("-initially--127-0-0-1-2379-")), data(1)]);
+    let rewritten =
+        connection(&[settings(), request(1, &plain_authority("-initially--127-0-0-1-2379-")), data(1)]);
     assert!(!assert_rewrites(&input, &rewritten));
 }
 
 #[test]
 fn authority_is_rewritten_in_every_literal_encoding() {
-    let rewritten = connection(&[request(1, &raw("http---h"))]);
-    assert!(!assert_rewrites(&connection(&[request(1, &raw("http://h"))]), &rewritten));
+    let rewritten = connection(&[request(1, &plain_authority("http---h"))]);
+    assert!(!assert_rewrites(&connection(&[request(1, &plain_authority("http://h"))]), &rewritten));
 
     // Without adding it to the table, never adding it, or with the field's full name, plain and
     // Huffman-coded.
@@ -131,7 +133,7 @@ fn filter_stays_active_after_an_invalid_authority() {
     // As an index into the table, whose newest entry is 62, then as a literal again.
     let indexed = frame(HEADERS, END_HEADERS | END_STREAM, 3, b"\x83\x86\xbe");
     let input = connection(&[request(1, URL), data(1), indexed.clone(), request(5, URL), data(5)]);
-    let authority = raw("http---127-0-0-1-17171");
+    let authority = plain_authority("http---127-0-0-1-17171");
     let rewritten = connection(&[request(1, &authority), data(1), indexed, request(5, &authority), data(5)]);
     assert!(!assert_rewrites(&input, &rewritten));
 }
@@ -141,7 +143,7 @@ fn fragmented_header_block_is_reassembled() {
     let block = block(URL);
     let expected = connection(&[
         settings(),
-        frame(HEADERS, END_HEADERS | END_STREAM, 1, &self::block(&raw("http---127-0-0-1-17171"))),
+        frame(HEADERS, END_HEADERS | END_STREAM, 1, &self::block(&plain_authority("http---127-0-0-1-17171"))),
         settings(),
     ]);
 
@@ -162,7 +164,7 @@ fn fragmented_header_block_is_reassembled() {
 fn header_block_with_padding_and_priority_is_rewritten() {
     let padded = [&[3, 0, 0, 0, 0, 7], block(URL).as_slice(), &[0; 3]].concat();
     let input = connection(&[frame(HEADERS, END_HEADERS | PADDED | PRIORITY, 1, &padded)]);
-    assert!(!assert_rewrites(&input, &connection(&[request(1, &raw("http---127-0-0-1-17171"))])));
+    assert!(!assert_rewrites(&input, &connection(&[request(1, &plain_authority("http---127-0-0-1-17171"))])));
 }
 
 #[test]
@@ -175,7 +177,7 @@ fn oversized_rewritten_block_is_split_into_frames() {
     field.extend(vec![b'x'; value_len]);
     let input = connection(&[frame(HEADERS, END_HEADERS, 1, &[BEFORE, URL, &field].concat())]);
 
-    let rewritten = [BEFORE, &raw("http---127-0-0-1-17171"), &field].concat();
+    let rewritten = [BEFORE, &plain_authority("http---127-0-0-1-17171"), &field].concat();
     let (first, second) = rewritten.split_at(FRAME_BYTES_MAX);
     assert_eq!(second.len(), 6);
     let expected = connection(&[frame(HEADERS, 0, 1, first), frame(CONTINUATION, END_HEADERS, 1, second)]);
@@ -241,7 +243,8 @@ fn random_input_gives_the_same_output_for_any_chunking() {
 #[tokio::test]
 async fn reader_returns_all_bytes_for_any_buffer_size() {
     let input = connection(&[settings(), request(1, URL), data(1)]);
-    let rewritten = connection(&[settings(), request(1, &raw("http---127-0-0-1-17171")), data(1)]);
+    let rewritten =
+        connection(&[settings(), request(1, &plain_authority("http---127-0-0-1-17171")), data(1)]);
 
     for capacity in 1..64 {
         let mut reader = AuthorityFix::new(std::io::Cursor::new(input.clone()));

@@ -45,7 +45,7 @@ pub struct Acceptor {
     port: &'static str,
     checks_addresses: bool,
     /// The common name of a client's certificate is its user.
-    names_users: bool,
+    common_name_is_user: bool,
     handshakes: Mutex<Handshakes>,
     warnings: Mutex<Warnings>,
 }
@@ -87,7 +87,7 @@ impl Acceptor {
             config: Reloadable::new(watched, Box::new(move || config(&settings, &pair)))?,
             port: if tls.prefix.is_empty() { CLIENT_PORT } else { "peer" },
             checks_addresses: tls.checks_addresses,
-            names_users: tls.common_name_is_user,
+            common_name_is_user: tls.common_name_is_user,
             handshakes: Mutex::default(),
             warnings: Mutex::default(),
         })
@@ -170,7 +170,7 @@ impl Acceptor {
             ));
         }
 
-        if let Some(certificate) = certificate.filter(|_| self.names_users) {
+        if let Some(certificate) = certificate.filter(|_| self.common_name_is_user) {
             info.identify(callers::common_name(certificate).unwrap_or_default());
         }
         Ok(Opened::Tls(Box::new(stream)))

@@ -28,19 +28,19 @@ pub enum Access<'a> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Need {
+enum AccessMode {
     Read,
     Write,
 }
 
 impl Access<'_> {
     /// Requires that the caller is authenticated.
-    pub fn any_user(self) -> AuthResult {
+    pub fn require_user(self) -> AuthResult {
         if self == Access::Anonymous { Err(AuthRefusal::UserEmpty) } else { Ok(()) }
     }
 
     /// Requires the role `root`.
-    pub fn root(self) -> AuthResult {
+    pub fn require_root(self) -> AuthResult {
         match self {
             Access::Full => Ok(()),
             Access::Anonymous => Err(AuthRefusal::UserEmpty),
@@ -49,31 +49,31 @@ impl Access<'_> {
     }
 
     /// Requires that the caller may read the whole interval.
-    pub fn read(self, interval: &Interval) -> AuthResult {
+    pub fn check_read(self, interval: &Interval) -> AuthResult {
         let (key, range_end) = interval.as_request();
-        self.keys(Need::Read, key, range_end)
+        self.check_keys(AccessMode::Read, key, range_end)
     }
 
-    pub fn range(self, request: &RangeRequest) -> AuthResult {
-        self.keys(Need::Read, &request.key, &request.range_end)
+    pub fn check_range(self, request: &RangeRequest) -> AuthResult {
+        self.check_keys(AccessMode::Read, &request.key, &request.range_end)
     }
 
     /// Checks a read-only or a writing transaction. Both branches count, whichever is taken, and
     /// nested transactions too.
-    pub fn txn(self, txn: &TxnRequest, leases: &Leases) -> AuthResult {
+    pub fn check_txn(self, txn: &TxnRequest, leases: &Leases) -> AuthResult {
         if self == Access::Full {
             return Ok(());
         }
 
         for compare in &txn.compare {
-            self.keys(Need::Read, &compare.key, &compare.range_end)?;
+            self.check_keys(AccessMode::Read, &compare.key, &compare.range_end)?;
         }
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {
-                Some(Request::RequestRange(range)) => self.range(range)?,
-                Some(Request::RequestPut(put)) => self.put(put, leases)?,
-                Some(Request::RequestDeleteRange(delete)) => self.delete_range(delete)?,
-                Some(Request::RequestTxn(nested)) => self.txn(nested, leases)?,
+                Some(Request::RequestRange(range)) => self.check_range(range)?,
+                Some(Request::RequestPut(put)) => self.check_put(put, leases)?,
+                Some(Request::RequestDeleteRange(delete)) => self.check_delete_range(delete)?,
+                Some(Request::RequestTxn(nested)) => self.check_txn(nested, leases)?,
                 None => {}
             }
         }
@@ -82,73 +82,73 @@ impl Access<'_> {
 
     /// Requires that the caller may renew or revoke the lease, or attach keys to it: it must be
     /// allowed to write all attached keys.
-    pub fn lease(self, lease: &Lease) -> AuthResult {
-        self.lease_keys(lease, Need::Write)
+    pub fn check_lease(self, lease: &Lease) -> AuthResult {
+        self.check_lease_keys(lease, AccessMode::Write)
     }
 
     /// Checks a request for a lease's remaining time. Only its keys need a permission.
-    pub fn time_to_live(self, id: LeaseId, with_keys: bool, leases: &Leases) -> AuthResult {
-        self.any_user()?;
+    pub fn check_time_to_live(self, id: LeaseId, with_keys: bool, leases: &Leases) -> AuthResult {
+        self.require_user()?;
         match leases.get(id).filter(|_| with_keys) {
-            Some(lease) => self.lease_keys(lease, Need::Read),
+            Some(lease) => self.check_lease_keys(lease, AccessMode::Read),
             None => Ok(()),
         }
     }
 
     /// Checks the renewal or revocation of a lease. An unknown lease needs no permission.
-    pub fn renew(self, id: LeaseId, leases: &Leases) -> AuthResult {
+    pub fn check_lease_id(self, id: LeaseId, leases: &Leases) -> AuthResult {
         if self == Access::Full {
             return Ok(());
         }
 
-        self.any_user()?;
-        leases.get(id).map_or(Ok(()), |lease| self.lease(lease))
+        self.require_user()?;
+        leases.get(id).map_or(Ok(()), |lease| self.check_lease(lease))
     }
 
     /// Checks a request to list all leases. The caller must be allowed to read their keys.
-    pub fn all_leases(self, leases: &Leases) -> AuthResult {
-        self.any_user()?;
+    pub fn check_lease_list(self, leases: &Leases) -> AuthResult {
+        self.require_user()?;
         if self == Access::Full {
             return Ok(());
         }
 
-        leases.iter().try_for_each(|(_, lease)| self.lease_keys(lease, Need::Read))
+        leases.iter().try_for_each(|(_, lease)| self.check_lease_keys(lease, AccessMode::Read))
     }
 
     /// Checks a command of the server's own services.
-    pub fn claims(self, claims: &Claims, leases: &Leases) -> AuthResult {
-        self.any_user()?;
+    pub fn check_claims(self, claims: &Claims, leases: &Leases) -> AuthResult {
+        self.require_user()?;
         if claims.root {
-            self.root()?;
+            self.require_root()?;
         }
 
         for claim in &claims.keys {
-            let mode = if claim.write { Need::Write } else { Need::Read };
-            self.keys(mode, &claim.key, &claim.range_end)?;
+            let mode = if claim.write { AccessMode::Write } else { AccessMode::Read };
+            self.check_keys(mode, &claim.key, &claim.range_end)?;
         }
 
         let mut claimed = claims.leases.iter().filter_map(|id| leases.get(LeaseId(*id)));
-        claimed.try_for_each(|lease| self.lease(lease))
+        claimed.try_for_each(|lease| self.check_lease(lease))
     }
 
     /// Checks a command with its guards.
-    pub fn command(self, command: &Command, leases: &Leases) -> AuthResult {
+    pub fn check_command(self, command: &Command, leases: &Leases) -> AuthResult {
         let Some(operation) = command.operation.as_ref().filter(|_| self != Access::Full) else {
             return Ok(());
         };
 
-        command.guards.iter().try_for_each(|guard| self.guard(guard))?;
+        command.guards.iter().try_for_each(|guard| self.check_guard(guard))?;
         // The server's own services are authorized by their claims, not by the keys they write.
         if let Some(claims) = &command.claims {
-            return self.claims(claims, leases);
+            return self.check_claims(claims, leases);
         }
 
         match operation {
-            Operation::Put(put) => self.put(put, leases),
-            Operation::DeleteRange(delete) => self.delete_range(delete),
-            Operation::Txn(txn) => self.txn(txn, leases),
-            Operation::LeaseGrant(_) => self.any_user(),
-            Operation::LeaseRevoke(revoke) => self.renew(LeaseId(revoke.id), leases),
+            Operation::Put(put) => self.check_put(put, leases),
+            Operation::DeleteRange(delete) => self.check_delete_range(delete),
+            Operation::Txn(txn) => self.check_txn(txn, leases),
+            Operation::LeaseGrant(_) => self.require_user(),
+            Operation::LeaseRevoke(revoke) => self.check_lease_id(LeaseId(revoke.id), leases),
             Operation::Compact(_)
             | Operation::CompactInternal(_)
             | Operation::LeaseExpire(_)
@@ -157,40 +157,44 @@ impl Access<'_> {
             | Operation::MemberPublish(_)
             | Operation::RevisionRaise(_)
             | Operation::LevelRaise(_)
-            | Operation::AuthChange(_) => self.root(),
+            | Operation::AuthChange(_) => self.require_root(),
         }
     }
 
-    fn put(self, put: &PutRequest, leases: &Leases) -> AuthResult {
-        self.keys(Need::Write, &put.key, &[])?;
+    fn check_put(self, put: &PutRequest, leases: &Leases) -> AuthResult {
+        self.check_keys(AccessMode::Write, &put.key, &[])?;
         if put.prev_kv {
-            self.keys(Need::Read, &put.key, &[])?;
+            self.check_keys(AccessMode::Read, &put.key, &[])?;
         }
 
         // An unknown lease is rejected later, with its own error.
         match leases.get(LeaseId(put.lease)) {
-            Some(lease) => self.lease(lease),
+            Some(lease) => self.check_lease(lease),
             None => Ok(()),
         }
     }
 
-    fn delete_range(self, delete: &DeleteRangeRequest) -> AuthResult {
-        self.keys(Need::Write, &delete.key, &delete.range_end)?;
-        if delete.prev_kv { self.keys(Need::Read, &delete.key, &delete.range_end) } else { Ok(()) }
+    fn check_delete_range(self, delete: &DeleteRangeRequest) -> AuthResult {
+        self.check_keys(AccessMode::Write, &delete.key, &delete.range_end)?;
+        if delete.prev_kv {
+            self.check_keys(AccessMode::Read, &delete.key, &delete.range_end)
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks the caller's permission for a guard. Write access to a lock also allows guarding on
     /// it.
-    fn guard(self, guard: &Compare) -> AuthResult {
-        let may_write =
-            is_internal(&guard.key) && self.keys(Need::Write, &guard.key, &guard.range_end).is_ok();
-        if may_write { Ok(()) } else { self.keys(Need::Read, &guard.key, &guard.range_end) }
+    fn check_guard(self, guard: &Compare) -> AuthResult {
+        let may_write = is_internal(&guard.key)
+            && self.check_keys(AccessMode::Write, &guard.key, &guard.range_end).is_ok();
+        if may_write { Ok(()) } else { self.check_keys(AccessMode::Read, &guard.key, &guard.range_end) }
     }
 
     /// Checks a lease by its keys. Only the lease's owner may change one that has keys of the
     /// server's own services.
-    fn lease_keys(self, lease: &Lease, mode: Need) -> AuthResult {
-        let Access::Limited(name, _) = self else { return self.any_user() };
+    fn check_lease_keys(self, lease: &Lease, mode: AccessMode) -> AuthResult {
+        let Access::Limited(name, _) = self else { return self.require_user() };
         let is_owner = match &lease.owner {
             LeaseOwner::User(owner) => **owner == *name,
             // The lease was granted while authentication was off. Its holder is a user by now, and
@@ -203,25 +207,31 @@ impl Access<'_> {
         // internal.
         let internal_keys = internal::interval();
         let (internal_start, internal_end) = internal_keys.as_request();
-        self.client_keys(mode, lease, &[], Excluded(internal_start))?;
-        self.client_keys(mode, lease, internal_end, Unbounded)?;
+        self.check_client_keys(mode, lease, &[], Excluded(internal_start))?;
+        self.check_client_keys(mode, lease, internal_end, Unbounded)?;
 
         // The owner may read all internal keys of its lease. It may write the session's records,
         // but needs a permission for the keys of locks, elections and services.
         for key in lease.keys.range::<[u8], _>(internal_keys.bounds()) {
             match mode {
-                Need::Read if is_owner => {}
-                Need::Write if !is_owner => return Err(AuthRefusal::PermissionDenied),
-                Need::Write if is_session_record(key) => {}
-                Need::Read | Need::Write => self.keys(mode, key, &[])?,
+                AccessMode::Read if is_owner => {}
+                AccessMode::Write if !is_owner => return Err(AuthRefusal::PermissionDenied),
+                AccessMode::Write if is_session_record(key) => {}
+                AccessMode::Read | AccessMode::Write => self.check_keys(mode, key, &[])?,
             }
         }
         Ok(())
     }
 
     /// Checks the keys of a lease within the bounds, with one lookup per permission that they need.
-    fn client_keys(self, mode: Need, lease: &Lease, start: &[u8], end: Bound<&[u8]>) -> AuthResult {
-        let Access::Limited(_, rights) = self else { return self.any_user() };
+    fn check_client_keys(
+        self,
+        mode: AccessMode,
+        lease: &Lease,
+        start: &[u8],
+        end: Bound<&[u8]>,
+    ) -> AuthResult {
+        let Access::Limited(_, rights) = self else { return self.require_user() };
         let first_from = |start: &[u8]| {
             let key = lease.keys.range::<[u8], _>((Included(start), Unbounded)).next();
             key.filter(|key| match end {
@@ -232,19 +242,19 @@ impl Access<'_> {
 
         let mut next = first_from(start);
         while let Some(key) = next {
-            self.keys(mode, key, &[])?;
+            self.check_keys(mode, key, &[])?;
             // Skip the other keys that the same permission covers.
-            next = rights.end_of_permission(key, mode == Need::Write).and_then(first_from);
+            next = rights.end_of_permission(key, mode == AccessMode::Write).and_then(first_from);
         }
         Ok(())
     }
 
-    fn keys(self, mode: Need, key: &[u8], range_end: &[u8]) -> AuthResult {
+    fn check_keys(self, mode: AccessMode, key: &[u8], range_end: &[u8]) -> AuthResult {
         let allowed = match (self, mode) {
             (Access::Full, _) => true,
             (Access::Anonymous, _) => return Err(AuthRefusal::UserEmpty),
-            (Access::Limited(_, rights), Need::Read) => rights.may_read(key, range_end),
-            (Access::Limited(_, rights), Need::Write) => rights.may_write(key, range_end),
+            (Access::Limited(_, rights), AccessMode::Read) => rights.may_read(key, range_end),
+            (Access::Limited(_, rights), AccessMode::Write) => rights.may_write(key, range_end),
         };
         if allowed { Ok(()) } else { Err(AuthRefusal::PermissionDenied) }
     }

@@ -40,7 +40,7 @@ impl Auth {
         };
 
         self.revision += 1;
-        writes.push(self.stored());
+        writes.push(self.settings_write());
         Ok(writes)
     }
 
@@ -54,12 +54,12 @@ impl Auth {
                 return Err(AuthRefusal::RootRoleMissing);
             }
             self.enabled = true;
-            writes.push(self.stored());
+            writes.push(self.settings_write());
         }
 
         if self.signing_key().is_none() && !enable.signing_key.is_empty() {
             self.signing_key = Secret(enable.signing_key.clone());
-            writes.push(self.stored_signing_key());
+            writes.push(self.signing_key_write());
         }
         Ok(writes)
     }
@@ -82,7 +82,7 @@ impl Auth {
             ..User::default()
         };
         self.users.insert(add.name.clone(), user);
-        Ok(vec![self.stored_user(&add.name)])
+        Ok(vec![self.user_write(&add.name)])
     }
 
     fn delete_user(&mut self, name: &str) -> ChangeResult {
@@ -90,7 +90,7 @@ impl Auth {
             return Err(AuthRefusal::InvalidManagement);
         }
         self.users.remove(name).ok_or(AuthRefusal::UserNotFound)?;
-        Ok(vec![self.stored_user(name)])
+        Ok(vec![self.user_write(name)])
     }
 
     /// Changes a password. A user without one still has none afterwards, except after a recovery.
@@ -103,7 +103,7 @@ impl Auth {
             user.password_hash = Secret(change.password_hash.clone());
         }
         user.credential = credential;
-        Ok(vec![self.stored_user(&change.name)])
+        Ok(vec![self.user_write(&change.name)])
     }
 
     /// Grants a role to a user. Returns `None` if the user already has it.
@@ -116,8 +116,8 @@ impl Auth {
             return Ok(None);
         }
 
-        self.refresh(&grant.user);
-        Ok(Some(vec![self.stored_user(&grant.user)]))
+        self.recompute_rights(&grant.user);
+        Ok(Some(vec![self.user_write(&grant.user)]))
     }
 
     fn revoke_role(&mut self, revoke: &AuthUserRevokeRoleRequest) -> ChangeResult {
@@ -130,8 +130,8 @@ impl Auth {
             return Err(AuthRefusal::RoleNotGranted);
         }
 
-        self.refresh(&revoke.name);
-        Ok(vec![self.stored_user(&revoke.name)])
+        self.recompute_rights(&revoke.name);
+        Ok(vec![self.user_write(&revoke.name)])
     }
 
     fn add_role(&mut self, name: &str) -> ChangeResult {
@@ -143,7 +143,7 @@ impl Auth {
         }
 
         self.roles.insert(name.to_owned(), Role::default());
-        Ok(vec![self.stored_role(name)])
+        Ok(vec![self.role_write(name)])
     }
 
     /// Deletes a role and revokes it from all users.
@@ -153,13 +153,13 @@ impl Auth {
         }
         self.roles.remove(name).ok_or(AuthRefusal::RoleNotFound)?;
 
-        let mut writes = vec![self.stored_role(name)];
-        for user in self.users_with(name) {
+        let mut writes = vec![self.role_write(name)];
+        for user in self.users_with_role(name) {
             if let Some(user) = self.users.get_mut(&user) {
                 user.roles.remove(name);
             }
-            self.refresh(&user);
-            writes.push(self.stored_user(&user));
+            self.recompute_rights(&user);
+            writes.push(self.user_write(&user));
         }
         Ok(writes)
     }
@@ -189,13 +189,13 @@ impl Auth {
 
     /// Recomputes the rights of the role's users, and returns the write for the role.
     fn role_changed(&mut self, name: &str) -> Vec<Write> {
-        for user in self.users_with(name) {
-            self.refresh(&user);
+        for user in self.users_with_role(name) {
+            self.recompute_rights(&user);
         }
-        vec![self.stored_role(name)]
+        vec![self.role_write(name)]
     }
 
-    fn users_with(&self, role: &str) -> Vec<String> {
+    fn users_with_role(&self, role: &str) -> Vec<String> {
         let users = self.users.iter().filter(|(_, user)| user.roles.contains(role));
         users.map(|(name, _)| name.clone()).collect()
     }

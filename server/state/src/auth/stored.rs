@@ -11,11 +11,11 @@ use crate::stored;
 impl Auth {
     /// Returns users, roles and settings as bytes, which are equal if and only if the states are.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let users = self.users.keys().map(|name| self.stored_user(name));
-        let roles = self.roles.keys().map(|name| self.stored_role(name));
+        let users = self.users.keys().map(|name| self.user_write(name));
+        let roles = self.roles.keys().map(|name| self.role_write(name));
 
         let mut bytes = Vec::new();
-        for write in [self.stored(), self.stored_signing_key()].into_iter().chain(users).chain(roles) {
+        for write in [self.settings_write(), self.signing_key_write()].into_iter().chain(users).chain(roles) {
             let Write::Meta { value: Some(value), .. } = write else { continue };
             bytes.extend((value.len() as u64).to_be_bytes());
             bytes.extend(value);
@@ -24,17 +24,17 @@ impl Auth {
     }
 
     /// Returns the write for the authentication settings.
-    pub(super) fn stored(&self) -> Write {
+    pub(super) fn settings_write(&self) -> Write {
         let Auth { enabled, revision, disabled_at, .. } = *self;
-        write(Bytes::from_static(stored::AUTH), Some(StoredAuth { enabled, revision, disabled_at }))
+        meta_write(Bytes::from_static(stored::AUTH), Some(StoredAuth { enabled, revision, disabled_at }))
     }
 
-    pub(super) fn stored_signing_key(&self) -> Write {
+    pub(super) fn signing_key_write(&self) -> Write {
         Write::Meta { key: Bytes::from_static(stored::SIGNING_KEY), value: Some(self.signing_key.0.clone()) }
     }
 
     /// Returns the write for a user, which deletes its record if the user does not exist.
-    pub(super) fn stored_user(&self, name: &str) -> Write {
+    pub(super) fn user_write(&self, name: &str) -> Write {
         let record = self.users.get(name).map(|user| StoredUser {
             name: name.to_owned(),
             password_hash: user.password_hash.0.clone(),
@@ -42,16 +42,16 @@ impl Auth {
             roles: user.roles.iter().cloned().collect(),
             credential: user.credential,
         });
-        write(stored::user_key(name), record)
+        meta_write(stored::user_key(name), record)
     }
 
     /// Returns the write for a role, which deletes its record if the role does not exist.
-    pub(super) fn stored_role(&self, name: &str) -> Write {
+    pub(super) fn role_write(&self, name: &str) -> Write {
         let record = self
             .roles
             .get(name)
             .map(|role| StoredRole { name: name.to_owned(), permissions: role.permissions().collect() });
-        write(stored::role_key(name), record)
+        meta_write(stored::role_key(name), record)
     }
 
     pub(crate) fn restore(&mut self, stored: StoredAuth) {
@@ -87,11 +87,11 @@ impl Auth {
     /// Computes the rights of all users once everything is restored.
     pub(crate) fn finish_restore(&mut self) {
         for name in self.users.keys().cloned().collect::<Vec<_>>() {
-            self.refresh(&name);
+            self.recompute_rights(&name);
         }
     }
 }
 
-fn write(key: Bytes, record: Option<impl Message>) -> Write {
+fn meta_write(key: Bytes, record: Option<impl Message>) -> Write {
     Write::Meta { key, value: record.map(|record| record.encode_to_vec().into()) }
 }

@@ -26,14 +26,14 @@ fn author(user: &str, auth_revision: u64) -> Author {
     Author { user: user.to_owned(), auth_revision }
 }
 
-fn as_author(solo: &mut Solo, author: Option<Author>, operation: Operation) -> Outcome {
+fn apply_as(solo: &mut Solo, author: Option<Author>, operation: Operation) -> Outcome {
     solo.apply(&Command { author, operation: Some(operation), ..Command::default() }).result.map(drop)
 }
 
 /// Runs an operation as a user who authenticated at the newest revision.
 fn run(solo: &mut Solo, user: &str, operation: Operation) -> Outcome {
     let revision = solo.machine().auth().revision();
-    as_author(solo, Some(author(user, revision)), operation)
+    apply_as(solo, Some(author(user, revision)), operation)
 }
 
 fn change(solo: &mut Solo, user: &str, change: Change) -> Outcome {
@@ -77,7 +77,7 @@ fn grant_permission(role: &str, perm: Permission) -> Change {
 fn server_with_auth() -> Solo {
     let mut solo = Solo::default();
     let raise = LevelRaise { level: level::LATEST, members: Vec::new() };
-    as_author(&mut solo, None, Operation::LevelRaise(raise)).unwrap();
+    apply_as(&mut solo, None, Operation::LevelRaise(raise)).unwrap();
 
     for setup in [
         add_user("root"),
@@ -103,7 +103,7 @@ fn command_requires_user_with_permission() {
     assert_eq!(run(&mut solo, "app", put("other")), denied(AuthRefusal::PermissionDenied));
     assert_eq!(run(&mut solo, "app", put("shared")), denied(AuthRefusal::PermissionDenied));
     assert_eq!(run(&mut solo, "root", put("other")), Ok(()));
-    assert_eq!(as_author(&mut solo, None, put("other")), Ok(()), "internal commands are allowed");
+    assert_eq!(apply_as(&mut solo, None, put("other")), Ok(()), "internal commands are allowed");
 
     let compact = Operation::Compact(CompactionRequest { revision: 2, physical: false });
     assert_eq!(run(&mut solo, "app", compact), denied(AuthRefusal::PermissionDenied));
@@ -115,7 +115,7 @@ fn command_requires_user_with_permission() {
 fn token_is_invalidated_only_by_change_of_its_user() {
     let mut solo = server_with_auth();
     let issued = solo.machine().auth().revision();
-    let put_with_old_token = |solo: &mut Solo| as_author(solo, Some(author("app", issued)), put("/app/a"));
+    let put_with_old_token = |solo: &mut Solo| apply_as(solo, Some(author("app", issued)), put("/app/a"));
 
     change(&mut solo, "root", add_user("other")).unwrap();
     change(&mut solo, "root", grant_role("other", "app")).unwrap();
@@ -132,13 +132,13 @@ fn token_is_invalidated_only_by_change_of_its_user() {
 
     change(&mut solo, "root", add_user("app")).unwrap();
     change(&mut solo, "root", grant_role("app", "app")).unwrap();
-    let stale = as_author(&mut solo, Some(author("app", issued)), put("/app/a"));
+    let stale = apply_as(&mut solo, Some(author("app", issued)), put("/app/a"));
     assert_eq!(stale, denied(AuthRefusal::InvalidToken), "another user of the same name");
 
     let certificate = Some(author("app", BY_CERTIFICATE));
-    assert_eq!(as_author(&mut solo, certificate, put("/app/a")), Ok(()));
+    assert_eq!(apply_as(&mut solo, certificate, put("/app/a")), Ok(()));
     let unknown_user = Some(author("stranger", BY_CERTIFICATE));
-    assert_eq!(as_author(&mut solo, unknown_user, put("/app/a")), denied(AuthRefusal::PermissionDenied));
+    assert_eq!(apply_as(&mut solo, unknown_user, put("/app/a")), denied(AuthRefusal::PermissionDenied));
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn disabling_authentication_invalidates_tokens() {
     assert_eq!(run(&mut solo, "", put("other")), Ok(()));
 
     change(&mut solo, "", Change::Enable(AuthEnable::default())).unwrap();
-    let stale = as_author(&mut solo, Some(author("root", issued)), put("other"));
+    let stale = apply_as(&mut solo, Some(author("root", issued)), put("other"));
     assert_eq!(stale, denied(AuthRefusal::InvalidToken));
 }
 
@@ -186,8 +186,8 @@ fn lease_change_requires_write_access_to_its_keys() {
     for (id, granted_by) in
         [(2, Some(author("app", u64::MAX))), (3, Some(author("root", u64::MAX))), (4, None)]
     {
-        as_author(&mut solo, granted_by, grant(id)).unwrap();
-        as_author(&mut solo, None, attach(&format!("/_tenure/session/{id}"), id)).unwrap();
+        apply_as(&mut solo, granted_by, grant(id)).unwrap();
+        apply_as(&mut solo, None, attach(&format!("/_tenure/session/{id}"), id)).unwrap();
     }
     assert_eq!(run(&mut solo, "app", revoke(3)), denied(AuthRefusal::PermissionDenied));
     assert_eq!(run(&mut solo, "app", revoke(4)), denied(AuthRefusal::PermissionDenied));
@@ -195,7 +195,7 @@ fn lease_change_requires_write_access_to_its_keys() {
 
     // A user who may no longer use a lock cannot keep it by renewing the session.
     run(&mut solo, "app", grant(5)).unwrap();
-    as_author(&mut solo, None, attach("/_tenure/lock/a/state", 5)).unwrap();
+    apply_as(&mut solo, None, attach("/_tenure/lock/a/state", 5)).unwrap();
     assert_eq!(run(&mut solo, "app", revoke(5)), denied(AuthRefusal::PermissionDenied));
     change(
         &mut solo,
@@ -295,16 +295,16 @@ fn secrets_are_not_printed() {
 }
 
 /// Keys of one or two letters, few enough to check an interval key by key.
-fn key() -> impl Strategy<Value = String> {
+fn any_key() -> impl Strategy<Value = String> {
     "[a-c]{1,2}"
 }
 
-fn range_end() -> impl Strategy<Value = String> {
-    prop_oneof![Just(String::new()), Just("\0".to_owned()), key()]
+fn any_range_end() -> impl Strategy<Value = String> {
+    prop_oneof![Just(String::new()), Just("\0".to_owned()), any_key()]
 }
 
 fn any_permissions() -> impl Strategy<Value = Vec<Permission>> {
-    let any_permission = (0..3_i32, key(), range_end());
+    let any_permission = (0..3_i32, any_key(), any_range_end());
     let any_permission =
         any_permission.prop_map(|(kind, key, end)| permission(Type::try_from(kind).unwrap(), &key, &end));
     prop::collection::vec(any_permission, 0..6)
@@ -326,14 +326,14 @@ fn in_range(key: &str, start: &str, end: &str) -> bool {
     }
 }
 
-fn operation(depth: u32) -> BoxedStrategy<RequestOp> {
-    let get = (key(), range_end()).prop_map(|(key, end)| {
+fn any_operation(depth: u32) -> BoxedStrategy<RequestOp> {
+    let get = (any_key(), any_range_end()).prop_map(|(key, end)| {
         Request::RequestRange(RangeRequest { key: key.into(), range_end: end.into(), ..Default::default() })
     });
-    let set = (key(), any::<bool>()).prop_map(|(key, prev_kv)| {
+    let set = (any_key(), any::<bool>()).prop_map(|(key, prev_kv)| {
         Request::RequestPut(PutRequest { key: key.into(), prev_kv, ..Default::default() })
     });
-    let remove = (key(), range_end(), any::<bool>()).prop_map(|(key, end, prev_kv)| {
+    let remove = (any_key(), any_range_end(), any::<bool>()).prop_map(|(key, end, prev_kv)| {
         Request::RequestDeleteRange(DeleteRangeRequest { key: key.into(), range_end: end.into(), prev_kv })
     });
     let simple = prop_oneof![get, set, remove].prop_map(|request| RequestOp { request: Some(request) });
@@ -341,8 +341,8 @@ fn operation(depth: u32) -> BoxedStrategy<RequestOp> {
         return simple.boxed();
     }
 
-    let ops = || prop::collection::vec(operation(depth - 1), 0..3);
-    let nested = (prop::option::of(key()), ops(), ops()).prop_map(|(compared, success, failure)| {
+    let ops = || prop::collection::vec(any_operation(depth - 1), 0..3);
+    let nested = (prop::option::of(any_key()), ops(), ops()).prop_map(|(compared, success, failure)| {
         let compare = compared.into_iter().map(|key| Compare { key: key.into(), ..Default::default() });
         let txn = TxnRequest { compare: compare.collect(), success, failure };
         RequestOp { request: Some(Request::RequestTxn(txn)) }
@@ -364,7 +364,7 @@ fn flatten(op: &RequestOp, compared: &mut Vec<Bytes>) -> Vec<RequestOp> {
 proptest! {
     #[test]
     fn rights_cover_an_interval_if_they_cover_each_key(
-        permissions in any_permissions(), key in key(), end in range_end()
+        permissions in any_permissions(), key in any_key(), end in any_range_end()
     ) {
         let rights = Rights::of(permissions.clone().into_iter());
         let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
@@ -388,12 +388,12 @@ proptest! {
     }
 
     #[test]
-    fn txn_is_allowed_if_every_operation_is(permissions in any_permissions(), op in operation(3)) {
+    fn txn_is_allowed_if_every_operation_is(permissions in any_permissions(), op in any_operation(3)) {
         let rights = Rights::of(permissions.into_iter());
         let access = Access::Limited("app", &rights);
         let leases = crate::lease::Leases::default();
         let authorize = |op: RequestOp| {
-            access.txn(&TxnRequest { success: vec![op], ..TxnRequest::default() }, &leases)
+            access.check_txn(&TxnRequest { success: vec![op], ..TxnRequest::default() }, &leases)
         };
 
         let mut compared = Vec::new();

@@ -142,7 +142,7 @@ impl Actions {
             let interval = Interval::new(&delete.key, &delete.range_end);
             let after = deletion.after.take();
             let remaining = machine.index().range_after(&interval, after.as_ref()).map(|(key, _)| key);
-            deletion.take(remaining, *effort)
+            deletion.next_batch(remaining, *effort)
         };
         for key in &keys {
             deletion.deleted += i64::from(self.draft.delete(key, machine, effort));
@@ -172,7 +172,7 @@ impl Actions {
         });
 
         let start = deletion.after.take().map_or(Unbounded, Excluded);
-        for key in deletion.take(lease.keys.range::<Key, _>((start, Unbounded)), *effort) {
+        for key in deletion.next_batch(lease.keys.range::<Key, _>((start, Unbounded)), *effort) {
             self.draft.delete(&key, machine, effort);
         }
 
@@ -184,7 +184,7 @@ impl Actions {
 impl Deletion {
     /// Returns as many keys as the effort can delete, and notes where to continue if there are
     /// more.
-    fn take<'a>(&mut self, keys: impl Iterator<Item = &'a Key>, mut effort: Effort) -> Vec<Key> {
+    fn next_batch<'a>(&mut self, keys: impl Iterator<Item = &'a Key>, mut effort: Effort) -> Vec<Key> {
         let mut taken: Vec<Key> = Vec::new();
         for key in keys {
             if effort.is_spent() {

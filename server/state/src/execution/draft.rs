@@ -51,10 +51,10 @@ impl Machine {
     /// they had many keys.
     pub fn commit(&mut self, commit: Commit) -> Vec<Lease> {
         if let Some(revision) = commit.revision {
-            self.advance(revision);
+            self.set_revision(revision);
         }
         for (key, from, to) in commit.moves {
-            self.leases.attach(&key, from, to);
+            self.leases.move_key(&key, from, to);
         }
 
         commit.removed_leases.into_iter().filter_map(|id| self.leases.remove(id)).collect()
@@ -113,7 +113,7 @@ impl Draft {
             lease: if put.ignore_lease { live.map_or(0, |newest| newest.lease) } else { put.lease },
         };
 
-        self.change(&kv, before.as_ref(), machine, effort);
+        self.record_change(&kv, before.as_ref(), machine, effort);
         Ok(PutResponse { header: self.header(), prev_kv: prev_kv.filter(|_| put.prev_kv) })
     }
 
@@ -125,7 +125,7 @@ impl Draft {
         };
 
         let kv = KeyValue { key: Bytes::copy_from_slice(key), ..Default::default() };
-        self.change(&kv, Some(&before), machine, effort);
+        self.record_change(&kv, Some(&before), machine, effort);
         true
     }
 
@@ -150,9 +150,15 @@ impl Draft {
     }
 
     /// Records one change in the index and as an event. Version 0 deletes the key.
-    fn change(&mut self, kv: &KeyValue, before: Option<&Newest>, machine: &mut Machine, effort: &mut Effort) {
+    fn record_change(
+        &mut self,
+        kv: &KeyValue,
+        before: Option<&Newest>,
+        machine: &mut Machine,
+        effort: &mut Effort,
+    ) {
         let record_id = RecordId { tombstone: kv.version == 0, ..self.next_record_id() };
-        let record = changed_by::record(kv, &self.user);
+        let record = changed_by::encode_record(kv, &self.user);
         effort.spend(effort::CHANGE + effort::of_bytes(record.len()));
 
         let previous = match before {
@@ -198,7 +204,7 @@ impl Draft {
         if moves.len() == MOVES_AT_COMMIT_MAX
             && let Some((key, from, to)) = moves.pop_front()
         {
-            machine.leases.attach(&key, from, to);
+            machine.leases.move_key(&key, from, to);
         }
         moves.push_back((key.clone(), from, to));
     }

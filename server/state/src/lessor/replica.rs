@@ -42,7 +42,7 @@ impl LeaseReplica {
         };
 
         self.leases = leases.into_iter().map(to_record).collect();
-        self.reset();
+        self.mark_incomplete();
     }
 
     /// Resets every deadline to the full TTL after a change of voters, because too few of the new
@@ -51,11 +51,11 @@ impl LeaseReplica {
         for record in self.leases.values_mut() {
             record.deadline = now.plus(to_ms(record.ttl_s));
         }
-        self.reset();
+        self.mark_incomplete();
     }
 
     /// Marks the records as incomplete, and invalidates any sync that is in flight.
-    fn reset(&mut self) {
+    fn mark_incomplete(&mut self) {
         self.status = RecordStatus { resets: self.status.resets + 1, complete: false };
     }
 

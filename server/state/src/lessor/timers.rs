@@ -102,7 +102,7 @@ impl LeaseTimers {
 
     /// Requeues renewed leases at their new deadlines until the front of the queue is a real
     /// deadline. Stops after [`VISITS_MAX`] entries, which leaves an earlier time at the front.
-    pub(super) fn settle_deadlines(&mut self) {
+    pub(super) fn requeue_stale_deadlines(&mut self) {
         for _ in 0..VISITS_MAX {
             let Some((due, id)) = self.deadlines.first() else { return };
             let lease = self.leases.get_mut(&id).expect("a queued lease has a timer");
@@ -120,7 +120,7 @@ impl LeaseTimers {
 
     /// Requeues postponed checkpoints and drops obsolete ones until the front of the queue is
     /// current. Stops after [`VISITS_MAX`] entries.
-    pub(super) fn settle_checkpoints(&mut self) {
+    pub(super) fn requeue_stale_checkpoints(&mut self) {
         for _ in 0..VISITS_MAX {
             let Some((due, id)) = self.checkpoints.first() else { return };
             let lease = self.leases.get_mut(&id).expect("a queued lease has a timer");

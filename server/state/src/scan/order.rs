@@ -30,7 +30,7 @@ impl Order {
 
         // As in etcd, a sort target without an order sorts only after the limit was applied.
         let has_filters =
-            filters_creation(request) || request.min_mod_revision != 0 || request.max_mod_revision != 0;
+            has_create_filter(request) || request.min_mod_revision != 0 || request.max_mod_revision != 0;
         let limits_first = request.sort_order() == SortOrder::None && !has_filters;
 
         Order {
@@ -104,7 +104,7 @@ impl Ranking {
 
 /// Returns whether a record passes the revision filters, in which 0 means no bound. Returns `None`
 /// if that depends on an unknown `create_revision`.
-pub(super) fn passes(
+pub(super) fn passes_filters(
     request: &RangeRequest,
     mod_revision: i64,
     create_revision: Option<i64>,
@@ -114,12 +114,12 @@ pub(super) fn passes(
         return Some(false);
     }
 
-    if !filters_creation(request) {
+    if !has_create_filter(request) {
         return Some(true);
     }
     Some(within(create_revision?, request.min_create_revision, request.max_create_revision))
 }
 
-fn filters_creation(request: &RangeRequest) -> bool {
+fn has_create_filter(request: &RangeRequest) -> bool {
     request.min_create_revision != 0 || request.max_create_revision != 0
 }

@@ -107,7 +107,7 @@ impl Streams {
         let mut responses = self.responses.get_mut(&id).map(std::mem::take).unwrap_or_default();
         loop {
             match self.watchers.pull(id) {
-                Pull::Events(delivery) => responses.push(events(&delivery, machine, memory)),
+                Pull::Events(delivery) => responses.push(events_response(&delivery, machine, memory)),
                 Pull::Canceled { watch_id, compact_revision } => responses.push(WatchResponse {
                     canceled: true,
                     compact_revision: compact_revision.0,
@@ -143,7 +143,7 @@ impl Streams {
             }
         }
 
-        self.watchers.history(request, request.upto, &changes);
+        self.watchers.receive_history(request, request.upto, &changes);
     }
 }
 
@@ -155,11 +155,11 @@ fn past_event(record_id: RecordId, record: &bytes::Bytes, machine: &Machine) -> 
     Event { record_id, key: (&kv.key[..]).into(), record: record.clone(), previous }
 }
 
-fn events(delivery: &Delivery, machine: &Machine, memory: &Memory) -> WatchResponse {
+fn events_response(delivery: &Delivery, machine: &Machine, memory: &Memory) -> WatchResponse {
     let to_proto = |event: &Event| mvccpb::Event {
         r#type: if event.record_id.tombstone { EventType::Delete } else { EventType::Put } as i32,
         kv: Some(event.key_value()),
-        prev_kv: if delivery.prev_kv { previous(event, machine, memory) } else { None },
+        prev_kv: if delivery.prev_kv { previous_value(event, machine, memory) } else { None },
     };
 
     WatchResponse {
@@ -170,7 +170,7 @@ fn events(delivery: &Delivery, machine: &Machine, memory: &Memory) -> WatchRespo
 }
 
 /// Returns what the event replaced; `None` if there was nothing, or if it was compacted.
-fn previous(event: &Event, machine: &Machine, memory: &Memory) -> Option<KeyValue> {
+fn previous_value(event: &Event, machine: &Machine, memory: &Memory) -> Option<KeyValue> {
     if event.record_id.revision() <= machine.compacted() {
         return None;
     }

@@ -26,7 +26,7 @@ pub enum Pull {
         watch_id: WatchId,
         header_revision: Revision,
     },
-    /// Read the store and call [`Watchers::history`] or [`Watchers::history_compacted`]. The
+    /// Read the store and call [`Watchers::receive_history`] or [`Watchers::history_compacted`]. The
     /// stream's other watchers can be pulled meanwhile.
     NeedHistory(HistoryRequest),
     /// There is more to examine. Let others run, then pull again.
@@ -68,7 +68,7 @@ impl Watchers {
                     return Pull::Idle;
                 }
                 Some(Turn::Progress) => self.progress_turn(id),
-                Some(Turn::Watcher(slot)) => self.turn(slot, &mut budget),
+                Some(Turn::Watcher(slot)) => self.watcher_turn(slot, &mut budget),
             };
             match item {
                 Some(item) => return item,
@@ -81,15 +81,20 @@ impl Watchers {
     /// Passes in the requested history: every change in the interval from `from` to `upto`, in
     /// order. Other changes and events may be included. `upto` may be smaller than requested; read
     /// about one batch at a time. A result for a watcher that no longer waits is ignored.
-    pub fn history(&mut self, request: &HistoryRequest, upto: Revision, changes: &[Arc<Change>]) {
+    pub fn receive_history(&mut self, request: &HistoryRequest, upto: Revision, changes: &[Arc<Change>]) {
         let changes: Vec<_> = changes.iter().cloned().map(IndexedChange::new).collect();
-        self.indexed_history(request, upto, &changes);
+        self.receive_indexed_history(request, upto, &changes);
     }
 
-    /// Passes in history like [`Watchers::history`], but already indexed, so that the time does not
+    /// Passes in history like [`Watchers::receive_history`], but already indexed, so that the time does not
     /// grow with the size of a change.
-    pub fn indexed_history(&mut self, request: &HistoryRequest, upto: Revision, changes: &[IndexedChange]) {
-        let Some(slot) = self.take_reader(request) else { return };
+    pub fn receive_indexed_history(
+        &mut self,
+        request: &HistoryRequest,
+        upto: Revision,
+        changes: &[IndexedChange],
+    ) {
+        let Some(slot) = self.finish_history_read(request) else { return };
         let watcher = self.watchers.get_mut(slot).expect("the watcher was just found");
         watcher.cursor = watcher.cursor.max(upto.next());
 
@@ -111,7 +116,7 @@ impl Watchers {
     /// Reports that the requested history was compacted at `compacted`. This says nothing about
     /// other intervals, because the server's own keys are compacted separately.
     pub fn history_compacted(&mut self, request: &HistoryRequest, compacted: Revision) {
-        let Some(slot) = self.take_reader(request) else { return };
+        let Some(slot) = self.finish_history_read(request) else { return };
         let watcher = self.watchers.get_mut(slot).expect("the watcher was just found");
         watcher.state = State::Compacted;
         // The cancellation reports the cursor as the compaction revision.
@@ -120,7 +125,7 @@ impl Watchers {
 
     /// Returns the watcher that waits for this result, if it still does. It is behind again and
     /// gets a turn.
-    fn take_reader(&mut self, request: &HistoryRequest) -> Option<u32> {
+    fn finish_history_read(&mut self, request: &HistoryRequest) -> Option<u32> {
         let stream =
             self.streams.get_mut(request.stream.slot).filter(|stream| stream.id == request.stream)?;
         let slot = *stream.watchers.get(&request.watch_id)?;
@@ -136,7 +141,7 @@ impl Watchers {
     }
 
     /// Serves one watcher according to its state. Returns `None` if it has nothing to send.
-    fn turn(&mut self, slot: u32, budget: &mut usize) -> Option<Pull> {
+    fn watcher_turn(&mut self, slot: u32, budget: &mut usize) -> Option<Pull> {
         let ring_first = self.ring.first();
         let watcher = self.watchers.get_mut(slot).expect("a queued watcher exists");
         watcher.queued = false;
@@ -149,7 +154,7 @@ impl Watchers {
             State::Synced => self.next_pending(slot),
             State::Behind if watcher.cursor < ring_first => Some(self.request_history(slot)),
             State::Behind => self.scan_ring(slot, budget),
-            State::Compacted => Some(self.end(slot)),
+            State::Compacted => Some(self.cancel_compacted(slot)),
             State::Reading | State::Ended => None,
         }
     }
@@ -206,7 +211,7 @@ impl Watchers {
     fn request_history(&mut self, slot: u32) -> Pull {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         if watcher.cursor < self.compacted {
-            return self.end(slot);
+            return self.cancel_compacted(slot);
         }
 
         self.history_requests += 1;
@@ -226,7 +231,7 @@ impl Watchers {
     }
 
     /// Cancels a watcher whose events were compacted. It keeps its id until its client cancels it.
-    fn end(&mut self, slot: u32) -> Pull {
+    fn cancel_compacted(&mut self, slot: u32) -> Pull {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         watcher.state = State::Ended;
 

@@ -170,7 +170,7 @@ fn stale_expiry_failure_does_not_affect_reused_id() {
 }
 
 #[test]
-fn promotion_uses_checkpoint_plus_extension() {
+fn new_leader_sets_deadline_to_checkpoint_plus_extension() {
     let mut lessor = Lessor::new(NO_CHECKPOINTS);
     let leases = [(1, 10, 0), (2, 600, 120), (3, 5, 0)];
     promote(&mut lessor, 4, 50_000, leases);
@@ -187,7 +187,7 @@ fn promotion_uses_checkpoint_plus_extension() {
 }
 
 #[test]
-fn expiries_are_rate_limited_after_promotion() {
+fn expiries_are_rate_limited_after_leader_change() {
     let pace = LessorLimits { expiries_per_second: 100, spread_ms_max: 10_000, checkpoint_interval_ms: None };
     // The first number of leases fits the pace. With the second, the limit on the extra time
     // requires a higher rate.

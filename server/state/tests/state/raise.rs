@@ -50,7 +50,7 @@ fn events(solo: &mut Solo, stream: StreamId) -> Result<Vec<i64>, i64> {
 }
 
 #[test]
-fn target_follows_the_clock_unless_it_is_wrong() {
+fn target_revision_follows_wall_clock_if_plausible() {
     for (known, unix_ms, expected) in [
         (7, NOW_MS, (NOW, true)),
         (NOW - 1_000, NOW_MS, (NOW, true)),
@@ -65,7 +65,7 @@ fn target_follows_the_clock_unless_it_is_wrong() {
 }
 
 #[test]
-fn raise_needs_its_feature_level_and_never_lowers_the_revision() {
+fn revision_raise_requires_feature_level_and_is_monotonic() {
     assert_eq!(raise(&mut at_level(REVISION_RAISE - 1), NOW, true), 1);
 
     let mut solo = at_level(REVISION_RAISE);
@@ -88,7 +88,7 @@ fn restore_is_completed_once_even_across_a_restart() {
 }
 
 #[test]
-fn watchers_continue_across_a_raise_or_are_cancelled() {
+fn revision_raise_cancels_only_watchers_of_compacted_history() {
     for compact in [false, true] {
         let mut solo = at_level(REVISION_RAISE);
         let slow = watch(&mut solo, 0);

@@ -101,7 +101,9 @@ impl Hub {
             match self.watchers.pull(stream) {
                 Pull::Idle => return output,
                 Pull::Again => {}
-                Pull::NeedHistory(request) => self.watchers.history(&request, request.upto, &self.history),
+                Pull::NeedHistory(request) => {
+                    self.watchers.receive_history(&request, request.upto, &self.history)
+                }
                 other => output.push(show(other)),
             }
         }
@@ -157,7 +159,7 @@ fn with_id(watch_id: i64, spec: WatchSpec) -> WatchSpec {
 // Creation.
 
 #[test]
-fn empty_key_means_smallest_key() {
+fn watch_treats_empty_key_as_smallest_key() {
     let request = WatchCreateRequest::default();
     assert_eq!(WatchSpec::from(&request).interval, Interval::Key(Box::new([0])));
     let request = WatchCreateRequest { range_end: Bytes::from_static(b"\0"), ..request };
@@ -213,7 +215,7 @@ fn start_revision_is_inclusive() {
 }
 
 #[test]
-fn negative_start_is_rejected_as_compacted() {
+fn negative_start_revision_is_rejected_as_compacted() {
     let mut hub = Hub::new(SMALL);
     let stream = hub.watchers.open_stream();
 
@@ -249,7 +251,7 @@ fn duplicate_and_reserved_watch_ids_are_rejected() {
 }
 
 #[test]
-fn assigned_ids_skip_used_ones_and_are_not_reused() {
+fn assigned_watch_ids_skip_taken_ids_and_are_never_reused() {
     let mut hub = Hub::new(SMALL);
     let stream = hub.watchers.open_stream();
     let mut create = |spec| hub.watchers.create(stream, &spec).unwrap().watch_id.0;
@@ -262,7 +264,7 @@ fn assigned_ids_skip_used_ones_and_are_not_reused() {
 }
 
 #[test]
-fn future_start_skips_earlier_events() {
+fn watch_from_future_revision_skips_earlier_events() {
     let mut hub = Hub::new(SMALL);
     let stream = hub.watch(from(4, key("a")));
     assert_eq!(hub.publish(&[Put("a")]), []);
@@ -274,7 +276,7 @@ fn future_start_skips_earlier_events() {
 }
 
 #[test]
-fn compacted_start_is_created_and_then_canceled() {
+fn watch_from_compacted_revision_is_created_then_canceled() {
     let mut hub = Hub::new(SMALL);
     hub.publish_puts("a", 3);
     hub.watchers.compacted(Revision(3));
@@ -292,7 +294,7 @@ fn compacted_start_is_created_and_then_canceled() {
 }
 
 #[test]
-fn more_watchers_than_the_limit_are_refused() {
+fn watcher_beyond_limit_is_rejected() {
     let mut hub = Hub::new(Limits { watchers: 1, ..SMALL });
     let stream = hub.watch(key("a"));
     let error = hub.watchers.create(stream, &key("a")).unwrap_err();
@@ -535,7 +537,7 @@ fn watcher_behind_ring_is_served_from_history() {
     let (request, output) = hub.pull_request(stream);
     assert_eq!(output, "0 needs 2..=4");
     assert_eq!(hub.pull(stream), "idle", "the watcher waits for history");
-    hub.watchers.history(&request, Revision(4), &hub.history);
+    hub.watchers.receive_history(&request, Revision(4), &hub.history);
     assert_eq!(hub.drain(stream), ["0@8: 2+a"]);
 
     hub.publish(&[Put("a")]);
@@ -550,13 +552,13 @@ fn history_can_arrive_in_parts_between_changes() {
 
     let (request, output) = hub.pull_request(stream);
     assert_eq!(output, "0 needs 2..=5");
-    hub.watchers.history(&request, Revision(3), &hub.history);
+    hub.watchers.receive_history(&request, Revision(3), &hub.history);
     hub.publish_puts("a", 3);
     assert_eq!(hub.pull(stream), "0@9: 2+a 3+a", "the header has the revision of the history read");
 
     let (request, output) = hub.pull_request(stream);
     assert_eq!(output, "0 needs 4..=8");
-    hub.watchers.history(&request, Revision(8), &hub.history);
+    hub.watchers.receive_history(&request, Revision(8), &hub.history);
     assert_eq!(hub.drain(stream), ["0@12: 4+a 5+a 6+a 7+a 8+a", "0@12: 9+a 10+a 11+a 12+a"]);
 }
 
@@ -569,7 +571,7 @@ fn history_for_canceled_watcher_is_dropped() {
     assert_eq!(output, "5 needs 2..=5");
 
     hub.watchers.cancel(stream, WatchId(5));
-    hub.watchers.history(&first, first.upto, &hub.history);
+    hub.watchers.receive_history(&first, first.upto, &hub.history);
     assert_eq!(hub.pull(stream), "idle");
 
     // A new watcher with the same id and start revision may have another range, so it must not get
@@ -577,11 +579,11 @@ fn history_for_canceled_watcher_is_dropped() {
     hub.watchers.create(stream, &from(2, with_id(5, prefix("a")))).unwrap();
     let (second, output) = hub.pull_request(stream);
     assert_eq!(output, "5 needs 2..=5");
-    hub.watchers.history(&first, first.upto, &hub.history);
+    hub.watchers.receive_history(&first, first.upto, &hub.history);
     assert_eq!(hub.pull(stream), "idle");
 
     hub.watchers.close_stream(stream);
-    hub.watchers.history(&second, second.upto, &hub.history);
+    hub.watchers.receive_history(&second, second.upto, &hub.history);
     assert_eq!(hub.pull(stream), "idle");
 }
 
@@ -664,7 +666,7 @@ fn pull_scans_bounded_number_of_events() {
     // changes.
     let (request, output) = hub.pull_request(stream);
     assert_eq!(output, "0 needs 1..=1");
-    hub.watchers.history(&request, Revision(1), &[]);
+    hub.watchers.receive_history(&request, Revision(1), &[]);
     assert_eq!(hub.pull(stream), "again");
     assert_eq!(hub.pull(stream), "0@9: 9+a");
     assert_eq!(hub.pull(stream), "idle");
@@ -759,7 +761,7 @@ fn progress_request_is_ignored_while_a_watcher_lags() {
     let (request, output) = hub.pull_request(stream);
     assert_eq!(output, "1 needs 2..=5");
     assert!(!hub.watchers.progress_request(stream));
-    hub.watchers.history(&request, Revision(5), &hub.history);
+    hub.watchers.receive_history(&request, Revision(5), &hub.history);
     assert!(!hub.watchers.progress_request(stream));
 
     assert_eq!(hub.drain(stream), ["1@9: 2+a 3+a 4+a 5+a", "1@9: 6+a 7+a 8+a 9+a"]);
@@ -779,7 +781,7 @@ fn accepted_progress_request_waits_for_lagging_watcher() {
     assert_eq!(output, "0 needs 2..=5");
     assert_eq!(hub.pull(stream), "idle");
 
-    hub.watchers.history(&request, Revision(5), &hub.history);
+    hub.watchers.receive_history(&request, Revision(5), &hub.history);
     assert_eq!(hub.drain(stream), ["0@9: 2+a 3+a 4+a 5+a", "0@9: 6+a 7+a 8+a 9+a", "-1@9"]);
 }
 

@@ -364,7 +364,7 @@ impl Harness {
             change.revision >= from && change.events.iter().any(|event| request.interval.contains(&event.key))
         };
         let changes: Vec<_> = self.history.iter().filter(in_interval).cloned().collect();
-        self.hub.history(&request, upto, &changes);
+        self.hub.receive_history(&request, upto, &changes);
     }
 
     /// Lets all due streams pull until they are idle, and checks that every watcher has received

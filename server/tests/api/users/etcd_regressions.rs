@@ -152,7 +152,7 @@ async fn single_key_permission_denies_range_watch() {
 }
 
 #[tokio::test]
-async fn listing_lease_keys_requires_read_permission_on_all() {
+async fn listing_lease_keys_requires_read_permission_on_each_key() {
     let server = start_server(&[]);
     enable_auth(&server).await;
     let root = User::login(&server, "root").await;

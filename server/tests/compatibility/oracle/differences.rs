@@ -132,7 +132,7 @@ fn diff_lines(ours: &str, theirs: &str) -> Vec<String> {
 }
 
 #[test]
-fn differences_must_match_the_list_exactly() {
+fn unlisted_or_outdated_etcd_differences_are_reported() {
     let page = "# Page\n\n## a/listed\nWhy.\n\n    - ours\n    + theirs\n\n## a/never (not asked)\nWhy.\n\n## a/gone\nWhy.\n";
     let check = |name, ours, theirs| Differences::parse(page).check(name, ours, theirs);
     assert_eq!(check("a/listed", "x\nours\ny", "x\ntheirs\ny"), None);

@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn history_of_a_thousand_steps_is_decided() {
+    fn search_completes_on_history_of_1000_steps() {
         let mut scenario = Scenario::default();
         let mut last = String::new();
         for round in 0..250 {

@@ -86,7 +86,7 @@ fn successor_of_unresponsive_holder_waits_for_ttl() {
 }
 
 #[test]
-fn lock_delay_starts_after_the_acknowledgement() {
+fn lock_delay_starts_when_revocation_is_acknowledged() {
     each_revocation(5, |fixture, revoke| {
         revoke(false);
         assert_eq!(waiter_after(fixture, 7), State::Waiting);
@@ -131,7 +131,7 @@ fn forced_transfer_waits_for_the_deposed_leader() {
 }
 
 #[test]
-fn interrupted_revocation_blocks_until_timer_starts() {
+fn interrupted_revocation_blocks_successor_until_timer_expires() {
     let (fixture, token) = contended(Kind::Mutex, 0);
     // The transactions find the holder, revoke the grant, and start the timer.
     fixture.store.on_txn(2, Fault::Refused);
@@ -167,7 +167,7 @@ fn streams_announce_the_revocation_and_the_successors_grant() {
 }
 
 #[test]
-fn ended_acquisitions_stay_ended() {
+fn retry_of_ended_acquisition_is_rejected() {
     for kind in KINDS {
         let (fixture, token) = contended(kind, 0);
         assert_eq!(fixture.run(|store| kind.acquire(store, 1, 1)), Ok(Some(token)));
@@ -190,7 +190,7 @@ fn ended_acquisitions_stay_ended() {
 }
 
 #[test]
-fn live_identity_refuses_a_second_id() {
+fn conflicting_or_invalid_acquisition_id_is_rejected() {
     for kind in KINDS {
         let (fixture, _) = contended(kind, 0);
         for session in [1, 2] {
@@ -277,7 +277,7 @@ fn revocation_invalidates_token_immediately() {
 }
 
 #[test]
-fn release_of_revoked_grant_keeps_next_request() {
+fn releasing_revoked_grant_keeps_newer_request_queued() {
     let fixture = Fixture::with_sessions(&[1]);
     let token = fixture.run(|store| Kind::Mutex.acquire(store, 1, 1)).unwrap().unwrap();
     fixture.run(|store| Kind::Mutex.revoke(store, token, false)).unwrap();

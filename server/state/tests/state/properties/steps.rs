@@ -182,7 +182,7 @@ fn paging_takes_linear_effort_and_counts_exactly() {
 }
 
 #[test]
-fn counts_stay_exact_through_deletions_and_sweeps() {
+fn range_counts_stay_exact_through_deletions_and_sweeps() {
     let mut replica = Replica::with_keys(6_000);
 
     for round in 0..12 {
@@ -206,7 +206,7 @@ fn counts_stay_exact_through_deletions_and_sweeps() {
 }
 
 #[test]
-fn sorted_limit_returns_prefix_of_full_result() {
+fn sorted_range_with_limit_returns_prefix_of_full_result() {
     let mut replica = Replica::with_keys(3_000);
     let earlier = replica.machine.revision().0;
     for number in 0..1_500 {

@@ -42,7 +42,7 @@ pub struct Observations {
 }
 
 /// A cluster of three members that a scenario controls step by step.
-pub struct Trio {
+pub struct Cluster {
     pub now_ms: u64,
     pub rng: Rng,
     pub network: Network,
@@ -50,12 +50,12 @@ pub struct Trio {
     observations: Arc<Mutex<Observations>>,
 }
 
-impl Trio {
+impl Cluster {
     /// Starts the members and waits until they serve. The first election is not recorded.
     ///
     /// # Errors
     /// A member did not begin to serve.
-    pub fn start(seed: u64, delay_ms: (u64, u64)) -> Result<Trio, String> {
+    pub fn start(seed: u64, delay_ms: (u64, u64)) -> Result<Cluster, String> {
         simulation::begin(seed);
         time::set_now(0);
         let mut rng = Rng::seeded(seed);
@@ -71,7 +71,7 @@ impl Trio {
             ClusterConfig { heartbeat: HEARTBEAT, election: ELECTION, ..ClusterConfig::new(MEMBERS) };
         let members =
             (0..MEMBERS).map(|index| Member::new(index, config.clone(), &network, EXACT_RATE_PPM)).collect();
-        let mut cluster = Trio { now_ms: 0, rng, network, members, observations: Arc::default() };
+        let mut cluster = Cluster { now_ms: 0, rng, network, members, observations: Arc::default() };
 
         for index in 0..MEMBERS {
             cluster.power_on(index);
