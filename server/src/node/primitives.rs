@@ -35,7 +35,7 @@ use crate::raft::{Leadership, Unavailable, View};
 const OPERATIONS_MAX: usize = 128;
 /// Bytes that a lease counts against the quota, as in etcd.
 const LEASE_BYTES: usize = 64;
-/// Number of deleted keys after which [`LocalStore::may_have_keys_below`] gives up.
+/// Number of deleted keys after which [`LocalStore::prefix_exists`] gives up.
 const DELETED_KEYS_MAX: usize = 4_096;
 
 /// The store as seen from this member. Cheap to clone, because every waiting call keeps one.

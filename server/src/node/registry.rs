@@ -14,7 +14,7 @@ use tenure_state::Event;
 use super::primitives::LocalStore;
 use super::reconciler::{self, Recipe};
 
-pub const RECIPE: Recipe = Recipe { kind: "registry", items_for_events: affected, item_for_key, reconcile };
+pub const RECIPE: Recipe = Recipe { kind: "registry", items_for_events, item_for_key, reconcile };
 
 /// Characters for the kinds of check. An item for the reconciler is one of them, followed by the
 /// service's name.
