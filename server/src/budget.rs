@@ -62,8 +62,8 @@ struct Shared {
 }
 
 impl Budget {
-    /// Creates a budget of `shared_bytes`. Beside it, one response at a time may take up to
-    /// `bytes_max`. The caller must run [`Budget::supervise`].
+    /// Creates a budget of `shared_bytes`. In addition, one oversized response at a time may use up
+    /// to `bytes_max`. The caller must run [`Budget::supervise`].
     pub fn new(shared_bytes: usize, bytes_max: usize, meters: Responses) -> Budget {
         let ledger = Mutex::new(Ledger::new(shared_bytes));
         meters.budget.set(shared_bytes as f64);
@@ -72,7 +72,7 @@ impl Budget {
         Budget(Arc::new(Shared { bytes_max, ledger, meters }))
     }
 
-    /// Returns the size of the largest response.
+    /// Returns the maximum size of a response.
     pub fn bytes_max(&self) -> usize {
         self.0.bytes_max
     }
@@ -89,7 +89,7 @@ impl Budget {
 
     /// Waits for memory, and charges it to the [`Client`] of the current task. Cancel-safe.
     ///
-    /// The caller must hold no other reservation, or it may wait for itself.
+    /// The caller must not hold another reservation, or this call may deadlock.
     pub async fn reserve(&self, bytes: usize) -> Result<Reservation, Refused> {
         self.check(bytes)?;
         if bytes <= FREE_BYTES {
@@ -107,7 +107,7 @@ impl Budget {
         Ok(reservation)
     }
 
-    /// Counts memory that is already in use, even beyond the budget. Later reservations wait for it.
+    /// Accounts for memory that is already allocated. Never waits, and may exceed the budget.
     pub fn charge(&self, bytes: usize) -> Reservation {
         if bytes <= FREE_BYTES {
             return Reservation::default();
@@ -120,7 +120,7 @@ impl Budget {
     /// Cancels the responses of clients that do not read, and updates the gauges. Never returns.
     pub async fn supervise(self) {
         loop {
-            // Time is counted in ticks, so a pause of this process is not held against clients.
+            // Counting ticks instead of elapsed time avoids blaming clients if this process pauses.
             tokio::time::sleep(stalls::TICK).await;
             self.tick();
         }
@@ -165,7 +165,7 @@ impl Budget {
 pub struct Reservation(Option<(Budget, Ticket)>);
 
 impl Reservation {
-    /// Returns whether this takes anything from the budget.
+    /// Returns true if this reservation counts against the budget.
     pub fn is_counted(&self) -> bool {
         self.0.is_some()
     }
@@ -178,14 +178,15 @@ impl Reservation {
         }
     }
 
-    /// Records that the client waits for this member, until the next [`Reservation::frame`].
+    /// Pauses stall detection until the next [`Reservation::frame`], because the client cannot read
+    /// while the server is encoding.
     pub fn start_encoding(&self) {
         if let Some((budget, ticket)) = &self.0 {
             budget.0.ledger.lock().start_encoding(*ticket);
         }
     }
 
-    /// Wraps a frame of the response. Its size returns to the budget when the transport drops it.
+    /// Wraps a response frame so that its memory is released when the transport drops the frame.
     pub fn frame(&self, bytes: Vec<u8>) -> Bytes {
         let Some((budget, ticket)) = &self.0 else { return bytes.into() };
 

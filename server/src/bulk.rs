@@ -22,18 +22,19 @@ thread_local! {
     static WAITING: RefCell<Option<mpsc::Sender<oneshot::Sender<()>>>> = const { RefCell::new(None) };
 }
 
-/// Waits until the caller may run its next step. The runtime polls its sockets and timers between
-/// any two turns, however many jobs wait. A job that is no longer polled blocks no other.
+/// Waits until the caller may run the next step of a bulk job. The runtime polls I/O and timers
+/// between any two steps. A job that is no longer polled does not block other jobs.
 pub async fn turn() {
     let (grant, granted) = oneshot::channel();
 
-    // The members of a simulation share a thread, and must not share a queue.
-    if simulation::is_active() || !enqueue(grant) || granted.await.is_err() {
+    // Simulated members share a thread, so they must not use the thread-local queue.
+    let is_queued = !simulation::is_active() && enqueue(grant);
+    if !is_queued || granted.await.is_err() {
         tokio::task::yield_now().await;
     }
 }
 
-/// Adds a job to this thread's queue, which is created on first use. Returns false if it is full.
+/// Adds a job to this thread's queue, creating the queue on first use. Returns false if full.
 fn enqueue(grant: oneshot::Sender<()>) -> bool {
     WAITING.with_borrow_mut(|queue| {
         // A closed queue belongs to a runtime that has shut down.
@@ -64,13 +65,13 @@ pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
         return Ok(work());
     }
 
-    // A separate task waits for the core, because the caller may not be polled for a long time, for
-    // example while a client does not read its response. Dropping the set cancels the task.
+    // Acquire the permit in a separate task, because the caller may not be polled for a long time,
+    // for example while a client is not reading. Dropping the set cancels the task.
     let mut task = JoinSet::new();
     task.spawn(async move {
-        let core = CORES.acquire().await;
+        let permit = CORES.acquire().await;
         simulation::blocking(move || {
-            let _core = core;
+            let _permit = permit;
             work()
         })
         .await

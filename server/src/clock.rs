@@ -10,9 +10,9 @@ pub trait Clock: Send + Sync + 'static {
     /// Returns the milliseconds since this clock was created. Never decreases.
     fn now_ms(&self) -> u64;
 
-    /// Returns a time for short intervals between requests. It costs less than [`Clock::now_ms`]
-    /// and has another origin. It may be behind by ten milliseconds, and by the time that the
-    /// machine was suspended.
+    /// Returns a cheap, coarse timestamp for measuring short intervals. Its origin differs from
+    /// that of [`Clock::now_ms`]. It may lag by 10 ms, and does not advance while the host is
+    /// suspended.
     fn coarse_ms(&self) -> u64 {
         self.now_ms()
     }

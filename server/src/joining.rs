@@ -3,8 +3,8 @@
 //! theirs, or fails with the reason.
 //!
 //! A member that lost its data must not return under its old id. It has made promises to the others
-//! (votes, entries on its disk) that it no longer knows of. Silence proves nothing, so an identity is
-//! not enough to take part in Raft: see [`Admission`].
+//! (votes, entries on its disk) that it no longer knows of. Silence proves nothing, so an identity
+//! is not enough to take part in Raft: see [`Admission`].
 
 mod admission;
 mod storage;
@@ -124,8 +124,7 @@ pub async fn resolve_identity(
     }
 }
 
-/// Returns the cluster descriptions from these members' addresses. Members that do not respond
-/// are left out.
+/// Asks each member in `others` to describe its cluster. Omits members that do not respond.
 async fn describe_all(
     others: &[Vec<String>],
     net: &Arc<dyn Net>,
@@ -147,7 +146,8 @@ async fn describe(
     Some(response.ok()?.ok()?.into_inner())
 }
 
-/// Checks that no cluster runs at these addresses, or only the one that is being founded.
+/// Checks that this member may bootstrap: no peer belongs to another cluster or has seen this
+/// member start before.
 fn check_new(identity: &Identity, responses: &[ClusterDescription]) -> Result<(), Error> {
     responses.iter().try_for_each(|response| check_cluster(identity.cluster, response))?;
     responses.iter().try_for_each(|response| check_unknown(identity, None, response))
@@ -165,8 +165,8 @@ fn check_cluster(expected: ClusterId, response: &ClusterDescription) -> Result<(
     })
 }
 
-/// Checks that a peer knows neither this member's removal, nor its name, nor an incarnation other
-/// than the given one.
+/// Fails if a peer's response shows that this member was removed or has started before, that is,
+/// has published a name or registered an incarnation other than `incarnation`.
 fn check_unknown(
     identity: &Identity,
     incarnation: Option<u64>,
@@ -186,8 +186,8 @@ fn check_unknown(
     if has_name || had_other_log { Err(Error::AlreadyBootstrapped(member)) } else { Ok(()) }
 }
 
-/// Returns the identity that a running cluster has assigned to this member. Its id is the one that
-/// belongs to its peer URLs.
+/// Returns the identity that a running cluster has assigned to this member. Fails if the flags do
+/// not match the cluster.
 fn assigned_identity(bootstrap: &Bootstrap, responses: &[ClusterDescription]) -> Result<Identity, Error> {
     // The member that has applied the most entries has the newest list of members.
     let Some(cluster) = founded_clusters(responses).max_by_key(|response| response.applied) else {
@@ -209,28 +209,7 @@ fn assigned_identity(bootstrap: &Bootstrap, responses: &[ClusterDescription]) ->
         return Err(Error::AnotherToken { found, expected, urls });
     }
 
-    let configured = listed_members(bootstrap, cluster);
-    let found = cluster.members.len();
-    let expected = configured.len();
-    if found != expected {
-        return Err(Error::CountUnequal { found, expected, cluster: urls });
-    }
-
-    let mut local_id = None;
-    for member in &cluster.members {
-        let matching = configured.iter().find(|(_, urls)| same_addresses(urls, &member.peer_urls));
-        let Some((listed_name, _)) = matching else {
-            let peer_urls = member.peer_urls.join(",");
-            return Err(Error::NoMatch { member: MemberId(member.id), urls: peer_urls, cluster: urls });
-        };
-        if *listed_name == bootstrap.name {
-            local_id = Some(MemberId(member.id));
-        }
-    }
-
-    // Both lists have the same length and no duplicates, and each member of the cluster matches one
-    // in the flags. So each member in the flags matches one of the cluster.
-    let member = local_id.expect("the member lists match one to one");
+    let member = find_local_id(bootstrap, cluster)?;
     let first_members = cluster.members.iter().map(|member| (member.id, member.peer_urls.clone())).collect();
     let identity = Identity {
         cluster: ClusterId(cluster.cluster),
@@ -244,8 +223,35 @@ fn assigned_identity(bootstrap: &Bootstrap, responses: &[ClusterDescription]) ->
     Ok(identity)
 }
 
-/// Returns the members that the flags list. Unnamed members are distinguished by the addresses
-/// that the cluster has for them.
+/// Matches the members in `--initial-cluster` to the cluster's members by peer URL, and returns the
+/// id of the local member. Fails unless the lists match one to one.
+fn find_local_id(bootstrap: &Bootstrap, cluster: &ClusterDescription) -> Result<MemberId, Error> {
+    let cluster_urls = joined_peer_urls(&cluster.members);
+    let configured = listed_members(bootstrap, cluster);
+    let found = cluster.members.len();
+    let expected = configured.len();
+    if found != expected {
+        return Err(Error::CountUnequal { found, expected, cluster: cluster_urls });
+    }
+
+    let mut local_id = None;
+    for member in &cluster.members {
+        let matching = configured.iter().find(|(_, urls)| same_addresses(urls, &member.peer_urls));
+        let Some((listed_name, _)) = matching else {
+            let urls = member.peer_urls.join(",");
+            return Err(Error::NoMatch { member: MemberId(member.id), urls, cluster: cluster_urls });
+        };
+        if *listed_name == bootstrap.name {
+            local_id = Some(MemberId(member.id));
+        }
+    }
+
+    // The lists have the same length and no duplicates, so every configured member was matched.
+    Ok(local_id.expect("the member lists match one to one"))
+}
+
+/// Returns the peer URLs in `--initial-cluster` by member name. All unstarted members share the
+/// empty name there, so their URLs are split into one entry per matching member of `cluster`.
 fn listed_members(bootstrap: &Bootstrap, cluster: &ClusterDescription) -> BTreeMap<String, Vec<Url>> {
     let mut listed = bootstrap.members.clone();
     let Some(mut unnamed) = listed.remove("") else { return listed };

@@ -93,7 +93,7 @@ pub struct FatalLogger {
 }
 
 impl FatalLogger {
-    /// Uses the log's format and outputs.
+    /// Creates a logger that writes to the configured outputs and to standard error.
     pub fn new(settings: &Settings) -> FatalLogger {
         let mut outputs = settings.outputs.clone();
         if !outputs.contains(&Output::Stderr) {
@@ -102,13 +102,13 @@ impl FatalLogger {
         FatalLogger { format: settings.format, outputs }
     }
 
-    /// Uses standard error, for failures before the log is set up.
+    /// Creates a logger that writes only to standard error, for failures before logging is set up.
     pub fn stderr_only(json: bool) -> FatalLogger {
         let format = if json { Format::Json } else { Format::Console };
         FatalLogger { format, outputs: vec![Output::Stderr] }
     }
 
-    /// Writes why the process ends.
+    /// Logs the reason why the process is exiting.
     pub fn log(&self, reason: &str) {
         match self.format {
             Format::Json => self.write(&json_line("fatal", reason, &[])),
@@ -143,7 +143,8 @@ impl FatalLogger {
         }));
     }
 
-    /// Writes on other threads if it can, so that a blocked output does not keep the process alive.
+    /// Writes `line` to every output. Uses a thread per output where possible, so that a blocked
+    /// output cannot prevent the process from exiting.
     fn write(&self, line: &str) {
         // Earlier lines must appear before this one.
         flush();
@@ -205,7 +206,7 @@ impl AuditLog {
     }
 }
 
-/// Returns a line with etcd's keys, including the line break.
+/// Formats a newline-terminated JSON log line with etcd's keys, in etcd's order.
 fn json_line(level: &str, message: &str, fields: &[(&str, String)]) -> String {
     let mut timestamp = String::new();
     let _ = SystemTime.format_time(&mut Writer::new(&mut timestamp));
@@ -311,7 +312,7 @@ impl Visit for JsonFields {
         }
     }
 
-    /// Also receives floating-point numbers. They are written as text, because JSON cannot
+    /// Records a value as a string. Floats also take this path, because JSON numbers cannot
     /// represent infinities.
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         self.record_str(field, &format!("{value:?}"));

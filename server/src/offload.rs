@@ -53,7 +53,7 @@ struct Account {
 }
 
 impl Account {
-    /// Returns true if a small job must leave its runtime thread, or a large one must end its poll.
+    /// Returns true if the job must yield: to move to a blocking thread, or to let another job run.
     fn must_pause(self) -> bool {
         if self.is_large {
             self.charged > KEYS_PER_POLL
@@ -62,8 +62,8 @@ impl Account {
         }
     }
 
-    /// Polls a stream with this as the thread's current account. Jobs can be nested, so the outer
-    /// job's account is restored afterwards.
+    /// Polls `stream`, and charges its work to this account. Jobs can be nested, so the outer job's
+    /// account is restored afterwards.
     fn poll<S: Stream + Unpin>(
         &mut self,
         stream: &mut S,
@@ -76,10 +76,10 @@ impl Account {
     }
 }
 
-/// Announces work on this many keys, and waits until the job is on a suitable thread. Returns at
-/// once outside of a job.
+/// Adds `keys` to the work of the current [`Job`]. Yields if the job exceeds its limit, so that it
+/// resumes on a blocking thread. Does nothing outside a job.
 pub async fn charge(keys: usize) {
-    // One charge always fits into a fresh poll, or a caller that is cancelled and repeats it would starve.
+    // Cap the charge to one poll's limit. Otherwise a caller that cancels and retries would starve.
     let keys = keys.min(KEYS_PER_POLL);
     CURRENT.set(CURRENT.get().map(|account| Account { charged: account.charged + keys, ..account }));
 
@@ -93,19 +93,20 @@ pub async fn charge(keys: usize) {
     .await;
 }
 
-/// Makes the job large, before work whose size is not known.
+/// Moves the current [`Job`] to blocking threads. Call it before work of unknown size.
 pub async fn leave_runtime() {
     charge(SMALL_KEYS + 1).await;
 }
 
-/// Notes that the job's state grows or shrinks, so that a stream can also become large gradually.
+/// Adjusts the number of keys that the current [`Job`] keeps in memory. A job that accumulates many
+/// keys moves to blocking threads, even if each of its steps is small.
 pub fn retain(keys: isize) {
     let add =
         |account: Account| Account { retained: account.retained.saturating_add_signed(keys), ..account };
     CURRENT.set(CURRENT.get().map(add));
 }
 
-/// Returns the amount to [`charge`] for a transaction's response.
+/// Counts the keys in a transaction's response, at least one per operation, for [`charge`].
 pub fn keys_in(txn: &TxnResponse) -> usize {
     let keys = txn.responses.iter().map(|operation| match &operation.response {
         Some(Response::ResponseRange(range)) => range.kvs.len().max(1),
@@ -116,8 +117,8 @@ pub fn keys_in(txn: &TxnResponse) -> usize {
     keys.sum()
 }
 
-/// Waits for the polls in progress and allows no further ones in this process. Call it before the
-/// runtimes end, because a timer panics if it is polled after that.
+/// Waits for all polls on blocking threads to finish, and prevents new ones. Call it before runtime
+/// shutdown, because polling a timer after shutdown panics.
 pub async fn stop() {
     for lane in LANES.iter() {
         if let Ok(permits) = lane.acquire_many(*CORES as u32).await {
@@ -126,7 +127,7 @@ pub async fn stop() {
     }
 }
 
-/// Runs a future as a [`Job`].
+/// Runs `future` as a [`Job`], which moves to blocking threads once it handles many keys.
 pub fn run<F>(lane: Lane, future: F) -> impl Future<Output = F::Output> + Send
 where
     F: Future<Output: Send> + Send + 'static,
@@ -152,7 +153,8 @@ impl<S: Stream + Send + 'static> Job<S> {
         Job { lane, account: Account::default(), stream: Some(stream), task: None }
     }
 
-    /// Returns a job that works on this one's result. It is large if this one is.
+    /// Creates a follow-up job for `stream`. If this job has moved to blocking threads, the new job
+    /// starts there too.
     pub fn followed_by<T: Stream + Send + 'static>(&self, stream: T) -> Job<T> {
         // The listing is complete, so the next job must not take one of the few listing permits.
         let lane = if self.lane == Lane::Listing { Lane::Bulk } else { self.lane };
@@ -167,7 +169,9 @@ impl<S: Stream<Item: Send> + Send + Unpin + 'static> Stream for Job<S> {
         let Job { lane, account, stream, task } = self.get_mut();
 
         // A small job is polled on this thread, until a charge makes it large.
-        if let Some(stream) = stream.as_mut().filter(|_| !account.is_large) {
+        if !account.is_large
+            && let Some(stream) = stream.as_mut()
+        {
             let polled = account.poll(stream, context);
             account.is_large = account.must_pause();
             if polled.is_ready() {
@@ -201,7 +205,7 @@ impl<S: Stream + Send + 'static> Drop for Job<S> {
     }
 }
 
-/// Polls a stream on blocking threads until it is ready. It has no thread while it waits.
+/// Polls `stream` on blocking threads until it yields an item or ends. Holds no thread while idle.
 async fn produce<S: Stream<Item: Send> + Send + Unpin + 'static>(
     lane: Lane,
     mut stream: Large<S>,

@@ -14,11 +14,11 @@ impl<T: Send + 'static> OnDemand<T> {
         OnDemand { create, value: OnceCell::new() }
     }
 
-    /// Returns the value, and creates it at the first call.
+    /// Returns the value, creating it on a blocking thread on the first call.
     pub async fn get(&self) -> &T {
         let create = self.create;
-        // The other thread fails only if the server is stopping.
-        let created = || async move { spawn_blocking(create).await.unwrap_or_else(|_| create()) };
-        self.value.get_or_init(created).await
+        // `spawn_blocking` fails during runtime shutdown; create the value inline in that case.
+        let init = || async move { spawn_blocking(create).await.unwrap_or_else(|_| create()) };
+        self.value.get_or_init(init).await
     }
 }

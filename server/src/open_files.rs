@@ -7,8 +7,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// snapshot is installed), the segments of a long log, and the connections of the other members.
 const RESERVE_MAX: u64 = 4096;
 
-/// Raises the soft limit to the hard one. Systems start programs with a soft limit of 1024 for the
-/// sake of old ones that cannot handle more.
+/// Raises the soft limit of open files, often only 1024, to the hard limit.
 pub fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current == limit.maximum {
@@ -25,9 +24,8 @@ pub fn limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Returns the first descriptor that no client connection may keep. The system always assigns the
-/// lowest free number, so a connection with this number or a higher one shows that all lower ones
-/// are taken.
+/// Returns the lowest file descriptor that is reserved for storage and peers. The kernel assigns
+/// the lowest free descriptor, so a client gets a reserved one only when all others are in use.
 pub fn first_reserved(limit: u64) -> u64 {
     limit - (limit / 3).min(RESERVE_MAX)
 }

@@ -127,7 +127,7 @@ impl Peers {
         self.table.timeout
     }
 
-    /// Records a member's addresses according to the log. New addresses replace its connections.
+    /// Sets a member's peer URLs. If they changed, drops the cached connections to the member.
     pub fn set_addresses(&self, member: u64, peer_urls: &[String]) {
         let mut entries = self.table.entries.lock();
         let entry = entries.entry(member).or_default();
@@ -150,9 +150,8 @@ impl Peers {
         self.table.traffic.lock().entry(member).or_default().clone()
     }
 
-    /// Assigns a call's connection to the member that calls, for the traffic counters. The
-    /// connection stays unassigned if the call was not meant for this member, or if the caller is
-    /// not a known member: an id from a header must not create counters.
+    /// Attributes the traffic of a request's connection to the calling member. Ignores misdirected
+    /// requests and unknown callers, so that an arbitrary id in a header cannot create counters.
     fn assign_connection(&self, call: Request<()>) -> Result<Request<()>, Status> {
         if let Some(counters) = call.extensions().get::<Arc<ConnectionTraffic>>()
             && let Ok(caller) = self.caller_or_removed(call.metadata())
@@ -163,14 +162,13 @@ impl Peers {
         Ok(call)
     }
 
-    /// Forgets all members that `keep` does not accept. Calls to them that are in progress
-    /// continue.
+    /// Removes the members for which `keep` returns false. Calls in flight are not interrupted.
     pub fn retain(&self, keep: impl Fn(u64) -> bool) {
         self.table.entries.lock().retain(|member, _| keep(*member));
     }
 
-    /// Sets the former members, whose calls are refused. If this member is among them, it has left
-    /// the cluster.
+    /// Sets the ids of the removed members, whose calls are refused. Also marks the local member as
+    /// removed if its id is included.
     pub fn set_removed(&self, removed: impl Iterator<Item = u64>) {
         let removed: BTreeSet<u64> = removed.collect();
         if removed.contains(&self.table.local_id.0) {
@@ -179,7 +177,7 @@ impl Peers {
         *self.table.removed.lock() = removed;
     }
 
-    /// Marks this member as removed if a peer's refusal says that it was.
+    /// Marks the local member as removed if a peer's error status reports its removal.
     pub fn detect_removal(&self, refusal: &Status) {
         if parse_id(refusal.metadata(), REMOVED) == Some(self.table.local_id.0) {
             self.mark_removed();
@@ -215,8 +213,8 @@ impl Peers {
         Some(channel)
     }
 
-    /// Returns whether a member refuses connections at all of its addresses. Its process does not
-    /// run then, or a firewall rejects them.
+    /// Returns true if all of a member's peer URLs refuse connections, which means that the
+    /// member's process is down or a firewall rejects the connections.
     pub async fn refuses_connections(&self, member: u64) -> bool {
         let urls = self.table.entries.lock().get(&member).map(|entry| entry.peer_urls.clone());
         let urls: Vec<Url> = urls.iter().flatten().filter_map(|url| Url::peer(url).ok()).collect();
@@ -230,7 +228,7 @@ impl Peers {
         !urls.is_empty()
     }
 
-    /// Adds the metadata that identifies the caller and the target.
+    /// Wraps `message` in a request whose metadata identifies the cluster, the caller and `target`.
     pub fn request_to<T>(&self, target: u64, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
@@ -244,8 +242,8 @@ impl Peers {
         request
     }
 
-    /// Returns the caller. Fails if the call was meant for another cluster or member, or if the
-    /// caller was removed.
+    /// Returns the id of the calling member. Fails if the call is for another cluster or member, if
+    /// the caller was removed, or if [`Incarnations::check_call`] refuses the call.
     pub fn caller(&self, metadata: &MetadataMap) -> Result<MemberId, Status> {
         let caller = self.caller_or_removed(metadata)?;
         if self.table.removed.lock().contains(&caller.0) {
@@ -300,7 +298,7 @@ fn hexadecimal(id: u64) -> MetadataValue<Ascii> {
     MetadataValue::try_from(format!("{id:x}")).expect("hexadecimal digits are visible ASCII")
 }
 
-/// Connects to the member at these addresses, for a caller that does not know its cluster yet.
+/// Creates a lazy channel to `peer_urls`, for use before the cluster's members are known.
 pub fn connect_to_urls(net: Arc<dyn Net>, peer_urls: &[String], timeout: Duration) -> Channel {
     connect(Dialer { net, urls: Arc::new(peer_urls.to_vec()), timeout, traffic: None }, WINDOW)
 }
@@ -342,7 +340,7 @@ impl Service<Uri> for Dialer {
 }
 
 impl Dialer {
-    /// Connects to the first address that accepts. The endpoint's `connect_timeout` bounds it.
+    /// Connects to the first peer URL that accepts. The endpoint enforces the connect timeout.
     async fn dial(self) -> io::Result<TokioIo<CoalescedWrites<Counted<Box<dyn PeerStream>>>>> {
         let attempt = async |url: &String| {
             let url = Url::peer(url).map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
@@ -355,7 +353,7 @@ impl Dialer {
     }
 }
 
-/// Serves the other members at a listener until `stopping` is ready.
+/// Serves peer requests on `listener` until `stopping` completes.
 pub async fn serve(
     listener: Box<dyn PeerListener>,
     services: Services,

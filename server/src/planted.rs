@@ -66,7 +66,7 @@ mod enabled {
         *CHOSEN == Some(bug)
     }
 
-    /// Returns the disk for the log.
+    /// Returns the disk for the WAL, which skips fsync if [`Bug::AcknowledgeEarly`] is selected.
     pub fn disk() -> Arc<dyn Disk> {
         if is(Bug::AcknowledgeEarly) {
             Arc::new(UnsyncedDisk(Arc::new(SystemClock::start())))
@@ -75,7 +75,7 @@ mod enabled {
         }
     }
 
-    /// Delays the store's thread.
+    /// Sleeps if [`Bug::AcknowledgeEarly`] is selected, so that the store lags behind the WAL.
     pub fn delay_store() {
         if is(Bug::AcknowledgeEarly) {
             std::thread::sleep(STORE_DELAY);
@@ -161,8 +161,7 @@ mod enabled {
 
         fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
             let mut pending = self.pending.lock();
-            // Writes that prepare a file are not delayed, because the log would not open without
-            // them.
+            // Headers and preallocated zeros are written at once; the WAL cannot open without them.
             if offset == 0 || bytes.iter().all(|byte| *byte == 0) {
                 self.flush(&mut pending)?;
                 return self.file.write_at(bytes, offset);

@@ -44,7 +44,7 @@ struct Collectors {
 }
 
 impl Scrape {
-    /// Creates the builder. `clients` counts the traffic of the client port.
+    /// Registers the metrics that are computed per scrape. `clients` is the client ports' traffic.
     pub fn new(
         node: &Node,
         (cluster, member): (ClusterId, MemberId),
@@ -67,9 +67,9 @@ impl Scrape {
         Scrape { collectors: Arc::new(Mutex::new(collectors)), registry, served }
     }
 
-    /// Returns the page, or `None` if this member is stopping.
+    /// Collects the metrics and renders the `/metrics` page. Returns `None` during shutdown.
     pub async fn page(&self) -> Option<String> {
-        // The thread owns the guard, because it continues if the request is cancelled.
+        // An owned guard, because the blocking task keeps running if the request is cancelled.
         let mut collectors = self.collectors.clone().lock_owned().await;
         self.served.increment(1);
 

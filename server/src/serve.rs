@@ -99,8 +99,7 @@ pub enum Error {
 /// Serves until SIGTERM or SIGINT. Returns once everything is safely on disk. The supervisor is
 /// notified when the member is ready and when it stops.
 ///
-/// Not async: the compiler would generate the code of an async function once more in the program
-/// that awaits it.
+/// This function is not async, so that the binary crate need not compile the future again.
 pub fn run(config: Config, supervisor: &Supervisor) -> Result<(), Error> {
     let threads = match config.runtime_threads.unwrap_or_else(default_thread_count) {
         1 => ServingThreads::default(),
@@ -111,8 +110,8 @@ pub fn run(config: Config, supervisor: &Supervisor) -> Result<(), Error> {
     runtime.map_err(Error::Runtime)?.block_on(serve(config, supervisor, Arc::new(threads)))
 }
 
-/// Returns the number of threads that serve clients. With several, another one orders and applies
-/// the changes, and a write waits for both. That pays off from four cores on.
+/// Returns the default number of threads that serve clients. With more than one, each write is
+/// handed to a separate Raft thread, an overhead that pays off only with at least four cores.
 fn default_thread_count() -> usize {
     const THREADS_MAX: usize = 8;
     match std::thread::available_parallelism().map_or(1, usize::from) {
@@ -199,8 +198,8 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     outcome
 }
 
-/// Starts a server for each listener for the other members. They are served until the clients' last
-/// requests have ended, because those need them; see [`shut_down`].
+/// Starts a server for each peer listener. The servers run until [`shut_down`] aborts them, because
+/// draining client requests still needs Raft.
 fn serve_peers(node: &Node, checks: &Checks, listeners: Vec<Box<dyn PeerListener>>) -> PeerServers {
     let mut servers = PeerServers::new();
     for listener in listeners {
@@ -218,9 +217,8 @@ fn lock_memory(config: &Config) -> Result<(), Error> {
     mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE).map_err(Error::MemoryLock)
 }
 
-/// Stops a member whose client listeners are closing. Peers are served and consensus
-/// goes on until the clients' requests have ended. Otherwise a former leader would not learn that
-/// its last entries were committed, and a forwarded proposal would not come back through the log.
+/// Drains client requests, then stops the peer servers and the node. Raft must keep running during
+/// the drain, so that writes in flight can still be committed and applied.
 async fn shut_down(node: Node, mut servers: Servers, mut peer_servers: PeerServers) {
     let was_leader = node.consensus.leadership().borrow().is_leader;
     node.watches.stop();
@@ -232,7 +230,7 @@ async fn shut_down(node: Node, mut servers: Servers, mut peer_servers: PeerServe
     crate::offload::stop().await;
     servers.shutdown().await;
 
-    // Another member that was stopped meanwhile may have transferred its leadership to this one.
+    // A leader that stopped during the drain may have transferred leadership to this member.
     if !was_leader && node.consensus.failure().is_none() {
         node.members.hand_over_leadership().await;
     }
@@ -241,9 +239,11 @@ async fn shut_down(node: Node, mut servers: Servers, mut peer_servers: PeerServe
     node.stop().await;
 }
 
-/// Returns the peer URLs to bind before and after the store is loaded. A new member must not store
-/// its identity if its port is taken. Any other binds late, because followers detect a restarted
-/// leader by its refused connections.
+/// Returns the peer URLs to bind before and after loading the store.
+///
+/// A new member binds early, so that a port conflict fails before its identity is stored. An
+/// existing member binds late, because refused connections tell followers that their leader is
+/// down.
 fn split_peer_urls<'a>(urls: &'a [ListenUrl], data_dir: &DataDir) -> (&'a [ListenUrl], &'a [ListenUrl]) {
     if data_dir.was_claimed() { (&[], urls) } else { (urls, &[]) }
 }
@@ -308,7 +308,7 @@ fn unprotected_url(config: &Config) -> Option<&ListenUrl> {
     config.listen.client.iter().find(is_open)
 }
 
-/// Waits for a signal to stop, then transfers the leadership if this member has it.
+/// Waits for a shutdown signal, then transfers leadership if this member is the leader.
 async fn stop_requested(
     node: &Node,
     signal: impl Future<Output = std::io::Result<&'static str>>,

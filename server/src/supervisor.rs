@@ -14,13 +14,12 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Creates a connection from the value of `NOTIFY_SOCKET`: a path, or an abstract name after
-    /// `@`.
+    /// Creates a notifier from `NOTIFY_SOCKET`, which is a path or `@` and an abstract socket name.
     pub fn new(socket: Option<OsString>) -> Supervisor {
         Supervisor { socket: socket.filter(|socket| !socket.is_empty()) }
     }
 
-    /// Reports that this member serves.
+    /// Notifies systemd that this member is ready to serve clients.
     pub fn ready(&self) {
         self.notify("READY=1");
     }

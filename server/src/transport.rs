@@ -88,11 +88,11 @@ impl<S, B> HttpService<B> for S where
 {
 }
 
-/// Serves every connection in a task of its own, on one of `threads`, until `shutdown` is ready.
-/// Then it accepts no more, lets the open connections finish their requests, and returns when all
-/// have closed. Dropping the future also makes the connections finish, but without waiting for them.
+/// Serves each incoming connection in its own task on one of `threads`. Each item of `incoming` is
+/// a closure that opens the connection on the serving thread.
 ///
-/// `incoming` returns accepted connections as functions, which are called on the serving thread.
+/// When `shutdown` completes, stops accepting and waits for all connections to close gracefully.
+/// Dropping the future also closes the connections gracefully, but does not wait for them.
 pub async fn serve<O, C, S, B>(
     incoming: impl Stream<Item = O> + Send,
     threads: Arc<ServingThreads>,
@@ -107,8 +107,7 @@ pub async fn serve<O, C, S, B>(
 {
     let (close, closing) = watch::channel(());
     {
-        // The listener is dropped as soon as no more connections are accepted, so that clients do
-        // not wait in its queue.
+        // This scope closes the listener before draining, so that no client waits in the backlog.
         let mut incoming = pin!(incoming);
         let mut shutdown = pin!(shutdown);
         for accepted in 1_u64.. {
@@ -127,7 +126,7 @@ pub async fn serve<O, C, S, B>(
             let limits = limits.clone();
             let closing = closing.clone();
             threads.spawn(async move {
-                // An error means that the client has gone, or that no more files can be open.
+                // Opening fails if the client has disconnected or file descriptors have run out.
                 if let Ok(connection) = open() {
                     // Only client connections have a `RequestOrigin` as their connect info.
                     let origin = <dyn Any>::downcast_ref(&connection.connect_info()).cloned();
@@ -143,8 +142,8 @@ pub async fn serve<O, C, S, B>(
     close.closed().await;
 }
 
-/// Runs the task of a connection: in turns, and under the budget for responses. Connections of other
-/// members have no `origin`.
+/// Drives a connection, yielding regularly to other tasks. A client connection is also subject to
+/// the response budget. `origin` is `None` for a peer connection.
 pub async fn run(origin: Option<RequestOrigin>, mut connection: Pin<Box<impl Future>>) {
     match origin.map(|origin| origin.connection.address) {
         Some(address) => Client::serve(address, in_turns(Remote::Client, connection.as_mut())).await,

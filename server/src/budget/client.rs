@@ -32,17 +32,18 @@ impl Client {
         client.scope(Abortable::new(connection, registration)).map(drop)
     }
 
-    /// Makes this the current client of a future that runs in another task.
+    /// Runs `future` with [`Client::current`] set to this client.
     pub fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, future)
     }
 
-    /// Returns the connection of the current task. Other tasks get a new client for each call.
+    /// Returns the client that the current task serves, or a new client outside a connection's
+    /// task.
     pub fn current() -> Client {
         CURRENT.try_with(Client::clone).unwrap_or_default()
     }
 
-    /// Records that the connection carries concurrent calls, so that it outlives a cancelled one.
+    /// Marks the connection as multiplexed, so that cancelling a response does not close it.
     pub fn set_multiplexed(&self) {
         self.0.is_multiplexed.store(true, Ordering::Relaxed);
     }

@@ -89,11 +89,12 @@ impl Class {
 }
 
 impl Share {
-    /// Returns true if the connection stays within half of the class, or holds nothing in it.
+    /// Returns true if the share is empty, or stays within half of the class with `bytes` added.
     fn fits(&self, class: &Class, bytes: usize) -> bool {
         self.reserved == 0 || self.reserved + bytes <= class.capacity / 2
     }
 
+    /// Reserves `bytes` for the ticket `number`, in both this share and its class.
     fn hold(&mut self, class: &mut Class, number: i64, bytes: usize) {
         class.reserved += bytes;
         self.reserved += bytes;
@@ -129,7 +130,7 @@ impl Ledger {
     pub fn request(&mut self, client: Client, bytes: usize) -> (Ticket, Option<oneshot::Receiver<()>>) {
         let (ticket, class, share) = self.open(client, bytes);
 
-        // One frame per connection never waits: its socket's buffers are larger.
+        // A connection may always reserve one frame, which is smaller than its socket buffers.
         let is_exempt = share.reserved + bytes <= FRAME_BYTES;
         let is_next = class.queue.is_empty() && share.waiters.is_empty();
         if is_exempt || (is_next && class.fits(bytes) && share.fits(class, bytes)) {
@@ -162,7 +163,7 @@ impl Ledger {
         (ticket, &mut self.classes[class], &mut account.shares[class])
     }
 
-    /// Returns `None` if the response still waits for memory, or was cancelled.
+    /// Returns the ticket's reservation, or `None` if it is not granted yet or was cancelled.
     fn holder(&mut self, ticket: Ticket) -> Option<&mut Holder> {
         self.accounts.get_mut(&ticket.client)?.shares[ticket.class].holders.get_mut(&ticket.number)
     }
@@ -205,7 +206,7 @@ impl Ledger {
         self.release(ticket, bytes);
     }
 
-    /// Ends a reservation, or the wait for it.
+    /// Releases the ticket's unused memory, or cancels its request if that is still waiting.
     pub fn close(&mut self, ticket: Ticket) {
         let Some(account) = self.accounts.get_mut(&ticket.client) else { return };
         let share = &mut account.shares[ticket.class];
@@ -240,8 +241,8 @@ impl Ledger {
         self.grant(ticket.class);
     }
 
-    /// Adds a connection to a class's queue or removes it, after its share has changed. Forgets a
-    /// connection that has nothing left.
+    /// Updates a connection's entry in a class's queue. A connection is queued only while its next
+    /// request fits its share. Removes the account if it neither holds nor waits for memory.
     pub fn requeue(&mut self, client: usize, class: usize) {
         let Some(account) = self.accounts.get_mut(&client) else { return };
         let share = &mut account.shares[class];
@@ -252,7 +253,7 @@ impl Ledger {
             self.sequence += 1;
             share.queue_position = Some(self.sequence);
             class.queue.insert(self.sequence, client);
-        } else if let Some(position) = share.queue_position.take_if(|_| !is_eligible) {
+        } else if !is_eligible && let Some(position) = share.queue_position.take() {
             class.queue.remove(&position);
         }
 
@@ -264,7 +265,7 @@ impl Ledger {
         }
     }
 
-    /// Grants memory to the front of a class's queue while it fits.
+    /// Grants the queued requests of the class `index` in order, until one does not fit.
     pub fn grant(&mut self, index: usize) {
         while let Some((_, &client)) = self.classes[index].queue.first_key_value() {
             let class = &mut self.classes[index];

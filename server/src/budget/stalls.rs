@@ -27,7 +27,7 @@ pub struct Outcome {
 }
 
 impl Ledger {
-    /// Advances the time by one [`TICK`].
+    /// Advances the time by one [`TICK`], and reclaims the memory of stalled responses.
     pub fn tick(&mut self) -> Outcome {
         let mut outcome = Outcome::default();
         let mut stalled = [0; CLASSES];
@@ -48,10 +48,11 @@ impl Ledger {
         outcome
     }
 
-    /// Passes on the memory of `stalled` responses. Returns the number of refused requests.
+    /// Grants the memory of `stalled` cancelled responses to the waiters of the class `index`.
+    /// Refuses the requests that stalls have delayed for too long, and returns their number.
     fn redistribute(&mut self, index: usize, stalled: usize) -> u64 {
         let class = &mut self.classes[index];
-        // Capped, because a long time without stalls was not lost to this one.
+        // The cap keeps a long period without stalls from counting as lost time.
         let ticks_since_stall = std::mem::take(&mut class.ticks_since_stall);
         class.lost_ticks += ticks_since_stall.min(2 * CONTENDED_TICKS);
 
@@ -66,8 +67,8 @@ impl Ledger {
             }
         }
 
-        // Clients that arrived with a stalled one have probably stalled too. In order of arrival, a
-        // new request would wait until each of them has timed out.
+        // Clients that arrived together with a stalled client have probably stalled too. Serve the
+        // newest first, so that they need not wait for each of those clients to time out.
         self.promote_newest(index, stalled);
         for client in self.accounts.keys().copied().collect::<Vec<_>>() {
             self.requeue(client, index);
@@ -77,18 +78,21 @@ impl Ledger {
         refused
     }
 
-    /// Returns the connections to close so that the frames of cancelled responses take no more than
-    /// the smallest class. Nothing else removes frames from the HTTP/2 library's buffers.
+    /// Returns the connections to close so that the buffered frames of cancelled responses fit the
+    /// capacity of the smallest class. h2 frees such frames only when the connection closes.
     fn over_abandoned_limit(&self) -> Vec<Client> {
         let mut accounts: Vec<_> = self.accounts.values().filter(|account| account.abandoned > 0).collect();
         accounts.sort_unstable_by_key(|account| account.abandoned);
 
         let mut total = 0;
-        let excess = accounts.into_iter().skip_while(|account| {
+        let mut excess = Vec::new();
+        for account in accounts {
             total += account.abandoned;
-            total <= self.classes[0].capacity
-        });
-        excess.map(|account| account.client.clone()).collect()
+            if total > self.classes[0].capacity {
+                excess.push(account.client.clone());
+            }
+        }
+        excess
     }
 }
 
@@ -110,14 +114,17 @@ impl Account {
         self.idle_ticks = if sending > 0 { self.idle_ticks + 1 } else { 0 };
         self.deficit = if delays_others { self.deficit + BYTES_PER_TICK_MIN } else { 0 };
         let ticks_behind = self.idle_ticks.max(self.deficit / BYTES_PER_TICK_MIN);
-        // The responses of a connection share its link, so each may wait for a frame of every other.
+        // Responses share the connection, so allow time to send one frame of each response.
         let round_ticks = sending * FRAME_BYTES / BYTES_PER_TICK_MIN;
 
         for ((share, class), stalled) in self.shares.iter_mut().zip(classes).zip(stalled) {
+            for holder in share.holders.values_mut().filter(|holder| holder.awaits_client) {
+                holder.idle_ticks += 1;
+            }
+
             let timeout = if others_wait(class) { CONTENDED_TICKS } else { UNCONTENDED_TICKS };
             let stream_timeout = if share.waiters.is_empty() { timeout } else { CONTENDED_TICKS };
             let has_stalled = |_: &i64, holder: &mut Holder| {
-                holder.idle_ticks += usize::from(holder.awaits_client);
                 holder.awaits_client
                     && (ticks_behind > timeout || holder.idle_ticks > stream_timeout + round_ticks)
             };

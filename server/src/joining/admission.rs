@@ -1,8 +1,8 @@
 //! Decides whether a member with an unused log may take part in Raft.
 //!
 //! It first asks all others whether they know it, and gives up if one does. Once those that respond
-//! form a quorum with it, they store its incarnation. So before its first vote or acknowledgement, a
-//! quorum can refuse any later incarnation. docs/guarantees.md describes the limits.
+//! form a quorum with it, they store its incarnation. So before its first vote or acknowledgement,
+//! a quorum can refuse any later incarnation. docs/guarantees.md describes the limits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,8 +52,8 @@ impl<'a> Admission<'a> {
         Admission { identity, peers, net, clock, members, voters, applied: 0 }
     }
 
-    /// Waits until a quorum has stored this member's incarnation. Calls `claim` once, before any
-    /// other member learns of it.
+    /// Waits until a quorum has stored this member's incarnation (the random id of its Raft log).
+    /// Calls `claim` once to claim the data directory, before sending the incarnation to any peer.
     pub async fn run<E: From<Error>>(mut self, claim: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
         let mut claim = Some(claim);
         let mut known = self.peers.incarnations().known();
@@ -64,8 +64,8 @@ impl<'a> Admission<'a> {
         loop {
             let mut responses = self.query_members().await?;
 
-            // Members often start together, and the slowest may be the one that has data. So a mere
-            // majority waits for one election timeout before it founds a cluster.
+            // The slowest member to start may be the only one with data. Before bootstrapping a
+            // cluster, wait up to one election timeout for all members to respond.
             let may_proceed = self.missing_peer_urls(&responses).is_empty()
                 || responses.values().any(|response| !response.voters.is_empty())
                 || self.clock.now_ms() >= grace_ends_ms;
@@ -88,7 +88,7 @@ impl<'a> Admission<'a> {
                      --initial-cluster and --initial-cluster-token"
                 );
             }
-            // A new entry means that another member has just found a quorum.
+            // Retry early if a peer registers its incarnation: that peer has just found a quorum.
             let _ = tokio::time::timeout(delay, known.changed()).await;
             delay = (2 * delay).min(DELAY_MAX);
         }
@@ -124,8 +124,9 @@ impl<'a> Admission<'a> {
         };
     }
 
-    /// Has the members that responded store this member's incarnation, and returns those that did.
-    /// Earlier versions count too: they recognize this member once it has published its name.
+    /// Asks the members in `responded` to store this member's incarnation, and returns the
+    /// responses that confirm it. Versions without incarnations count as confirming, because they
+    /// recognize a member by its published name instead.
     async fn register(&self, responded: &Responses) -> Result<Responses, Error> {
         let incarnations = self.peers.incarnations();
         incarnations.set_stage(Stage::Registering);
@@ -144,7 +145,8 @@ impl<'a> Admission<'a> {
         Ok(responses)
     }
 
-    /// Sends a request to the selected members. Fails if any of them objects to this member.
+    /// Sends `request` to the selected peers concurrently. Fails if a response shows that this
+    /// member must not start.
     async fn send(
         &self,
         request: DescribeRequest,
@@ -190,13 +192,13 @@ impl<'a> Admission<'a> {
     }
 }
 
-/// Returns the request that makes another member store the incarnations that this one knows.
+/// Builds a request that asks a peer to store the incarnations known to this member.
 pub fn introduction(peers: &Peers) -> DescribeRequest {
     let incarnations = peers.incarnations().shared();
     DescribeRequest { cluster: peers.cluster().0, member: peers.local_id().0, incarnations }
 }
 
-/// Returns true if the peer runs a version without incarnations, which does not send its own id.
+/// Returns true if the peer's version predates incarnations. Such a peer sends no member id.
 fn is_earlier_version(response: &ClusterDescription) -> bool {
     response.member == 0
 }

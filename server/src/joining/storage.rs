@@ -18,9 +18,11 @@ use crate::simulation;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Loads the incarnations in `dir` into `peers`, and returns the task that stores their changes.
-/// `random` becomes this member's incarnation if it needs one. `claimed` says whether the directory
-/// has an identity. If the log is unused, `peers` refuses all calls until the member is admitted.
+/// Loads the incarnations (the random ids of the members' Raft logs) from `dir` into `peers`, and
+/// returns a task that persists later changes.
+///
+/// A new log gets the incarnation `random`. `claimed` is true if `dir` already has an identity
+/// file. If the log is unused, `peers` refuses Raft calls until the member is admitted.
 pub async fn open_incarnations(
     peers: &Peers,
     disk: Arc<dyn Disk>,
@@ -34,6 +36,7 @@ pub async fn open_incarnations(
     let storage_error = |error: io::Error| Error::Storage { dir: dir.to_owned(), reason: error.to_string() };
     let mut table = incarnations::load(&*disk, dir, peers.cluster(), local_id).map_err(storage_error)?;
 
+    // A new log next to existing data means that the previous log was lost.
     let has_incarnation = table.contains_key(&local_id.0);
     let is_used = wal.state().last.is_some() || wal.vote().is_some_and(|vote| vote.term > 0);
     let is_new_log = !is_used && wal.vote().is_none_or(|vote| vote.node != local_id.0);
@@ -47,7 +50,7 @@ pub async fn open_incarnations(
         incarnations::save(&*disk, dir, peers.cluster(), local_id, &table).map_err(storage_error)?;
     }
     if is_new_log {
-        // To Raft, a vote of term 0 is the same as none. It marks the log as unused, not lost.
+        // Raft ignores a vote of term 0. It lets the next start tell an unused log from a lost one.
         let (done, saved) = oneshot::channel();
         let vote = Vote { term: 0, node: local_id.0, committed: false };
         wal.save_vote(vote, move |outcome| drop(done.send(outcome)));

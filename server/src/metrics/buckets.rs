@@ -38,7 +38,7 @@ pub struct Snapshot {
 }
 
 impl Buckets {
-    /// Creates a histogram with the bounds for this name.
+    /// Creates an empty histogram with the bucket bounds of the metric `name`.
     pub fn for_metric(name: &str) -> Buckets {
         let custom = CUSTOM_BOUNDS.iter().find(|(metric, _)| *metric == name);
         let bounds = custom.map_or(DEFAULT_BOUNDS, |(_, bounds)| bounds);

@@ -41,7 +41,7 @@ impl Changes {
         }
     }
 
-    /// Counts the events of a change. Those of a large one are counted later, on a blocking thread.
+    /// Counts the events of `change`. A large change is counted later, on a blocking thread.
     pub fn record(&self, change: &Arc<Change>) {
         if change.events.len() <= INLINE_EVENTS_MAX {
             return self.count(change);

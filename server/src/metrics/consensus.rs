@@ -82,7 +82,7 @@ impl Apply {
 
         self.slow_count.increment(1);
         if let Some(suppressed) = self.slow.try_log() {
-            // Uses etcd's text, which people search for.
+            // The message matches etcd's, because operators search their logs for it.
             tracing::warn!(
                 took = ?elapsed,
                 "expected-duration" = ?self.slow.threshold(),

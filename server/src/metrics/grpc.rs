@@ -82,7 +82,7 @@ impl Grpc {
         Grpc { methods }
     }
 
-    /// Returns a method by path, or `None` for unknown ones, which are not counted.
+    /// Returns the metrics of the gRPC method at `path`, or `None` if the method is unknown.
     pub fn method(&self, path: &str) -> Option<&Arc<Method>> {
         self.methods.get(path)
     }
@@ -149,7 +149,7 @@ impl Method {
             && slow.is_slow(elapsed)
             && let Some(suppressed) = slow.try_log()
         {
-            // Uses etcd's text, which people search for.
+            // The message matches etcd's, because operators search their logs for it.
             tracing::warn!(
                 method = self.path,
                 code = GRPC_CODES[code],
@@ -184,7 +184,7 @@ impl Call {
         &self.method
     }
 
-    /// Ends the call with a gRPC code.
+    /// Records that the call ended with this gRPC status code. An invalid code counts as `Unknown`.
     pub fn end(mut self, code: i32) {
         let code = usize::try_from(code).unwrap_or(UNKNOWN);
         self.record_end(if code < GRPC_CODES.len() { code } else { UNKNOWN });

@@ -45,8 +45,8 @@ impl Leases {
         }
     }
 
-    /// Counts an effect of an applied command. `overdue` is for how long a removed lease had been
-    /// expired, if this member leads and that was the reason.
+    /// Counts lease grants and removals. `overdue` is the time from a lease's expiry to its
+    /// removal; it is set only on the leader, and only for a lease that expired.
     pub fn record(&self, effect: &Effect, overdue: Option<Duration>) {
         match effect {
             Effect::LeaseGranted { ttl_s, .. } => {

@@ -23,7 +23,7 @@ impl Process {
             .set(started_unix_ms as f64 / 1_000.0);
 
         Process {
-            // By nature a counter, but counters here are integers.
+            // A gauge, because counters cannot hold fractional seconds.
             cpu: gauge("process_cpu_seconds_total", "User and system CPU time in seconds."),
             resident_memory: gauge("process_resident_memory_bytes", "Resident memory size in bytes."),
             virtual_memory: gauge("process_virtual_memory_bytes", "Virtual memory size in bytes."),

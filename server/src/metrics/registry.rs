@@ -97,8 +97,8 @@ impl Registry {
         series.value.clone()
     }
 
-    /// Returns the page, ordered by name. Takes milliseconds, so it must not run on a runtime
-    /// thread.
+    /// Renders all metrics in the Prometheus text format, sorted by name. This takes milliseconds,
+    /// so call it on a blocking thread.
     pub fn render(&self) -> String {
         let mut page = String::new();
         for (name, family) in self.families.lock().iter() {

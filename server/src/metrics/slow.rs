@@ -32,8 +32,8 @@ impl SlowLog {
         elapsed > self.threshold
     }
 
-    /// Returns `None` if no line may be written now, otherwise the number of suppressed ones since
-    /// the last.
+    /// Applies the rate limit. Returns `None` if the caller must not log now; otherwise returns the
+    /// number of warnings suppressed since the last one was logged.
     pub fn try_log(&self) -> Option<u64> {
         self.try_log_at(self.stopwatch.elapsed())
     }

@@ -67,7 +67,7 @@ impl Incarnations {
         }
     }
 
-    /// Sets the table that is on disk. Call it before any peer is served.
+    /// Initializes the table from its copy on disk. Must be called before serving peers.
     pub fn restore(&self, table: Table, stage: Stage) {
         self.known.send_replace(table.clone());
         self.set_durable(table);
@@ -87,7 +87,7 @@ impl Incarnations {
         });
     }
 
-    /// Waits until this member is at a stage.
+    /// Waits until this member reaches the stage `wanted`.
     pub async fn reached(&self, wanted: Stage) {
         // Cannot fail, because `self` holds the sender.
         let _ = self.stage.subscribe().wait_for(|stage| *stage == wanted).await;
@@ -98,7 +98,8 @@ impl Incarnations {
         self.known.subscribe()
     }
 
-    /// Returns the entries that other members may learn.
+    /// Returns the table to send to peers. Omits this member's own incarnation before registration
+    /// and after a refusal, so that peers do not record a start on the wrong data directory.
     pub fn shared(&self) -> Table {
         let mut table = self.known.borrow().clone();
         if matches!(self.stage(), Stage::Asking | Stage::Refused) {
@@ -112,7 +113,8 @@ impl Incarnations {
         incarnations::format(&self.shared())
     }
 
-    /// Decides whether to serve a call that came with this value of [`HEADER`].
+    /// Merges the caller's incarnations from [`HEADER`]. Fails if the header is malformed or
+    /// conflicts with the local table, or if this member has not been admitted to the cluster.
     pub fn check_call(&self, caller: MemberId, header: Option<&[u8]>) -> Result<(), Refusal> {
         let peer_table = str::from_utf8(header.unwrap_or_default()).ok().and_then(incarnations::parse);
         self.merge(caller, &peer_table.ok_or(Refusal::Malformed)?)?;
@@ -124,7 +126,9 @@ impl Incarnations {
         }
     }
 
-    /// Adopts the entries of a peer's table: all of them, or none if one conflicts.
+    /// Adds the new entries of a peer's table. Fails without adding any if the tables disagree
+    /// about a member. A disagreement about the local member also sets the stage to
+    /// [`Stage::Refused`].
     pub fn merge(&self, peer: MemberId, peer_table: &Table) -> Result<(), Refusal> {
         let mut conflicts = Vec::new();
         self.known.send_if_modified(|known| {

@@ -73,7 +73,7 @@ impl NetworkMetrics {
         let no_traffic = Arc::<Traffic>::default();
         let peers = members.iter().copied().filter(|member| MemberId(*member).to_string() != self.local_id);
         for member in peers {
-            // Creates the member's metrics, even if this member never leads.
+            // Register the peer's heartbeat metrics, so that followers export them too.
             self.meters.peers.for_member(member);
             let entry = traffic.iter().find(|(other, _)| *other == member);
             self.update_peer(member, entry.map_or(&no_traffic, |(_, traffic)| traffic), Membership::Current);

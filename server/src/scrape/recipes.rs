@@ -67,6 +67,7 @@ impl RecipeMetrics {
 /// A key, the id of its record, and the record itself if it is cached.
 type KeyRecord = (Key, RecordId, Option<Bytes>);
 
+/// Counts sessions, locks, elections and service instances by scanning their keys in batches.
 fn count_keys(view: &View) -> Census {
     let root = Root::server();
     let (start, end) = root.below(&[]);
@@ -78,7 +79,7 @@ fn count_keys(view: &View) -> Census {
         let (records, last) = read_batch(view, &interval, after.as_ref());
         for (key, record_id, record) in records {
             builder.add_key(&key, || {
-                // A record that has been removed meanwhile counts as empty.
+                // The record may have been compacted since the batch was read.
                 let record = record.or_else(|| view.store().record(record_id).ok().flatten())?;
                 Some(KeyValue::decode(record).ok()?.value)
             });
@@ -91,7 +92,8 @@ fn count_keys(view: &View) -> Census {
     }
 }
 
-/// Returns some existing keys, and the key to continue after if there may be more.
+/// Scans up to [`KEYS_PER_STEP`] keys after `after`. Returns the live keys, and the key to resume
+/// after if the scan may be incomplete.
 fn read_batch(view: &View, interval: &Interval, after: Option<&Key>) -> (Vec<KeyRecord>, Option<Key>) {
     let machine = view.machine();
     let mut records = Vec::new();

@@ -11,8 +11,8 @@ use crate::transport::tls::Schemes;
 /// Returns the addresses to bind for these URLs. An address that is listed with and without TLS is
 /// bound once; the first byte of each connection selects the scheme.
 ///
-/// The order is descending, so `0.0.0.0` comes last and leaves IPv6 to a specific address that is
-/// listed with the same port.
+/// The result is sorted in descending order. `0.0.0.0` also listens on IPv6 if it can, so it must
+/// be bound after any specific IPv6 address with the same port.
 pub fn addresses(urls: &[ListenUrl]) -> Vec<(&ListenAddress, Schemes)> {
     let mut addresses = BTreeMap::new();
     for url in urls {

@@ -27,12 +27,13 @@ const REVISION_ENABLED: u64 = 4;
 /// Number of attempts between two log lines.
 const ATTEMPTS_PER_WARNING: u32 = 50;
 
-/// Waits until this member can serve, and the cluster has the administrator that the flags ask for.
+/// Waits until the node is ready. Then enables authentication on a new cluster or resets the root
+/// password, if `auth` asks for it.
 pub async fn ready(auth: &Auth, node: &Node, identity: &Identity) -> Result<(), Error> {
     node.ready(identity.member).await?;
 
-    // A member that stopped during the changes below continues with them. A cluster that has data
-    // is left as it is, because its clients have no users.
+    // A cluster still counts as new if a restart interrupted the setup below. A cluster with data
+    // does not, because enabling authentication would lock out its clients.
     let is_new = {
         let machine = node.view.machine();
         machine.auth().revision() < REVISION_ENABLED && machine.revision() == Revision(1)
@@ -54,7 +55,7 @@ pub async fn ready(auth: &Auth, node: &Node, identity: &Identity) -> Result<(), 
     }
 }
 
-/// Gives `root` the password in the file, and removes the file.
+/// Resets the password of `root` to the contents of the file at `path`, then deletes the file.
 async fn recover(path: &Path, bcrypt_cost: u32, node: &Node) -> Result<(), Error> {
     let file_error = |reason: String| Error::Recovery(format!("{}: {reason}", path.display()));
     if !path.exists() {
@@ -91,8 +92,8 @@ fn grant_root_role() -> Change {
     Change::UserGrantRole(AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() })
 }
 
-/// Proposes a change as the cluster itself, and retries while the cluster is unavailable or does
-/// not support authentication yet. `UserExists` counts as success: other members may add it too.
+/// Proposes an auth change without a user, retrying while the cluster is unavailable or does not
+/// support authentication yet. Ignores `UserExists`, because another member may add the user first.
 async fn propose(node: &Node, change: Change) -> Result<(), Error> {
     let operation = Some(Operation::AuthChange(AuthChange { change: Some(change) }));
     let command = Command { operation, ..Command::default() };

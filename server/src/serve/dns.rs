@@ -22,8 +22,8 @@ pub async fn open(addresses: &[SocketAddr]) -> Result<Vec<DnsListener>, Error> {
     Ok(listeners)
 }
 
-/// Starts the server. Returns a flag that must be set once this member has caught up; until then,
-/// queries fail, so that resolvers try another member.
+/// Starts the DNS server and returns its readiness flag. Set the flag once this member has caught
+/// up. Queries fail until then, so that resolvers try another member.
 pub fn serve(
     config: &Config,
     node: &Node,

@@ -49,7 +49,7 @@ pub struct Frontend {
     pub threads: Arc<ServingThreads>,
 }
 
-/// Starts a server for each listener that offers only the HTTP pages.
+/// Serves only the monitoring endpoints, such as `/metrics` and `/health`, on each listener.
 pub fn serve_pages(
     config: &Config,
     pages: &Arc<Pages>,
@@ -67,7 +67,7 @@ pub fn serve_pages(
     }
 }
 
-/// Starts a server for each client listener. It offers gRPC, and the same API as JSON.
+/// Serves the gRPC API and its JSON gateway on each client listener.
 pub fn serve_clients(
     config: &Config,
     node: &Node,
@@ -78,7 +78,7 @@ pub fn serve_clients(
     servers: &mut Servers,
 ) {
     let budget = memory::response_budget(&config.limits, node.meters.responses.clone());
-    // Ends with the runtime, because responses are still sent while the member stops.
+    // Detached, because responses are still being sent during shutdown.
     tokio::spawn(budget.clone().supervise());
 
     let api_limits = api::Limits {
@@ -117,7 +117,7 @@ pub struct BoundListener {
     schemes: Schemes,
 }
 
-/// Binds the addresses of `urls`. `flag` names their flag in errors.
+/// Binds a listener for each address in `urls`. `flag` is the flag to name in error messages.
 pub fn listen(
     config: &Listen,
     urls: &[ListenUrl],
@@ -155,22 +155,34 @@ fn limits(config: &Config) -> HttpLimits {
     }
 }
 
-/// Returns a stream that accepts clients' connections as long as it is polled.
+/// Accepts the next client connection. Backs off after errors, and closes connections that would
+/// use a reserved file descriptor.
+async fn accept_client(
+    listener: &ClientListener,
+    admission: &mut Admission,
+    failures: &mut AcceptFailures,
+) -> ClientSocket {
+    loop {
+        match listener.accept().await {
+            Ok(socket) if admission.admits(&socket) => return socket,
+            Ok(refused) => drop(refused),
+            Err(error) => failures.back_off(&error).await,
+        }
+    }
+}
+
+/// Returns a stream of accepted client connections. Each item is a closure that opens the
+/// connection on the thread that will serve it.
 fn incoming(bound: BoundListener, traffic: Arc<Traffic>) -> impl Stream<Item = impl OpensConnection> + Send {
     let state = (bound, AcceptFailures::new("a client's"), Admission::new(traffic.clone()));
     futures::stream::unfold(state, move |(bound, mut failures, mut admission)| {
         let traffic = traffic.clone();
         async move {
             let (socket, address) = loop {
-                match bound.listener.accept().await {
-                    Ok(socket) if admission.admits(&socket) => {
-                        let address = socket.address();
-                        match socket.release() {
-                            Ok(socket) => break (socket, address),
-                            Err(error) => failures.back_off(&error).await,
-                        }
-                    }
-                    Ok(refused) => drop(refused),
+                let socket = accept_client(&bound.listener, &mut admission, &mut failures).await;
+                let address = socket.address();
+                match socket.release() {
+                    Ok(socket) => break (socket, address),
                     Err(error) => failures.back_off(&error).await,
                 }
             };

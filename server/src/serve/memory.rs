@@ -7,7 +7,7 @@ use crate::budget::Budget;
 use crate::config::Limits;
 use crate::metrics::Responses;
 
-/// Creates the budget for responses. Sizes without a flag follow the available memory.
+/// Creates the response budget. Limits that are not configured are derived from available memory.
 pub fn response_budget(limits: &Limits, meters: Responses) -> Budget {
     let memory = available(|path| std::fs::read_to_string(path).ok()).unwrap_or(u64::MAX);
     let shared = limits.response_budget_bytes.unwrap_or((memory / 8).min(256 << 20));
@@ -17,8 +17,8 @@ pub fn response_budget(limits: &Limits, meters: Responses) -> Budget {
     Budget::new(size(shared), size(single), meters)
 }
 
-/// Returns the machine's memory in bytes, or a lower limit of this process's cgroup or one above
-/// it. Returns `None` on systems other than Linux.
+/// Returns the smallest of the machine's memory and the limits of all enclosing cgroups, in bytes.
+/// Returns `None` on systems other than Linux.
 fn available(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
         let kib: u64 = text.split_once("MemTotal:")?.1.split_whitespace().next()?.parse().ok()?;
@@ -60,8 +60,8 @@ pub struct CacheSizes {
 }
 
 impl CacheSizes {
-    /// Derives all sizes from that of the value cache. The others do not grow beyond their default:
-    /// more would help little, and would surprise an operator who enlarges only the value cache.
+    /// Derives all cache sizes from the size of the value cache. The other caches shrink with the
+    /// value cache, but never exceed their defaults, because larger sizes gain little.
     pub fn with_values(bytes: u64) -> CacheSizes {
         const DEFAULT_BYTES: u64 = 128 << 20;
         /// Below this, watchers that are slightly behind would wait for the disk.

@@ -14,7 +14,8 @@ use tenure_disk::wal::Wal;
 use super::Error;
 use crate::config::Config;
 
-/// Applies the flag if it is given and has not taken effect yet.
+/// Removes all other members if `--force-new-cluster` is set. A marker file keeps the flag from
+/// taking effect again on the following starts.
 pub fn force(
     config: &Config,
     disk: &dyn Disk,
@@ -35,8 +36,8 @@ pub fn force(
         return Ok(());
     }
 
-    // Recorded first, so that no crash leaves a sole member at its old revision. A member that is
-    // the only one already needs it too: its directory may be an old copy.
+    // The revision must be raised so that lost revisions are not reused. Record that first, in case
+    // of a crash. This also applies to a single-member cluster, whose directory may be an old copy.
     let has_data = wal.state().last.is_some() || store.applied().is_some();
     data_dir.set_marker(disk, Marker::RaiseAfterForce, has_data)?;
 

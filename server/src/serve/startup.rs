@@ -78,7 +78,7 @@ pub async fn start(
     tokio::spawn(persist_incarnations);
 
     if identity.first_members.len() == 1 {
-        // A sole founder has no other member to ask.
+        // A single-member cluster has no peers that must admit the member.
         peers.incarnations().set_stage(Stage::Admitted);
     }
     if peers.incarnations().stage() == Stage::Admitted {
@@ -90,8 +90,8 @@ pub async fn start(
     Ok(Node::start(settings(config, identity, caches, recovery, meters), clock, peers, wal, store).await?)
 }
 
-/// Stores a new identity. This happens as late as possible, so that a member that is refused can be
-/// started again with other flags.
+/// Stores the identity in the data directory, unless one is stored already. Call it as late as
+/// possible, so that a member that the cluster refuses can be restarted with different flags.
 fn claim(data_dir: &DataDir, identity: &Identity) -> Result<(), Error> {
     if !data_dir.was_claimed() {
         data_dir.claim(&Files, identity)?;
@@ -99,7 +99,7 @@ fn claim(data_dir: &DataDir, identity: &Identity) -> Result<(), Error> {
     Ok(())
 }
 
-/// Waits until this member may serve clients.
+/// Completes startup: joins the cluster, finishes any disaster recovery and sets up the root user.
 pub async fn ready(
     config: &Config,
     node: &Node,

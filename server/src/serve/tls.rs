@@ -35,7 +35,7 @@ impl TlsContexts {
     }
 }
 
-/// Returns the names for a self-signed certificate.
+/// Returns the distinct host names to include in a self-signed certificate.
 fn hosts(advertised: &[Url], listening: &[ListenUrl]) -> Vec<String> {
     let urls = advertised.iter().chain(listening.iter().map(ListenUrl::url));
     // The URL of a Unix socket has port 0 and no host name.

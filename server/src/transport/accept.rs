@@ -16,15 +16,14 @@ pub struct AcceptFailures {
 }
 
 impl AcceptFailures {
-    /// `peer_kind` names the kind of connection in warnings: "a client's".
+    /// Creates a failure counter. `peer_kind` completes the warning "cannot accept … connection".
     pub fn new(peer_kind: &'static str) -> AcceptFailures {
         AcceptFailures { peer_kind, count: 0 }
     }
 
-    /// Waits until another attempt makes sense. New connections stay in the kernel's queue
-    /// meanwhile.
+    /// Sleeps after a failed `accept`, and logs a rate-limited warning.
     pub async fn back_off(&mut self, error: &io::Error) {
-        // The client disconnected before it was accepted. The next connection may be there already.
+        // The error affects only one connection, so the next can be accepted immediately.
         if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset) {
             return;
         }

@@ -23,9 +23,8 @@ impl Admission {
         Admission { traffic, last_warning: None }
     }
 
-    /// Returns whether the connection may stay. The caller must close a refused one at once. Its
-    /// client then tries another member, which it would not do while it waits in the kernel's
-    /// queue.
+    /// Returns false if the connection uses a reserved file descriptor. The caller must then close
+    /// the connection immediately, so that the client fails over to another member.
     pub fn admits(&mut self, connection: &impl AsRawFd) -> bool {
         // Read each time, because operators can raise the limit of a running process (prlimit).
         let limit = open_files::limit();

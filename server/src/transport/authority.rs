@@ -172,8 +172,8 @@ enum Step {
 }
 
 impl HeaderRewriter {
-    /// Processes input and appends what the library should read. Returns true if later input can
-    /// bypass the filter.
+    /// Appends `input` to `out`, replacing invalid `:authority` headers. Buffers incomplete header
+    /// blocks. Returns true if the rest of the connection needs no rewriting.
     fn process(&mut self, mut input: &[u8], out: &mut Vec<u8>) -> bool {
         while !input.is_empty() {
             let step = match self.state {
@@ -195,7 +195,7 @@ impl HeaderRewriter {
         false
     }
 
-    /// Passes on everything still held, unchanged.
+    /// Moves all buffered bytes to `out` unchanged.
     fn flush(&mut self, out: &mut Vec<u8>) {
         out.append(&mut self.buffered);
     }
@@ -227,7 +227,7 @@ impl HeaderRewriter {
         Step::Consumed(consumed)
     }
 
-    /// Reads a frame's header.
+    /// Buffers a frame header and, once it is complete, selects the parser state for the payload.
     fn read_frame_header(&mut self, input: &[u8], out: &mut Vec<u8>) -> Step {
         let consumed = (self.frame_start + FRAME_HEADER_BYTES - self.buffered.len()).min(input.len());
         self.buffered.extend_from_slice(&input[..consumed]);
@@ -268,7 +268,8 @@ impl HeaderRewriter {
         }
     }
 
-    /// Handles a complete frame of a header block, of which `consumed` bytes are from this input.
+    /// Adds a complete frame to the header block. After the last frame, checks the block's
+    /// authority and rewrites it if necessary. `consumed` is passed through to the returned step.
     fn finish_frame(&mut self, consumed: usize, out: &mut Vec<u8>) -> Step {
         let frame = &self.buffered[self.frame_start..];
         let Some(fragment) = fragment(frame) else { return Step::Done(consumed) };
@@ -322,8 +323,8 @@ fn fragment(frame: &[u8]) -> Option<&[u8]> {
     payload.get(..payload.len().checked_sub(padding)?)
 }
 
-/// Writes a block in new frames with the original stream id and end flag, taken from `original`.
-/// Padding and priority are dropped.
+/// Encodes `block` as HEADERS and CONTINUATION frames. Copies the stream id and the `END_STREAM`
+/// flag from the `original` frame, but not its padding or priority.
 fn write_block(original: &[u8], block: &[u8], out: &mut Vec<u8>) {
     let stream = &original[STREAM_OFFSET..FRAME_HEADER_BYTES];
     let mut kind = HEADERS;
@@ -335,7 +336,7 @@ fn write_block(original: &[u8], block: &[u8], out: &mut Vec<u8>) {
             flags |= END_HEADERS;
         }
 
-        // At most 2^14, which fits into three bytes.
+        // The length field has three bytes, which is enough for `FRAME_BYTES_MAX`.
         out.extend_from_slice(&(chunk.len() as u32).to_be_bytes()[1..]);
         out.extend_from_slice(&[kind, flags]);
         out.extend_from_slice(stream);

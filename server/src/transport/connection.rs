@@ -58,13 +58,13 @@ impl ConnectionInfo {
         ConnectionInfo { address, ..ConnectionInfo::default() }
     }
 
-    /// Returns the common name of the client's certificate, which is empty if the certificate has
-    /// none. Returns `None` without a certificate, or if certificates do not name users.
+    /// Returns the common name of the client certificate, which may be empty. Returns `None` if the
+    /// client sent no certificate, or if certificate authentication is disabled.
     pub fn common_name(&self) -> Option<&str> {
         self.common_name.get().map(String::as_str)
     }
 
-    /// Returns the author of `token` if that token is cached and the entry has not expired.
+    /// Returns the user that `token` authenticates, if the token has an unexpired cache entry.
     pub fn cached_author(&self, token: &HeaderValue, now_ms: u64) -> Option<Arc<Author>> {
         let guard = self.cached_token.lock();
         let cached = guard.as_ref()?;

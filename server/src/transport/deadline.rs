@@ -76,8 +76,8 @@ where
     }
 }
 
-/// Returns the time that the client allows for the call. Returns `None` if the header is missing or
-/// does not follow gRPC's syntax: at most eight digits and a unit.
+/// Parses the `grpc-timeout` header: at most eight digits and a unit. Returns `None` if the header
+/// is missing or malformed.
 fn timeout(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(&TIMEOUT)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;

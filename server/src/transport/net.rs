@@ -101,12 +101,11 @@ impl Net for Tcp {
     }
 }
 
-/// Returns the first connection that any of the attempts makes, and drops the others. An attempt
-/// begins when the one before it has failed or has taken [`ATTEMPT_DELAY`], so an address that does
-/// not respond delays the next one by no more than that.
+/// Races connection attempts with staggered starts ("Happy Eyeballs"), and returns the first
+/// success. The next attempt starts after a failure or after [`ATTEMPT_DELAY`].
 ///
 /// # Errors
-/// All attempts failed. The error is that of the last one.
+/// Returns the last error if all attempts fail.
 pub async fn first_connected<T>(
     attempts: impl IntoIterator<Item = impl Future<Output = io::Result<T>>>,
 ) -> io::Result<T> {
@@ -136,15 +135,15 @@ pub async fn first_connected<T>(
     }
 }
 
-/// Listens on an address of this machine. With `ports_shared`, other processes that also set this
-/// may listen on the same one.
+/// Binds a TCP listener. `ports_shared` sets `SO_REUSEPORT`.
 ///
-/// Both `0.0.0.0` and `[::]` accept IPv4 and IPv6, as in etcd, or IPv4 alone on a host without IPv6.
+/// Both `0.0.0.0` and `[::]` accept IPv4 and IPv6, as in etcd, or IPv4 alone on a host without
+/// IPv6.
 pub fn listener(address: SocketAddr, ports_shared: bool) -> io::Result<TcpListener> {
     bind_dual_stack(address, |address| bind_tcp(address, ports_shared))
 }
 
-/// Opens a UDP socket. Wildcard addresses mean the same as for [`listener`].
+/// Binds a UDP socket. A wildcard address accepts both IPv4 and IPv6 where possible.
 pub fn udp_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     bind_dual_stack(address, |address| {
         let socket = socket(address, Type::DGRAM)?;
@@ -153,7 +152,7 @@ pub fn udp_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     })
 }
 
-/// Converts the IPv4-mapped address that a dual-stack socket reports for an IPv4 peer.
+/// Converts an IPv4-mapped IPv6 address, as reported by a dual-stack socket, to plain IPv4.
 pub fn canonical(mut address: SocketAddr) -> SocketAddr {
     address.set_ip(address.ip().to_canonical());
     address
@@ -191,17 +190,17 @@ fn bind_tcp(address: SocketAddr, ports_shared: bool) -> io::Result<TcpListener> 
     // Allows a restart while the kernel still remembers connections of the previous process.
     socket.set_reuseaddr(true)?;
     socket.set_reuseport(ports_shared)?;
-    // Accepted connections inherit this.
+    // Accepted connections inherit the keepalive settings.
     SockRef::from(&socket).set_tcp_keepalive(&keepalive_settings())?;
 
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }
 
-/// Returns keepalive settings that detect within two and a half minutes that the other side of an
-/// idle connection has vanished. They are Go's defaults, which etcd uses. While data is in flight,
-/// the kernel's retransmissions detect it in about 15 minutes. (A shorter limit for those,
-/// `TCP_USER_TIMEOUT`, would also disconnect clients that only read slowly.)
+/// Returns the TCP keepalive settings of Go and etcd, which detect a dead idle connection in 150 s.
+///
+/// With data in flight, detection relies on retransmissions and takes about 15 minutes.
+/// `TCP_USER_TIMEOUT` is not set, because it would also disconnect slow readers.
 fn keepalive_settings() -> TcpKeepalive {
     const IDLE_TIME: Duration = Duration::from_secs(15);
     TcpKeepalive::new().with_time(IDLE_TIME).with_interval(IDLE_TIME).with_retries(9)

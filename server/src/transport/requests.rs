@@ -2,11 +2,11 @@
 //! each request would cost as much as reading and serving a small one.
 //!
 //! The requests run without tokio's cooperative budget. Time bounds a connection's turn instead:
-//! once [`turns::is_over`] (after a millisecond), the loop in [`RequestExecutor::drive`] stops at the next
-//! request that completes, and pending requests wake themselves, which makes `FuturesUnordered`
-//! yield. Sockets and bodies pause too ([`turns::Paced`]). A turn therefore lasts a millisecond plus
-//! a few polls of requests. Nothing interrupts a single poll, so a handler must split long work into
-//! steps or move it to a blocking thread.
+//! once [`turns::is_over`] (after a millisecond), the loop in [`RequestExecutor::drive`] stops at
+//! the next request that completes, and pending requests wake themselves, which makes
+//! `FuturesUnordered` yield. Sockets and bodies pause too ([`turns::Paced`]). A turn therefore
+//! lasts a millisecond plus a few polls of requests. Nothing interrupts a single poll, so a handler
+//! must split long work into steps or move it to a blocking thread.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -28,7 +28,7 @@ impl Future for Request {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         let poll = self.0.as_mut().poll(context);
-        // `FuturesUnordered` polls all that are ready in one call, unless some wake themselves.
+        // Waking here makes `FuturesUnordered` yield instead of polling all remaining requests.
         if poll.is_pending() && turns::is_over() {
             context.waker().wake_by_ref();
         }
@@ -49,14 +49,14 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for RequestExecutor {
 }
 
 impl RequestExecutor {
-    /// Drives a connection that gives its requests to this executor, until it has closed and all
-    /// requests have ended.
+    /// Polls `connection` and the requests that it spawns on this executor, until the connection
+    /// has closed and all requests have completed.
     pub async fn drive(self, connection: impl Future) {
         let mut connection = pin!(connection);
         let mut running = FuturesUnordered::new();
 
-        // Tokio's budget counts all requests of the task together, and would suspend each of them once
-        // it is used up.
+        // Disable tokio's cooperative budget, which all requests in this task would have to share.
+        // The time limit of `turns::is_over` ensures fairness instead.
         let mut requests = pin!(unconstrained(poll_fn(|context| {
             running.extend(std::mem::take(&mut *self.incoming.lock()));
             while let Poll::Ready(Some(())) = running.poll_next_unpin(context) {

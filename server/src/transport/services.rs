@@ -21,7 +21,7 @@ pub struct ServiceEntry {
 type Handler = dyn Fn(Request<Body>) -> BoxFuture<Response<Body>, Infallible> + Send + Sync;
 
 impl ServiceEntry {
-    /// `service` is one that tonic generated, which is always ready.
+    /// Wraps a tonic-generated service. Such services are always ready, so `poll_ready` is skipped.
     pub fn new<S>(service: S) -> ServiceEntry
     where
         S: Service<
@@ -38,7 +38,7 @@ impl ServiceEntry {
         ServiceEntry { name: S::NAME, call: Box::new(move |request| service.clone().call(request)) }
     }
 
-    /// Wraps a service that few clients call. It is created at the first call.
+    /// Wraps a rarely used service, deferring `create` until the first request.
     pub fn lazy(name: &'static str, create: fn() -> ServiceEntry) -> ServiceEntry {
         let service = Arc::new(OnDemand::new(create));
         let call = move |request| -> BoxFuture<Response<Body>, Infallible> {

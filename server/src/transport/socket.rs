@@ -34,12 +34,11 @@ pub struct SocketFile {
 }
 
 impl ClientListener {
-    /// Listens on a Unix socket. A socket file left by a killed server is replaced. Any other file
-    /// is not.
+    /// Listens on a Unix socket, replacing a stale socket file at `path`.
     ///
     /// # Errors
-    /// Another server listens there, something else has that name, or the directory is not
-    /// writable.
+    /// Fails if another server listens on `path`, if `path` exists but is not a socket, or if the
+    /// directory is not writable.
     pub fn unix(path: &Path) -> io::Result<ClientListener> {
         if let Ok(metadata) = lstat(path) {
             if FileType::from_raw_mode(metadata.st_mode) != FileType::Socket {
@@ -65,8 +64,7 @@ impl ClientListener {
         match self {
             ClientListener::Tcp(listener) => {
                 let (socket, _) = listener.accept().await?;
-                // If this fails, the client has gone, or its responses take slightly longer.
-                // Neither is a reason to refuse it.
+                // These options only reduce latency, so a failure to set them is ignored.
                 let _ = socket.set_nodelay(true);
                 #[cfg(target_os = "linux")]
                 let _ = socket2::SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
@@ -100,7 +98,7 @@ impl ClientSocket {
         }
     }
 
-    /// Takes the socket out of this thread's runtime, so that another thread can serve it.
+    /// Deregisters the socket from the current runtime, so that another thread can serve it.
     pub fn release(self) -> io::Result<ReleasedSocket> {
         Ok(match self {
             ClientSocket::Tcp(socket) => ReleasedSocket::Tcp(socket.into_std()?),
@@ -117,7 +115,7 @@ pub enum ReleasedSocket {
 }
 
 impl ReleasedSocket {
-    /// Adds the socket to the runtime of this thread.
+    /// Registers the socket with the current thread's runtime.
     pub fn adopt(self) -> io::Result<ClientSocket> {
         match self {
             ReleasedSocket::Tcp(socket) => TcpStream::from_std(socket).map(ClientSocket::Tcp),

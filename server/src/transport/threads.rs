@@ -36,7 +36,8 @@ impl ServingThreads {
         (0..count).map(|_| ServingThread::start()).collect::<io::Result<_>>().map(ServingThreads)
     }
 
-    /// Serves a connection on the thread that has the fewest.
+    /// Spawns `connection` on the thread with the fewest connections, or on the current runtime if
+    /// there are no serving threads.
     pub fn spawn(&self, connection: impl Future<Output = ()> + Send + 'static) {
         let Some(thread) = self.0.iter().min_by_key(|thread| Arc::strong_count(&thread.connections)) else {
             tokio::spawn(connection);
@@ -62,7 +63,7 @@ impl ServingThread {
             CURRENT_WAKE_UPS.set(Some(wake_ups.clone()));
             runtime.spawn(poll_fn(move |context| wake_ups.poll_forward(context)));
             runtime.spawn(keep_timer_running());
-            // An error means that the owner is gone, which is also a reason to stop.
+            // Runs until `stop` is dropped.
             let _ = runtime.block_on(stopped);
         })?;
 
@@ -70,8 +71,8 @@ impl ServingThread {
     }
 }
 
-/// Keeps a timer running that ends before those of requests. If a runtime sleeps without any timer,
-/// the first ones after that each cost a system call and wake it once more.
+/// Keeps a short timer registered at all times. Tokio wakes its driver with a system call when a
+/// new timer expires before all others; the short timer avoids that cost for request timeouts.
 async fn keep_timer_running() {
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -82,7 +83,7 @@ impl Drop for ServingThread {
     fn drop(&mut self) {
         if let Some((stop, thread)) = self.running.take() {
             drop(stop);
-            // A panic was reported when it happened.
+            // The panic hook has already logged any panic.
             let _ = thread.join();
         }
     }
@@ -115,7 +116,7 @@ impl WakeUps {
         }
     }
 
-    /// Wakes the tasks, on their own thread. Never ends.
+    /// Wakes the tasks that other threads have queued for this thread. Always returns `Pending`.
     fn poll_forward(&self, context: &mut Context<'_>) -> Poll<()> {
         self.forwarder.register(context.waker());
         let tasks = std::mem::take(&mut *self.tasks.lock());

@@ -41,12 +41,13 @@ impl Error {
     }
 }
 
-/// Returns the pair of files for this port. Creates a self-signed one below `data_dir` if the
-/// settings ask for it.
+/// Returns the paths of the certificate and the key. With auto-TLS, creates a self-signed pair
+/// under `data_dir` if necessary.
 fn key_pair(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<KeyPair, Error> {
     match &tls.identity {
         Identity::Files(pair) => Ok(pair.clone()),
         Identity::SelfSigned { years } => {
+            // The flag prefix is empty for the client port, and `peer-` for the peer port.
             let port = if tls.prefix.is_empty() { "client" } else { "peer" };
             self_signed::load_or_create(&data_dir.join("fixtures").join(port), hosts, *years)
         }

@@ -1,7 +1,8 @@
 //! Limits the time for which one connection keeps its thread.
 //!
 //! The HTTP library works for as long as a socket or a body is ready. So once a turn is over, these
-//! report that they are not ([`Paced`]), and the task lets the runtime poll other sockets and timers.
+//! report that they are not ([`Paced`]), and the task lets the runtime poll other sockets and
+//! timers.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -23,8 +24,8 @@ const TURN: Duration = Duration::from_millis(1);
 /// Number of full turns in a row after which a client's connection queues with bulk work. A single
 /// one may only mean that the kernel has preempted the thread.
 const FULL_TURNS_MAX: usize = 3;
-/// Bytes that pass in every turn, even if it is over, so that no direction starves. Writing is cheap
-/// and frees memory, whereas reading brings more work.
+/// Bytes that pass in every turn, even if it is over, so that no direction starves. Writing is
+/// cheap and frees memory, whereas reading brings more work.
 const READ_BYTES_MIN: usize = 4 << 10;
 const WRITE_BYTES_MIN: usize = 256 << 10;
 
@@ -42,12 +43,13 @@ pub enum Remote {
     Member,
 }
 
-/// Returns whether the current connection has used up its turn.
+/// Returns true if the connection being polled has used up its time slice ([`TURN`]).
 pub fn is_over() -> bool {
     TURN_START.get().is_some_and(|start| start.elapsed() >= TURN)
 }
 
-/// Runs a connection to its end, and yields to other tasks after each poll that took a full turn.
+/// Drives a connection to completion, yielding after each poll that uses up a time slice
+/// ([`TURN`]). A client that uses up several slices in a row is scheduled as bulk work.
 pub async fn in_turns(remote: Remote, mut connection: Pin<&mut impl Future>) {
     let mut full_turns = 0;
     loop {
@@ -70,7 +72,8 @@ pub async fn in_turns(remote: Remote, mut connection: Pin<&mut impl Future>) {
         if remote == Remote::Client && full_turns >= FULL_TURNS_MAX {
             bulk::turn().await;
         } else {
-            // The set gives the yield its own waker, so the task's other wake-ups do not end it.
+            // `FuturesUnordered` gives the yield its own waker, so other wake-ups cannot cut it
+            // short.
             FuturesUnordered::from_iter([tokio::task::yield_now()]).next().await;
         }
     }
@@ -91,7 +94,7 @@ struct Progress {
 }
 
 impl Progress {
-    /// Returns `Pending` once the turn is over and at least `bytes_min` bytes have passed in it.
+    /// Yields if the time slice is used up and at least `bytes_min` bytes were transferred in it.
     fn poll_proceed(&mut self, bytes_min: usize, context: &Context<'_>) -> Poll<()> {
         if self.turn != TURN_NUMBER.get() {
             *self = Progress { turn: TURN_NUMBER.get(), bytes: 0 };

@@ -33,7 +33,8 @@ pub fn fix_authority(block: &[u8]) -> AuthorityCheck {
     AuthorityCheck::Valid
 }
 
-/// Returns a valid authority with the same decoded length.
+/// Encodes `authority` as a string literal, replacing each non-alphanumeric byte with `-`. The
+/// length is preserved, so that both ends agree on the size of the dynamic table.
 fn sanitize(authority: &[u8]) -> Vec<u8> {
     let mut literal = Vec::new();
     put_integer(authority.len(), STRING_PREFIX_BITS, &mut literal);
@@ -48,7 +49,7 @@ enum Field<'a> {
     Other,
 }
 
-/// Decodes one field (section 6). Returns `None` if it is malformed.
+/// Decodes one header field (RFC 7541, section 6). Returns `None` if it is malformed.
 fn next_field<'a>(rest: &mut &'a [u8]) -> Option<Field<'a>> {
     /// Index of `:authority` in the static table.
     const AUTHORITY: usize = 1;
@@ -58,7 +59,7 @@ fn next_field<'a>(rest: &mut &'a [u8]) -> Option<Field<'a>> {
         // An indexed field, or a change of the table's size: no text follows.
         0x80.. => return take_integer(rest, 7).map(|_| Field::Other),
         0x20..0x40 => return take_integer(rest, 5).map(|_| Field::Other),
-        // A literal that is added to the table, or is not.
+        // A literal with incremental indexing has a 6-bit prefix; other literals have 4 bits.
         0x40..0x80 => 6,
         0x00..0x20 => 4,
     };
@@ -96,15 +97,14 @@ impl StringLiteral<'_> {
         self.decoded().is_some_and(|name| name == b":authority")
     }
 
-    /// Decodes the text, or returns `None` if it contains characters that occur in no authority or
-    /// relevant name.
+    /// Returns the decoded bytes, or `None` if the Huffman coding is invalid or unsupported.
     fn decoded(&self) -> Option<Vec<u8>> {
         if self.huffman { decode_huffman(self.bytes) } else { Some(self.bytes.to_vec()) }
     }
 }
 
-/// Decodes an integer with a prefix of this many bits (section 5.1). Returns `None` if it is
-/// truncated or too large for a block of 64 KiB.
+/// Decodes an integer with a prefix of `prefix` bits (RFC 7541, section 5.1). Returns `None` if it
+/// is truncated or has more than three continuation bytes.
 fn take_integer(rest: &mut &[u8], prefix: u32) -> Option<usize> {
     let prefix_max = (1 << prefix) - 1;
     let mut bytes = rest.iter();
@@ -130,7 +130,7 @@ fn take_integer(rest: &mut &[u8], prefix: u32) -> Option<usize> {
     Some(value)
 }
 
-/// Encodes an integer. The bits before the prefix stay 0.
+/// Encodes an integer with a prefix of `prefix` bits (RFC 7541, section 5.1) and no flag bits.
 fn put_integer(mut value: usize, prefix: u32, out: &mut Vec<u8>) {
     let prefix_max = (1 << prefix) - 1;
     if value < prefix_max {

@@ -77,7 +77,7 @@ struct Warnings {
 }
 
 impl Acceptor {
-    /// Reads the files of a port. `hosts` are the names for a self-signed certificate.
+    /// Loads a port's TLS configuration. `hosts` are the names for a self-signed certificate.
     pub fn new(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<Acceptor, Error> {
         let pair = key_pair(tls, data_dir, hosts)?;
         let watched = files::watched_paths(tls, &pair);
@@ -93,7 +93,7 @@ impl Acceptor {
         })
     }
 
-    /// Returns the connection. Its first use carries out the handshake.
+    /// Wraps an accepted socket. The TLS handshake is deferred until the first read or write.
     pub fn accept<S>(
         self: &Arc<Self>,
         socket: S,
@@ -132,14 +132,14 @@ impl Acceptor {
             return Err(io::Error::other("received a TLS handshake on an http:// address"));
         }
 
-        // A signature takes up to milliseconds, and all clients reconnect at once after an outage.
+        // Handshakes are CPU-heavy. Pace them, so that a reconnect storm cannot delay heartbeats.
         if self.port == CLIENT_PORT {
             bulk::turn().await;
         }
         self.with_limits(self.handshake(socket, info)).await
     }
 
-    /// Runs a step that waits for the caller, within the limits of unfinished handshakes.
+    /// Runs a handshake step. Fails if the step times out or is evicted by newer handshakes.
     async fn with_limits<T>(&self, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let (_slot, evicted) = self.acquire_slot();
         tokio::select! {
@@ -170,20 +170,23 @@ impl Acceptor {
             ));
         }
 
-        if let Some(certificate) = certificate.filter(|_| self.common_name_is_user) {
+        if self.common_name_is_user
+            && let Some(certificate) = certificate
+        {
             info.identify(callers::common_name(certificate).unwrap_or_default());
         }
         Ok(Opened::Tls(Box::new(stream)))
     }
 
-    /// Takes a slot for a handshake. The receiver is notified if the handshake is evicted.
+    /// Takes a handshake slot, evicting the oldest handshake if all slots are in use. The returned
+    /// receiver fires if the new handshake is evicted in turn.
     fn acquire_slot(&self) -> (HandshakeSlot<'_>, oneshot::Receiver<()>) {
         let (evict, evicted) = oneshot::channel();
         let mut handshakes = self.handshakes.lock();
         if handshakes.pending.len() >= HANDSHAKES_MAX
             && let Some((_, oldest)) = handshakes.pending.pop_front()
         {
-            // Fails if that handshake is ending anyway.
+            // Sending fails only if the oldest handshake has already ended.
             let _ = oldest.send(());
         }
 
@@ -215,6 +218,7 @@ impl Acceptor {
     }
 }
 
+/// Builds the rustls server configuration from the certificate, key, CA and CRL files.
 fn config(tls: &Tls, pair: &KeyPair) -> Result<ServerConfig, Error> {
     let provider = provider(&tls.protocol);
     let builder = ServerConfig::builder_with_provider(provider.clone())
@@ -230,7 +234,7 @@ fn config(tls: &Tls, pair: &KeyPair) -> Result<ServerConfig, Error> {
     let mut config =
         builder.with_single_cert(chain, key).map_err(|error| files::key_pair_error(pair, &error))?;
 
-    // Clients that offer no protocol, or only HTTP/1.1, are served too: the first bytes decide.
+    // ALPN is optional: the server detects the HTTP version from the connection's first bytes.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }

@@ -16,7 +16,7 @@ use x509_parser::parse_x509_certificate;
 use super::{Error, files};
 use crate::config::Tls;
 
-/// Returns the check for callers' certificates, or `None` if they need none.
+/// Builds the client certificate verifier. Returns `None` if no client certificate is required.
 pub fn verifier(
     tls: &Tls,
     provider: &Arc<CryptoProvider>,
@@ -117,11 +117,11 @@ fn is_valid_for(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool
     parsed.is_ok_and(|parsed| verify_server_name(&parsed, name).is_ok())
 }
 
-/// Returns whether a member's certificate allows a call from this address. As in etcd, the
-/// certificate must list the address, a host name that resolves to the address, or a name that
-/// matches the address's reverse lookup. A certificate without any such entries allows all.
+/// Returns true if a peer's certificate matches its source address. As in etcd, a SAN must be the
+/// address, resolve to the address, or match the address's reverse DNS name. A certificate without
+/// IP or DNS SANs matches any address.
 pub async fn allows_address(certificate: &CertificateDer<'_>, address: IpAddr) -> bool {
-    // Callers at an IPv6 listener can have IPv4 addresses.
+    // A dual-stack listener reports IPv4 peers with IPv4-mapped addresses.
     let address = address.to_canonical();
     let Some(names) = subject_alt_names(certificate) else { return false };
     if names.is_empty()

@@ -22,7 +22,8 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// Reads the files of the peer port, which this member also presents when it calls.
+    /// Loads the TLS configuration for outgoing peer connections. Uses the peer port's server
+    /// certificate unless a separate client certificate is configured.
     pub fn new(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<Connector, Error> {
         let identity = match &tls.client_key_pair {
             Some(pair) => pair.clone(),
@@ -33,7 +34,7 @@ impl Connector {
         Ok(Connector { config: Reloadable::new(watched, Box::new(move || config(&settings, &identity)))? })
     }
 
-    /// Carries out the handshake with the member at `host`.
+    /// Performs the TLS handshake with the member at `host`.
     pub async fn connect<S>(&self, host: &str, socket: S) -> io::Result<TlsStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -43,6 +44,7 @@ impl Connector {
     }
 }
 
+/// Builds a rustls client configuration that presents the certificate `identity`.
 fn config(tls: &Tls, identity: &KeyPair) -> Result<ClientConfig, Error> {
     let provider = provider(&tls.protocol);
     let builder = ClientConfig::builder_with_provider(provider.clone())

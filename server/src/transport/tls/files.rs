@@ -9,8 +9,7 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKey
 use super::Error;
 use crate::config::{KeyPair, Tls, Trust};
 
-/// Reads a file without the byte-order mark that editors on Windows write. With it, the first
-/// certificate would be overlooked.
+/// Reads a file and strips a UTF-8 BOM, which would make the PEM parser skip the first item.
 fn read(path: &Path) -> Result<Vec<u8>, Error> {
     let bytes = std::fs::read(path).map_err(|error| file_error(path, error))?;
     Ok(bytes.strip_prefix(b"\xEF\xBB\xBF").map(<[u8]>::to_vec).unwrap_or(bytes))
@@ -57,7 +56,7 @@ pub fn root_store(trust: &Trust) -> Result<Option<RootCertStore>, Error> {
     Ok(Some(store))
 }
 
-/// Reads lists of revoked certificates, as PEM or as one DER.
+/// Reads the CRLs in a PEM file. Any other file is treated as a single DER-encoded CRL.
 pub fn revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
     let bytes = read(path)?;
     let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&bytes).collect();
@@ -67,7 +66,7 @@ pub fn revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'stat
     }
 }
 
-/// Returns all files whose content the settings depend on.
+/// Returns the files to watch for changes: the certificate, the key, the CA and the CRL.
 pub fn watched_paths(tls: &Tls, pair: &KeyPair) -> Vec<std::path::PathBuf> {
     let mut files = vec![pair.certificate.clone(), pair.key.clone()];
     if let Trust::CaFile(path) = &tls.trust {
@@ -77,8 +76,7 @@ pub fn watched_paths(tls: &Tls, pair: &KeyPair) -> Vec<std::path::PathBuf> {
     files
 }
 
-/// Returns the error for a certificate and a key that rustls does not accept, with advice for the
-/// three cases that are common with etcd.
+/// Converts rustls's rejection of a certificate and key into an error with a hint on the cause.
 pub fn key_pair_error(pair: &KeyPair, error: &rustls::Error) -> Error {
     let text = error.to_string();
     let hint = if matches!(error, rustls::Error::InconsistentKeys(_)) {

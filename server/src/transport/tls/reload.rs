@@ -44,8 +44,8 @@ impl<T> Reloadable<T> {
         Ok(Reloadable { files, load, current: Mutex::new(current) })
     }
 
-    /// Returns the value of the newest files. If they cannot be used, the last value stays, and a
-    /// warning says why.
+    /// Returns the value, reloading it if the files have changed. If reloading fails, logs a
+    /// warning and returns the previous value.
     pub fn get(&self) -> Arc<T> {
         self.get_with_interval(CHECK_INTERVAL)
     }

@@ -16,7 +16,7 @@ use crate::config::KeyPair;
 
 const DAY_S: i64 = 24 * 3600;
 
-/// Returns the pair in `dir`. Creates it if it is missing or has expired.
+/// Returns the self-signed certificate and key in `dir`, generating them if missing or expired.
 pub fn load_or_create(dir: &Path, hosts: &[String], years: u32) -> Result<KeyPair, Error> {
     let pair = KeyPair { certificate: dir.join("cert.pem"), key: dir.join("key.pem") };
     if is_valid(&pair) {
