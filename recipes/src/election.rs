@@ -72,8 +72,9 @@ pub async fn reconcile<P: Primitives>(primitives: &P, root: &Root, name: &str) -
     elections.run_due_transitions(&elections.keys(name)).await.map(|_| ())
 }
 
-/// Resigns the term of this holder key. Sessions call this for each of their keys before they
-/// close, so that others need not detect the loss. Ignores keys that are not a current leader's.
+/// Resigns the term whose leader key is `key`. Does nothing if `key` is not a current leader's key.
+///
+/// Called for each key of a closing session, so that a successor is elected immediately.
 pub async fn leave<P: Primitives>(primitives: &P, root: &Root, key: &[u8]) -> Result<(), Error> {
     let segments = root.segments(key).unwrap_or_default();
     let ["election", name, ..] = segments.iter().map(String::as_str).collect::<Vec<_>>()[..] else {
@@ -144,8 +145,8 @@ impl<P: Primitives> Elections<P> {
         }
     }
 
-    /// Reads the state and applies the rule until it needs no transition or its transition
-    /// succeeds.
+    /// Evaluates `rule` on the election's current state and commits the resulting transition, if
+    /// any. Reads the state again and retries after a conflict.
     async fn decide<T>(
         &self,
         keys: &Keys,
@@ -175,7 +176,8 @@ impl<P: Primitives> Elections<P> {
         }
     }
 
-    /// Grants the leases of a transition's timers, then attempts it and returns its revision.
+    /// Grants the leases for a transition's timers, then tries to commit the transition. Returns
+    /// the commit revision on success.
     async fn attempt(
         &self,
         keys: &Keys,
@@ -225,7 +227,8 @@ impl Attempts {
         self.unknown > 0
     }
 
-    /// Counts an attempt that failed. Returns an error if it cannot be retried.
+    /// Records the result of an attempt and decides whether to retry. Returns an error if the
+    /// failure is not retryable or the retry limit is reached.
     fn record(
         &mut self,
         keys: &Keys,

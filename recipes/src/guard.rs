@@ -31,7 +31,7 @@ pub fn of(key: &[u8], token: i64) -> Guard {
     Guard { token, compare: Some(compare(key, token)), text: text(key, token) }
 }
 
-/// Returns a compare that holds while the key is the one created by the grant.
+/// Returns a compare that holds while `key` exists with the creation revision `token`.
 pub fn compare(key: &[u8], token: i64) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
@@ -77,8 +77,8 @@ pub fn parse(text: &str) -> Result<Vec<Compare>, Malformed> {
 
 /// Returns whether all guards hold. Linearizable.
 pub async fn hold<P: Primitives>(primitives: &P, guards: Vec<Compare>) -> Result<bool, Failure> {
-    // The read makes the transaction linearizable; etcd answers one that only compares from the
-    // member's state.
+    // Add a read to make the transaction linearizable. etcd serves a transaction that has only
+    // compares from the member's local state.
     let read = guards.first().map(|guard| RequestOp {
         request: Some(Request::RequestRange(RangeRequest {
             key: guard.key.clone(),

@@ -35,8 +35,7 @@ impl Root {
         key
     }
 
-    /// Returns the range of all keys below these segments: the first key, and the end, which is
-    /// excluded.
+    /// Returns the half-open range `[start, end)` of all keys below `segments`.
     pub fn below(&self, segments: &[&str]) -> (Vec<u8>, Vec<u8>) {
         let mut from = self.key(segments);
         let mut to = from.clone();
@@ -65,8 +64,8 @@ impl Root {
     }
 }
 
-/// Returns the first key that does not start with `prefix`, or `\0`, which etcd reads as "to the
-/// end", if there is none.
+/// Returns the exclusive end of the range of keys that start with `prefix`. If the range has no
+/// upper bound, returns `\0`, as etcd expects.
 pub(crate) fn end_of_prefix(mut prefix: Vec<u8>) -> Vec<u8> {
     while let Some(last) = prefix.pop() {
         if last < 0xff {
@@ -111,7 +110,8 @@ pub fn hexadecimal(number: i64) -> String {
     (0..16).rev().map(digit).collect()
 }
 
-/// Derives a positive lease id from its purpose (FNV-1a), as evenly distributed as a random one.
+/// Derives a positive lease id by hashing `parts` with FNV-1a, so that independent callers agree on
+/// the id.
 pub(crate) fn derived_lease(parts: &[&[u8]]) -> i64 {
     const BASIS: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01b3;

@@ -19,8 +19,8 @@ pub trait Primitives: Clone + Send + Sync + 'static {
     /// Runs a transaction in one revision. Also used to read several ranges at one revision.
     fn txn(&self, txn: TxnRequest) -> impl Future<Output = Result<TxnResponse, Failure>> + Send;
 
-    /// Like [`Primitives::txn`], for callers that will probably have to wait for others afterwards.
-    /// The store may delay the transaction briefly so that it shares an fsync.
+    /// Runs a transaction that is not urgent, such as joining a queue. The store may delay the
+    /// transaction briefly so that it shares an fsync.
     fn txn_deferrable(&self, txn: TxnRequest) -> impl Future<Output = Result<TxnResponse, Failure>> + Send {
         self.txn(txn)
     }
@@ -37,14 +37,15 @@ pub trait Primitives: Clone + Send + Sync + 'static {
         from: i64,
     ) -> impl Future<Output = Result<Self::Changes, Failure>> + Send;
 
-    /// Grants a lease with an id chosen by the caller, not 0, and returns its TTL, which may be
-    /// longer than requested. Fails with [`Failure::LeaseExists`] if the id is in use.
+    /// Grants a lease with the given non-zero id. Returns the granted TTL, which may be longer than
+    /// requested. Fails with [`Failure::LeaseExists`] if the id is in use.
     fn grant(&self, lease: i64, ttl_s: i64) -> impl Future<Output = Result<i64, Failure>> + Send;
 
     /// Renews a lease and returns its TTL, or `None` if it does not exist.
     fn keep_alive(&self, lease: i64) -> impl Future<Output = Result<Option<i64>, Failure>> + Send;
 
-    /// Renews many leases and returns their TTLs in order, without waiting for each one separately.
+    /// Renews several leases and returns their TTLs in order, with `None` for a missing lease. The
+    /// default implementation renews them one at a time; stores can override it to batch.
     fn keep_alive_all(
         &self,
         leases: &[i64],
@@ -75,8 +76,8 @@ pub trait Changes: Send + 'static {
     /// then advance without an event.
     fn ask_reached(&mut self) {}
 
-    /// Returns the revision up to which the watch has reported progress; 0: none. `next` has
-    /// returned all changes up to it.
+    /// Returns the revision of the latest progress notification, or 0 if there was none. `next` has
+    /// returned all changes up to that revision.
     fn reached(&self) -> i64 {
         0
     }

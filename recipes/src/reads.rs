@@ -35,7 +35,7 @@ impl Reads {
         self
     }
 
-    /// Adds a range and the maximum number of keys to return; 0: all.
+    /// Adds a range read that returns at most `limit` keys. A limit of 0 means no limit.
     pub fn range(mut self, (from, to): (Vec<u8>, Vec<u8>), limit: i64) -> Reads {
         let key = from.into();
         let range_end = to.into();
@@ -48,8 +48,9 @@ impl Reads {
         self.range(range, 0)
     }
 
-    pub async fn run<P: Primitives>(self, primitives: &P, fresh: Fresh) -> Result<ReadResults, Failure> {
-        let min_local_revision = match fresh {
+    /// Reads all ranges at one revision that satisfies `freshness`.
+    pub async fn run<P: Primitives>(self, primitives: &P, freshness: Fresh) -> Result<ReadResults, Failure> {
+        let min_local_revision = match freshness {
             Fresh::Now => None,
             Fresh::Any => Some(0),
             Fresh::Since(revision) => Some(revision),
@@ -66,9 +67,9 @@ impl Reads {
         self.send(primitives, Fresh::Now).await
     }
 
-    /// Sends one request, which is linearizable only for [`Fresh::Now`].
-    async fn send<P: Primitives>(&self, primitives: &P, fresh: Fresh) -> Result<ReadResults, Failure> {
-        let serializable = fresh != Fresh::Now;
+    /// Sends all ranges in one request, either linearizable or serializable.
+    async fn send<P: Primitives>(&self, primitives: &P, freshness: Fresh) -> Result<ReadResults, Failure> {
+        let serializable = freshness != Fresh::Now;
         let range = |range: &RangeRequest| RangeRequest { serializable, ..range.clone() };
 
         // A single range needs no transaction.
@@ -99,7 +100,7 @@ impl ReadResults {
         if self.ranges.is_empty() { Vec::new() } else { self.ranges.remove(0) }
     }
 
-    /// Returns the key of the next range, which was for a single key.
+    /// Takes the result of the next single-key read. Returns `None` if the key does not exist.
     pub fn take_one(&mut self) -> Option<KeyValue> {
         self.take().into_iter().next()
     }

@@ -92,8 +92,8 @@ impl<P: Primitives> Registry<P> {
         Registry { primitives, keys: Keys::new(root), dependencies, damping: Arc::default() }
     }
 
-    /// Returns the same registry on another view of the store. Both share what is counted for
-    /// damping.
+    /// Returns a clone of the registry that accesses the store through `primitives`. The clone
+    /// shares the health damping counters.
     pub fn on(&self, primitives: P) -> Registry<P> {
         Registry { primitives, ..self.clone() }
     }
@@ -109,7 +109,7 @@ impl<P: Primitives> Registry<P> {
             let lease = (self.dependencies.lease)();
             match self.primitives.grant(lease, ttl_s).await {
                 Ok(ttl_s) => return Ok((lease, ttl_s)),
-                // The id is in use: try another. After a lost response, the lease may exist; it
+                // Retry with a new id. If a grant with a lost response succeeded, that lease simply
                 // expires.
                 Err(failure @ (Failure::LeaseExists | Failure::Unknown(_))) => {
                     attempts.record_failure(failure)?
@@ -119,7 +119,7 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
-    /// Revokes a lease that is not needed. If this fails, it expires.
+    /// Revokes an unused lease. Errors are ignored, because the lease expires anyway.
     async fn discard_lease(&self, lease: Option<i64>) {
         if let Some(lease) = lease {
             let _ = self.primitives.revoke(lease).await;
@@ -132,7 +132,7 @@ impl<P: Primitives> Registry<P> {
 struct Attempts(usize);
 
 impl Attempts {
-    /// Allows another attempt after a conflict, up to the maximum.
+    /// Counts an attempt that conflicted. Returns an error once no attempts are left.
     fn record_conflict(&mut self) -> Result<(), Failure> {
         self.record_failure(Failure::contended("too many concurrent changes to the instance; retry"))
     }

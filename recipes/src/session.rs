@@ -50,8 +50,8 @@ pub struct Opened {
     pub revision: i64,
 }
 
-/// Opens a session with the lease id `unused_lease`, which must be free. If the client key belongs
-/// to a live session, returns that one.
+/// Opens a session with the lease id `unused_lease`. If a live session has the request's client
+/// key, renews and returns that session instead.
 pub async fn open<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -85,7 +85,7 @@ pub async fn open<P: Primitives>(
             return Ok(Opened { session: existing, existed: false, revision });
         }
         if primitives.keep_alive(existing.id).await?.is_some() {
-            // Our lease is not needed. If this fails, it expires.
+            // The new lease is not needed. Ignore errors, because the lease expires anyway.
             let _ = primitives.revoke(unused_lease).await;
             return Ok(Opened { session: existing, existed: true, revision });
         }
@@ -94,8 +94,8 @@ pub async fn open<P: Primitives>(
         .into())
 }
 
-/// Grants a lease. Only this call uses the id, so if the lease exists, an earlier attempt created
-/// it.
+/// Grants a lease and returns the granted TTL. The id must be unused, so that `LeaseExists` on a
+/// retry proves that the first attempt succeeded.
 async fn grant<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result<i64, Failure> {
     let outage = match primitives.grant(lease, ttl_s).await {
         Err(Failure::Unknown(outage)) => outage,
@@ -112,8 +112,8 @@ async fn grant<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result<
     }
 }
 
-/// Writes the session's record, unless its client key is taken. Returns the session that has the
-/// key in that case, and the revision.
+/// Writes the session's record, unless a session with the same client key exists. Returns that
+/// existing session, if any, and the transaction's revision.
 async fn write_record<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -142,7 +142,8 @@ async fn write_record<P: Primitives>(
     Ok((found.map(decode::<Session>).transpose()?, revision))
 }
 
-/// Closes a session for its owner. Returns whether it existed.
+/// Closes a session at the owner's request. Returns whether the session existed. `unused_lease` is
+/// a free lease id for the record of the session's end.
 pub async fn close<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -155,8 +156,9 @@ pub async fn close<P: Primitives>(
     Ok(record_end(primitives, root, unused_lease, &ended).await? && revoke(primitives, session).await?)
 }
 
-/// Ends another owner's session and records the reason. Returns whether it existed. Successors start
-/// at once; [`crate::acquisitions::kill`] makes them wait for the owner.
+/// Ends a session by force and records the reason. Returns whether the session existed.
+///
+/// Successors do not wait for the owner to acknowledge. Use [`crate::acquisitions::kill`] for that.
 pub async fn kill<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -180,9 +182,11 @@ pub(crate) async fn record_kill<P: Primitives>(
         .await
 }
 
-/// Writes the record before the session's keys disappear, so that clients that see them disappear
-/// find the reason. If two callers end a session, the first record stays.
-/// Returns whether the session exists.
+/// Records why a session ends, unless a reason is recorded already. Returns whether the session
+/// exists.
+///
+/// Call this before revoking the lease, so that a client that sees the session's keys disappear can
+/// look up the reason.
 async fn record_end<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -212,14 +216,16 @@ async fn record_end<P: Primitives>(
 /// Revokes a session's lease. Returns whether it existed.
 pub(crate) async fn revoke<P: Primitives>(primitives: &P, session: i64) -> Result<bool, Error> {
     match primitives.revoke(session).await {
-        // The lost attempt may have revoked the lease, so a missing one counts as having existed.
+        // The response was lost, so retry. Report success even if the lease is gone, because the
+        // first attempt may have revoked it.
         Err(Failure::Unknown(_)) => Ok(primitives.revoke(session).await.map(|_| true)?),
         result => Ok(result?),
     }
 }
 
-/// Returns the record of a session's end. `None` if it expired, was revoked as a lease, still
-/// lives, or ended long ago.
+/// Returns the record of a recently closed or killed session. Returns `None` if the session is
+/// alive, has expired, was revoked as a plain lease, or ended more than [`ENDED_TTL_S`] seconds
+/// ago.
 pub async fn ended<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -257,8 +263,9 @@ pub fn belonging(root: &Root, key: Bytes) -> Option<Belonging> {
     (!is_session_record).then_some(Belonging { key, kind, name, role })
 }
 
-/// Lists sessions after the id `after`. Returns them with the start of the next page and the
-/// revision; 0 means the beginning and the end.
+/// Lists up to `limit` sessions after the id `after`, or from the beginning if `after` is 0.
+/// Returns the sessions, the `after` value for the next page (0 on the last page), and the read
+/// revision.
 pub async fn list<P: Primitives>(
     primitives: &P,
     root: &Root,

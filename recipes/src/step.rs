@@ -38,7 +38,7 @@ impl Step {
         self.compare(key, CompareTarget::Create, TargetUnion::CreateRevision(revision));
     }
 
-    /// Requires that the key was last written in this revision; 0: that it does not exist.
+    /// Requires that the key was last written at `revision`. Revision 0 requires a missing key.
     pub fn require_unchanged(&mut self, key: Vec<u8>, revision: i64) {
         self.compare(key, CompareTarget::Mod, TargetUnion::ModRevision(revision));
     }
@@ -48,7 +48,7 @@ impl Step {
         self.compare(key, CompareTarget::Value, TargetUnion::Value(value.encode_to_vec().into()));
     }
 
-    /// Requires that the key exists and its value sorts before this one.
+    /// Requires that the key exists and that the stored value sorts before `value`.
     pub fn require_value_before(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.compare(key, CompareTarget::Value, TargetUnion::Value(value.into()));
         if let Some(compare) = self.compare.last_mut() {
@@ -56,7 +56,7 @@ impl Step {
         }
     }
 
-    /// Requires that no key exists from `from` up to, excluding, `to`.
+    /// Requires that no key exists in the range `[from, to)`.
     pub fn require_empty(&mut self, from: Vec<u8>, to: Vec<u8>) {
         // A compare over a range must hold for every key, and no key has the creation revision 0.
         self.require_created(from, 0);
@@ -110,9 +110,11 @@ impl Step {
         self.success.is_empty()
     }
 
+    /// Runs the transaction. A conflict or a lost response is an outcome, not an error.
     pub async fn run<P: Primitives>(self, primitives: &P) -> Result<TxnOutcome, Failure> {
-        // Reads of different revisions can show one owner as holder and as waiter. The conditions
-        // would fail, but the store refuses such a transaction before it checks them.
+        // A step planned from reads at different revisions may both put and delete one key. The
+        // store would reject that as invalid before checking the conditions, so report a conflict
+        // here.
         let contradicts = |op: &RequestOp| match &op.request {
             Some(Request::RequestDeleteRange(delete)) => self.puts(&delete.key),
             _ => false,
@@ -124,8 +126,7 @@ impl Step {
         txn_outcome(primitives.txn(self.into_txn()).await)
     }
 
-    /// Runs the transaction for a caller that has to wait afterwards anyway, so that it may be
-    /// delayed.
+    /// Runs the transaction, allowing the store to delay it briefly so that it shares an fsync.
     pub async fn run_deferrable<P: Primitives>(self, primitives: &P) -> Result<TxnOutcome, Failure> {
         txn_outcome(primitives.txn_deferrable(self.into_txn()).await)
     }

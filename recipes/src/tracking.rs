@@ -12,7 +12,8 @@ pub(crate) fn notice_key(root: &Root, session: i64) -> Vec<u8> {
     root.key(&["notice", &hexadecimal(session)])
 }
 
-/// Makes the transaction wake the streams that follow a session, which must be alive.
+/// Adds a write of the session's notice key to `step`, to wake the streams that follow the session.
+/// The transaction fails if the session has ended.
 pub(crate) fn notify(step: &mut Step, root: &Root, session: i64) {
     step.touch(notice_key(root, session), session);
 }

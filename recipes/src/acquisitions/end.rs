@@ -40,7 +40,8 @@ pub async fn end<P: LeaseKeys>(
     }
     ids.iter().copied().try_for_each(slot::check_id)?;
 
-    // The steps follow the order of an acquisition's states, so that none slips through.
+    // Retire the ids, then remove waiters and grants, then acknowledge revocations. An acquisition
+    // passes through its states in the same order, so it cannot escape all three steps.
     let retire = |id| slot::retire(primitives, root, session, id);
     stream::iter(ids.to_vec()).map(Ok).try_for_each_concurrent(CONCURRENCY, retire).await?;
 
@@ -59,7 +60,8 @@ pub async fn acknowledge_all<P: LeaseKeys>(
     Call { primitives, root, session, ids: None, unix_ms }.acknowledge().await
 }
 
-/// Returns the keys by which a session's revocations block successors.
+/// Returns the barrier keys of a session's revoked grants. A barrier keeps the next waiter from
+/// being granted the lock or elected.
 pub async fn barriers<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -69,8 +71,10 @@ pub async fn barriers<P: Primitives>(
     Ok(pending.into_iter().map(|pending| pending.record.barrier).filter(|key| !key.is_empty()).collect())
 }
 
-/// Kills a session like [`session::kill`], but lets the successors of its tracked grants wait for
-/// the owner. Returns whether the session existed.
+/// Kills a session and revokes its tracked grants. Returns whether the session existed.
+///
+/// Unlike with [`session::kill`], successors wait until the owner acknowledges the revocation or
+/// the session's remaining TTL has passed.
 pub async fn kill<P: LeaseKeys>(
     primitives: &P,
     root: &Root,
@@ -90,7 +94,7 @@ pub async fn kill<P: LeaseKeys>(
         }
     }
 
-    // The timers need the remaining time of the lease.
+    // Start the timers before revoking the lease, because they last for the lease's remaining TTL.
     revocation::start_timers(primitives, root, session).await?;
     if existed {
         session::revoke(primitives, session).await?;
@@ -109,7 +113,8 @@ struct Call<'a, P> {
 }
 
 impl<P: LeaseKeys> Call<'_, P> {
-    /// Removes waiters, and releases grants or, for a kill, revokes them.
+    /// Removes the selected waiters and ends the selected grants. Grants are revoked if `kill` is
+    /// set, and released otherwise.
     async fn clear(&self, kill: Option<&Ended>) -> Result<(), Error> {
         for _ in 0..PASSES_MAX {
             let inventory = Inventory::read(self.primitives, self.root, self.session).await?;
@@ -119,10 +124,10 @@ impl<P: LeaseKeys> Call<'_, P> {
                 return Ok(());
             }
 
-            // Waiters first, so that they are not granted what the others give up.
+            // Remove the waiters first, so that they are not granted the locks released below.
             self.delete_waiters(&items).await?;
 
-            // Each queue that has lost waiters is reconciled once.
+            // Keep one waiter per queue, so that each queue is reconciled only once.
             let mut queues = BTreeSet::new();
             items.retain(|item| match &item.role {
                 Role::Waiter { keys } => {
@@ -136,8 +141,8 @@ impl<P: LeaseKeys> Call<'_, P> {
         Err(self.contention_error())
     }
 
-    /// Deletes the keys of waiters as an expiry would, many per transaction. One by one, a client
-    /// could abandon them faster than they are removed.
+    /// Deletes the keys of the waiters among `items` in batches. Without batching, a client could
+    /// abandon waiters faster than they are removed.
     async fn delete_waiters(&self, items: &[Item]) -> Result<(), Failure> {
         // One nested transaction per acquisition, so that a conflict skips only that waiter.
         let mut waiters: BTreeMap<i64, Step> = BTreeMap::new();
@@ -198,16 +203,18 @@ impl<P: LeaseKeys> Call<'_, P> {
         Err(self.contention_error())
     }
 
+    /// Deletes the record and the barrier of one revocation, and unblocks the successors.
     async fn acknowledge_one(&self, pending: Pending) -> Result<(), Failure> {
         let mut step = Step::default();
         pending.remove(&mut step);
         step.run(self.primitives).await?;
 
-        // This starts the lock delay now. After a Close, the loss would count as a release.
+        // Reconcile now to start the lock delay. If the session were closed first, the revocation
+        // would count as a release and skip the delay.
         self.reconcile(&pending.record.barrier).await
     }
 
-    /// Completes what is due at the lock or election that a key belongs to.
+    /// Runs the due transitions of the lock or election that `key` belongs to.
     async fn reconcile(&self, key: &[u8]) -> Result<(), Failure> {
         match &self.root.segments(key).unwrap_or_default()[..] {
             [kind, name, ..] if kind == lock::keys::KIND => {

@@ -14,8 +14,8 @@ use crate::reads::decode;
 
 /// A store that can read the keys of a lease.
 pub trait LeaseKeys: Primitives {
-    /// Returns the lease's keys that have one of the prefixes, all at one revision, and that
-    /// revision; `None` if the lease does not exist. Linearizable.
+    /// Reads the keys of `lease` that start with one of `prefixes`, in one linearizable read.
+    /// Returns the keys and the read revision, or `None` if the lease does not exist.
     fn lease_keys(
         &self,
         lease: i64,

@@ -56,7 +56,7 @@ async fn read<P: LeaseKeys>(
         acquisitions.insert(acquisition.id, acquisition);
     }
 
-    // A revocation record overrides the state of the keys that its acquisition still has.
+    // A revoked acquisition is reported as revoked even if some of its keys still exist.
     for kv in read_at(primitives, revocation::range(root, session), revision).await? {
         let RevocationRecord { acquisition_id: id, revocation, .. } = decode(&kv)?;
         let token = revocation.as_ref().map_or(0, |revocation| revocation.token);
@@ -67,7 +67,7 @@ async fn read<P: LeaseKeys>(
     Ok(Some(SessionReport { revision, acquisitions: acquisitions.into_values().collect() }))
 }
 
-/// Describes one acquisition by all its keys.
+/// Builds the report entry of one acquisition. `items` has one element per lock or election.
 fn describe(items: &[Item]) -> Acquisition {
     let mut acquisition = Acquisition::default();
     for item in items {
@@ -121,7 +121,8 @@ pub fn follow<P: LeaseKeys>(primitives: &P, root: &Root, session: i64) -> Report
 }
 
 impl<P: LeaseKeys> Reports<P> {
-    /// Waits until a report is due, which the first one is at once. Cancel-safe.
+    /// Waits until a new report should be read. Returns immediately before the first read.
+    /// Cancel-safe.
     pub async fn changed(&mut self) -> Result<(), Failure> {
         let Some((notices, record)) = &mut self.watches else { return Ok(()) };
         let change = select(pin!(notices.next()), pin!(record.next())).await.factor_first().0;
@@ -134,8 +135,8 @@ impl<P: LeaseKeys> Reports<P> {
         }
     }
 
-    /// Returns the current report, which covers all notices so far, or `None` if the session has
-    /// ended.
+    /// Reads the session's current report and starts watching for later changes. Returns `None` if
+    /// the session has ended.
     pub async fn read(&mut self) -> Result<Option<SessionReport>, Failure> {
         let Reports { primitives, root, session, watches } = self;
         let Some(report) = report(primitives, root, *session).await? else { return Ok(None) };

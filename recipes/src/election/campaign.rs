@@ -63,7 +63,8 @@ enum Phase {
 }
 
 impl<P: Primitives> Elections<P> {
-    /// Becomes a candidate, unless it already is one, and follows the candidacy.
+    /// Enters the candidate into the election, unless it has entered already, and returns the
+    /// stream of campaign events.
     pub async fn campaign(&self, request: &CampaignRequest) -> Result<Campaign<P>, Error> {
         let keys = self.keys(&request.name);
         let Enqueued { state, deposed_term } = self.enqueue(&keys, request, IfDeposed::Report).await?;
@@ -95,7 +96,8 @@ impl<P: Primitives> Elections<P> {
 }
 
 impl<P: Primitives> Campaign<P> {
-    /// Makes the campaign complete due transitions too, which is needed if no server does so.
+    /// Makes the campaign run the election's due transitions itself. Use this with a store that has
+    /// no server-side reconciler.
     pub fn helping(mut self) -> Campaign<P> {
         self.reconciles = true;
         self
@@ -112,7 +114,8 @@ impl<P: Primitives> Campaign<P> {
             if let Some((_, Event::Ended(ended))) = self.ready.front()
                 && ended.end() == End::Deposed
             {
-                // The leader must learn of its end even if this fails; it is then notified twice.
+                // Deliver the event even if the marker cannot be cleared. At worst, the leader's
+                // next campaign reports the deposition again.
                 let _ =
                     self.elections.clear_deposed(&self.keys, &self.tracker.id, self.tracker.session).await;
             }
@@ -137,7 +140,7 @@ impl<P: Primitives> Campaign<P> {
         }
     }
 
-    /// Queues the event that a change means for this candidate, if any.
+    /// Applies a watched change and queues the resulting campaign event, if any.
     fn apply(&mut self, change: &Change) {
         self.revision = change.revision;
         // A deleted key may be an expired session or timer, which can make a transition due.
@@ -163,7 +166,7 @@ impl<P: Primitives> Campaign<P> {
         Ok(())
     }
 
-    /// Continues after lost events from the current state.
+    /// Recovers from a compacted watch: reads the current state and restarts the watch from there.
     async fn resync(&mut self) -> Result<(), Failure> {
         let state = self.elections.read(&self.keys).await?;
         let (from, to) = self.keys.all();
@@ -183,7 +186,7 @@ impl<P: Primitives> Campaign<P> {
 }
 
 impl<P: Primitives> Elections<P> {
-    /// Returns the term that this candidacy led to, if it has ended and is on record.
+    /// Searches the election's history for an ended term that the tracked candidacy won.
     async fn find_past_term(
         &self,
         keys: &Keys,
@@ -245,6 +248,8 @@ impl CandidateTracker {
         }
     }
 
+    /// Applies a change to a waiting candidate. Returns an event if the change elects the
+    /// candidate.
     fn apply_while_waiting(&mut self, keys: &Keys, change: &Change) -> Option<Event> {
         let candidate_role = KeyRole::Candidate { id: self.id.clone(), session: self.session };
         if !changed_keys(keys, change).any(|(role, put)| role == candidate_role && put.is_none()) {
@@ -265,7 +270,8 @@ impl CandidateTracker {
         None
     }
 
-    /// Returns the end of the term, or else a change of the switchover, if the revision has one.
+    /// Applies a change to the leader of `epoch`. Returns an event if the change ends the term, or
+    /// starts or ends a switchover.
     fn apply_while_leading(&mut self, keys: &Keys, epoch: i64, change: &Change) -> Option<Event> {
         // `Some(None)` means that the switchover's key was deleted.
         let mut handover = None;

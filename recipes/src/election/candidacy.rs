@@ -38,7 +38,8 @@ pub(super) struct Enqueued {
 }
 
 impl<P: Primitives> Elections<P> {
-    /// Becomes a candidate, unless it already is one, and returns its state.
+    /// Enters the candidate into the election, unless it has entered already, and returns whether
+    /// it leads or waits.
     pub async fn stand(&self, request: &CampaignRequest) -> Result<StandResponse, Error> {
         let keys = self.keys(&request.name);
         let state = self.enqueue(&keys, request, IfDeposed::Rejoin).await?.state;
@@ -46,7 +47,8 @@ impl<P: Primitives> Elections<P> {
             .ok_or_else(|| Refusal::session_gone(request.session_id).into())
     }
 
-    /// Becomes a candidate, unless it already is one. Returns the state after all due transitions.
+    /// Creates the candidate's key, unless the candidate already waits or leads. Returns the
+    /// election's state after running all due transitions.
     pub(super) async fn enqueue(
         &self,
         keys: &Keys,
@@ -62,7 +64,8 @@ impl<P: Primitives> Elections<P> {
 
         let mut attempts = Attempts::default();
         loop {
-            // In this order, a used id whose candidate is missing has certainly ended.
+            // Read the slot before the election. If the acquisition id is then used but the
+            // candidate is missing, the acquisition has certainly ended.
             let slot =
                 Slot::read(&self.primitives, &self.root, session, request.acquisition_id, Fresh::Now).await?;
             let state = self.read(keys).await?;
@@ -108,7 +111,7 @@ impl<P: Primitives> Elections<P> {
             }
         }
 
-        // Another call may have ended the acquisition since it entered.
+        // A concurrent call may have ended the acquisition after the candidate was created.
         let state = self.run_due_transitions(keys).await?;
         if tracked && !state.candidate(id, session).is_some_and(is_same_acquisition) {
             return Err(Refusal::acquisition_ended().into());
@@ -129,7 +132,7 @@ impl<P: Primitives> Elections<P> {
         found.take_one().as_ref().map(decode).transpose()
     }
 
-    /// Lets the next campaign of a deposed, untracked leader start a new candidacy.
+    /// Deletes the marker of a deposed, untracked leader, so that the leader can campaign again.
     pub(super) async fn clear_deposed(&self, keys: &Keys, id: &str, session: i64) -> Result<(), Failure> {
         let mut step = Step::default();
         step.delete(keys.deposed(id, session));
@@ -248,7 +251,8 @@ impl<P: Primitives> Elections<P> {
     }
 }
 
-/// Returns a candidate's state, or `None` if it is not one.
+/// Builds the response for a leading or waiting candidate. Returns `None` if the candidate is not
+/// in the election.
 pub(super) fn stand_response(keys: &Keys, state: &State, id: &str, session: i64) -> Option<StandResponse> {
     let response = StandResponse { header: header(state.revision), ..StandResponse::default() };
     if let Some(term) = state.led_by(id, session) {
@@ -270,8 +274,9 @@ pub(super) fn stand_response(keys: &Keys, state: &State, id: &str, session: i64)
     })
 }
 
-/// Builds the transaction that creates the candidate's key, provided that it neither waits nor
-/// leads. The first candidate also writes the election's policy, so that the election is listed.
+/// Builds the transaction that creates the candidate's key, provided that the candidate is neither
+/// waiting nor leading. Also stores the default policy if there is none, because elections are
+/// listed by their policy keys.
 fn create_candidate_txn(keys: &Keys, state: &State, request: &CampaignRequest) -> TxnRequest {
     let candidate = Candidate {
         id: request.candidate_id.clone(),

@@ -101,7 +101,8 @@ impl Keys {
         self.key(&["candidate", id, &hexadecimal(session)])
     }
 
-    /// Returns the key that exists until an untracked leader has been notified that it was deposed.
+    /// Returns the key that marks an untracked leader as deposed until the leader has been
+    /// notified.
     pub(super) fn deposed(&self, id: &str, session: i64) -> Vec<u8> {
         self.key(&["deposed", id, &hexadecimal(session)])
     }

@@ -63,7 +63,7 @@ impl<P: Primitives> Elections<P> {
         let before = if request.before_epoch <= 0 { i64::MAX } else { request.before_epoch };
         let before = before.min(state.epoch() + 1);
 
-        // An ended term is among the past ones. Only a running one must be added.
+        // The history contains only ended terms, so add the running term separately.
         let running = state.last.filter(|last| last.value.end() == End::Running && last.value.epoch < before);
         let until = running.as_ref().map_or(before, |last| last.value.epoch);
         let mut terms: Vec<ElectionTerm> = running.map(|last| last.value).into_iter().collect();

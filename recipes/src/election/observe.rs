@@ -91,7 +91,7 @@ impl<P: Primitives> Observation<P> {
         }
     }
 
-    /// Reads the terms that were missed from the records, and watches from there.
+    /// Queues the events of missed terms from the election's history, then restarts the watch.
     async fn catch_up(&mut self) -> Result<(), Failure> {
         let primitives = &self.elections.primitives;
         loop {
@@ -141,7 +141,8 @@ impl<P: Primitives> Observation<P> {
 }
 
 impl TermTracker {
-    /// Starts a tracker at epoch `epoch`; 0: with the current term.
+    /// Creates a tracker that reports terms from `epoch` on, or from the current term if `epoch` is
+    /// 0.
     pub(super) fn starting_at(epoch: i64) -> TermTracker {
         TermTracker { epoch: (epoch - 1).max(0), from_now: epoch <= 0, ..TermTracker::default() }
     }
@@ -158,8 +159,8 @@ impl TermTracker {
         }
     }
 
-    /// Reports what happened up to a revision, given the past terms in order, the latest term and
-    /// whether it has a leader.
+    /// Returns the events that have not been reported yet, given a snapshot of the election: the
+    /// `past` terms in epoch order, the `latest` term, and whether a leader key exists.
     pub(super) fn replay(
         &mut self,
         past: &[ElectionTerm],
@@ -184,7 +185,8 @@ impl TermTracker {
             });
             // A direct successor's token is the revision that ended this term.
             let left_vacancy = term.end() == End::SessionExpired || next_token != Some(term.end_revision);
-            if self.end(term, &mut events) && left_vacancy {
+            let ended = self.end(term, &mut events);
+            if ended && left_vacancy {
                 events.push(Event::Vacant(Vacant { epoch: term.epoch }));
             }
         }
@@ -192,8 +194,11 @@ impl TermTracker {
         if let Some(latest) = latest.filter(|latest| latest.end() == End::Running) {
             self.start(latest, &mut events);
             self.proclaim(latest, &mut events);
-            if !has_leader && self.end(&expired_term(latest), &mut events) {
-                events.push(Event::Vacant(Vacant { epoch: latest.epoch }));
+            if !has_leader {
+                let ended = self.end(&expired_term(latest), &mut events);
+                if ended {
+                    events.push(Event::Vacant(Vacant { epoch: latest.epoch }));
+                }
             }
         }
 
@@ -205,7 +210,8 @@ impl TermTracker {
         events
     }
 
-    /// Returns the events of one revision, with the end of a term before the start of the next.
+    /// Applies the changes of one revision and returns the resulting events. The end of a term
+    /// precedes the start of the next term.
     pub(super) fn apply(&mut self, keys: &Keys, change: &Change) -> Result<Vec<Event>, Failure> {
         let mut record = None;
         let mut latest = None;
@@ -220,27 +226,31 @@ impl TermTracker {
         }
 
         let mut events = Vec::new();
-        // A leader that resigned leaves a record in the same transaction. Without one, its session
-        // was lost.
         let mut ended = false;
-        if deleted_epoch.is_some() && deleted_epoch == self.running.as_ref().map(|term| term.epoch) {
-            let record = record.or_else(|| self.running.as_ref().map(expired_term));
-            ended = record.is_some_and(|record| self.end(&record, &mut events));
+        if let Some(running) = &self.running
+            && deleted_epoch == Some(running.epoch)
+        {
+            // A leader key that is deleted without a term record means that the session expired.
+            let record = record.unwrap_or_else(|| expired_term(running));
+            ended = self.end(&record, &mut events);
         }
 
-        let started = latest.filter(|latest| latest.end() == End::Running);
-        let is_new_term = started.as_ref().is_some_and(|term| self.start(term, &mut events));
-        if let Some(term) = &started {
+        let mut started = false;
+        if let Some(term) = &latest
+            && term.end() == End::Running
+        {
+            started = self.start(term, &mut events);
             self.proclaim(term, &mut events);
         }
 
-        if ended && !is_new_term {
+        if ended && !started {
             events.push(Event::Vacant(Vacant { epoch: self.epoch }));
         }
         Ok(events)
     }
 
-    /// Reports the start of a term. Returns whether it was new.
+    /// Appends a `Started` event for `term`, preceded by a `Gap` if terms were missed. Returns
+    /// false if the start has been reported already.
     fn start(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) -> bool {
         if term.epoch <= self.epoch {
             return false;
@@ -261,7 +271,8 @@ impl TermTracker {
         true
     }
 
-    /// Reports the end of a term. Returns whether it was new.
+    /// Appends an `Ended` event if `term` is the running term. Returns whether the event was
+    /// appended.
     fn end(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) -> bool {
         if self.running.as_ref().is_none_or(|running| running.epoch != term.epoch) {
             return false;
@@ -290,7 +301,7 @@ impl TermTracker {
     }
 }
 
-/// Returns the record of a term whose leader's session ended, before it has been written.
+/// Returns a copy of `term` that is marked as ended by session expiry.
 fn expired_term(term: &ElectionTerm) -> ElectionTerm {
     ElectionTerm { end: End::SessionExpired.into(), ..term.clone() }
 }

@@ -9,7 +9,8 @@ use tenure_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
 
-/// Requires that the key was created at this revision; 0: that it does not exist.
+/// Builds a compare that holds if `key` was created at `revision`. Revision 0 matches a missing
+/// key.
 pub(super) fn created_at(key: Vec<u8>, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
@@ -24,7 +25,8 @@ pub(super) fn exists(key: Vec<u8>) -> Compare {
     Compare { result: CompareResult::Greater.into(), ..created_at(key, 0) }
 }
 
-/// Requires that the key was last changed at this revision; 0: that it does not exist.
+/// Builds a compare that holds if `key` was last modified at `revision`. Revision 0 matches a
+/// missing key.
 pub(super) fn modified_at(key: Vec<u8>, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal.into(),
@@ -76,7 +78,7 @@ pub(super) fn range((from, to): (Vec<u8>, Vec<u8>)) -> RangeRequest {
     RangeRequest { key: from.into(), range_end: to.into(), ..RangeRequest::default() }
 }
 
-/// Reads several ranges at one revision.
+/// Builds a transaction that reads several ranges at one revision.
 pub(super) fn read(ranges: impl IntoIterator<Item = RangeRequest>) -> TxnRequest {
     let operation = |range| RequestOp { request: Some(Request::RequestRange(range)) };
     TxnRequest { success: ranges.into_iter().map(operation).collect(), ..TxnRequest::default() }

@@ -46,7 +46,8 @@ pub(super) fn due_transition(state: &State) -> Option<Transition> {
     }
 }
 
-/// Ends the term for its leader.
+/// Decides a leader's request to resign. The successor is the candidate named in the request, else
+/// the target of a switchover in progress, else the best candidate.
 pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<Departure> {
     if state.current(request.token).is_none() {
         return Verdict::Respond(Departure::NotCurrent);
@@ -60,7 +61,8 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
         state.target()
     };
 
-    // A missing successor keeps the leader in office, unless it is closing its session.
+    // If the designated successor is gone, the term continues, unless the leader is closing its
+    // session.
     if designated.is_none() && (names_successor || handover.is_some()) && !request.closing {
         if handover.is_some() && state.target().is_none() {
             return Verdict::Apply(Box::new(abort_handover(Reason::TargetGone)), Departure::NoSuchSuccessor);
@@ -94,7 +96,8 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
     Verdict::Apply(Box::new(transition), Departure::Ended)
 }
 
-/// Ends the term for an operator. With `skip_delay`, also ends the wait after its earlier revocation.
+/// Decides an operator's request to depose the leader with `token`. If that leader is deposed
+/// already and still blocks successors, `skip_delay` ends the wait.
 pub(super) fn depose(state: &State, token: i64, note: &str, skip_delay: bool) -> Verdict<Departure> {
     let is_latest = state.last.as_ref().is_some_and(|last| last.value.token == token);
     if skip_delay && is_latest && state.is_running(Timer::Revocation) {
@@ -122,7 +125,7 @@ pub(super) fn kill(state: &State, token: i64, ended: &Ended) -> Verdict<()> {
     Verdict::Apply(Box::new(remove_leader(state, ending, &ended.by, ended.skip_delay)), ())
 }
 
-/// Starts a switchover to a candidate, for an operator.
+/// Decides an operator's request to transfer leadership to a candidate.
 pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<TransferStatus> {
     // A repeated request returns the state of its switchover.
     let has_same_id = |handover: &Handover| handover.transfer_id == request.transfer_id;
@@ -215,8 +218,8 @@ fn preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
     }))
 }
 
-/// Returns the transition due without a leader. A revocation is awaited first, then the lock
-/// delay, and only then is a candidate elected.
+/// Returns the transition that is due while the election has no leader. A candidate is elected only
+/// after any pending revocation and the lock delay have ended.
 fn due_in_vacancy(state: &State) -> Option<Transition> {
     let delay_s = state.policy.lock_delay_s;
     if state.is_running(Timer::Revocation) {
@@ -265,7 +268,7 @@ fn fill_vacancy(state: &State) -> Transition {
     succession(state)
 }
 
-/// Removes a leader that did not resign.
+/// Builds the transition that removes a deposed or killed leader. `by` names the requester.
 fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> Transition {
     let tracked = state.last_leader().is_some_and(|leader| leader.acquisition_id != 0);
     let cause = if ending.end == End::Deposed { Cause::Deposed } else { Cause::Killed };
@@ -277,8 +280,8 @@ fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> T
         ..Revocation::default()
     });
 
-    // A tracked leader blocks successors until it acknowledges or its deadline passes. Its lock
-    // delay starts after that.
+    // A tracked leader blocks successors until it acknowledges the revocation or its deadline
+    // passes. The lock delay starts afterwards.
     let wait_for = |open_timers| Transition { open_timers, ..Transition::default() };
     let next = match (tracked, state.policy.lock_delay_s) {
         _ if skip_delay => succession(state),

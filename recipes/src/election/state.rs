@@ -208,8 +208,8 @@ impl State {
         self.find_eligible(&handover.to_candidate_id, handover.to_session_id)
     }
 
-    /// Returns whether the settling period after the latest term has started with an eligible
-    /// candidate that is still there.
+    /// Returns whether the settling period of the current vacancy has started. A period counts only
+    /// while an eligible candidate that was present at its start is still waiting.
     pub(super) fn has_settling_started(&self) -> bool {
         let Some(settling) = self.settling.as_ref().filter(|stored| stored.value == self.epoch()) else {
             return false;
@@ -264,8 +264,8 @@ fn sort_key(candidate: &Candidate) -> (Reverse<i32>, Reverse<i64>, i64) {
     (Reverse(candidate.priority), Reverse(candidate.rank), candidate.since_revision)
 }
 
-/// Decodes a term. Its first write cannot contain its own revision, so until the key is written
-/// again, the key's revision is the token.
+/// Decodes the latest term and fills in the token. The token is the revision that started the term,
+/// so the term's first write cannot contain it and stores 0 instead.
 pub(super) fn decode_term(kv: &KeyValue) -> Result<StoredValue<ElectionTerm>, Failure> {
     let mut term = decode_stored::<ElectionTerm>(kv)?;
     if term.value.token == 0 {
@@ -274,7 +274,8 @@ pub(super) fn decode_term(kv: &KeyValue) -> Result<StoredValue<ElectionTerm>, Fa
     Ok(term)
 }
 
-/// Decodes a recorded term. The key is written once, at the term's end.
+/// Decodes an ended term. The key is written once, so its modification revision is the term's end
+/// revision.
 pub(super) fn decode_past_term(kv: &KeyValue) -> Result<ElectionTerm, Failure> {
     let mut term = decode::<ElectionTerm>(kv)?;
     term.end_revision = kv.mod_revision;

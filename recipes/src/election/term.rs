@@ -22,7 +22,8 @@ use crate::refusal::Error;
 use crate::tracking::revocation;
 
 impl<P: Primitives> Elections<P> {
-    /// Changes the published value.
+    /// Publishes a new value for the current term, unless a value with an equal or greater sequence
+    /// number has been published.
     pub async fn proclaim(
         &self,
         request: &ElectionProclaimRequest,
@@ -66,8 +67,8 @@ impl<P: Primitives> Elections<P> {
         }
     }
 
-    /// Ends the term for its leader. If a candidate is eligible, its term starts in the same
-    /// revision.
+    /// Ends a term at the leader's request. If there is an eligible candidate, the next term starts
+    /// in the same revision.
     pub async fn resign(&self, request: &ElectionResignRequest) -> Result<ElectionResignResponse, Error> {
         validate::resign(request)?;
         let keys = self.keys(&request.name);
@@ -91,7 +92,7 @@ impl<P: Primitives> Elections<P> {
         Ok(ElectionResignResponse { header: header(revision), outcome: outcome.into(), next })
     }
 
-    /// Ends the term for an operator.
+    /// Ends a term by force, at an operator's request.
     pub async fn depose(&self, request: &DeposeRequest) -> Result<DeposeResponse, Error> {
         validate::name(&request.name)?;
         validate::token(request.token)?;
@@ -126,8 +127,8 @@ impl<P: Primitives> Elections<P> {
 
     /// Returns the recorded term with this token, if it has ended, and the revision of the read.
     async fn find_ended_term(&self, keys: &Keys, token: i64) -> Result<(Option<ElectionTerm>, i64), Failure> {
-        // All earlier terms had ended when this one started, so it is the first recorded one that
-        // ended after the token's revision.
+        // Terms do not overlap, so the wanted term is the first one that ended after revision
+        // `token`.
         let (from, to) = keys.past_terms();
         let range = RangeRequest {
             key: from.into(),

@@ -11,8 +11,8 @@ const LEASE_IDS_MAX: u8 = 8;
 /// Maximum number of requests per id.
 const ATTEMPTS_PER_ID: usize = 4;
 
-/// Returns a fresh lease that lasts at least `ttl_s`. `purpose` distinguishes uses of the same
-/// timer.
+/// Grants or renews the lease of an election timer, and returns the lease id. The id is derived
+/// from the timer and `purpose`, so concurrent callers share one lease.
 pub(super) async fn lease<P: Primitives>(
     primitives: &P,
     keys: &Keys,
@@ -46,8 +46,8 @@ async fn grant_or_renew<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -
 
         // If the lease was never granted or has just expired, grant it again.
         let Some(ttl) = primitives.time_to_live(lease).await? else { continue };
-        // The store may raise a TTL slightly. A very different one means that the lease has another
-        // purpose.
+        // The store may raise a TTL slightly. A very different TTL means that the id collides with
+        // an unrelated lease.
         if ttl.granted_s < ttl_s || ttl.granted_s > 2 * ttl_s + 60 {
             return Ok(false);
         }

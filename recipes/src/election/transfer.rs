@@ -122,7 +122,8 @@ impl<P: Primitives> TransferProgress<P> {
         Ok(())
     }
 
-    /// Continues after lost events from the current state, without starting a switchover.
+    /// Recovers from a compacted watch: restarts the watch if the switchover is still in progress,
+    /// and queues the outcome otherwise.
     async fn resync(&mut self) -> Result<(), Error> {
         let state = self.elections.read(&self.keys).await?;
         let has_same_id = |handover: &Handover| handover.transfer_id == self.request.transfer_id;
@@ -156,7 +157,8 @@ impl<P: Primitives> TransferProgress<P> {
         Ok(outcome_event(ended, token, self.revision))
     }
 
-    /// Queues the switchover's outcome if the change records it, or else the start of a vacancy.
+    /// Applies a watched change. Queues an event if the change ends the switchover or removes the
+    /// leader.
     fn apply(&mut self, change: &Change) -> Result<(), Failure> {
         self.revision = change.revision;
         let mut leader_deleted = false;

@@ -78,7 +78,8 @@ impl Transition {
         })
     }
 
-    /// Identifies the use of a timer by its switchover or term.
+    /// Returns `<epoch>/<transfer id>`. Timer lease ids are derived from this string, so that each
+    /// term and switchover gets separate leases.
     pub(super) fn timer_purpose(&self, state: &State) -> String {
         let transfer_id = match &self.handover {
             Some(HandoverChange::Start(handover)) => &handover.transfer_id,
@@ -87,8 +88,9 @@ impl Transition {
         format!("{}/{transfer_id}", state.epoch() + i64::from(self.start.is_some()))
     }
 
-    /// Builds the transaction. `leases` belong to the timers, in order. Without `strict_order`, a
-    /// candidate may be elected although a better one has appeared since the state was read.
+    /// Builds the transaction that performs the transition. `leases` has one lease id per entry of
+    /// `self.timers`. With `strict_order`, electing the best candidate fails if any candidate was
+    /// written after `state` was read.
     pub(super) fn txn(&self, keys: &Keys, state: &State, leases: &[i64], strict_order: bool) -> TxnRequest {
         let mut success = Vec::new();
         self.end_term(keys, state, &mut success);
@@ -112,7 +114,8 @@ impl Transition {
         txn
     }
 
-    /// Builds the notices and revocation records for a tracked leader and a tracked successor.
+    /// Builds the operations for tracked acquisitions: notifies the sessions of the leader and the
+    /// successor, and writes or deletes the leader's revocation record.
     fn track(&self, keys: &Keys, state: &State) -> Step {
         let root = keys.root();
         let mut step = Step::default();
@@ -141,8 +144,8 @@ impl Transition {
         step
     }
 
-    /// Requires that the state which the decision depended on is unchanged. Timers need no
-    /// condition: an expired one starts again only with another term or switchover.
+    /// Builds the compares that fail the transaction if the relevant parts of `state` have changed.
+    /// Expired timers need no compare, because a timer restarts only with a new term or switchover.
     fn compares(&self, keys: &Keys, state: &State, strict_order: bool) -> Vec<Compare> {
         let term_revision = state.last.as_ref().map_or(0, |last| last.mod_revision);
         let handover_revision = state.handover.as_ref().map_or(0, |handover| handover.mod_revision);
@@ -151,7 +154,7 @@ impl Transition {
             ops::modified_at(keys.handover(), handover_revision),
         ];
 
-        // A lost leader cannot return without a new latest term.
+        // A missing leader key needs no compare: creating one also writes the latest term.
         if let Some(term) = state.leading() {
             compares.push(ops::created_at(keys.leader(term.epoch), term.token));
         }
@@ -187,7 +190,8 @@ impl Transition {
             success.push(ops::delete_range((keys.past_term(0), keys.past_term(oldest))));
         }
 
-        // A transaction may write a key only once, and a successor's term writes this one.
+        // If there is a successor, `start_term` writes this key, and a transaction may write a key
+        // only once.
         if self.start.is_none() {
             success.push(ops::put(keys.latest_term(), &record, NO_LEASE));
         }

@@ -13,16 +13,15 @@ use super::line::{self, keys, op, revision};
 use crate::guard;
 use crate::primitives::{Change, Changes, Failure, Primitives};
 
-/// Changes the value of the key created at this revision, whether it leads or waits. Returns the
-/// revision, or `None` if there is no such key.
+/// Updates the value of a leader's or waiter's key. Returns the revision of the write, or `None` if
+/// no key with `create_revision` exists.
 pub async fn proclaim<P: Primitives>(
     primitives: &P,
     key: &Bytes,
     create_revision: i64,
     value: Bytes,
 ) -> Result<Option<i64>, Failure> {
-    // The key keeps its lease, whatever lease the caller names. A leader without a lease would
-    // never end.
+    // Keep the key's existing lease. Without a lease, the leadership would never expire.
     let put = PutRequest { key: key.clone(), value, ignore_lease: true, ..PutRequest::default() };
     let txn = TxnRequest {
         compare: vec![guard::compare(key, create_revision)],
@@ -31,7 +30,7 @@ pub async fn proclaim<P: Primitives>(
     };
 
     let response = match primitives.txn(txn.clone()).await {
-        // Publishing a value twice only causes one more event.
+        // The response was lost. Retrying is harmless: at worst, observers see the value twice.
         Err(Failure::Unknown(_)) => primitives.txn(txn).await?,
         result => result?,
     };
@@ -152,7 +151,7 @@ impl Queue {
         self.changed_leader(change.revision)
     }
 
-    /// Returns the first key and marks it as reported, unless this version has been reported.
+    /// Returns the current leader if the leader or its value has changed since the last call.
     fn changed_leader(&mut self, revision: i64) -> Option<(KeyValue, i64)> {
         let (_, front) = self.by_revision.first_key_value()?;
         let revisions = (front.create_revision, front.mod_revision);

@@ -61,7 +61,8 @@ pub fn keys(name: &[u8]) -> (Bytes, Bytes) {
     ([name, b"/"].concat().into(), [name, b"0"].concat().into())
 }
 
-/// Joins the queue at the end, unless the lease already is in it.
+/// Appends a key for `lease` to the queue `name`, unless that key exists already. Returns the key's
+/// position.
 pub async fn enter<P: Primitives>(
     primitives: &P,
     name: Bytes,
@@ -117,7 +118,7 @@ fn entry_lost_error() -> Failure {
     Failure::contended("the queue entry was deleted immediately after its creation; retry")
 }
 
-/// Waits until the waiter is first or no longer exists. Returns within one change of the store.
+/// Waits until the waiter reaches the front of the queue or the waiter's key is deleted.
 pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<Turn, Failure> {
     let Some(mut predecessor) = waiter.predecessor.clone() else {
         return Ok(Turn::Front { revision: waiter.revision });
@@ -247,7 +248,7 @@ enum Selected<A, B> {
     Predecessor(B),
 }
 
-/// Returns the result that is ready first, preferring our own key's.
+/// Waits for the first of two futures to complete. If both are ready, `entry` wins.
 async fn select_biased<A, B>(
     entry: impl Future<Output = A>,
     predecessor: impl Future<Output = B>,

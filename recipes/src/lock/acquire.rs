@@ -62,9 +62,9 @@ pub async fn acquire<P: Primitives>(
 
     for attempt in 0..ATTEMPTS_MAX {
         // The first attempt saves a linearizable read; its transaction detects a stale state.
-        let fresh = if attempt == 0 { Fresh::Any } else { Fresh::Now };
+        let freshness = if attempt == 0 { Fresh::Any } else { Fresh::Now };
         let urgency = if attempt < DEFERRABLE_ATTEMPTS { Urgency::Deferrable } else { Urgency::Immediate };
-        if let Attempt::Done(acquired) = call.attempt(request.clone(), fresh, urgency).await? {
+        if let Attempt::Done(acquired) = call.attempt(request.clone(), freshness, urgency).await? {
             return Ok(acquired);
         }
     }
@@ -107,11 +107,11 @@ impl<P: Primitives> Call<'_, P> {
     async fn attempt(
         &self,
         mut request: LockRequest,
-        fresh: Fresh,
+        freshness: Fresh,
         urgency: Urgency,
     ) -> Result<Attempt<Acquired>, Error> {
         let Call { primitives, root, .. } = *self;
-        let snapshot = self.read(&request, fresh).await?;
+        let snapshot = self.read(&request, freshness).await?;
         let since_snapshot = Fresh::Since(snapshot.revision);
         let slot =
             Slot::read(primitives, root, request.owner.session, request.acquisition_id, since_snapshot)
@@ -122,8 +122,9 @@ impl<P: Primitives> Call<'_, P> {
         // Without a state key there are no holders and no waiters.
         let in_use = snapshot.locks.iter().any(|lock| lock.stored.exists());
 
-        // A possibly stale read suffices only for a transaction that verifies it.
-        if fresh == Fresh::Any {
+        // A possibly stale read must not decide a response. It can only be the basis of a
+        // transaction, whose conditions detect staleness.
+        if freshness == Fresh::Any {
             if used_id_error.is_some() {
                 return Ok(Attempt::Retry);
             }
@@ -147,10 +148,11 @@ impl<P: Primitives> Call<'_, P> {
         }
     }
 
-    /// Reads the requested locks and, unless the read may be stale, the owner's keys in them.
-    async fn read(&self, request: &LockRequest, fresh: Fresh) -> Result<Snapshot, Failure> {
+    /// Reads the records and policies of the requested locks. Unless the read is serializable, also
+    /// checks whether the owner already has keys in these locks.
+    async fn read(&self, request: &LockRequest, freshness: Fresh) -> Result<Snapshot, Failure> {
         let needs_policy = |spec: &LockSpec| request.delay_s.is_none() || spec.mode() == LockMode::Permits;
-        let owner_keys: &[OwnerKey] = if fresh == Fresh::Any { &[] } else { &OWNER_KEYS };
+        let owner_keys: &[OwnerKey] = if freshness == Fresh::Any { &[] } else { &OWNER_KEYS };
 
         let mut reads = Reads::default();
         for spec in &request.locks {
@@ -163,7 +165,7 @@ impl<P: Primitives> Call<'_, P> {
                 reads = reads.key(owner_key(&keys, &request.owner));
             }
         }
-        let mut found = reads.run(self.primitives, fresh).await?;
+        let mut found = reads.run(self.primitives, freshness).await?;
 
         // The results have the order of the reads.
         let mut locks = Vec::with_capacity(request.locks.len());
@@ -185,8 +187,9 @@ impl<P: Primitives> Call<'_, P> {
         Ok(Snapshot { locks, owner_has_keys, revision: found.revision })
     }
 
-    /// Starts a transaction that requires unchanged policies and no mark left by an earlier grant,
-    /// and that consumes the acquisition id.
+    /// Builds the part of the transaction that granting and queueing share. It requires that the
+    /// policies are unchanged and that no mark key remains from the owner's previous grant, and it
+    /// records the acquisition id as used.
     fn conditions(&self, request: &LockRequest, snapshot: &Snapshot, slot: Option<&Slot>) -> Step {
         let mut step = Step::default();
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
@@ -205,7 +208,9 @@ impl<P: Primitives> Call<'_, P> {
         step
     }
 
-    /// Handles a request whose owner already has keys, and whose acquisition id is absent or new.
+    /// Handles a request whose owner already has keys in the requested locks. An untracked retry
+    /// gets the existing grants or queue position. Any other request fails with an identity
+    /// conflict, unless the keys are only leftovers of an ended grant.
     async fn resume(&self, request: &LockRequest, revision: i64) -> Result<Attempt<Acquired>, Error> {
         let Call { primitives, root, .. } = *self;
         let untracked = request.acquisition_id == 0;
@@ -248,7 +253,8 @@ impl<P: Primitives> Call<'_, P> {
                 return Ok(Attempt::Done(existing_grants(root, &request, &held, revision)?));
             }
             (Claim::Waiting(waiter), _) => {
-                // The entry is missing if the waiter was granted the lock or left meanwhile.
+                // The entry is missing if the waiter was granted the lock or left after the
+                // previous read.
                 let Some(entry) = queue_entry(primitives, root, &waiter).await? else {
                     return Ok(Attempt::Retry);
                 };
@@ -278,8 +284,8 @@ impl<P: Primitives> Call<'_, P> {
         Ok(None)
     }
 
-    /// Returns whether the queue has waiters. The queue position in the record is not enough: it
-    /// remains after the last waiter has left.
+    /// Returns whether the lock has waiters. This needs a read of the queue, because the record's
+    /// queue start (`line`) stays set after the last waiter has left.
     async fn has_waiters(&self, spec: &LockSpec, lock: &LockState, revision: i64) -> Result<bool, Failure> {
         let keys = Keys::new(self.root, &spec.name);
         let queue_start = &lock.stored.record.line;
@@ -287,7 +293,7 @@ impl<P: Primitives> Call<'_, P> {
         Ok(!head.is_empty())
     }
 
-    /// Grants all locks if the conditions of `step` hold too.
+    /// Adds the grants of all requested locks to `step` and commits it.
     async fn grant(
         &self,
         step: Step,
@@ -332,8 +338,8 @@ impl<P: Primitives> Call<'_, P> {
         let record = &lock.stored.record;
         let revision = snapshot.revision;
 
-        // An overdue transition may free the lock. If there are waiters, they and the server's
-        // reconciler complete it.
+        // Run any overdue transition, because it may free the lock. If other waiters are ahead,
+        // leave that to them and to the server's reconciler.
         let behind_waiters = record.holders > 0 && self.has_waiters(spec, lock, revision).await?;
         if !behind_waiters
             && is_overdue(self.primitives, self.root, &spec.name, record, Fresh::Since(revision)).await?
@@ -346,8 +352,8 @@ impl<P: Primitives> Call<'_, P> {
             return Ok(Attempt::Done(Acquired::Busy { obstacle: spec.name.clone(), revision }));
         }
 
-        // While the lock is held exclusively, another waiter's departure cannot grant it to this
-        // one, so a short delay costs nothing.
+        // Behind an exclusive holder and other waiters, this request cannot be granted soon, so
+        // deferring the transaction costs nothing.
         let may_defer = behind_waiters && snapshot.locks.len() == 1 && record.exclusive.is_some();
         let urgency = if may_defer { urgency } else { Urgency::Immediate };
         self.enqueue(step, request, snapshot, urgency).await
@@ -374,7 +380,7 @@ impl<P: Primitives> Call<'_, P> {
         self.enqueue(step, request, snapshot, Urgency::Deferrable).await
     }
 
-    /// Joins the queue of every lock if the conditions of `step` hold too.
+    /// Adds a queue entry for each requested lock to `step` and commits it.
     async fn enqueue(
         &self,
         mut step: Step,
@@ -397,7 +403,8 @@ impl<P: Primitives> Call<'_, P> {
 
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
             let keys = Keys::new(self.root, &spec.name);
-            if lock.stored.record.line.is_empty() {
+            let queue_start = &lock.stored.record.line;
+            if queue_start.is_empty() {
                 // The first waiter starts the queue just before its own position.
                 let mut record = lock.stored.record.clone();
                 record.line = hexadecimal(snapshot.revision - 1);
@@ -412,7 +419,8 @@ impl<P: Primitives> Call<'_, P> {
                 step.require_value_before(keys.state(), record_prefix(&number));
             }
 
-            // A concurrent call of the same owner must not have acquired or joined meanwhile.
+            // Fail if a concurrent call by the same owner has acquired the lock or joined the
+            // queue.
             for upgraded in [ORIGINAL, UPGRADED] {
                 step.require_absent(keys.holder(owner, upgraded));
             }
@@ -480,7 +488,7 @@ fn holding_template(request: &LockRequest, snapshot: &Snapshot) -> LockHolding {
     }
 }
 
-/// Returns the revision of a committed transaction.
+/// Converts a transaction's result to the commit revision, a retry, or an error.
 fn committed_revision(
     result: Result<TxnOutcome, Failure>,
     request: &LockRequest,

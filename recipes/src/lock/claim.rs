@@ -32,13 +32,13 @@ pub(super) enum Claim {
     Mixed,
 }
 
-/// Returns what the owner holds or waits for among these locks, and the revision of the read.
+/// Reads the owner's grants or queue position in `locks`. Also returns the read revision.
 pub(super) async fn read_claim<P: Primitives>(
     primitives: &P,
     root: &Root,
     owner: &Owner,
     locks: &[LockSpec],
-    mut fresh: Fresh,
+    mut freshness: Fresh,
 ) -> Result<(Claim, i64), Failure> {
     for _ in 0..ATTEMPTS_MAX {
         let mut reads = Reads::default();
@@ -49,7 +49,7 @@ pub(super) async fn read_claim<P: Primitives>(
                 .key(keys.holder(owner, ORIGINAL))
                 .key(keys.holder(owner, UPGRADED));
         }
-        let mut found = reads.run(primitives, fresh).await?;
+        let mut found = reads.run(primitives, freshness).await?;
 
         // Each lock has three results: the queue position, then both holder keys.
         let mut held: Vec<Grant> = Vec::new();
@@ -78,7 +78,7 @@ pub(super) async fn read_claim<P: Primitives>(
                 }
 
                 // The waiter was granted the lock or left between the two reads.
-                fresh = Fresh::Now;
+                freshness = Fresh::Now;
             }
             _ => return Ok((Claim::Mixed, revision)),
         }
@@ -99,6 +99,7 @@ fn take_grant(owner: &Owner, found: &mut ReadResults) -> Result<Option<Grant>, F
     Ok(held)
 }
 
+/// Builds the API message for a grant. `upgraded` selects the holder key that the guard refers to.
 pub(super) fn grant_message(
     root: &Root,
     owner: &Owner,
@@ -116,7 +117,8 @@ pub(super) fn grant_message(
     }
 }
 
-/// Builds the grants from what is held, which may differ from the request after a conversion.
+/// Builds the API messages for the grants in `held`. Mode and permits come from the stored grants,
+/// because a conversion may have changed them since the request.
 pub(super) fn grant_messages(root: &Root, locks: &[LockSpec], held: &[Grant]) -> Vec<LockGrant> {
     let grant = |(spec, held): (&LockSpec, &Grant)| {
         let spec = LockSpec { mode: held.holding.mode, permits: held.holding.permits, ..spec.clone() };

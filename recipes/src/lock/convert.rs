@@ -9,6 +9,7 @@ use super::leave::{find, find_by_token};
 use super::plan::{Grant, Plan};
 use super::reading::StoredRecord;
 use super::{ATTEMPTS_MAX, contention_error, reconcile};
+use crate::attempt::Attempt;
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
@@ -43,128 +44,145 @@ pub async fn convert<P: Primitives>(
         return Err(Refusal::new(Reason::WrongMode, text).into());
     }
 
-    let mut fresh = Fresh::Any;
-    for _ in 0..ATTEMPTS_MAX {
-        let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), fresh).await?;
-        let held =
-            find_convertible(primitives, root, name, token, owner, &stored, Fresh::Since(revision)).await?;
-
-        // Only a repeated upgrade may name a grant by its former token.
-        let repeats_upgrade = |held: &Grant| mode == LockMode::Exclusive && held.holding.mode() == mode;
-        let Some(held) = held.filter(|held| held.token == token || repeats_upgrade(held)) else {
-            // Only a linearizable read proves that the grant has ended.
-            if fresh == Fresh::Now {
-                return Ok(Converted::NotCurrent { revision });
-            }
-            fresh = Fresh::Now;
-            continue;
-        };
-
-        let grant = |token, upgraded, mode: LockMode| {
-            let spec = LockSpec { name: name.to_owned(), mode: mode.into(), ..LockSpec::default() };
-            grant_message(root, &held.owner, &spec, upgraded, token)
-        };
-        if held.holding.mode() == LockMode::Permits {
-            let text = format!("token {token} of lock {name:?} has mode PERMITS, which cannot be converted");
-            return Err(Refusal::new(Reason::WrongMode, text).into());
-        }
-
-        // A response without a transaction must be based on a linearizable read.
-        let has_mode = held.holding.mode() == mode;
-        let is_upgrade = mode == LockMode::Exclusive;
-        let is_blocked = is_upgrade && (stored.record.holders > 1 || stored.record.delay_lease != 0);
-        if has_mode || is_blocked {
-            if fresh != Fresh::Now {
-                fresh = Fresh::Now;
-                continue;
-            }
-            let grant = grant(held.token, held.upgraded, held.holding.mode());
-            if has_mode {
-                return Ok(Converted::Granted { grant, revision });
-            }
-            return Ok(Converted::Busy { grant, revision });
-        }
-
-        let (step, needs_reconcile) =
-            plan_conversion(primitives, root, name, stored, &held, mode, unix_ms, Fresh::Since(revision))
-                .await?;
-        fresh = Fresh::Now;
-        match step.run(primitives).await {
-            Ok(TxnOutcome::Committed(revision)) => {
-                if needs_reconcile {
-                    reconcile(primitives, root, name, unix_ms).await?;
-                }
-                // An upgrade moves the grant to the other holder key, which gives it a new token.
-                let token = if is_upgrade { revision } else { held.token };
-                let upgraded = held.upgraded != is_upgrade;
-                return Ok(Converted::Granted { grant: grant(token, upgraded, mode), revision });
-            }
-            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) | Err(Failure::LeaseUnknown) => {}
-            Err(failure) => return Err(failure.into()),
+    let conversion = Conversion { primitives, root, name, token, mode, owner, unix_ms };
+    for attempt in 0..ATTEMPTS_MAX {
+        // The first attempt avoids a linearizable read. Its transaction detects a stale state.
+        let freshness = if attempt == 0 { Fresh::Any } else { Fresh::Now };
+        if let Attempt::Done(converted) = conversion.try_convert(freshness).await? {
+            return Ok(converted);
         }
     }
     Err(contention_error(name).into())
 }
 
-/// Finds the holder with this token, or with the token that it was upgraded to.
-async fn find_convertible<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    name: &str,
+/// The arguments of one call to [`convert`].
+struct Conversion<'a, P> {
+    primitives: &'a P,
+    root: &'a Root,
+    name: &'a str,
     token: i64,
-    owner: Option<&Owner>,
-    stored: &StoredRecord,
-    fresh: Fresh,
-) -> Result<Option<Grant>, Failure> {
-    let exclusive =
-        stored.record.exclusive.as_ref().map(|id| Owner { session: id.session, id: id.owner.clone() });
-    let owner = owner.or(exclusive.as_ref());
-
-    let exact_match = find_by_token(primitives, root, name, token, owner, fresh).await?;
-    if exact_match.is_some() || exclusive.is_none() {
-        return Ok(exact_match);
-    }
-
-    // A retried upgrade names the former token, which the exclusive holder has on record.
-    Ok(find(primitives, root, name, owner, fresh, |held| held.holding.converted_from == token).await?.pop())
+    mode: LockMode,
+    owner: Option<&'a Owner>,
+    unix_ms: i64,
 }
 
-/// Builds the transaction, and returns whether more waiters can be granted the lock after it.
-#[expect(clippy::too_many_arguments, reason = "the inputs of one transition, with a single caller")]
-async fn plan_conversion<P: Primitives>(
-    primitives: &P,
-    root: &Root,
-    name: &str,
-    stored: StoredRecord,
-    held: &Grant,
-    mode: LockMode,
-    unix_ms: i64,
-    fresh: Fresh,
-) -> Result<(Step, bool), Failure> {
-    let mut plan = Plan::new(primitives, root, unix_ms);
-    // The holder key is written from what was read, so a new request to release would be lost.
-    plan.step().require_value(Keys::new(root, name).holder(&held.owner, held.upgraded), &held.holding);
-    plan.add_lock(name, stored, fresh).await?;
+impl<P: Primitives> Conversion<'_, P> {
+    /// Reads the lock and makes one attempt to convert the grant.
+    async fn try_convert(&self, freshness: Fresh) -> Result<Attempt<Converted>, Error> {
+        let Conversion { primitives, root, name, token, mode, .. } = *self;
+        let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), freshness).await?;
+        let held = self.find_grant(&stored, Fresh::Since(revision)).await?;
 
-    // An upgrade replaces the holder key.
-    if mode == LockMode::Exclusive {
-        let spec = LockSpec { name: name.to_owned(), mode: mode.into(), ..LockSpec::default() };
-        let template = LockHolding { converted_from: held.token, ..held.holding.clone() };
-        plan.release(name, held);
-        plan.write_grant(name, &held.owner, &spec, &template, !held.upgraded);
-        return Ok((plan.finish(), false));
+        // A response that no transaction verifies must be based on a linearizable read.
+        let respond =
+            |converted| if freshness == Fresh::Now { Attempt::Done(converted) } else { Attempt::Retry };
+
+        // Only a retried upgrade may identify a grant by its former token.
+        let is_upgrade = mode == LockMode::Exclusive;
+        let repeats_upgrade = |held: &Grant| is_upgrade && held.holding.mode() == mode;
+        let Some(held) = held.filter(|held| held.token == token || repeats_upgrade(held)) else {
+            return Ok(respond(Converted::NotCurrent { revision }));
+        };
+
+        if held.holding.mode() == LockMode::Permits {
+            let text = format!("token {token} of lock {name:?} has mode PERMITS, which cannot be converted");
+            return Err(Refusal::new(Reason::WrongMode, text).into());
+        }
+        if held.holding.mode() == mode {
+            return Ok(respond(Converted::Granted { grant: self.describe_grant(&held), revision }));
+        }
+        if is_upgrade && (stored.record.holders > 1 || stored.record.delay_lease != 0) {
+            return Ok(respond(Converted::Busy { grant: self.describe_grant(&held), revision }));
+        }
+
+        Ok(self.commit(stored, held, Fresh::Since(revision)).await?)
     }
 
-    // A downgrade keeps the key, and may admit shared waiters.
-    let holding = LockHolding { mode: mode.into(), ..held.holding.clone() };
-    let key = Keys::new(root, name).holder(&held.owner, held.upgraded);
-    plan.step().require_created(key.clone(), held.token);
-    plan.step().rewrite(key, &holding);
-    // Count the holder as shared instead. Neither mode has permits or a capacity.
-    plan.remove_holder(name, &held.owner, LockMode::Exclusive, 0);
-    plan.add_holder(name, &held.owner, &holding, 0, held.upgraded);
+    /// Runs the transaction that converts `held`, and returns the converted grant.
+    async fn commit(
+        &self,
+        stored: StoredRecord,
+        mut held: Grant,
+        freshness: Fresh,
+    ) -> Result<Attempt<Converted>, Failure> {
+        let (step, needs_reconcile) = self.plan(stored, &held, freshness).await?;
+        let revision = match step.run(self.primitives).await {
+            Ok(TxnOutcome::Committed(revision)) => revision,
+            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) | Err(Failure::LeaseUnknown) => {
+                return Ok(Attempt::Retry);
+            }
+            Err(failure) => return Err(failure),
+        };
+        if needs_reconcile {
+            reconcile(self.primitives, self.root, self.name, self.unix_ms).await?;
+        }
 
-    plan.promote(name).await?;
-    let needs_reconcile = plan.record(name).more;
-    Ok((plan.finish(), needs_reconcile))
+        held.holding.set_mode(self.mode);
+        if self.mode == LockMode::Exclusive {
+            held.switch_holder_key(revision);
+        }
+        Ok(Attempt::Done(Converted::Granted { grant: self.describe_grant(&held), revision }))
+    }
+
+    /// Builds the API message for an exclusive or shared grant.
+    fn describe_grant(&self, held: &Grant) -> LockGrant {
+        let spec =
+            LockSpec { name: self.name.to_owned(), mode: held.holding.mode().into(), ..LockSpec::default() };
+        grant_message(self.root, &held.owner, &spec, held.upgraded, held.token)
+    }
+
+    /// Finds the grant that has the requested token, or that had it before an upgrade.
+    async fn find_grant(&self, stored: &StoredRecord, freshness: Fresh) -> Result<Option<Grant>, Failure> {
+        let Conversion { primitives, root, name, token, .. } = *self;
+        let exclusive =
+            stored.record.exclusive.as_ref().map(|id| Owner { session: id.session, id: id.owner.clone() });
+        let owner = self.owner.or(exclusive.as_ref());
+
+        let exact_match = find_by_token(primitives, root, name, token, owner, freshness).await?;
+        if exact_match.is_some() || exclusive.is_none() {
+            return Ok(exact_match);
+        }
+
+        // A retried upgrade passes the token from before the upgrade.
+        Ok(find(primitives, root, name, owner, freshness, |held| held.holding.converted_from == token)
+            .await?
+            .pop())
+    }
+
+    /// Builds the transaction that converts `held`. Also returns whether the lock must be
+    /// reconciled afterwards to serve further waiters.
+    async fn plan(
+        &self,
+        stored: StoredRecord,
+        held: &Grant,
+        freshness: Fresh,
+    ) -> Result<(Step, bool), Failure> {
+        let Conversion { primitives, root, name, mode, unix_ms, .. } = *self;
+        let mut plan = Plan::new(primitives, root, unix_ms);
+        // Compare the holder's value, so that a concurrent release request is not overwritten.
+        plan.step().require_value(Keys::new(root, name).holder(&held.owner, held.upgraded), &held.holding);
+        plan.add_lock(name, stored, freshness).await?;
+
+        // An upgrade moves the grant to the owner's other holder key, to get a new token.
+        if mode == LockMode::Exclusive {
+            let spec = LockSpec { name: name.to_owned(), mode: mode.into(), ..LockSpec::default() };
+            let template = LockHolding { converted_from: held.token, ..held.holding.clone() };
+            plan.release(name, held);
+            plan.write_grant(name, &held.owner, &spec, &template, !held.upgraded);
+            return Ok((plan.finish(), false));
+        }
+
+        // A downgrade keeps the key, and may admit shared waiters.
+        let holding = LockHolding { mode: mode.into(), ..held.holding.clone() };
+        let key = Keys::new(root, name).holder(&held.owner, held.upgraded);
+        plan.step().require_created(key.clone(), held.token);
+        plan.step().rewrite(key, &holding);
+        // Count the holder as shared instead. Neither mode has permits or a capacity.
+        plan.remove_holder(name, &held.owner, LockMode::Exclusive, 0);
+        plan.add_holder(name, &held.owner, &holding, 0, held.upgraded);
+
+        plan.promote(name).await?;
+        let needs_reconcile = plan.record(name).more;
+        Ok((plan.finish(), needs_reconcile))
+    }
 }

@@ -77,9 +77,9 @@ impl<P: Primitives> AcquireProgress<P> {
         loop {
             let change = match &mut self.state {
                 State::Finished => return Ok(None),
-                State::Unread(fresh) => {
-                    let fresh = *fresh;
-                    if let Some(update) = self.refresh(fresh, None).await? {
+                State::Unread(freshness) => {
+                    let freshness = *freshness;
+                    if let Some(update) = self.refresh(freshness, None).await? {
                         return Ok(Some(update));
                     }
                     continue;
@@ -100,11 +100,12 @@ impl<P: Primitives> AcquireProgress<P> {
                     return Ok(Some((AcquireState::ReleaseRequested(request), change.revision)));
                 }
 
-                // The watched key disappears on a grant, an upgrade or an end. A read shows which.
+                // The watched key is deleted when the acquisition is granted, upgraded or ended.
+                // Read the state to find out which happened.
                 if event.r#type() == EventType::Delete {
-                    let fresh = Fresh::Since(change.revision);
-                    let previous = std::mem::replace(&mut self.state, State::Unread(fresh));
-                    if let Some(update) = self.refresh(fresh, Some(previous)).await? {
+                    let freshness = Fresh::Since(change.revision);
+                    let previous = std::mem::replace(&mut self.state, State::Unread(freshness));
+                    if let Some(update) = self.refresh(freshness, Some(previous)).await? {
                         return Ok(Some(update));
                     }
                 }
@@ -112,7 +113,8 @@ impl<P: Primitives> AcquireProgress<P> {
         }
     }
 
-    /// Returns the request to release if this event added one to the holder key.
+    /// Updates the cached grant from a write to the holder key. Returns the release request if the
+    /// write added or changed one.
     fn new_release_request(&mut self, event: &Event) -> Result<Option<ReleaseRequested>, Failure> {
         let (State::Holding { held, .. }, Some(kv), EventType::Put) =
             (&mut self.state, &event.kv, event.r#type())
@@ -125,14 +127,15 @@ impl<P: Primitives> AcquireProgress<P> {
         Ok(held.holding.release_requested.clone().filter(|request| previous.as_ref() != Some(request)))
     }
 
-    /// Reads the current state and returns it if it differs from `previous`.
+    /// Reads the acquisition's current state and restarts the watch. Returns the state and the read
+    /// revision, or `None` if the owner still waits at the same position as in `previous`.
     async fn refresh(
         &mut self,
-        fresh: Fresh,
+        freshness: Fresh,
         previous: Option<State<P>>,
     ) -> Result<Option<(AcquireState, i64)>, Failure> {
         let (claim, revision) =
-            read_claim(&self.primitives, &self.root, &self.owner, &self.spec, fresh).await?;
+            read_claim(&self.primitives, &self.root, &self.owner, &self.spec, freshness).await?;
         let keys = Keys::new(&self.root, &self.spec[0].name);
 
         let update = match claim {
@@ -171,8 +174,9 @@ impl<P: Primitives> AcquireProgress<P> {
         Ok(Some((update, revision)))
     }
 
-    /// Determines how the previous state ended.
-    async fn determine_end(&self, previous: Option<State<P>>, fresh: Fresh) -> Result<Ended, Failure> {
+    /// Determines why the acquisition ended: an operator broke it, the session ended, or it was
+    /// released. `previous` is the last known state, if any.
+    async fn determine_end(&self, previous: Option<State<P>>, freshness: Fresh) -> Result<Ended, Failure> {
         let token = match previous {
             None | Some(State::Unread(_) | State::Waiting { .. } | State::Finished) => 0,
             Some(State::Holding { ref held, .. }) => held.token,
@@ -180,7 +184,7 @@ impl<P: Primitives> AcquireProgress<P> {
         let ended_as = |how: End| Ended { how: how.into(), token, ..Ended::default() };
 
         let key = Keys::new(&self.root, &self.spec[0].name).broken(&self.owner);
-        let mut found = Reads::default().key(key).run(&self.primitives, fresh).await?;
+        let mut found = Reads::default().key(key).run(&self.primitives, freshness).await?;
         if let Some(kv) = found.take_one() {
             let broken: LockBroken = decode(&kv)?;
             // The record may belong to an earlier grant of the same owner.

@@ -44,17 +44,17 @@ pub async fn inspect<P: Primitives>(
 
     let keys = Keys::new(root, name);
     let (stored, revision) = StoredRecord::read(primitives, &keys, Fresh::Now).await?;
-    let fresh = Fresh::Since(revision);
+    let freshness = Fresh::Since(revision);
     let mut reads = Reads::default().key(keys.policy());
     if !stored.record.line.is_empty() {
         reads = reads.range(keys.queue_from(&stored.record.line), limit);
     }
-    let mut found = reads.run(primitives, fresh).await?;
+    let mut found = reads.run(primitives, freshness).await?;
     let policy = decode_policy(found.take_one().as_ref())?;
     let waiters = found.take().iter().map(|kv| decode_waiter(root, kv)).collect::<Result<_, _>>()?;
 
     let mut lock = summarize_record(primitives, root, name, &stored.record).await?;
-    let mut holders = read_holders(primitives, root, name, &stored.record, limit, fresh).await?;
+    let mut holders = read_holders(primitives, root, name, &stored.record, limit, freshness).await?;
     // The remaining times are not stored in keys, so each takes a lease lookup.
     for holder in &mut holders {
         if let Some(ttl) = primitives.time_to_live(holder.session_id).await? {
@@ -76,7 +76,7 @@ pub async fn inspect<P: Primitives>(
     Ok(Inspected { lock, holders, waiters, policy, revision })
 }
 
-/// Returns a short description from this member's state, for a client that has to wait.
+/// Returns a summary of the lock's holders and queue from this member's possibly stale state.
 pub async fn summary<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<LockSummary, Failure> {
     let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), Fresh::Any).await?;
     let mut lock = summarize_record(primitives, root, name, &stored.record).await?;
@@ -86,7 +86,7 @@ pub async fn summary<P: Primitives>(primitives: &P, root: &Root, name: &str) -> 
     Ok(lock)
 }
 
-/// Returns the number of waiters before this position.
+/// Returns the number of waiters ahead of the queue position `number`.
 pub async fn ahead<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -150,7 +150,7 @@ async fn read_holders<P: Primitives>(
     name: &str,
     record: &LockRecord,
     limit: i64,
-    fresh: Fresh,
+    freshness: Fresh,
 ) -> Result<Vec<LockHolder>, Failure> {
     let keys = Keys::new(root, name);
     let reads = match &record.exclusive {
@@ -162,7 +162,7 @@ async fn read_holders<P: Primitives>(
         None => Reads::default().range(keys.holders(ORIGINAL), limit).range(keys.holders(UPGRADED), limit),
     };
 
-    let found = reads.run(primitives, fresh).await?;
+    let found = reads.run(primitives, freshness).await?;
     let kvs = found.into_kvs().take(limit as usize);
     let mut holders = kvs.map(|kv| decode_holder(root, &kv)).collect::<Result<Vec<_>, _>>()?;
     holders.sort_by_key(|holder| holder.token);

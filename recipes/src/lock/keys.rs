@@ -57,12 +57,16 @@ impl<'a> Keys<'a> {
         self.root.key(&[KIND, self.name, "policy"])
     }
 
-    /// Returns the key of a grant. Its creation revision is the fencing token.
+    /// Returns the key of a grant. The key's creation revision is the fencing token.
+    ///
+    /// `upgraded` selects one of the owner's two holder keys. Each upgrade moves the grant to the
+    /// other key to give it a new token.
     pub fn holder(&self, owner: &Owner, upgraded: bool) -> Vec<u8> {
         self.owner_key(if upgraded { "upgraded" } else { "holder" }, owner)
     }
 
-    /// Returns the key that outlives a non-exclusive holder's session, so that its loss is noticed.
+    /// Returns the mark key of a non-exclusive holder. The mark has no lease, so a mark without a
+    /// holder key reveals a lost holder.
     pub fn mark(&self, owner: &Owner) -> Vec<u8> {
         self.owner_key("mark", owner)
     }
@@ -77,7 +81,7 @@ impl<'a> Keys<'a> {
         self.owner_key("ended", owner)
     }
 
-    /// Returns the barrier key by which the owner's revoked grant blocks successors.
+    /// Returns the barrier key that blocks successors after the owner's grant was revoked.
     pub fn revoked(&self, owner: &Owner) -> Vec<u8> {
         self.owner_key("revoked", owner)
     }
@@ -90,7 +94,7 @@ impl<'a> Keys<'a> {
         self.root.key(&[KIND, self.name, "queue", number, &hexadecimal(owner.session), &owner.id])
     }
 
-    /// Returns the position in the queue at which the waiters with this number begin.
+    /// Returns the key prefix of the waiters at queue position `number`.
     pub fn queue_at(&self, number: &str) -> Vec<u8> {
         self.root.key(&[KIND, self.name, "queue", number])
     }

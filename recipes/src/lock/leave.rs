@@ -32,8 +32,10 @@ pub async fn release<P: Primitives>(
     release_tracked(primitives, root, name, token, owner, untracked_id, unix_ms).await
 }
 
-/// Releases a grant as [`release`] does. The session of a tracked grant is notified, unless
-/// `acquisition_id` shows that the holder itself is the caller.
+/// Releases the grant with `token`. Returns the revision, or `None` if the grant had already ended.
+///
+/// If the grant is tracked under an id other than `acquisition_id`, the caller is not the holder,
+/// and the holder's session is notified.
 pub async fn release_tracked<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -47,7 +49,8 @@ pub async fn release_tracked<P: Primitives>(
     Call { primitives, root, name, token, owner, acquisition_id, unix_ms }.run().await
 }
 
-/// Ends an acquisition in any state. Returns whether there was one.
+/// Releases the owner's grants of the named locks and removes the owner from their queues. Returns
+/// whether the owner held or waited for any of the locks.
 pub async fn leave<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -99,8 +102,8 @@ async fn announce_leaving<P: Primitives>(
     Ok(matches!(step.run(primitives).await?, TxnOutcome::Committed(_)))
 }
 
-/// Dequeues a caller that disconnected. A grant that was made meanwhile stays, because
-/// the caller may return with another call.
+/// Removes a disconnected client's waiter from the queue. If the lock has been granted already,
+/// keeps and returns the grant, because the client may reconnect.
 pub async fn abandon<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -138,15 +141,16 @@ struct Call<'a, P> {
 impl<P: Primitives> Call<'_, P> {
     /// Releases the grant, retrying after conflicts. The first attempt uses a possibly stale read.
     async fn run(&self) -> Result<Option<i64>, Error> {
-        let mut fresh = Fresh::Any;
+        let mut freshness = Fresh::Any;
         let mut maybe_committed = false;
 
         for _ in 0..ATTEMPTS_MAX {
-            let (stored, revision) = StoredRecord::read(self.primitives, &self.keys(), fresh).await?;
-            let Some(held) = self.find(&stored, fresh == Fresh::Any, Fresh::Since(revision)).await? else {
+            let (stored, revision) = StoredRecord::read(self.primitives, &self.keys(), freshness).await?;
+            let optimistic = freshness == Fresh::Any;
+            let Some(held) = self.find(&stored, optimistic, Fresh::Since(revision)).await? else {
                 // Only a linearizable read proves that the grant has ended.
-                if fresh == Fresh::Any {
-                    fresh = Fresh::Now;
+                if freshness == Fresh::Any {
+                    freshness = Fresh::Now;
                     continue;
                 }
                 // If a response was lost, that transaction most likely ended the grant.
@@ -167,15 +171,21 @@ impl<P: Primitives> Call<'_, P> {
                 Err(Failure::LeaseUnknown) => {}
                 Err(failure) => return Err(failure.into()),
             }
-            fresh = Fresh::Now;
+            freshness = Fresh::Now;
         }
         Err(contention_error(self.name).into())
     }
 
-    /// Builds the transaction, and returns whether more waiters can be granted the lock after it.
-    async fn plan(&self, stored: StoredRecord, held: &Grant, fresh: Fresh) -> Result<(Step, bool), Failure> {
+    /// Builds the transaction that releases `held` and promotes waiters. Also returns whether the
+    /// lock must be reconciled afterwards to serve further waiters.
+    async fn plan(
+        &self,
+        stored: StoredRecord,
+        held: &Grant,
+        freshness: Fresh,
+    ) -> Result<(Step, bool), Failure> {
         let mut plan = Plan::new(self.primitives, self.root, self.unix_ms);
-        plan.add_lock(self.name, stored, fresh).await?;
+        plan.add_lock(self.name, stored, freshness).await?;
         plan.release(self.name, held);
         // A tracked holder must learn of a release that it did not request itself.
         if held.holding.acquisition_id != 0 && held.holding.acquisition_id != self.acquisition_id {
@@ -187,16 +197,17 @@ impl<P: Primitives> Call<'_, P> {
         Ok((plan.finish(), needs_reconcile))
     }
 
-    /// Finds the holder with this token. With `optimistic`, an exclusive holder is assumed to have
-    /// it, and the transaction verifies this.
+    /// Finds the grant to release. With `optimistic`, skips reading an exclusive holder's key and
+    /// assumes that the token matches; the release transaction verifies the token.
     async fn find(
         &self,
         stored: &StoredRecord,
         optimistic: bool,
-        fresh: Fresh,
+        freshness: Fresh,
     ) -> Result<Option<Grant>, Failure> {
         let Some(id) = &stored.record.exclusive else {
-            return find_by_token(self.primitives, self.root, self.name, self.token, self.owner, fresh).await;
+            return find_by_token(self.primitives, self.root, self.name, self.token, self.owner, freshness)
+                .await;
         };
         let owner = Owner { session: id.session, id: id.owner.clone() };
         if self.owner.is_some_and(|requested| *requested != owner) {
@@ -211,7 +222,7 @@ impl<P: Primitives> Call<'_, P> {
             }
         } else {
             let key = self.keys().holder(&owner, id.upgraded);
-            let mut found = Reads::default().key(key).run(self.primitives, fresh).await?;
+            let mut found = Reads::default().key(key).run(self.primitives, freshness).await?;
             let Some(kv) = found.take_one().filter(|kv| kv.create_revision == self.token) else {
                 return Ok(None);
             };
@@ -234,9 +245,9 @@ pub(super) async fn find_by_token<P: Primitives>(
     name: &str,
     token: i64,
     owner: Option<&Owner>,
-    fresh: Fresh,
+    freshness: Fresh,
 ) -> Result<Option<Grant>, Failure> {
-    let mut found = find(primitives, root, name, owner, fresh, |held| held.token == token).await?;
+    let mut found = find(primitives, root, name, owner, freshness, |held| held.token == token).await?;
     if found.len() > 1 {
         let text = format!(
             "{} holders of lock {name:?} have token {token}; specify the session and owner id",
@@ -247,13 +258,14 @@ pub(super) async fn find_by_token<P: Primitives>(
     Ok(found.pop())
 }
 
-/// Returns the holders that `predicate` accepts, among one owner's or all.
+/// Returns the lock's grants that satisfy `predicate`. If `owner` is set, reads only that owner's
+/// keys.
 pub(super) async fn find<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
     owner: Option<&Owner>,
-    fresh: Fresh,
+    freshness: Fresh,
     predicate: impl Fn(&Grant) -> bool,
 ) -> Result<Vec<Grant>, Failure> {
     let keys = Keys::new(root, name);
@@ -264,7 +276,7 @@ pub(super) async fn find<P: Primitives>(
             None => reads.full_range(keys.holders(upgraded)),
         };
     }
-    let found = reads.run(primitives, fresh).await?;
+    let found = reads.run(primitives, freshness).await?;
 
     let mut holders = Vec::new();
     for kv in found.into_kvs() {
@@ -278,8 +290,8 @@ pub(super) async fn find<P: Primitives>(
     Ok(holders)
 }
 
-/// Removes the owner from all its queues and completes what that makes due. Callers must read the
-/// state again, whatever the result.
+/// Tries to remove the waiter from all its queues, and reconciles those locks on success. A
+/// conflict is not reported, so callers must read the state again.
 async fn dequeue_and_reconcile<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -295,7 +307,8 @@ async fn dequeue_and_reconcile<P: Primitives>(
     Ok(())
 }
 
-/// Removes the owner from all its queues in one transaction. Returns whether that certainly succeeded.
+/// Removes the waiter from all its queues in one transaction. Returns false if the waiter is gone,
+/// the transaction conflicts, or the response is lost. `attempt` counts the caller's retries.
 pub(super) async fn remove_waiter<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -303,21 +316,20 @@ pub(super) async fn remove_waiter<P: Primitives>(
     attempt: usize,
     unix_ms: i64,
 ) -> Result<bool, Failure> {
-    /// In a fast-moving queue the waiters before this one disappear between read and transaction.
-    /// After this many attempts the waiter is removed without comparing them, and the queue is
-    /// checked for a waiter whose turn has come.
+    /// Number of attempts that require the queue's head to be unchanged. In a fast-moving queue
+    /// that condition keeps failing, so later attempts omit it and rely on the caller to reconcile.
     const STRICT_ATTEMPTS: usize = 8;
 
-    let fresh = Fresh::Since(waiter.revision);
+    let freshness = Fresh::Since(waiter.revision);
     let mut plan = Plan::new(primitives, root, unix_ms);
     let mut locks_to_promote = Vec::new();
     for spec in &waiter.locks {
-        plan.load(&spec.name, fresh).await?;
+        plan.load(&spec.name, freshness).await?;
     }
 
     for spec in &waiter.locks {
         let key = Keys::new(root, &spec.name).queued(&waiter.number, &waiter.owner);
-        let mut found = Reads::default().key(key).run(primitives, fresh).await?;
+        let mut found = Reads::default().key(key).run(primitives, freshness).await?;
         let Some(kv) = found.take_one() else { return Ok(false) };
         plan.leave(&spec.name, &QueueEntry::decode(root, &kv)?);
 

@@ -50,12 +50,12 @@ pub async fn list<P: Primitives>(
 
     let mut locks = Vec::new();
     let mut revision = 0;
-    let mut fresh = Fresh::Now;
+    let mut freshness = Fresh::Now;
     loop {
         // Read one key to find the next lock's name.
-        let mut found = Reads::default().range((from, end.clone()), 1).run(primitives, fresh).await?;
+        let mut found = Reads::default().range((from, end.clone()), 1).run(primitives, freshness).await?;
         revision = revision.max(found.revision);
-        fresh = Fresh::Since(found.revision);
+        freshness = Fresh::Since(found.revision);
 
         let next = found
             .take_one()
@@ -80,7 +80,7 @@ pub async fn list<P: Primitives>(
 }
 
 impl Overview {
-    /// Reads the initial state from a range of keys. Returns its revision.
+    /// Builds an overview from all lock keys in the range. Also returns the read revision.
     pub async fn begin<P: Primitives>(
         primitives: &P,
         root: &Root,

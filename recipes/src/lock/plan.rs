@@ -72,9 +72,19 @@ struct PlannedLock {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Grant {
     pub owner: Owner,
+    /// Selects one of the owner's two holder keys. Toggles with each upgrade.
     pub upgraded: bool,
     pub token: i64,
     pub holding: LockHolding,
+}
+
+impl Grant {
+    /// Records that an upgrade at `revision` has moved the grant to the owner's other holder key.
+    /// The new key's creation revision becomes the token.
+    pub fn switch_holder_key(&mut self, revision: i64) {
+        self.upgraded = !self.upgraded;
+        self.token = revision;
+    }
 }
 
 impl<'a, P: Primitives> Plan<'a, P> {
@@ -87,26 +97,35 @@ impl<'a, P: Primitives> Plan<'a, P> {
     }
 
     /// Reads a lock and the head of its queue.
-    pub async fn load(&mut self, name: &str, fresh: Fresh) -> Result<&mut LockRecord, Failure> {
+    pub async fn load(&mut self, name: &str, freshness: Fresh) -> Result<&mut LockRecord, Failure> {
         let (stored, revision) =
-            StoredRecord::read(self.primitives, &Keys::new(self.root, name), fresh).await?;
+            StoredRecord::read(self.primitives, &Keys::new(self.root, name), freshness).await?;
         self.add_lock(name, stored, Fresh::Since(revision)).await
     }
 
-    /// Adds a lock whose record has been read already.
+    /// Adds a lock with an already loaded record to the plan, and reads the head of the lock's
+    /// queue.
     pub async fn add_lock(
         &mut self,
         name: &str,
         stored: StoredRecord,
-        fresh: Fresh,
+        freshness: Fresh,
     ) -> Result<&mut LockRecord, Failure> {
-        // Usually one waiter is granted the lock alone, and of the next one only its existence
-        // matters.
-        let (front, has_more) = self.read_front(name, &stored.record.line, 1, fresh).await?;
+        // Most transitions grant the lock to at most one waiter. Further waiters are read on
+        // demand.
+        let (front, has_more) = self.read_front(name, &stored.record.line, 1, freshness).await?;
 
         let record = stored.record.clone();
-        let lock =
-            PlannedLock { stored, record, front, has_more, removed: 0, leaving: None, blocked: None, fresh };
+        let lock = PlannedLock {
+            stored,
+            record,
+            front,
+            has_more,
+            removed: 0,
+            leaving: None,
+            blocked: None,
+            fresh: freshness,
+        };
         self.locks.insert(name.to_owned(), lock);
         Ok(self.record(name))
     }
@@ -126,20 +145,23 @@ impl<'a, P: Primitives> Plan<'a, P> {
         self.lock_mut(name).front.first().cloned()
     }
 
-    /// Ends the grant with the holder's token.
+    /// Plans the end of a grant: deletes the holder key and removes the holder from the lock's
+    /// record.
     pub fn release(&mut self, name: &str, held: &Grant) {
         self.delete_holder_key(name, held);
         self.remove_holder(name, &held.owner, held.holding.mode(), held.holding.permits);
     }
 
-    /// Invalidates a grant's guard. The holder is still counted in the record.
+    /// Deletes a grant's holder key, and so invalidates the guard. Does not update the lock's
+    /// record.
     pub fn delete_holder_key(&mut self, name: &str, held: &Grant) {
         let holder = Keys::new(self.root, name).holder(&held.owner, held.upgraded);
         self.step.require_created(holder.clone(), held.token);
         self.step.delete(holder);
     }
 
-    /// Removes a holder from the record, whose key is gone or is being deleted.
+    /// Removes a holder from the lock's record and deletes the holder's mark, if any. Does not
+    /// delete the holder key.
     pub fn remove_holder(&mut self, name: &str, owner: &Owner, mode: LockMode, permits: u32) {
         if mode != LockMode::Exclusive {
             self.step.delete(Keys::new(self.root, name).mark(owner));
@@ -175,7 +197,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
         self.add_holder(name, owner, &holding, spec.capacity, upgraded);
     }
 
-    /// Adds a holder to the record. A non-exclusive one also gets a mark that outlives its session.
+    /// Adds a holder to the lock's record. For a non-exclusive holder, also writes a mark key
+    /// without a lease, so that the expiry of the holder's session can be detected.
     pub fn add_holder(
         &mut self,
         name: &str,
@@ -210,21 +233,20 @@ impl<'a, P: Primitives> Plan<'a, P> {
         }
     }
 
-    /// Removes a waiter from the queue. It must be among the waiters that were read, or
-    /// [`Plan::require_waiter`] must name one before it.
+    /// Plans the removal of a waiter from the queue. If the waiter is not at the head, the caller
+    /// should pass the head to [`Plan::require_waiter`].
     pub fn leave(&mut self, name: &str, entry: &QueueEntry) {
         self.delete_waiter_keys(name, entry);
         self.lock_mut(name).leaving = Some(entry.owner.clone());
     }
 
-    /// Requires that this waiter is still in the queue. With a waiter before the one that leaves,
-    /// leaving makes no grant due.
+    /// Makes the transaction fail if `entry` is no longer in the queue.
     pub fn require_waiter(&mut self, entry: &QueueEntry) {
         self.step.require_created(entry.key.clone(), entry.create_revision);
     }
 
-    /// Grants the lock to all waiters whose turn it is, together with the other locks that they
-    /// request.
+    /// Grants the lock to waiters in queue order until one is blocked. A waiter that requested
+    /// several locks is granted all of them together.
     pub async fn promote(&mut self, name: &str) -> Result<(), Failure> {
         let mut due = BTreeSet::from([name.to_owned()]);
         while let Some(name) = due.pop_first() {
@@ -256,7 +278,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
                 for (spec, name) in entry.queued.locks.iter().zip(&names) {
                     self.grant(name, &entry, spec);
                 }
-                // The waiter's other queues have a new head, whose turn it may be too.
+                // The waiter has left its other queues too, so check their new heads.
                 due.extend(names.into_iter().filter(|other| *other != name));
             }
         }
@@ -271,15 +293,16 @@ impl<'a, P: Primitives> Plan<'a, P> {
         self.step
     }
 
-    /// Moves the start of a lock's queue, and writes or deletes the record if it has changed.
+    /// Advances the start of the lock's queue (`record.line`) past the removed waiters. If the
+    /// record has changed, writes it, or deletes it if the lock is idle.
     fn finish_lock(&mut self, name: &str, lock: PlannedLock) {
         let PlannedLock { stored, mut record, front, has_more, removed, blocked, .. } = lock;
         let keys = Keys::new(self.root, name);
         let queue_drained = removed == front.len() && !has_more && !stored.record.line.is_empty();
 
-        // While the lock is held exclusively, an empty queue stays open, so that a client that is
-        // just joining need not read again. Otherwise it must be closed: a client with an old
-        // state would wait for a lock that is available.
+        // Close a drained queue, or a client with a stale read could join it and wait for an
+        // available lock. Under an exclusive holder the queue stays open, so joining clients need
+        // not retry.
         let closes_queue = queue_drained && record.exclusive.is_none();
         // A grant that does not come from the queue requires an empty queue.
         let bypasses_queue = queue_drained && removed == 0 && stored.record.exclusive.is_none();
@@ -309,8 +332,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
         }
     }
 
-    /// Requires that the removed waiters are the first in the queue and `head` follows them, and
-    /// with `no_others` that there are no other waiters.
+    /// Adds conditions that the queue begins with exactly the `removed` waiters, followed by
+    /// `head`. If `no_others` is set, the rest of the queue must be empty.
     fn require_queue_order(
         &mut self,
         keys: &Keys<'_>,
@@ -323,7 +346,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
             return;
         }
 
-        // Each gap between the known waiters must be empty. It starts directly after a key.
+        // Each gap between the known waiters must be empty. Appending a zero byte gives the next
+        // key.
         let (mut from, end) = keys.queue_from(queue_start);
         for entry in removed.iter().chain(head) {
             self.step.require_empty(from, entry.key.clone());
@@ -334,13 +358,14 @@ impl<'a, P: Primitives> Plan<'a, P> {
         }
     }
 
-    /// Returns whether everything that the head of this queue requests is available. If another
-    /// lock prevents it, the transaction compares that lock's state.
+    /// Returns whether `entry`, the first waiter of lock `name`, can be granted all the locks it
+    /// requested. If another lock blocks the waiter, adds a condition that the obstacle still
+    /// exists.
     async fn may_be_granted(&mut self, name: &str, entry: &QueueEntry) -> Result<bool, Failure> {
         for spec in &entry.queued.locks {
             if spec.name != name && !self.locks.contains_key(&spec.name) {
-                let fresh = self.lock_mut(name).fresh;
-                self.load(&spec.name, fresh).await?;
+                let freshness = self.lock_mut(name).fresh;
+                self.load(&spec.name, freshness).await?;
             }
 
             let is_available = match self.next_waiter(&spec.name).await? {
@@ -405,8 +430,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
         self.lock_mut(name).removed += 1;
     }
 
-    /// Returns the next waiter that this transition has not removed; `None` also if the lock cannot
-    /// be granted anyway.
+    /// Returns the first waiter that the plan has not removed. Returns `None` if there is none, the
+    /// lock is held exclusively or delayed, or the transaction's grant limit is reached.
     async fn next_waiter(&mut self, name: &str) -> Result<Option<QueueEntry>, Failure> {
         let lock = self.lock_mut(name);
         let taken = lock.record.holders > 0 && lock.record.mode() == LockMode::Exclusive;
@@ -422,11 +447,11 @@ impl<'a, P: Primitives> Plan<'a, P> {
             }
 
             let queue_start = lock.stored.record.line.clone();
-            let fresh = lock.fresh;
+            let freshness = lock.fresh;
             let removed = lock.front.clone();
-            let (front, has_more) = self.read_front(name, &queue_start, GRANTS_MAX + 1, fresh).await?;
+            let (front, has_more) = self.read_front(name, &queue_start, GRANTS_MAX + 1, freshness).await?;
             let lock = self.lock_mut(name);
-            // If waiters have appeared before these, the transaction's conditions fail.
+            // The queue has changed since the first read, so the transaction will fail anyway.
             if front.len() < removed.len() || front[..removed.len()] != removed {
                 return Ok(None);
             }
@@ -438,16 +463,16 @@ impl<'a, P: Primitives> Plan<'a, P> {
         Ok(lock.front.get(lock.removed).cloned())
     }
 
-    /// Reads the first `limit` waiters. Also returns whether more follow, from one extra key.
+    /// Reads the first `limit` waiters of the queue. Also returns whether more waiters follow.
     async fn read_front(
         &self,
         name: &str,
         queue_start: &str,
         limit: usize,
-        fresh: Fresh,
+        freshness: Fresh,
     ) -> Result<(Vec<QueueEntry>, bool), Failure> {
         let keys = Keys::new(self.root, name);
-        let found = read_waiters(self.primitives, &keys, queue_start, limit as i64 + 1, fresh).await?;
+        let found = read_waiters(self.primitives, &keys, queue_start, limit as i64 + 1, freshness).await?;
         let entries = found.iter().take(limit).map(|kv| QueueEntry::decode(self.root, kv));
         Ok((entries.collect::<Result<_, _>>()?, found.len() > limit))
     }

@@ -44,8 +44,8 @@ pub async fn set_policy<P: Primitives>(
         let keys = Keys::new(root, name);
         let (stored, revision) = StoredRecord::read(primitives, &keys, Fresh::Now).await?;
 
-        // A lock in use has its capacity in its record. The condition also catches a first
-        // acquisition that creates the record with the old capacity.
+        // The record of a lock in use has a copy of the capacity that must be updated. Compare even
+        // a missing record, because a concurrent acquisition could create it with the old capacity.
         let resizes = policy.capacity > 0 && stored.exists();
         if policy.capacity > 0 {
             plan.step().require_unchanged(keys.state(), stored.mod_revision);

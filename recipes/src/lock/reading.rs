@@ -29,7 +29,7 @@ pub struct QueueEntry {
 }
 
 impl StoredRecord {
-    /// Returns whether the record is stored, which it is only while the lock is in use.
+    /// Returns whether the record exists in the store. An idle lock has no record.
     pub fn exists(&self) -> bool {
         self.mod_revision != 0
     }
@@ -45,9 +45,9 @@ impl StoredRecord {
     pub async fn read<P: Primitives>(
         primitives: &P,
         keys: &Keys<'_>,
-        fresh: Fresh,
+        freshness: Fresh,
     ) -> Result<(StoredRecord, i64), Failure> {
-        let mut found = Reads::default().key(keys.state()).run(primitives, fresh).await?;
+        let mut found = Reads::default().key(keys.state()).run(primitives, freshness).await?;
         Ok((StoredRecord::decode(found.take_one().as_ref())?, found.revision))
     }
 }
@@ -67,15 +67,16 @@ impl QueueEntry {
     }
 }
 
-/// Returns the keys of up to `limit` waiters at or after the position `queue_start`. The store
-/// counts all keys of a range that it reads, so in a long queue a short range that probably
-/// contains enough waiters is tried first.
+/// Reads up to `limit` waiters at or after the position `queue_start`.
+///
+/// Tries a short range first, because the store counts every key in a range regardless of the
+/// limit.
 pub async fn read_waiters<P: Primitives>(
     primitives: &P,
     keys: &Keys<'_>,
     queue_start: &str,
     limit: i64,
-    fresh: Fresh,
+    freshness: Fresh,
 ) -> Result<Vec<KeyValue>, Failure> {
     const SHORT_RANGE_REVISIONS: i64 = 256;
 
@@ -88,21 +89,22 @@ pub async fn read_waiters<P: Primitives>(
         .and_then(|queue_start| queue_start.checked_add(SHORT_RANGE_REVISIONS))
     {
         let short_range = (keys.queue_at(queue_start), keys.queue_at(&hexadecimal(end)));
-        let found = Reads::default().range(short_range, limit).run(primitives, fresh).await?.take();
+        let found = Reads::default().range(short_range, limit).run(primitives, freshness).await?.take();
         if found.len() as i64 >= limit {
             return Ok(found);
         }
     }
 
     let full_range = keys.queue_from(queue_start);
-    Ok(Reads::default().range(full_range, limit).run(primitives, fresh).await?.take())
+    Ok(Reads::default().range(full_range, limit).run(primitives, freshness).await?.take())
 }
 
 pub fn decode_policy(kv: Option<&KeyValue>) -> Result<LockPolicy, Failure> {
     kv.map(decode).transpose().map(Option::unwrap_or_default)
 }
 
-/// Returns the first bytes of a record whose queue has been served up to this position.
+/// Returns the encoded prefix of a lock record whose queue starts at position `number`. The queue
+/// start (`line`) is encoded first, so a transaction can test it with a value compare.
 pub fn record_prefix(number: &str) -> Vec<u8> {
     LockRecord { line: number.to_owned(), ..LockRecord::default() }.encode_to_vec()
 }

@@ -29,8 +29,8 @@ struct LostHolder {
     mode: LockMode,
 }
 
-/// Completes what is due at one lock. Safe to call at any time. `unix_ms` becomes the start time of
-/// resulting grants, for display.
+/// Runs a lock's due transitions: removes lost holders, starts or ends the lock delay, and promotes
+/// waiters. Safe to call at any time. `unix_ms` is the displayed start time of new grants.
 pub async fn reconcile<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -47,11 +47,11 @@ pub(super) async fn run_due_transitions<P: Primitives>(
     name: &str,
     unix_ms: i64,
 ) -> Result<bool, Failure> {
-    let mut fresh = Fresh::Any;
+    let mut freshness = Fresh::Any;
     let mut changed = false;
 
     for _ in 0..ATTEMPTS_MAX {
-        let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), fresh).await?;
+        let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), freshness).await?;
         if !stored.exists() {
             return Ok(changed);
         }
@@ -69,7 +69,7 @@ pub(super) async fn run_due_transitions<P: Primitives>(
         changed = true;
 
         // The transition may have made another one due.
-        fresh = match step.run(primitives).await {
+        freshness = match step.run(primitives).await {
             Ok(TxnOutcome::Committed(revision)) => Fresh::Since(revision),
             Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => Fresh::Now,
             // A waiting session has just ended, and its queue entry with it.
@@ -80,8 +80,8 @@ pub(super) async fn run_due_transitions<P: Primitives>(
     Err(contention_error(name))
 }
 
-/// Removes waiters that want more permits than the lock has, among the first `limit`. Returns
-/// whether there were any.
+/// Checks the first `limit` waiters and removes those that request more permits than the lock's
+/// capacity. Returns whether any such waiter was found.
 pub(super) async fn evict_oversized<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -112,7 +112,7 @@ pub(super) async fn is_overdue<P: Primitives>(
     root: &Root,
     name: &str,
     record: &LockRecord,
-    fresh: Fresh,
+    freshness: Fresh,
 ) -> Result<bool, Failure> {
     let keys = Keys::new(root, name);
     // Read the keys that keep the lock taken. A transition is due if none of them exists.
@@ -125,7 +125,7 @@ pub(super) async fn is_overdue<P: Primitives>(
         None if record.delay_lease != 0 => Reads::default().key(keys.delay()),
         None => return Ok(record.more || record.holders == 0),
     };
-    Ok(reads.run(primitives, fresh).await?.ranges.iter().all(Vec::is_empty))
+    Ok(reads.run(primitives, freshness).await?.ranges.iter().all(Vec::is_empty))
 }
 
 /// Builds the transaction that removes lost holders, ends or starts a lock delay, and promotes
@@ -136,10 +136,10 @@ async fn plan_due_transition<P: Primitives>(
     name: &str,
     unix_ms: i64,
     stored: StoredRecord,
-    fresh: Fresh,
+    freshness: Fresh,
 ) -> Result<Step, Failure> {
     let keys = Keys::new(root, name);
-    let lost = find_lost_holders(primitives, root, name, &stored.record, fresh).await?;
+    let lost = find_lost_holders(primitives, root, name, &stored.record, freshness).await?;
 
     // The longest delay that was not waived applies.
     let mut delay_s = 0;
@@ -151,8 +151,8 @@ async fn plan_due_transition<P: Primitives>(
     }
 
     let mut plan = Plan::new(primitives, root, unix_ms);
-    let record = plan.add_lock(name, stored.clone(), fresh).await?.clone();
-    if record.delay_lease != 0 && is_delay_over(primitives, &keys, fresh).await? {
+    let record = plan.add_lock(name, stored.clone(), freshness).await?.clone();
+    if record.delay_lease != 0 && is_delay_over(primitives, &keys, freshness).await? {
         plan.step().require_absent(keys.delay());
         plan.record(name).delay_lease = 0;
     }
@@ -169,15 +169,16 @@ async fn plan_due_transition<P: Primitives>(
     Ok(plan.finish())
 }
 
-/// Starts a lock delay, unless a longer one is in progress. `after_revision` is the revision that
-/// it follows.
+/// Adds a lock delay of `delay_s` to the plan, unless a longer delay is in progress.
+/// `record_revision` is the modification revision of the lock's record, and makes the lease id
+/// unique to this delay.
 pub(super) async fn begin_delay<P: Primitives>(
     primitives: &P,
     plan: &mut Plan<'_, P>,
     name: &str,
     keys: &Keys<'_>,
     delay_s: i64,
-    after_revision: i64,
+    record_revision: i64,
 ) -> Result<(), Failure> {
     let current_lease = plan.record(name).delay_lease;
     if current_lease != 0
@@ -186,8 +187,9 @@ pub(super) async fn begin_delay<P: Primitives>(
         return Ok(());
     }
 
-    // Concurrent callers share the lease only if they agree on its length.
-    let lease = derived_lease(&[&keys.delay(), &after_revision.to_be_bytes(), &delay_s.to_be_bytes()]);
+    // The id includes `delay_s`, so concurrent callers share a lease only if they want the same
+    // TTL.
+    let lease = derived_lease(&[&keys.delay(), &record_revision.to_be_bytes(), &delay_s.to_be_bytes()]);
     match primitives.grant(lease, delay_s).await {
         Ok(_) | Err(Failure::Unknown(_)) => {}
         // Another caller created the lease. Renewing it can extend the delay, never shorten it.
@@ -205,9 +207,9 @@ pub(super) async fn begin_delay<P: Primitives>(
 async fn is_delay_over<P: Primitives>(
     primitives: &P,
     keys: &Keys<'_>,
-    fresh: Fresh,
+    freshness: Fresh,
 ) -> Result<bool, Failure> {
-    let mut found = Reads::default().key(keys.delay()).run(primitives, fresh).await?;
+    let mut found = Reads::default().key(keys.delay()).run(primitives, freshness).await?;
     Ok(found.take_one().is_none())
 }
 
@@ -217,14 +219,14 @@ async fn find_lost_holders<P: Primitives>(
     root: &Root,
     name: &str,
     record: &LockRecord,
-    fresh: Fresh,
+    freshness: Fresh,
 ) -> Result<Vec<LostHolder>, Failure> {
     if record.holders == 0 {
         return Ok(Vec::new());
     }
 
     if let Some(id) = &record.exclusive {
-        if !is_overdue(primitives, root, name, record, fresh).await? {
+        if !is_overdue(primitives, root, name, record, freshness).await? {
             return Ok(Vec::new());
         }
         let owner = Owner { session: id.session, id: id.owner.clone() };
@@ -239,7 +241,7 @@ async fn find_lost_holders<P: Primitives>(
         .full_range(keys.holders(ORIGINAL))
         .full_range(keys.holders(UPGRADED));
     let reads = if record.revocations > 0 { reads.full_range(keys.all_revoked()) } else { reads };
-    let mut found = reads.run(primitives, fresh).await?;
+    let mut found = reads.run(primitives, freshness).await?;
 
     let mut marks: BTreeMap<Owner, LockMark> = BTreeMap::new();
     for kv in found.take() {

@@ -167,8 +167,8 @@ pub fn admits(record: &LockRecord, spec: &LockSpec) -> bool {
     }
 }
 
-/// Returns whether a waiter wants more permits of the named lock than it has, because the capacity
-/// was reduced.
+/// Returns whether `locks` requests more permits of lock `name` than its capacity. This can happen
+/// to a waiter after the capacity was reduced.
 pub(super) fn exceeds_capacity(name: &str, record: &LockRecord, locks: &[LockSpec]) -> bool {
     record.capacity > 0 && locks.iter().any(|spec| spec.name == name && spec.permits > record.capacity)
 }

@@ -97,13 +97,13 @@ impl<P: Primitives> Call<'_, P> {
 
         for _ in 0..ATTEMPTS_MAX {
             let (stored, revision) = StoredRecord::read(primitives, &keys, Fresh::Now).await?;
-            let fresh = Fresh::Since(revision);
+            let freshness = Fresh::Since(revision);
             let record_revision = stored.mod_revision;
             let mut plan = Plan::new(primitives, root, request.unix_ms);
-            plan.add_lock(name, stored, fresh).await?;
+            plan.add_lock(name, stored, freshness).await?;
             plan.step().require_unchanged(keys.state(), record_revision);
 
-            let grant = find_by_token(primitives, root, name, token, owner, fresh).await?;
+            let grant = find_by_token(primitives, root, name, token, owner, freshness).await?;
             if let Some(grant) = &grant {
                 self.plan_revocation(&mut plan, grant, record_revision).await?;
             } else {
@@ -134,7 +134,7 @@ impl<P: Primitives> Call<'_, P> {
                     return Ok(Some(revision));
                 }
                 Ok(TxnOutcome::Unknown) => maybe_committed = true,
-                // An unknown lease is the session of the holder or of a waiter, which has just ended.
+                // `LeaseUnknown` means that the holder's or a waiter's session has just ended.
                 Ok(TxnOutcome::Conflict) | Err(Failure::LeaseUnknown) => {}
                 Err(failure) => return Err(failure),
             }

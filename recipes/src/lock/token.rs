@@ -76,11 +76,11 @@ pub fn floor<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<F
 }
 
 impl<P: Primitives> Floor<P> {
-    /// Returns the smallest valid token and its revision: first the current one, then each time it
-    /// has risen.
+    /// Waits until the smallest valid token increases, and returns that token and the read
+    /// revision. The first call returns the current value immediately.
     pub async fn next(&mut self) -> Result<(i64, i64), Failure> {
         loop {
-            let fresh = match &mut self.changes {
+            let freshness = match &mut self.changes {
                 None => Fresh::Now,
                 Some(changes) => match changes.next().await {
                     Ok(change) => Fresh::Since(change.revision),
@@ -89,9 +89,10 @@ impl<P: Primitives> Floor<P> {
                 },
             };
 
-            let (floor, revision) = min_valid_token(&self.primitives, &self.root, &self.name, fresh).await?;
+            let (floor, revision) =
+                min_valid_token(&self.primitives, &self.root, &self.name, freshness).await?;
             // Start the watch on the first call, and again after a compaction.
-            if fresh == Fresh::Now {
+            if freshness == Fresh::Now {
                 let state = Keys::new(&self.root, &self.name).state();
                 self.changes = Some(self.primitives.watch(state, Vec::new(), revision + 1).await?);
             }
@@ -110,10 +111,10 @@ async fn min_valid_token<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    fresh: Fresh,
+    freshness: Fresh,
 ) -> Result<(i64, i64), Failure> {
     let keys = Keys::new(root, name);
-    let (stored, revision) = StoredRecord::read(primitives, &keys, fresh).await?;
+    let (stored, revision) = StoredRecord::read(primitives, &keys, freshness).await?;
 
     let reads = match &stored.record.exclusive {
         Some(id) => {
@@ -127,8 +128,8 @@ async fn min_valid_token<P: Primitives>(
 
     let found = reads.run(primitives, Fresh::Since(revision)).await?;
     let tokens = found.into_kvs().map(|kv| kv.create_revision);
-    // The keys may be newer than this revision and include fewer holders. Tokens below the result
-    // are invalid in any case.
+    // The second read may be newer than `revision` and miss holders that have left. That is safe,
+    // because their tokens are no longer valid.
     Ok((tokens.min().unwrap_or(revision + 1), revision))
 }
 

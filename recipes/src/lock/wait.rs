@@ -34,7 +34,8 @@ pub async fn wait<P: Primitives>(
     Ok(watch_queue_entry(primitives, root, waiter).await?.outcome)
 }
 
-/// Like [`wait`], but fails if [`super::leave()`] has ended the acquisition.
+/// Waits until the lock is granted or the waiter is removed. Returns an error if the acquisition
+/// was ended by [`super::leave()`].
 pub async fn wait_unless_left<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -66,7 +67,7 @@ async fn watch_queue_entry<P: Primitives>(
 
     loop {
         let mut changes = primitives.watch(key.clone(), Vec::new(), since + 1).await?;
-        let fresh = match changes.next().await {
+        let freshness = match changes.next().await {
             Ok(change) => {
                 for kv in change.events.iter().filter_map(|event| event.kv.as_ref()) {
                     leaving |= decode::<LockQueued>(kv)?.leaving;
@@ -77,7 +78,7 @@ async fn watch_queue_entry<P: Primitives>(
             Err(failure) => return Err(failure),
         };
 
-        let (claim, revision) = read_claim(primitives, root, &waiter.owner, &waiter.locks, fresh).await?;
+        let (claim, revision) = read_claim(primitives, root, &waiter.owner, &waiter.locks, freshness).await?;
         match claim {
             Claim::Held(held) => {
                 let grants = grant_messages(root, &waiter.locks, &held);

@@ -36,7 +36,7 @@ pub struct LockUpdate {
     pub revision: i64,
 }
 
-/// Follows one lock, or all locks whose names start with `name`.
+/// Watches the lock `name` or, if `prefix` is set, all locks whose names start with `name`.
 pub fn watch<P: Primitives>(
     primitives: &P,
     root: &Root,

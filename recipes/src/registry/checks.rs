@@ -40,8 +40,7 @@ pub enum KeyChange {
     Deleted,
 }
 
-/// Returns the services to check after a revision, given its keys and whether each was written or
-/// deleted.
+/// Returns the checks that the key changes of one revision require, by service name.
 pub fn affected<'a>(
     root: &Root,
     events: impl IntoIterator<Item = (&'a [u8], KeyChange)>,
@@ -82,8 +81,8 @@ pub fn affected<'a>(
 }
 
 impl<P: Primitives> Registry<P> {
-    /// Completes what this change made due, like [`Registry::reconcile`] but without reading more than
-    /// necessary.
+    /// Runs one check on a service. Avoids the full scan of [`Registry::reconcile`] where the kind
+    /// of check allows.
     pub async fn run_check(&self, service: &str, check: ServiceCheck) -> Result<(), Failure> {
         match check {
             ServiceCheck::Ended => self.reconcile(service).await,
@@ -98,7 +97,7 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
-    /// Removes a service without instances and policy from the list of services.
+    /// Removes a service if it has no instances and only the default policy.
     pub(super) async fn remove_if_empty(&self, service: &str) -> Result<(), Failure> {
         let policy_key = self.keys.policy(service);
         let (_, [policy_kv]) = read_keys(&self.primitives, [&policy_key]).await?;

@@ -50,6 +50,7 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
+    /// Reads the instance and makes one attempt to apply `change`.
     async fn try_set_instance(
         &self,
         request: &SetInstanceRequest,
@@ -78,7 +79,7 @@ impl<P: Primitives> Registry<P> {
             }));
         }
 
-        // Taking an instance out of service must leave the policy's minimum.
+        // Taking an instance out of service must leave at least `min_available` routable instances.
         let withdraws = current.routable && (record.drain.is_some() || record.maintenance);
         let checks_minimum = withdraws && state.policy.min_available > 0 && !request.force;
         if checks_minimum {
@@ -121,7 +122,8 @@ impl<P: Primitives> Registry<P> {
         }))
     }
 
-    /// Adds a timer for the drain's deadline and returns its lease.
+    /// Adds the drain marker and the deadline timer to the transition. Also returns the timer's
+    /// lease.
     async fn with_drain_timer(
         &self,
         transition: Transition,
@@ -197,6 +199,7 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
+    /// Reads the service's policy and makes one attempt to replace it with `requested`.
     async fn try_set_policy(
         &self,
         request: &SetServicePolicyRequest,
@@ -247,7 +250,8 @@ impl<P: Primitives> Registry<P> {
         Ok(Attempt::Done(respond(revision, Outcome::Set, requested.clone(), revision)))
     }
 
-    /// Deletes the protection's timer and completes what is due at its end.
+    /// Ends a service's mass-loss protection early. Instances that are still silent are marked as
+    /// lost.
     pub async fn end_protection(
         &self,
         request: EndProtectionRequest,

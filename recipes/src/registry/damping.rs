@@ -25,7 +25,8 @@ struct Streak {
 }
 
 impl Damping {
-    /// Counts a report that differs from the stored health. Returns whether to store it.
+    /// Counts a health report that differs from the stored health. Returns true once enough
+    /// consecutive reports agree for the new health to be stored.
     pub fn record_report(
         &mut self,
         (service, id, incarnation): (&str, &str, i64),
@@ -34,7 +35,7 @@ impl Damping {
         policy: &Policy,
     ) -> bool {
         let threshold = match stored {
-            // Any report after the start is stored at once.
+            // The first report of a new instance is stored immediately.
             Health::Starting | Health::Unspecified | Health::Lost => 1,
             _ if rank(reported) > rank(stored) => policy.up,
             _ => policy.down,
@@ -65,7 +66,7 @@ impl Damping {
         true
     }
 
-    /// Discards the count, because the instance is gone or reported the stored health.
+    /// Resets the instance's count of consecutive health reports.
     pub fn reset(&mut self, service: &str, id: &str) {
         // Most heartbeats call this, so avoid allocating the key in the common case.
         if !self.streaks.is_empty() {

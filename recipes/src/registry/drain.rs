@@ -33,7 +33,8 @@ impl<P: Primitives> Registry<P> {
             .delete(&self.keys.instance_key(InstanceKey::DrainTimer, service, id))
     }
 
-    /// Completes a drain after its deadline. Returns false if the state has changed.
+    /// Applies the end action of a drain whose deadline has passed. Returns false if the
+    /// transaction conflicted with a concurrent change.
     pub(super) async fn end_drain(&self, service: &str, id: &str) -> Result<bool, Failure> {
         let key = |kind| self.keys.instance_key(kind, service, id);
         let instance_key = key(InstanceKey::Instance);

@@ -73,8 +73,10 @@ impl<P: Primitives> Registry<P> {
 }
 
 impl<P: Primitives> Follow<P> {
-    /// Returns the next message. Cancel-safe, but a cancelled snapshot is read again, unless
-    /// [`Follow::is_current`].
+    /// Returns the next update.
+    ///
+    /// Cancel-safe. Cancelling before [`Follow::is_current`] is true may cause the snapshot to be
+    /// read again.
     pub async fn next(&mut self) -> Result<Update, Failure> {
         loop {
             match &mut self.state {
@@ -126,7 +128,8 @@ impl<P: Primitives> Follow<P> {
         }
     }
 
-    /// Requests progress, which a later [`Follow::reported`] returns even if nothing changes.
+    /// Requests a progress notification, so that [`Follow::reported`] advances even without
+    /// changes.
     pub fn request_progress(&mut self) {
         if let State::Following { changes, .. } = &mut self.state {
             changes.ask_reached();
@@ -138,8 +141,8 @@ impl<P: Primitives> Follow<P> {
         self.request_progress();
     }
 
-    /// Loads the state at revision `after`, or the latest one for 0. Returns a reset if that
-    /// revision is not available.
+    /// Loads the instances at revision `after`, or at the latest revision if `after` is 0. Returns
+    /// [`Update::Reset`] if the revision is not available.
     async fn begin(&mut self, after: i64) -> Result<Option<Update>, Failure> {
         let loaded = self.registry.load(&self.range, after, Freshness::Linearizable).await;
         let (mirror, revision) = match loaded {
@@ -151,7 +154,7 @@ impl<P: Primitives> Follow<P> {
         };
         self.reported_revision = revision;
 
-        // A follower that resumes has this state already, so its snapshot has no parts.
+        // A resuming client already has these instances, so send no snapshot parts.
         if after != 0 {
             self.pending.get_or_insert(Update::Resumed(revision));
             self.state = State::Snapshot { parts: VecDeque::new(), mirror };
@@ -178,7 +181,8 @@ impl<P: Primitives> Follow<P> {
         Ok(())
     }
 
-    /// Starts over with a snapshot, and returns the message that announces it.
+    /// Discards the state so that a new snapshot follows, and returns the [`Update::Reset`] to
+    /// send.
     fn reset(&mut self, at: i64) -> Update {
         self.pending = None;
         self.state = State::Begin { after: 0 };

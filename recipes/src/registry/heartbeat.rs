@@ -46,16 +46,17 @@ impl<P: Primitives> Registry<P> {
         let mut results = vec![HeartbeatResult::default(); beats.len()];
         let mut slow_path = Vec::new();
         for (index, (beat, instance)) in beats.iter().zip(&instances).enumerate() {
-            match instance {
-                LocalInstance::Known { lease, health, lost: false }
-                    if !self.reports_new_health(beat, *health) =>
-                {
-                    match ttls.get(lease) {
-                        Some(ttl_s) => results[index] = heartbeat_result(Outcome::Alive, *ttl_s, *health),
-                        None => slow_path.push(index),
-                    }
+            let LocalInstance::Known { lease, health, lost: false } = instance else {
+                slow_path.push(index);
+                continue;
+            };
+
+            let health_changed = self.reports_new_health(beat, *health);
+            match ttls.get(lease) {
+                Some(ttl_s) if !health_changed => {
+                    results[index] = heartbeat_result(Outcome::Alive, *ttl_s, *health)
                 }
-                LocalInstance::Known { .. } | LocalInstance::Unknown => slow_path.push(index),
+                Some(_) | None => slow_path.push(index),
             }
         }
 
@@ -106,8 +107,8 @@ impl<P: Primitives> Registry<P> {
         Ok(leases.into_iter().zip(ttls).filter_map(|(lease, ttl_s)| Some((lease, ttl_s?))).collect())
     }
 
-    /// Returns whether the heartbeat reports a health other than the stored one. An equal report
-    /// ends a series of different ones.
+    /// Compares a heartbeat's health with the stored health, and resets the damping counter if they
+    /// are equal. Returns whether the heartbeat reports a different health.
     fn reports_new_health(&self, beat: &Heartbeat, stored_health: Health) -> bool {
         let reported = beat.health();
         if reported != Health::Unspecified && reported != stored_health {
@@ -123,8 +124,8 @@ impl<P: Primitives> Registry<P> {
         self.damping.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// Reads an instance's latest state and writes what has to change: its health, or that it is
-    /// alive again.
+    /// Processes one heartbeat on the slow path: stores a changed health and revives a silent or
+    /// lost instance. Retries after conflicts.
     async fn apply_heartbeat(&self, beat: &Heartbeat) -> Result<HeartbeatResult, Failure> {
         let mut store_health = None;
         let mut attempts = Attempts::default();
@@ -141,8 +142,8 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
-    /// Makes one attempt. `store_health` caches whether the reported health is to be stored, so
-    /// that damping counts each heartbeat once.
+    /// Makes one attempt to apply a heartbeat. `store_health` caches the damping decision across
+    /// attempts, so that a retry does not count the heartbeat twice.
     async fn try_apply_heartbeat(
         &self,
         beat: &Heartbeat,
@@ -166,10 +167,10 @@ impl<P: Primitives> Registry<P> {
 
         let mut record = stored.record.clone();
         let health_changed = self.reports_new_health(beat, record.health());
-        if health_changed
-            && *store_health
-                .get_or_insert_with(|| self.count_report(beat, &stored, &Policy::stored(policy.as_ref())))
-        {
+        if health_changed && store_health.is_none() {
+            *store_health = Some(self.count_report(beat, &stored, &Policy::stored(policy.as_ref())));
+        }
+        if health_changed && *store_health == Some(true) {
             record.health = beat.health;
             record.note.clone_from(&beat.note);
             record.health_since_unix_ms = self.now_unix_ms();
@@ -208,7 +209,8 @@ impl<P: Primitives> Registry<P> {
         Ok(if committed { Attempt::Done(response) } else { Attempt::Retry })
     }
 
-    /// Counts a changed health for damping. Returns whether it has reached the threshold.
+    /// Counts a report of a changed health. Returns whether the policy's damping threshold is
+    /// reached.
     fn count_report(&self, beat: &Heartbeat, stored: &StoredInstance, policy: &Policy) -> bool {
         let identity = (beat.service.as_str(), beat.id.as_str(), beat.incarnation);
         self.damping().record_report(identity, stored.record.health(), beat.health(), policy)

@@ -17,7 +17,8 @@ pub struct StoredInstance {
 impl StoredInstance {
     /// Decodes a record. Returns `None` if the value is malformed or has no registration.
     pub fn decode(mut kv: KeyValue) -> Option<StoredInstance> {
-        // A follower of a large service keeps many of these, so the encoded bytes are dropped.
+        // Take the encoded value out of `kv` to save memory: a watcher keeps every instance of a
+        // service.
         let record = InstanceRecord::decode(std::mem::take(&mut kv.value)).ok()?;
         record.registration.as_ref()?;
         Some(StoredInstance { record, kv })
@@ -36,13 +37,14 @@ impl StoredInstance {
         self.registration().session == 0
     }
 
-    /// Converts the record for consumers. `alive`: whether the `alive` key exists.
+    /// Converts the record to its API message. `alive` says whether the instance's `alive` key
+    /// exists.
     pub fn instance(&self, alive: bool) -> Instance {
         from_record(&self.record, alive, self.kv.create_revision, self.kv.mod_revision)
     }
 }
 
-/// Converts a record last written at `mod_revision`.
+/// Builds an instance's API message from the stored record and the revisions of the record's key.
 pub fn from_record(
     record: &InstanceRecord,
     alive: bool,
@@ -66,8 +68,8 @@ pub fn from_record(
     }
 }
 
-/// Returns whether the instance should receive traffic. Silence does not matter until the instance
-/// is marked as lost.
+/// Returns whether the instance should receive traffic. An instance that misses heartbeats stays
+/// routable until it is marked as lost.
 pub fn is_routable(record: &InstanceRecord) -> bool {
     let is_healthy = !record.lost && matches!(record.health(), Health::Passing | Health::Warning);
     is_healthy && record.drain.is_none() && !record.maintenance

@@ -128,8 +128,8 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
-    /// Passes every key of the range at one revision to the callback, in pages, and returns the
-    /// revision.
+    /// Reads the range page by page at one revision, and calls `visit` for each key. Returns the
+    /// read revision.
     pub(super) async fn scan(
         &self,
         (from, to): &Range,
@@ -165,7 +165,8 @@ impl<P: Primitives> Registry<P> {
 
             let Some(last) = last.filter(|_| more) else { return Ok(revision) };
             from = [&last[..], &[0]].concat();
-            // The member that responded has this revision, and its content cannot change.
+            // Later pages can be serializable, because they read a fixed revision that the member
+            // has applied.
             serializable = true;
         }
     }

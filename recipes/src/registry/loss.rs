@@ -21,7 +21,8 @@ pub struct ServiceCounts {
     pub silent: usize,
 }
 
-/// Returns whether the protection applies, so that no instance may be marked as lost.
+/// Returns whether the silent and recently lost instances exceed the policy's thresholds for
+/// mass-loss protection.
 pub fn is_mass_loss(counts: &ServiceCounts, policy: &Policy) -> bool {
     let lost = (counts.recently_lost + counts.silent) as u64;
     let total = counts.instances.saturating_sub(counts.lost_before) as u64;

@@ -53,14 +53,15 @@ impl Policy {
         }
     }
 
-    /// Returns the effective policy stored under a policy's key. Without a readable value, all
-    /// defaults apply.
+    /// Decodes a stored policy and fills in the defaults. A missing or malformed value gives the
+    /// default policy.
     pub fn stored(kv: Option<&KeyValue>) -> Policy {
         Policy::from_message(&decode(kv))
     }
 }
 
-/// Returns the policy as it was set.
+/// Decodes a stored policy without filling in defaults. A missing or malformed value gives an empty
+/// policy.
 pub fn decode(kv: Option<&KeyValue>) -> ServicePolicy {
     kv.and_then(|kv| ServicePolicy::decode(kv.value.clone()).ok()).unwrap_or_default()
 }

@@ -20,7 +20,8 @@ const INSTANCES_PER_TXN: usize = 120 / (1 + 2 * PROJECTIONS_MAX);
 const KEYS_PER_READ: usize = 100;
 
 impl<P: Primitives> Registry<P> {
-    /// Updates all instances once, and deletes the marker when all match the policy.
+    /// Rewrites the instances whose projections differ from the service's policy. If every batch
+    /// commits, deletes `marker`, the key that flags the change as unfinished.
     pub(super) async fn apply_projections(&self, service: &str, marker: &KeyValue) -> Result<(), Failure> {
         let policy_key = self.keys.policy(service);
         let marker_key = self.keys.service_key(ServiceKey::Projecting, service);
@@ -36,7 +37,7 @@ impl<P: Primitives> Registry<P> {
             .scan(&self.keys.instances(service), LATEST, Freshness::Linearizable, Scan::WithValues, collect)
             .await
         {
-            // The next check starts again.
+            // The marker remains, so the next reconciliation retries.
             Err(Failure::Compacted { .. }) => return Ok(()),
             result => result?,
         };
@@ -65,8 +66,8 @@ impl<P: Primitives> Registry<P> {
         Ok(())
     }
 
-    /// Returns the revision at which these projections do not overlap with another service's,
-    /// including those being removed. `None` if another attempt may succeed.
+    /// Checks that `projections` overlap with no other service's projections. Returns the revision
+    /// of the check, or `None` if the caller must retry.
     pub(super) async fn check_no_overlap(
         &self,
         service: &str,

@@ -31,7 +31,8 @@ const DEFAULT_TTL_S: i64 = 30;
 /// CoreDNS treats this label in a query as a wildcard.
 const WILDCARD: &str = "any";
 
-/// Returns the keys and values of an instance; none if it is not routable.
+/// Returns the keys and values that an instance's projections publish. The result is empty if the
+/// instance is not routable.
 pub fn projected_keys(record: &InstanceRecord) -> BTreeMap<Vec<u8>, String> {
     let Some(registration) = record.registration.as_ref().filter(|_| instance::is_routable(record)) else {
         return BTreeMap::new();
@@ -88,7 +89,7 @@ pub fn prefix(projection: &Projection) -> Option<Vec<u8>> {
     Some(prefix.into_bytes())
 }
 
-/// Returns whether one projection's keys are within the other's.
+/// Returns whether the key prefix of either projection starts with the key prefix of the other.
 pub fn overlap(left: &Projection, right: &Projection) -> bool {
     match (prefix(left), prefix(right)) {
         (Some(left), Some(right)) => left.starts_with(&right) || right.starts_with(&left),
@@ -165,7 +166,8 @@ fn validate_skydns(SkyDns { domain, path, ttl_s }: &SkyDns) -> Result<(), Refusa
     if *ttl_s != 0 { check::ttl_s(*ttl_s) } else { Ok(()) }
 }
 
-/// Returns whether the host needs no escaping in JSON and can be resolved.
+/// Returns whether `host` is non-empty and has only the characters of a host name or IP address.
+/// Such a host needs no escaping in JSON.
 fn is_host(host: &str) -> bool {
     !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-_".contains(&byte))
 }
@@ -185,8 +187,8 @@ fn skydns_value(Endpoint { host, port, .. }: &Endpoint, weight: u32, config: &Sk
     format!(r#"{{"host":"{host}","port":{port},"weight":{weight},"ttl":{ttl_s}}}"#)
 }
 
-/// Returns the id if it is a valid label and cannot be confused with a generated one. Otherwise
-/// returns its valid part with a checksum of the whole id.
+/// Converts an instance id to a DNS label. An id that is not a valid label, or that looks like a
+/// generated label, is sanitized and suffixed with a checksum to keep labels distinct.
 fn dns_label(id: &str) -> String {
     let is_allowed = |letter: &char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || *letter == '-';
     let is_label = (1..=LABEL_BYTES_MAX).contains(&id.len())

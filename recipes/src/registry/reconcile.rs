@@ -47,8 +47,8 @@ impl<P: Primitives> Registry<P> {
             match self.reconcile_once(service).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
-                // The next read shows whether an unknown transaction was committed. An expired
-                // lease is replaced.
+                // The response was lost or a lease has expired. The next attempt reads the state
+                // again and grants new leases.
                 Err(Failure::Unknown(_) | Failure::LeaseUnknown) => {}
                 Err(failure) => return Err(failure),
             }
@@ -56,8 +56,8 @@ impl<P: Primitives> Registry<P> {
         Err(Failure::contended(format!("too many concurrent changes to service {service:?}; retry")))
     }
 
-    /// Checks all services. Called by a process that takes over this duty and does not know what is
-    /// due.
+    /// Reconciles every service. Called when a process takes over reconciliation and may have
+    /// missed changes.
     pub async fn reconcile_all(&self) -> Result<(), Failure> {
         let mut services = Vec::new();
         let policies = self.keys.policies("");
@@ -71,7 +71,7 @@ impl<P: Primitives> Registry<P> {
         Ok(())
     }
 
-    /// Completes one transition. Returns whether another check is worthwhile.
+    /// Runs the service's next due transition. Returns whether more transitions may be due.
     async fn reconcile_once(&self, service: &str) -> Result<bool, Failure> {
         let survey = self.survey(service).await?;
 
@@ -172,8 +172,8 @@ impl<P: Primitives> Registry<P> {
         Ok(())
     }
 
-    /// Changes those of the instances that are still silent, in batches. If anything in a batch has
-    /// changed, the next check decides again.
+    /// Marks the instances as lost, or restores them, in batches. A batch that conflicts with a
+    /// concurrent change is left to the next reconciliation.
     async fn rewrite(
         &self,
         service: &str,
@@ -226,7 +226,8 @@ impl<P: Primitives> Registry<P> {
         Ok(())
     }
 
-    /// Adds the change of one instance, on the condition that it is unchanged and still silent.
+    /// Adds the writes that mark one instance as lost or restore it. They require that the record
+    /// is unchanged and that the instance has no `alive` key.
     fn add_rewrite(
         &self,
         transition: Transition,

@@ -66,8 +66,8 @@ impl<P: Primitives> Registry<P> {
         response
     }
 
-    /// Makes one attempt. `spare_lease` is an unused lease with its TTL, which the attempt may
-    /// take.
+    /// Makes one attempt to register the instance. `spare_lease` carries the id and TTL of a newly
+    /// granted lease across attempts, and is cleared once the instance uses that lease.
     async fn try_register(
         &self,
         request: &RegisterRequest,
@@ -115,7 +115,7 @@ impl<P: Primitives> Registry<P> {
         let transition = self.register_transition(&state, registration, &record, keeps_lease);
         let Some(revision) = transition.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
 
-        // The new lease is now in use, and the one that it replaces is not.
+        // Keep the caller from revoking the new lease, and revoke the instance's previous lease.
         if spare_lease.is_some_and(|(id, _)| id == lease) {
             *spare_lease = None;
         }
@@ -226,7 +226,8 @@ impl<P: Primitives> Registry<P> {
         transition
     }
 
-    /// Removes an instance, and leaves a tombstone that rejects its delayed registrations.
+    /// Removes an instance. Leaves a tombstone, so that a delayed registration cannot bring the
+    /// instance back.
     pub async fn deregister(&self, request: DeregisterRequest) -> Result<DeregisterResponse, Error> {
         validate::deregister(&request)?;
 
@@ -244,6 +245,7 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
+    /// Reads the instance and makes one attempt to replace it with a tombstone.
     async fn try_deregister(
         &self,
         request: &DeregisterRequest,
@@ -372,7 +374,7 @@ fn decide(
         return Verdict::Write { keeps_lease: false };
     }
 
-    // A delayed retry must not undo a health reported since.
+    // A retry of the stored registration must not overwrite the health from a later heartbeat.
     if alive && stored.registration() == registration {
         return Verdict::Respond(Outcome::Registered);
     }

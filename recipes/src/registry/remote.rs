@@ -27,8 +27,8 @@ pub fn interval_ms(check: &HealthCheck) -> u64 {
     1_000 * u64::from(if check.every_s == 0 { DEFAULT_INTERVAL_S } else { check.every_s })
 }
 
-/// Returns the minimum TTL of a remote instance in seconds: six intervals, so that every other result
-/// is a heartbeat and no further ones are needed, but at most two minutes.
+/// Returns the minimum TTL of a remote instance in seconds: six check intervals, capped at two
+/// minutes. With six intervals, reporting every second check result suffices to renew the lease.
 pub(super) fn ttl_min_s(check: &HealthCheck) -> i64 {
     const TTL_MIN_S_MAX: u64 = 120;
     i64::try_from((6 * interval_ms(check) / 1_000).min(TTL_MIN_S_MAX)).unwrap_or_default()
@@ -99,7 +99,8 @@ impl<P: Primitives> CheckedServices<P> {
         &self.policies
     }
 
-    /// Waits for the next change of a policy, also of services without a check. Cancel-safe.
+    /// Waits until any service's policy changes, and updates [`CheckedServices::policies`].
+    /// Cancel-safe.
     pub async fn changed(&mut self) -> Result<(), Failure> {
         let change = self.changes.next().await?;
         for event in &change.events {
@@ -111,7 +112,7 @@ impl<P: Primitives> CheckedServices<P> {
     }
 }
 
-/// Stores a written policy if it has a health check, and otherwise removes the service.
+/// Applies a policy event to `policies`, keeping only the services that have a health check.
 fn apply_event(
     policies: &mut BTreeMap<String, ServicePolicy>,
     keys: &Keys,

@@ -44,8 +44,9 @@ impl Pending {
             .map(|key| key.to_vec())
     }
 
-    /// Attaches the keys to a lease of `ttl_s`, or removes them if there is nothing to wait for.
-    /// Callers read the record again to learn the result.
+    /// Attaches the revocation's keys to a lease of `ttl_s`, or deletes them if `ttl_s` is `None`
+    /// because the session has ended. A conflict is not reported, so callers must read the record
+    /// again.
     async fn start_timer<P: Primitives>(&self, primitives: &P, ttl_s: Option<i64>) -> Result<(), Failure> {
         let mut step = Step::default();
         if let Some(ttl_s) = ttl_s {
@@ -72,8 +73,8 @@ impl Pending {
     }
 }
 
-/// Makes the transaction that deletes a holder key record the revocation and notify the holder. The
-/// caller writes the barrier, without a lease, and calls [`start_timers`] afterwards.
+/// Adds the revocation record and a notice for the holder to `step`. The caller must write the
+/// barrier key without a lease, and call [`start_timers`] after the commit.
 pub(crate) fn begin(step: &mut Step, root: &Root, record: &RevocationRecord) {
     let name = record.revocation.as_ref().map_or("", |revocation| &revocation.name);
     step.put(key(root, record.session, record.acquisition_id, name), record, NO_LEASE);
@@ -99,8 +100,8 @@ pub(crate) async fn pending<P: Primitives>(
     found.take().into_iter().map(Pending::decode).collect()
 }
 
-/// Lets a session's new revocations expire after the time that the session has left. Safe to call
-/// at any time by any process.
+/// Starts a timer for each of the session's revocations that has none. The timers last for the
+/// session's remaining TTL. Safe to call at any time by any process.
 pub async fn start_timers<P: Primitives>(primitives: &P, root: &Root, session: i64) -> Result<(), Failure> {
     for _ in 0..ATTEMPTS_MAX {
         let mut untimed = pending(primitives, root, session).await?;
@@ -109,7 +110,8 @@ pub async fn start_timers<P: Primitives>(primitives: &P, root: &Root, session: i
             return Ok(());
         }
 
-        // Read after the revocations, so that it covers every renewal that vouched for their grants.
+        // Read the TTL after the revocations, so that it includes every renewal that the holder
+        // received while its grants were still valid.
         let ttl_s = remaining_s(primitives, session).await?;
         let start = |pending: Pending| async move { pending.start_timer(primitives, ttl_s).await };
         stream::iter(untimed).map(Ok).try_for_each_concurrent(CONCURRENCY, start).await?;
@@ -119,7 +121,7 @@ pub async fn start_timers<P: Primitives>(primitives: &P, root: &Root, session: i
     )))
 }
 
-/// Returns the seconds until the timers of these keys have expired; 0 without keys.
+/// Returns the seconds until all of these revocation keys have expired, or 0 if `keys` is empty.
 pub(crate) async fn max_wait_s<P: Primitives>(primitives: &P, keys: &[KeyValue]) -> Result<i64, Failure> {
     // A later revocation of a session never ends before an earlier one.
     let Some(latest) = keys.iter().max_by_key(|kv| kv.mod_revision) else { return Ok(0) };

@@ -25,13 +25,14 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// Reads the slot of an id. Returns `None` for the id 0, which means untracked.
+    /// Reads the slot of an acquisition id. A slot stores the greatest id used in it so far.
+    /// Returns `None` for id 0, the id of untracked acquisitions.
     pub async fn read<P: Primitives>(
         primitives: &P,
         root: &Root,
         session: i64,
         id: i64,
-        fresh: Fresh,
+        freshness: Fresh,
     ) -> Result<Option<Slot>, Error> {
         if id == 0 {
             return Ok(None);
@@ -39,7 +40,7 @@ impl Slot {
         check_id(id)?;
 
         let reads = Reads::default().key(key(root, session, id)).key(session::ended_key(root, session));
-        let mut found = reads.run(primitives, fresh).await?;
+        let mut found = reads.run(primitives, freshness).await?;
         let stored = found.take_one();
         Ok(Some(Slot {
             session,
@@ -50,7 +51,8 @@ impl Slot {
         }))
     }
 
-    /// Fails if the id cannot start an acquisition. This is final, however old the read was.
+    /// Fails if the acquisition id has been used or the session is ending. Both conditions are
+    /// permanent, so the error is correct even after a stale read.
     pub fn check_unused(&self) -> Result<(), Refusal> {
         if self.session_ending {
             return Err(Refusal::session_gone(self.session));
@@ -61,7 +63,8 @@ impl Slot {
         Ok(())
     }
 
-    /// Makes the transaction record the id, provided that the slot is still as it was read.
+    /// Adds a write to `step` that marks the acquisition id as used. The transaction fails if the
+    /// slot has changed or the session is ending.
     pub fn consume(&self, step: &mut Step, root: &Root) {
         let key = key(root, self.session, self.id);
         step.require_absent(session::ended_key(root, self.session));
@@ -77,11 +80,12 @@ pub fn check_id(id: i64) -> Result<(), Refusal> {
     Err(Refusal::new(Reason::IdInvalid, format!("acquisition id must be between 1 and {ID_MAX}, got {id}")))
 }
 
-/// Prevents a request with this id that is still in flight from starting an acquisition.
+/// Marks an acquisition id as used, so that a delayed request with that id cannot start an
+/// acquisition.
 pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id: i64) -> Result<(), Error> {
-    let mut fresh = Fresh::Any;
+    let mut freshness = Fresh::Any;
     for _ in 0..ATTEMPTS_MAX {
-        let slot = Slot::read(primitives, root, session, id, fresh).await?;
+        let slot = Slot::read(primitives, root, session, id, freshness).await?;
         let Some(slot) = slot.filter(|slot| slot.check_unused().is_ok()) else { return Ok(()) };
 
         let mut step = Step::default();
@@ -89,7 +93,7 @@ pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id
         match step.run(primitives).await {
             // A session that has ended cannot start an acquisition either.
             Ok(TxnOutcome::Committed(_)) | Err(Failure::LeaseUnknown) => return Ok(()),
-            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => fresh = Fresh::Now,
+            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => freshness = Fresh::Now,
             Err(failure) => return Err(failure.into()),
         }
     }
@@ -97,7 +101,7 @@ pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id
         .into())
 }
 
-/// Returns the key of the id's slot, which the bits above the sequence number select.
+/// Returns the key of an acquisition id's slot. The high bits of the id are the slot number.
 fn key(root: &Root, session: i64, id: i64) -> Vec<u8> {
     root.key(&["slot", &hexadecimal(session), &hexadecimal(id >> SEQUENCE_BITS)])
 }
