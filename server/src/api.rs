@@ -100,8 +100,8 @@ impl Limits {
     }
 }
 
-/// Returns all services of the client port. Streams that would never end by themselves end when
-/// `stopping` becomes true.
+/// Builds all gRPC services of the client port. Long-lived streams end when `stopping` becomes
+/// true.
 pub fn services(
     node: &Node,
     cluster: ClusterId,

@@ -64,7 +64,7 @@ impl Checks {
     /// Schedules health checks whenever this member is the leader, until `stopping` completes.
     pub async fn run_until(self, stopping: impl Future<Output = ()>) {
         tokio::select! {
-            // Urgent, because it renews the instances' leases.
+            // Use the urgent lane, because this task renews the instances' leases.
             () = offload::run(Lane::Urgent, self.leader.run()) => {}
             () = stopping => {}
         }

@@ -69,7 +69,7 @@ impl DnsListener {
         let ports_shared = false;
         let tcp = net::listener(address, ports_shared)?;
 
-        // Use TCP's port for UDP, even if the OS has chosen it.
+        // Bind UDP to the TCP listener's actual address, in case the configured port was 0.
         Ok(DnsListener { udp: net::udp_socket(tcp.local_addr()?)?, tcp })
     }
 }
@@ -287,7 +287,8 @@ impl Dns {
             Subject::Service(selections) => {
                 for selection in selections.iter().filter(|selection| is_visible(&selection.service)) {
                     if let Some(mut targets) = self.directory.service(selection).await? {
-                        // The shared generator is not locked during a long shuffle.
+                        // Seed a local RNG, to avoid holding the shared RNG's lock during a long
+                        // shuffle.
                         let mut rng = Rng::seeded(self.rng.lock().next_u64());
                         answers::shuffle(&mut targets, &mut rng);
                         return Ok(Some((targets, SERVICE_TTL_S)));
@@ -299,7 +300,8 @@ impl Dns {
         }
     }
 
-    /// Writes the SOA, NS or TXT record of the zone apex. Returns whether it was truncated.
+    /// Writes the SOA, NS or TXT record of the zone apex. Returns whether the response was
+    /// truncated.
     fn write_apex(&self, response: &mut Response, query: &Query) -> bool {
         let data = match query.kind {
             SOA => self.soa_data(),

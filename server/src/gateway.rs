@@ -81,7 +81,7 @@ struct Shared {
 }
 
 impl GatewayLayer {
-    /// `message_bytes_max` is the size in bytes of the largest message that the services read.
+    /// Creates the layer. `message_bytes_max` is the gRPC services' message size limit.
     pub fn new(http: Http, pages: Arc<Pages>, budget: Budget, message_bytes_max: usize) -> GatewayLayer {
         // Base64 turns three bytes into four. The constant leaves room for field names and numbers.
         let body_bytes_max = message_bytes_max / 3 * 4 + (64 << 10);
@@ -167,22 +167,31 @@ async fn handle<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Reques
         }
     }
 
-    let is_key = shared.http.gateway
-        && request.uri().path().starts_with(keys::PATH)
-        && request.method() != Method::POST;
-    let is_console = shared.has_console() && request.uri().path().starts_with(console::PATH);
     // Browsers can read these paths without `Origin`, so guard them against DNS rebinding.
-    if (is_key || is_console) && !shared.http.is_known(host(&request)) {
+    let needs_known_host = shared.is_key_request(&request) || shared.is_console_request(&request);
+    if needs_known_host && !shared.http.is_known(host(&request)) {
         return unknown_host(host(&request));
     }
 
-    // Cloned, because the request must not be borrowed across the route lookup's await.
+    let mut response = dispatch(shared, service, request).await;
+
+    if let Some(origin) = origin {
+        let allows_all = shared.http.origins == Origins::All;
+        allow_origin(&mut response, if allows_all { HeaderValue::from_static("*") } else { origin });
+    }
+    response
+}
+
+/// Routes a non-gRPC request to the key API, the web console, a JSON RPC or a monitoring endpoint.
+async fn dispatch<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Request<Body>) -> Response<Body> {
+    // The request is not `Sync`, so borrowing it across an await would make this future `!Send`.
     let uri = request.uri().clone();
-    let mut response = if request.method() == Method::OPTIONS {
+
+    if request.method() == Method::OPTIONS {
         text_response(StatusCode::OK, "")
-    } else if is_key {
+    } else if shared.is_key_request(&request) {
         keys::handle(service, request, &shared.budget, shared.message_bytes_max).await
-    } else if is_console {
+    } else if shared.is_console_request(&request) {
         console::handle(shared, request).await
     } else if shared.has_console() && console::is_browser_at_root(&request) {
         console::redirect()
@@ -195,22 +204,16 @@ async fn handle<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Reques
             text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n")
         }
     } else if uri.path() != prometheus::PATH && routes::may_exist(uri.path()) {
+        // The path has an API prefix, but names no RPC.
         text_response(StatusCode::NOT_FOUND, "Not Found\n")
     } else {
-        // The body is not `Sync`. If this future borrowed the whole request, it would not be
-        // `Send`.
         let (head, _) = request.into_parts();
         serve_page(&shared.pages, service, &head).await
-    };
-
-    if let Some(origin) = origin {
-        let allows_all = shared.http.origins == Origins::All;
-        allow_origin(&mut response, if allows_all { HeaderValue::from_static("*") } else { origin });
     }
-    response
 }
 
-/// Serves a page. Only the one for service discovery requires a permission.
+/// Serves a monitoring endpoint such as `/health` or `/metrics`. Only Prometheus service discovery
+/// requires a permission.
 async fn serve_page<S: GrpcRoutes>(pages: &Pages, service: S, head: &Parts) -> Response<Body> {
     let is_discovery = head.uri.path() == prometheus::PATH;
     let failure = if is_discovery { prometheus::authorize(service, head).await.err() } else { None };
@@ -220,8 +223,9 @@ async fn serve_page<S: GrpcRoutes>(pages: &Pages, service: S, head: &Parts) -> R
 
     let page = pages.handle(&head.method, &head.uri).await;
 
-    // The check can fail without a verdict, as on a learner. The page's read is linearizable, so by
-    // now this member knows whether authentication is enabled.
+    // The permission check may have been inconclusive, for example on a learner. Withhold the data
+    // in that case if authentication is enabled. The page's linearizable read has brought that
+    // setting up to date.
     let reveals_data = matches!(page.status(), StatusCode::OK | StatusCode::NOT_FOUND);
     match failure {
         Some(status) if reveals_data && pages.auth_enabled() => {
@@ -238,27 +242,35 @@ impl Shared {
         self.http.gateway && self.http.console != Some(Console::Off)
     }
 
+    /// Returns whether a request is for the single-key HTTP API. POST is left to the JSON RPCs.
+    fn is_key_request(&self, request: &Request<Body>) -> bool {
+        self.http.gateway && request.uri().path().starts_with(keys::PATH) && request.method() != Method::POST
+    }
+
+    fn is_console_request(&self, request: &Request<Body>) -> bool {
+        self.has_console() && request.uri().path().starts_with(console::PATH)
+    }
+
     /// Returns the RPC at `path`. The prefix check avoids loading the routes for other requests.
     async fn route(&self, path: &str) -> Option<&routes::Route> {
         if self.http.gateway && routes::may_exist(path) { self.routes.get().await.find(path) } else { None }
     }
 }
 
-/// Returns the host that a request is addressed to, possibly with a port, or an empty text if it
-/// names none.
+/// Returns the request's `Host` header or URI authority, or an empty string if it has neither.
 fn host(request: &Request<Body>) -> &str {
     let header = request.headers().get(HOST).and_then(|host| host.to_str().ok());
     header.or_else(|| request.uri().authority().map(Authority::as_str)).unwrap_or_default()
 }
 
-/// Returns status 421 like etcd, and a text that tells the operator what to do.
+/// Rejects a host name that is not allowed, with status 421 like etcd.
 fn unknown_host(host: &str) -> Response<Body> {
     let text =
         format!("host name {host:?} is not allowed; use a name in --host-whitelist, or add this one to it\n");
     text_response(StatusCode::MISDIRECTED_REQUEST, text)
 }
 
-/// Returns the response to a request from a web page of an origin that is not allowed.
+/// Rejects a cross-origin request that `--cors` does not allow.
 fn forbidden_origin(origin: &HeaderValue) -> Response<Body> {
     let text = format!(
         "cross-origin requests from {origin:?} are not allowed; if you trust that site, add it to --cors \
@@ -267,7 +279,7 @@ fn forbidden_origin(origin: &HeaderValue) -> Response<Body> {
     text_response(StatusCode::FORBIDDEN, text)
 }
 
-/// Allows pages of this origin to read the response.
+/// Adds the CORS headers that allow `origin` to read the response.
 fn allow_origin(response: &mut Response<Body>, origin: HeaderValue) {
     let allowed = [
         ("access-control-allow-methods", "POST, GET, OPTIONS, PUT, DELETE"),

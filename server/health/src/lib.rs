@@ -53,8 +53,8 @@ pub fn format_probe(kind: &Question) -> String {
     }
 }
 
-/// Runs a check against the first of these addresses that accepts a connection. They have the same
-/// port, and `host` is their name in the request. There is no time limit.
+/// Runs a health check against the first address that accepts a connection. All `addresses` must
+/// have the same port. `host` is sent as the HTTP authority. The caller must apply a timeout.
 pub async fn probe(kind: &Question, host: &str, addresses: &[SocketAddr]) -> Verdict {
     let result = match kind {
         Question::Http(path) => probe_http(host, addresses, path).await,
@@ -81,8 +81,8 @@ fn authority(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// Sends a request and reads the response up to its status. An HTTP library would need a third more
-/// CPU time for the whole check.
+/// Sends a GET request and maps the status to a verdict: 2xx is passing, 429 is a warning, and
+/// anything else is critical. Uses no HTTP client library, which would cost a third more CPU time.
 async fn probe_http(host: &str, addresses: &[SocketAddr], path: &str) -> Result<Verdict, BoxError> {
     if !path.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(format!("the path {path:?} contains characters that must be percent-encoded").into());

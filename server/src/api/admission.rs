@@ -53,7 +53,8 @@ impl Admission {
             return self.services.call(request).await;
         };
 
-        // The audit log records a request only if it was read. A stream may never end.
+        // Drain a unary request, because the audit log records only what was read. A client stream
+        // is not drained, because it may never end.
         if !is_stream {
             let mut body = Limited::new(request.into_body(), self.shared.message_bytes_max);
             while let Some(Ok(_)) = body.frame().await {}
@@ -117,6 +118,7 @@ fn check_voter(headers: &Headers) -> Result<(), Status> {
     Ok(())
 }
 
+/// Rejects a call that has an invalid API version, or that requires a leader while there is none.
 fn check_metadata(metadata: &HeaderMap, headers: &Headers) -> Result<(), Status> {
     if let Some(version) = metadata.get(&API_VERSION)
         && std::str::from_utf8(version.as_bytes()).is_err()
@@ -143,6 +145,7 @@ pub fn no_leader() -> Status {
     Status::unavailable("etcdserver: no leader")
 }
 
+/// Maps the path of each gRPC method to whether the method is client-streaming.
 fn client_streaming_by_path() -> BTreeMap<String, bool> {
     let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).expect("embedded descriptors are valid");
 

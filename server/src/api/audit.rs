@@ -160,7 +160,8 @@ impl Audit {
     /// Returns the call's first message as JSON, or null if it is incomplete or cannot be decoded.
     fn request_json(&self, call: &Call) -> Json {
         let bytes = call.message.lock().concat();
-        // The message follows a flag byte and its length.
+        // A gRPC message is prefixed by a compression flag (1 byte) and a big-endian length (4
+        // bytes).
         let length = bytes.get(1..5).and_then(|length| length.try_into().ok()).map(u32::from_be_bytes);
         let message = length.and_then(|length| bytes.get(5..5 + length as usize));
 
@@ -220,7 +221,7 @@ impl AuditLayer {
     }
 }
 
-/// Returns the request message of each method, by path.
+/// Maps the path of each gRPC method to the descriptor of its request type.
 fn request_descriptors() -> BTreeMap<String, MessageDescriptor> {
     let pool = DescriptorPool::decode(tenure_proto::DESCRIPTORS).expect("embedded descriptors are valid");
 
@@ -262,7 +263,8 @@ struct Call {
 }
 
 impl Call {
-    /// Logs the call if required, and wraps the response body to log a later denial in a stream.
+    /// Logs the call if it is audited. Also wraps the response body, so that an authorization
+    /// failure that ends a stream later is logged too.
     fn finish(self, response: Response<Body>) -> Response<Body> {
         let origin = self.origin.clone();
         let status = Status::from_header_map(response.headers());
@@ -342,8 +344,8 @@ where
     }
 }
 
-/// A request's body, whose first bytes are kept until the call is logged. A stream may stay open
-/// for much longer.
+/// A request body that records its first bytes for the audit log. The buffer is held weakly, so
+/// that a long-lived stream does not retain it after the call has been logged.
 struct RecordedBody {
     body: Body,
     recorded: Weak<Mutex<Vec<Bytes>>>,

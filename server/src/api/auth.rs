@@ -42,7 +42,7 @@ fn root_permission() -> tenure_proto::authpb::Permission {
 }
 
 impl AuthService {
-    /// Proposes a change. `author` is `None` for a change that the cluster makes itself.
+    /// Proposes a change to the auth state. `author` is `None` if the server initiates the change.
     async fn write(&self, author: Option<Author>, change: Change) -> Result<Option<ResponseHeader>, Status> {
         let operation = Some(Operation::AuthChange(AuthChange { change: Some(change) }));
         let command = Command { author, operation, ..Command::default() };
@@ -80,8 +80,8 @@ impl AuthService {
         Ok(hash.into())
     }
 
-    /// Returns the key that signs tokens. After a restore there is none, and this member creates
-    /// one.
+    /// Returns the token signing key. If none exists, as after a restore, generates one and
+    /// replicates it first.
     async fn signing_key(&self) -> Result<Bytes, Status> {
         if let Some(key) = self.authorizer.signing_key() {
             return Ok(key.0);
@@ -111,7 +111,7 @@ impl Auth for AuthService {
 
         let mut response = Response::new(AuthStatusResponse { header, enabled, auth_revision });
         if !author.user.is_empty() && machine.access(Some(&author)).is_ok() {
-            // Tells a client that is known by its certificate which user it is.
+            // Report the user name, which a client that authenticates by certificate may not know.
             response
                 .metadata_mut()
                 .insert_bin(USER_METADATA, MetadataValue::from_bytes(author.user.as_bytes()));

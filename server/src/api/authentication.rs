@@ -38,7 +38,7 @@ const BASIC: &[u8] = b"Basic ";
 /// Maximum time to wait until this member has applied the log index in a token.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
-/// Time for which a connection caches its latest token. Verifying it again resets its idle timer.
+/// Time for which a connection caches a verified token. Reverifying resets the token's idle timer.
 const TOKEN_CACHE_MS: u64 = 500;
 
 static ANONYMOUS: Author = Author { user: String::new(), auth_revision: 0 };
@@ -67,8 +67,8 @@ fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
 }
 
 impl Authenticator {
-    /// Returns the caller if it is known without waiting and the method checks permissions itself.
-    /// This is the case for nearly all requests.
+    /// Identifies the caller from the connection's certificate or cached token. This fast path
+    /// serves nearly all requests. Returns `None` if the request must take the slow path.
     fn identify_cached(&self, request: &Request<Body>) -> Option<Caller> {
         let RequestOrigin { connection, is_audited, .. } = request.extensions().get()?;
         // Only the slow path checks method requirements and reports the caller to the audit log.
@@ -104,7 +104,8 @@ impl Authenticator {
         Ok(Caller::User(author))
     }
 
-    /// Returns the content of a valid token, once this member knows its user.
+    /// Validates a token, and waits until this member has applied the log index at which the token
+    /// was issued. Returns `None` for an invalid token.
     async fn verify_token(&self, value: &HeaderValue) -> Result<Option<Arc<Token>>, Error> {
         let text = value.as_bytes();
         let text = text.strip_prefix(BEARER).unwrap_or(text);
@@ -270,7 +271,7 @@ pub fn invalid_token_author() -> Author {
     Author { user: "invalid token".to_owned(), auth_revision: 0 }
 }
 
-/// Returns the author of a request, or the status that refuses an invalid token.
+/// Returns the user on whose behalf a request is made, or an error if its token is invalid.
 pub fn author<T>(request: &tonic::Request<T>) -> Result<Author, Status> {
     author_in(request.extensions()).cloned()
 }

@@ -69,7 +69,8 @@ const SERVICES_WITH_PERMISSION: &[&str] = &[
     "/tenure.v1.Sessions/",
 ];
 
-/// Checks a method's requirement, except for permissions that its handler checks.
+/// Checks that the caller may invoke the method at `path`. Key permissions depend on the request
+/// message, so they are left to the handler.
 pub async fn check_method(authorizer: &Authorizer, path: &str, caller: &Caller) -> Result<(), Error> {
     match requirement(path) {
         Requirement::Public | Requirement::Permission => Ok(()),

@@ -16,7 +16,7 @@ pub struct ClusterService {
 }
 
 impl ClusterService {
-    /// Returns a header with revision 0, as etcd sends it here.
+    /// Returns a response header with revision 0, like etcd's Cluster service.
     fn header(&self) -> Option<ResponseHeader> {
         Some(self.headers.at(Revision(0)))
     }

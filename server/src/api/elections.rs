@@ -47,7 +47,8 @@ impl ElectionsService {
         ElectionsService { headers, store, elections }
     }
 
-    /// Returns the recipe for writes on behalf of the caller.
+    /// Checks the caller's permissions, and returns an `Elections` handle that writes as the
+    /// caller.
     async fn on_behalf(&self, author: &Author, claims: Claims) -> Result<Cow<'_, Elections>, Status> {
         Ok(match claims::on_behalf(&self.store, author, claims).await? {
             Cow::Borrowed(_) => Cow::Borrowed(&self.elections),
@@ -55,7 +56,8 @@ impl ElectionsService {
         })
     }
 
-    /// Returns the recipe for writes that only the session's user may make.
+    /// Checks that the caller may write the election `name` and use `session`. Returns an
+    /// `Elections` handle that writes as the caller.
     async fn for_session(
         &self,
         author: &Author,
@@ -66,7 +68,8 @@ impl ElectionsService {
         self.on_behalf(author, claims).await
     }
 
-    /// Returns the recipe for writes that only the leader with this token may make.
+    /// Checks that the caller may act as the leader that holds the fencing token `token`. Returns
+    /// an `Elections` handle that writes as the caller.
     async fn for_leader(
         &self,
         author: &Author,
@@ -77,14 +80,15 @@ impl ElectionsService {
             return Ok(Cow::Borrowed(&self.elections));
         }
 
-        // Find the session that holds the token. A stale token has none (0); the recipe handles it.
+        // Look up the session that holds the token. A stale token maps to session 0 (none), and is
+        // detected by the operation that follows.
         let request = ElectionLeaderRequest { name: name.to_owned(), detail: false };
         let term = self.elections.leader(&request).await.map_err(reason::from_error)?.term;
         let leader = term.filter(|term| term.token == token).and_then(|term| term.leader);
         self.for_session(author, name, leader.map_or(0, |leader| leader.session_id)).await
     }
 
-    /// Returns this member's header with the revision of the recipe's header.
+    /// Builds a full response header from a recipe's header, which carries only the revision.
     fn header(&self, recipe_header: Option<ResponseHeader>) -> Option<ResponseHeader> {
         recipe_header.map(|recipe_header| self.headers.at(Revision(recipe_header.revision)))
     }
@@ -374,7 +378,8 @@ impl Candidacy {
             let guard = WithdrawGuard { elections: system_elections, request: withdrawal };
 
             let campaign = elections.campaign(&request).await;
-            // If the caller is gone, this drops the candidacy, which withdraws it.
+            // If the caller has disconnected, the send fails and the dropped guard withdraws the
+            // candidate.
             let _ = sender.send(campaign.map(|campaign| Candidacy { campaign, _guard: Some(guard) }));
         }));
 

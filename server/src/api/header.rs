@@ -29,8 +29,7 @@ impl Headers {
         Headers { cluster_id, member_id, leadership: Arc::new(leadership), is_learner }
     }
 
-    /// Returns a header with the store's revision that the response reflects; 0 where etcd sends
-    /// none.
+    /// Builds a response header for the given store revision.
     pub fn at(&self, revision: Revision) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.cluster_id,
@@ -54,7 +53,7 @@ impl Headers {
         async move {
             let mut leadership = (*leadership).clone();
             if leadership.wait_for(|state| state.long_lost).await.is_err() {
-                // The member stops, which ends its streams elsewhere.
+                // The member is shutting down. That is not a leader loss, so never complete.
                 std::future::pending().await
             }
         }

@@ -35,7 +35,8 @@ pub struct KvService {
 }
 
 impl KvService {
-    /// Proposes a write whose response may contain ranges, and reads those after it was applied.
+    /// Proposes a write and waits until it is applied. Then loads any large range results and
+    /// previous values, which the apply step defers.
     async fn write_and_read(&self, command: Command) -> Result<Read<Outcome>, Status> {
         self.authorizer.check_proposal(&command).await.map_err(status::from_error)?;
         self.reader.check_response_size(&self.budget, &command).await.map_err(status::from_error)?;
@@ -43,7 +44,7 @@ impl KvService {
         let written = self.writer.write(command).await.map_err(status::from_error)?;
         let revision = written.revision;
         self.reader.complete(Some(&self.budget), written).await.map_err(|error| match error {
-            // Not `Unavailable`, after which clients may repeat the write.
+            // Avoid `Unavailable`: clients would retry a write that has already been applied.
             Error::Budget(refused) => Status::unknown(format!(
                 "tenure: the write was applied at revision {revision}, but {refused}"
             )),
@@ -59,7 +60,7 @@ impl KvService {
         Ok(read)
     }
 
-    /// Returns the response to a write, and charges it to the budget unless it has a reservation.
+    /// Wraps a write's response, charging it to the memory budget unless `reservation` covers it.
     fn reply<M: reply::Divisible>(&self, message: M, reservation: Reservation) -> Response<M> {
         if reservation.is_counted() {
             reply::unary(message, reservation)
@@ -171,7 +172,8 @@ impl Kv for KvService {
         let request = request.into_inner();
         check::txn(&request, self.txn_operations_max).map_err(|refusal| status::from_refusal(&refusal))?;
 
-        // A read-only transaction bypasses the log, unless it has guards, which apply evaluates.
+        // A read-only transaction bypasses the log, unless it has guards: those are checked on
+        // apply.
         if txn::is_read_only(&request) && guards.is_empty() {
             let read = self.reader.txn(Some(&self.budget), Some(&author), &request).await;
             let Read { response, revision, reservation } = read.map_err(status::from_error)?;
@@ -221,9 +223,9 @@ impl Kv for KvService {
 
     type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<RangeStreamResponse, Status>> + Send>>;
 
-    /// Returns the result of `range` in chunks. The last one carries the header, the count and
-    /// `more`. A sort target without an order has the same effect as in `range`. Like etcd, this
-    /// refuses other orders and filters.
+    /// Streams the result of a range request in chunks. Only the last chunk carries the header,
+    /// `count` and `more`. Like etcd, rejects revision filters and any explicit order but ascending
+    /// by key.
     async fn range_stream(
         &self,
         request: Request<RangeRequest>,

@@ -14,7 +14,7 @@ use super::{admission, authentication, reply, status, streams};
 use crate::budget::Budget;
 use crate::node::{Authorizer, Error, Leases, Quota, Renewed, View};
 
-/// Maximum number of keepalives of one stream that share one proof of leadership.
+/// Maximum number of keepalives of one stream that share one leadership confirmation.
 const RENEWAL_BATCH_MAX: usize = 256;
 /// Maximum number of delayed renewals per stream. At this limit, no further requests are read.
 const DELAYED_RENEWALS_MAX: usize = 64;
@@ -61,9 +61,8 @@ impl Lease for LeaseService {
 
     type LeaseKeepAliveStream = streams::ResponseStream<LeaseKeepAliveResponse>;
 
-    /// Renews leases. All requests that have arrived when a proof of leadership begins share it.
-    /// Responses keep the order of the requests, except that a lease that has to wait does not
-    /// delay the others.
+    /// Renews leases in batches, confirming leadership once per batch. Responses are sent in
+    /// request order, except that a delayed renewal does not hold up later ones.
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
@@ -155,6 +154,7 @@ impl KeepAliveStream {
                 return None;
             }
 
+            // Apply backpressure: stop reading requests while too many renewals are delayed.
             let is_full = self.delayed.len() >= DELAYED_RENEWALS_MAX;
             let next_batch = async {
                 match &mut self.requests {

@@ -71,7 +71,7 @@ impl Locks for LocksService {
         let acquire = async { pending.acquire(wait).await.map_err(reason::from_error) };
         let outcome = claims::while_permitted(&self.store, &author, &claims, acquire).await;
 
-        // After an error, such as a revoked permission, a remaining queue entry is not kept.
+        // After an error, such as a revoked permission, leave the queue regardless of `keep_place`.
         if outcome.is_err() {
             pending.keep_place = false;
         }
@@ -294,8 +294,8 @@ impl LocksService {
         LocksService { headers, store, budget, root: Root::server() }
     }
 
-    /// Returns the owner that a call acts for. While authentication is on, it must be known,
-    /// because the caller must be allowed to use its session.
+    /// Returns the lock owner given in the request. If there is none and authentication is enabled,
+    /// looks up the holder of `token`, because the permission check needs the owner's session.
     async fn resolve_owner(
         &self,
         name: &str,
@@ -310,7 +310,8 @@ impl LocksService {
         lock::holder(&self.store, &self.root, name, token).await.map_err(reason::from_error)
     }
 
-    /// Returns the store for writes that only this owner's user may make.
+    /// Checks that the caller may write the lock `name` and use the owner's session. Returns a
+    /// store that writes as the caller.
     async fn store_for_owner(
         &self,
         author: &Author,
@@ -322,7 +323,8 @@ impl LocksService {
         claims::on_behalf(&self.store, author, claims).await
     }
 
-    /// Builds the response to an acquisition. `names` has the locks' names as they were requested.
+    /// Builds the response to an `Acquire` call. After a timeout, first leaves the queue unless the
+    /// caller set `keep_place`. `names` lists the locks in request order.
     async fn respond(
         &self,
         names: &[String],
@@ -410,7 +412,7 @@ fn parse_wait(wait_ms: Option<i64>) -> Result<Option<Duration>, Status> {
     Ok(wait_ms.map(Duration::from_millis))
 }
 
-/// Returns the owner given in a request, which saves a lookup by token, or `None` if it is unset.
+/// Builds an owner from a request's optional fields. Returns `None` if either field is unset.
 fn explicit_owner(session: i64, id: String) -> Option<Owner> {
     (session != 0 && !id.is_empty()).then_some(Owner { session, id })
 }

@@ -213,8 +213,8 @@ impl Maintenance for MaintenanceService {
 }
 
 impl MaintenanceService {
-    /// Returns the encoded head of a backup: its cluster and member, the applied index, the time
-    /// and the version.
+    /// Encodes the header of a backup file: the source cluster and member, the applied index, the
+    /// current time and the server version.
     fn backup_head(&self, snapshot: &Snapshot) -> Result<Vec<u8>, Error> {
         let applied = snapshot.applied().map(|bytes| Applied::decode(bytes.clone())).transpose();
         let applied =
@@ -234,7 +234,8 @@ impl MaintenanceService {
     }
 }
 
-/// Forwards chunks. If the client stops reading, it closes `chunks` and ends with an error.
+/// Forwards snapshot chunks to the client. If the client reads nothing for [`SNAPSHOT_STALL_MAX`],
+/// closes `chunks` to stop the producer, and ends the stream with an error.
 fn until_stalled<T: Send + 'static>(
     mut chunks: mpsc::Receiver<Result<T, Status>>,
 ) -> impl Stream<Item = Result<T, Status>> {
@@ -254,7 +255,7 @@ fn until_stalled<T: Send + 'static>(
     ReceiverStream::new(receiver)
 }
 
-/// Formats an alarm for the errors in a member's status like etcd, including the trailing space.
+/// Formats an alarm as etcd does in `StatusResponse.errors`, including the trailing space.
 fn alarm_text(alarm: &AlarmMember) -> String {
     format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name())
 }

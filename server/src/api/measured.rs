@@ -194,6 +194,7 @@ impl MessageCounter {
     fn count(&mut self, mut chunk: &[u8]) -> u64 {
         let mut messages = 0;
         loop {
+            // Skip the rest of the current message's payload.
             let skipped = self.missing.min(chunk.len());
             self.missing -= skipped;
             chunk = &chunk[skipped..];

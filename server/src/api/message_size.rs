@@ -1,5 +1,5 @@
-//! Handles large messages where tonic cannot. Replaces its refusal of a too large request
-//! by etcd's, because clients compare code and text, and inserts the body of a large response.
+//! Adapts tonic's handling of large messages. Replaces tonic's error for an oversized request with
+//! etcd's, because clients match its code and text, and inserts the body of a large response.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -63,16 +63,18 @@ where
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let mut response = ready!(Pin::new(&mut self.future).poll(context))?;
+        // Handlers return a placeholder for a large response. Swap in the real body.
         super::reply::substitute(&mut response);
 
+        // Clients match etcd's error for an oversized request, so replace tonic's.
         let Some(bytes) = rejected_size(response.headers()) else { return Poll::Ready(Ok(response)) };
         let text = format!("grpc: received message larger than max ({bytes} vs. {})", self.bytes_max);
         Poll::Ready(Ok(Status::new(Code::ResourceExhausted, text).into_http()))
     }
 }
 
-/// Returns the message's size if tonic refused it as too large. It reports `OutOfRange` with
-/// its own text, percent-encoded in the header.
+/// Extracts the request size from tonic's "message length too large" error, whose text is
+/// percent-encoded in the response headers. Returns `None` for any other response.
 fn rejected_size(headers: &HeaderMap) -> Option<u64> {
     if Code::from_bytes(headers.get(Status::GRPC_STATUS)?.as_bytes()) != Code::OutOfRange {
         return None;

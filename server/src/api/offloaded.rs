@@ -48,7 +48,8 @@ where
 
         Box::pin(async move {
             let response = job.next().await.expect("a future has one output")?;
-            // An error has its status in the headers, which must end the stream.
+            // An error is a trailers-only response. Wrapping its empty body would hide the end of
+            // stream.
             if response.body().is_end_stream() {
                 return Ok(response);
             }

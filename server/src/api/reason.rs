@@ -77,7 +77,7 @@ pub fn stopping() -> Status {
     from_failure(Failure::Unavailable(Cause::Stopping.into()))
 }
 
-/// Returns the status of a write whose guard does not hold.
+/// Returns the error for a fenced write whose lock grant or leadership is no longer current.
 pub fn stale_guard() -> Status {
     let text = "tenure: the guard does not hold because its grant has ended; acquire again before writing";
     with_reason(Code::FailedPrecondition, Reason::StaleToken.name(), text, HashMap::new())

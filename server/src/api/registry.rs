@@ -218,7 +218,8 @@ impl RegistryService {
         self.store.authorizer().check_claims(author, claims).await.map_err(status::from_error)
     }
 
-    /// Rejects requests about remote instances until all members support them.
+    /// If `concerns_remote` is set, checks that all members support remote instances: those that
+    /// the cluster health-checks because they send no heartbeats.
     async fn admit_remote(&self, concerns_remote: bool) -> Result<(), Status> {
         if !concerns_remote || self.store.has_remote_instances() {
             return Ok(());
@@ -235,13 +236,12 @@ impl RegistryService {
         Err(Status::failed_precondition(text))
     }
 
-    /// Returns this member's header with the revision of the recipe's header, at which the response
-    /// holds.
+    /// Builds a full response header from a recipe's header, which carries only the revision.
     fn header(&self, recipe_header: Option<ResponseHeader>) -> Option<ResponseHeader> {
         Some(self.headers.at(Revision(recipe_header.map_or(0, |header| header.revision))))
     }
 
-    /// Returns the recipe for writes on behalf of the caller.
+    /// Checks the caller's permissions, and returns a registry handle that writes as the caller.
     async fn on_behalf(
         &self,
         author: &Author,
@@ -259,6 +259,7 @@ impl RegistryService {
         author: &Author,
         request: HeartbeatRequest,
     ) -> Result<HeartbeatResponse, Status> {
+        // Count the batch as work, so that a large one moves to a blocking thread.
         offload::charge(request.heartbeats.len()).await;
 
         if self.store.authorizer().is_enabled() {
@@ -329,7 +330,7 @@ impl InstancesWatch {
                     None => self.pending = Some((delta, Box::pin(sleep(self.coalesce)))),
                 },
                 Update::Reset(compact_revision) => {
-                    // The snapshot that follows contains these changes.
+                    // Drop the coalesced changes: the snapshot that follows includes them.
                     self.pending = None;
                     return Ok(
                         self.response(self.follow.reported(), Event::Reset(Reset { compact_revision }))
@@ -339,7 +340,7 @@ impl InstancesWatch {
         }
     }
 
-    /// Returns the message whose timer has fired: the changes held back, or else a bookmark.
+    /// Handles a timer expiry. Returns the coalesced changes if there are any, or else a bookmark.
     fn on_timer(&mut self) -> WatchInstancesResponse {
         if let Some((delta, _)) = self.pending.take() {
             return self.delta_response(delta);

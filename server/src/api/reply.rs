@@ -49,7 +49,7 @@ impl From<Refused> for Status {
     }
 }
 
-/// Returns the response of a unary call, whose memory was reserved before it was built.
+/// Wraps the response of a unary call. `reservation` is its share of the memory budget.
 pub fn unary<M: Divisible>(message: M, reservation: Reservation) -> Response<M> {
     // tonic encodes a small message itself.
     if !reservation.is_counted() && size(&message).is_some_and(|bytes| bytes <= FRAME_BYTES) {
@@ -59,13 +59,13 @@ pub fn unary<M: Divisible>(message: M, reservation: Reservation) -> Response<M> 
     with_body(M::default(), frames(message, |message| [message], |_| reservation))
 }
 
-/// Returns the response of a unary call that has reserved nothing, and charges it to the budget.
+/// Wraps the response of a unary call, and charges its encoded size to the memory budget.
 pub fn charged<M: Divisible>(message: M, budget: &Budget) -> Response<M> {
     if let Some(bytes) = size(&message) {
         return unary(message, budget.charge(bytes));
     }
 
-    // The message is too large to measure here, so it is charged once it has been divided.
+    // Measuring so large a message would block this thread. Charge it once its size is known.
     let budget = budget.clone();
     with_body(M::default(), frames(message, |message| [message], move |bytes| budget.charge(bytes)))
 }
@@ -79,7 +79,7 @@ pub fn charged_body(content: Bytes, budget: &Budget) -> Body {
     Body::new(StreamBody::new(frames.map(|frame| frame.map(Frame::data))))
 }
 
-/// Returns a stream of the messages into which `split` divides `whole`.
+/// Splits `whole` into several messages, and returns them as a streaming response.
 pub fn split<W: Divisible, M: Divisible>(
     whole: W,
     split: fn(W) -> Vec<M>,
@@ -95,8 +95,10 @@ pub enum Item<M> {
     Encoded(Messages<Bytes>),
 }
 
-/// Returns a stream whose messages may be large. It ends at the first error. `items` must not hold
-/// a reservation, because it is not polled while its client does not read.
+/// Builds a streaming response whose messages may be large. The stream ends at the first error.
+///
+/// `items` must not hold a budget reservation: a stalled client stops `items` from being polled, so
+/// the reservation would never be released.
 pub fn streaming<M: Divisible>(
     items: impl Stream<Item = Result<Item<M>, Status>> + Send + 'static,
 ) -> Response<Messages<M>> {
@@ -123,6 +125,7 @@ pub fn streaming<M: Divisible>(
                     _ => large = Some(frames(message, |message| [message], |_| Reservation::default())),
                 },
                 Poll::Ready(Some(Ok(Item::Encoded(frames)))) => large = Some(frames),
+                // Queue the error like a large message, so that the current batch is sent first.
                 Poll::Ready(Some(Err(status))) => large = Some(stream::iter([Err(status)]).boxed()),
                 Poll::Ready(None) | Poll::Pending if !batch.is_empty() => break,
                 Poll::Ready(None) => return Poll::Ready(None),
@@ -135,7 +138,7 @@ pub fn streaming<M: Divisible>(
     with_body(stream::empty().boxed(), body.boxed())
 }
 
-/// Replaces the body of a response that one of this module's functions has made.
+/// Replaces a placeholder body with the real frames, if the response's extensions carry any.
 pub fn substitute(response: &mut http::Response<Body>) {
     if let Some(Substitute(frames)) = response.extensions_mut().remove() {
         *response.body_mut() = Body::new(WithTrailers(frames.lock().take()));
@@ -158,7 +161,8 @@ fn size(message: &impl Divisible) -> Option<usize> {
     (message.elements() <= INLINE_ELEMENTS_MAX).then(|| message.encoded_len())
 }
 
-/// Returns the frames of the messages that `split` makes. `reserve` gets their encoded size.
+/// Splits `whole` into messages and encodes them as a stream of frames. Calls `reserve` with the
+/// total encoded size to obtain the budget reservation.
 fn frames<W: Divisible, I: IntoIterator<Item: Divisible> + 'static>(
     whole: W,
     split: fn(W) -> I,
@@ -174,8 +178,8 @@ fn frames<W: Divisible, I: IntoIterator<Item: Divisible> + 'static>(
         return into_frames(divide());
     }
 
-    // In a task of its own, so that a cancelled call does not drop the message on this thread, and
-    // the budget can cancel the response even if its body is never polled.
+    // Spawn a task, so that cancelling the call does not free the large message on this thread, and
+    // so that the budget can cancel the response even if the body is never polled.
     let divided = bulk::run(divide).unwrap_or_else(|error| Err(Status::unavailable(error.to_string())));
     let task = tokio::spawn(Client::current().scope(divided.map(into_frames)));
     task.map_err(|error| Status::unavailable(error.to_string())).try_flatten_stream().boxed()

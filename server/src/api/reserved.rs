@@ -32,8 +32,8 @@ pub fn check(key: &[u8]) -> Result<(), Status> {
     )))
 }
 
-/// Returns the parts of a client's deletion that lie outside the reserved keys, or `None` if it
-/// does not touch them.
+/// Splits a deletion into the ranges that lie outside the reserved keys. Returns `None` if the
+/// deletion covers no reserved key, and an error if it covers only reserved keys.
 pub fn unreserved_parts(delete: &DeleteRangeRequest) -> Result<Option<Vec<DeleteRangeRequest>>, Status> {
     // An empty range end selects a single key.
     if delete.range_end.is_empty() {
@@ -64,8 +64,8 @@ pub fn unreserved_parts(delete: &DeleteRangeRequest) -> Result<Option<Vec<Delete
     Ok(Some(parts))
 }
 
-/// Replaces each deletion in a client's txn that would touch reserved keys by a nested txn of the
-/// remaining parts. Returns `None` if there is no such deletion.
+/// Rewrites a client's txn so that its deletions skip the reserved keys. Returns `None` if no
+/// deletion overlaps the reserved keys.
 pub fn exclude_from_txn(txn: &TxnRequest) -> Result<Option<TxnRequest>, Status> {
     if !touches_reserved(txn)? {
         return Ok(None);
@@ -76,8 +76,8 @@ pub fn exclude_from_txn(txn: &TxnRequest) -> Result<Option<TxnRequest>, Status> 
     Ok(Some(rewritten))
 }
 
-/// Returns whether any deletion in `txn` overlaps the reserved keys. Visits every operation, to
-/// fail if one writes only reserved keys.
+/// Returns whether any deletion in `txn` overlaps the reserved keys. Fails if any put or deletion
+/// targets only reserved keys, and therefore does not stop at the first overlap.
 fn touches_reserved(txn: &TxnRequest) -> Result<bool, Status> {
     let mut touches = false;
     for op in txn.success.iter().chain(&txn.failure) {
@@ -113,7 +113,8 @@ pub fn to_txn(parts: Vec<DeleteRangeRequest>) -> TxnRequest {
     TxnRequest { success: parts.into_iter().map(op).collect(), ..TxnRequest::default() }
 }
 
-/// Converts the response to a txn from [`exclude_from_txn`] into the response to the original.
+/// Merges the responses of deletions that [`exclude_from_txn`] has split, so that `response`
+/// matches the client's `original` txn.
 pub fn restore_response(original: &TxnRequest, response: &mut TxnResponse) {
     let branch = if response.succeeded { &original.success } else { &original.failure };
     for (request_op, response_op) in branch.iter().zip(&mut response.responses) {

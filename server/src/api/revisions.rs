@@ -37,6 +37,8 @@ impl Revisions for RevisionsService {
             return Err(Status::invalid_argument(text));
         }
 
+        // The target revision also depends on the time. The members' median tolerates a wrong
+        // clock.
         let target = raise::target(Revision(above), self.members.median_unix_ms().await);
         let raise = RevisionRaise { revision: target.revision.0, compact, completes_restore: false };
         let operation = Some(Operation::RevisionRaise(raise));

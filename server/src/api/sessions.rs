@@ -121,7 +121,8 @@ impl Sessions for SessionService {
         let session = request.into_inner().session;
         check::session(session).map_err(reason::from_refusal)?;
 
-        // A member that does not know the session yet would admit any user.
+        // Catch up first: the permission check passes for a session that this member does not know
+        // yet.
         self.store.authorizer().catch_up().await.map_err(status::from_error)?;
         self.authorize(&author, &[session]).await?;
 
@@ -182,7 +183,8 @@ impl Sessions for SessionService {
         let id = request.into_inner().session;
         let found = self.find(id).await.map_err(reason::from_failure)?;
 
-        // The response reveals the lease's keys. Check after the read, when this member is current.
+        // The response reveals the lease's keys, so it needs a permission check. Check after the
+        // read, which has brought this member up to date.
         let authorizer = self.store.authorizer();
         let with_keys = true;
         let may_read = |access: Access<'_>, machine: &Machine| {
@@ -220,7 +222,7 @@ impl Sessions for SessionService {
         let ended =
             Ended { session, reason, by, skip_delay, unix_ms: self.store.unix_ms(), ..Ended::default() };
 
-        // In a task of its own, so that a cancelled call does not leave the session half killed.
+        // Spawn a task, so that cancelling the call cannot leave the session half killed.
         let store = store.into_owned();
         let kill =
             async move { acquisitions::kill(&store, &Root::server(), store.next_lease_id(), &ended).await };
@@ -244,8 +246,9 @@ impl SessionService {
         self.store.authorizer().check(author, may_renew).await.map_err(status::from_error)
     }
 
-    /// Checks that the caller may use the session and the names of its revoked grants. A killed
-    /// session has no owner on record, so the names alone decide then.
+    /// Checks that the caller may acknowledge a session's revoked grants. This requires access to
+    /// the session, and write permission for each lock or election concerned. A killed session has
+    /// no recorded owner, so only the write permissions protect it.
     async fn check_may_acknowledge(&self, author: &Author, session: i64) -> Result<(), Status> {
         let mut required = claims::with_session(Claims::default(), session);
         if self.store.authorizer().is_enabled() {
@@ -276,8 +279,9 @@ impl SessionService {
         Some(self.headers.at(self.store.revision()))
     }
 
-    /// Withdraws the session's candidates before its lease ends. The next leader of an election
-    /// then starts in the revision in which this one ends, and the record states the reason.
+    /// Withdraws a session's candidates from all elections. Called before the lease is revoked, so
+    /// that each successor takes over in the same revision and the history records why the term
+    /// ended.
     async fn resign(&self, session: i64) -> Result<(), Error> {
         let with_keys = true;
         let Some(lease) = self.store.lease(session, with_keys).await? else { return Ok(()) };
@@ -287,8 +291,8 @@ impl SessionService {
         Ok(())
     }
 
-    /// Renews sessions. Returns the response for those whose result is known at once, and the IDs
-    /// of the others.
+    /// Renews the requested sessions. Returns a response for the renewals that completed
+    /// immediately, and the IDs of the sessions whose renewal is delayed.
     async fn renew(
         &self,
         author: &Author,
@@ -301,7 +305,7 @@ impl SessionService {
             );
             return Err(reason::invalid(text));
         }
-        // Each repetition would cost a whole report.
+        // Reject duplicates, because a full report would be read for each one.
         if request.report && request.sessions.iter().collect::<BTreeSet<_>>().len() < request.sessions.len() {
             return Err(reason::invalid("a request for reports must not name a session twice"));
         }
@@ -348,8 +352,11 @@ impl SessionService {
         Ok(BeatResponse { header, beats, tracks_acquisitions: self.store.tracks_acquisitions() })
     }
 
-    /// Describes a completed renewal. The report must be read after it: a revocation that the
-    /// report misses then waits for the renewed TTL.
+    /// Builds the result of one session's renewal. If `report_store` is given, includes a report of
+    /// the session's acquisitions.
+    ///
+    /// Must be called after the renewal. If a grant is revoked too late to appear in the report,
+    /// its successor then waits for the renewed TTL.
     async fn describe_renewal(
         &self,
         session: i64,
@@ -367,14 +374,14 @@ impl SessionService {
         Ok(Beat { session, ended: Some(self.end_record(session).await), ..Beat::default() })
     }
 
-    /// Returns why a session has ended. If that is unknown or cannot be read, reports it as
-    /// expired, because the caller must learn in any case that the session is gone.
+    /// Returns the record of why a session ended. Falls back to `Expired` if the record is missing
+    /// or unreadable, because the client must still learn that the session is gone.
     async fn end_record(&self, session: i64) -> Ended {
         let expired = Ended { session, how: ended::How::Expired.into(), ..Ended::default() };
         session::ended(&self.store, &Root::server(), session).await.ok().flatten().unwrap_or(expired)
     }
 
-    /// Describes a session and the keys attached to it, or how it has ended.
+    /// Looks up a session and its attached keys. For an ended session, returns why it ended.
     async fn find(&self, id: i64) -> Result<GetSessionResponse, Failure> {
         let root = Root::server();
         let with_keys = true;
@@ -399,6 +406,7 @@ impl SessionService {
 /// The client's known revision, if it wants reports.
 type Reporting = Option<i64>;
 
+/// Returns the client's known revision if the client requested acquisition reports.
 fn reporting(request: &BeatRequest) -> Reporting {
     request.report.then_some(request.known_revision)
 }

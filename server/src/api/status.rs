@@ -40,9 +40,9 @@ pub fn from_renewal_error(error: Error) -> Status {
     Status::new(Code::Unavailable, from_error(error).message())
 }
 
-/// Returns the status of a failed call to etcd's Lock or Election service. Like etcd, these use
-/// code 2 (`Unknown`) with the text of the error. The exception is a failure of the cluster, which
-/// is `Unavailable` here, so that clients retry instead of giving up what they hold.
+/// Converts a failure in etcd's Lock or Election service to a status. As in etcd, most failures map
+/// to `Unknown`. Cluster outages map to `Unavailable`, so that clients retry instead of giving up
+/// their lock or leadership.
 pub fn from_failure(failure: Failure) -> Status {
     match failure {
         Failure::Unavailable(outage) | Failure::Unknown(outage) => Status::new(
@@ -66,8 +66,7 @@ pub fn from_failure(failure: Failure) -> Status {
     }
 }
 
-/// Returns the status of a request that was refused because of its caller, or of a refused change
-/// of users and roles.
+/// Converts an authentication, authorization or user management error to etcd's status.
 pub fn denied(refusal: AuthRefusal) -> Status {
     let code = match refusal {
         AuthRefusal::UserEmpty

@@ -11,8 +11,8 @@ use super::header::Headers;
 
 pub type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Forwards a stream's responses. If its caller requires a leader, the stream ends with an error
-/// once there has been none for too long.
+/// Forwards `responses`. If `requires_leader` is set, ends the stream with an error once this
+/// member has had no leader for three election timeouts.
 pub fn until_leader_lost<T: Send + 'static>(
     requires_leader: bool,
     headers: &Headers,
@@ -34,16 +34,15 @@ pub fn until_leader_lost<T: Send + 'static>(
     }))
 }
 
-/// Forwards the responses of a stream that would never end by itself. When the member stops, the
-/// stream ends with the status `stopped`. Without a status, the client could take the end of the
-/// stream for the response to its last request.
+/// Forwards `responses` until the member shuts down, then ends the stream with the error `stopped`.
+/// A client could mistake a clean end of stream for the response to its last request.
 pub fn until_stopped<T: Send + 'static>(
     stopping: &Receiver<bool>,
     stopped: Status,
     responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> ResponseStream<T> {
     let mut stopping = stopping.clone();
-    // An error means that the sender is gone, so the member stops too.
+    // Ignore the error: a dropped sender also means shutdown.
     let stop = Box::pin(async move { drop(stopping.wait_for(|stop| *stop).await) });
 
     let responses = Box::pin(responses);

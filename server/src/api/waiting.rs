@@ -29,26 +29,28 @@ pub struct QueueGuard {
 }
 
 impl QueueGuard {
-    /// Joins the queue of a name. If `lease` is 0, a lease is created for the call.
+    /// Joins the queue of the lock or election `name`. If `lease` is 0, grants a lease for the
+    /// call.
     pub async fn enqueue(
         store: &LocalStore,
         name: Bytes,
         lease: i64,
         value: Bytes,
     ) -> Result<QueueGuard, Failure> {
-        // Use a separate task, so that a disconnect cannot cancel it halfway and leak the entry.
+        // Spawn a task, so that a disconnect cannot cancel the join halfway and leak the entry.
         let (sender, receiver) = oneshot::channel();
         let store = store.clone();
         tokio::spawn(async move {
-            // If the caller is gone, this drops the entry, which removes it.
+            // If the caller has disconnected, the send fails and the dropped guard removes the
+            // entry.
             let _ = sender.send(join(store, name, lease, value).await);
         });
 
         receiver.await.unwrap_or_else(|_| Err(Failure::Unavailable(Cause::Stopping.into())))
     }
 
-    /// Waits until the entry is first in the queue or is removed. Meanwhile renews a lease that was
-    /// created for this call.
+    /// Waits until the entry is first in the queue or is removed. If the lease was granted for this
+    /// call, keeps the lease alive while waiting.
     pub async fn wait(&self) -> Result<Turn, Failure> {
         if !self.owns_lease {
             return line::wait(&self.store, &self.entry).await;
@@ -57,7 +59,7 @@ impl QueueGuard {
         let keep_alive = async {
             loop {
                 tokio::time::sleep(RENEWAL_INTERVAL).await;
-                // If the renewal fails, `line::wait` notices the end of the lease at the key.
+                // Ignore errors: if the lease expires, the key is deleted and the wait below ends.
                 let _ = self.store.keep_alive(self.lease).await;
             }
         };
@@ -71,7 +73,7 @@ impl QueueGuard {
         Ok(outcome)
     }
 
-    /// Keeps the entry, which now belongs to the caller.
+    /// Disarms the guard, so that the queue entry outlives the call.
     pub fn keep(mut self) {
         self.kept = true;
     }

@@ -90,6 +90,7 @@ impl StreamState {
     /// Returns the next response. An error ends the stream.
     async fn next(&mut self) -> Result<Item<WatchResponse>, Status> {
         loop {
+            // Yield periodically, so that a busy stream cannot starve other tasks.
             self.stream.pace().await;
 
             let next_request = async {
@@ -110,8 +111,8 @@ impl StreamState {
                 },
                 next = self.stream.next() => return self.to_response(next),
                 () = async { tokio::time::sleep(HEARTBEAT_INTERVAL).await }, if self.wants_heartbeats => {
-                    // A progress request is not always answered, so the heartbeat is a message of
-                    // its own. It has no revision, as events may still be pending.
+                    // A progress request may go unanswered, so send a separate heartbeat as well.
+                    // The heartbeat carries no revision, because events may still be pending.
                     self.stream.request_progress();
                     let heartbeat = WatchResponse { watch_id: WatchId::ALL.0, ..WatchResponse::default() };
                     return Ok(Item::Ready(heartbeat));

@@ -78,7 +78,7 @@ struct LeaderState<'a> {
 }
 
 impl Leader {
-    /// Runs the schedule during each leadership of this member, and restarts it after an error.
+    /// Runs the health checks whenever this member is the leader. Restarts them after an error.
     pub async fn run(self) {
         let mut leadership = self.leadership.clone();
         while leadership.wait_for(|state| state.is_leader).await.is_ok() {
@@ -123,7 +123,8 @@ impl Leader {
                 }
                 Some(received) = receiver.recv() => {
                     let (service, update) = received?;
-                    // Any update may concern all instances of a service.
+                    // One update may touch every instance of a service, so move off the runtime
+                    // thread.
                     offload::leave_runtime().await;
                     state.apply_update(&service, update);
                 }
@@ -155,7 +156,7 @@ impl<'a> LeaderState<'a> {
         self.leader.results.schedule()
     }
 
-    /// Watches the instances of all services that have a check.
+    /// Starts, restarts or stops the instance watch of each service whose check policy has changed.
     fn watch_services(&mut self, services: &CheckedServices<LocalStore>) -> Result<(), Failure> {
         let changed: BTreeSet<String> = self.schedule().set_policies(services.policies());
         for service in changed {
@@ -318,8 +319,8 @@ impl<'a> LeaderState<'a> {
         let mut results = results.into_iter();
 
         for check in checks {
-            // A result is missing if the member did not respond, and has no health if it was
-            // skipped.
+            // Results are missing if the member did not respond. `Unspecified` means that the
+            // member skipped the check.
             let result = results.next().filter(|result| result.health() != Health::Unspecified);
             let next = self.schedule().record_result(check, result, &members, now_ms);
             match next {
@@ -337,7 +338,7 @@ impl<'a> LeaderState<'a> {
                         "removing an instance that stays critical"
                     );
                     self.running.push(Box::pin(async move {
-                        // If it fails, the next check removes the instance.
+                        // Ignore errors: the removal is retried after the next failed check.
                         let _ = leader.registry.deregister(request).await;
                         Completion::Removed
                     }));

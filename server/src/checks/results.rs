@@ -1,5 +1,4 @@
-//! The latest results of health checks, on every member. The leader has them, and the others ask
-//! it.
+//! Serves the latest health check results. The leader holds them, and followers query the leader.
 
 use std::sync::Arc;
 
@@ -30,7 +29,7 @@ impl CheckResults {
         CheckResults { schedule: Arc::default(), peers, clock, leadership }
     }
 
-    /// Gives the leader access to its schedule.
+    /// Locks the health check schedule.
     pub(super) fn schedule(&self) -> MutexGuard<'_, Schedule> {
         self.schedule.lock()
     }
@@ -56,7 +55,8 @@ impl CheckResults {
         }
     }
 
-    /// Returns the results that this member has as the leader.
+    /// Reads the latest check results from the local schedule. Fails unless this member is the
+    /// leader.
     pub(super) async fn latest_local(
         &self,
         request: InspectChecksRequest,
@@ -68,7 +68,8 @@ impl CheckResults {
         let now_ms = self.clock.now_ms();
         let unix_ms = self.clock.unix_ms();
 
-        // The leader may hold the lock for a pass over all instances.
+        // Use a blocking thread: the scheduler may hold the lock while it iterates over all
+        // instances.
         let schedule = self.schedule.clone();
         let latest =
             bulk::run(move || schedule.lock().latest(&request.service, &request.ids, now_ms, unix_ms));

@@ -75,7 +75,9 @@ struct MemberStats {
 }
 
 impl MemberStats {
-    /// Marks the member as suspect while too many instances fail, keeping the earliest start time.
+    /// Updates whether this member is suspected of being partitioned, which is the case when too
+    /// many of the instances that it checks fail at once. An ongoing suspicion keeps its start
+    /// time.
     fn update_suspicion(&mut self, now_ms: u64) {
         let exceeds_threshold =
             self.failing >= FAILING_MIN && self.failing * 100 > self.instances * FAILING_PERCENT;
@@ -114,8 +116,8 @@ pub enum Next {
 }
 
 impl Schedule {
-    /// Replaces the policies of all services that have a check. Returns the services whose check
-    /// has changed. Their instances are forgotten and must be listed anew.
+    /// Replaces the check policies, and returns the services whose health check has changed. The
+    /// instances of those services are dropped from the schedule; the caller must add them again.
     pub fn set_policies(&mut self, policies: &BTreeMap<String, ServicePolicy>) -> BTreeSet<String> {
         let previous = std::mem::replace(&mut self.policies, policies.clone());
         let check = |policies: &BTreeMap<String, ServicePolicy>, service: &str| {
@@ -131,13 +133,15 @@ impl Schedule {
         changed
     }
 
-    /// Adds or updates an instance. Removes it if it is not remote or its service has no check.
+    /// Adds an instance to the schedule, or updates its entry. Removes the instance instead if it
+    /// sends its own heartbeats or its service has no health check.
     pub fn update(&mut self, instance: &Instance, now_ms: u64) {
         let Some(registration) = &instance.registration else { return };
         let key = (registration.service.clone(), registration.id.clone());
         let check = self.policies.get(&registration.service).and_then(|policy| policy.check.as_ref());
         let Some(check) = check.filter(|_| registration.remote) else { return self.remove(&key) };
 
+        // Probe the endpoint that the check names, or the first endpoint by default.
         let is_selected = |name: &str| check.endpoint.is_empty() || check.endpoint == name;
         let endpoint = registration.endpoints.iter().find(|endpoint| is_selected(&endpoint.name));
         let (host, port) =
@@ -179,7 +183,7 @@ impl Schedule {
         self.remove(&(service, id));
     }
 
-    /// Forgets a service's instances before they are listed anew.
+    /// Removes all instances of a service from the schedule.
     pub fn clear(&mut self, service: &str) {
         let keys: Vec<InstanceKey> = self.instances_of(service).map(|(key, _)| key.clone()).collect();
         for key in &keys {
@@ -194,6 +198,14 @@ impl Schedule {
         if let Some((member, failing)) = instance.first_result {
             self.remove_from_stats(member, failing);
         }
+    }
+
+    /// Counts one instance toward the statistics of the member that checked it first.
+    fn add_to_stats(&mut self, member: u64, failing: bool, now_ms: u64) {
+        let stats = self.member_stats.entry(member).or_default();
+        stats.instances += 1;
+        stats.failing += usize::from(failing);
+        stats.update_suspicion(now_ms);
     }
 
     fn remove_from_stats(&mut self, member: u64, failing: bool) {
@@ -237,7 +249,8 @@ impl Schedule {
         due
     }
 
-    /// Records a member's result, which is `None` if it did not respond.
+    /// Records the result of running `check` on a member, and returns what to do next. `response`
+    /// is `None` if the member did not respond or skipped the check.
     pub fn record_result(
         &mut self,
         mut check: Check,
@@ -258,14 +271,12 @@ impl Schedule {
                 if let Some((member, failing)) = previous {
                     self.remove_from_stats(member, failing);
                 }
-                let stats = self.member_stats.entry(member).or_default();
-                stats.instances += 1;
-                stats.failing += usize::from(failing);
-                stats.update_suspicion(now_ms);
+                self.add_to_stats(member, failing, now_ms);
             }
 
             check.result_count += 1;
-            // Keep the best result, but ignore a new failure that a suspect member reports.
+            // Keep the healthiest result. Ignore a new failure if the member may itself be
+            // partitioned.
             let is_suspect = self.member_stats.get(&member).is_some_and(|stats| stats.is_suspect(now_ms));
             let is_better = check.best.as_ref().is_none_or(|(_, best)| rank(&result) > rank(best));
             if is_better && !(failing && is_suspect) {
@@ -325,8 +336,8 @@ impl Schedule {
         Next::Report(Heartbeat { service, id, incarnation: check.incarnation, health, note })
     }
 
-    /// Returns the latest results of these instances, or, if there are no ids, of the service's
-    /// first ones. `unix_ms` is the wall clock time at `now_ms`.
+    /// Returns the latest check results of the instances in `ids`. If `ids` is empty, covers the
+    /// first [`LATEST_MAX`] instances of the service. `unix_ms` is the wall clock time at `now_ms`.
     pub fn latest(&self, service: &str, ids: &[String], now_ms: u64, unix_ms: u64) -> Vec<LatestCheck> {
         let to_proto = |((_, id), instance): (&InstanceKey, &RemoteInstance)| {
             let Latest { member, result, at_ms } = instance.latest.as_ref()?;
@@ -357,8 +368,8 @@ impl Schedule {
         self.instances.range(first..).take_while(move |((other, _), _)| other == service)
     }
 
-    /// Returns up to `limit` heartbeats that are due. They keep the instances registered between
-    /// checks, and while there are no results.
+    /// Takes up to `limit` heartbeats that are due. These heartbeats carry no health status; they
+    /// only keep an instance's registration from expiring between check results.
     pub fn take_heartbeats(&mut self, limit: usize, now_ms: u64) -> Vec<Heartbeat> {
         let mut due = Vec::new();
         while due.len() < limit
@@ -391,8 +402,8 @@ impl Schedule {
 }
 
 impl Check {
-    /// Selects an untried member, or returns `None` if all were tried. Rendezvous hashing gives
-    /// each instance its own order of members, which changes little when the membership does.
+    /// Picks the next member to run this check and marks it as tried. Returns `None` if all were
+    /// tried. Uses rendezvous hashing, so that a membership change reassigns few instances.
     fn next_member(&mut self, members: &[u64]) -> Option<u64> {
         let untried = members.iter().filter(|member| !self.tried.contains(member));
         let next = untried.max_by_key(|member| hash(&(*member, &self.key))).copied()?;
@@ -401,8 +412,8 @@ impl Check {
     }
 }
 
-/// Returns the next check time of an instance. Its offset within the interval depends on
-/// its key, so that not all instances are checked together.
+/// Returns the time of an instance's first check after `after_ms`. A hash of `key` determines the
+/// offset within the interval, so that checks are spread evenly over time.
 fn next_check_ms(key: &InstanceKey, check: &HealthCheck, after_ms: u64) -> u64 {
     let interval_ms = interval_ms(check);
     let offset_ms = hash(key) % interval_ms;

@@ -56,8 +56,9 @@ impl Checker {
         join_all(targets.iter().map(|target| self.check(target))).await
     }
 
-    /// Checks a target. Waits for a permit at most for the check's timeout, so that checks do not
-    /// pile up. Without a permit, the result has no health.
+    /// Runs one health check under the concurrency limit. If no permit becomes free within the
+    /// check's timeout, skips the check and returns `Health::Unspecified`, so that checks cannot
+    /// pile up.
     async fn check(&self, target: &CheckTarget) -> CheckResult {
         let limit_ms = target.check.as_ref().map_or(0, timeout_ms);
         let timeout = Duration::from_millis(limit_ms);
@@ -120,6 +121,7 @@ impl Service {
 #[tonic::async_trait]
 impl HealthChecks for Service {
     async fn run(&self, request: Request<CheckRequest>) -> Result<Response<CheckResponse>, Status> {
+        // Accept calls only from members of this cluster.
         self.peers.caller(request.metadata())?;
         let targets = request.into_inner().targets;
         if targets.len() > TARGETS_MAX {
@@ -128,6 +130,7 @@ impl HealthChecks for Service {
             )));
         }
 
+        // A large batch would stall the runtime thread, so run it on a blocking thread.
         let checker = self.checker.clone();
         let results = offload::run(Lane::Urgent, async move {
             offload::leave_runtime().await;
@@ -140,6 +143,7 @@ impl HealthChecks for Service {
         &self,
         request: Request<InspectChecksRequest>,
     ) -> Result<Response<InspectChecksResponse>, Status> {
+        // Accept calls only from members of this cluster.
         self.peers.caller(request.metadata())?;
         let checks = self.results.latest_local(request.into_inner()).await;
         let checks = checks.map_err(|failure| Status::unavailable(failure.to_string()))?;

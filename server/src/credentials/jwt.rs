@@ -61,11 +61,11 @@ const SHARED_ALGORITHMS: [(&str, hmac::Algorithm); 3] =
     [("HS256", hmac::HMAC_SHA256), ("HS384", hmac::HMAC_SHA384), ("HS512", hmac::HMAC_SHA512)];
 
 impl Jwt {
-    /// Reads the keys.
+    /// Loads the signing and verification keys for the configured algorithm.
     ///
     /// # Errors
-    /// The algorithm is not available, or a key cannot be read or does not suit it. The text says
-    /// what to do.
+    /// Fails if the algorithm is unsupported, or if a key is missing, unreadable or of the wrong
+    /// type.
     pub fn new(settings: &JwtSettings) -> Result<Jwt, String> {
         let JwtSettings { method, private_key, public_key, lifetime } = settings;
         let lifetime_s = lifetime.as_secs();
@@ -74,7 +74,7 @@ impl Jwt {
             let path = private_key
                 .as_deref()
                 .ok_or("sign-method HS256, HS384 or HS512 requires priv-key=FILE with the secret")?;
-            // Every byte of the file counts, a line feed too, as in etcd.
+            // As in etcd, the whole file is the secret, including any trailing newline.
             let key = hmac::Key::new(*hash, &read_file(path)?);
             return Ok(Jwt { algorithm, lifetime_s, keys: Keys::Shared(key) });
         }
@@ -133,7 +133,7 @@ impl Jwt {
         }
 
         let claims = decode(claims)?;
-        // Go reads numbers as floating point, and some signers write them so.
+        // Accept floating-point numbers, as etcd does, because some issuers write them.
         let number = |name: &str| claims.get(name)?.as_f64().map(|number| number as u64);
         let expires_s = number("exp")?;
         let author =
@@ -170,8 +170,8 @@ impl Jwt {
     }
 }
 
-/// Converts an ECDSA signature from ASN.1, a sequence of two integers, to the two numbers with
-/// `length` bytes each.
+/// Converts a DER-encoded ECDSA signature to the fixed-width form `r || s` that JWTs use. `length`
+/// is the size of each integer in bytes.
 fn der_to_fixed(signature: &[u8], length: usize) -> Option<Vec<u8>> {
     // Skip the sequence's tag and length. The length is one byte, as it is at most 2 * (48 + 3).
     let mut rest = signature.get(2..)?;

@@ -70,9 +70,10 @@ impl Passwords {
         hashed.map(|parts| parts.to_string().into()).map_err(|_| PasswordError::Busy)
     }
 
-    /// Returns whether the password of `user` has this hash. Without a hash, because the user does
-    /// not exist, the comparison takes as long and fails. After several wrong passwords for a user,
-    /// each further one takes longer.
+    /// Checks `password` against the bcrypt `hash` of `user`. Successful matches are cached, and
+    /// repeated failures for the same user are delayed with exponential backoff.
+    ///
+    /// `hash` is `None` for an unknown user. The check then fails, but takes the usual time.
     pub async fn verify(
         &self,
         user: &str,
@@ -93,7 +94,8 @@ impl Passwords {
         let cost = self.cost;
         let matches = self.matches.clone();
         let compare = move || match hash.as_deref().map(std::str::from_utf8) {
-            // Many clients may log in as the same user at once. One comparison is enough for all.
+            // Check the cache again: a concurrent login may have filled it while this job was
+            // queued.
             Some(Ok(_)) if matches.contains_key(&digest) => true,
             Some(Ok(hash)) => {
                 let is_correct = bcrypt::verify(password, hash).unwrap_or(false);

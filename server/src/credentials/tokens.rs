@@ -86,7 +86,7 @@ impl Tokens {
         }
     }
 
-    /// Returns the coarse time for short-lived token caches.
+    /// Returns a cheap, low-resolution timestamp for expiring cached tokens.
     pub fn coarse_ms(&self) -> u64 {
         self.clock.coarse_ms()
     }
@@ -147,7 +147,7 @@ impl Tokens {
         let auth_revision = read_u64(9)?;
         let index = read_u64(17)?;
 
-        // Clocks of members differ a little, so a token may come from the future.
+        // Saturate, because clock skew between members can put the issue time in the future.
         if self.clock.unix_ms().saturating_sub(issued_ms) >= lifetime_ms {
             return None;
         }

@@ -10,8 +10,8 @@ use super::message::{
 use super::names;
 use crate::ids::Rng;
 
-/// Shuffles the targets so that each comes first in proportion to its weight. This balances clients
-/// that use only the first record.
+/// Shuffles the targets so that the probability of coming first is proportional to the weight. This
+/// balances the load from clients that use only the first record.
 pub fn shuffle(targets: &mut [Target], rng: &mut Rng) {
     // Sort by exponential variates whose rate is the weight (Efraimidis-Spirakis). The uniform
     // variate is in (0, 1], so that its logarithm is finite.
@@ -114,10 +114,11 @@ fn write_services(response: &mut Response, targets: &[Target], domain: &[String]
         }
     }
 
+    // Add glue records. Each owner name is a pointer to the target name in the SRV record.
     for (offset, host) in name_offsets {
         if let Host::Address(address) = host {
             let (kind, data) = address_record(*address);
-            // Clients query for addresses that do not fit.
+            // Glue is optional: if it does not fit, the client sends a separate query.
             let _ = response.push(Section::Additional, Owner::At(offset), kind, ttl_s, &data);
         }
     }

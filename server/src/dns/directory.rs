@@ -81,7 +81,7 @@ impl Directory {
         Ok(Some(targets.collect()))
     }
 
-    /// Returns the instances that receive traffic.
+    /// Returns a service's routable instances, cached for [`CACHE_TTL_MS`].
     async fn instances(&self, service: &str) -> Result<Arc<[Instance]>, Error> {
         let entry = self.entry(service);
         let cached = entry.get_or_try_init(|| async {
@@ -91,7 +91,7 @@ impl Directory {
         Ok(cached.await?.instances.clone())
     }
 
-    /// Returns the cache entry of a service, which is empty or fresh.
+    /// Returns the cache entry of a service. Replaces a missing or expired entry with an empty one.
     fn entry(&self, service: &str) -> Arc<OnceCell<CachedInstances>> {
         let mut cache = self.cache.lock();
         // Clients choose the names, so bound the cache by clearing it when it is full.
@@ -139,15 +139,16 @@ impl Directory {
     }
 }
 
-/// Returns whether an instance has this label, version or zone. Query names are in lower case.
+/// Returns whether `tag` matches one of an instance's label keys, its version or its zone, ignoring
+/// case.
 fn has_tag(instance: &Instance, tag: &str) -> bool {
     let Some(registration) = &instance.registration else { return false };
     let mut tags = registration.labels.keys().chain([&registration.version, &registration.zone]);
     tags.any(|candidate| candidate.eq_ignore_ascii_case(tag))
 }
 
-/// Returns the instance's endpoint whose name or protocol is `selector`. Returns the first endpoint
-/// if `selector` is a tag or only a transport.
+/// Builds the DNS target for the endpoint whose name or protocol is `selector`. Falls back to the
+/// first endpoint if `selector` is absent, is `tcp` or `udp`, or is one of the instance's tags.
 fn instance_target(instance: &Instance, selector: Option<&str>) -> Option<Target> {
     let registration = instance.registration.as_ref()?;
     let first = registration.endpoints.first();
@@ -162,6 +163,7 @@ fn instance_target(instance: &Instance, selector: Option<&str>) -> Option<Target
         }
     };
 
+    // The TXT record lists the non-empty attributes, then the labels.
     let attributes =
         [("id", &registration.id), ("version", &registration.version), ("zone", &registration.zone)];
     let labels = registration.labels.iter().map(|(name, value)| (name.as_str(), value));

@@ -66,7 +66,7 @@ pub struct Query {
 }
 
 impl Query {
-    /// Returns a pointer to the query's name without its first `labels` labels.
+    /// Returns a compression pointer to the query name with its first `labels` labels removed.
     pub fn parent(&self, labels: usize) -> Owner {
         let mut offset = 0;
         for _ in 0..labels {
@@ -268,7 +268,7 @@ impl Response {
         Some(start)
     }
 
-    /// Completes a response that has no records with an error code.
+    /// Finishes an empty response with the given error code.
     pub fn fail(self, code: Code) -> Vec<u8> {
         let is_truncated = false;
         self.finish(code, is_truncated)
@@ -329,7 +329,7 @@ pub fn encode_txt<'a>(texts: impl IntoIterator<Item = &'a str>) -> Vec<u8> {
         }
     }
 
-    // A record has at least one text.
+    // A TXT record must contain at least one string, so fall back to an empty one.
     if bytes.is_empty() { vec![0] } else { bytes }
 }
 

@@ -35,7 +35,7 @@ pub struct Selection {
     pub endpoint: Option<String>,
 }
 
-/// Parses a name. Returns `None` if it is not in the domain. Both are in lower case.
+/// Parses a query name. Returns `None` if it is outside `domain`. Both arguments must be lowercase.
 pub fn parse(labels: &[String], domain: &[String]) -> Option<Subject> {
     let labels: Vec<&str> = labels.strip_suffix(domain)?.iter().map(String::as_str).collect();
     Some(match &labels[..] {
@@ -54,8 +54,8 @@ pub fn parse(labels: &[String], domain: &[String]) -> Option<Subject> {
     })
 }
 
-/// Returns the services that a name may mean: one with `.` or `/` in its name, or a tag before the
-/// name.
+/// Lists the possible interpretations of a service name, in lookup order. For example, `a.b` may
+/// mean the service `a.b`, the service `b/a`, or the instances of `b` that have the tag `a`.
 fn selections(labels: &[&str]) -> Vec<Selection> {
     let mut candidates = Vec::new();
     for (tag, name) in [(None, labels), (Some(labels[0]), &labels[1..])] {

@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use super::frames::{Unframer, frame};
 use super::json::Decoded;
 use super::routes::Route;
-use super::split::Splitter;
+use super::split::{Malformed, Splitter};
 use super::text::Text;
 use super::{GrpcRoutes, errors, json, typed_response, unknown};
 use crate::transport::{Paced, RequestOrigin};
@@ -59,7 +59,7 @@ pub async fn call<S: GrpcRoutes>(
     response
 }
 
-/// Sends the call to the services, and converts their response to HTTP.
+/// Calls the route's gRPC method, and converts the response to JSON.
 async fn forward<S: GrpcRoutes>(route: &Route, service: S, head: &Parts, messages: Body) -> Response<Body> {
     let response = send(service, grpc_request(&route.method, head, messages)).await;
     if let Some(status) = Status::from_header_map(response.headers())
@@ -80,8 +80,8 @@ pub async fn send<S: GrpcRoutes>(mut service: S, request: Request<Body>) -> Resp
     response
 }
 
-/// Builds the gRPC request for an HTTP request. The caller stays the same: its headers and its
-/// connection, with the certificate, belong to the new request too.
+/// Builds the gRPC request for an HTTP request. Forwards the credentials, the metadata headers and
+/// the connection's client certificate, so that the call is authenticated as the same user.
 pub fn grpc_request(method: &str, head: &Parts, messages: Body) -> Request<Body> {
     let mut request = Request::new(messages);
     *request.method_mut() = Method::POST;
@@ -125,7 +125,8 @@ async fn read_unary(route: &Route, body: Body, bytes_max: usize) -> Result<Decod
     bulk::run(read).await.map_err(|error| Status::unavailable(error.to_string()))?
 }
 
-/// Parses one request of a stream. It may renew many sessions, so it does not queue with bulk work.
+/// Parses one JSON message of a client stream. A large message is parsed on a blocking thread, but
+/// bypasses the bulk work queue, because it may carry time-critical session renewals.
 async fn read_streamed(object: Bytes, descriptor: MessageDescriptor) -> Result<Decoded, String> {
     if object.len() <= INLINE_BYTES_MAX {
         return json::read(&object, &descriptor);
@@ -135,9 +136,8 @@ async fn read_streamed(object: Bytes, descriptor: MessageDescriptor) -> Result<D
 
 type Frame = http_body::Frame<Bytes>;
 
-/// Converts the body of a streaming request. Returns a gRPC frame for each JSON object as soon as
-/// it has arrived. The stream ends with an error at invalid JSON, and with `strict` at an unknown
-/// field too.
+/// Converts the JSON objects of a streaming request to gRPC frames as they arrive. Invalid JSON
+/// ends the stream with an error. If `strict` is set, so does an unknown field.
 fn request_frames(
     route: &Route,
     body: Body,
@@ -145,50 +145,44 @@ fn request_frames(
     strict: bool,
 ) -> impl Stream<Item = Result<Frame, Status>> + Send + use<> {
     let descriptor = route.input.clone();
-    let initial = Some((BodyStream::new(body), Splitter::new(bytes_max)));
-    stream::unfold(initial, move |state| {
+    let initial = (BodyStream::new(body), Splitter::new(bytes_max));
+
+    stream::try_unfold(initial, move |(mut body, mut splitter)| {
         let descriptor = descriptor.clone();
         async move {
-            let (mut body, mut splitter) = state?;
-            loop {
-                match splitter.next() {
-                    Ok(Some(object)) => {
-                        return Some(match read_streamed(object, descriptor).await {
-                            Ok(message) if strict && !message.unknown.is_empty() => {
-                                (Err(unknown::to_status(&message.unknown)), None)
-                            }
-                            Ok(message) => (Ok(Frame::data(frame(&message.bytes))), Some((body, splitter))),
-                            Err(text) => (Err(Status::invalid_argument(text)), None),
-                        });
-                    }
-                    Ok(None) => {}
-                    Err(malformed) => {
-                        return Some((Err(Status::invalid_argument(malformed.to_string())), None));
-                    }
-                }
-
-                // The next object is incomplete, so read more of the body.
-                match body.next().await {
-                    Some(Ok(chunk)) => {
-                        if let Some(chunk) = chunk.data_ref() {
-                            splitter.push(chunk);
-                        }
-                    }
-                    Some(Err(status)) => return Some((Err(status), None)),
-                    None => {
-                        let error = splitter.end().err()?;
-                        return Some((Err(Status::invalid_argument(error.to_string())), None));
-                    }
-                }
+            let Some(object) = next_object(&mut body, &mut splitter).await? else { return Ok(None) };
+            let message = read_streamed(object, descriptor).await.map_err(Status::invalid_argument)?;
+            if strict && !message.unknown.is_empty() {
+                return Err(unknown::to_status(&message.unknown));
             }
+            Ok(Some((Frame::data(frame(&message.bytes)), (body, splitter))))
         }
     })
 }
 
-/// Returns the message of the response to a unary request.
+/// Reads from `body` until a JSON object is complete. Returns `None` at the end of the body.
+async fn next_object(body: &mut BodyStream<Body>, splitter: &mut Splitter) -> Result<Option<Bytes>, Status> {
+    let to_status = |error: Malformed| Status::invalid_argument(error.to_string());
+    loop {
+        if let Some(object) = splitter.next().map_err(to_status)? {
+            return Ok(Some(object));
+        }
+
+        let Some(chunk) = body.next().await.transpose()? else {
+            // The body must not end in the middle of an object.
+            splitter.end().map_err(to_status)?;
+            return Ok(None);
+        };
+        if let Some(data) = chunk.data_ref() {
+            splitter.push(data);
+        }
+    }
+}
+
+/// Reads the encoded message from a unary gRPC response.
 ///
 /// # Errors
-/// The call failed.
+/// Returns the gRPC status if the call failed.
 pub async fn read_message(response: Response<Body>) -> Result<Bytes, Status> {
     let error_status =
         |headers: &HeaderMap| Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
@@ -207,8 +201,8 @@ pub async fn read_message(response: Response<Body>) -> Result<Bytes, Status> {
     Ok(messages.next().unwrap_or_default())
 }
 
-/// Converts the body of a response. The HTTP status is sent when the first text is available or the
-/// call has ended.
+/// Converts a gRPC response body to an HTTP response in JSON. Waits for the first chunk, so that an
+/// early failure can still set the HTTP status.
 async fn convert(route: &Route, body: Body) -> Response<Body> {
     let mut text = Text::new(route, body);
     let body = match text.next().await {

@@ -71,8 +71,7 @@ static FILES_ETAG: LazyLock<HeaderValue> = LazyLock::new(|| {
         .expect("a quoted hex number is a valid header value")
 });
 
-/// Returns whether a browser has opened the port's address without a path. Other clients get the
-/// same response as from etcd.
+/// Returns whether the request is a browser's `GET /`, judging by its `Accept` header.
 pub fn is_browser_at_root(request: &Request<Body>) -> bool {
     let accepts = request.headers().get(ACCEPT).map(HeaderValue::as_bytes).unwrap_or_default();
     let is_browser = accepts.starts_with(b"text/html");
@@ -145,8 +144,8 @@ fn serve_file(shared: &Shared, path: &str, request_headers: &HeaderMap) -> Respo
     response
 }
 
-/// Returns the policy by which a browser runs nothing but the console's own files, and sends
-/// requests only to the members.
+/// Builds a Content-Security-Policy that allows only the console's own files, and connections only
+/// to cluster members.
 fn content_security_policy(members: &[String]) -> HeaderValue {
     let text = format!(
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self' {}; base-uri 'none'; \
@@ -156,7 +155,7 @@ fn content_security_policy(members: &[String]) -> HeaderValue {
     HeaderValue::try_from(text).expect("origins are ASCII")
 }
 
-/// Returns the origins of all members' addresses for clients.
+/// Returns the origins of all members' client URLs.
 fn member_origins(shared: &Shared) -> Vec<String> {
     shared.pages.client_urls().iter().filter_map(|url| origin(url)).collect()
 }
@@ -167,8 +166,8 @@ fn origin(url: &str) -> Option<String> {
     Some(url.origin().ascii_serialization())
 }
 
-/// Returns whether `page_origin` is the console of a member of this cluster, which may fail over to
-/// this member. `host` is the host that the request is addressed to.
+/// Returns whether `page_origin` belongs to a cluster member. A console served by another member
+/// makes cross-origin requests when it fails over to this one. `host` is the request's target host.
 pub fn is_member_origin(shared: &Shared, page_origin: &str, host: &str) -> bool {
     if !shared.has_console() || !shared.http.is_known(host) {
         return false;
@@ -182,7 +181,8 @@ pub fn is_member_origin(shared: &Shared, page_origin: &str, host: &str) -> bool 
     (!is_local(page_host) || is_local(host)) && member_origins(shared).contains(&page_origin)
 }
 
-/// Returns the body of `/ui/settings`. By default, changes require authentication to be enabled.
+/// Builds the body of `/ui/settings`. Without `--console`, the console is read-only unless
+/// authentication is enabled.
 fn settings(shared: &Shared) -> Value {
     let (allows_changes, hint) = match shared.http.console {
         Some(Console::Full) => (true, ""),
@@ -196,8 +196,9 @@ fn settings(shared: &Shared) -> Value {
     json!({ "actions": allows_changes, "hint": hint, "members": member_origins(shared) })
 }
 
-/// Returns the values of `{"records": [{"key": ..., "value": ...}]}` as JSON, each with its type.
-/// Values of clients' own keys are omitted. The caller supplies the data, so needs no permission.
+/// Decodes the protobuf values in `{"records": [{"key": ..., "value": ...}]}` to JSON, each with
+/// its type name. A record whose key has no known value type yields `{}`. No permission check is
+/// needed, because the caller supplies all the data.
 fn decode_records(body: &[u8], routes: &Routes) -> Result<Value, String> {
     let body: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     let records = body["records"].as_array().ok_or("the records field is missing")?;

@@ -19,11 +19,10 @@ pub struct Decoded {
     pub unknown: Vec<UnknownField>,
 }
 
-/// Decodes a request.
+/// Converts a JSON request to protobuf, and collects its unknown fields.
 ///
 /// # Errors
-/// Fails if the text is not JSON or does not match the message type. The error is one line that
-/// names the position.
+/// Fails if the input is not valid JSON or does not match the message type.
 pub fn read(json: &[u8], descriptor: &MessageDescriptor) -> Result<Decoded, String> {
     // An empty body stands for the default message.
     if json.iter().all(u8::is_ascii_whitespace) {
@@ -46,10 +45,10 @@ pub fn read(json: &[u8], descriptor: &MessageDescriptor) -> Result<Decoded, Stri
     Ok(Decoded { bytes: message.encode_to_vec(), unknown })
 }
 
-/// Removes what prost-reflect rejects but etcd accepts, in this message and nested ones: unknown
-/// fields, and line ends in base64, which `base64` and PEM tools insert after 76 or 64 characters.
+/// Recursively strips input that etcd accepts but prost-reflect rejects: unknown fields, and line
+/// breaks in base64. Appends the stripped fields to `unknown`.
 fn normalize(value: &mut Value, descriptor: &MessageDescriptor, unknown: &mut Vec<UnknownField>) {
-    // These types have JSON formats of their own.
+    // Protobuf's well-known types have special JSON mappings.
     if descriptor.package_name() == "google.protobuf" {
         return;
     }

@@ -135,7 +135,8 @@ async fn read_value(head: &Parts, mut body: Body, bytes_max: usize) -> Result<By
 }
 
 impl KeyRequest {
-    /// Parses the key, query parameters and conditional headers. Errors are response bodies.
+    /// Parses the key, query parameters and conditional headers. The error is a message for the
+    /// client.
     fn parse(head: &Parts) -> Result<KeyRequest, String> {
         let key = head.uri.path().strip_prefix(PATH).unwrap_or_default();
         let mut request = KeyRequest { key: percent_decode_str(key).collect(), ..KeyRequest::default() };
@@ -235,7 +236,8 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
             && !is_modified(request, &range)
         {
             let next_revision = range.header.as_ref().map_or(0, |header| header.revision) + 1;
-            // The caller has this value, so it is not kept during the wait.
+            // Keep only the revision during the wait, to save memory. The client already has the
+            // value.
             range.kvs = range
                 .kvs
                 .iter()
@@ -277,7 +279,7 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
         let create = WatchCreateRequest { key, start_revision, ..WatchCreateRequest::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let first = http_body::Frame::data(frame(&create.encode_to_vec()));
-        // The request stays open, because its end would end the watch.
+        // Keep the request stream open for as long as the watch is needed.
         let requests = stream::iter([Ok::<_, Status>(first)]).chain(stream::pending());
         let message = Body::new(StreamBody::new(Box::pin(requests)));
 
@@ -321,7 +323,7 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
         let put = PutRequest { key: request.key.clone().into(), value, lease, ..PutRequest::default() };
         let written = self.conditional_txn(request, Operation::RequestPut(put)).await;
         if lease != 0 && was_rejected(&written) {
-            // If this fails too, the lease expires.
+            // Revoke the unused lease. Errors can be ignored, because the lease expires anyway.
             let revoke = LeaseRevokeRequest { id: lease };
             let _ = self.unary::<LeaseRevokeResponse>(REVOKE, &revoke).await;
         }
@@ -361,8 +363,8 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
     }
 }
 
-/// Returns whether the key differs from the caller's version. An absent key counts as modified
-/// only if the caller had a value.
+/// Returns whether the key has changed from the client's copy, as identified by `If-None-Match`.
+/// A missing key counts as changed only if the client sent that header.
 fn is_modified(request: &KeyRequest, range: &RangeResponse) -> bool {
     match (request.if_none_match, range.kvs.first()) {
         (None, record) => record.is_some(),
@@ -395,8 +397,8 @@ fn with_etag(mut response: Response<Body>, revision: i64) -> Response<Body> {
 
 const PRECONDITION_FAILED: &str = "the key does not satisfy If-Match or If-None-Match; nothing was changed\n";
 
-/// Returns whether a write certainly had no effect. After an unknown outcome, revoking its lease
-/// could delete the key, leaving neither the old value nor the new one.
+/// Returns whether a write certainly had no effect, so that its lease can safely be revoked.
+/// Timeouts and similar errors return false, because the write may still have been applied.
 fn was_rejected(result: &Result<TxnResponse, Status>) -> bool {
     match result {
         Ok(response) => !response.succeeded,

@@ -54,7 +54,7 @@ impl Service<Request<Body>> for MonitoringService {
             // `Send`.
             let (head, _) = request.into_parts();
 
-            // The contents of the registry are not served at this address.
+            // This listener has no authentication, so it must not expose the service registry.
             if head.uri.path() == prometheus::PATH {
                 return Ok(text_response(StatusCode::NOT_FOUND, "404 page not found\n"));
             }

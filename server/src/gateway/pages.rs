@@ -69,7 +69,7 @@ const READINESS_CHECKS: &[Check] = &[
 const NOT_SERVING: &str = "this member does not serve clients yet";
 
 impl Pages {
-    /// Creates the pages and registers their counters. `scrape` generates the metrics page.
+    /// Creates the monitoring endpoints and registers their counters. `scrape` renders `/metrics`.
     pub fn new(node: &Node, scrape: Scrape, registry: &Registry) -> Pages {
         Pages {
             scrape,
@@ -85,12 +85,13 @@ impl Pages {
         }
     }
 
-    /// Sets whether clients are served. `/health` and `/readyz` fail while they are not.
+    /// Sets whether this member serves clients. While false, `/health` and `/readyz` report
+    /// failure.
     pub fn set_serving(&self, serving: bool) {
         self.serving.store(serving, Ordering::Relaxed);
     }
 
-    /// Returns the members' URLs for clients.
+    /// Returns the client URLs of all members.
     pub fn client_urls(&self) -> Vec<String> {
         let machine = self.view.machine();
         machine.members().iter().flat_map(|member| member.client_urls.iter().cloned()).collect()
@@ -100,7 +101,7 @@ impl Pages {
         self.view.auth_enabled()
     }
 
-    /// Serves the page at `uri`.
+    /// Routes a request to the version, health, metrics or service discovery endpoint.
     pub async fn handle(&self, method: &Method, uri: &Uri) -> Response<Body> {
         let path = uri.path();
         let query = uri.query().unwrap_or_default();
@@ -160,7 +161,8 @@ impl Pages {
         text_response(status, body.to_string())
     }
 
-    /// Returns the first error of the `/health` checks. The serializable form tests only liveness.
+    /// Runs the `/health` checks and returns the first error. With `serializable`, checks only
+    /// liveness.
     async fn first_failure(&self, serializable: bool) -> Option<String> {
         let checks = if serializable { LIVENESS_CHECKS } else { &[Check::Serving, Check::LinearizableRead] };
         for check in checks {
@@ -171,7 +173,7 @@ impl Pages {
         None
     }
 
-    /// Returns the problem that the health monitor reports, or else the loss of the leader.
+    /// Returns the health monitor's current problem, or else `NoLeader` if the leader is lost.
     fn problem(&self) -> Option<Problem> {
         let lost = self.leadership.borrow().lost;
         self.health.borrow().problem.or(lost.then_some(Problem::NoLeader))
@@ -210,7 +212,7 @@ impl Pages {
         }
     }
 
-    /// Runs the checks of a page. `subpath` is empty, or `/` and the name of a single check.
+    /// Serves `/livez` or `/readyz`. `subpath` is empty to run all checks, or `/NAME` to run one.
     async fn run_checks(&self, page: &str, checks: &[Check], subpath: &str, query: &str) -> Response<Body> {
         let requested = subpath.trim_start_matches('/');
         let excluded: Vec<&str> = query_values(query, "exclude").collect();
@@ -277,8 +279,7 @@ fn probe_request() -> RangeRequest {
     RangeRequest { key: "health".into(), limit: 1, ..RangeRequest::default() }
 }
 
-/// Returns the version page. Each version consists of plain numbers and dots, because some clients
-/// parse it.
+/// Builds the `/version` response. The versions have no suffix, because some clients parse them.
 fn version() -> Response<Body> {
     let (major_minor, _) =
         ETCD_COMPATIBILITY_VERSION.rsplit_once('.').unwrap_or((ETCD_COMPATIBILITY_VERSION, ""));

@@ -118,9 +118,10 @@ impl Discovery {
     }
 }
 
-/// Checks that the caller may look up the service, by a call with its credentials.
+/// Checks that the caller may read the requested service, by making a minimal `Lookup` call with
+/// the caller's credentials.
 pub async fn authorize<S: GrpcRoutes>(service: S, head: &Parts) -> Result<(), Status> {
-    // An invalid query is explained by the page itself, and reveals nothing.
+    // Let an invalid query through: the handler rejects it without revealing any data.
     let Ok(query) = Query::parse(head.uri.query().unwrap_or_default()) else { return Ok(()) };
 
     let services = Some(ServiceRange { which: Some(service_range::Which::Service(query.service)) });
@@ -143,8 +144,7 @@ pub fn is_auth_failure(status: &Status) -> bool {
     }
 }
 
-/// Returns the response for a caller who may not look up the service. Prometheus then keeps its
-/// targets.
+/// Builds a 401 response with a Basic challenge. Prometheus keeps its current targets on an error.
 pub fn unauthorized(status: &Status) -> Response<Body> {
     let text = format!("{}; authenticate with basic_auth or a token\n", status.message());
     let mut response = text_response(StatusCode::UNAUTHORIZED, text);
@@ -182,8 +182,8 @@ impl Query {
     }
 }
 
-/// Returns the target of an instance with its labels, or `None` if the instance does not have the
-/// endpoint.
+/// Converts an instance to a Prometheus target group. Returns `None` if the instance lacks the
+/// requested endpoint.
 fn target_group(instance: &Instance, endpoint: Option<&str>) -> Option<serde_json::Value> {
     let registration = instance.registration.as_ref()?;
     let find_endpoint = |name: &str| registration.endpoints.iter().find(|endpoint| endpoint.name == name);

@@ -32,7 +32,7 @@ const PREFIX: &str = "/v3/";
 /// Prefix of the paths of Tenure's own services.
 const TENURE_PREFIX: &str = "/v1/";
 
-/// Returns whether some route may have this path, without reading the routes.
+/// Returns whether `path` has an API prefix. This is a cheap check that needs no route table.
 pub fn may_exist(path: &str) -> bool {
     [PREFIX, OLD_PREFIX, TENURE_PREFIX].iter().any(|prefix| path.starts_with(prefix))
 }

@@ -26,7 +26,7 @@ pub struct Text {
     is_partial: bool,
 }
 
-/// Text that keeps the frame from which it was made, and so its share of the budget for responses.
+/// A chunk of JSON. It holds on to its source frame to keep the frame's budget reservation.
 struct Chunk {
     text: Vec<u8>,
     _frame: Bytes,
@@ -48,7 +48,8 @@ impl Text {
         self.is_partial
     }
 
-    /// Returns the next chunk, or `None` at the end. No chunk spans two messages.
+    /// Returns the next chunk of JSON, or `None` at the end of the body. No chunk spans two
+    /// messages.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let mut text = Vec::new();
         // Each line of a stream wraps its message in a `result` object.
@@ -71,8 +72,10 @@ impl Text {
             let Some(input) = self.read_input().await? else { return Ok(None) };
             self.transcoder.push(&input);
             if !self.is_stream {
-                // JSON is about 1.5 times as large. Keeping the frame keeps its budget reserved.
+                // JSON is about 1.5 times as large as protobuf.
                 text.reserve(input.len() * 3 / 2 + 128);
+                // Hold on to the frame, so that its budget reservation lasts until the JSON is
+                // sent.
                 frame = input;
             }
         }
@@ -83,7 +86,8 @@ impl Text {
         Ok(Some(Bytes::from_owner(Chunk { text, _frame: frame })))
     }
 
-    /// Returns the next bytes of the body, as many as may be converted in one turn.
+    /// Reads up to [`FRAME_BYTES`] from the gRPC body. Returns `None` at the end of a successful
+    /// call.
     async fn read_input(&mut self) -> Result<Option<Bytes>, Status> {
         // Yield to other tasks between the slices of a large frame.
         if !self.unread.is_empty() {
@@ -104,8 +108,9 @@ impl Text {
         }))
     }
 
-    /// Returns `first` and the remaining chunks. A failure between two lines becomes the last line.
-    /// Inside a message it aborts the body, so that the client cannot treat it as complete.
+    /// Streams `first`, then the remaining chunks. An error between two messages is sent as a final
+    /// JSON line. An error within a message aborts the body, so that the client can detect the
+    /// truncation.
     pub fn into_stream(self, first: Bytes) -> impl Stream<Item = Result<Bytes, Status>> + Send {
         let rest = stream::unfold(Some(self), |text| async move {
             let mut text = text?;

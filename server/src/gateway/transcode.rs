@@ -60,11 +60,13 @@ impl Transcoder {
         self.input.extend_from_slice(chunk);
     }
 
-    /// Appends text until the input is used up or a message ends. Returns whether one has ended.
+    /// Transcodes buffered input and appends the JSON to `text`. Returns true if a message was
+    /// completed, and false if more input is needed.
     pub fn write(&mut self, text: &mut Vec<u8>) -> Result<bool, Invalid> {
         let mut input = &self.input[..];
         if self.open.is_empty() {
-            // Read gRPC's prefix of the next message, whose type is shape 0.
+            // Start the next message: read gRPC's flag byte and length. Shape 0 is the schema's
+            // root type.
             let (Ok(_), Ok(length)) = (input.try_get_u8(), input.try_get_u32()) else { return Ok(false) };
             self.open.push(begin_message(&self.schema, 0, length as usize, text));
         }
@@ -79,7 +81,8 @@ impl Transcoder {
     }
 }
 
-/// Opens a message of `length` bytes, and writes its opening brace if it is converted by field.
+/// Starts transcoding a message of `length` bytes. `shape` is the index of its type in `schema`.
+/// A type that cannot be transcoded field by field is buffered and converted by prost-reflect.
 fn begin_message(schema: &Schema, shape: usize, length: usize, text: &mut Vec<u8>) -> Open {
     if schema.shapes[shape].fields.is_none() {
         return Open::Reflected { shape, length };
@@ -89,7 +92,8 @@ fn begin_message(schema: &Schema, shape: usize, length: usize, text: &mut Vec<u8
     Open::Object { shape, remaining: length, writer: ObjectWriter::default() }
 }
 
-/// Continues the innermost value. Returns false if there is none, or if it needs more input.
+/// Transcodes the next piece of the value on top of the `open` stack, and pops the value once it is
+/// complete. Returns false if the stack is empty or more input is needed.
 fn step(
     schema: &Schema,
     open: &mut Vec<Open>,
@@ -100,7 +104,8 @@ fn step(
         None => return Ok(false),
         Some(Open::Object { remaining: 0, writer, .. }) => writer.close(text),
         Some(Open::Object { shape, remaining, writer }) => {
-            // Each field has a key, then a number that is its value or its length.
+            // A field starts with two varints: the key, then either a numeric value or a payload
+            // length.
             let mut rest = *input;
             let Ok(key) = decode_varint(&mut rest) else { return Ok(false) };
             let Ok(value) = decode_varint(&mut rest) else { return Ok(false) };
@@ -157,7 +162,7 @@ struct ObjectWriter {
 }
 
 impl ObjectWriter {
-    /// Writes the text before a value: the field's name, or a comma if its list continues.
+    /// Writes the separator and field name before a value, or just a comma within a repeated field.
     fn begin_field(&mut self, field: &Field, number: usize, text: &mut Vec<u8>) {
         if self.in_list && self.last_field == Some(number) {
             text.push(b',');
@@ -178,7 +183,9 @@ impl ObjectWriter {
     }
 }
 
-/// Writes a number, or opens another type of value whose length is `value`.
+/// Starts transcoding a field's value. For a numeric field, writes `value` and returns `None`. For
+/// any other field, `value` is the payload length, and the state for reading the payload is
+/// returned.
 fn begin_value(
     schema: &Schema,
     field: &Field,

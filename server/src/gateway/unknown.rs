@@ -66,7 +66,8 @@ pub fn to_status(fields: &[UnknownField]) -> Status {
     Status::invalid_argument(format!("unknown fields: {}", list(fields)))
 }
 
-/// Joins the first [`REPORTED_FIELDS_MAX`] names, followed by the number of the others.
+/// Formats up to [`REPORTED_FIELDS_MAX`] fields as a comma-separated list, with "N more" for the
+/// rest.
 fn list(fields: &[UnknownField]) -> String {
     let mut names: Vec<String> = fields.iter().take(REPORTED_FIELDS_MAX).map(ToString::to_string).collect();
     if fields.len() > REPORTED_FIELDS_MAX {

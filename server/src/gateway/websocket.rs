@@ -38,7 +38,7 @@ pub fn is_upgrade(headers: &HeaderMap) -> bool {
     headers.get(UPGRADE).is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// Completes the handshake and starts a task for the call, which ends with the socket.
+/// Builds the WebSocket handshake response, and spawns a task that serves the RPC over the socket.
 pub fn accept<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, mut request: Request<Body>) -> Response<Body> {
     let upgrade = hyper::upgrade::on(&mut request);
     let (mut head, _) = request.into_parts();
@@ -70,7 +70,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("{BEARER} {}", token.trim())).ok()
 }
 
-/// Carries the call's messages until the call ends or the client closes the socket.
+/// Relays messages between a WebSocket and an RPC, until the RPC ends or the client disconnects.
 async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Parts, upgrade: OnUpgrade) {
     // An error means that the client disconnected before the response was sent.
     let Ok(connection) = upgrade.await else { return };
@@ -85,8 +85,7 @@ async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Part
     let (mut sink, mut messages) = socket.split();
     let (requests, body) = mpsc::channel::<Bytes>(1);
 
-    // Continues to read after the last request, to answer pings and to notice the end of the
-    // socket.
+    // Keep reading after the last request, to answer pings and detect a disconnect.
     let receive_requests = async {
         let mut requests = Some(requests);
         while let Some(Ok(message)) = messages.next().await {
@@ -94,8 +93,8 @@ async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Part
                 continue;
             }
             if let Some(sender) = &requests {
-                // An error means that the call no longer reads requests. Its response states the
-                // reason.
+                // Sending fails if the RPC has stopped reading requests. The RPC's response reports
+                // why.
                 let _ = sender.send(message.into_data()).await;
             }
             if !route.client_streaming {
@@ -124,8 +123,8 @@ async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Part
     }
 }
 
-/// Sends each line of a body as a message, in fragments if it arrives in pieces. Returns `None` if
-/// the body or the socket fails.
+/// Sends each line of `body` as a WebSocket text message. A line that spans several chunks is sent
+/// as a fragmented message. Returns `None` if reading the body or writing to the socket fails.
 async fn send(body: Body, socket: &mut (impl Sink<Message> + Unpin)) -> Option<()> {
     let fragment = |text, kind, is_final| Message::Frame(Frame::message(text, OpCode::Data(kind), is_final));
     let mut body = Paced::new(body);

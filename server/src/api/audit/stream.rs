@@ -22,7 +22,7 @@ impl StreamAudit {
         StreamAudit(Some(Arc::new((origin, caller))))
     }
 
-    /// Returns the log for the stream that a request opens.
+    /// Creates the audit handle for a streaming call. The handle does nothing if auditing is off.
     pub fn for_request<T>(request: &Request<T>) -> StreamAudit {
         let extensions = request.extensions();
         match extensions.get::<Arc<Origin>>() {

@@ -23,7 +23,7 @@ impl Credentials {
         Credentials { passwords: Arc::new(passwords), tokens: Arc::new(tokens), view: node.view.clone() }
     }
 
-    /// Returns the content of a token for this user, if the password is correct.
+    /// Verifies a user's password, and returns the payload for a new token.
     pub async fn verify(&self, name: String, password: String) -> Result<Token, Status> {
         // Copy the user's data, so that the state is not locked while the password is hashed.
         let (user, auth_revision, index) = {

@@ -49,8 +49,8 @@ pub fn to_administer() -> Claims {
     Claims { root: true, ..Claims::default() }
 }
 
-/// Returns the permissions that etcd's Lock and Election services need for a name: to read and
-/// write the keys below it.
+/// Returns the permissions to queue for an etcd lock or election: read and write access to the keys
+/// under `name`.
 pub fn to_join_queue(name: &[u8]) -> Claims {
     let range = line::keys(name);
     for_keys(vec![read_claim(range.clone()), write_claim(range)])
@@ -66,7 +66,7 @@ pub fn to_write_key(key: &Bytes) -> Claims {
     for_keys(vec![KeyClaim { key: key.clone(), range_end: Bytes::new(), write: true }])
 }
 
-/// Adds the permission to renew a session, which its owner has.
+/// Extends `claims` to also require that the caller may use the lease of `session`.
 pub fn with_session(claims: Claims, session: i64) -> Claims {
     Claims { leases: vec![session], ..claims }
 }
@@ -83,7 +83,8 @@ fn write_claim<K: Into<Bytes>>((start, end): (K, K)) -> KeyClaim {
     KeyClaim { key: start.into(), range_end: end.into(), write: true }
 }
 
-/// Returns the store for writes on behalf of the caller.
+/// Checks that `author` has the permissions in `claims`, and returns a store that writes as
+/// `author`.
 pub async fn on_behalf<'a>(
     store: &'a LocalStore,
     author: &Author,
@@ -92,8 +93,8 @@ pub async fn on_behalf<'a>(
     store.on_behalf(author, claims).await.map_err(status::from_error)
 }
 
-/// Runs a call that only reads. The permission is checked before it and again when its
-/// result is known, because a member that is behind catches up during the call.
+/// Runs a read, checking permissions before and after it. The second check is needed because a
+/// lagging member catches up during the read, and may only then learn of a revoked permission.
 pub async fn authorized_read<T>(
     store: &LocalStore,
     author: &Author,
@@ -106,8 +107,7 @@ pub async fn authorized_read<T>(
     Ok(response)
 }
 
-/// Runs a call that may wait for a long time. It ends with an error once the caller has lost
-/// the permission.
+/// Runs a long-running call, and cancels it with an error if the caller loses the permission.
 pub async fn while_permitted<T>(
     store: &LocalStore,
     author: &Author,
@@ -151,7 +151,8 @@ async fn wait_for_denial(store: &LocalStore, author: &Author, claims: &Claims) -
         }
 
         if changes.changed().await.is_err() {
-            // The member is stopping, which ends its calls elsewhere.
+            // The member is shutting down. That is not a denial, and the shutdown will end the
+            // call.
             return std::future::pending().await;
         }
     }

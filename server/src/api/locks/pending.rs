@@ -76,13 +76,13 @@ impl PendingAcquire {
                 () = &mut timeout => return Ok(Outcome::TimedOut { waiter }),
             };
 
-            // The caller gets a response now, so the waiter is not removed on drop. After a
-            // failure, the caller retries and keeps its queue position.
+            // Disarm the cleanup on drop. If the wait failed, the queue entry must remain, so that
+            // the client keeps its position when it retries.
             self.waiter = None;
             match outcome? {
                 Waited::Granted { grants, revision } => return Ok(Outcome::Granted { grants, revision }),
-                // The session has ended, which the next request reports, or another call of the
-                // same owner left the queue.
+                // The queue entry is gone: the session has ended, or another call by the same owner
+                // left the queue. Request the locks again; that fails if the session has ended.
                 Waited::Gone { .. } => {}
             }
         }
@@ -104,7 +104,8 @@ impl PendingAcquire {
         let store = self.store.clone();
         let request = self.request.clone();
         let may_queue = self.may_queue;
-        // Without an acquisition id, the caller's Leave may have overtaken this request.
+        // Without an acquisition id, a `Leave` call that overtook this request cannot be detected.
+        // A disconnected caller must then be dequeued even if it set `keep_place`.
         let keep_place = self.keep_place && request.acquisition_id != 0;
 
         tokio::spawn(offload::run(Lane::Urgent, async move {

@@ -84,7 +84,7 @@ pub fn watch(headers: Headers, watch: LocksWatch<LocalStore>) -> ResponseStream<
     }))
 }
 
-/// Streams a lock's token floor until an error occurs.
+/// Streams a lock's token floor (the lowest valid fencing token) until an error occurs.
 pub fn floor(headers: Headers, floor: Floor<LocalStore>) -> ResponseStream<LockTokenFloorResponse> {
     Box::pin(stream::unfold(Some((headers, floor)), |state| async move {
         let (headers, mut floor) = state?;

@@ -25,14 +25,14 @@ const INLINE_DROP_BYTES_MAX: usize = 256 << 10;
 
 /// A message that can be encoded in parts.
 pub trait Divisible: Message + Default + 'static {
-    /// Returns the number of list elements, without visiting those of long lists.
+    /// Returns the total number of elements in repeated fields, without iterating over long lists.
     fn elements(&self) -> usize;
 
     /// Appends the message's fields to `parts`, in the order of their numbers.
     fn divide(self, parts: &mut Parts);
 }
 
-/// The unsent rest of some messages.
+/// The parts of one or more messages that have not been sent yet.
 #[derive(Default)]
 pub struct Parts {
     queue: VecDeque<Part>,
@@ -59,7 +59,8 @@ pub fn append(message: &impl Message, length: usize, frame: &mut Vec<u8>) {
 }
 
 impl Parts {
-    /// Divides messages, each with gRPC's prefix. Visits every element to compute the lengths.
+    /// Splits messages into parts, adding gRPC's length prefix to each message. Takes time linear
+    /// in the number of list elements. Fails if a message exceeds gRPC's 4 GiB limit.
     pub fn of(messages: impl IntoIterator<Item: Divisible>) -> Result<Parts, Status> {
         let mut parts = Parts::default();
         for message in messages {
@@ -104,7 +105,8 @@ impl Parts {
             }
         }
 
-        // Frames are copied out of a large element, so that a buffered one does not keep all of it.
+        // A large element has overfilled the frame, so requeue the excess. Copy the frame, because
+        // a slice would keep the whole element in memory while the frame is buffered.
         if frame.len() > FRAME_BYTES {
             let mut rest = Bytes::from(frame);
             frame = rest.split_to(FRAME_BYTES).to_vec();
@@ -121,7 +123,8 @@ impl Parts {
         self.queue.push_back(Part::Encoded(bytes));
     }
 
-    /// Adds a message after a prefix that depends on its length. Returns that length.
+    /// Adds a message, preceded by the length prefix from `write_prefix`. Returns the message
+    /// length.
     fn push_prefixed(
         &mut self,
         message: impl Divisible,
@@ -159,7 +162,8 @@ impl Parts {
         self.queue.push_back(Part::List { encode_next: Box::new(encode_next), is_long });
     }
 
-    /// Moves the fields with numbers below `tag` here from the front of an encoded message.
+    /// Removes the leading fields numbered below `tag` from the encoded `fields`, and adds them as
+    /// a part.
     fn push_fields_before(&mut self, tag: u32, fields: &mut Bytes) {
         let mut rest = &fields[..];
         let mut length = 0;

@@ -28,7 +28,8 @@ const STEP_BYTES: usize = 64 << 10;
 /// Number of the field `WatchResponse.events`, which is its last.
 const EVENTS_TAG: u32 = 11;
 
-/// Returns the response for a delivery, or its fragments.
+/// Builds the watch response for a batch of events. A large batch is encoded lazily, frame by
+/// frame, and is split into fragments if the watcher allows that.
 pub fn respond(
     view: &Arc<View>,
     header: ResponseHeader,
@@ -106,8 +107,11 @@ impl Encoder {
         Ok(frame)
     }
 
-    /// Measures some events. Returns true once the message is complete. The size of replaced values
-    /// on disk was only estimated so far, so a fragment may be split again.
+    /// Adds the encoded size of the next events, about [`STEP_BYTES`], to the current message.
+    /// Returns true once the whole message has been measured.
+    ///
+    /// The fragment size limit is enforced again here, because the delivery was sized with
+    /// estimates for previous values that are on disk.
     fn measure(&mut self) -> Result<bool, Status> {
         let bytes_max = if self.unsent.may_split { Limits::default().fragment_bytes } else { usize::MAX };
         let step_end = self.bytes + STEP_BYTES;
@@ -158,8 +162,8 @@ impl Encoder {
         }
         self.unsent.take_front(count);
 
-        // The measured bytes must run out exactly at the last event. They do not if a compaction
-        // has removed a previous value between the two passes.
+        // The encoded size must match the measured size. A mismatch means that a compaction removed
+        // a previous value after it was measured.
         let is_complete = count == measured;
         let remaining = self.bytes.checked_sub(frame.len() - start);
         let remaining = remaining.filter(|remaining| (*remaining == 0) == is_complete);
@@ -170,7 +174,8 @@ impl Encoder {
     }
 }
 
-/// Converts an event. With `floors`, it includes the replaced value unless that is compacted.
+/// Converts an event to protobuf. If `floors` (the compaction revisions) is given, includes the
+/// key's previous value unless that value has been compacted.
 fn convert(event: &Event, floors: Option<Floors>, records: &impl Records) -> Result<mvccpb::Event, Status> {
     let to_status = |fatal: Fatal| status::from_error(fatal.into());
     let include_previous = floors.is_some_and(|floors| event.record_id.revision() > floors.of(&event.key));

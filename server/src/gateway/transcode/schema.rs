@@ -59,7 +59,7 @@ impl Schema {
 
     /// Returns a message's fields by number, or `None` if it cannot be transcoded incrementally.
     fn fields(&mut self, message: &MessageDescriptor) -> Option<Vec<Option<Field>>> {
-        // These types have JSON formats of their own.
+        // Protobuf's well-known types have special JSON mappings.
         if message.package_name() == "google.protobuf" {
             return None;
         }
@@ -91,8 +91,9 @@ impl Schema {
     }
 }
 
-/// Returns whether a field's number lies between those of a oneof to which it does not belong.
-/// prost writes a oneof at its lowest number, so the fields may then be out of order.
+/// Returns whether `field` is numbered between two members of a oneof that it does not belong to.
+/// prost encodes a oneof at the position of its lowest field number, so such a message may be
+/// encoded out of field order.
 fn splits_oneof(field: &FieldDescriptor) -> bool {
     let containing = field.containing_oneof();
     field.parent_message().oneofs().filter(|oneof| Some(oneof) != containing.as_ref()).any(|oneof| {
