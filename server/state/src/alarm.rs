@@ -39,9 +39,10 @@ impl Alarms {
         self.raised.iter().any(|&(kind, _)| kind == alarm as i32)
     }
 
-    /// Checks whether the raised alarms allow a command. `NOSPACE` refuses commands that make the
-    /// store larger, unless `is_exempt`, as for the entry that hands over a released lock.
-    /// `CORRUPT` refuses all commands that read or write keys or leases.
+    /// Checks whether the raised alarms allow an operation.
+    ///
+    /// `CORRUPT` rejects every operation on keys or leases. `NOSPACE` rejects operations that grow
+    /// the store, unless `is_exempt` is set (for example, to hand over a released lock).
     pub(crate) fn check(&self, operation: &Operation, is_exempt: bool) -> Result<(), Refusal> {
         if self.raised.is_empty() {
             return Ok(());
@@ -78,7 +79,7 @@ impl Alarms {
         Ok(())
     }
 
-    /// Raises an alarm. Returns it even if it was already raised.
+    /// Raises an alarm. The response lists the alarm even if it was already raised.
     pub(crate) fn raise(&mut self, member: u64, alarm: AlarmType) -> Outcome {
         if alarm == AlarmType::None {
             return Outcome::default();

@@ -135,7 +135,7 @@ impl Auth {
         self.roles.keys().map(String::as_str)
     }
 
-    /// Returns what the author may do. `None` stands for the cluster itself.
+    /// Returns the access rights of a command's author. `None` means an internal command.
     ///
     /// # Errors
     /// The author's token or certificate is invalid.
@@ -147,7 +147,7 @@ impl Auth {
         }
 
         let Some((name, user)) = self.users.get_key_value(&author.user) else {
-            // A certificate may name any user. A token of an unknown user has outlived that user.
+            // A certificate can name any user, whereas a token implies that the user was deleted.
             return Err(match author.auth_revision {
                 BY_CERTIFICATE => AuthRefusal::PermissionDenied,
                 _ => AuthRefusal::InvalidToken,

@@ -8,7 +8,8 @@ use tenure_proto::mvccpb::KeyValue;
 
 use crate::records::Fatal;
 
-/// Encodes a record. The user may be empty.
+/// Encodes `kv` for the store, followed by the name of the user who wrote it, unless `user` is
+/// empty.
 pub(crate) fn encode_record(kv: &KeyValue, user: &str) -> Bytes {
     if user.is_empty() {
         return Bytes::from(kv.encode_to_vec());
@@ -30,7 +31,7 @@ pub fn user(record: &[u8]) -> Result<String, Fatal> {
     }
 }
 
-/// Returns the part of a record that etcd would have written, for its checksum.
+/// Strips the user name from an encoded record, so that checksums match etcd's.
 pub fn without_user(record: &[u8]) -> &[u8] {
     // The user is encoded after all fields of the `KeyValue`.
     let length = KeyValue::decode(record).map_or(record.len(), |kv| kv.encoded_len());

@@ -12,6 +12,7 @@ use crate::outcome::Refusal;
 
 type CheckResult = Result<(), Refusal>;
 
+/// Validates the key and the sort options of a range request.
 pub fn range(request: &RangeRequest) -> CheckResult {
     if request.key.is_empty() {
         return Err(Refusal::KeyNotProvided);
@@ -23,6 +24,7 @@ pub fn range(request: &RangeRequest) -> CheckResult {
     Ok(())
 }
 
+/// Validates a put request.
 pub fn put(request: &PutRequest) -> CheckResult {
     if request.key.is_empty() {
         return Err(Refusal::KeyNotProvided);
@@ -36,6 +38,7 @@ pub fn put(request: &PutRequest) -> CheckResult {
     Ok(())
 }
 
+/// Validates a delete request.
 pub fn delete_range(request: &DeleteRangeRequest) -> CheckResult {
     if request.key.is_empty() { Err(Refusal::KeyNotProvided) } else { Ok(()) }
 }
@@ -45,8 +48,8 @@ pub fn delete_range(request: &DeleteRangeRequest) -> CheckResult {
 /// nest two or three levels.
 pub const TXN_DEPTH_MAX: usize = 32;
 
-/// Validates a transaction. `operations_max` limits the compares and each branch; nested
-/// transactions share the rest.
+/// Validates a transaction. `operations_max` limits the number of compares and the length of each
+/// branch. A nested transaction's limit is reduced by the size of its parent.
 pub fn txn(request: &TxnRequest, operations_max: usize) -> CheckResult {
     operations(request, operations_max, TXN_DEPTH_MAX)?;
     WriteSet::of_branch(&request.success)?;
@@ -86,9 +89,10 @@ struct WriteSet<'a> {
 }
 
 impl<'a> WriteSet<'a> {
-    /// Follows etcd's order: first this level's deletions, then the nested transactions one by one,
-    /// then this level's puts. The two branches of a nested transaction may put the same key,
-    /// because only one of them runs.
+    /// Collects the keys that a branch may write, and fails if a key is written twice.
+    ///
+    /// Operations are visited in etcd's order: deletes, nested transactions, then puts. The two
+    /// branches of a nested transaction may put the same key, because only one of them runs.
     fn of_branch(branch: &'a [RequestOp]) -> Result<WriteSet<'a>, Refusal> {
         let mut writes = WriteSet::default();
         for op in branch {

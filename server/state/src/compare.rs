@@ -30,7 +30,8 @@ impl Comparison {
         Comparison { until: RecordId::first_of(revision.next()), passed: 0, after: None, found: false }
     }
 
-    /// Returns whether all compares hold, or `None` if the effort was spent first.
+    /// Continues evaluating `compares`. Returns whether all of them hold, or `None` if the `effort`
+    /// budget ran out and another call is needed.
     pub fn step(
         &mut self,
         compares: &[Compare],
@@ -61,7 +62,8 @@ impl Comparison {
         Ok(Some(true))
     }
 
-    /// Returns whether one compare holds for all its keys, or `None` if the effort was spent first.
+    /// Returns whether `compare` holds for all `keys`. If the `effort` budget runs out, saves the
+    /// last key examined and returns `None`.
     fn evaluate<'a>(
         &mut self,
         compare: &Compare,
@@ -86,14 +88,15 @@ impl Comparison {
             }
         }
 
-        // The numbers of a missing key are 0. No comparison of its value holds, not even "not
-        // equal".
+        // As in etcd, a missing key has version, revisions and lease 0, and fails every value
+        // comparison, even "not equal".
         let holds_if_missing =
             || compare.target() != CompareTarget::Value && holds(compare, &KeyValue::default());
         Ok(Some(self.found || holds_if_missing()))
     }
 
-    /// Returns the fields that the compare needs, or `None` if the key did not exist.
+    /// Reads a key at the revision being compared, or returns `None` if it did not exist. The value
+    /// may be omitted unless `compare` targets it.
     fn read(
         &self,
         compare: &Compare,

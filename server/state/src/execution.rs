@@ -56,7 +56,8 @@ impl Execution {
         Execution { position, command, phase: Phase::Start }
     }
 
-    /// Continues until the effort is spent. Returns true when the command is ready to be finished.
+    /// Executes the command until the `effort` budget runs out. Returns true once
+    /// [`Execution::finish`] can be called.
     pub fn step(
         &mut self,
         machine: &mut Machine,
@@ -139,7 +140,8 @@ impl Execution {
         Ok(self.start_actions(plan, machine, *effort))
     }
 
-    /// Starts the actions of a plan, or ends the command if it was refused.
+    /// Returns the phase that follows planning: `Actions` for a valid plan, or `Done` with the
+    /// error.
     fn start_actions(
         &mut self,
         plan: Result<Plan, Refusal>,

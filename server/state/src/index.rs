@@ -86,8 +86,8 @@ pub struct History {
 }
 
 impl History {
-    /// Returns the key's newest change. It may belong to a command that is still being applied, and
-    /// whose records are not in the store yet; readers use [`History::at`].
+    /// Returns the key's newest change, including an uncommitted change of the command being
+    /// applied. Readers must use [`History::at`] instead.
     pub fn newest(&self) -> &Newest {
         &self.newest
     }
@@ -113,7 +113,8 @@ impl History {
         self.last_change(|record_id| record_id < until).filter(|(record_id, _)| !record_id.tombstone)
     }
 
-    /// Returns id and size of the last visible change. The visible changes must precede the others.
+    /// Returns the id and size of the last change that satisfies `is_visible`. The predicate must
+    /// hold for a prefix of the history, because this is a binary search.
     fn last_change(&self, is_visible: impl Fn(RecordId) -> bool) -> Option<(RecordId, u32)> {
         if is_visible(self.newest.record_id()) {
             return Some((self.newest.record_id(), self.newest.size));
@@ -165,7 +166,7 @@ impl Index {
         self.keys.get(key)
     }
 
-    /// Caches a record if it is still its key's value and the cache has capacity.
+    /// Caches a record read from the store, unless the key has changed since or the cache is full.
     pub fn cache(&self, fetched: &Fetched) {
         if !self.cache.fits(&fetched.record) {
             return;
@@ -181,13 +182,14 @@ impl Index {
         self.keys.range(span.bounds())
     }
 
-    /// See [`KeyCounts::count`].
+    /// Counts the keys in `span` that existed just before `until`. Also returns the uncounted rest
+    /// of the span if the `effort` budget ran out.
     pub(crate) fn count(&self, span: &Span, until: RecordId, effort: &mut Effort) -> (usize, Option<Span>) {
         self.counts.count(&self.keys, span, until, effort)
     }
 
-    /// Returns the record of a key's newest change. If it has to be read from the store, it is then
-    /// cached if the cache has capacity.
+    /// Returns the record of a key's newest change. On a cache miss, reads the record from the
+    /// store and tries to cache it.
     pub fn record(&self, history: &History, records: &dyn Records) -> Result<Bytes, Fatal> {
         let newest = &history.newest;
         if let Some(record) = newest.record.get() {
@@ -206,7 +208,7 @@ impl Index {
         self.keys.range(interval.bounds())
     }
 
-    /// Returns the keys after `after`, to continue a walk.
+    /// Returns the keys in `interval` that are greater than `after`, in order.
     pub fn range_after<'a>(
         &'a self,
         interval: &'a Interval,
@@ -267,8 +269,9 @@ impl Index {
         (shared.clone(), Some(previous))
     }
 
-    /// Removes records that no read at a key's floor or later needs, for up to `keys_max` keys of
-    /// the interval from `from` on. Returns their ids, and the key to continue from, if any.
+    /// Removes compacted records from the index, visiting up to `keys_max` keys of `interval`
+    /// starting at `from`. Returns the ids of the removed records, and the key to resume from if
+    /// more remain.
     pub fn sweep(
         &mut self,
         floors: Floors,
@@ -315,7 +318,7 @@ impl Index {
         (dropped.into_iter().map(|(record_id, _)| record_id).collect(), next_key)
     }
 
-    /// Returns whether history from `compacted` on still includes the record at `record_id`.
+    /// Returns whether the record at `record_id` survives a compaction at revision `compacted`.
     pub fn keeps(&self, key: &[u8], record_id: RecordId, compacted: Revision) -> bool {
         self.get(key).is_some_and(|history| history.keeps(record_id, compacted))
     }
@@ -344,9 +347,10 @@ fn stored_bytes(records: &[(RecordId, u32)]) -> u64 {
     records.iter().map(|(_, size)| u64::from(*size) + RECORD_ID_BYTES).sum()
 }
 
-/// Removes a key's superseded changes before `compacted`, except the one that was its value then.
-/// Returns false if some are left because `dropped` is full. The oldest go first, so that a crash in
-/// between cannot expose a value whose deletion is gone.
+/// Moves a key's compacted changes from `history` to `dropped`, keeping the value that was current
+/// at revision `compacted`. Returns false if `dropped_max` was reached before all were moved.
+///
+/// Changes are removed oldest first, so that a crash cannot resurrect a deleted value.
 fn sweep_key(
     history: &mut History,
     compacted: Revision,

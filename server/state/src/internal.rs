@@ -47,8 +47,8 @@ const SESSIONS: [&[u8]; 4] = [b"/_tenure/session/", b"/_tenure/opened/", b"/_ten
 /// change.
 pub const NOTICES: &[u8] = b"/_tenure/notice/";
 
-/// Returns whether the key is a record of a session. All other internal keys on a session's lease
-/// belong to locks, elections and services too.
+/// Returns whether the key belongs to a session itself, as opposed to a lock, election or service
+/// that uses the session's lease.
 pub fn is_session_record(key: &[u8]) -> bool {
     SESSIONS.iter().any(|prefix| key.starts_with(prefix))
 }
@@ -84,6 +84,7 @@ fn overlaps_internal(interval: &Interval) -> bool {
     }
 }
 
+/// Returns the write that persists the compaction revision of internal keys.
 pub(crate) fn floor_write(floor: Revision) -> Write {
     let value = Some(Bytes::copy_from_slice(&floor.0.to_be_bytes()));
     Write::Meta { key: Bytes::from_static(stored::INTERNAL_FLOOR), value }
@@ -108,16 +109,18 @@ impl Machine {
         at < self.floors().internal && overlaps_internal(interval)
     }
 
-    /// Removes compacted records: examines up to `keys_max` keys from `from` on. Returns the writes
-    /// for the store and the key to continue from, or `None` at the end. Can run at any time,
-    /// because no read needs these records.
+    /// Removes the compacted records of up to `keys_max` keys, starting at `from`. Returns the
+    /// store writes, and the key to resume from if more remain.
     pub fn sweep(&mut self, from: Option<&Key>, keys_max: usize) -> (Vec<Write>, Option<Key>) {
         let all_keys = Interval::new(&[], &[0]);
         self.sweep_below(self.floors(), &all_keys, from, keys_max)
     }
 
-    /// Removes the compacted records of an interval, in steps like [`Machine::sweep`]. Keeps the
-    /// records that a read at `floors` needs, even if the current floors are higher.
+    /// Removes the compacted records of up to `keys_max` keys in `interval`, starting at `from`.
+    /// Returns the store writes, and the key to resume from if more remain.
+    ///
+    /// Records visible at the revisions in `floors` are kept even after a later compaction, so that
+    /// reads in progress can finish.
     pub fn sweep_below(
         &mut self,
         floors: Floors,

@@ -51,8 +51,8 @@ impl Interval {
         }
     }
 
-    /// Returns bounds for an ordered map. Those of an empty range contain nothing and do not make
-    /// the map panic.
+    /// Returns the bounds for `BTreeMap::range`. An inverted range, on which that method would
+    /// panic, is converted to an empty one.
     pub fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
         match self {
             Interval::Key(key) => (Bound::Included(key), Bound::Included(key)),

@@ -38,14 +38,16 @@ struct Block {
 }
 
 impl KeyCounts {
-    /// Records that the change at `record_id` created or deleted a key of the index.
+    /// Updates the count of live keys after the change at `record_id` deleted or recreated a key
+    /// that is already in the index.
     pub fn toggled(&mut self, key: &[u8], record_id: RecordId) {
         let (_, block) = self.block_of(key);
         block.changed = record_id;
         block.live = if record_id.tombstone { block.live - 1 } else { block.live + 1 };
     }
 
-    /// Records that the change at `record_id` added a key to `keys`.
+    /// Counts a key that the change at `record_id` added to the index, and splits the key's block
+    /// if it is full.
     pub fn added(&mut self, key: &[u8], record_id: RecordId, keys: &KeyMap<History>) {
         let (start, block) = self.block_of(key);
         block.changed = record_id;
@@ -83,8 +85,8 @@ impl KeyCounts {
         }
     }
 
-    /// Counts the keys of a span that existed just before `record_id`, until the effort is spent.
-    /// Returns their number and the part of the span that is left.
+    /// Counts the keys in `span` that existed just before `record_id`. Also returns the uncounted
+    /// rest of the span if the `effort` budget ran out.
     pub fn count(
         &self,
         keys: &KeyMap<History>,
@@ -100,7 +102,7 @@ impl KeyCounts {
 
         let mut count = 0;
         let mut start = &span.start[..];
-        // The block that begins at `start`, unless that is the span's own start.
+        // `None` in the first iteration, because the span may start in the middle of a block.
         let mut full_block: Option<&Block> = None;
         for (end, next) in self.0.range::<[u8], _>(span.bounds()) {
             effort.spend(1);

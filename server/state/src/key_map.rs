@@ -52,7 +52,7 @@ impl<V> KeyMap<V> {
         Some((key, value))
     }
 
-    /// Adds a key that the map does not have.
+    /// Inserts a key, which must not be in the map yet.
     pub fn insert(&mut self, key: Key, value: V) {
         let hash = hash(&key);
         let slot = self.entries.insert_with(|_| (key.clone(), value));
@@ -75,8 +75,8 @@ impl<V> KeyMap<V> {
         self.order.range::<[u8], _>(bounds).map(|(key, slot)| (key, &entry(&self.entries, *slot).1))
     }
 
-    /// Passes the keys within the bounds to `visit`, in order, until it returns false. Returns that
-    /// key.
+    /// Calls `visit` for each entry within `bounds`, in key order. Stops at the first key for which
+    /// `visit` returns false, and returns that key.
     pub fn visit_mut(
         &mut self,
         bounds: KeyBounds<'_>,

@@ -37,7 +37,8 @@ pub enum LeaseOwner {
 }
 
 impl Lease {
-    /// Returns the maximum remaining time according to the log, in seconds.
+    /// Returns the remaining TTL in seconds at the last checkpoint, or the full TTL if there is no
+    /// checkpoint.
     pub fn logged_remaining_s(&self) -> i64 {
         if 0 < self.remaining_s && self.remaining_s < self.ttl_s { self.remaining_s } else { self.ttl_s }
     }
@@ -135,6 +136,7 @@ impl Leases {
     }
 }
 
+/// Returns the write that persists a lease.
 fn write(id: LeaseId, lease: &Lease) -> Write {
     let stored = StoredLease {
         id: id.0,

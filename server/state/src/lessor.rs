@@ -11,10 +11,10 @@
 //! A client that receives a TTL counts the seconds from the sending of its request. The lease is
 //! not removed before they have passed, whichever member leads. Three rules ensure this:
 //!
-//! - **Request, then proof, then deadline.** The caller proves its leadership in a round that
+//! - **Request, then ReadIndex, then deadline.** The caller confirms its leadership in a round that
 //!   starts after the renewal arrived (`received_at`) and ends before it calls [`Lessor::renew`]
 //!   (`now`). Deadlines count from `now`, the client counts from before `received_at`, so the
-//!   client's time ends first. A newer leader can only have been elected after the proof began, and
+//!   client's time ends first. A newer leader can only have been elected after the round began, and
 //!   counts the lease from then.
 //! - **Removal excludes renewal.** A lease returned by [`Lessor::expired`] is never renewed again
 //!   in this term. Its removal may already be in the log, and a proposal with an unknown outcome
@@ -185,12 +185,12 @@ impl Lessor {
         Lessor { limits, replica: LeaseReplica::default(), timers: None }
     }
 
-    /// Returns the term for which this member counts leases, if it leads.
+    /// Returns the term in which this member was promoted, or `None` if it is not the leader.
     pub fn term(&self) -> Option<u64> {
         self.timers.as_ref().map(|timers| timers.term)
     }
 
-    /// Returns the number of leases being counted; 0 unless leading.
+    /// Returns the number of lease timers, which is 0 on a follower.
     pub fn len(&self) -> usize {
         self.timers.as_ref().map_or(0, |timers| timers.leases.len())
     }
@@ -199,16 +199,18 @@ impl Lessor {
         self.len() == 0
     }
 
-    /// Takes over leases that did not arrive as effects: from this member's store at start, or with
-    /// a snapshot. Call it before any later effect.
+    /// Rebuilds the replicated deadlines from `leases`, at startup or after installing a snapshot.
+    /// Must be called before any later entry is applied.
     pub fn restored<'a>(&mut self, now: Millis, leases: impl IntoIterator<Item = (LeaseId, &'a Lease)>) {
         self.replica.restored(now, leases);
     }
 
-    /// Starts counting as the leader. Each lease gets the remaining time that the log knows, plus
-    /// `extension_ms` (one election timeout) for the time without a leader. Call it once an entry
-    /// of this `term` has been applied, with the leases at that point. All later effects must go to
-    /// [`Lessor::apply_effect`], as must have all earlier ones up to the index `applied_index`.
+    /// Starts the lease timers after this member has become the leader. Each lease gets its last
+    /// checkpointed TTL plus `extension_ms` (one election timeout), to cover the time without a
+    /// leader.
+    ///
+    /// Call this once an entry of `term` has been applied, with the leases at that point. All
+    /// effects up to `applied_index` must already have been passed to [`Lessor::apply_effect`].
     pub fn promote<'a>(
         &mut self,
         term: u64,
@@ -220,14 +222,15 @@ impl Lessor {
         self.promote_with(LeaseTimers::new(term, applied_index, now, leases, extension_ms, &self.limits));
     }
 
-    /// Starts counting as the leader, with timers from [`LeaseTimers::new`].
+    /// Installs the lease timers of a new leader, built with [`LeaseTimers::new`].
     pub fn promote_with(&mut self, timers: LeaseTimers) {
         self.timers = Some(timers);
     }
 
-    /// Shortens provisional deadlines to what a majority knows, for up to `limit` leases after
-    /// `after`. Returns where to continue, or `None` at the end. Has an effect only in this `term`,
-    /// and once.
+    /// Shortens a new leader's provisional lease deadlines to those reported by a quorum.
+    ///
+    /// Processes up to `limit` leases with ids above `after`, and returns the id to resume after if
+    /// more may remain. Does nothing if the term has changed or a report was already applied.
     pub fn apply_report(
         &mut self,
         term: u64,
@@ -251,14 +254,14 @@ impl Lessor {
         next
     }
 
-    /// Returns whether the report of a majority has been applied. Only then may this member send
-    /// its times to others.
+    /// Returns whether this leader has applied a quorum's report of lease deadlines. It must not
+    /// sync deadlines to followers before that.
     pub fn has_report(&self) -> bool {
         self.timers.as_ref().is_some_and(|timers| timers.has_report)
     }
 
-    /// Records that the leader, possibly this member, is about to renew these leases. Whatever
-    /// happens, they may last for their TTL from now.
+    /// Records that the leader (possibly this member) is about to renew these leases, so that a
+    /// future leader lets them live for a full TTL from `now`.
     pub fn renewal_announced(&mut self, ids: impl IntoIterator<Item = LeaseId>, now: Millis) {
         for id in ids {
             self.replica.renewal_announced(id, now);
@@ -272,14 +275,14 @@ impl Lessor {
         self.replica.status()
     }
 
-    /// Returns this member's records for a new leader: up to `limit` leases after `after`, ordered
-    /// by id.
+    /// Returns the remaining lease times that this member reports to a new leader, for up to
+    /// `limit` leases with ids above `after`.
     pub fn report(&self, after: Option<LeaseId>, limit: usize, now: Millis) -> Vec<MaxRemaining> {
         self.replica.report(after, limit, now)
     }
 
-    /// Returns the leader's times for a follower: up to `limit` leases after `after`, ordered by
-    /// id. Returns `None` until the report of a majority has been applied.
+    /// Returns the remaining lease times that the leader syncs to a follower, for up to `limit`
+    /// leases with ids above `after`. Returns `None` until [`Lessor::apply_report`] has finished.
     pub fn lease_sync(&self, after: Option<LeaseId>, limit: usize, now: Millis) -> Option<Vec<MaxRemaining>> {
         let timers = self.timers.as_ref().filter(|timers| timers.has_report)?;
         let max_remaining = |(id, lease): (&LeaseId, &Countdown)| MaxRemaining {
@@ -289,11 +292,13 @@ impl Lessor {
         Some(leases_after(&timers.leases, after).take(limit).map(max_remaining).collect())
     }
 
-    /// Receives a part of the leader's times. `resets` is this member's [`RecordStatus::resets`]
-    /// when the leader began, and `applied` the log index that the leader had reached. With the
-    /// `is_last` part this member's records are complete. Parts and renewals must arrive in the
-    /// order in which the leader sends them. The member must have applied what it missed, or it
-    /// would later take old grants for new ones.
+    /// Applies one page of remaining lease times sent by the leader.
+    ///
+    /// `resets` is this member's [`RecordStatus::resets`] at the start of the sync, and `applied`
+    /// is the leader's applied index. `is_last` marks the final page.
+    ///
+    /// Pages and renewals must be applied in the order in which the leader sent them. This member
+    /// must first catch up with the log, or an old grant applied later would restart a lease's TTL.
     pub fn apply_sync(
         &mut self,
         resets: u64,
@@ -305,13 +310,14 @@ impl Lessor {
         self.replica.apply_sync(resets, applied, times, is_last, now);
     }
 
-    /// Stops counting after the loss of the leadership. Waiting renewals must be sent to the new
-    /// leader. Returns the timers, which take long to drop if there are many.
+    /// Stops the lease timers after this member has lost the leadership. Returns the timers for the
+    /// caller to drop, because dropping many of them is slow.
     pub fn demote(&mut self) -> Option<LeaseTimers> {
         self.timers.take()
     }
 
-    /// Applies the effects of commands, in order, also while another member leads.
+    /// Updates the lease deadlines for one effect of an applied command. Leaders and followers must
+    /// call this for every effect, in log order.
     pub fn apply_effect(&mut self, effect: &Effect, now: Millis) {
         let replica = &mut self.replica;
         let timers = self.timers.as_mut();
@@ -392,9 +398,9 @@ impl Lessor {
         lease.expiring.then(|| now.since(lease.deadline))
     }
 
-    /// Makes these leases due again after their removal was refused or has an unknown result.
-    /// Proposing a removal twice is harmless, because it applies only to the epoch that it names.
-    /// The leases still cannot be renewed.
+    /// Schedules another expiry attempt for leases whose removal failed or has an unknown outcome.
+    /// The leases still cannot be renewed. A duplicate removal is harmless, because apply checks
+    /// the lease's epoch.
     pub fn expiry_failed(&mut self, ids: impl IntoIterator<Item = LeaseId>, now: Millis) {
         let Some(timers) = &mut self.timers else { return };
         for id in ids {
@@ -402,8 +408,9 @@ impl Lessor {
         }
     }
 
-    /// Returns up to `limit` remaining times to replicate. The result need not be reported: a lost
-    /// checkpoint is replaced by the next one, and the lease is treated as if it had been written.
+    /// Returns up to `limit` lease checkpoints that are due to be proposed. The caller need not
+    /// report a failed proposal: assuming that a checkpoint was written is safe, and the next one
+    /// supersedes it.
     pub fn checkpoints_due(&mut self, now: Millis, limit: usize) -> Vec<Checkpoint> {
         let mut due = Vec::new();
         let Some(timers) = &mut self.timers else { return due };

@@ -65,12 +65,12 @@ pub const REVISION_RAISE: u32 = 5;
 /// differently who may revoke a lease that has the other two.
 const TRACKING_KEYS: [&[u8]; 3] = [b"/_tenure/revoked/", b"/_tenure/slot/", b"/_tenure/notice/"];
 
-/// Returns the lowest level at which all versions apply this command in the same way.
+/// Returns the minimum feature level at which a command may be proposed.
 ///
-/// The patterns name every field, so that a new one does not compile until it has a level. A test
-/// does the same for the nested messages. Values of keys are opaque to apply, and are not examined.
+/// The patterns name every field, so that adding a field fails to compile until it is assigned a
+/// level.
 pub fn required(command: &Command) -> u32 {
-    // The author has no effect below the levels that `Machine::apply` checks itself.
+    // The author needs no level here, because apply checks the level before using it.
     let Command { author: _, guards: _, claims, operation } = command;
     let for_claims = if claims.is_some() { AUTH } else { 0 };
 
@@ -131,8 +131,8 @@ fn required_by_txn(txn: &TxnRequest) -> u32 {
     levels.max().unwrap_or(0)
 }
 
-/// Returns an error if this version does not know the level. A member that applied its entries
-/// anyway would diverge from the others.
+/// Returns an error if this version does not support the feature level. Applying entries at an
+/// unsupported level would make this member diverge.
 pub(crate) fn check(level: u32) -> Result<u32, Fatal> {
     if level <= LATEST {
         return Ok(level);
@@ -142,6 +142,7 @@ pub(crate) fn check(level: u32) -> Result<u32, Fatal> {
     )))
 }
 
+/// Returns the write that persists the feature level.
 pub(crate) fn write(level: u32) -> Write {
     Write::Meta {
         key: Bytes::from_static(stored::LEVEL),
@@ -149,6 +150,7 @@ pub(crate) fn write(level: u32) -> Write {
     }
 }
 
+/// Decodes the stored feature level, and checks that this version supports it.
 pub(crate) fn read(stored: &[u8]) -> Result<u32, Fatal> {
     let level = stored.try_into().map_err(|_| Fatal("the stored feature level is damaged".into()))?;
     check(u32::from_be_bytes(level))

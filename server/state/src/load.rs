@@ -36,7 +36,7 @@ impl Load {
         Load { machine, leased: Vec::new() }
     }
 
-    /// Adds the next record, in ascending order of ids.
+    /// Adds a stored key-value record to the index. Records must be added in ascending order of id.
     pub fn record(&mut self, record_id: RecordId, record: Bytes) -> Result<(), Fatal> {
         let kv = KeyValue::decode(record.clone()).map_err(|error| {
             Fatal(format!(
@@ -111,8 +111,8 @@ impl Load {
         Ok(())
     }
 
-    /// Attaches keys to their leases and returns the machine. The caller must sweep it, as after a
-    /// compaction.
+    /// Attaches keys to their leases and returns the machine. The caller must run
+    /// [`Machine::sweep`] to remove any compacted records that were still in the store.
     pub fn finish(mut self) -> Machine {
         self.machine.auth.finish_restore();
 

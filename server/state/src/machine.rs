@@ -90,7 +90,8 @@ impl Machine {
         }
     }
 
-    /// Saves a member's admitted proposals, for [`Machine::undo_admission`].
+    /// Saves the deduplication state of a member's proposals, so that [`Machine::undo_admission`]
+    /// can restore it.
     pub fn before_admission(&self, member: u64) -> AdmissionUndo {
         self.proposals.checkpoint(member)
     }
@@ -99,14 +100,14 @@ impl Machine {
         self.proposals.roll_back(undo);
     }
 
-    /// Decides whether to apply a command that was proposed with an id. Call it exactly once per
-    /// entry, right before [`Machine::apply`].
+    /// Checks whether a forwarded proposal is a duplicate, and records it as applied if not. Must
+    /// be called exactly once per entry, right before [`Machine::apply`].
     pub fn admit(&mut self, id: ProposalId) -> Admission {
         if self.level < level::PROPOSALS_ONCE { Admission::First } else { self.proposals.admit(id) }
     }
 
-    /// Returns the write that stores which proposals of a member were admitted. One write can cover
-    /// many entries, but must be committed together with their other writes.
+    /// Returns the write that persists the deduplication state of a member's proposals. The write
+    /// must be committed atomically with the writes of those proposals.
     pub fn write_proposals(&self, member: u64) -> Option<Write> {
         self.proposals.write(member)
     }
@@ -134,9 +135,9 @@ impl Machine {
         self.index.keeps(key, record_id, self.floors().of(key))
     }
 
-    /// Returns the key's state before revision `main`, for watchers of a change in that revision.
-    /// If the change creates the key (`creates`), it replaced nothing, even if the same revision
-    /// deleted the key before. This is etcd's rule.
+    /// Locates the `prev_kv` for a watch event on `key` at revision `main`. As in etcd, an event
+    /// that `creates` the key has no previous value, even if the key was deleted earlier in the
+    /// same revision.
     pub fn previous(&self, key: &[u8], main: i64, creates: bool) -> Previous {
         let before = self.index.get(key).filter(|_| !creates);
         before.and_then(|history| history.at(Revision(main - 1))).map_or(Previous::Nothing, Previous::At)
@@ -178,7 +179,7 @@ impl Machine {
         &self.auth
     }
 
-    /// Returns what the author may do. `None` stands for the cluster itself.
+    /// Returns the access rights of a command's author. `None` means an internal command.
     ///
     /// # Errors
     /// The author's token or certificate is invalid.
@@ -305,8 +306,8 @@ impl Machine {
         }
     }
 
-    /// Raises the feature level, unless a member has joined that is not in the request: it may not
-    /// know the level.
+    /// Raises the feature level. Does nothing if the cluster has a member that `raise` does not
+    /// list, because that member may not support the level.
     fn raise_level(&mut self, raise: &LevelRaise) -> Result<Applied, Fatal> {
         let all_support = self.members.iter().all(|member| raise.members.contains(&member.id));
         let mut writes = Vec::new();

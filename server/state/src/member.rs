@@ -88,6 +88,7 @@ impl Members {
     }
 }
 
+/// Returns the write that persists a member.
 fn write(member: &Member) -> Write {
     let Member { id, name, peer_urls, client_urls, is_learner } = member.clone();
     let stored = StoredMember { id, name, client_urls, peer_urls, is_learner };

@@ -75,7 +75,7 @@ pub struct AdmissionUndo {
 }
 
 impl Proposals {
-    /// Checks whether the proposal is a duplicate. If not, it counts as applied from then on.
+    /// Checks whether a proposal is a duplicate, and records it as applied if not.
     pub fn admit(&mut self, id: ProposalId) -> Admission {
         if id.run == 0 {
             return Admission::WithoutRun;
@@ -93,7 +93,8 @@ impl Proposals {
         if applied.insert(id.number) { Admission::First } else { Admission::Repeated }
     }
 
-    /// Returns a member's record as it is now, for [`Proposals::roll_back`].
+    /// Saves the set of a member's applied proposals, so that [`Proposals::roll_back`] can restore
+    /// it.
     pub fn checkpoint(&self, member: u64) -> AdmissionUndo {
         AdmissionUndo { member, applied: self.members.get(&member).cloned() }
     }
@@ -119,7 +120,8 @@ impl Proposals {
 }
 
 impl MemberProposals {
-    /// Switches to a new run. Remembers the previous one, to reject its late proposals.
+    /// Resets the state after the member has restarted with a new `run` id. Remembers the previous
+    /// id, to reject delayed proposals from before the restart.
     fn start_run(&mut self, run: u64, floor: u64) {
         let mut earlier_runs = std::mem::take(&mut self.earlier_runs);
         // Run 0 means that the member has made no proposal yet.
@@ -144,7 +146,7 @@ impl MemberProposals {
         self.merge_into_floor();
     }
 
-    /// Adds a number. Returns false if it was applied before.
+    /// Marks a proposal number as applied. Returns false if it was already applied.
     fn insert(&mut self, number: u64) -> bool {
         if number < self.floor {
             return false;
@@ -173,7 +175,7 @@ impl MemberProposals {
         true
     }
 
-    /// Merges the first range into the floor if they touch.
+    /// Advances the floor past the first range of applied numbers if there is no gap between them.
     fn merge_into_floor(&mut self) {
         if let Some((start, end)) = self.ranges.first().copied()
             && start <= self.floor
@@ -196,6 +198,7 @@ impl MemberProposals {
         AppliedProposals { run, floor, ranges, earlier_runs }
     }
 
+    /// Decodes the stored form, in which each range is a pair of the preceding gap and the length.
     fn from_stored(stored: AppliedProposals) -> Result<MemberProposals, Fatal> {
         let AppliedProposals { run, floor, ranges: lengths, earlier_runs } = stored;
         let damaged = || Fatal("the stored record of applied proposals is damaged".into());

@@ -29,7 +29,8 @@ pub struct Target {
     pub from_clock: bool,
 }
 
-/// Returns the revision at which to continue a history that has reached at least `known`.
+/// Chooses the revision at which a recovered cluster resumes: the wall clock in microseconds, or
+/// `known` plus a fixed margin if the clock is implausible or not ahead of `known`.
 pub fn target(known: Revision, unix_ms: u64) -> Target {
     let now = i64::try_from(unix_ms.saturating_mul(1_000)).unwrap_or(i64::MAX);
     let from_clock = PLAUSIBLE_TIMES.contains(&now) && now > known.0.saturating_add(1);
@@ -37,7 +38,8 @@ pub fn target(known: Revision, unix_ms: u64) -> Target {
     Target { revision: Revision(revision), from_clock }
 }
 
-/// Returns the number of revisions that can be skipped after `known` without overtaking the clock.
+/// Returns the number of revisions that an offline restore can skip after `known`. A revision that
+/// was derived from the wall clock gets no margin, so that it stays behind the clock.
 pub fn offline_margin(known: Revision) -> i64 {
     if known.0 < PLAUSIBLE_TIMES.start { MARGIN } else { 0 }
 }

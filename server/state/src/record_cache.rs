@@ -43,15 +43,16 @@ impl RecordCache {
         RecordCache { used: AtomicUsize::new(0), bytes_max }
     }
 
-    /// Returns the slot for a key's new record. It is empty if the unread share is used up.
+    /// Caches a newly written record. Returns an empty slot instead if the cache has reached the
+    /// lower size limit that applies to records that were never read.
     pub fn admit(&self, record: Bytes) -> CachedRecord {
         let slot = CachedRecord::default();
         self.fill(&slot, record, self.bytes_max / UNREAD_SHARE);
         slot
     }
 
-    /// Returns the slot for a record that replaces `previous`. If that was cached, the new record
-    /// may use the whole limit, not only the share of unread records.
+    /// Caches a record that overwrites `previous`. If `previous` was cached, the full size limit
+    /// applies; otherwise the lower limit for unread records does.
     pub fn replace(&self, previous: &CachedRecord, record: Bytes) -> CachedRecord {
         let Some(replaced) = previous.get() else { return self.admit(record) };
         self.release(replaced);

@@ -47,7 +47,7 @@ impl RecordId {
         bytes
     }
 
-    /// Decodes an id; `None` if [`RecordId::encode`] did not write the bytes.
+    /// Decodes an id written by [`RecordId::encode`]. Returns `None` if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Option<RecordId> {
         let bytes: &[u8; Self::ENCODED_LEN] = bytes.try_into().ok()?;
         let main = i64::from_be_bytes(bytes[..8].try_into().ok()?);

@@ -92,8 +92,8 @@ impl Scan {
         Ok(Scan::until(request.clone(), RecordId::first_of(machine.revision().next()), machine))
     }
 
-    /// Starts a read whose revision is known to be available. Without a revision, it sees the changes
-    /// before `latest`.
+    /// Starts a scan without checking that the requested revision is available. If the request has
+    /// no revision, the scan sees all changes before `latest`.
     pub(crate) fn until(request: RangeRequest, latest: RecordId, machine: &Machine) -> Scan {
         let revision = (request.revision > 0).then_some(Revision(request.revision));
         let lacks_internal =
@@ -111,8 +111,8 @@ impl Scan {
         }
     }
 
-    /// Selects and loads everything if the effort suffices, and returns whether it did. Otherwise the
-    /// scan can be continued in steps.
+    /// Tries to select and load all records within the `effort` budget. Returns false if the budget
+    /// is too small; the scan can then be resumed in steps.
     pub fn try_complete(
         &mut self,
         index: &Index,
@@ -134,7 +134,8 @@ impl Scan {
         Ok(self.finish())
     }
 
-    /// Continues to select records. Returns true once the whole range is walked or counted.
+    /// Selects matching records from the index until the `effort` budget runs out. Returns true
+    /// once the whole range has been processed.
     pub fn select(&mut self, index: &Index, effort: &mut Effort) -> bool {
         let mut spans = match self.selection.spans.take() {
             Some(spans) => spans,
@@ -167,7 +168,8 @@ impl Scan {
         is_done
     }
 
-    /// Returns the spans to walk. A single key needs none, and is selected at once.
+    /// Returns the key ranges to scan. For a single-key request, selects the key directly and
+    /// returns no ranges.
     fn initial_spans(&mut self, index: &Index, effort: &mut Effort) -> Vec<Span> {
         let RangeRequest { key, range_end, .. } = &self.request;
         if range_end.is_empty() {
@@ -215,7 +217,7 @@ impl Scan {
         let Some((record_id, size)) = history.value_before(self.until) else { return };
         self.selection.count += 1;
 
-        // For an earlier value, the index knows only the revision of the change.
+        // For a superseded value, the index has `mod_revision` but not `create_revision`.
         let newest = Some(history.newest()).filter(|newest| newest.record_id() == record_id);
         let passes = order::passes_filters(&self.request, record_id.main, newest.map(|newest| newest.create));
         if self.request.count_only || passes == Some(false) {
@@ -225,13 +227,15 @@ impl Scan {
         // Only a key that is known to pass the filters may outrank others.
         let selection = &mut self.selection;
         let rank = passes.and_then(|_| self.order.rank(record_id, newest));
-        if rank.is_some_and(|rank| !selection.ranking.admit(rank, self.order.wanted)) {
+        if let Some(rank) = rank
+            && !selection.ranking.admit(rank, self.order.wanted)
+        {
             return;
         }
 
         selection.passed += usize::from(passes.is_some());
         if self.order.is_by_key() && selection.passed == self.order.wanted {
-            // This key only shows that there are more.
+            // This key is beyond the limit. It only sets `more`, so it need not be loaded.
             return;
         }
 
@@ -262,12 +266,13 @@ impl Scan {
         bytes.min(kept.saturating_mul(largest_bytes)) + kept * KEY_OVERHEAD + discarded_bytes
     }
 
-    /// Returns an upper bound for [`Scan::bytes`] of any scan, without a walk.
+    /// Returns an upper bound on the memory that any scan of `index` needs, in constant time.
     pub fn bytes_max(index: &Index) -> usize {
         index.record_bytes() as usize + index.live_keys() * KEY_OVERHEAD
     }
 
-    /// Allows the scan to use the memory that it has measured. Call [`Scan::select`] again afterwards.
+    /// Lifts the limit on the number of selected records, once the caller has reserved
+    /// [`Scan::bytes`] of memory. Call [`Scan::select`] again afterwards.
     pub fn admit(&mut self) {
         self.is_admitted = true;
         if self.selection.has_overflowed {
@@ -277,7 +282,8 @@ impl Scan {
         }
     }
 
-    /// Returns the effort of loading the selection, or [`usize::MAX`] if it is large.
+    /// Returns the cost of loading the selected records, or [`usize::MAX`] if the selection
+    /// exceeded the candidate limit.
     pub fn load_cost(&self) -> usize {
         if self.selection.has_overflowed {
             return usize::MAX;
@@ -285,16 +291,16 @@ impl Scan {
         self.selection.candidates.iter().map(Candidate::cost).sum()
     }
 
-    /// Continues to load a complete selection, and passes on the records that it reads from the
-    /// store. Returns true at the end.
+    /// Loads the selected records until the `effort` budget runs out. Records read from the store
+    /// are passed to `on_fetch` for caching. Returns true once all records are loaded.
     pub fn load(
         &mut self,
         records: &dyn Records,
         effort: &mut Effort,
         on_fetch: &mut dyn FnMut(Fetched),
     ) -> Result<bool, Fatal> {
-        // Nothing is allocated before the first call.
-        if self.loaded.capacity() == 0 {
+        let is_first_call = self.loaded.capacity() == 0;
+        if is_first_call {
             self.selection.drop_outranked();
             self.loaded.reserve_exact(self.selection.candidates.len().min(self.order.loaded_max()));
             self.plan_read_ahead();
@@ -328,8 +334,9 @@ impl Scan {
         Ok(self.selection.candidates.is_empty())
     }
 
-    /// Orders the reads of a large response as the store orders its records, so that each block is
-    /// read once. Not for scans that discard values, which have no memory reserved for them.
+    /// Schedules the uncached records of a large response to be read in storage order, so that each
+    /// disk block is read once. Skipped if the scan discards values, because no memory is reserved
+    /// to hold them all.
     fn plan_read_ahead(&mut self) {
         let candidates = &self.selection.candidates;
         let keeps_all = self.order.needs_values && candidates.len() <= self.order.loaded_max();
@@ -379,10 +386,13 @@ impl Scan {
 }
 
 impl Selection {
-    /// Returns whether another candidate may be kept. A scan without reserved memory prunes its
-    /// candidates at the limit, and only measures from then on if that frees less than half.
-    fn try_reserve(&mut self, is_admitted: bool) -> bool {
-        if !is_admitted && self.candidates.len() == CANDIDATES_MAX {
+    /// Returns whether another candidate may be stored.
+    ///
+    /// Until memory is reserved, at most [`CANDIDATES_MAX`] candidates are stored. If pruning at
+    /// that limit frees less than half, all candidates are dropped and the scan only measures the
+    /// response size.
+    fn try_reserve(&mut self, is_memory_reserved: bool) -> bool {
+        if !is_memory_reserved && self.candidates.len() == CANDIDATES_MAX {
             self.drop_outranked();
             if self.candidates.len() > CANDIDATES_MAX / 2 {
                 self.candidates = VecDeque::new();

@@ -85,8 +85,7 @@ impl Solo {
         Solo::start(settings, Machine::new(settings.record_bytes_max), Memory::default())
     }
 
-    /// Restarts from stored state, as after a crash: time continues where it stopped, in a later
-    /// term.
+    /// Restarts from stored state, as after a crash, in a new term and with the clock at `now`.
     pub fn restore(settings: Settings, mut memory: Memory, now: Millis) -> Solo {
         let mut machine = memory.load(settings.record_bytes_max).expect("the stored state is valid");
         let (writes, _) = machine.sweep(None, usize::MAX);
@@ -95,7 +94,7 @@ impl Solo {
         let mut solo = Solo::start(settings, machine, memory);
         solo.now = now;
         solo.lessor.restored(now, solo.machine.leases().iter());
-        // The first term began at time 0. Another one counts the leases from `now`.
+        // `start` began the lease timers at time 0. A new term restarts them from `now`.
         solo.change_leader();
         solo
     }
@@ -205,7 +204,7 @@ impl Solo {
             match self.lessor.renew(id, self.now, self.now) {
                 Renewal::Renewed { ttl_s } => break ttl_s,
                 Renewal::Unknown => break 0,
-                // Time does not advance by itself here, and the lease was due.
+                // There is no background task to remove the expired lease, so remove it now.
                 Renewal::Expiring => {
                     let _refused_while_corrupt = self.expire_leases();
                     break 0;
@@ -220,7 +219,8 @@ impl Solo {
         LeaseKeepAliveResponse { header, id: request.id, ttl }
     }
 
-    /// Returns a lease's times. A TTL of -1 means that it does not exist.
+    /// Returns a lease's granted and remaining TTL. A TTL of -1 means that the lease does not
+    /// exist.
     pub fn lease_time_to_live(&self, request: &LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse {
         let id = LeaseId(request.id);
         let mut response =
@@ -273,7 +273,7 @@ impl Solo {
         self.streams.tick_progress();
     }
 
-    /// Advances the clock. Whatever becomes due happens at its time.
+    /// Advances the clock by `ms`, applying each lease checkpoint and expiry at the time it is due.
     pub fn advance(&mut self, ms: u64) {
         let end = self.now.plus(ms);
         while let Some(due) = self.lessor.next_due().filter(|due| *due <= end) {
@@ -296,8 +296,8 @@ impl Solo {
         self.now = end;
     }
 
-    /// Starts a new term. The new leader counts the leases from what a majority knows, which here
-    /// is one member.
+    /// Simulates a leader election: starts a new term and rebuilds the lease timers, with this
+    /// member as the whole quorum.
     pub fn change_leader(&mut self) {
         self.position.term += 1;
         let extension_ms = self.settings.election_timeout_ms;
@@ -323,7 +323,7 @@ impl Solo {
         &self.machine
     }
 
-    /// Returns what would remain after a crash at this moment.
+    /// Returns the persisted state, which [`Solo::restore`] can restart from.
     pub fn memory(&self) -> &Memory {
         &self.memory
     }
@@ -357,7 +357,8 @@ impl Solo {
         }
     }
 
-    /// Removes expired leases. Refused while an alarm forbids it; the leases stay due.
+    /// Removes expired leases. If an alarm rejects the removal, requeues them and returns the
+    /// error.
     fn expire_leases(&mut self) -> Result<(), Refusal> {
         let expired = self.lessor.expired(self.now, usize::MAX);
         if expired.is_empty() {

@@ -34,8 +34,9 @@ pub fn put_bytes(txn: &TxnRequest) -> usize {
     bytes.sum()
 }
 
-/// Returns whether a read-only transaction may be served from this member's state. Unlike in etcd,
-/// one with only compares is linearizable, because its caller may be checking a guard.
+/// Returns whether a read-only transaction may be served from local state. Unlike in etcd, a
+/// transaction with only compares is linearizable, because clients may use it to check that they
+/// still hold a lock.
 pub fn is_serializable(txn: &TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure).peekable();
     ops.peek().is_some()
@@ -73,7 +74,7 @@ pub fn scans(
 
     for op in branch {
         let Some(Request::RequestRange(range)) = &op.request else { return Err(Refusal::KeyNotFound) };
-        // The machine may have advanced since the compares, so its own check is not enough.
+        // `check_revision` uses the current revision, which may be later than `revision`.
         if range.revision > revision.0 {
             return Err(Refusal::FutureRevision);
         }

@@ -236,8 +236,8 @@ impl Watchers {
         self.close_stream_partly(id, usize::MAX);
     }
 
-    /// Removes up to `watchers_max` watchers of a stream that will not be used again. Returns true
-    /// once the stream is gone.
+    /// Closes a stream incrementally, removing up to `watchers_max` watchers per call. Returns true
+    /// once the stream itself is removed.
     pub fn close_stream_partly(&mut self, id: StreamId, watchers_max: usize) -> bool {
         for _ in 0..watchers_max {
             let Some(stream) = self.stream(id) else { return true };
@@ -284,19 +284,19 @@ impl Watchers {
         live.map(|watcher| (watcher.id, self.index.interval(watcher.group).clone()))
     }
 
-    /// Returns a bound on the numbers under which watchers are stored, to visit them in steps.
+    /// Returns the exclusive upper bound of the watchers' slot numbers, for iterating in batches.
     pub fn slots(&self) -> u32 {
         self.slots
     }
 
-    /// Notes that history below `revision` has been removed. Watchers that need it are cancelled
-    /// when their turn comes.
+    /// Records a compaction at `revision`. Watchers that need earlier events are cancelled when
+    /// their stream is next pulled.
     pub fn compacted(&mut self, revision: Revision) {
         self.compacted = self.compacted.max(revision);
     }
 
-    /// Notes that a snapshot moved the store to revision `current`. Changes in between are only in
-    /// the store. Returns the streams to wake, like [`Watchers::publish`].
+    /// Jumps to revision `current` after a snapshot was installed. Watchers must read the skipped
+    /// changes from the store. Returns the streams to wake.
     pub fn restored(&mut self, current: Revision, compacted: Revision) -> &[StreamId] {
         assert!(current >= self.current, "a snapshot must not be older than the applied state");
 
@@ -322,10 +322,11 @@ impl Watchers {
         &self.woken
     }
 
-    /// Notes that the store skipped to `revision` without a change. Watchers that are up to date
-    /// stay so, even if a compaction follows. Returns the streams to wake.
+    /// Jumps to `revision` after the store raised its revision without any events. Watchers that
+    /// are caught up jump too, so that a compaction at `revision` does not cancel them. Returns the
+    /// streams to wake.
     pub fn skip_to(&mut self, revision: Revision) -> &[StreamId] {
-        // A watcher is known to be up to date only without a backlog.
+        // Process all queued changes first, to know which watchers are caught up.
         let mut unlimited = usize::MAX;
         let woken = self.advance(&mut unlimited).to_vec();
 
@@ -349,7 +350,7 @@ impl Watchers {
         stats
     }
 
-    /// Adds the watchers in some [`Watchers::slots`] to `stats`.
+    /// Adds the statistics of the watchers in the given range of slots to `stats`.
     pub fn add_stats(&self, slots: Range<u32>, stats: &mut WatchStats) {
         self.accumulate_stats(slots.filter_map(|slot| self.watchers.get(slot)), stats);
     }
@@ -373,7 +374,7 @@ impl Watchers {
         self.streams.get_mut(id.slot).filter(|stream| stream.id == id)
     }
 
-    /// Removes a watcher from everything except its stream.
+    /// Removes a watcher from the slab and the key index. The caller removes it from its stream.
     fn remove_watcher(&mut self, slot: u32) -> Watcher {
         let watcher = self.watchers.remove(slot).expect("a stream's watcher exists");
         if watcher.state != State::Ended {
@@ -406,7 +407,7 @@ impl Stream {
         }
     }
 
-    /// Queues the watcher for a turn, unless it is queued.
+    /// Appends the watcher to the stream's round-robin queue, unless it is already queued.
     fn queue(&mut self, slot: u32, watcher: &mut Watcher) {
         if !watcher.queued {
             watcher.queued = true;
@@ -414,7 +415,8 @@ impl Stream {
         }
     }
 
-    /// Returns true if the stream was idle and must be woken.
+    /// Marks the stream as awake. Returns true if it was idle, in which case the caller must wake
+    /// it.
     fn wake(&mut self) -> bool {
         !std::mem::replace(&mut self.awake, true)
     }

@@ -52,8 +52,8 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a value that etcd counts in milliseconds. A bare number is in milliseconds, anything else
-/// is a [`duration`].
+/// Parses a duration for a flag that etcd defines in milliseconds. Accepts a bare number of
+/// milliseconds, or a duration with units.
 pub fn milliseconds(text: &str) -> Result<Duration, String> {
     match text.parse::<u32>() {
         Ok(ms) => Ok(Duration::from_millis(u64::from(ms))),
@@ -76,9 +76,9 @@ pub fn signed_bytes(text: &str) -> Result<i64, String> {
     Ok(sign * magnitude)
 }
 
-/// Returns a whole number as plain digits, whichever way YAML, Go or Helm wrote it:
-/// `8.589934592e+09`, `256.0`, `8_589_934_592`, `0x200000000`. Returns `None` for anything else,
-/// such as a number with a unit.
+/// Normalizes an integer in any notation that YAML, Go or Helm produce (`8.589934592e+09`, `256.0`,
+/// `8_589_934_592`, `0x200000000`) to decimal digits. Returns `None` for anything else, such as a
+/// number with a unit.
 pub fn whole_number(text: &str) -> Option<String> {
     let (sign, unsigned) = match text.strip_prefix('-') {
         Some(rest) => ("-", rest),
@@ -126,7 +126,7 @@ pub fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Sums a sequence of numbers with units. Returns `None` if it is malformed or overflows.
+/// Parses a duration such as `1h30m` into nanoseconds. Returns `None` on invalid input or overflow.
 fn nanoseconds(text: &str) -> Option<u64> {
     let mut rest = text;
     let mut total = 0_u64;

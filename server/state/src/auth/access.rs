@@ -58,8 +58,8 @@ impl Access<'_> {
         self.check_keys(AccessMode::Read, &request.key, &request.range_end)
     }
 
-    /// Checks a read-only or a writing transaction. Both branches count, whichever is taken, and
-    /// nested transactions too.
+    /// Checks the caller's permissions for a transaction: the compares, both branches (whichever is
+    /// taken) and all nested transactions.
     pub fn check_txn(self, txn: &TxnRequest, leases: &Leases) -> AuthResult {
         if self == Access::Full {
             return Ok(());
@@ -86,7 +86,8 @@ impl Access<'_> {
         self.check_lease_keys(lease, AccessMode::Write)
     }
 
-    /// Checks a request for a lease's remaining time. Only its keys need a permission.
+    /// Authorizes a `LeaseTimeToLive` request. Any authenticated user may read the TTL; listing the
+    /// attached keys requires read permission on them.
     pub fn check_time_to_live(self, id: LeaseId, with_keys: bool, leases: &Leases) -> AuthResult {
         self.require_user()?;
         match leases.get(id).filter(|_| with_keys) {
@@ -115,7 +116,8 @@ impl Access<'_> {
         leases.iter().try_for_each(|(_, lease)| self.check_lease_keys(lease, AccessMode::Read))
     }
 
-    /// Checks a command of the server's own services.
+    /// Checks that the caller has the permissions in `claims`. The lock, election and registry
+    /// services use claims to declare the keys and leases that a command requires.
     pub fn check_claims(self, claims: &Claims, leases: &Leases) -> AuthResult {
         self.require_user()?;
         if claims.root {
@@ -131,7 +133,7 @@ impl Access<'_> {
         claimed.try_for_each(|lease| self.check_lease(lease))
     }
 
-    /// Checks a command with its guards.
+    /// Checks the caller's permissions for a command's guards and operation.
     pub fn check_command(self, command: &Command, leases: &Leases) -> AuthResult {
         let Some(operation) = command.operation.as_ref().filter(|_| self != Access::Full) else {
             return Ok(());
@@ -183,22 +185,22 @@ impl Access<'_> {
         }
     }
 
-    /// Checks the caller's permission for a guard. Write access to a lock also allows guarding on
-    /// it.
+    /// Checks that the caller may read the keys that a guard compares. For internal keys, such as
+    /// those of a lock, write permission is also sufficient.
     fn check_guard(self, guard: &Compare) -> AuthResult {
         let may_write = is_internal(&guard.key)
             && self.check_keys(AccessMode::Write, &guard.key, &guard.range_end).is_ok();
         if may_write { Ok(()) } else { self.check_keys(AccessMode::Read, &guard.key, &guard.range_end) }
     }
 
-    /// Checks a lease by its keys. Only the lease's owner may change one that has keys of the
-    /// server's own services.
+    /// Checks that the caller has `mode` access to every key attached to the lease. A lease with
+    /// internal keys may be modified only by its owner.
     fn check_lease_keys(self, lease: &Lease, mode: AccessMode) -> AuthResult {
         let Access::Limited(name, _) = self else { return self.require_user() };
         let is_owner = match &lease.owner {
             LeaseOwner::User(owner) => **owner == *name,
-            // The lease was granted while authentication was off. Its holder is a user by now, and
-            // must not lose it.
+            // The lease was granted before authentication was enabled. Treat any user as the owner,
+            // so that the holder can still renew it.
             LeaseOwner::Unknown => true,
             LeaseOwner::Internal => false,
         };
@@ -223,7 +225,8 @@ impl Access<'_> {
         Ok(())
     }
 
-    /// Checks the keys of a lease within the bounds, with one lookup per permission that they need.
+    /// Checks access to the lease's keys from `start` to `end`. Needs one lookup per permitted
+    /// range rather than one per key.
     fn check_client_keys(
         self,
         mode: AccessMode,

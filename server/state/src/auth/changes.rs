@@ -14,9 +14,10 @@ use crate::change::Write;
 type ChangeResult = Result<Vec<Write>, AuthRefusal>;
 
 impl Auth {
-    /// Applies a change and returns the writes for the store. A refused one changes nothing.
+    /// Applies a change to users, roles or settings, and returns the store writes. On error, the
+    /// state is unchanged.
     pub(crate) fn change(&mut self, change: &Change) -> ChangeResult {
-        // As in etcd, enabling and changes without an effect do not raise the revision.
+        // As in etcd, neither `Enable` nor a no-op increments the auth revision.
         let mut writes = match change {
             Change::Enable(enable) => return self.enable(enable),
             Change::Disable(_) if !self.enabled => return Ok(Vec::new()),
@@ -93,7 +94,8 @@ impl Auth {
         Ok(vec![self.user_write(name)])
     }
 
-    /// Changes a password. A user without one still has none afterwards, except after a recovery.
+    /// Changes a user's password and invalidates the user's tokens. A `no_password` user gets a
+    /// password only if `change.recovery` is set.
     fn change_password(&mut self, change: &PasswordChange) -> ChangeResult {
         let credential = self.revision + 1;
         let user = self.users.get_mut(&change.name).ok_or(AuthRefusal::UserNotFound)?;
@@ -164,7 +166,7 @@ impl Auth {
         Ok(writes)
     }
 
-    /// Grants a permission. One for the same interval is replaced, even if it allowed more.
+    /// Grants a permission to a role, replacing any existing permission for the same key range.
     fn grant_permission(&mut self, grant: &AuthRoleGrantPermissionRequest) -> ChangeResult {
         let permission = grant.perm.as_ref().ok_or(AuthRefusal::PermissionNotGiven)?;
         let key = &permission.key;

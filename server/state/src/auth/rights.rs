@@ -12,8 +12,8 @@ pub struct Rights {
 }
 
 impl Rights {
-    /// Merges the permissions. One with an empty key or an empty interval grants nothing. Earlier
-    /// versions of etcd could store such permissions.
+    /// Merges permissions into readable and writable key ranges. Ignores permissions with an empty
+    /// key or range, which earlier versions of etcd could store.
     pub fn of(permissions: impl Iterator<Item = Permission>) -> Rights {
         let mut read = Vec::new();
         let mut write = Vec::new();
@@ -31,7 +31,7 @@ impl Rights {
         Rights { read: Spans::merge(read), write: Spans::merge(write) }
     }
 
-    /// Returns whether the whole interval may be read. It is given as in a request.
+    /// Returns whether every key in the range is readable. `range_end` follows etcd's conventions.
     pub fn may_read(&self, key: &[u8], range_end: &[u8]) -> bool {
         self.read.covers(key, range_end)
     }
@@ -41,7 +41,8 @@ impl Rights {
         self.write.covers(key, range_end)
     }
 
-    /// Returns the first key after a permitted one that is not permitted, if there is any.
+    /// Returns the exclusive end of the permitted range that contains `key`, or `None` if that
+    /// range is unbounded. `key` must be permitted.
     pub(super) fn end_of_permission(&self, key: &[u8], for_write: bool) -> Option<&[u8]> {
         let spans = if for_write { &self.write } else { &self.read };
         spans.last_starting_at_or_before(key)?.end.as_deref()
@@ -56,7 +57,8 @@ struct Span {
 }
 
 impl Span {
-    /// Converts an interval as given in a request. Returns `None` if it or its key is empty.
+    /// Converts etcd's `key` and `range_end` to a span. Returns `None` if the key or the range is
+    /// empty.
     fn of(key: &[u8], range_end: &[u8]) -> Option<Span> {
         let end = match range_end {
             _ if key.is_empty() => return None,
@@ -99,8 +101,8 @@ impl Spans {
         self.0[..self.0.partition_point(|span| &span.start[..] <= key)].last()
     }
 
-    /// Returns whether one of the intervals contains all of the requested one. An empty interval
-    /// counts as its key, as in etcd.
+    /// Returns whether a single span contains the whole requested range. As in etcd, an empty range
+    /// is treated as the single key `key`.
     fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         let Some(span) = self.last_starting_at_or_before(key) else { return false };
         let Some(end) = &span.end else { return true };

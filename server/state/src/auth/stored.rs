@@ -9,7 +9,8 @@ use crate::change::Write;
 use crate::stored;
 
 impl Auth {
-    /// Returns users, roles and settings as bytes, which are equal if and only if the states are.
+    /// Serializes users, roles and settings canonically, so that states can be compared by their
+    /// bytes.
     pub fn to_bytes(&self) -> Vec<u8> {
         let users = self.users.keys().map(|name| self.user_write(name));
         let roles = self.roles.keys().map(|name| self.role_write(name));

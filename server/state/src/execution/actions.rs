@@ -49,7 +49,7 @@ impl Actions {
         }
     }
 
-    /// Continues until the effort is spent. Returns true after the last action.
+    /// Runs actions until the `effort` budget runs out. Returns true once all actions have run.
     pub fn step(
         &mut self,
         machine: &mut Machine,
@@ -86,7 +86,7 @@ impl Actions {
             }
         }
 
-        // Charged last, so that reads alone never split a command.
+        // Reads are charged after the loop, so that they never force an additional step.
         effort.spend(read_allowance.0 - self.read_allowance.0);
         Ok(self.remaining.is_empty())
     }
@@ -97,7 +97,8 @@ impl Actions {
         Finished { applied, deferred, commit }
     }
 
-    /// Reads a range for the next response, or defers the read and returns an empty result.
+    /// Reads a range. If the read exceeds the remaining allowance, defers it until after the commit
+    /// and returns an empty placeholder.
     fn read(
         &mut self,
         range: RangeRequest,
@@ -163,7 +164,8 @@ impl Actions {
         Ok(())
     }
 
-    /// Deletes a lease's keys in order. The lease itself stays whole until the commit.
+    /// Deletes as many of a lease's keys as `effort` allows, and sets `self.deletion` if more
+    /// remain. The lease itself is removed at commit.
     fn remove_lease(&mut self, id: LeaseId, machine: &mut Machine, effort: &mut Effort) {
         let Some(lease) = machine.leases().get(id) else { return };
         let mut deletion = self.deletion.take().unwrap_or_else(|| {
@@ -182,8 +184,8 @@ impl Actions {
 }
 
 impl Deletion {
-    /// Returns as many keys as the effort can delete, and notes where to continue if there are
-    /// more.
+    /// Returns as many keys as can be deleted within `effort`. If more remain, stores the last
+    /// returned key in `self.after`.
     fn next_batch<'a>(&mut self, keys: impl Iterator<Item = &'a Key>, mut effort: Effort) -> Vec<Key> {
         let mut taken: Vec<Key> = Vec::new();
         for key in keys {

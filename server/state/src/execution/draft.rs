@@ -47,8 +47,8 @@ pub struct Commit {
 }
 
 impl Machine {
-    /// Makes a finished command visible. Returns the removed leases, which take long to drop if
-    /// they had many keys.
+    /// Makes a finished command visible to readers. Returns the removed leases for the caller to
+    /// drop, because dropping a lease with many keys is slow.
     pub fn commit(&mut self, commit: Commit) -> Vec<Lease> {
         if let Some(revision) = commit.revision {
             self.set_revision(revision);
@@ -72,19 +72,18 @@ impl Draft {
         RecordId { main: self.base.next().0, sub: sub as u32, tombstone: false }
     }
 
-    /// Returns the records for reads within this command, including its own writes, which are not
-    /// stored yet.
+    /// Returns a view of `past` that also includes this command's uncommitted writes.
     pub fn records<'a>(&'a self, past: &'a dyn Records) -> impl Records + 'a {
         DraftRecords { draft: self, past }
     }
 
-    /// Returns the header of one operation's response. It has the previous revision until the
-    /// command has changed something.
+    /// Returns the response header for an operation. The header has the base revision before the
+    /// command's first write, and the new revision afterwards.
     pub fn header(&self) -> Option<ResponseHeader> {
         Some(ResponseHeader { revision: self.commit.revision.unwrap_or(self.base).0, ..Default::default() })
     }
 
-    /// Puts a key. All reasons to refuse it were checked before.
+    /// Writes a key in the new revision. The request must already have been validated.
     pub fn put(
         &mut self,
         put: &PutRequest,
@@ -129,7 +128,7 @@ impl Draft {
         true
     }
 
-    /// Removes a lease at the commit. The caller deletes its keys next.
+    /// Schedules a lease for removal at commit. The caller must then delete the lease's keys.
     pub fn remove_lease(&mut self, id: LeaseId) {
         self.commit.removed_leases.push(id);
         self.effects.push(Effect::LeaseGone { id });

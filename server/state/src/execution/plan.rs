@@ -93,7 +93,8 @@ impl Planner {
         Planner { undecided: Some((txn, Comparison::at(machine.revision()))), branches: Vec::new(), actions }
     }
 
-    /// Returns the plan or a refusal, or `None` if the effort was spent first.
+    /// Evaluates compares and flattens the chosen branches into a validated plan. Returns `None` if
+    /// the `effort` budget ran out and another call is needed.
     pub fn step(
         &mut self,
         machine: &Machine,

@@ -55,7 +55,8 @@ impl ResponseBuilder {
         };
     }
 
-    /// Notes that the scan belongs to the response that is pushed next.
+    /// Defers a scan until after the commit. [`DeferredReads::fill`] inserts the result into the
+    /// response that is pushed next.
     pub fn defer(&mut self, scan: Scan) {
         self.deferred.scans.push(scan);
         self.deferred.paths.push(self.open.iter().map(|txn| txn.responses.len()).collect());

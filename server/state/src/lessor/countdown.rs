@@ -50,7 +50,8 @@ impl Countdown {
         }
     }
 
-    /// Creates the timer from the remaining time in the log, as if that had been written now.
+    /// Creates a new leader's timer for an existing lease. The timer runs from `now` for the last
+    /// checkpointed TTL plus `extension_ms`.
     pub fn from_log(lease: &Lease, now: Millis, extension_ms: u64, limits: &LessorLimits) -> Countdown {
         let remaining_s = lease.logged_remaining_s();
         let mut countdown = Countdown::granted(lease.ttl_s, lease.epoch, now, limits);
@@ -63,8 +64,8 @@ impl Countdown {
         countdown
     }
 
-    /// Replaces a provisional deadline by `base_deadline`, the latest time that a majority knows.
-    /// `leader_since` is the start of this member's leadership.
+    /// Finalizes a provisional deadline, shortening it to `base_deadline` (reported by a quorum) if
+    /// that is earlier. `leader_since` is the time at which this member became the leader.
     pub fn apply_report(
         &mut self,
         base_deadline: Millis,
@@ -76,28 +77,30 @@ impl Countdown {
         if base_deadline < self.base_deadline {
             self.set_deadline(base_deadline, leader_since, extension_ms);
 
-            // Leave the holder time to find the new leader, and allow for replicated times being
-            // rounded up to a second.
+            // Postpone the next checkpoint until the holder has had time to reconnect. Round down,
+            // because checkpoints round the remaining time up.
             let reconnected_by = leader_since.plus(extension_ms).max(now);
             self.checkpoint_at_s =
                 self.checkpoint_at_s.min((base_deadline.since(reconnected_by) / 1_000) as i64);
         }
     }
 
-    /// Sets the deadline to `base_deadline`, but gives the holder some time to find the new leader.
+    /// Sets the deadline to `extension_ms` after the later of `base_deadline` and `leader_since`,
+    /// so that the holder has time to find the new leader.
     fn set_deadline(&mut self, base_deadline: Millis, leader_since: Millis, extension_ms: u64) {
         self.base_deadline = base_deadline;
         self.deadline = base_deadline.max(leader_since).plus(extension_ms);
     }
 
-    /// Records that the lease may be renewed at any moment.
+    /// Records the deadline that a pending renewal will set, and keeps a quorum report from
+    /// shortening the lease.
     pub fn renewal_announced(&mut self, now: Millis) {
         self.provisional = false;
         self.announced_deadline = now.plus(to_ms(self.ttl_s));
     }
 
-    /// Restarts the timer with the full TTL. Never shortens a deadline that a change of leader
-    /// extended; the queue relies on this.
+    /// Restarts the timer with the full TTL. The deadline never moves earlier, because the expiry
+    /// queue is updated lazily and would fire too late.
     pub fn restart(&mut self, now: Millis, limits: &LessorLimits) {
         let end = now.plus(to_ms(self.ttl_s));
         self.deadline = self.deadline.max(end);
@@ -111,8 +114,8 @@ impl Countdown {
         (self.checkpoint_at_s > 0 && !self.expiring).then(due)
     }
 
-    /// Returns the remaining time to replicate, in seconds rounded up; `None` if the full TTL or
-    /// nothing is left.
+    /// Takes a checkpoint and schedules the next one. Returns the remaining seconds to replicate,
+    /// rounded up, or `None` if the lease has expired or still has its full TTL.
     pub fn checkpoint(&mut self, now: Millis, limits: &LessorLimits) -> Option<i64> {
         let remaining_s = self.base_deadline.since(now).div_ceil(1_000) as i64;
         self.checkpoint_at_s = next_checkpoint_s(self.ttl_s, remaining_s, limits);
@@ -124,10 +127,12 @@ impl Countdown {
     }
 }
 
-/// Returns the remaining time at which the first checkpoint is due. Clients renew after a third of
-/// the TTL, and some check only twice per second. If a lease was not renewed within two fifths, and
-/// a second more than a third, its holder has probably gone. Long leases have a checkpoint at each
-/// interval, even if they are renewed.
+/// Returns the remaining TTL, in seconds, at which a lease gets its first checkpoint, or 0 for
+/// never.
+///
+/// Clients renew after a third of the TTL, and may be slightly late. To avoid checkpointing their
+/// leases, this waits for two fifths of the TTL or for a third plus one second, whichever is
+/// longer, but at most for the checkpoint interval.
 fn first_checkpoint_s(ttl_s: i64, limits: &LessorLimits) -> i64 {
     let Some(interval_s) = limits.checkpoint_interval_s() else { return 0 };
     let two_fifths = ttl_s.saturating_mul(2) / 5;
@@ -135,17 +140,17 @@ fn first_checkpoint_s(ttl_s: i64, limits: &LessorLimits) -> i64 {
     ttl_s.saturating_sub(two_fifths.max(third_and_one).min(interval_s)).max(0)
 }
 
-/// Returns the remaining time of the next checkpoint: when half of the rest or the interval has
-/// passed, but not below an eighth of the TTL. An abandoned lease causes at most three checkpoints,
-/// and one more per interval that it lasts.
+/// Returns the remaining TTL, in seconds, at which the next checkpoint is due, or 0 for never.
+///
+/// A checkpoint is due after half of `remaining_s` or after the checkpoint interval, whichever is
+/// shorter. The last eighth of the TTL has no checkpoints, to bound their number.
 fn next_checkpoint_s(ttl_s: i64, remaining_s: i64, limits: &LessorLimits) -> i64 {
     let Some(interval_s) = limits.checkpoint_interval_s() else { return 0 };
     let next_s = (remaining_s / 2).max(remaining_s.saturating_sub(interval_s));
     if next_s > ttl_s / 8 { next_s } else { 0 }
 }
 
-/// Converts seconds to milliseconds. The machine accepts neither negative TTLs nor any near the end
-/// of the range.
+/// Converts seconds to milliseconds, saturating at 0 and `u64::MAX`.
 pub(super) fn to_ms(seconds: i64) -> u64 {
     u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000)
 }

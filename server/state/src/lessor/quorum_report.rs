@@ -13,9 +13,11 @@ pub struct QuorumReport {
 }
 
 impl QuorumReport {
-    /// Returns until when a lease may last: the earliest of the latest times known to any majority,
-    /// or `None` if too few voters know the lease. Every majority includes a voter that was
-    /// notified of the last renewal, so none of these times is too early.
+    /// Returns the earliest safe deadline for a lease, or `None` if fewer than a majority of voters
+    /// reported the lease. `local` is the deadline known to the leader itself.
+    ///
+    /// Every majority includes a voter that saw the last renewal, so the maximum over any majority
+    /// is safe. This takes the maximum over the majority with the earliest deadlines.
     pub(super) fn deadline(&self, id: LeaseId, local: Option<Millis>) -> Option<Millis> {
         let lookup = |report: &Vec<(LeaseId, Millis)>| {
             let index = report.binary_search_by_key(&id, |(id, _)| *id).ok()?;

@@ -11,8 +11,9 @@ impl Lessor {
         self.timers.as_ref().is_some_and(|timers| timers.leases.contains_key(&id))
     }
 
-    /// Keeps leases that were alive at `received_at` from expiring while their renewal waits. This
-    /// promises nothing to their holders, and is not replicated.
+    /// Extends the local deadlines of leases that were alive at `received_at`, so that they do not
+    /// expire while their renewal is pending. The extension is neither replicated nor reported to
+    /// clients.
     pub fn renewals_arrived(&mut self, ids: &[LeaseId], received_at: Millis, now: Millis) {
         let Some(timers) = &mut self.timers else { return };
 
@@ -26,15 +27,16 @@ impl Lessor {
         }
     }
 
-    /// Renews a lease. `received_at` is when the request arrived, before the proof of leadership
-    /// began; `now` is after the proof. A lease that had expired before `received_at` is treated as
-    /// expiring. One that expired during the proof is renewed unless it has been returned by
-    /// [`Lessor::expired`].
+    /// Renews a lease. The caller must have confirmed its leadership (ReadIndex) between
+    /// `received_at`, when the request arrived, and `now`.
+    ///
+    /// A lease whose deadline passed before `received_at` is not renewed. If the deadline passed
+    /// later, the lease is renewed unless [`Lessor::expired`] has already returned it.
     pub fn renew(&mut self, id: LeaseId, received_at: Millis, now: Millis) -> Renewal {
         let Some(timers) = &mut self.timers else { return Renewal::NotLeader };
         let Some(lease) = timers.leases.get_mut(&id) else { return Renewal::Unknown };
 
-        // Callers wait for the removal of an expiring lease, so from now on it must happen.
+        // The caller will wait for the lease's removal, so no later renewal may revive it.
         lease.expiring |= lease.deadline <= received_at;
         if lease.expiring {
             return Renewal::Expiring;
@@ -48,9 +50,11 @@ impl Lessor {
         Renewal::Renewed { ttl_s: lease.ttl_s }
     }
 
-    /// Records that the entry requested by [`Renewal::ResetCheckpoint`] was committed in `term`.
-    /// Returns true if it is certain to take effect, so that renewals need not wait for apply. It
-    /// is not if another checkpoint for the same epoch may precede it.
+    /// Records that the checkpoint reset requested by [`Renewal::ResetCheckpoint`] was committed in
+    /// `term`.
+    ///
+    /// Returns true if the reset is certain to take effect, so that renewals need not wait for
+    /// apply. A pending checkpoint could be applied first and invalidate the reset's `epoch`.
     pub fn reset_committed(&mut self, term: u64, id: LeaseId, epoch: u64) -> bool {
         let timers = self.timers.as_mut().filter(|timers| timers.term == term);
         let Some(lease) = timers.and_then(|timers| timers.leases.get_mut(&id)) else { return false };

@@ -33,8 +33,8 @@ impl LeaseReplica {
         self.status
     }
 
-    /// Rebuilds the records from the replicated leases. Any lease may have been renewed a moment
-    /// ago, so each gets the maximum remaining time that the log allows.
+    /// Rebuilds all deadlines from the stored leases. Any lease may have just been renewed, so each
+    /// gets its last checkpointed TTL (or its full TTL) from `now`.
     pub fn restored<'a>(&mut self, now: Millis, leases: impl IntoIterator<Item = (LeaseId, &'a Lease)>) {
         let to_record = |(id, lease): (LeaseId, &Lease)| {
             let deadline = now.plus(to_ms(lease.logged_remaining_s()));
@@ -54,7 +54,7 @@ impl LeaseReplica {
         self.mark_incomplete();
     }
 
-    /// Marks the records as incomplete, and invalidates any sync that is in flight.
+    /// Marks the deadlines as needing a sync from the leader, and invalidates any sync in flight.
     fn mark_incomplete(&mut self) {
         self.status = RecordStatus { resets: self.status.resets + 1, complete: false };
     }
@@ -67,8 +67,8 @@ impl LeaseReplica {
         self.leases.remove(&id);
     }
 
-    /// Records a checkpoint. One with the full TTL precedes a renewal and cancels an earlier
-    /// checkpoint.
+    /// Applies a lease checkpoint. A regular checkpoint can only shorten the deadline. A checkpoint
+    /// with the full TTL precedes a renewal, and can only extend the deadline.
     pub fn checkpoint(&mut self, id: LeaseId, remaining_s: i64, epoch: u64, now: Millis) {
         let Some(record) = self.leases.get_mut(&id) else { return };
         record.epoch = epoch;
@@ -87,8 +87,8 @@ impl LeaseReplica {
         }
     }
 
-    /// Shortens deadlines to the leader's times, taken at the log index `applied`. Ignores a sync
-    /// that began before the last reset.
+    /// Shortens deadlines to the remaining `times` that the leader computed at log index `applied`.
+    /// Ignores the sync if `resets` shows that the local deadlines were reset after the sync began.
     pub fn apply_sync(
         &mut self,
         resets: u64,
@@ -114,7 +114,7 @@ impl LeaseReplica {
         self.leases.get(&id).map(|record| record.deadline)
     }
 
-    /// Returns up to `limit` records after `after`, ordered by lease id.
+    /// Returns the remaining times of up to `limit` leases with ids above `after`, ordered by id.
     pub fn report(&self, after: Option<LeaseId>, limit: usize, now: Millis) -> Vec<MaxRemaining> {
         let max_remaining = |(id, record): (&LeaseId, &ReplicaRecord)| MaxRemaining {
             id: *id,

@@ -4,9 +4,9 @@ use super::countdown::Countdown;
 use super::{LessorLimits, Millis};
 use crate::change::LeaseId;
 
-/// Extends deadlines so that at most `rate` leases expire per second: lease i expires at least a
-/// second after lease i - rate. It is extended by at most i / rate seconds, so a rate of
-/// n / `spread_s_max` keeps every lease within the bound.
+/// Extends deadlines to limit the number of leases that expire per second. The limit is
+/// `expiries_per_second`, raised if necessary so that no lease is extended by more than
+/// `spread_ms_max`.
 pub(super) fn spread(leases: &mut [(LeaseId, Countdown)], limits: &LessorLimits) {
     let spread_s_max = (limits.spread_ms_max / 1_000).max(1) as usize;
     let rate = (limits.expiries_per_second as usize).max(leases.len().div_ceil(spread_s_max)).max(1);

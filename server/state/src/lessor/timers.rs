@@ -25,8 +25,8 @@ pub struct LeaseTimers {
 }
 
 impl LeaseTimers {
-    /// Builds the timers of a new leader, which takes long for many leases. See
-    /// [`super::Lessor::promote`].
+    /// Builds a new leader's timers for all leases. This is slow for many leases.
+    /// [`super::Lessor::promote`] describes the parameters.
     pub fn new<'a>(
         term: u64,
         applied_index: u64,
@@ -39,7 +39,8 @@ impl LeaseTimers {
             .into_iter()
             .map(|(id, lease)| {
                 let mut countdown = Countdown::from_log(lease, now, extension_ms, limits);
-                // For a younger lease, members may still know an older one with the same id.
+                // Reports must not shorten a lease written after `applied_index`: they could refer
+                // to an earlier lease with the same id.
                 countdown.provisional = lease.epoch <= applied_index;
                 (id, countdown)
             })
@@ -79,8 +80,7 @@ impl LeaseTimers {
         Some(lease)
     }
 
-    /// Shortens a lease to `deadline`, the latest time that a majority knows. This is the only
-    /// place where a deadline is shortened.
+    /// Shortens a lease's provisional deadline to the `deadline` reported by a quorum.
     pub(super) fn apply_report(&mut self, id: LeaseId, deadline: Millis, now: Millis) {
         let is_provisional = self.leases.get(&id).is_some_and(|lease| lease.provisional && !lease.expiring);
         // Removing and inserting the timer updates its queue entries.
@@ -90,8 +90,8 @@ impl LeaseTimers {
         }
     }
 
-    /// Makes a lease due again, but only if it had been returned as expired: the failure may refer
-    /// to an earlier lease with the same id.
+    /// Requeues an expired lease after its removal failed. Does nothing if the lease is not
+    /// expiring, because the failure may refer to an earlier lease with the same id.
     pub(super) fn retry_expiry(&mut self, id: LeaseId, now: Millis) {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         if lease.expiring && lease.queued.is_none() {
@@ -106,8 +106,7 @@ impl LeaseTimers {
         for _ in 0..VISITS_MAX {
             let Some((due, id)) = self.deadlines.first() else { return };
             let lease = self.leases.get_mut(&id).expect("a queued lease has a timer");
-            // A lease that is proposed again is queued at the time of the new attempt, after its
-            // deadline.
+            // The entry is up to date. A retried expiry is queued later than its deadline.
             if lease.deadline <= due {
                 return;
             }
@@ -135,8 +134,8 @@ impl LeaseTimers {
     }
 }
 
-/// Queues the lease's next checkpoint unless an entry exists. An earlier entry is corrected when
-/// its turn comes.
+/// Queues the lease's next checkpoint, unless one is already queued. An outdated entry is
+/// rescheduled when it reaches the front of the queue.
 pub(super) fn queue_checkpoint(queue: &mut Queue, id: LeaseId, lease: &mut Countdown) {
     if lease.checkpoint_queued.is_some() {
         return;

@@ -52,8 +52,9 @@ impl Order {
         self.wanted.saturating_mul(2)
     }
 
-    /// Returns a record's sort key, the smallest first, if the index knows it and the limit makes it
-    /// useful. Clients that keep a queue repeatedly ask for its first or last key.
+    /// Returns a record's sort key (lowest first), so that a sorted, limited scan can skip records
+    /// without loading them. Returns `None` if the scan needs no ranking or the index lacks the
+    /// sort field.
     pub fn rank(self, record_id: RecordId, newest: Option<&Newest>) -> Option<i64> {
         let number = match self.target {
             _ if self.stops_early || self.wanted == usize::MAX => return None,
@@ -65,8 +66,8 @@ impl Order {
         Some(if self.is_descending { -number } else { number })
     }
 
-    /// Sorts records that are in the order of the walk. Equal ones stay in key order in both
-    /// directions.
+    /// Sorts records by the requested target. `kvs` must be in scan order. The sort is stable, so
+    /// ties stay in key order even when descending.
     pub fn sort(self, kvs: &mut [KeyValue]) {
         let ascending: fn(&KeyValue, &KeyValue) -> Ordering = match self.target {
             SortTarget::Key => return,
@@ -84,7 +85,7 @@ impl Order {
 pub(super) struct Ranking(BinaryHeap<i64>);
 
 impl Ranking {
-    /// Adds a rank. Returns false if `wanted` others are at least as good.
+    /// Inserts a rank, keeping only the `wanted` lowest. Returns false if `rank` is not among them.
     pub fn admit(&mut self, rank: i64, wanted: usize) -> bool {
         if self.0.len() == wanted {
             if self.worst().is_some_and(|worst| worst <= rank) {

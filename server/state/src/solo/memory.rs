@@ -47,7 +47,8 @@ impl Memory {
         Position { term, index }
     }
 
-    /// Returns a machine with the stored state. The caller must sweep it.
+    /// Loads a machine from the stored state. The caller must run [`Machine::sweep`] to remove any
+    /// compacted records.
     pub fn load(&self, record_bytes_max: usize) -> Result<Machine, Fatal> {
         let Applied { revision, compacted, .. } = self.applied_record();
         let mut load = Load::new(record_bytes_max, Revision(revision), Revision(compacted));

@@ -169,7 +169,7 @@ fn events_response(delivery: &Delivery, machine: &Machine, memory: &Memory) -> W
     }
 }
 
-/// Returns what the event replaced; `None` if there was nothing, or if it was compacted.
+/// Returns an event's `prev_kv`, or `None` if the key did not exist or the value was compacted.
 fn previous_value(event: &Event, machine: &Machine, memory: &Memory) -> Option<KeyValue> {
     if event.record_id.revision() <= machine.compacted() {
         return None;

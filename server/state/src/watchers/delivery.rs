@@ -34,7 +34,8 @@ impl Delivery {
         self.pieces.iter().map(Piece::count).sum()
     }
 
-    /// Removes the first `count` events and returns them. They are a fragment if any remain.
+    /// Splits off the first `count` events. The result is marked as a fragment if more events
+    /// follow.
     pub fn take_front(&mut self, mut count: usize) -> Delivery {
         let mut whole_pieces = 0;
         while let Some(piece) = self.pieces.get(whole_pieces).filter(|piece| piece.count() <= count) {
@@ -54,11 +55,13 @@ impl Delivery {
     /// Returns the number of leading events whose estimated size is below `bytes_max`.
     pub fn count_within(&self, bytes_max: usize) -> usize {
         let mut bytes = 0;
-        let fits = |event: &&Event| {
+        for (count, event) in self.events().enumerate() {
             bytes += wire_size(event, self.prev_kv);
-            bytes < bytes_max
-        };
-        self.events().take_while(fits).count()
+            if bytes >= bytes_max {
+                return count;
+            }
+        }
+        self.count()
     }
 }
 
@@ -94,7 +97,7 @@ impl Piece {
         self.ranges().map(|range| range.len()).sum()
     }
 
-    /// Removes the first `count` events, which must be some but not all, and returns them.
+    /// Splits off the first `count` events. Panics if either part would be empty.
     fn take_front(&mut self, mut count: usize) -> Piece {
         let split = |range: Range<usize>| {
             let taken = count.min(range.len());

@@ -51,7 +51,8 @@ struct Members {
 }
 
 impl Index {
-    /// Adds a watcher. Returns its group and its position in it.
+    /// Adds a watcher to the group for `interval`. Returns the group and the watcher's index within
+    /// it.
     pub fn add(&mut self, interval: &Interval, watcher: u32) -> (Group, u32) {
         let group = match self.find(interval) {
             Some(group) => group,
@@ -65,8 +66,8 @@ impl Index {
         (group, group_index)
     }
 
-    /// Removes the watcher at `group_index`. If another watcher takes that position, it is
-    /// returned.
+    /// Swap-removes the watcher at `group_index`. Returns the watcher that moved to that index, if
+    /// any.
     pub fn remove(&mut self, group: Group, group_index: u32) -> Option<u32> {
         let members = self.groups.get_mut(group.0).expect("a watcher's group exists");
         members.watchers.swap_remove(group_index as usize);
@@ -81,8 +82,8 @@ impl Index {
         &self.groups.get(group.0).expect("a watcher's group exists").interval
     }
 
-    /// Returns the watchers that a change matches, and adds the work of finding and marking them to
-    /// `cost`. Returns `None` if either exceeds `cost_max`.
+    /// Returns the watchers that a change matches, and adds the estimated work to `cost`. Returns
+    /// `None` if the number of lookups or of matching watchers exceeds `cost_max`.
     pub fn matches(&mut self, change: &Change, cost_max: usize, cost: &mut usize) -> Option<Matches<'_>> {
         const COMPARISONS_PER_LOOKUP: usize = 16;
         let comparisons = self.others.len() + self.prefix_lengths.len();
@@ -198,7 +199,8 @@ struct MatchCollector<'a> {
 }
 
 impl MatchCollector<'_> {
-    /// Adds a group once per change. Further events of that change only add their kinds.
+    /// Records that the event matches `group`. If an earlier event of the same revision matched the
+    /// group, merges the event kinds (put, delete) into the existing entry.
     fn add(&mut self, group: Group) {
         let members = self.groups.get_mut(group.0).expect("a watched interval has a group");
         let (last_revision, position) = members.last_match;

@@ -10,10 +10,11 @@ use super::{Pull, StreamId, Turn, WatchId, Watchers};
 use crate::revision::Revision;
 
 impl Watchers {
-    /// Handles a client's request for progress. Returns true if it will be answered once earlier
-    /// events have been pulled. As in etcd, there is no answer if a watcher of the stream is behind
-    /// or starts in the future, or if there are no watchers; the client retries. Watchers ended
-    /// by a compaction do not count.
+    /// Queues a progress notification behind the stream's pending events. Returns whether one was
+    /// queued.
+    ///
+    /// As in etcd, the request is ignored if the stream has no active watchers, or if any of them
+    /// is unsynced or starts at a future revision.
     pub fn progress_request(&mut self, id: StreamId) -> bool {
         let current = self.current;
         let ring_first = self.ring.first();
@@ -23,7 +24,7 @@ impl Watchers {
         let live = |slot: &u32| self.watchers.get(*slot).filter(|watcher| watcher.state != State::Ended);
         let live_watchers = || stream.watchers.values().filter_map(live);
 
-        // Idle watchers need no visit: one that is behind has a turn or reads history.
+        // An unsynced watcher is either queued or reading history, so idle ones can be skipped.
         let mut queued = stream.turns.iter().filter_map(|turn| match turn {
             Turn::Watcher(slot) => live(slot),
             Turn::Progress => None,
@@ -47,8 +48,9 @@ impl Watchers {
         has_watchers
     }
 
-    /// Marks the watchers that asked for regular progress and received nothing since the last tick.
-    /// Returns true if there are any, so that the stream must be pulled.
+    /// Queues a periodic progress notification for each `progress_notify` watcher of the stream
+    /// that had no events since the last tick. Returns true if any was queued; the caller must then
+    /// pull the stream.
     pub fn tick_progress(&mut self, id: StreamId) -> bool {
         let current = self.current;
         let ring_first = self.ring.first();
@@ -82,20 +84,22 @@ impl Watchers {
         &self.woken
     }
 
-    /// Wakes the streams whose request for progress no longer waits for the backlog.
+    /// Wakes the streams with a pending progress request whose revision has now been matched
+    /// against all watchers.
     pub(super) fn wake_for_progress(&mut self) {
         while let Some(&(revision, id)) = self.awaiting_backlog.first()
             && revision <= self.marked
         {
             self.awaiting_backlog.pop_first();
-            if self.stream(id).is_some_and(super::Stream::wake) {
+            let Some(stream) = self.stream(id) else { continue };
+            if stream.wake() {
                 self.woken.push(id);
             }
         }
     }
 
-    /// Answers a request for progress if everything before it has been sent. Otherwise it waits for
-    /// another turn.
+    /// Responds to a progress request if all earlier events have been sent. Otherwise requeues the
+    /// request and returns `None`, or [`Pull::Idle`] if the stream has no other work.
     pub(super) fn progress_turn(&mut self, id: StreamId) -> Option<Pull> {
         let ring_first = self.ring.first();
         let stream = self.streams.get_mut(id.slot).expect("the stream is open");

@@ -11,7 +11,8 @@ use crate::change::Change;
 use crate::slab::Slab;
 
 impl Watchers {
-    /// Processes the next change at once. Returns the streams to wake, like [`Watchers::advance`].
+    /// Enqueues a change and matches it against all watchers immediately. Returns the streams to
+    /// wake.
     pub fn publish(&mut self, change: Arc<Change>) -> &[StreamId] {
         let mut unlimited = usize::MAX;
         self.enqueue(change);
@@ -25,13 +26,13 @@ impl Watchers {
         self.queued.push_back(IndexedChange::begin(change));
     }
 
-    /// Returns the number of changes that have not marked all their watchers yet.
+    /// Returns the number of changes that have not yet been matched against all watchers.
     pub fn backlog(&self) -> usize {
         (self.current.0 - self.marked.0) as usize
     }
 
-    /// Processes the backlog, and subtracts the examined events and watchers from `budget` until it
-    /// is zero. Returns the streams to wake: those that have been idle and have something to send.
+    /// Matches queued changes against watchers until `budget` runs out, charging it for each event
+    /// and watcher examined. Returns the idle streams that now have something to send.
     pub fn advance(&mut self, budget: &mut usize) -> &[StreamId] {
         self.woken.clear();
 
@@ -45,8 +46,9 @@ impl Watchers {
         &self.woken
     }
 
-    /// Continues to index the oldest queued change, and moves it to the ring when that is done.
-    /// Returns the cost.
+    /// Indexes up to `events_max` more events of the oldest queued change. Once the change is fully
+    /// indexed, schedules the matching watchers and moves the change to the ring buffer. Returns
+    /// the amount of work done.
     fn index_next(&mut self, events_max: usize) -> usize {
         let indexed = self.queued.front_mut().expect("there is a backlog");
         let mut cost = indexed.extend(events_max);
@@ -74,7 +76,8 @@ impl Watchers {
         cost
     }
 
-    /// Compares one watcher with the newest change of the ring. Returns the cost.
+    /// Schedules the watcher in `slot` if it matches the newest change in the ring buffer, and
+    /// advances to the next slot. Returns the amount of work done.
     fn mark_slot(&mut self, slot: u32) -> usize {
         if slot >= self.slots {
             self.finish_change();
@@ -95,7 +98,7 @@ impl Watchers {
         indexed.runs()
     }
 
-    /// Records that the oldest change of the backlog has marked all its watchers.
+    /// Records that the oldest change of the backlog has been matched against all watchers.
     fn finish_change(&mut self) {
         self.next_slot = None;
         self.marked = self.marked.next();
@@ -103,7 +106,8 @@ impl Watchers {
     }
 }
 
-/// Gives the watcher a turn. Returns its stream if that must be woken.
+/// Queues a watcher on its stream. Returns the stream's id if the stream was idle and must be
+/// woken.
 pub(super) fn schedule(streams: &mut Slab<Stream>, slot: u32, watcher: &mut Watcher) -> Option<StreamId> {
     let stream = streams.get_mut(watcher.stream).expect("a watcher has a stream");
     stream.queue(slot, watcher);

@@ -78,16 +78,19 @@ impl Watchers {
         }
     }
 
-    /// Passes in the requested history: every change in the interval from `from` to `upto`, in
-    /// order. Other changes and events may be included. `upto` may be smaller than requested; read
-    /// about one batch at a time. A result for a watcher that no longer waits is ignored.
+    /// Completes a [`HistoryRequest`] with changes read from the store. Does nothing if the watcher
+    /// is no longer waiting for this request.
+    ///
+    /// `changes` must contain, in order, every matching change from `request.from` to `upto`; other
+    /// events are filtered out. `upto` may be below `request.upto`, to read one batch at a time.
     pub fn receive_history(&mut self, request: &HistoryRequest, upto: Revision, changes: &[Arc<Change>]) {
         let changes: Vec<_> = changes.iter().cloned().map(IndexedChange::new).collect();
         self.receive_indexed_history(request, upto, &changes);
     }
 
-    /// Passes in history like [`Watchers::receive_history`], but already indexed, so that the time does not
-    /// grow with the size of a change.
+    /// Completes a [`HistoryRequest`]: queues the matching events up to revision `upto`, and
+    /// advances the watcher's cursor. The changes are already indexed, so large ones need no linear
+    /// scan here.
     pub fn receive_indexed_history(
         &mut self,
         request: &HistoryRequest,
@@ -113,8 +116,9 @@ impl Watchers {
         }
     }
 
-    /// Reports that the requested history was compacted at `compacted`. This says nothing about
-    /// other intervals, because the server's own keys are compacted separately.
+    /// Fails a [`HistoryRequest`] because the history was compacted at `compacted`. Only the
+    /// requesting watcher is cancelled, because internal keys have a compaction revision of their
+    /// own.
     pub fn history_compacted(&mut self, request: &HistoryRequest, compacted: Revision) {
         let Some(slot) = self.finish_history_read(request) else { return };
         let watcher = self.watchers.get_mut(slot).expect("the watcher was just found");
@@ -123,8 +127,8 @@ impl Watchers {
         watcher.cursor = compacted;
     }
 
-    /// Returns the watcher that waits for this result, if it still does. It is behind again and
-    /// gets a turn.
+    /// Requeues the watcher that issued `request`, and returns its slot. Returns `None` if the
+    /// watcher was cancelled or is no longer waiting for this request.
     fn finish_history_read(&mut self, request: &HistoryRequest) -> Option<u32> {
         let stream =
             self.streams.get_mut(request.stream.slot).filter(|stream| stream.id == request.stream)?;
@@ -145,7 +149,7 @@ impl Watchers {
         let ring_first = self.ring.first();
         let watcher = self.watchers.get_mut(slot).expect("a queued watcher exists");
         watcher.queued = false;
-        // Its first pending revision may have left the ring.
+        // The watcher's first pending revision may have been evicted from the ring buffer.
         if !watcher.is_synced(ring_first) {
             watcher.fall_behind(ring_first);
         }
@@ -159,8 +163,8 @@ impl Watchers {
         }
     }
 
-    /// Returns the events of a synced watcher's next pending revision, with that revision in the
-    /// header. If none is pending, returns its progress notification if one is due.
+    /// Returns the events of a synced watcher's next pending revision. Without pending revisions,
+    /// returns a progress notification if one is due.
     fn next_pending(&mut self, slot: u32) -> Option<Pull> {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         let Some(revision) = watcher.take_pending() else {
@@ -179,8 +183,8 @@ impl Watchers {
         self.send(slot, revision, piece.into_iter().collect())
     }
 
-    /// Scans the ring for a watcher that is behind. The response contains several revisions and has
-    /// the newest one in its header.
+    /// Returns the next batch of events for an unsynced watcher from the ring buffer of recent
+    /// changes. Marks the watcher as synced if it has caught up, and requeues it otherwise.
     fn scan_ring(&mut self, slot: u32, budget: &mut usize) -> Option<Pull> {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         let interval = self.index.interval(watcher.group);
@@ -230,7 +234,8 @@ impl Watchers {
         })
     }
 
-    /// Cancels a watcher whose events were compacted. It keeps its id until its client cancels it.
+    /// Cancels a watcher whose events were compacted. The watch id stays in use until the client
+    /// sends a cancel request.
     fn cancel_compacted(&mut self, slot: u32) -> Pull {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         watcher.state = State::Ended;
@@ -243,7 +248,8 @@ impl Watchers {
         Pull::Canceled { watch_id, compact_revision }
     }
 
-    /// Returns the first response with these events and queues the rest; `None` if there are none.
+    /// Queues `pieces` as a response to the watcher, and returns the stream's next response or
+    /// fragment, if any.
     fn send(&mut self, slot: u32, header_revision: Revision, pieces: Vec<Piece>) -> Option<Pull> {
         let stream = self.push_to_outbox(slot, header_revision, pieces);
         self.streams.get_mut(stream)?.next_response(self.limits.fragment_bytes).map(Pull::Events)

@@ -62,6 +62,7 @@ impl IndexedChange {
         self.indexed == self.change.events.len()
     }
 
+    /// Returns the number of runs: sequences of events of one kind in key order.
     pub(super) fn runs(&self) -> usize {
         self.starts.len() + 1
     }

@@ -54,12 +54,14 @@ pub(super) struct Watcher {
 const PENDING_KEPT: usize = 8;
 
 impl Watcher {
-    /// Returns whether the watcher must be marked if this revision matches it.
+    /// Returns whether the watcher is synced and its cursor has not passed `revision`.
     pub fn expects(&self, revision: Revision) -> bool {
         self.state == State::Synced && revision >= self.cursor
     }
 
-    /// Adds a matching change. Returns false if it is before the cursor or the scan will find it.
+    /// Adds a matching revision to the pending queue, or makes the watcher unsynced if the queue is
+    /// full. Returns false, and does nothing, if the watcher is already unsynced or past
+    /// `revision`.
     pub fn mark(&mut self, revision: Revision, pending_max: usize) -> bool {
         if !self.expects(revision) {
             return false;
@@ -73,8 +75,8 @@ impl Watcher {
         true
     }
 
-    /// Switches a synced watcher to scanning, from its first pending revision, or from `unsent` if
-    /// none is pending.
+    /// Marks a synced watcher as behind. It will catch up from its first pending revision, or from
+    /// `unsent` if none is pending.
     pub fn fall_behind(&mut self, unsent: Revision) {
         if self.state == State::Synced {
             self.cursor = self.cursor.max(self.pending.front().copied().unwrap_or(unsent));
@@ -83,7 +85,7 @@ impl Watcher {
         }
     }
 
-    /// Removes the first pending revision, which is being sent.
+    /// Pops the first pending revision, and advances the cursor past it.
     pub fn take_pending(&mut self) -> Option<Revision> {
         let revision = self.pending.pop_front()?;
         self.cursor = revision.next();
@@ -93,7 +95,8 @@ impl Watcher {
         Some(revision)
     }
 
-    /// Starts a new progress interval. Returns true if progress is due for the last one.
+    /// Starts a new progress interval. Returns true if the watcher is due a progress notification
+    /// because the previous interval had no events.
     pub fn tick(&mut self, ring_first: Revision, current: Revision) -> bool {
         let quiet = std::mem::replace(&mut self.quiet, true);
         let due =
