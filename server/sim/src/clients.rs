@@ -9,7 +9,7 @@ use tenured::ids::Rng;
 
 use crate::execute;
 use crate::journal::{ClientRequest, Journal, Reply};
-use crate::member::Member;
+use crate::member::{Member, MemberHandles};
 
 /// Prefix of keys that are put, swapped and deleted at random. There are few of them, so that
 /// clients compete.
@@ -115,7 +115,18 @@ impl Client {
         let request = self.next_request();
         let exchange = journal.record_request(self.number, self.member, member.runs, request.clone());
         self.in_flight = Some((exchange, now_ms + 2_000 + self.rng.below(7_000)));
+        self.send(request, exchange, member, handles, journal);
+    }
 
+    /// Executes a request on the member's runtime, and records the response in the journal.
+    fn send(
+        &self,
+        request: ClientRequest,
+        exchange: usize,
+        member: &Member,
+        handles: MemberHandles,
+        journal: &Journal,
+    ) {
         // Planted bugs alter the request that is sent, but not the one in the journal.
         let sent = match request {
             ClientRequest::Get { key, serializable } => {

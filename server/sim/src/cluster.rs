@@ -152,7 +152,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a client for a member. It runs until that member ends.
+    /// Starts a client on a member's runtime. The client runs until the member exits.
     pub fn start_client(&self, index: usize) -> Result<(), String> {
         self.spawn(index, |handles| run_client(handles, index, self.observations.clone()))
     }

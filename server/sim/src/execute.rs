@@ -119,6 +119,7 @@ fn swap_txn(key: Bytes, revision: i64, value: Bytes) -> TxnRequest {
     }
 }
 
+/// Converts the response to a compare-and-swap transaction into a journal reply.
 fn swap_reply(written: Written) -> Reply {
     let Written { response, revision, .. } = written;
     let Response::Txn(txn) = response else {

@@ -105,8 +105,8 @@ impl Faults {
         Faults { rng, next_ms, active: Vec::new(), down: Vec::new(), transfers_ms: Vec::new() }
     }
 
-    /// Repairs faults and starts members that are due, and injects a new fault if it is time.
-    /// Returns that fault.
+    /// Runs the repairs, restarts and leadership transfers that are due. If the next random fault
+    /// is due, injects and returns it.
     pub fn tick(&mut self, now_ms: u64, members: &mut [Member], network: &Network) -> Option<Fault> {
         self.repair_due(now_ms, members, network);
         self.restart_due(now_ms, members);
@@ -142,7 +142,7 @@ impl Faults {
         self.restart_due(now_ms, members);
     }
 
-    /// Starts the members that are due, and cleans up after those that have stopped normally.
+    /// Reaps the members that have exited cleanly, and restarts those whose downtime is over.
     pub fn restart_due(&mut self, now_ms: u64, members: &mut [Member]) {
         for member in members.iter_mut() {
             if member.exit_result() == Some(Ok(())) {

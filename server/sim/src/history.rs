@@ -39,8 +39,8 @@ pub struct Event {
 pub type State = BTreeMap<Bytes, KeyState>;
 
 impl History {
-    /// Adds what a member has applied since the last call. Returns an error if it differs from what
-    /// other members applied.
+    /// Records the revisions that a member has applied since the last call. Returns an error if
+    /// another member applied different events at the same revision.
     pub fn collect(
         &mut self,
         member: usize,
@@ -70,7 +70,8 @@ impl History {
         Ok(())
     }
 
-    /// Records a revision's events, or compares them with those that were recorded first.
+    /// Records a revision's events if the revision is new. Otherwise checks that they equal the
+    /// recorded events.
     fn compare_revision(
         &mut self,
         member: usize,
@@ -98,7 +99,8 @@ impl History {
         ))
     }
 
-    /// Checks that the records left of a compacted revision were part of it.
+    /// Checks that the events that a member still stores for a compacted revision are a subset of
+    /// the revision's original events.
     fn compare_compacted(&self, member: usize, revision: i64, events: &[Event]) -> Result<(), String> {
         let known = self.revisions.get(&revision).map_or(&[][..], |known| &known.events);
         match events.iter().find(|event| !known.contains(event)) {

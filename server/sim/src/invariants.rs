@@ -49,8 +49,8 @@ pub struct MemberProbe {
 }
 
 impl MemberProbe {
-    /// Updates a member's probe. Discards it when its run has ended, and creates one as soon as a
-    /// new run has started its node.
+    /// Updates a member's probe. Drops the probe if the member's process has exited or restarted,
+    /// and creates a new one once the node is running.
     pub fn refresh(probe: &mut Option<MemberProbe>, member: &Member) {
         if probe.as_ref().is_some_and(|probe| member.process.is_none() || probe.run != member.runs) {
             *probe = None;
@@ -75,7 +75,7 @@ impl MemberProbe {
         }
     }
 
-    /// Returns the index of the last log entry that its state includes.
+    /// Returns the member's applied log index.
     pub fn applied(&self) -> u64 {
         let bytes = self.handles.view.store().applied().unwrap_or_default();
         let applied = tenure_proto::internal::Applied::decode(bytes).unwrap_or_default();
@@ -84,7 +84,7 @@ impl MemberProbe {
 }
 
 pub trait Invariant {
-    /// Returns the invariant in a few words.
+    /// Returns a short description of the invariant, for failure reports.
     fn name(&self) -> &'static str;
 
     /// Checks the invariant at every step.

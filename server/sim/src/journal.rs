@@ -160,7 +160,7 @@ impl Journal {
         self.state.lock().now.ms = now_ms;
     }
 
-    /// Returns a new moment, later than all before.
+    /// Returns a unique timestamp that is later than all previous ones.
     pub fn moment(&self) -> Moment {
         let mut state = self.state.lock();
         state.now.seq += 1;
@@ -175,7 +175,7 @@ impl Journal {
         state.exchanges.len() - 1
     }
 
-    /// Records the response. Only the first one for an exchange counts.
+    /// Records the response to request `number`, unless that request already has a response.
     pub fn record_reply(&self, number: usize, reply: Reply) {
         let moment = self.moment();
         let mut state = self.state.lock();

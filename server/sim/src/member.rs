@@ -266,8 +266,8 @@ impl Member {
         self.process.as_ref().is_some_and(|process| process.stop.is_none())
     }
 
-    /// Returns the member's handles from the moment at which its node has started. It may not serve
-    /// clients yet.
+    /// Returns the member's handles, or `None` until its node has started. The member may not be
+    /// serving clients yet.
     pub fn handles(&self) -> Option<MemberHandles> {
         self.process.as_ref()?.published.lock().handles.clone()
     }
@@ -276,7 +276,7 @@ impl Member {
         self.process.as_ref()?.published.lock().wal.clone()
     }
 
-    /// Runs a task on the member's runtime. It advances and ends with the member.
+    /// Spawns a task on the member's runtime. Does nothing if the member is not running.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(process) = &self.process {
             process.runtime.spawn(task);
@@ -290,9 +290,8 @@ impl Member {
     }
 }
 
-/// Creates a runtime whose time stands still between steps. Tokio chooses at random which of
-/// several waiters it wakes first. Its random number generator can be seeded only in builds with
-/// `--cfg tokio_unstable`, as `cargo sim` makes them.
+/// Creates a single-threaded runtime with a paused clock. With `--cfg tokio_unstable` (set by
+/// `cargo sim`), also seeds Tokio's random number generator, to make scheduling deterministic.
 fn runtime(rng: &mut Rng) -> Runtime {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
@@ -335,6 +334,7 @@ struct MemberTask {
 }
 
 impl MemberTask {
+    /// Starts the node and its peer server, and runs them until `stopped` fires.
     async fn run(self, mut stopped: oneshot::Receiver<()>) -> Result<(), String> {
         let MemberTask { index, config, disk, memory, net, clock, published, disk_ms, mut rng } = self;
         let first_proposal_number = rng.next_u64();
@@ -390,8 +390,8 @@ fn handles(node: &Node) -> MemberHandles {
     }
 }
 
-/// Processes the log's queue repeatedly, each time after a random delay that stands for the disk's
-/// latency. In a server, the log's own thread does this.
+/// Stands in for the WAL's writer thread: repeatedly processes the queued writes after a random
+/// disk latency of up to `max_ms`.
 async fn drive_wal(wal: Wal, max_ms: Arc<AtomicU64>, mut rng: Rng) {
     loop {
         let latency_ms = match max_ms.load(Ordering::Relaxed) {
@@ -407,7 +407,7 @@ async fn drive_wal(wal: Wal, max_ms: Arc<AtomicU64>, mut rng: Rng) {
     }
 }
 
-/// Returns options with small files, so that many are started, purged and reused.
+/// Returns WAL options with small segments, so that segments are often created, purged and reused.
 fn log_options() -> WalOptions {
     WalOptions {
         segment_bytes: 32 << 10,

@@ -152,7 +152,7 @@ impl Network {
         }
     }
 
-    /// Makes a host refuse connections until its member listens.
+    /// Brings a host up. The host refuses connections until its member listens.
     pub fn power_on(&self, member: usize) {
         self.replace_host(member, Host { up: true, listener: None });
     }
@@ -168,9 +168,8 @@ impl Network {
         drop(previous);
     }
 
-    /// Closes all connections of a member in the order in which they were opened, as the kernel
-    /// does for a process that has died. Dropping the runtime would close them too, but in an order
-    /// that depends on the number of tasks in the whole process.
+    /// Closes all connections of a member, oldest first, as the kernel does when a process dies.
+    /// Dropping the runtime would also close them, but in a nondeterministic order.
     pub fn close_connections(&self, member: usize) {
         let dials: Vec<Dial> = {
             let mut state = self.state.lock();
@@ -200,7 +199,8 @@ impl Network {
         self.state.lock().links[from][to].cut = false;
     }
 
-    /// Blocks or allows the connections that `from` opens, including those that exist.
+    /// Blocks new and existing connections initiated by `from` to `to`, or unblocks them if `block`
+    /// is `None`.
     pub fn block(&self, from: usize, to: usize, block: Option<Block>) {
         let mut state = self.state.lock();
         state.links[from][to].block = block;
@@ -348,8 +348,8 @@ impl NetworkState {
         self.pipes.retain(|_, pipe| !(pipe.reader_closed && pipe.writer_closed));
     }
 
-    /// Sends the end of the stream to the other side, unless that was done before or the host is
-    /// down.
+    /// Closes the write half of a pipe. Sends end-of-stream unless the pipe was already closed or
+    /// the sender's host is down.
     fn end_writing(&mut self, pipe: u64) {
         let can_send = |pipe: &Pipe| !pipe.writer_closed && self.hosts[pipe.from].up;
         if self.pipes.get(&pipe).is_some_and(can_send) {

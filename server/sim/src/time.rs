@@ -20,7 +20,8 @@ thread_local! {
     static ELAPSED: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
-/// Sets the time of this thread. From the first call on, it sees the simulated time.
+/// Sets the simulated time of the current thread. After the first call, the thread's system clocks
+/// return simulated time.
 pub fn set_now(elapsed_ms: u64) {
     ELAPSED.set(Some(Duration::from_millis(elapsed_ms)));
 }

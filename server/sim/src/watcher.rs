@@ -76,7 +76,8 @@ impl Watcher {
         segment.progress.max(segment.received.last().map_or(0, |(record_id, ..)| record_id.main))
     }
 
-    /// Resumes the watch on a random serving member if the watch or its member has ended.
+    /// Resumes the watch on a random serving member if the watch was cancelled or its member has
+    /// stopped or restarted.
     pub fn tick(&mut self, now_ms: u64, members: &[Member]) {
         let alive = |(member, run): (usize, u64)| members[member].serving() && members[member].runs == run;
         let ended = self.current_segment().lock().ended.take();
@@ -154,6 +155,8 @@ async fn run_watch(
 }
 
 impl Segment {
+    /// Records the header and the events of a watch response, except for the first `skipped`
+    /// events.
     fn receive(&mut self, delivery: &Delivery, skipped: usize) {
         self.record_header(delivery.header_revision.0);
         for event in delivery.events().skip(skipped) {

@@ -101,7 +101,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Runs a seed.
+/// Runs one simulation. Returns its statistics, or the first invariant violation.
 pub fn simulate(plan: &Plan) -> Result<RunReport, Violation> {
     simulation::begin(plan.seed);
     time::set_now(0);
@@ -188,6 +188,7 @@ impl World {
         }
     }
 
+    /// Starts the cluster, injects faults under load, repairs them, and runs the final checks.
     fn run(mut self) -> Result<RunReport, Violation> {
         for index in 0..self.members.len() {
             let rng = Rng::seeded(self.rng.next_u64());

@@ -37,8 +37,8 @@ impl Invariant for AcknowledgedKept {
     }
 }
 
-/// Checks a write's response against the history. `puts` maps each value to the revisions that
-/// wrote it; this request's value is removed from it.
+/// Checks a write's response against the history. `puts` maps each value to the revisions at which
+/// it was written. Removes this request's value from `puts`.
 fn check_write(
     context: &CheckContext<'_>,
     puts: &mut BTreeMap<Bytes, Vec<i64>>,

@@ -26,13 +26,13 @@ impl Invariant for Linearizable {
     }
 }
 
-/// Returns false for serializable reads, which may be outdated and promise nothing to other
-/// clients.
+/// Returns true unless the request is a serializable read, which may be stale.
 fn is_linearizable(exchange: &Exchange) -> bool {
     !matches!(exchange.request, ClientRequest::Get { serializable: true, .. })
 }
 
-/// Checks that no response is older than one that was received before its request was sent.
+/// Checks that no request returns a revision below one that any client had received before the
+/// request was sent.
 fn check_real_time_order(exchanges: &[Exchange]) -> Result<(), String> {
     // Each exchange appears twice: without a revision when sent, and with one when completed.
     let mut timeline = Vec::new();

@@ -56,7 +56,7 @@ impl Invariant for NoEarlyExpiry {
     }
 }
 
-/// Returns the lease and the TTL in seconds that its holder can rely on.
+/// Returns the lease id and the TTL in seconds if the exchange is a successful grant or renewal.
 pub fn confirmed_ttl(exchange: &Exchange) -> Option<(i64, i64)> {
     match (&exchange.request, &exchange.reply.as_ref()?.1) {
         (ClientRequest::Grant { .. }, Reply::Granted { lease, ttl_s, .. }) => Some((*lease, *ttl_s)),

@@ -32,7 +32,8 @@ impl Invariant for NoLateEnd {
         "abandoned leases expire on time"
     }
 
-    /// Only records the elections, pauses and incomplete records that `check_final` needs.
+    /// Records for `check_final` when leaders were elected, when members were paused, and when a
+    /// member's lease deadlines were not synced with the leader.
     fn check_step(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         for probe in context.running() {
             let leadership = *probe.handles.consensus.leadership().borrow();
@@ -95,7 +96,8 @@ impl Invariant for NoLateEnd {
     }
 }
 
-/// Returns the start of the first period of writes that lasted long enough.
+/// Returns the start of the first period of [`STEADY_WRITES_MS`] in which no two consecutive writes
+/// were more than [`MAX_PAUSE_MS`] apart.
 fn steady_writes_start(write_times_ms: impl Iterator<Item = u64>) -> Option<u64> {
     let mut start_ms = 0;
     let mut last_ms = 0;
@@ -112,8 +114,8 @@ fn steady_writes_start(write_times_ms: impl Iterator<Item = u64>) -> Option<u64>
     None
 }
 
-/// Returns the time of the holder's last acknowledged use and the TTL in seconds. Returns `None` if
-/// the lease was revoked, or if the result of a renewal is unknown.
+/// Returns the time of the lease's last acknowledged grant or renewal, and the TTL in seconds.
+/// Returns `None` if the lease was revoked, or if the outcome of a renewal is unknown.
 fn last_use(exchanges: &[Exchange], lease: i64) -> Option<(u64, i64)> {
     let mut last = None;
     for exchange in exchanges {

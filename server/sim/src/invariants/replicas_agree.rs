@@ -39,10 +39,12 @@ impl ReplicasAgree {
     fn compare(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         for probe in context.running() {
             let index = probe.applied();
+            let process = (probe.member, probe.run);
             // Skips members that have applied nothing since the last comparison.
-            if index == 0 || self.checked.insert((probe.member, probe.run), index) == Some(index) {
+            if index == 0 || self.checked.get(&process) == Some(&index) {
                 continue;
             }
+            self.checked.insert(process, index);
 
             let state = state_summary(probe)?;
             let (known, first_member) =
