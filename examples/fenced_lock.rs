@@ -68,7 +68,8 @@ async fn main() -> AnyResult<()> {
     Ok(())
 }
 
-/// Adds to the balance unless a greater token has written the row. Returns whether it did.
+/// Adds `amount` to the balance, unless the row was written with a higher fencing token. Returns
+/// whether the row was updated.
 fn deposit(amount: i32, lock: &Locked) -> AnyResult<bool> {
     let token = lock.token();
     let changed = psql(&format!(

@@ -39,8 +39,8 @@ async fn main() -> Result<(), Error> {
     }
 }
 
-/// Writes until another node is to become the primary. Later writes are refused, even if this
-/// process was suspended meanwhile and has not noticed the change.
+/// Writes periodically until the leadership is lost or a handover is requested. The writes are
+/// fenced: the server rejects them after the term has ended, even if this process has not noticed.
 async fn serve_as_primary(node: &str, term: Term) {
     println!("{node}: primary, epoch {}, token {}", term.epoch(), term.token());
 

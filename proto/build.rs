@@ -16,7 +16,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     prost_build::Config::new().bytes(["."]).btree_map(["."]).compile_fds(descriptors)?;
 
-    // Encoded by the compiler: a decoded set would have lost the HTTP rules, which are extensions.
+    // Let protox encode the set, because prost's types drop extensions such as the HTTP rules.
     let encoded = compiler.include_source_info(false).include_imports(true).encode_file_descriptor_set();
     std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("descriptors.bin"), encoded)?;
     Ok(())

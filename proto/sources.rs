@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 /// Folders under `proto/` whose files are compiled. `google/` is not among them: it is only imported.
 const FOLDERS: [&str; 3] = ["etcd", "internal", "tenure/v1"];
 
-/// Compiles every file of the folders below `root`, which is `proto/`, and tells cargo to rerun
-/// when one changes.
+/// Compiles the `.proto` files in the [`FOLDERS`] under `root`, and tells Cargo to rerun the build
+/// script when they change.
 pub fn compile(root: &Path) -> Result<protox::Compiler, Box<dyn Error>> {
     let mut compiler = protox::Compiler::new([root])?;
     for folder in FOLDERS.map(|name| root.join(name)) {

@@ -87,8 +87,8 @@ pub fn reflow_help(command: Command) -> Command {
     command.mut_subcommands(reflow_help)
 }
 
-/// Fixes the usage line of every subcommand to the one of its definition. Otherwise the error for a
-/// missing argument would show flags as required whose values come from the environment.
+/// Precomputes the usage line of every subcommand. Otherwise, in the error for a missing argument,
+/// clap would list flags that were set by environment variables as required.
 pub fn pin_usage(mut command: Command, name: &str) -> Command {
     if !command.has_subcommands() {
         let usage = command.clone().bin_name(name).render_usage().to_string();

@@ -41,7 +41,7 @@ impl Certificates {
         TlsFiles { ca: self.cacert.clone(), identity: self.cert.clone().zip(self.key.clone()) }
     }
 
-    /// Returns the environment variables that give a command the same files.
+    /// Returns the environment variables that pass these TLS files on to a child process.
     pub fn environment(&self) -> impl Iterator<Item = (&'static str, String)> {
         let files = [("TENURE_CACERT", &self.cacert), ("TENURE_CERT", &self.cert), ("TENURE_KEY", &self.key)];
         files.into_iter().filter_map(|(name, path)| {

@@ -101,7 +101,8 @@ impl Check {
     }
 }
 
-/// Runs a script until it and everything that holds its output have ended.
+/// Runs a health check script and interprets its exit code. Reads the output until EOF, and so also
+/// waits for child processes that inherited the pipe.
 async fn run_script(script: &str) -> io::Result<Verdict> {
     let (reader, writer) = io::pipe()?;
     let mut command = Command::new("/bin/sh");

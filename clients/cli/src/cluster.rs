@@ -59,6 +59,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// Starts the members and prints their logs until a signal arrives or all of them have exited.
     pub async fn run(self) -> Result<(), Failure> {
         let mut signals = Signals::listen()?;
         self.check_data_dir()?;
@@ -100,8 +101,8 @@ impl Cluster {
         }
     }
 
-    /// Checks that the directory has no data of a cluster with another number of members or other
-    /// ports. Such members would never find each other.
+    /// Checks that `--dir` is unused or was created with the same member count and ports. Members
+    /// with different stored peer URLs could not form a cluster.
     fn check_data_dir(&self) -> Result<(), Failure> {
         let dir = self.dir.display();
         if data_dir::identity_at(&self.dir).map_err(Failure::failed)?.is_some() {
@@ -127,8 +128,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks that all ports are free. This gives a one-line error, and another process's server is
-    /// not mistaken for a ready member.
+    /// Checks that all client and peer ports are free. Otherwise an unrelated server on one of them
+    /// could be mistaken for a ready member.
     fn check_ports_free(&self) -> Result<(), Failure> {
         for port in
             (0..self.members).flat_map(|number| [self.client_port(number), self.client_port(number) + 1])
@@ -277,7 +278,7 @@ impl RunningMembers {
     }
 }
 
-/// Returns the command that restarts the cluster with these peer URLs.
+/// Returns advice on how to restart the existing cluster in `dir`, given its stored peer URLs.
 fn restart_hint(peer_urls: &BTreeSet<String>, dir: &Path) -> String {
     let ports = peer_urls.iter().filter_map(|url| url.rsplit_once(':')?.1.parse::<u16>().ok());
     match ports.min() {

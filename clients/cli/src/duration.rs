@@ -48,7 +48,7 @@ pub fn now_unix_ms() -> i64 {
     i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Formats a number of seconds. A negative number means that it is unknown.
+/// Formats a number of seconds as a duration. A negative number means unknown and gives `-`.
 pub fn format_seconds(seconds: i64) -> String {
     u64::try_from(seconds)
         .map_or_else(|_| "-".into(), |seconds| format_duration(Duration::from_secs(seconds)))

@@ -67,6 +67,8 @@ struct Progress {
 }
 
 impl Elect {
+    /// Campaigns in the election, runs the command once elected, and returns the command's exit
+    /// code.
     pub async fn run(self) -> Result<u8, Failure> {
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let labels = whoami::labels(&self.command);
@@ -91,13 +93,14 @@ impl Elect {
                     result = &mut campaign => break result,
                     signal = signals.next() => {
                         let name = signals::name(signal);
-                        // While the command runs, `Running` passes the signal on to it, and this
-                        // loop waits for its end.
+                        // Before the election, a signal cancels the campaign.
                         if !progress.elected.get() {
                             close_session(&session).await;
                             return Err(Failure::not_acquired(format!("received {name} before being elected")));
                         }
-                        // The command has exited, so the signal interrupts the resignation.
+                        // After the command has exited, a signal interrupts the resignation. While
+                        // the command runs, `Running` forwards signals to it, so they are ignored
+                        // here.
                         if let Some(result) = progress.exit_code.take() {
                             warn(&format!("received {name}: the leadership ends when the session expires"));
                             return result;
@@ -131,7 +134,8 @@ impl Elect {
             held: Some(Held::clone(&term)),
             keep_background: self.keep_background,
         })?;
-        let request = async { format!("handover to {} requested", term.handover().await.to_candidate_id) };
-        running.wait(lost(&term), request).await
+        let stop_request =
+            async { format!("handover to {} requested", term.handover().await.to_candidate_id) };
+        running.wait(lost(&term), stop_request).await
     }
 }

@@ -55,11 +55,13 @@ impl Endpoint {
 }
 
 impl EndpointArgs {
+    /// Returns a client for `--endpoints`, or for all members if `--cluster` is set.
     async fn client(&self) -> Result<Client, Failure> {
         let client = self.endpoints.client()?;
         if self.cluster { cluster_client(&client, &self.endpoints).await } else { Ok(client) }
     }
 
+    /// Prints the status of each member. Fails if any member is unreachable.
     async fn status(&self) -> Result<(), Failure> {
         let statuses = self.client().await?.status().await;
         let unreachable = statuses.iter().filter(|member| member.status.is_err());
@@ -71,6 +73,8 @@ impl EndpointArgs {
         require_reachable(&unreachable)
     }
 
+    /// Checks all members concurrently and prints the results. Fails if any member is unreachable
+    /// or unhealthy.
     async fn health(&self) -> Result<(), Failure> {
         let statuses = self.client().await?.status().await;
         // Each member gets its own client, so that a check cannot fail over to another member.
@@ -183,6 +187,7 @@ struct Health<'a> {
 }
 
 impl Health<'_> {
+    /// Checks that a member reports no errors and can serve a linearizable read.
     async fn check(member: &MemberStatus, member_client: Client) -> Health<'_> {
         let started = Instant::now();
         let error = match &member.status {

@@ -53,12 +53,12 @@ impl Endpoints {
     /// Returns a client whose calls go to any member that is reachable.
     pub fn client(&self) -> Result<Client, Failure> {
         let client = self.client_for(&self.list())?;
-        // If a run has several clients, the first one explains failures.
+        // `add_hint` uses the first client of this process to diagnose connection failures.
         let _ = CLIENT.set(client.clone());
         Ok(client)
     }
 
-    /// Returns a client for other members of the same cluster.
+    /// Returns a client for `addresses`, with the TLS settings and credentials from the flags.
     pub fn client_for(&self, addresses: &str) -> Result<Client, Failure> {
         self.login.apply_to(if self.needs_tls(addresses)? {
             Client::with_tls_files(addresses, self.timeouts(), self.certificates.files())?
@@ -67,7 +67,7 @@ impl Endpoints {
         })
     }
 
-    /// Returns the client with the user that --user names.
+    /// Makes `client` authenticate as `--user`, if that flag is set.
     pub fn with_login(&self, client: Client) -> Result<Client, Failure> {
         self.login.apply_to(client)
     }
@@ -98,20 +98,20 @@ impl Endpoints {
         }
     }
 
-    /// Returns the environment variables by which a command finds the same members.
+    /// Returns the environment variables that pass these connection settings on to a child process.
     pub fn environment(&self) -> impl Iterator<Item = (&'static str, String)> {
         let endpoints = std::iter::once(("TENURE_ENDPOINTS", self.list()));
         endpoints.chain(self.certificates.environment()).chain(self.login.environment())
     }
 
-    /// Returns the addresses in the form for other processes: `host:port`, with `https://` if it is
-    /// TLS, separated by commas.
+    /// Returns the addresses as a comma-separated list of `host:port`. Only TLS addresses include
+    /// their scheme.
     fn list(&self) -> String {
         let is_tls = self.certificates.is_configured();
         let normalize = |address: &str| match endpoint_url(address, is_tls) {
             Ok(url) if is_tls => url,
             Ok(url) => url.trim_start_matches("http://").to_owned(),
-            // Connecting to an invalid address reports what is wrong with it.
+            // Keep an invalid address, so that the connection attempt reports the error.
             Err(_) => address.to_owned(),
         };
         self.addresses().map(normalize).collect::<Vec<_>>().join(",")
@@ -199,7 +199,7 @@ pub async fn add_hint(result: Result<u8, Failure>) -> Result<u8, Failure> {
             let members = availability.members;
             let quorum = availability.members / 2 + 1;
             let hint = if reachable < quorum {
-                format!("a quorum needs {quorum}: start the others")
+                format!("a quorum needs {quorum}: start the other members")
             } else {
                 "an election is in progress: retry".into()
             };
@@ -227,8 +227,7 @@ pub fn plain_endpoint(url: &str) -> Result<Endpoint, Failure> {
     endpoint.map_err(|error| Failure::failed(format!("invalid address {url}: {error}")))
 }
 
-/// Returns the innermost error, which is the operating system's. The library errors around it do
-/// not help users.
+/// Returns the message of the innermost error, because tonic's outer errors omit the cause.
 fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {

@@ -40,7 +40,7 @@ impl Exec {
     }
 }
 
-/// Returns the path from which this process can start itself.
+/// Returns the path of the running executable, for spawning it again as a child process.
 pub fn current_executable() -> Result<PathBuf, Failure> {
     let link = PathBuf::from(SELF_EXE);
     if link.exists() {
@@ -71,7 +71,8 @@ fn bind(parent: i32) -> Result<(), Failure> {
     check_parent_alive(parent)
 }
 
-/// Checks that the parent is still alive, as it may have died before the kernel was asked.
+/// Checks that `parent` is still the parent of this process. The parent-death signal is never sent
+/// if the parent exited before the signal was configured.
 fn check_parent_alive(parent: i32) -> Result<(), Failure> {
     match getppid().map(Pid::as_raw_nonzero) {
         Some(pid) if pid.get() == parent => Ok(()),

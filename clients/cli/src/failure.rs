@@ -11,7 +11,7 @@ use tenure_data::backup;
 pub struct Failure {
     kind: Kind,
     text: String,
-    /// A call got no response that explains the failure.
+    /// A request failed without a response from any member.
     no_response: bool,
 }
 
@@ -52,7 +52,7 @@ impl Failure {
         Failure { kind, text: text.to_string(), no_response: false }
     }
 
-    /// Returns whether the members' state may explain this failure better than its own text.
+    /// Returns whether the failed request received no response, so that the cause is unknown.
     pub fn had_no_response(&self) -> bool {
         self.no_response
     }
@@ -71,12 +71,12 @@ impl Failure {
         Failure::new(Kind::Unreachable, text)
     }
 
-    /// Returns the failure for a command that was not run because its grant was not acquired.
+    /// Creates a failure with exit code 75: the lock, leadership or instance ID was not acquired.
     pub fn not_acquired(text: impl fmt::Display) -> Failure {
         Failure::new(Kind::NotAcquired, text)
     }
 
-    /// Returns the failure for a command that was stopped because its grant was lost.
+    /// Creates a failure with exit code 76: the lock, leadership or registration was lost.
     pub fn lost(text: impl fmt::Display) -> Failure {
         Failure::new(Kind::Lost, text)
     }
@@ -92,7 +92,7 @@ impl Failure {
         }
     }
 
-    /// Returns the failure for the system's refusal to start any command.
+    /// Creates a failure with exit code 126: the command's process could not be set up.
     pub fn command_not_run(text: impl fmt::Display) -> Failure {
         Failure::new(Kind::NotRunnable, text)
     }

@@ -167,6 +167,8 @@ impl Get {
         }
     }
 
+    /// Reads up to `limit` keys in `[from, end)` at `revision`, or at the latest revision if it is
+    /// 0.
     async fn fetch_page(
         &self,
         client: &Client,
@@ -180,8 +182,8 @@ impl Get {
             get = get.serializable();
         }
 
-        // A serializable read fails if its member has not yet reached the revision that another
-        // member gave the first page.
+        // Pages may be served by different members. A serializable read fails if the member lags
+        // behind the revision of the first page, so retry until the member has caught up.
         let mut retries = if self.serializable && self.rev == 0 { LAG_RETRIES } else { 0 };
         loop {
             match get.clone().await {
@@ -195,7 +197,7 @@ impl Get {
     }
 }
 
-/// Returns the number of keys for the next page, estimated from the sizes in the last one.
+/// Estimates how many keys fit into [`PAGE_BYTES`], based on the average size of `pairs`.
 fn next_page_size(pairs: &[KeyValue]) -> i64 {
     let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
     let keys = pairs.len().max(1) as i64;
@@ -238,6 +240,7 @@ impl Printer {
         }
     }
 
+    /// Closes the JSON array. The other formats need no terminator.
     fn finish(self) -> Result<(), Failure> {
         if self.format == Format::Json { output::write(b"]\n") } else { Ok(()) }
     }

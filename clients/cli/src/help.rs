@@ -30,8 +30,8 @@ pub fn group_subcommands(command: Command) -> Command {
     command.help_template(template)
 }
 
-/// Renders the list in the shape that scripts expect of clap: no blank lines, and every subcommand
-/// indented by two spaces.
+/// Renders the subcommands under their group headings. Scripts parse this list, so it keeps clap's
+/// layout: no blank lines, and every subcommand indented by two spaces.
 fn render_groups(command: &Command) -> String {
     let header = command.get_styles().get_header();
     let literal = command.get_styles().get_literal();

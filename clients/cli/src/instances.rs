@@ -52,8 +52,8 @@ pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Val
     Ok(Some((text, json!({ "instances": objects }))))
 }
 
-/// Returns the latest results of the members' health checks, by instance. Empty if no instance is
-/// remote.
+/// Fetches the latest server-side health check results, keyed by instance ID. The servers check
+/// only instances that are registered as remote.
 async fn latest_checks(
     client: &Client,
     service: &str,

@@ -18,8 +18,9 @@ use crate::{duration, show, whoami};
 const BREAK: &str = "\
 Revokes only the grant with this fencing token, so a newer holder is never revoked by accident.
 `tenure show NAME` prints the token. The holder is notified, and its guarded writes fail. The next
-holder waits until it has stopped or its TTL has expired, unless it uses an older client. If the
-holder is known to be dead, pass --skip-delay, which also works in a second call.
+holder waits for the revoked holder to stop, for at most one session TTL. There is no such wait if
+the revoked holder uses an older client. If the holder is known to be dead, pass --skip-delay,
+which also works in a second call.
 
 Examples:
   tenure break jobs/nightly --token 812 --reason 'the host is dead'";
@@ -27,7 +28,7 @@ Examples:
 const TRANSFER: &str = "\
 Requests a handover from the leader. The old term ends and the new one starts in the same revision.
 A leader that misses the deadline keeps its leadership, unless --force is set: it is then deposed,
-and the successor waits until it has stopped or its TTL has expired.
+and the successor waits for the deposed leader to stop, for at most one session TTL.
 
 Examples:
   tenure transfer db/main --to n2
@@ -91,7 +92,7 @@ impl Break {
     }
 }
 
-/// Tells the operator how long successors may wait for a revoked holder.
+/// Prints how long the next holder may have to wait for the revoked holder to stop.
 fn announce_wait(max_wait_s: i64) {
     if max_wait_s > 0 {
         let wait = duration::format_seconds(max_wait_s);
@@ -122,11 +123,12 @@ pub struct Transfer {
 }
 
 impl Transfer {
+    /// Requests a leadership transfer and prints its progress until it completes or is aborted.
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
 
-        // The transfer ID must be unique for each switchover, so it combines this process with the
-        // current leader's token.
+        // The transfer ID must be unique, so it combines the host name, the process ID and the
+        // current leader's fencing token.
         let ElectionTerm { token, leader, .. } =
             show::inspect_election(&client, &self.name).await?.term.unwrap_or_default();
         let request = TransferRequest {
@@ -147,8 +149,8 @@ impl Transfer {
                 Phase::Requested => print_line("asked the leader to hand over")?,
                 Phase::Vacant => {
                     print_line("the leader is gone; waiting for the successor")?;
-                    // The successor waits for a deposed leader only if that leader's client tracks
-                    // its acquisition. The session's TTL bounds the wait.
+                    // A leader with an acquisition ID confirms when it has stopped. The successor
+                    // waits for that confirmation, for at most the TTL of the leader's session.
                     if let Some(leader) =
                         leader.as_ref().filter(|leader| leader.acquisition_id != 0 && !self.skip_delay)
                         && let Ok(response) =

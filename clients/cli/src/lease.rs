@@ -75,10 +75,7 @@ impl Lease {
                 let leases = args.endpoints.client()?.leases();
                 // Check first, so that a mistyped ID is not reported as revoked.
                 if leases.time_to_live(args.id).await?.is_none() {
-                    return print_line(&format!(
-                        "there is no lease {:x} any more; nothing was revoked",
-                        args.id
-                    ));
+                    return print_line(&format!("lease {:x} not found; nothing was revoked", args.id));
                 }
                 leases.revoke(args.id).await?;
                 print_line("revoked")

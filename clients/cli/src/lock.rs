@@ -138,7 +138,8 @@ impl AcquireArgs {
         result
     }
 
-    /// Waits for the lock as `--try` and `--wait` allow, and shows the progress meanwhile.
+    /// Acquires the lock, honouring `--try` and `--wait`. Displays the queue position while
+    /// waiting.
     async fn acquire(
         &self,
         client: &Client,
@@ -171,6 +172,7 @@ impl AcquireArgs {
         })
     }
 
+    /// Runs the command under the lock, releases the lock, and returns the command's exit code.
     async fn run_command(&self, grant: Locked) -> Result<u8, Failure> {
         let running = Running::start(Job {
             command: self.command.clone(),
@@ -192,7 +194,7 @@ impl AcquireArgs {
     }
 }
 
-/// Opens the session that holds the grant while a command runs.
+/// Opens a session for the lock or election `name`. Fails if a termination signal arrives first.
 pub async fn open_session(
     client: &Client,
     ttl: Duration,
@@ -204,8 +206,8 @@ pub async fn open_session(
     opened.map_err(|error| Failure::from(error).before_command())
 }
 
-/// Returns the failure for an acquisition that ended with an error. A limited wait that would
-/// deadlock keeps the exit code of its timeout.
+/// Converts an acquisition error to a failure. With a time limit, a detected deadlock gets the exit
+/// code of a timeout, because the wait would have timed out.
 pub fn acquire_failure(error: tenure_client::Error, has_time_limit: bool) -> Failure {
     match error.reason() {
         DEADLOCK if has_time_limit => Failure::not_acquired(error),
@@ -217,8 +219,8 @@ fn interrupted(signal: Signal, name: &str) -> Failure {
     Failure::not_acquired(format!("received {} while waiting for {name}", signals::name(signal)))
 }
 
-/// Closes the session, which also removes its waiters from the queue. One that was not renewed is
-/// left to expire, so that lock delays apply.
+/// Closes the session, which also cancels its queued lock requests. If renewal has failed, the
+/// session is left to expire instead, because closing it would skip the lock delay.
 pub async fn close_session(session: &Session) {
     if session.state() != State::Lost(Loss::NotRenewed) {
         release_or_warn(session.close(), "the session will expire after its TTL").await;

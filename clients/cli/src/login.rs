@@ -53,13 +53,13 @@ impl Login {
         }
 
         if self.prompted_password.get().is_none() {
-            // If another thread has prompted meanwhile, its password is kept.
+            // `set` fails only if another thread has stored a password first.
             let _ = self.prompted_password.set(prompt_password(&format!("Password of {user}: "))?);
         }
         Ok(Some((user.clone(), self.prompted_password.get().cloned().unwrap_or_default())))
     }
 
-    /// Returns the environment variables by which a command acts as the same user.
+    /// Returns the environment variables that pass these credentials on to a child process.
     pub fn environment(&self) -> impl Iterator<Item = (&'static str, String)> {
         let password = self.password.as_ref().or(self.prompted_password.get());
         let values = [("TENURE_USER", self.user.as_ref()), ("TENURE_PASSWORD", password)];
@@ -111,7 +111,7 @@ pub fn prompt_password(prompt: &str) -> Result<String, Failure> {
     let mut password = String::new();
     let read = BufReader::new(&terminal).read_line(&mut password);
 
-    // If this fails, the terminal is gone.
+    // Restore echo even if the read failed. Errors are ignored, as the terminal may be gone.
     let _ = tcsetattr(&terminal, OptionalActions::Now, &original_mode);
     let _ = terminal.write_all(b"\n");
     read.map_err(prompt_failed)?;

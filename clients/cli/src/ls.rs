@@ -128,8 +128,8 @@ pub fn lock_row(lock: &LockSummary) -> Vec<String> {
         return vec![lock.name.clone(), none(), none(), none(), none(), none(), waiting, state];
     };
 
-    let more = lock.holder_count - 1;
-    let more = if more > 0 { format!(" +{more}") } else { String::new() };
+    let other_holders = lock.holder_count - 1;
+    let more = if other_holders > 0 { format!(" +{other_holders}") } else { String::new() };
     vec![
         lock.name.clone(),
         mode,
@@ -220,6 +220,7 @@ pub fn leader_id(term: &ElectionTerm) -> String {
 /// Returns the value that the leader proclaimed last, or else the value of its candidacy.
 pub fn leader_value(term: &ElectionTerm) -> String {
     let initial_value = term.leader.as_ref().map(|leader| leader.value.clone()).unwrap_or_default();
+    // `seq` is 0 until the first proclamation of the term.
     if term.seq > 0 { term.value.clone() } else { initial_value }
 }
 

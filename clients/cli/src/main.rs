@@ -266,7 +266,8 @@ fn run_internal(subcommand: InternalCommand) -> Result<u8, Failure> {
     }
 }
 
-/// Runs a subcommand and returns its exit code. Those that run a command return that command's.
+/// Runs a subcommand and returns the exit code. `lock`, `sem`, `elect` and `register` return the
+/// exit code of their child process.
 async fn run(subcommand: PublicCommand) -> Result<u8, Failure> {
     let result = match subcommand {
         PublicCommand::Lock(lock) => return lock.run().await,

@@ -139,7 +139,8 @@ pub struct Defrag {
 }
 
 impl Defrag {
-    /// Defragments the members one after another. If one fails, it continues with the next.
+    /// Defragments the members one at a time. Continues after a failure, and returns the last
+    /// error.
     pub async fn run(self) -> Result<(), Failure> {
         let mut client = self.endpoints.client()?;
         if self.cluster {
@@ -195,7 +196,7 @@ impl MoveLeader {
             Failure::unreachable(text)
         })?;
         if leader == target {
-            return print_line(&format!("{} leads already", output::escape(&self.member)));
+            return print_line(&format!("{} is already the leader", output::escape(&self.member)));
         }
 
         let channel = self.endpoints.connect_to(&address).await?;
@@ -230,8 +231,7 @@ async fn find_leader(client: &Client) -> Option<(u64, String)> {
     })
 }
 
-/// Returns the failure for a member's error. Its exit code tells whether the member could be
-/// reached.
+/// Converts a gRPC status to a failure. Unavailability and timeouts count as unreachable.
 fn status_failure(status: &Status) -> Failure {
     match status.code() {
         Code::Unavailable | Code::DeadlineExceeded => Failure::unreachable(status.message()),

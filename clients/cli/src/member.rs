@@ -87,8 +87,8 @@ impl Member {
                     add.endpoints.client()?.members().add(add.peer_urls, add.learner).await?;
                 let cluster = initial_cluster(&members, added, &add.name);
                 print_line(&format!(
-                    "member {added:x} added; start it with the following, and with --listen-client-urls and \
-                     --advertise-client-urls of its own\n  tenured --name {} --listen-peer-urls {peer_urls} \
+                    "member {added:x} added; start it with this command, adding --listen-client-urls and \
+                     --advertise-client-urls:\n  tenured --name {} --listen-peer-urls {peer_urls} \
                      --initial-advertise-peer-urls {peer_urls} --initial-cluster {cluster} \
                      --initial-cluster-state existing",
                     add.name
@@ -110,8 +110,8 @@ impl Member {
     }
 }
 
-/// Returns the `--initial-cluster` value for a member that was added. Members that have not started
-/// yet have no name, so their ID is used instead. Servers compare only the addresses.
+/// Returns the `--initial-cluster` value for the new member `added`. Other members that have not
+/// started yet have no name and are listed by ID; the server validates only the URLs.
 fn initial_cluster(members: &[MemberInfo], added: u64, name: &str) -> String {
     let name_of = |member: &MemberInfo| {
         if member.id == added {

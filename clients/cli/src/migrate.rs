@@ -124,20 +124,12 @@ struct SourceCredentials {
 }
 
 impl Migrate {
+    /// Copies the source to the target, replicates later changes until the cutover, and verifies
+    /// that both sides are equal.
     pub async fn run(self) -> Result<(), Failure> {
         let mut signals = Signals::listen()?;
         let target = client(&self.to, &self.certificates, &self.login)?;
-        let source = match (&self.from_snapshot, &self.from) {
-            (Some(file), _) => Source::File(Arc::new(open(file)?)),
-            (None, from) => {
-                let SourceCredentials { from_user, from_cacert, from_cert, from_key } = &self.access;
-                let certificates =
-                    Certificates::new(from_cacert.clone(), from_cert.clone(), from_key.clone());
-                let login = Login::new(from_user.clone());
-                let source = client(from.as_deref().unwrap_or_default(), &certificates, &login)?;
-                Source::Live(require_distinct(source, &target)?)
-            }
-        };
+        let source = self.open_source(&target)?;
 
         check_reachable(&target, "target").await?;
         if let Source::Live(source) = &source {
@@ -173,19 +165,33 @@ impl Migrate {
             }
         };
 
-        // The source may have overtaken the target meanwhile.
+        // The source's revision may have overtaken the target's during the migration.
         interruptible(&mut signals, revisions.raise(&migration)).await?;
         self.finish(&migration, revision, &mut signals).await
     }
 
-    /// Checks that the target may be written. Returns whether it is empty.
+    /// Opens the snapshot file, or creates a client for the source cluster.
+    fn open_source(&self, target: &Client) -> Result<Source, Failure> {
+        if let Some(file) = &self.from_snapshot {
+            return Ok(Source::File(Arc::new(open(file)?)));
+        }
+
+        let SourceCredentials { from_user, from_cacert, from_cert, from_key } = &self.access;
+        let certificates = Certificates::new(from_cacert.clone(), from_cert.clone(), from_key.clone());
+        let login = Login::new(from_user.clone());
+        let source = client(self.from.as_deref().unwrap_or_default(), &certificates, &login)?;
+        Ok(Source::Live(require_distinct(source, target)?))
+    }
+
+    /// Returns whether the target is empty. Fails if the migration would overwrite or delete keys
+    /// and neither `--again` nor `--keep-others` is set.
     async fn check_target(&self, migration: &Migration) -> Result<bool, Failure> {
         let empty = migration.target_is_empty().await.map_err(target_read_failure)?;
         if empty || self.again || self.keep_others {
             return Ok(empty);
         }
 
-        // A target with a subset of the source's keys, as after an interrupted run, loses nothing.
+        // An interrupted run leaves a subset of the source's keys, which is safe to complete.
         let comparison = compare_with_retries(migration, migration.source.revision().await?).await?;
         if comparison.different + comparison.extra == 0 {
             return Ok(false);
@@ -200,7 +206,8 @@ impl Migrate {
         )))
     }
 
-    /// Copies the source in one pass. Returns the source revision that the target then matches.
+    /// Copies the source at its latest revision and returns that revision. Restarts the copy if the
+    /// revision is compacted before the copy is complete.
     async fn copy(&self, migration: &Migration, mut target_is_empty: bool) -> Result<i64, Failure> {
         let started = Instant::now();
         for _ in 0..PASSES_MAX {
@@ -282,7 +289,10 @@ impl Comparison {
             output::print_line(&format!("{name}  {} keys, {bytes}, sha256 {}", side.keys, side.sha256))?;
         }
         if self.expired > 0 {
-            output::print_line(&format!("not counted: {} keys whose leases ended meanwhile", self.expired))?;
+            output::print_line(&format!(
+                "not counted: {} keys whose leases expired during the migration",
+                self.expired
+            ))?;
         }
 
         if self.is_equal() {
@@ -351,7 +361,7 @@ async fn check_reachable(client: &Client, side: &str) -> Result<(), Failure> {
     Err(Failure::unreachable(format!("no member of the {side} is reachable: {}", errors.join(", "))))
 }
 
-/// Returns the client for the source, which must not be the target.
+/// Returns `source` unchanged, or an error if it shares an endpoint with `target`.
 fn require_distinct(source: Client, target: &Client) -> Result<Client, Failure> {
     let normalize = |address: &str| {
         let address = address.rsplit_once("//").map_or(address, |(_, address)| address);

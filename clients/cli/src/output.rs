@@ -64,7 +64,7 @@ pub fn print(format: Format, fields: Vec<Field>) -> Result<(), Failure> {
     print_line(&text)
 }
 
-/// Prints results of one kind, as a table with a header or as JSON.
+/// Prints `header` and `rows` as a table, or prints `json`, depending on `format`.
 pub fn print_all(
     format: Format,
     header: &[&str],
@@ -91,7 +91,7 @@ const COLUMN_WIDTH_MAX: usize = 1_024;
 pub struct Columns(Vec<usize>);
 
 impl Columns {
-    /// Returns the lines of the next part. Columns never become narrower than in earlier parts.
+    /// Formats the next rows of the table. Columns grow to fit the cells and never shrink.
     pub fn lines(&mut self, header: Option<&[&str]>, rows: Vec<Vec<String>>) -> String {
         let header = header.map(|header| header.iter().map(|title| (*title).to_owned()).collect());
         let rows = header.into_iter().chain(rows);
@@ -117,8 +117,8 @@ pub fn row(cells: &[String]) -> String {
     cells.iter().map(|cell| escape(cell)).collect::<Vec<_>>().join("  ")
 }
 
-/// Returns bytes as text for people. Printable text on one line is returned unchanged; other bytes
-/// are escaped as in a shell's `$'...'`.
+/// Converts bytes to text that is safe for a terminal. UTF-8 without control characters is returned
+/// unchanged; anything else is escaped as in a shell's `$'...'`.
 pub fn escape_bytes(bytes: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(bytes) else { return bytes.escape_ascii().to_string() };
     if !text.chars().any(is_terminal_control) {
@@ -162,8 +162,8 @@ pub fn json(bytes: &[u8]) -> Value {
     }
 }
 
-/// Returns a lease ID as JSON, in hexadecimal as the subcommands of `tenure lease` accept it. It is
-/// a string because many JSON readers round large numbers. "No lease" is the number 0.
+/// Encodes a lease ID as a hexadecimal JSON string, because many JSON parsers round large numbers.
+/// ID 0 (no lease) is encoded as the number 0.
 pub fn lease_json(id: i64) -> Value {
     if id == 0 { 0.into() } else { format!("{id:x}").into() }
 }
@@ -179,7 +179,7 @@ pub fn print_json(json: &Value) -> Result<(), Failure> {
     print_line(&json_line(json))
 }
 
-/// Returns JSON on one line, with all characters escaped that a terminal would interpret.
+/// Serializes JSON on one line, escaping terminal control characters.
 pub fn json_line(json: &Value) -> String {
     let text = json.to_string();
     if !text.chars().any(is_terminal_control) {
@@ -225,7 +225,7 @@ pub async fn stdout_closed() {
                 }
             }
         }
-        // Standard output is not a pipe, but a file for example.
+        // Standard output cannot be polled, for example because it is a regular file.
         std::future::pending().await
     };
 

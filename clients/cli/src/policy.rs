@@ -234,7 +234,7 @@ impl Election {
         let labels: Vec<String> =
             policy.required_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         let fields = vec![
-            Field::new("settleSeconds", "settle time in seconds", policy.settle_s),
+            Field::new("settleSeconds", "settling period in seconds", policy.settle_s),
             Field::new("lockDelaySeconds", "lock delay in seconds", policy.lock_delay_s),
             Field::new("minTenureSeconds", "minimum term in seconds", policy.min_tenure_s),
             Field::new("preemption", "preemption", preemption),

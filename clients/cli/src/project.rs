@@ -62,6 +62,7 @@ impl Project {
         print_line(&describe(&policy.projections))
     }
 
+    /// Returns the projections that `--grpc` and `--dns` request.
     fn projections(&self) -> Vec<Projection> {
         let ttl_s = i64::try_from(self.dns_ttl.as_secs()).unwrap_or(i64::MAX);
         let naming = self.grpc.iter().map(|target| Into::Naming(Naming { target: target.clone() }));
@@ -76,7 +77,7 @@ impl Project {
 
 fn describe(projections: &[Projection]) -> String {
     if projections.is_empty() {
-        return "no other readers".to_owned();
+        return "no projections".to_owned();
     }
 
     let lines = projections.iter().map(|projection| {

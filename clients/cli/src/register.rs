@@ -1,4 +1,4 @@
-//! The subcommand `register`, which runs a command and lists it in the registry meanwhile.
+//! The subcommand `register`, which registers a service instance while a command runs.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -88,6 +88,7 @@ fn label(text: &str) -> Result<(String, String), String> {
 }
 
 impl Register {
+    /// Registers the instance for as long as the command runs, and returns the command's exit code.
     pub async fn run(self) -> Result<u8, Failure> {
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let host = self.host.clone().unwrap_or_else(whoami::hostname);
@@ -133,6 +134,7 @@ impl Register {
         result
     }
 
+    /// Registers an external instance that the servers health-check. Runs no command.
     async fn register_remote(self, client: &Client, host: String, id: String) -> Result<u8, Failure> {
         let name = format!("{id} of {}", self.service);
         let registration = Registration {
@@ -148,7 +150,7 @@ impl Register {
             ..Registration::default()
         };
 
-        // An earlier registration under this id describes the same instance.
+        // Replace any earlier registration with this ID, because it describes the same instance.
         let request = RegisterRequest {
             registration: Some(registration),
             takeover: true,

@@ -69,6 +69,7 @@ fn pair(text: &str) -> Result<(PathBuf, PathBuf), String> {
 }
 
 impl Render {
+    /// Renders the files, and again whenever a dependency changes unless `--once` is set.
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         let changed = Arc::new(Notify::new());
@@ -86,7 +87,8 @@ impl Render {
                         last_error = failure.to_string();
                         warn(&last_error);
                     }
-                    // The error may clear without a watched change.
+                    // Retry after an interval even if no dependency changes, as the error may be
+                    // transient.
                     let _ = tokio::time::timeout(RETRY_INTERVAL, changed.notified()).await;
                     continue;
                 }
@@ -97,7 +99,8 @@ impl Render {
         }
     }
 
-    /// Renders all templates, writes what has changed, and then runs the command.
+    /// Renders all templates, and runs the command if any output file has changed. Each new
+    /// dependency is added to `watched` and gets a watch that notifies `changed`.
     async fn update(
         &self,
         client: &Client,

@@ -51,7 +51,7 @@ pub struct Job {
     pub keep_background: bool,
 }
 
-/// Returns the environment variables for the command of a lock or an election.
+/// Returns the environment variables that describe a held lock or leadership to the command.
 pub fn environment(held: &Held, endpoints: &Endpoints) -> Vec<(&'static str, String)> {
     let sessions: Vec<_> =
         outer_sessions().into_iter().chain([held.session().id()]).map(|id| format!("{id:x}")).collect();
@@ -65,7 +65,7 @@ pub fn environment(held: &Held, endpoints: &Endpoints) -> Vec<(&'static str, Str
     variables.into_iter().chain(endpoints.environment()).collect()
 }
 
-/// Returns the sessions of the `tenure` processes under whose grants this one was started.
+/// Returns the session IDs of the enclosing `tenure lock` and `tenure elect` processes.
 pub fn outer_sessions() -> Vec<i64> {
     let sessions = std::env::var(OUTER_SESSIONS).unwrap_or_default();
     sessions.split(',').filter_map(|id| i64::from_str_radix(id, 16).ok()).collect()
@@ -93,7 +93,7 @@ pub struct Lost {
     pub grace: Duration,
 }
 
-/// Waits until the grant is lost.
+/// Waits until the lock or leadership is lost. Returns the reason and the command's grace period.
 pub async fn lost(held: &Held) -> Lost {
     let reason = held.lost().await.to_string();
     let has_expired = held.session().state() == State::Lost(Loss::NotRenewed);
@@ -103,7 +103,8 @@ pub async fn lost(held: &Held) -> Lost {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // The grant may be released next, so this cannot be left to the supervisor.
+        // The caller may release the lock next, so kill the command without waiting for the
+        // supervisor.
         if !self.finished {
             self.kill_command();
         }
@@ -142,21 +143,22 @@ impl Running {
         };
         let (control, child_socket) = connect().map_err(exec::spawn_failure)?;
 
-        // The supervisor has its own process group, because neither Ctrl-C nor a signal to this
-        // program's group is meant for it.
+        // Give the supervisor its own process group, so that it does not receive Ctrl-C or other
+        // signals sent to the group of this process.
         let child =
             command.process_group(0).stdin(Stdio::from(child_socket)).spawn().map_err(exec::spawn_failure)?;
 
         let supervisor = Pid::from_child(&child);
         let held = job.held;
-        // Under a grant, `extend_deadline` sets the first real deadline.
+        // If a lock or leadership is held, `extend_deadline` replaces this initial deadline.
         let kill_at = if held.is_some() { Duration::ZERO } else { Duration::MAX };
         Ok(Running { children, signals, supervisor, control, held, grouped, kill_at, finished: false })
     }
 
-    /// Waits until the command and its descendants have ended, and returns its exit code. `request`
-    /// asks it to stop, without a time limit; `loss` enforces that, also after a request. Signals
-    /// to this process are passed on.
+    /// Waits for the command and its descendants to exit, and returns the command's exit code.
+    ///
+    /// When `request` completes, the command receives SIGTERM. When `loss` completes, it is also
+    /// killed after a grace period, and an error is returned. Signals are forwarded to the command.
     pub async fn wait(
         mut self,
         loss: impl Future<Output = Lost>,
@@ -184,7 +186,9 @@ impl Running {
                 },
                 exited = self.children.next() => match exited {
                     Some(exited) if exited.pid == self.supervisor => {
-                        lost = lost.or(self.drain_reports().await.then(expired));
+                        if self.drain_reports().await {
+                            lost.get_or_insert_with(expired);
+                        }
                         self.kill_orphans(&exited).await;
                         self.finished = true;
                         return match lost {
@@ -221,7 +225,8 @@ impl Running {
         }
     }
 
-    /// Kills all descendants but the supervisor, which still has to catch those that are forking.
+    /// Kills all descendants except the supervisor. The supervisor must survive to kill any
+    /// processes that are forked during this call.
     fn kill_command(&self) {
         for process in descendants().iter().filter(|process| process.pid != self.supervisor) {
             // The supervisor reports processes that cannot be killed.
@@ -229,8 +234,8 @@ impl Running {
         }
     }
 
-    /// Reads the supervisor's remaining reports after its end. Returns whether the grant had
-    /// expired.
+    /// Reads the remaining reports after the supervisor has exited, and prints any warnings.
+    /// Returns whether the supervisor reported an expired deadline.
     async fn drain_reports(&mut self) -> bool {
         let mut expired = false;
         while let Some(report) = self.control.next().await {
@@ -242,10 +247,15 @@ impl Running {
         expired
     }
 
-    /// Kills the remaining processes if the supervisor was killed. They have become children of
-    /// this process.
+    /// If a signal killed the supervisor, kills and reaps its orphans, which this process has
+    /// adopted.
     async fn kill_orphans(&mut self, supervisor: &ExitedProcess) {
-        while supervisor.status.signaled() {
+        if !supervisor.status.signaled() {
+            return;
+        }
+
+        // Repeat, because a process may fork before the signal reaches it.
+        loop {
             signal_all(Signal::KILL);
             tokio::select! {
                 exited = self.children.next() => if exited.is_none() { return },
@@ -260,8 +270,8 @@ impl Running {
         (remaining / 4).clamp(UPDATE_INTERVAL_MIN, UPDATE_INTERVAL_MAX)
     }
 
-    /// Sends the grant's deadline to the supervisor. The supervisor stops the command by itself
-    /// only if this process does not extend the deadline in time.
+    /// Sends the supervisor updated deadlines for stopping and killing the command. The supervisor
+    /// enforces them even if this process hangs.
     fn extend_deadline(&mut self) {
         let Some(held) = &self.held else { return };
 
@@ -273,7 +283,8 @@ impl Running {
             return;
         }
 
-        // A quarter of the margin is left for the kill itself.
+        // `margin` is the time between losing the lock locally and the earliest grant to another
+        // client. Send SIGTERM after a quarter of the margin, and SIGKILL after three quarters.
         let margin = limit.saturating_sub(remaining);
         self.kill_at = now + limit - margin / 4;
         self.control.send(&Instruction::Deadline { stop: self.kill_at - margin / 2, kill: self.kill_at });

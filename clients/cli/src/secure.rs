@@ -224,7 +224,7 @@ impl Secure {
         usages: &[ExtendedKeyUsagePurpose],
         ca: &Issuer<'_, KeyPair>,
     ) -> Result<(), Failure> {
-        // Not `with_extension`, which would cut a name with a dot.
+        // `with_extension` would truncate a name that contains a dot.
         let path_with = |kind: &str| PathBuf::from(format!("{}.{kind}", stem.display()));
         let certificate = path_with("crt");
         let key = path_with("key");

@@ -232,7 +232,8 @@ pub async fn inspect_election(client: &Client, name: &str) -> Result<ElectionLea
     Ok(client.admin().election(ElectionLeaderRequest { name: name.to_owned(), detail: true }).await?)
 }
 
-/// Returns the host and process of the leader, or of a revoked one that may still be working.
+/// Returns the leader's `host:pid`, if its labels provide them. A revoked leader counts for as long
+/// as the election waits for it to stop.
 pub fn leader_process(state: &ElectionLeaderResponse) -> Option<String> {
     let may_be_running = !state.vacant || state.pause() == election_leader_response::Pause::Revocation;
     let leader = state.term.as_ref()?.leader.as_ref()?;

@@ -31,8 +31,8 @@ impl Signals {
         Signals::listen_to(&[&TERMINATION[..], &USER_DEFINED].concat())
     }
 
-    /// Listens to these signals. SIGHUP stays ignored if it was at the start, as `nohup` arranges
-    /// for a program and its children.
+    /// Installs handlers for the given signals. Skips SIGHUP if the process was started with SIGHUP
+    /// ignored, as under `nohup`.
     fn listen_to(numbers: &[Number]) -> Result<Signals, Failure> {
         let handled = numbers.iter().filter(|number| **number != Number::HUP || !ignores_hangup());
         let listen = |number: &Number| {
@@ -66,7 +66,8 @@ impl Drop for Signals {
     }
 }
 
-/// Waits for `work` or a signal that asks this process to end, whichever comes first.
+/// Runs `work` until it completes or a termination signal arrives. The inner error is the signal;
+/// the outer error means that the signal handlers could not be installed.
 pub async fn unless_signalled<T>(work: impl Future<Output = T>) -> Result<Result<T, Number>, Failure> {
     let mut signals = Signals::listen()?;
     tokio::select! {
@@ -86,7 +87,7 @@ pub async fn wait_as_pid_one() -> u8 {
 
     loop {
         let signal = signals.next().await;
-        // The only listener is this function's own.
+        // Exit only if no other listener exists to handle the signal.
         if LISTENER_COUNT.load(Ordering::Relaxed) == 1 {
             return u8::try_from(128 + signal.as_raw()).unwrap_or(1);
         }

@@ -65,8 +65,7 @@ impl Supervise {
     pub async fn run(self) -> Result<u8, Failure> {
         // This name is only for process lists, so a failure does not matter.
         let _ = rustix::thread::set_name(NAME);
-        // Keeps these signals from ending this process. They are meant for the command, and
-        // `tenure` passes them on.
+        // Ignore signals in the supervisor. The parent process forwards them to the command.
         let _signals = Signals::all()?;
         let children = Children::adopt()?;
 
@@ -79,7 +78,8 @@ impl Supervise {
             Failure::failed(format!("cannot connect to the parent process: {error}"))
         })?;
 
-        // `tenure` may be paused at any point, so the command never runs without a deadline.
+        // Receive the first deadline before starting the command. Otherwise the command could run
+        // without a limit if the parent process were paused now.
         let mut grant = Deadlines::NONE;
         if self.await_deadline {
             match control.next().await {
@@ -165,7 +165,8 @@ impl Supervisor {
     /// Supervises the command and its descendants, and returns the command's exit code.
     async fn run(mut self) -> u8 {
         loop {
-            // A steady stream of ending orphans would otherwise keep the timer from firing.
+            // Check here too, because a steady stream of exiting orphans would starve the timer
+            // below.
             if self.next_check() <= now() {
                 self.enforce_deadlines();
             }
@@ -213,8 +214,8 @@ impl Supervisor {
     /// Signals the command, or its process group if it has its own. Once the command has ended,
     /// signals the remaining descendants.
     fn forward_signal(&self, signal: Signal) {
-        // The process ID belongs to the command until it is reaped. An error because it has just
-        // ended does not matter.
+        // The PID cannot be reused before the command is reaped, which sets `self.code`. Errors are
+        // ignored, because the command may have just exited.
         let _ = match self.code {
             None if self.grouped => kill_process_group(self.command, signal),
             None => kill_process(self.command, signal),
@@ -267,7 +268,7 @@ impl Supervisor {
     }
 }
 
-/// Asks all descendants to stop. Suspended ones are continued, as they could not react otherwise.
+/// Sends SIGTERM to all descendants, then SIGCONT so that suspended processes can handle it.
 fn stop_all() {
     signal_all(Signal::TERM);
     signal_all(Signal::CONT);

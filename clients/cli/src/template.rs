@@ -48,7 +48,7 @@ pub enum Rendered {
     Failed(String),
 }
 
-/// Renders a template with the known values.
+/// Renders a template with the `known` values, or returns the dependencies that are missing.
 pub fn render(source: &str, known: &ResolvedValues) -> Rendered {
     let known = Arc::new(known.clone());
     let missing: Arc<Mutex<BTreeSet<Dependency>>> = Arc::default();
@@ -79,8 +79,8 @@ pub fn render(source: &str, known: &ResolvedValues) -> Rendered {
     }
 }
 
-/// Returns Jinja's syntax for files: a tag that has a line to itself leaves no empty line, and the
-/// last line end stays.
+/// Returns Jinja settings that suit configuration files: block tags leave no blank lines, and the
+/// trailing newline is kept.
 fn syntax() -> SyntaxConfig {
     let mut syntax = SyntaxConfig::builder();
     syntax.trim_blocks(true).lstrip_blocks(true).keep_trailing_newline(true);

@@ -255,7 +255,7 @@ impl Add {
             ..AuthUserAddRequest::default()
         };
         users.add(add).await?;
-        // Printed first, because a failure below must not lose it.
+        // Print a generated password now, so that it is not lost if granting a role fails.
         if is_generated {
             print_line(&password)?;
         }

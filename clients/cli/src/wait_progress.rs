@@ -79,8 +79,8 @@ impl Drop for Screen {
     fn drop(&mut self) {
         // Closing the channel ends the drawing thread.
         self.texts = None;
-        // Waits until the lines are cleared, before other output follows. After a timeout there is
-        // nothing left to do.
+        // Wait until the lines are cleared, so that they do not mix with later output. The timeout
+        // guards against a blocked terminal.
         let _ = self.cleared.recv_timeout(CLEAR_TIMEOUT);
     }
 }
@@ -129,7 +129,7 @@ fn lines(name: &str, state: &InspectLockResponse, session: i64) -> Vec<String> {
     lines.iter().map(|text| output::escape(text)).collect()
 }
 
-/// Returns what currently prevents the grant, and when that ends.
+/// Describes why the lock is unavailable and when it will become available.
 fn describe_blocker(state: &InspectLockResponse) -> Vec<String> {
     if let Some(holder) = state.holders.first() {
         let others = state.holders.len() - 1;

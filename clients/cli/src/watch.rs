@@ -86,6 +86,7 @@ impl Watch {
         }
     }
 
+    /// Watches a key or prefix and prints one line per event.
     async fn keys(&self, client: &Client, key: &OsStr) -> Result<(), Failure> {
         let builder = client.watch(key_bytes(key, self.hex)?).from(self.from);
         let mut watch = if self.prefix { builder.prefix().await? } else { builder.await? };
@@ -120,13 +121,15 @@ impl Watch {
         self.output == Format::Table && std::io::stdout().is_terminal()
     }
 
+    /// Watches the locks whose names start with `prefix`, and prints each change or redraws the
+    /// table.
     async fn locks(&self, client: &Client, prefix: &str) -> Result<(), Failure> {
         let request = WatchLocksRequest { name: prefix.to_owned(), prefix: true };
         let mut watch = client.admin().watch_locks(request);
         let mut locks: BTreeMap<String, LockSummary> = BTreeMap::new();
         let mut synced = false;
         let mut generation = 0;
-        // Locks from before a reconnect that the new state has not listed yet.
+        // Previously known locks that the server has not resent since the last reconnect.
         let mut missing = BTreeSet::new();
 
         loop {
@@ -169,6 +172,7 @@ impl Watch {
         }
     }
 
+    /// Observes an election and prints one line per event.
     async fn election(&self, client: &Client, name: &str) -> Result<(), Failure> {
         let mut observer = client.election(name).observe();
         loop {
@@ -204,6 +208,7 @@ impl Watch {
         }
     }
 
+    /// Watches the instances of a service, and prints each change or redraws the table.
     async fn service(&self, client: &Client, name: &str) -> Result<(), Failure> {
         let services = Some(ServiceRange { which: Some(Which::Service(name.to_owned())) });
         let request = WatchInstancesRequest { services, ..WatchInstancesRequest::default() };

@@ -21,14 +21,13 @@ pub fn hostname() -> String {
     truncate_label(&rustix::system::uname().nodename().to_string_lossy())
 }
 
-/// Returns the operator's name, which is recorded with forced changes.
+/// Returns `user@host`, which identifies the operator in requests such as `tenure break`.
 pub fn operator() -> String {
     let user = std::env::var("USER").unwrap_or_else(|_| "somebody".into());
     truncate_label(&format!("{user}@{}", hostname()))
 }
 
-/// Returns a client's name for display: from its labels if it has any, otherwise the ID that it
-/// chose.
+/// Returns a client's display name: `host:pid`, `host/id` or `id`, depending on its labels.
 pub fn display_name(labels: &BTreeMap<String, String>, id: &str) -> String {
     match (labels.get("host"), labels.get("pid")) {
         (Some(host), Some(pid)) => format!("{host}:{pid}"),

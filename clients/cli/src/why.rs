@@ -84,7 +84,7 @@ fn explain_lock(name: &str, state: &InspectLockResponse) -> String {
     }
     if let Some(request) = state.holders.iter().find_map(|holder| holder.release_requested.as_ref()) {
         text.push_str(&format!(
-            " {} has requested its release{}.",
+            " {} has requested the release of the lock{}.",
             request.by,
             reason_suffix(&request.reason)
         ));
@@ -100,7 +100,7 @@ fn explain_lock(name: &str, state: &InspectLockResponse) -> String {
             ));
             match rest.len() {
                 0 => text.push('.'),
-                count => text.push_str(&format!(", and {count} behind it.")),
+                count => text.push_str(&format!(", followed by {count} more.")),
             }
         }
     }
@@ -113,7 +113,7 @@ fn describe_holder(holder: &LockHolder) -> String {
     let since = duration::format_age(holder.since_unix_ms);
     let remaining = duration::format_seconds(holder.remaining_s);
     format!(
-        "{client}{command} for {since}, under token {}; if it is dead, it is free in {remaining}",
+        "{client}{command} for {since} with token {} (the session expires in {remaining} unless renewed)",
         holder.token
     )
 }
@@ -123,12 +123,12 @@ pub fn describe_revoked(holder: &LockHolder) -> String {
     let client = whoami::display_name(&holder.labels, &holder.owner_id);
     // A negative remaining time means that it is unknown.
     let limit = if holder.remaining_s < 0 {
-        "its TTL".to_owned()
+        "one session TTL".to_owned()
     } else {
         duration::format_seconds(holder.remaining_s)
     };
     format!(
-        "Token {} of {client} was revoked; successors wait until it has stopped, at most {limit}",
+        "Token {} of {client} was revoked; successors wait up to {limit} for the holder to stop",
         holder.token
     )
 }
@@ -143,7 +143,7 @@ fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
             let value = leader_value(term);
             let value = if value.is_empty() { String::new() } else { format!(" ({value})") };
             format!(
-                "The election {name} is led by {}{value}, in epoch {}, under token {}.",
+                "The election {name} is led by {}{value} in epoch {} with token {}.",
                 leader_id(term),
                 term.epoch,
                 term.token
@@ -153,10 +153,10 @@ fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
             let pause = match state.pause() {
                 Pause::LockDelay => "the last leader was lost, and the lock delay has not expired",
                 Pause::Revocation => {
-                    "the last term was revoked; the successor waits until its leader has stopped or \
-                     its TTL has passed"
+                    "the last term was revoked; the successor waits until the deposed leader has stopped, \
+                     for at most one session TTL"
                 }
-                Pause::Settle => "waiting for better candidates during the settle time",
+                Pause::Settle => "waiting for better candidates during the settling period",
                 Pause::NoCandidate => "there is no eligible candidate",
                 Pause::None => "the next leader is being elected",
             };
@@ -165,7 +165,7 @@ fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
     };
 
     if let Some(process) = leader_process(state) {
-        text.push_str(&format!(" That leader is process {process}."));
+        text.push_str(&format!(" The leader runs as process {process}."));
     }
     if let Some(handover) = &state.handover {
         text.push_str(&format!(" A handover to {} has been requested.", handover.to_candidate_id));
@@ -174,7 +174,7 @@ fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
     match state.candidates.first() {
         Some(first) => {
             let count = state.candidates.len();
-            text.push_str(&format!(" Waiting candidates: {count}; the first in line is {}.", first.id));
+            text.push_str(&format!(" Waiting candidates: {count}; the first in the queue is {}.", first.id));
         }
         None => text.push_str(" There are no other candidates."),
     }

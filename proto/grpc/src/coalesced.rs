@@ -37,7 +37,8 @@ impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Drops written bytes from the buffer. Fails for 0, on which the caller would loop forever.
+    /// Removes the first `written` bytes from the buffer. Returns `WriteZero` if nothing was
+    /// written, so that the caller does not loop forever.
     fn consume(&mut self, written: usize) -> io::Result<()> {
         if written == 0 {
             return Err(io::ErrorKind::WriteZero.into());
@@ -55,7 +56,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<S> {
             return Pin::new(&mut this.connection).poll_write(context, bytes);
         }
 
-        // If the bytes do not fit into the buffer, write both with one call.
+        // If `bytes` does not fit, send the buffer and `bytes` in one vectored write.
         while this.buffer.len() + bytes.len() > BUFFER_BYTES_MAX && !this.buffer.is_empty() {
             let slices = [IoSlice::new(&this.buffer), IoSlice::new(bytes)];
             let written = ready!(Pin::new(&mut this.connection).poll_write_vectored(context, &slices))?;

@@ -60,7 +60,7 @@ impl<T: Message> codec::Encoder for Encoder<T> {
         // Try the fixed-size buffer first, which is faster to encode into.
         let is_encoded = SCRATCH.with_borrow_mut(|scratch| {
             let mut rest = &mut scratch[..];
-            // Fails before it writes anything if the message is larger.
+            // If the message does not fit, `encode` fails without writing, so `length` is 0.
             let is_small = message.encode(&mut rest).is_ok();
             let length = SCRATCH_BYTES - rest.len();
             buffer.put_slice(&scratch[..length]);

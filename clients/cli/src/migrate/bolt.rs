@@ -120,11 +120,11 @@ struct Meta {
     transaction: u64,
 }
 
-/// Returns the page size and the newer of the two valid meta pages. The second one's offset is the
-/// page size, which is stored in the first, so if the first is damaged, all possible sizes are
-/// tried.
+/// Returns the page size and the newest valid one of bbolt's two meta pages.
 fn read_meta(file: &File, file_bytes: u64) -> Result<(u64, Meta), Error> {
     let first = meta_at(file, file_bytes, 0)?;
+    // The second meta page starts one page into the file. If the first is corrupt, the page size
+    // is unknown, so try every power of two from 512 bytes to 1 MiB.
     let candidates: Vec<u32> = match &first {
         Some((page_bytes, _)) => vec![*page_bytes],
         None => (9..=20).map(|bits| 1 << bits).collect(),
@@ -318,7 +318,7 @@ fn u64_at(bytes: &[u8], offset: usize) -> u64 {
     u64::from_le_bytes(array_at(bytes, offset))
 }
 
-/// Copies `LENGTH` bytes. Callers have checked that they exist.
+/// Copies `LENGTH` bytes starting at `offset`. Panics if `bytes` is too short.
 fn array_at<const LENGTH: usize>(bytes: &[u8], offset: usize) -> [u8; LENGTH] {
     let mut fixed = [0; LENGTH];
     fixed.copy_from_slice(&bytes[offset..offset + LENGTH]);

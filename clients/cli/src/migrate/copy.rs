@@ -49,8 +49,7 @@ pub struct Comparison {
     pub different: u64,
     /// Number of keys that only the target has.
     pub extra: u64,
-    /// Number of keys that only the source has because their lease has ended meanwhile on either
-    /// side.
+    /// Number of keys that are missing at the target because their lease expired on either side.
     pub expired: u64,
     /// The first key that differs.
     pub first_difference: Option<String>,
@@ -72,6 +71,7 @@ impl Migration {
         Ok(scan.buffered.is_empty())
     }
 
+    /// Returns a scan over the target's current keys in the migrated range.
     pub fn scan_target(&self) -> Scan {
         Source::Live(self.target.clone()).scan(&self.range, 0)
     }
@@ -177,7 +177,8 @@ impl Migration {
         Ok(Comparison { source, target, missing, different, extra, expired, first_difference })
     }
 
-    /// Returns the next key of the merged scans. Copies the leases of each source page first.
+    /// Returns the next entry of the two scans in key order. Whenever a source page is fetched, the
+    /// leases of its keys are copied to the target, so that the keys can be attached to them.
     async fn next(
         &self,
         source_scan: &mut Scan,
@@ -193,7 +194,7 @@ impl Migration {
         Ok(merge_next(source_scan, target_scan))
     }
 
-    /// Returns whether a key is missing at the target because its lease has ended.
+    /// Returns whether the lease of a source key has expired at the source or at the target.
     async fn lease_expired(&self, pair: &KeyValue) -> Result<bool, Failure> {
         let id = match self.leases.target_id(pair.lease) {
             // The key has no lease.
@@ -222,8 +223,7 @@ struct DigestBuilder {
 }
 
 impl DigestBuilder {
-    /// Adds a key and its value. Their lengths are hashed too, so that moving bytes from one to the
-    /// other changes the checksum.
+    /// Adds a key-value pair to the digest. Length prefixes make the boundaries unambiguous.
     fn add(&mut self, pair: &KeyValue) {
         for part in [&pair.key, &pair.value] {
             self.sha256.update((part.len() as u64).to_be_bytes());

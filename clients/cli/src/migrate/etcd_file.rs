@@ -90,6 +90,7 @@ impl EtcdFile {
     fn read(path: &Path) -> Result<EtcdFile, Error> {
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
+        // A database consists of whole pages, so any remainder is the appended checksum.
         let has_checksum = bytes % PAGE_BYTES_MIN == CHECKSUM_BYTES;
         let data_bytes = if has_checksum { bytes - CHECKSUM_BYTES } else { bytes };
         if has_checksum {
@@ -111,16 +112,15 @@ impl EtcdFile {
         self.range(start, end).count() as u64
     }
 
-    /// Returns the pairs from `start` on, in order, up to about `bytes` bytes. The list is empty if
-    /// there are none left.
+    /// Reads the pairs in `[start, end)` in key order, stopping once their size reaches `bytes`.
     pub fn page(&self, start: &[u8], end: &[u8], bytes: usize) -> Result<Vec<KeyValue>, Failure> {
         let mut pairs = Vec::new();
         let mut budget = bytes;
         for (key, location) in self.range(start, end) {
-            let read =
+            let pair =
                 self.bolt.read(location.offset, location.length).and_then(|record| decode_pair(&record));
             let name = key.escape_ascii();
-            pairs.push(read.map_err(|error| Failure::damaged(format!("cannot read key {name}: {error}")))?);
+            pairs.push(pair.map_err(|error| Failure::damaged(format!("cannot read key {name}: {error}")))?);
 
             budget = budget.saturating_sub(location.length);
             if budget == 0 {

@@ -31,9 +31,10 @@ pub enum FollowOutcome {
 }
 
 impl Migration {
-    /// Writes the changes after `revision` to the target. If `until_caught_up` is set, it stops
-    /// once it has written everything up to the revision that was newest at the start. Otherwise it
-    /// continues until a signal asks for the cutover.
+    /// Replicates the source's changes after `revision` to the target, up to the cutover revision.
+    ///
+    /// The cutover revision is the source's latest revision when the first signal arrives, or at
+    /// the time of this call if `until_caught_up` is set.
     pub async fn follow(
         &self,
         revision: i64,
@@ -65,6 +66,7 @@ impl Migration {
                     continue;
                 }
                 change = watch.next() => change,
+                // Revisions that change only keys outside the range produce no watch events.
                 () = tokio::time::sleep(IDLE_TIMEOUT), if cutover_revision.is_some() => {
                     return Ok(FollowOutcome::Until(cutover_revision.unwrap_or(reached)));
                 }
@@ -90,8 +92,8 @@ impl Migration {
         }
     }
 
-    /// Writes a change together with others that have already arrived. Returns the last revision
-    /// written, or `cutover_revision` if the next change is after it.
+    /// Writes `change` to the target, batched with the changes that follow immediately on `watch`.
+    /// Returns the source revision that the target has reached, at most `cutover_revision`.
     async fn write_batch(
         &self,
         mut change: Change,
@@ -137,8 +139,7 @@ impl Migration {
             }
             match self.leases.target_id(pair.lease) {
                 Some(lease) if is_put => writer.put(pair, lease).await?,
-                // `None` stands for a put whose lease has ended. The source's deletion of the key
-                // follows.
+                // A put whose lease has expired is treated as a deletion.
                 None | Some(_) => writer.delete(pair.key).await?,
             }
         }

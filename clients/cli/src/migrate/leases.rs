@@ -44,7 +44,7 @@ struct Copied {
 }
 
 impl Copied {
-    /// Schedules the next check early enough to renew the lease.
+    /// Creates the record of a copied lease, and schedules the next check before the copy expires.
     fn new(id: i64, ttl: Duration, renewed: Instant) -> Copied {
         let remaining = ttl.saturating_sub(renewed.elapsed());
         let due = Instant::now() + (ttl / 4).min(remaining / 2).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX);
@@ -78,7 +78,7 @@ impl Leases {
         Leases { shared, renewal_task }
     }
 
-    /// Copies the leases that are not known yet. ID 0 means no lease and is ignored.
+    /// Grants the given source leases at the target, skipping ID 0 and leases seen before.
     pub async fn copy_missing(&self, ids: impl IntoIterator<Item = i64>) -> Result<(), Failure> {
         let mut new_ids: Vec<i64> = {
             let known = self.shared.lock();
@@ -114,8 +114,8 @@ impl Leases {
         self.copy_missing(ids).await
     }
 
-    /// Returns the target's ID of a lease that [`Leases::copy_missing`] has copied; 0 stays 0. Returns
-    /// `None` if the lease has ended, and its keys with it.
+    /// Maps a source lease ID to the ID of its copy at the target. ID 0 (no lease) maps to 0.
+    /// Returns `None` if the lease has expired or has not been copied.
     pub fn target_id(&self, id: i64) -> Option<i64> {
         if id == 0 {
             return Some(0);
@@ -131,8 +131,7 @@ impl Leases {
         self.shared.lock().values().filter(|state| matches!(state, LeaseState::Copied(_))).count()
     }
 
-    /// Revokes the target's leases that have ended at the source and have no keys. No client uses
-    /// their remaining time.
+    /// Revokes the target's copies of expired source leases, unless keys are still attached.
     pub async fn revoke_expired(&self) -> Result<(), Failure> {
         let expired: Vec<i64> = {
             let known = self.shared.lock();
@@ -177,6 +176,7 @@ impl Shared {
             });
         };
 
+        // A lease with over half of its TTL left is probably being renewed, so keep the full TTL.
         let is_being_renewed = source_lease.remaining_s.saturating_mul(2) > source_lease.granted_s;
         let ttl_s = if is_being_renewed { source_lease.granted_s } else { source_lease.remaining_s }.max(1);
 
@@ -190,8 +190,10 @@ impl Shared {
         Ok(LeaseState::Copied(Copied::new(target_id, seconds(ttl_s), renewed)))
     }
 
-    /// Resolves a lease ID that the target already uses. If that lease has no keys other than the
-    /// source lease's, an earlier run created it, and it is reused. Otherwise a new ID is granted.
+    /// Handles a source lease whose ID already exists at the target. Returns the ID and TTL to use.
+    ///
+    /// The existing lease is reused if all its keys also belong to the source lease, as after an
+    /// interrupted migration. Otherwise a lease with a new ID is granted.
     async fn resolve_id_conflict(
         &self,
         id: i64,
@@ -252,14 +254,13 @@ impl Shared {
             Source::Live(client) => match client.leases().time_to_live(id).await {
                 Ok(Some(lease)) => seconds(lease.remaining_s),
                 Ok(None) => {
-                    // The source's watch reports the deletion of its keys.
+                    // The lease's keys are deleted at the target when their watch events arrive.
                     self.lock().insert(id, LeaseState::Expired(Some(copied.id)));
                     return;
                 }
                 Err(_) => return,
             },
-            // Leases in a file do not expire, so their copies are renewed until everything is
-            // copied.
+            // Leases in a snapshot never expire, so always renew their copies.
             Source::File(_) => FOREVER,
         };
 

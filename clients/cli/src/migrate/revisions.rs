@@ -25,17 +25,20 @@ pub struct Revisions {
 }
 
 impl Revisions {
-    /// Decides whether the target's history may be compacted: only if the target is unused or the
-    /// migration `replaces_all` its keys. Otherwise other applications may still need the history.
+    /// Creates the state for raising the target's revision. Enables compaction only if the target
+    /// has never been written or `replaces_all` is set, because other clients may need its history.
     pub async fn new(migration: &Migration, replaces_all: bool) -> Result<Revisions, Failure> {
         let compact = replaces_all || target_revision(migration).await? == INITIAL_REVISION;
         Ok(Revisions { compact, raised_to: 0, warned_at: 0 })
     }
 
-    /// Raises the target above the source, unless an earlier call still suffices. A target that
-    /// refuses does not prevent the migration: it may be etcd, or the user may not be root.
+    /// Raises the target's revision above the source's, so that fencing tokens keep increasing.
+    ///
+    /// A rejected request is not an error, because the target may be etcd or the user may not be
+    /// root.
     pub async fn raise(&mut self, migration: &Migration) -> Result<(), Failure> {
         let source_revision = migration.source.revision().await?.max(INITIAL_REVISION);
+        // An earlier call has already raised the revision far enough.
         if source_revision.saturating_add(1) < self.raised_to {
             return Ok(());
         }

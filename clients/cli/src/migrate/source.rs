@@ -68,8 +68,8 @@ impl Source {
         }
     }
 
-    /// Returns a scan over the keys at `revision`. With 0, each page shows the state at the time of
-    /// its request.
+    /// Returns a scan over the keys at `revision`. If `revision` is 0, each page is read at the
+    /// latest revision.
     pub fn scan(&self, range: &KeyRange, revision: i64) -> Scan {
         Scan {
             source: Some(self.clone()),
@@ -181,7 +181,8 @@ pub enum MergedEntry {
     Both(KeyValue, KeyValue),
 }
 
-/// Returns the next key of two scans, or `None` if both have ended. Both must be ready.
+/// Pops the smallest key of two scans, or returns `None` if both are exhausted. [`Scan::is_ready`]
+/// must be true for both.
 pub fn merge_next(left: &mut Scan, right: &mut Scan) -> Option<MergedEntry> {
     let order = match (left.buffered.front(), right.buffered.front()) {
         (None, None) => return None,

@@ -53,8 +53,8 @@ impl Writer {
         }
     }
 
-    /// Prepares for `changes` changes that should become visible together. They share a transaction
-    /// if they fit into one.
+    /// Flushes the batch unless it has room for `changes` more operations, so that they are not
+    /// split across transactions unnecessarily.
     pub async fn reserve_batch(&mut self, changes: usize) -> Result<(), Failure> {
         if self.batch.len() + changes > self.batch_max { self.flush().await } else { Ok(()) }
     }

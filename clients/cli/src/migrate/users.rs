@@ -42,7 +42,9 @@ pub async fn copy(source: &Source, target: &Client) -> Result<(), Failure> {
     let (added_users, without_password) = add_users(&admin, &accounts.users).await?;
     let all_users = accounts.users.len();
     let all_roles = accounts.roles.len();
-    print_line(&format!("users {all_users}, roles {all_roles}; added {added_users} and {added_roles}"))?;
+    print_line(&format!(
+        "users {all_users}, roles {all_roles}; users added {added_users}, roles added {added_roles}"
+    ))?;
 
     if !without_password.is_empty() {
         warn(&format!(
@@ -61,10 +63,10 @@ pub async fn copy(source: &Source, target: &Client) -> Result<(), Failure> {
 async fn add_roles(admin: &Users, roles: &[Role]) -> Result<usize, Failure> {
     let existing = admin.roles(AuthRoleListRequest {}).await?.roles;
     // The role root needs no permissions and exists without being added.
-    let missing = |role: &&Role| role.name != "root" && !existing.contains(&lossy_string(&role.name));
-    let new: Vec<&Role> = roles.iter().filter(missing).collect();
+    let is_missing = |role: &&Role| role.name != "root" && !existing.contains(&lossy_string(&role.name));
+    let new_roles: Vec<&Role> = roles.iter().filter(is_missing).collect();
 
-    for role in &new {
+    for role in &new_roles {
         let name = lossy_string(&role.name);
         admin.add_role(AuthRoleAddRequest { name: name.clone() }).await?;
         for permission in &role.key_permission {
@@ -72,16 +74,18 @@ async fn add_roles(admin: &Users, roles: &[Role]) -> Result<usize, Failure> {
             admin.grant_permission(grant).await?;
         }
     }
-    Ok(new.len())
+    Ok(new_roles.len())
 }
 
-/// Adds the missing users. Returns their number, and the names of those with an unknown password.
+/// Adds the users that the target lacks. Returns the number of added users and the names of those
+/// whose password could not be copied.
 async fn add_users(admin: &Users, users: &[User]) -> Result<(usize, Vec<String>), Failure> {
     let existing = admin.list(AuthUserListRequest {}).await?.users;
-    let new: Vec<&User> = users.iter().filter(|user| !existing.contains(&lossy_string(&user.name))).collect();
+    let new_users: Vec<&User> =
+        users.iter().filter(|user| !existing.contains(&lossy_string(&user.name))).collect();
     let mut without_password = Vec::new();
 
-    for user in &new {
+    for user in &new_users {
         let name = lossy_string(&user.name);
         let no_password = user.options.as_ref().is_some_and(|options| options.no_password);
         let add = AuthUserAddRequest {
@@ -94,7 +98,7 @@ async fn add_users(admin: &Users, users: &[User]) -> Result<(usize, Vec<String>)
         admin.add(add).await?;
 
         if !user.password.is_empty() {
-            // Only this call takes a hash.
+            // A password hash can be set only by changing the password, not when adding the user.
             let change = AuthUserChangePasswordRequest {
                 name: name.clone(),
                 hashed_password: STANDARD.encode(&user.password),
@@ -110,7 +114,7 @@ async fn add_users(admin: &Users, users: &[User]) -> Result<(usize, Vec<String>)
             admin.grant_role(grant).await?;
         }
     }
-    Ok((new.len(), without_password))
+    Ok((new_users.len(), without_password))
 }
 
 /// Reads the users and roles of a running cluster, without passwords.

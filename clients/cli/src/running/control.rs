@@ -132,8 +132,8 @@ impl Control {
         None
     }
 
-    /// Sends a message without waiting. It is lost if the other process does not read, for example
-    /// because it is stopped, so callers must not rely on its effect.
+    /// Sends a message without blocking. Delivery is best effort: the message is dropped if the
+    /// socket is closed or its buffer is full.
     pub fn send(&self, message: &impl Message) {
         let _ = (&self.writer).write(format!("{}\n", message.encode()).as_bytes());
     }

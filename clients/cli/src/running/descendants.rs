@@ -30,8 +30,8 @@ impl ExitedProcess {
 }
 
 impl Children {
-    /// Makes this process the parent of all descendants whose own parent ends. Afterwards it must
-    /// wait for children only by [`Children::next`].
+    /// Makes this process a subreaper, so that it adopts orphaned descendants. Afterwards, children
+    /// must be reaped only through [`Children::next`].
     pub fn adopt() -> Result<Children, Failure> {
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(rustix::process::getpid())).map_err(|error| {
@@ -96,9 +96,8 @@ fn processes() -> Vec<Process> {
     pids.filter_map(|pid| parse(pid, &std::fs::read(format!("/proc/{pid}/stat")).ok()?)).collect()
 }
 
-/// Parses a process's `stat` line: `PID (NAME) STATE PARENT ...`, where the name may contain any
-/// character. Returns `None` if the process has ended and waits to be reaped. A process whose first
-/// thread has ended still runs while it has other threads.
+/// Parses `/proc/PID/stat`: `PID (NAME) STATE PARENT ...`, where the name may contain any
+/// character. Returns `None` for a zombie or a malformed line.
 fn parse(pid: i32, stat: &[u8]) -> Option<Process> {
     let stat = String::from_utf8_lossy(stat);
     let (start, rest) = stat.rsplit_once(") ")?;
@@ -110,6 +109,7 @@ fn parse(pid: i32, stat: &[u8]) -> Option<Process> {
     // `num_threads` is field 20 in proc(5).
     let threads: u32 = fields.nth(15)?.parse().ok()?;
 
+    // A process whose main thread has exited appears as a zombie while other threads still run.
     let running = !matches!(state, "Z" | "X") || threads > 1;
     running.then_some(Process { pid: Pid::from_raw(pid)?, name: name.to_owned(), parent })
 }

@@ -71,7 +71,7 @@ impl Restore {
 
         let started = Instant::now();
         let file = BackupFile::new(&self.file)?;
-        // Report invalid flags before the whole file is read.
+        // Validate the flags with a placeholder token before the slow verification of the file.
         self.bootstrap("not known yet")?;
         let backup = file.verify()?;
 
@@ -97,7 +97,7 @@ impl Restore {
         print_summary(&self, &backup, &restored, started)
     }
 
-    /// Returns the new cluster that these flags describe.
+    /// Builds the initial cluster configuration from the flags and the cluster `token`.
     fn bootstrap(&self, token: &str) -> Result<Bootstrap, Failure> {
         let peer_urls = urls::peer_urls(&self.initial_advertise_peer_urls)
             .map_err(|reason| Failure::failed(format!("--initial-advertise-peer-urls: {reason}")))?;
@@ -133,15 +133,14 @@ fn print_summary(
         started.elapsed().as_secs_f64()
     ))?;
 
-    let (count, hint) = match identity.first_members.len() {
-        1 => ("of one member".to_owned(), ""),
-        members => (
-            format!("of {members} members"),
-            "; restore the other members from the same file before you start any",
-        ),
+    let members = identity.first_members.len();
+    let hint = if members == 1 {
+        ""
+    } else {
+        "; restore all members from the same file before starting any of them"
     };
     output::print_line(&format!(
-        "member {} of the new cluster {} {count}, which begins at revision {revision}",
+        "member {} of the new cluster {} begins at revision {revision} (cluster size: {members})",
         identity.member, identity.cluster
     ))?;
 

@@ -73,6 +73,7 @@ impl Save {
         ))
     }
 
+    /// Writes a backup from the data directory of a stopped member.
     async fn copy_directory(&self, data_dir: &Path) -> Result<WrittenBackup, Failure> {
         let stopped = OfflineState::open(data_dir, self.wal_dir.as_deref())?;
         let mut target = Target::open(&self.file)?;
@@ -93,6 +94,7 @@ impl Save {
         Ok(WrittenBackup { source, bytes, target })
     }
 
+    /// Streams a backup from the first reachable member to the output file.
     async fn download(&self) -> Result<WrittenBackup, Failure> {
         let (endpoint, channel) = self.endpoints.connect().await?;
         let mut target = Target::open(&self.file)?;

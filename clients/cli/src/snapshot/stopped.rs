@@ -85,8 +85,7 @@ impl OfflineState {
         Ok(OfflineState { member, uncommitted: state.uncommitted, state, _copy: copy })
     }
 
-    /// Writes the state in the format in which a running member sends it. Returns its size in
-    /// bytes.
+    /// Writes the state to `target` in the backup format. Returns the number of bytes written.
     pub fn write(&self, target: &mut Target) -> Result<u64, Failure> {
         let failed =
             |error: &dyn std::fmt::Display| Failure::failed(format!("cannot read the state: {error}"));

@@ -30,7 +30,7 @@ impl Target {
     /// Opens the target; `-` is standard output.
     ///
     /// # Errors
-    /// Returns an error if the target cannot be written, or if a backup would destroy it.
+    /// Fails if `path` is not writable, or is a directory, a block device or a dangling symlink.
     pub fn open(path: &Path) -> Result<Target, Failure> {
         if path == Path::new("-") {
             return Ok(Target::Stream(Stream::new("standard output".into(), Box::new(std::io::stdout()))));
@@ -86,8 +86,8 @@ impl Target {
         }
     }
 
-    /// Returns the function that prints the result. If the backup goes to a stream, messages must
-    /// not be mixed into it, so they go to standard error.
+    /// Returns a function that prints status messages. For a streamed backup it prints to standard
+    /// error, because the stream may be standard output.
     pub fn reporter(&self) -> fn(&str) -> Result<(), Failure> {
         match self {
             Target::File(_) => output::print_line,
@@ -116,6 +116,8 @@ impl Stream {
         Stream { name, output, hasher: Sha256::new(), tail: Vec::new(), head: Vec::new() }
     }
 
+    /// Writes a chunk and updates the checksum. Retains the first bytes for decoding the header
+    /// later.
     fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         let head_bytes = HEAD_BYTES.saturating_sub(self.head.len()).min(bytes.len());
         self.head.extend(&bytes[..head_bytes]);
@@ -129,6 +131,7 @@ impl Stream {
         self.output.write_all(bytes).map_err(|error| self.failed(&error))
     }
 
+    /// Flushes the stream, verifies the checksum, and returns the backup's revision.
     fn finish(mut self) -> Result<i64, Failure> {
         self.output.flush().map_err(|error| self.failed(&error))?;
         if self.hasher.finalize()[..] != self.tail[..] {
@@ -164,7 +167,7 @@ impl PartialFile {
 
         name.push(".part");
         let path = target.with_file_name(name);
-        // A file left by an earlier run may be readable by other users.
+        // Do not reuse a file left by an earlier run: it may be readable by other users.
         let _ = std::fs::remove_file(&path);
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
         let file =

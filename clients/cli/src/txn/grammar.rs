@@ -25,7 +25,7 @@ pub enum Keys {
     Range(Vec<u8>, Vec<u8>),
 }
 
-/// Parses one compare.
+/// Parses a transaction condition, such as `absent(KEY)` or `value(KEY)=TEXT`.
 pub fn compare(text: &[u8]) -> Result<Compare, String> {
     let invalid = || invalid_condition(text);
     let open = text.iter().position(|byte| *byte == b'(').ok_or_else(invalid)?;
@@ -64,8 +64,8 @@ fn invalid_condition(compare: &[u8]) -> String {
     format!("invalid condition `{}`; see `tenure txn --help`", output::escape_bytes(compare))
 }
 
-/// Splits `rest`, which follows the opening parenthesis, into the key and what follows the closing
-/// one.
+/// Splits `rest`, which has the form `KEY)REMAINDER`, into the key and the remainder. `text` is the
+/// whole condition, for error messages.
 fn split_key<'a>(
     text: &[u8],
     rest: &'a [u8],
@@ -90,7 +90,8 @@ fn split_key<'a>(
     }
 }
 
-/// Returns whether a key can end before `remainder`.
+/// Returns whether `remainder` may follow a key's closing parenthesis. It must be blank in an
+/// existence check, and must start with an operator otherwise.
 fn ends_key(remainder: &[u8], is_existence_check: bool) -> bool {
     if is_existence_check { remainder.trim_ascii().is_empty() } else { parse_operator(remainder).is_some() }
 }
@@ -107,7 +108,7 @@ fn parse_operator(text: &[u8]) -> Option<(Is, &[u8])> {
     Some((operator, value.strip_prefix(b" ").filter(|_| spaced).unwrap_or(value)))
 }
 
-/// Parses one operation.
+/// Parses a `put`, `get` or `del` operation.
 pub fn operation(text: &[u8]) -> Result<Operation, String> {
     let invalid = || format!("invalid operation `{}`; see `tenure txn --help`", output::escape_bytes(text));
     let trimmed = text.trim_ascii_start();
@@ -134,14 +135,14 @@ pub fn operation(text: &[u8]) -> Result<Operation, String> {
     }
 }
 
-/// Parses a key and the value after it, separated by one space. Unless the value is a single quoted
-/// word, all of it is kept, including spaces and line ends.
+/// Parses `rest` as the `KEY VALUE` of a put. An unquoted value is taken verbatim, including
+/// whitespace. `text` is the whole operation, for error messages.
 fn put(text: &[u8], rest: &[u8]) -> Result<Operation, String> {
     let quoted = quotes::parse_prefix(rest).filter(|quoted| quoted.rest.is_empty() || quoted.rest[0] == b' ');
     let (key, remainder) = match quoted {
-        // An unquoted key ends at the first space. Other whitespace in it might be a separator.
         Some(quoted) => (quoted.word, quoted.rest),
         None => {
+            // An unquoted key ends at the first space. A tab or newline before that is ambiguous.
             let end = rest.iter().position(|byte| *byte == b' ').unwrap_or(rest.len());
             if let Some(index) = rest[..end].iter().position(u8::is_ascii_whitespace) {
                 return Err(ambiguous(text, "the key", &rest[..end], &rest[..index]));
@@ -152,7 +153,7 @@ fn put(text: &[u8], rest: &[u8]) -> Result<Operation, String> {
 
     let value = remainder.strip_prefix(b" ").unwrap_or(remainder);
     let inner = value.trim_ascii();
-    // Text or whitespace around a quoted word leaves open whether the quotes belong to the value.
+    // If anything surrounds a quoted word, the quotes may or may not be part of the value.
     let value = match quotes::parse_exact(inner) {
         Some(word) if inner.len() == value.len() => word,
         Some(word) => return Err(ambiguous(text, "the value", value, &word)),
@@ -218,7 +219,7 @@ fn strip_quotes(text: &[u8]) -> Vec<u8> {
     text.trim_ascii().iter().copied().filter(|byte| *byte != text[0]).collect()
 }
 
-/// Returns the error for `text`, whose part named `label` could mean `first` or `second`.
+/// Formats the error for a key or value (`label`) in `text` that could mean `first` or `second`.
 fn ambiguous(text: &[u8], label: &str, first: &[u8], second: &[u8]) -> String {
     format!(
         "`{}` is ambiguous: {label} may be {} or {}; use one of these quoted forms",
