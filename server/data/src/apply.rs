@@ -35,8 +35,8 @@ impl<'a> Batch<'a> {
         Batch { machine, pending, proposers: Vec::new(), last_admission: None }
     }
 
-    /// Returns whether the proposal may be applied, and counts it as seen. The caller applies only
-    /// [`Admission::First`].
+    /// Checks whether a proposal is a duplicate, and records its id. The caller must apply the
+    /// proposal only if the result is [`Admission::First`].
     pub fn admit(&mut self, id: ProposalId) -> Admission {
         if !self.proposers.contains(&id.member) {
             self.proposers.push(id.member);
@@ -45,15 +45,15 @@ impl<'a> Batch<'a> {
         self.machine.admit(id)
     }
 
-    /// Reverts the last admission, because its command does not finish in this batch. Otherwise
-    /// a member that restarts from this batch would skip the command as a duplicate.
+    /// Forgets the most recently recorded proposal id. Call this if the proposal's command does not
+    /// finish in this batch; otherwise a restarted member would skip the command as a duplicate.
     pub fn undo_admission(&mut self) {
         if let Some(undo) = self.last_admission.take() {
             self.machine.undo_admission(undo);
         }
     }
 
-    /// Applies a command in one call, however long that takes.
+    /// Runs all steps of a command without yielding, and commits it.
     pub fn apply(&mut self, position: Position, command: &Command) -> Result<(), Fatal> {
         let mut execution = Execution::new(position, command.clone());
         let mut is_done = false;
@@ -89,15 +89,15 @@ impl<'a> Batch<'a> {
         self.pending.extend(self.machine.set_members(members(membership)));
     }
 
-    /// Passes all writes to the store. `applied` has the position after the last entry; this
-    /// function adds the revisions.
+    /// Writes the batch to the store. `applied` must hold the log position of the last entry; the
+    /// current and compacted revisions are filled in here.
     pub fn write(mut self, applied: internal::Applied) -> Result<(), Fatal> {
         let applied = self.finalize_writes(applied);
         self.pending.store.write(self.pending.writes, applied)
     }
 
-    /// Commits and writes a large command as the batch's only entry. Also returns the leases that it
-    /// removed, which take long to drop.
+    /// Commits and writes a large command as the batch's only entry. Also returns the leases that
+    /// the command removed, because dropping them here would be slow.
     pub fn write_assembled(
         mut self,
         assembled: Assembled,
@@ -110,7 +110,8 @@ impl<'a> Batch<'a> {
         Ok((assembled.outcome, removed_leases))
     }
 
-    /// Adds the writes for the admitted proposals, and returns the encoded position.
+    /// Adds writes that persist the proposal ids seen in this batch. Returns `applied`, encoded,
+    /// with the current and compacted revisions filled in.
     fn finalize_writes(&mut self, applied: internal::Applied) -> Bytes {
         let seen = self.proposers.iter().filter_map(|member| self.machine.write_proposals(*member));
         self.pending.extend(seen.collect());
@@ -129,30 +130,32 @@ pub struct Assembled {
 }
 
 impl Assembled {
-    /// Finishes a command whose last step has run. This takes long, and needs no lock.
+    /// Builds the outcome and sorted writes of a command whose last step has run. This is slow, but
+    /// does not require the state machine's lock.
     pub fn new(execution: Execution) -> Assembled {
         let (outcome, writes, commit) = finish(execution);
         Assembled { outcome, writes: Prepared::new(writes), commit }
     }
 }
 
-/// Splits a finished command into its parts for the caller, the store and the machine.
+/// Finishes a command. Returns its outcome, its store writes and its state machine commit.
 fn finish(execution: Execution) -> (Outcome, Vec<Write>, Commit) {
     let Finished { applied, deferred, commit } = execution.finish();
     let Applied { result, revision, effects, writes } = applied;
     (Outcome { result, revision, effects, deferred }, writes, commit)
 }
 
-/// Returns the members as the machine lists them. A member that is to become a voter counts as one.
+/// Converts a Raft membership to the state machine's member list. A node that was added as a voter
+/// is listed as a voter even while it is still catching up as a Raft learner.
 fn members(membership: &Membership) -> Vec<Member> {
     let is_voter = |id: u64| membership.configs.iter().any(|voters| voters.ids.contains(&id));
-    let member = |node: &Node| Member {
+    let to_member = |node: &Node| Member {
         id: node.id,
         peer_urls: node.peer_urls.clone(),
         is_learner: !is_voter(node.id) && !node.voter_wanted,
         ..Member::default()
     };
-    membership.nodes.iter().map(member).collect()
+    membership.nodes.iter().map(to_member).collect()
 }
 
 /// The writes of a batch of entries that have not reached the store yet. Finds records among them
@@ -187,6 +190,7 @@ impl<'a> PendingWrites<'a> {
 
     /// Returns the record with this id if the batch has written it.
     fn find_record(&self, record_id: RecordId) -> Option<&Bytes> {
+        // Records up to the base revision predate this batch.
         if record_id.revision() <= self.base {
             return None;
         }

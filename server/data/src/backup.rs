@@ -37,13 +37,13 @@ pub struct VerifiedBackup {
 }
 
 impl VerifiedBackup {
-    /// Reads the whole backup. Needs memory for its keys, but not for their values.
+    /// Reads and verifies a whole backup. Keeps all keys in memory, but no values.
     pub fn verify(input: impl Read) -> Result<VerifiedBackup, Error> {
         let mut reader = Reader::open(input)?;
         let outcome = rebuild(&mut reader);
 
-        // Read to the end even if the rebuild failed. If the cause is a damaged file, the checksum
-        // shows that, which is more useful than a decoding error.
+        // Read to the end even if the rebuild failed, so that a damaged file is reported as a
+        // checksum mismatch instead of a decoding error.
         for item in reader.by_ref() {
             item?;
         }
@@ -76,12 +76,12 @@ impl VerifiedBackup {
         Ok(checksum.value())
     }
 
-    /// Starts to read the same file again. Call [`VerifiedBackup::check_unchanged`] at its end.
+    /// Opens the backup for another pass. Call [`VerifiedBackup::check_unchanged`] after reading.
     pub fn reopen<R: Read>(&self, input: R) -> Result<Reader<R>, Error> {
         Ok(Reader::open(input)?)
     }
 
-    /// Checks that `reader`, which has reached its end, read the same bytes as the verification.
+    /// Checks that the file has not changed since it was verified. `reader` must be exhausted.
     pub fn check_unchanged<R: Read>(&self, reader: &Reader<R>) -> Result<(), Error> {
         if reader.summary() == Some(&self.summary) { Ok(()) } else { Err(Error::Changed) }
     }

@@ -49,7 +49,7 @@ impl Bootstrap {
         peer_urls: &[Url],
         token: &str,
     ) -> Result<Bootstrap, String> {
-        Bootstrap::from_members(members(initial_cluster, names)?, name, peer_urls, token)
+        Bootstrap::from_members(parse_members(initial_cluster, names)?, name, peer_urls, token)
     }
 
     /// Builds the cluster after checking that URLs are unique and that this member is listed.
@@ -72,19 +72,19 @@ impl Bootstrap {
         Ok(Bootstrap { name: name.to_owned(), token: token.to_owned(), members })
     }
 
-    /// Returns the IDs of the initial members. They are valid only for a cluster that is being
-    /// founded; an existing cluster assigns the IDs of members that join it.
+    /// Computes the IDs of the initial members. Valid only when bootstrapping a new cluster,
+    /// because an existing cluster assigns IDs to joining members.
     pub fn member_ids(&self) -> BTreeMap<&str, MemberId> {
         let id = |urls: &Vec<Url>| MemberId::at_bootstrap(urls, &self.token);
         self.members.iter().map(|(name, urls)| (name.as_str(), id(urls))).collect()
     }
 
-    /// Returns the ID of the cluster that is being founded.
+    /// Computes the ID of a new cluster from its initial members.
     pub fn cluster_id(&self) -> ClusterId {
         ClusterId::of(&self.member_ids().into_values().collect::<Vec<_>>())
     }
 
-    /// Returns this member's identity as one of the cluster's first members.
+    /// Returns this member's identity as an initial member of a new cluster.
     pub fn founder_identity(&self) -> Identity {
         let ids = self.member_ids();
         let to_strings = |urls: &Vec<Url>| urls.iter().map(Url::to_string).collect();
@@ -102,7 +102,7 @@ impl Bootstrap {
 }
 
 /// Parses comma-separated `name=url` entries. A name may be repeated with further URLs.
-fn members(text: &str, names: Names) -> Result<BTreeMap<String, Vec<Url>>, String> {
+fn parse_members(text: &str, names: Names) -> Result<BTreeMap<String, Vec<Url>>, String> {
     let invalid = |reason: String| format!("error setting up initial cluster from {text:?}: {reason}");
 
     let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
@@ -129,17 +129,18 @@ fn members(text: &str, names: Names) -> Result<BTreeMap<String, Vec<Url>>, Strin
 
 fn check_unique_urls(members: &BTreeMap<String, Vec<Url>>) -> Result<(), String> {
     let mut seen = BTreeSet::new();
-    match members.values().flatten().find(|url| !seen.insert(*url)) {
-        Some(url) => {
-            Err(format!("initial cluster has duplicate url {url}; each member needs a unique peer URL"))
+    for url in members.values().flatten() {
+        if !seen.insert(url) {
+            return Err(format!(
+                "initial cluster has duplicate url {url}; each member needs a unique peer URL"
+            ));
         }
-        None => Ok(()),
     }
+    Ok(())
 }
 
-/// Requires that `--initial-cluster` and `--initial-advertise-peer-urls` have the same addresses
-/// for this member. Otherwise the other members would call it at a wrong address, or compute a
-/// different ID for it.
+/// Checks that `--initial-cluster` and `--initial-advertise-peer-urls` list the same URLs for this
+/// member. Otherwise peers would dial the wrong address or compute a different member ID.
 fn check_same_addresses(name: &str, listed: &[Url], advertised: &[Url]) -> Result<(), String> {
     let is_missing = |from: &[Url], url: &&Url| !from.iter().any(|other| other.same_address(url));
     let mismatch = |url: &Url, missing_from: &str, urls: &[Url]| {

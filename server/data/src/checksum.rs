@@ -57,7 +57,7 @@ pub enum Internal {
 }
 
 impl Internal {
-    /// Returns the selection for a state at its newest revision.
+    /// Returns which records of internal keys to hash for a checksum at the current revision.
     pub fn newest(machine: &Machine) -> Internal {
         if machine.level() < INTERNAL_HISTORY { Internal::History } else { Internal::Values }
     }
@@ -82,7 +82,8 @@ impl Selection {
             return Ok(false);
         }
 
-        // Members may have swept different parts of the rest, so only live values count.
+        // Each member deletes compacted records at its own pace, so include this record only if it
+        // is the key's live value.
         let live_record = machine.index().get(&kv.key).and_then(|history| history.at(self.upto));
         Ok(live_record == Some(record_id))
     }

@@ -73,8 +73,8 @@ impl Identity {
     }
 }
 
-/// Returns whether `given` is compatible with a cluster's token. The flag's default value is
-/// compatible with every token.
+/// Returns whether `given`, the value of `--initial-cluster-token`, matches the cluster's `token`.
+/// The flag's default value matches any token.
 pub fn token_matches(given: &str, token: &str) -> bool {
     given == DEFAULT_TOKEN || given == token
 }
@@ -87,10 +87,10 @@ pub struct StoppedMember {
 }
 
 impl StoppedMember {
-    /// Reads the directory's identity and prevents members from starting on it.
+    /// Locks a stopped member's data directory and reads its identity.
     ///
     /// # Errors
-    /// A member is running on it, or it is not a member's directory.
+    /// The directory is in use, or is not a data directory.
     pub fn lock(path: &Path) -> Result<StoppedMember, Error> {
         let Some(identity) = identity_at(path)? else { return Err(Error::NoMember(path.to_owned())) };
         let io_error = |attempt| move |source| Error::Io { attempt, path: path.to_owned(), source };
@@ -106,7 +106,7 @@ impl StoppedMember {
     }
 }
 
-/// Reads a directory's identity without changing anything. Returns `None` if no member has used it.
+/// Reads the member identity from a data directory. Returns `None` if the directory is unused.
 pub fn identity_at(path: &Path) -> Result<Option<Identity>, Error> {
     if path.join(ETCD_SUBDIR).is_dir() {
         return Err(Error::Etcd(path.to_owned()));
@@ -198,8 +198,8 @@ impl DataDir {
             .map_err(|source| self.io_error("remove the restore marker from", source))
     }
 
-    /// Returns the stored identity. It takes precedence over the initial flags, which may be
-    /// outdated. Fails only if a token was given that belongs to another cluster.
+    /// Returns the stored identity, or `None` if the directory is new. Fails if `token` does not
+    /// match the stored cluster token.
     pub fn identity(&self, token: &str) -> Result<Option<Identity>, Error> {
         let Some(identity) = &self.identity else { return Ok(None) };
         if !identity.accepts(token) {
@@ -291,8 +291,8 @@ fn format_identity(identity: &Identity) -> String {
 /// first start.
 const IGNORED_ENTRIES: [&str; 4] = ["lost+found", ".snapshot", ".snapshots", "LOCK"];
 
-/// Refuses a directory for a restore if it contains data. A directory that does not exist counts as
-/// empty, and so does the root of a new volume.
+/// Checks that the target directory of a restore is empty or does not exist. Entries such as
+/// `lost+found` are ignored.
 pub fn check_empty(path: &Path) -> Result<(), Error> {
     let io_error = |source| Error::Io { attempt: "list", path: path.to_owned(), source };
     let entries = match std::fs::read_dir(path) {
@@ -317,22 +317,22 @@ pub fn check_empty(path: &Path) -> Result<(), Error> {
 fn parse_identity(path: &Path, text: &str) -> Result<Identity, Error> {
     let damaged = || Error::Damaged(path.to_owned());
     let mut lines = text.lines();
-    let mut field = |name: &str| {
+    let mut next_field = |name: &str| {
         let (found, value) = lines.next()?.split_once(' ')?;
         (found == name).then(|| value.to_owned())
     };
 
-    let format = field("tenure").ok_or_else(damaged)?;
+    let format = next_field("tenure").ok_or_else(damaged)?;
     if format != FORMAT.to_string() {
         return Err(Error::Format { path: path.to_owned(), found: format });
     }
 
-    let mut id =
-        |name: &str| field(name).and_then(|hex| u64::from_str_radix(&hex, 16).ok()).ok_or_else(damaged);
-    let cluster = ClusterId(id("cluster")?);
-    let member = MemberId(id("member")?);
-    let token = field("token").ok_or_else(damaged)?;
-    let origin = match field("origin").as_deref() {
+    let mut next_id =
+        |name: &str| next_field(name).and_then(|hex| u64::from_str_radix(&hex, 16).ok()).ok_or_else(damaged);
+    let cluster = ClusterId(next_id("cluster")?);
+    let member = MemberId(next_id("member")?);
+    let token = next_field("token").ok_or_else(damaged)?;
+    let origin = match next_field("origin").as_deref() {
         Some("founded") => Origin::Founded,
         Some("joined") => Origin::Joined,
         _ => return Err(damaged()),
@@ -342,6 +342,7 @@ fn parse_identity(path: &Path, text: &str) -> Result<Identity, Error> {
     Ok(Identity { cluster, member, token, origin, first_members })
 }
 
+/// Parses a member line of the identity file: `with HEX_ID URL,URL,...`.
 fn parse_member(line: &str) -> Option<(u64, Vec<String>)> {
     let (id, peer_urls) = line.strip_prefix("with ")?.split_once(' ')?;
     let peer_urls = peer_urls.split(',').map(str::to_owned).collect();

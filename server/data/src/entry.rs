@@ -79,10 +79,10 @@ impl ProposalTrailer {
     /// Number of bytes of a trailer.
     pub const BYTES: usize = 18;
 
-    /// Appends an id to an encoded proposal that has none.
+    /// Appends the fields of `id` to an encoded proposal, which must not have an id yet.
     pub fn put(id: ProposalId, proposal: &mut Vec<u8>) {
         let values = [id.run, id.floor, id.member, id.number];
-        // Run and floor are omitted if there is no run, to keep the encoding of earlier versions.
+        // If `id.run` is 0, omit `run` and `floor`, to match the encoding of earlier releases.
         let skipped = if id.run == 0 { 2 } else { 0 };
         for (tag, value) in ID_TAGS.into_iter().zip(values).skip(skipped) {
             proposal.put_u8(tag);
@@ -90,7 +90,7 @@ impl ProposalTrailer {
         }
     }
 
-    /// Returns the trailer at the end of an encoded proposal, or `None` if its tags are absent.
+    /// Decodes the trailer at the end of an encoded proposal. Returns `None` if there is none.
     pub fn of(proposal: &[u8]) -> Option<ProposalTrailer> {
         let trailer: &[u8; ProposalTrailer::BYTES] = proposal.last_chunk()?;
         let (member, number) = trailer.split_at(ProposalTrailer::BYTES / 2);
@@ -120,16 +120,15 @@ impl Proposal {
         bytes
     }
 
-    /// Returns whether these bytes are decoded as a command.
+    /// Returns whether an encoded `LogPayload` holds a command, judging by its first tag.
     pub fn is_command(bytes: &[u8]) -> bool {
         bytes.first() == Some(&COMMAND_TAG)
     }
 
-    /// Returns the command of the log entry `index`, and its id if it has one.
+    /// Decodes the command and its optional proposal id. `index` is used only in the error.
     ///
     /// # Errors
-    /// This version does not know the command. A member that skipped a command that others apply
-    /// would diverge from them.
+    /// The command is unknown to this version. It must not be skipped, or replicas would diverge.
     pub fn command(&self, index: u64) -> io::Result<(Command, Option<ProposalId>)> {
         self.try_decode().ok_or_else(|| {
             let text = format!(

@@ -16,8 +16,8 @@ impl MemberId {
         MemberId(hash_of_urls(peer_urls, token))
     }
 
-    /// Returns the id of a member added to a running cluster. The time makes it unique: a removed
-    /// member's id is never used again, even if its URLs are.
+    /// Returns the id of a member added to a running cluster. The hash includes the time, so that a
+    /// member that is removed and added again with the same URLs gets a new id.
     pub fn at_addition<U: AsRef<str>>(peer_urls: &[U], unix_seconds: i64) -> MemberId {
         MemberId(hash_of_urls(peer_urls, &unix_seconds.to_string()))
     }

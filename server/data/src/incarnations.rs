@@ -36,8 +36,8 @@ pub fn parse(text: &str) -> Option<Table> {
     text.split_inclusive(';').map(entry).collect()
 }
 
-/// Reads the table in a data directory. It is empty if there is no file, or only one from an
-/// attempt to start under another identity.
+/// Loads the incarnation table from a data directory. Returns an empty table if the file is
+/// missing, or was written for another cluster or member id.
 pub fn load(disk: &dyn Disk, dir: &Path, cluster: ClusterId, member_id: MemberId) -> io::Result<Table> {
     let file = match disk.open(&dir.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Table::new()),

@@ -9,7 +9,7 @@ use tenure_state::{Fatal, Load, Machine, Revision};
 /// Number of records between two progress messages, about one second's worth.
 const PROGRESS_RECORDS: u64 = 1_000_000;
 
-/// Returns the store's newest `Applied`, or the default if nothing was ever applied.
+/// Decodes the store's last applied position. Returns the default if nothing was applied yet.
 pub fn applied(store: &Store) -> Result<Applied, Fatal> {
     let applied = store.applied().map(Applied::decode).transpose();
     let applied =
@@ -31,8 +31,8 @@ pub fn machine(store: &Store, record_bytes_max: usize) -> Result<Machine, Fatal>
     for (record, count) in snapshot.records_ahead()?.zip(1_u64..) {
         let (record_id, bytes) = record?;
         if record_id.revision() > Revision(last_applied.revision) {
-            // Earlier versions could write a table ahead of `applied` just before a power failure.
-            // The log contains these records too.
+            // After a power failure, a store written by an earlier release may contain records
+            // beyond the applied revision. Skip them; replaying the log recreates them.
             break;
         }
         load.record(record_id, bytes)?;
@@ -48,8 +48,8 @@ pub fn machine(store: &Store, record_bytes_max: usize) -> Result<Machine, Fatal>
     Ok(load.finish())
 }
 
-/// Checks that the log covers the range from the applied state onwards. A gap before the log, or a
-/// log that ends before the applied index, means that files are missing.
+/// Checks that the applied index lies between the log's last purged entry and its last entry;
+/// otherwise files are missing. First truncates entries that conflict with an installed snapshot.
 pub fn check_consistency(wal: &Wal, store: &Store) -> Result<(), Fatal> {
     let Applied { position, installed, .. } = applied(store)?;
     if installed && let Some(snapshot) = &position {
@@ -79,9 +79,8 @@ pub fn check_consistency(wal: &Wal, store: &Store) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// Cuts off the end of a log that contradicts the snapshot installed in the store. Earlier versions
-/// installed a snapshot without waiting for the truncation before it, so a crash between the two
-/// could leave such a log.
+/// Truncates the log if it conflicts with the installed snapshot. Earlier releases installed a
+/// snapshot before the preceding truncation was durable, so a crash could leave such a conflict.
 fn truncate_conflicting(wal: &Wal, installed: LogId) {
     if installed.index > 0 && wal.id(installed.index).is_some_and(|id| id != installed) {
         tracing::warn!(

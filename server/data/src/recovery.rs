@@ -16,10 +16,11 @@ pub enum Recovery {
     ForcedNewCluster,
 }
 
-/// Returns the recovery that this start must complete. Call it before consensus starts.
+/// Returns the pending recovery (a restore or a forced new cluster) for which the revision must be
+/// raised, and updates the marker files. Call this before Raft starts.
 pub fn begin(disk: &dyn Disk, data_dir: &DataDir, wal: &Wal) -> Result<Option<Recovery>, Error> {
-    // If the log has grown, an earlier version has served from this directory. An upgrade must not
-    // compact that history.
+    // If the log has grown since the restore, an earlier release has already served clients from
+    // this directory. Do not raise the revision then, because that would compact their history.
     let is_unused = wal.state().last.is_none_or(|last| last.index <= RESTORED_LOG_ID.index);
     if data_dir.has_marker(Marker::Restored) && is_unused {
         data_dir.create_marker(disk, Marker::RaiseAfterRestore)?;
@@ -32,7 +33,7 @@ pub fn begin(disk: &dyn Disk, data_dir: &DataDir, wal: &Wal) -> Result<Option<Re
     Ok(data_dir.has_marker(Marker::RaiseAfterRestore).then_some(Recovery::Restore))
 }
 
-/// Records that no recovery is pending. Call it before the first client is served.
+/// Removes the markers of a pending recovery. Call this before the first client is served.
 pub fn finish(disk: &dyn Disk, data_dir: &DataDir) -> Result<(), Error> {
     data_dir.remove_marker(disk, Marker::RaiseAfterRestore)?;
     data_dir.remove_marker(disk, Marker::RaiseAfterForce)

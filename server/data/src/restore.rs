@@ -90,9 +90,10 @@ pub enum Error {
     BumpTooLarge { bump: i64, revision: i64 },
 }
 
-/// Restores a backup from `input`, after `verified` has read the same one. Nothing is changed until
-/// the plan has been checked. After a failure the directory stays marked as unfinished, and no
-/// member can start on it.
+/// Restores a backup into a new data directory. `input` must be the file that `verified` describes.
+///
+/// The plan is validated before anything is written. After a later failure, the directory stays
+/// marked as unfinished, so that no member can start from it.
 pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Result<Restored, Error> {
     let identity = plan.bootstrap.founder_identity();
     if identity.cluster.0 == verified.head.cluster {
@@ -119,8 +120,8 @@ pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Resu
     Ok(Restored { identity, data_dir: plan.data_dir.clone(), revision: applied.revision })
 }
 
-/// Returns the state's position and membership at the start of the new cluster. It is the same for
-/// all members.
+/// Builds the initial log position, membership and revisions of the restored cluster. The result is
+/// identical on all members.
 fn initial_applied(plan: &Plan, verified: &VerifiedBackup, identity: &Identity) -> Result<Applied, Error> {
     let old_revision = verified.machine.revision().0;
     let bump = plan.bump.unwrap_or_else(|| raise::offline_margin(verified.machine.revision()));
@@ -151,8 +152,8 @@ fn initial_applied(plan: &Plan, verified: &VerifiedBackup, identity: &Identity) 
     })
 }
 
-/// Copies the records and the metadata, except what belongs to the old cluster only: see
-/// [`restored_meta_value`].
+/// Copies a backup into the new store. Metadata that is specific to the old cluster is dropped (see
+/// [`restored_meta_value`]), and the new members are added.
 fn copy_state(
     mut installer: Installer,
     verified: &VerifiedBackup,
@@ -181,7 +182,7 @@ fn copy_state(
     Ok(())
 }
 
-/// Returns the stored form of members that have never started.
+/// Encodes each member as a metadata key-value pair, with only its id and peer URLs set.
 fn stored_members(membership: &Membership) -> Vec<(Bytes, Bytes)> {
     let encode = |node: &Node| {
         let member =
@@ -191,8 +192,8 @@ fn stored_members(membership: &Membership) -> Vec<(Bytes, Bytes)> {
     membership.nodes.iter().map(encode).collect()
 }
 
-/// Returns the stored value for the new cluster, or `None` if it is not kept. A lease starts again
-/// with its full TTL, because renewals since the backup are unknown.
+/// Converts a backup's metadata value for the new cluster, or returns `None` to drop the key.
+/// Leases restart with their full TTL, because renewals after the backup are unknown.
 fn restored_meta_value(key: &[u8], value: Bytes) -> Result<Option<Bytes>, backup::Error> {
     match key {
         [stored::MEMBER | stored::REMOVED | stored::ALARM | stored::PROPOSALS, ..] => Ok(None),
@@ -208,8 +209,8 @@ fn restored_meta_value(key: &[u8], value: Bytes) -> Result<Option<Bytes>, backup
     }
 }
 
-/// Creates a log that is purged up to [`RESTORED_LOG_ID`], as after a snapshot, and in which this
-/// member has already voted in that term.
+/// Creates an empty log that is purged up to [`RESTORED_LOG_ID`], as after a snapshot install, and
+/// saves a vote for that entry's term.
 fn create_log(disk: Arc<Files>, dir: &Path) -> Result<(), Error> {
     disk.create_dir(dir).map_err(|source| Error::WriteLog { dir: dir.to_owned(), source })?;
     let options = WalOptions { workers: Workers::Caller, segment_bytes: 1 << 20, ..WalOptions::default() };

@@ -39,9 +39,9 @@ pub struct Recovered {
     pub uncommitted: u64,
 }
 
-/// Appends an entry that makes `member` the only member of its cluster, after the last entry known
-/// to be committed. Returns `None` if it is the only member already, or if there is no state yet.
-/// The log is durable on return.
+/// Forces a single-member cluster: drops the entries that are not known to be committed, and
+/// durably appends a membership entry that lists only `member`. Returns `None` if `member` is
+/// already the only member, or if the log and the store are empty.
 ///
 /// # Errors
 /// The member is not in its cluster, or the log cannot be read or written.
@@ -91,7 +91,7 @@ pub fn make_sole_member(member: u64, wal: &Wal, store: &Store) -> Result<Option<
     Ok(Some(SoleMembership { removed_members, dropped_entries }))
 }
 
-/// Appends the membership as the leader of a new term would, and waits until it is durable.
+/// Appends a membership entry in a new term led by `member`, and waits until it is durable.
 fn append_membership(
     member: u64,
     wal: &Wal,
@@ -137,8 +137,8 @@ fn membership_at(wal: &Wal, applied: &Applied, upto: u64) -> Result<Membership, 
     Ok(newest)
 }
 
-/// Applies all entries known to be committed to the store, as a starting member would. Blocks for
-/// the disk.
+/// Rebuilds a stopped member's state by loading the store and replaying the committed log entries.
+/// Blocks on disk I/O.
 pub fn recover(wal: &Wal, store: Store) -> Result<Recovered, Fatal> {
     let mut machine = load::machine(&store, 0)?;
     load::check_consistency(wal, &store)?;
@@ -181,7 +181,8 @@ fn apply_entry(
         }
         Payload::Command(proposal) => {
             let (command, proposal_id) = proposal.command(id.index).map_err(fatal)?;
-            if proposal_id.is_none_or(|proposal_id| batch.admit(proposal_id) == Admission::First) {
+            let admission = proposal_id.map(|proposal_id| batch.admit(proposal_id));
+            if matches!(admission, None | Some(Admission::First)) {
                 batch.apply(Position { term: id.term, index: id.index }, &command)?;
             }
         }

@@ -28,15 +28,13 @@ pub struct Url {
 }
 
 impl Url {
-    /// Parses a URL that this member only advertises. Clients may use it through a proxy that
-    /// terminates TLS.
+    /// Parses an advertised URL: `http(s)://host:port` or `unix(s)://path`.
     pub fn advertised(text: &str) -> Result<Url, String> {
         let text = text.trim();
         let (scheme, address) = split_scheme(text)?;
 
         if matches!(scheme, Scheme::Unix | Scheme::Unixs) {
-            // Like etcd, host and path together are the file name, which is relative if there is a
-            // host.
+            // As in etcd, everything after `://` is the socket path, which may be relative.
             if address.is_empty() || address.contains(['?', '#', '\0']) {
                 return Err(format!(
                     "URL must contain a socket path such as unix:///run/tenure.sock: {text}"
@@ -90,8 +88,8 @@ impl Url {
         self.host.parse().is_ok_and(|address: IpAddr| address.is_unspecified())
     }
 
-    /// Returns whether both URLs certainly have the same address. Names are not resolved, but
-    /// `localhost` equals `127.0.0.1`.
+    /// Returns whether both URLs have the same scheme, host and port. Host names are not resolved,
+    /// but `localhost` equals `127.0.0.1`.
     pub fn same_address(&self, other: &Url) -> bool {
         let host = |url: &Url| {
             if url.host == "localhost" { "127.0.0.1".to_owned() } else { url.host.to_lowercase() }

@@ -41,7 +41,8 @@ impl Kind {
     const ALL: [Kind; 4] = [Kind::Head, Kind::Records, Kind::Meta, Kind::End];
 }
 
-/// Passes the stream to `send` in pieces, until it is complete or `send` returns false.
+/// Encodes a snapshot as a backup with the header `head`, and passes it to `send` in chunks. Stops
+/// early if `send` returns false.
 pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) -> Result<(), Fatal> {
     let mut stream = Stream { digest: Sha256::new(), written: 0, send, is_open: true };
     stream.put(Bytes::from_static(MAGIC));
@@ -64,7 +65,7 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
 
     for pair in snapshot.meta() {
         let (key, value): (Bytes, Bytes) = pair?;
-        // A backup must not enable its reader to forge tokens.
+        // Omit the signing key, so that a backup cannot be used to forge tokens.
         if *key == *SIGNING_KEY {
             continue;
         }
@@ -93,10 +94,13 @@ struct Stream<F> {
 }
 
 impl<F: FnMut(Bytes) -> bool> Stream<F> {
+    /// Adds `bytes` to the digest, and sends them unless the receiver is gone.
     fn put(&mut self, bytes: Bytes) {
         self.digest.update(&bytes);
         self.written += bytes.len() as u64;
-        self.is_open = self.is_open && (self.send)(bytes);
+        if self.is_open {
+            self.is_open = (self.send)(bytes);
+        }
     }
 
     fn put_frame(&mut self, kind: Kind, body: &[u8]) {

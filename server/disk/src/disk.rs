@@ -63,8 +63,8 @@ pub trait DiskFile: Send + Sync {
     /// pages that the kernel has discarded.
     fn sync_data(&self) -> io::Result<()>;
 
-    /// Opens the file for writes that bypass the page cache and are durable when they return. They
-    /// must consist of whole pages, in memory as in the file. `None` if this is not supported.
+    /// Reopens the file for direct, synchronous writes, or returns `None` if that is unsupported.
+    /// The buffer address, offset and length of each write must be page-aligned.
     fn open_direct(&self) -> Option<Arc<dyn DiskFile>> {
         None
     }
@@ -133,8 +133,8 @@ impl Disk for Files {
         };
 
         if dir.is_dir() {
-            // The process that created the directory may have died before syncing it. If we may not
-            // open the parent, we did not create it.
+            // Sync the parent anyway: an earlier process may have crashed right after creating
+            // `dir`. If the parent is inaccessible, another user created `dir`, so skip the sync.
             return match self.sync_dir(parent) {
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
                 outcome => outcome,

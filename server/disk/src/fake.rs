@@ -167,8 +167,7 @@ impl FakeDisk {
         state.generation += 1;
     }
 
-    /// Limits the number of bytes by which all files together may still grow. Then the disk is
-    /// full.
+    /// Simulates a disk with only `bytes` of free space. `None` removes the limit.
     pub fn limit_space(&self, bytes: Option<u64>) {
         self.state.lock().faults.space_left = bytes;
     }
@@ -178,20 +177,19 @@ impl FakeDisk {
         self.state.lock().faults.write_bytes_max = bytes;
     }
 
-    /// Makes one file sync fail after that many `successes`. As on Linux, the pages then count as
-    /// clean: they can be read but are never written, and the next sync reports no error.
+    /// Lets `successes` file syncs succeed and fails the next one. As on Linux, the affected writes
+    /// stay readable but never become durable, and later syncs succeed.
     pub fn fail_sync_after(&self, successes: u64) {
         self.state.lock().faults.syncs_left = Some(successes);
     }
 
-    /// Makes every change (write, sync or name) fail after that many `successes`, until the next
-    /// power cut or [`FakeDisk::end_faults`].
+    /// Lets `successes` writes, syncs or directory changes succeed and fails all later ones, until
+    /// the next power cut or [`FakeDisk::end_faults`].
     pub fn fail_after(&self, successes: u64) {
         self.state.lock().faults.changes_left = Some(successes);
     }
 
-    /// Makes file syncs report success without doing anything, as some drives with their own cache
-    /// have done.
+    /// Makes file syncs report success without persisting anything, like a faulty drive cache.
     pub fn ignore_syncs(&self) {
         self.state.lock().faults.ignore_syncs = true;
     }
@@ -201,12 +199,12 @@ impl FakeDisk {
         self.state.lock().direct = true;
     }
 
-    /// Makes callers that create a file wait until the guard is dropped.
+    /// Blocks all file creation until the returned guard is dropped.
     pub fn hold_creation(&self) -> MutexGuard<'_, ()> {
         self.creating.lock()
     }
 
-    /// Ends all faults and limits. Their effects remain.
+    /// Clears all injected faults and limits. Data that was already lost is not restored.
     pub fn end_faults(&self) {
         self.state.lock().faults = Faults::default();
     }
@@ -240,7 +238,7 @@ impl FakeDisk {
         node.durable.truncate(bytes as usize);
     }
 
-    /// Returns the contents of a file as programs see them.
+    /// Returns the contents of a file, including unsynced writes.
     pub fn contents(&self, path: &Path) -> Vec<u8> {
         self.state.lock().node_at(path).visible.clone()
     }
@@ -285,6 +283,7 @@ impl DiskState {
         }
     }
 
+    /// Applies a directory change, which becomes durable at the next directory sync.
     fn change_name(&mut self, change: NameChange) -> io::Result<()> {
         self.count_change()?;
         change.apply(&mut self.names);
@@ -415,6 +414,7 @@ impl Drop for FakeLock {
 struct Rng(u64);
 
 impl Rng {
+    /// Returns a pseudo-random number in `0..bound`, using splitmix64.
     fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;

@@ -122,9 +122,9 @@ impl Store {
         directory::set_aside(dir)
     }
 
-    /// Writes the changes of one or more commands, with the `applied` position that they reach.
-    /// They are readable on return and committed soon after. Only one task may call this, in log
-    /// order. Never blocks; see [`Store::capacity`].
+    /// Writes the changes of one or more commands, together with the new applied position. The
+    /// changes are readable immediately and committed in the background. Only one task may call
+    /// this, in log order. Never blocks; use [`Store::capacity`] for backpressure.
     ///
     /// # Errors
     /// The store has failed. Nothing was written.
@@ -147,15 +147,14 @@ impl Store {
         Capacity::new(Arc::clone(self.shared()))
     }
 
-    /// Waits until everything written before this call is committed. It then survives a killed
-    /// process, but not a power loss. Cancel-safe. [`Drained::wait`] is the blocking form.
+    /// Waits until all earlier writes are committed to the database. Committed writes survive a
+    /// process crash, but not a power loss. Cancel-safe. [`Drained::wait`] is the blocking form.
     pub fn drained(&self) -> Drained {
         Drained::new(Arc::clone(self.shared()))
     }
 
-    /// Makes everything written before this call survive power loss. Returns the newest `applied`
-    /// that this covers, or `None` if nothing was ever written. Blocks for the disk, for 2 to 40 ms
-    /// or more; do not call it on an async runtime's thread.
+    /// Makes all earlier writes durable. Returns the last durable applied position, or `None` if
+    /// the store is empty. Blocks for 2 to 40 ms or more, so do not call it from async code.
     pub fn sync(&self) -> Result<Option<Bytes>, Fatal> {
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         self.sync_then(Box::new(move |outcome| drop(sender.send(outcome))));
@@ -171,7 +170,7 @@ impl Store {
         self.thread.run_if_inline();
     }
 
-    /// Visits the records in `from <= id < to`, in order, as of this call. Blocks for the disk.
+    /// Visits the records in `from <= id < to`, in order, as of this call. Blocks on disk I/O.
     pub fn scan(
         &self,
         from: RecordId,
@@ -193,9 +192,9 @@ impl Store {
         self.shared().scan(from, to)
     }
 
-    /// Returns a bounded part of a scan, for callers that yield between parts. It holds at least
-    /// one record and at most `items_max`, and ends once it reaches `bytes_max`. Continue from
-    /// [`Chunk::next`].
+    /// Returns the first chunk of the records in `from <= id < to`; continue at [`Chunk::next`].
+    /// A chunk ends once it reaches `items_max` records or `bytes_max` bytes, and is empty only if
+    /// the range is empty.
     pub fn scan_chunk(
         &self,
         from: RecordId,
@@ -211,8 +210,7 @@ impl Store {
         self.shared().meta(prefix)
     }
 
-    /// Returns the `applied` of the newest write. After opening, that is the newest write found on
-    /// disk.
+    /// Returns the encoded applied position of the latest write, or `None` if the store is empty.
     pub fn applied(&self) -> Option<Bytes> {
         self.shared().applied()
     }
@@ -223,7 +221,7 @@ impl Store {
         Snapshot::take(self.shared().engine())
     }
 
-    /// Returns an error once the store has failed, until it is opened again.
+    /// Returns the fatal error if the store has failed. A failed store must be reopened.
     pub fn health(&self) -> Result<(), Fatal> {
         self.shared().engine().health()
     }
@@ -237,11 +235,11 @@ impl Store {
         self.shared().engine().size_on_disk()
     }
 
-    /// Starts to reclaim the disk space of dropped records, and returns at once. Does nothing if
-    /// this is already running. It takes about a second for 300 MB, and temporarily needs as much
-    /// additional disk space as the records occupy. Its end is reported as
-    /// [`StoreEvent::Reclaimed`]; closing the store waits for it. Reads and writes continue, but
-    /// writes of more than about 60 MiB in the meantime wait for it.
+    /// Starts reclaiming the disk space of dropped records in the background, unless that is
+    /// already in progress. Emits [`StoreEvent::Reclaimed`] on completion.
+    ///
+    /// Reclaiming takes about a second per 300 MB, temporarily doubles the disk usage of the
+    /// records, and delays closing the store. Reads continue; writes stall after about 60 MiB.
     ///
     /// # Errors
     /// No thread could be started.

@@ -263,8 +263,8 @@ impl Wal {
         Ok(Wal { owner: Arc::new(Owner { shared, worker, recovery: report }) })
     }
 
-    /// Appends entries. They can be read when this returns. `done` is called when they are durable,
-    /// or with the error. After an error it is unknown whether they exist at the next start.
+    /// Appends entries, which are readable as soon as this returns. Calls `done` once the entries
+    /// are durable or the write has failed. After a failure they may or may not survive a restart.
     ///
     /// If the entries do not follow the last one, or a payload exceeds [`PAYLOAD_BYTES_MAX`],
     /// nothing is appended and `done` receives `InvalidInput`. `done` may be called before this
@@ -275,9 +275,9 @@ impl Wal {
         }
     }
 
-    /// Like [`Wal::append`], but does not wake a sleeping writer, so that more entries share one
-    /// fsync. If it returns true, the caller must call [`Wal::wake`] soon. Otherwise the writer is
-    /// running, or another caller will wake it.
+    /// Appends entries without waking the writer thread, so that more entries can share one fsync.
+    /// Returns true if the caller must call [`Wal::wake`] soon, and false if the writer is running
+    /// or another caller will wake it. See [`Wal::append`] for `done`.
     #[must_use = "if true, the caller must wake the writer"]
     pub fn append_without_wake(
         &self,
@@ -289,7 +289,7 @@ impl Wal {
         must_wake
     }
 
-    /// Starts writing what [`Wal::append_without_wake`] appended.
+    /// Wakes the writer thread after [`Wal::append_without_wake`].
     pub fn wake(&self) {
         self.owner.shared.wake();
     }
@@ -312,9 +312,9 @@ impl Wal {
         self.owner.drain_if_eager();
     }
 
-    /// Forgets the entries up to and including `upto`, which may be after the last one. The caller
-    /// must have made their effects durable. Files are released once nothing in them is needed and
-    /// the purge is durable.
+    /// Purges the entries up to and including `upto`, which may be beyond the end of the log. The
+    /// caller must have applied those entries durably. Segments that become empty are released
+    /// once the purge is durable.
     pub fn purge(&self, upto: LogId) {
         self.owner.shared.purge(upto);
         self.owner.drain_if_eager();
@@ -334,14 +334,13 @@ impl Wal {
         self.owner.shared.state().log_state()
     }
 
-    /// Returns the id of an entry that is held, or was purged last. Does not read files.
+    /// Returns the id at `index` if that entry is in the log or was purged last. Does no I/O.
     pub fn id(&self, index: u64) -> Option<LogId> {
         self.owner.shared.state().id(index)
     }
 
-    /// Reads the entries of a range in order: at least one if there is one, up to `bytes_max` of
-    /// payload, and fewer if they are far apart on disk. Entries that are not in memory are read
-    /// from files on the calling thread.
+    /// Reads a prefix of the entries in `range`, with at most `bytes_max` of payload. The first
+    /// entry is returned even if it is larger. Blocks on disk I/O for entries that are not cached.
     ///
     /// # Errors
     /// `InvalidData` if a file does not contain what was written; otherwise the error of the disk.
@@ -371,12 +370,12 @@ impl Wal {
         self.owner.shared.state().stopped().map(|stopped| stopped.text.clone())
     }
 
-    /// Writes the queue with [`Workers::Manual`].
+    /// Writes all queued changes on the calling thread. For use with [`Workers::Manual`].
     pub fn work(&self) {
         self.owner.drain_queue();
     }
 
-    /// Writes the queue and ends the log's threads. Clones can still read, but not write.
+    /// Writes all queued changes and stops the log's threads. Clones can still read, but not write.
     pub fn close(self) {
         self.owner.close();
     }
@@ -398,15 +397,14 @@ impl WalOptions {
 }
 
 impl Owner {
-    /// Writes the queue if callers do the work. Requests made by a `done` callback are only queued,
-    /// and the running writer handles them before it returns.
+    /// Writes all queued changes on the calling thread if the log uses [`Workers::Caller`].
     fn drain_if_eager(&self) {
         if let Worker::Caller { eager: true, .. } = &self.worker {
             self.drain_queue();
         }
     }
 
-    /// Writes the queue on this thread. Does nothing if the log has a writer thread.
+    /// Writes queued changes on this thread. Does nothing if the log has a writer thread.
     fn drain_queue(&self) {
         let Worker::Caller { writer, .. } = &self.worker else { return };
         while self.shared.has_work() {

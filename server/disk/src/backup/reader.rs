@@ -71,7 +71,7 @@ enum Stage {
 }
 
 impl<R: Read> Reader<R> {
-    /// Reads the start of a backup. The input should be buffered, as it is read in small pieces.
+    /// Reads a backup's magic line and header frame. `input` should be buffered.
     pub fn open(input: R) -> Result<Reader<R>, ReadError> {
         let mut reader = Reader {
             input,
@@ -106,7 +106,7 @@ impl<R: Read> Reader<R> {
         Ok(reader)
     }
 
-    /// Returns the writer's description of the backup.
+    /// Returns the contents of the header frame.
     pub fn head(&self) -> &Bytes {
         &self.head
     }
@@ -116,7 +116,7 @@ impl<R: Read> Reader<R> {
         self.offset
     }
 
-    /// Returns the backup's description once everything has been verified.
+    /// Returns the counts, size and checksum, or `None` until the whole backup has been verified.
     pub fn summary(&self) -> Option<&Summary> {
         self.summary.as_ref()
     }
@@ -230,7 +230,7 @@ impl<R: Read> Reader<R> {
         Ok(kind)
     }
 
-    /// Reads exactly `length` bytes and adds them to the digest. `section` names them in errors.
+    /// Reads exactly `length` bytes and adds them to the digest. `section` is used in errors.
     fn read_exact(&mut self, length: u64, section: &str) -> Result<Bytes, ReadError> {
         let bytes = self.read(length)?;
         if (bytes.len() as u64) < length {
@@ -253,7 +253,7 @@ impl<R: Read> Reader<R> {
         Ok(bytes.into())
     }
 
-    /// Reads a part of the frame that starts with its length.
+    /// Takes a length-prefixed field from the current frame.
     fn take_prefixed(&mut self) -> Result<Bytes, ReadError> {
         let length = self.take_bytes(4)?.get_u32();
         self.take_bytes(length as usize)
@@ -268,7 +268,7 @@ impl<R: Read> Reader<R> {
         Ok(self.body.split_to(length))
     }
 
-    /// Returns the file offset of the rest of the frame.
+    /// Returns the file offset of the next unread byte in the current frame.
     fn item_offset(&self) -> u64 {
         self.body_offset + (self.body_length - self.body.len()) as u64
     }

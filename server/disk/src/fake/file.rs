@@ -67,7 +67,7 @@ impl DiskFile for FakeFile {
 }
 
 impl DiskState {
-    /// Writes as many bytes as the injected faults allow, unsynced. Returns their number.
+    /// Writes as many bytes as the injected faults allow, without syncing. Returns the byte count.
     fn write(&mut self, node: u64, bytes: &[u8], offset: u64) -> io::Result<usize> {
         self.count_change()?;
 
@@ -86,7 +86,7 @@ impl DiskState {
         Ok(count)
     }
 
-    /// Makes all unsynced writes durable that touch this part of the file.
+    /// Persists the file's unsynced writes that overlap `range`, subject to injected faults.
     fn sync(&mut self, node: u64, range: &Range<u64>) -> io::Result<()> {
         self.count_change()?;
         self.syncs += 1;

@@ -33,7 +33,7 @@ impl Backlog {
         self.batches.push_back(Pending { id_range: batch.id_range(), batch: Arc::new(batch) });
     }
 
-    /// Returns the oldest batches: at least one if there is any, up to `bytes_max`.
+    /// Returns the oldest batches that fit into `bytes_max`. The first batch is always included.
     pub fn oldest(&self, bytes_max: usize) -> Vec<Arc<Batch>> {
         let mut oldest = Vec::new();
         let mut bytes = 0;
@@ -54,8 +54,8 @@ impl Backlog {
         }
     }
 
-    /// Returns the latest change of a record: `None` if there is none, `Some(None)` if it was
-    /// dropped, otherwise its record.
+    /// Returns the latest pending change to a record: `Some(Some(bytes))` if it was written,
+    /// `Some(None)` if it was dropped, and `None` if it is unchanged.
     pub fn find(&self, record_id: RecordId) -> Option<Option<Bytes>> {
         self.batches
             .iter()

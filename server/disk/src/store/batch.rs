@@ -36,8 +36,8 @@ impl Batch {
         Batch::sorted(records, meta, applied)
     }
 
-    /// Merges batches, oldest first, into one with the same effect. The database does not define
-    /// which of two writes to one key in the same batch wins.
+    /// Merges batches, given oldest first, keeping only the last write to each key. This is needed
+    /// because fjall does not define the order of writes to the same key within a batch.
     pub fn merged(batches: &[Arc<Batch>]) -> Batch {
         let mut records = Vec::with_capacity(batches.iter().map(|batch| batch.records.len()).sum());
         let mut meta = Vec::with_capacity(batches.iter().map(|batch| batch.meta.len()).sum());
@@ -50,7 +50,7 @@ impl Batch {
         Batch::sorted(records, meta, applied)
     }
 
-    /// Builds a batch from writes in the order in which they were made. The last per key wins.
+    /// Builds a batch by sorting the writes by key. The last write to each key wins.
     fn sorted(
         records: Vec<(RecordId, Option<Bytes>)>,
         meta: Vec<(Bytes, Option<Bytes>)>,
@@ -71,8 +71,8 @@ impl Batch {
         self.bytes + (self.records.len() + self.meta.len()) * WRITE_OVERHEAD
     }
 
-    /// Returns the change of a record: `None` if there is none, `Some(None)` if it is dropped,
-    /// otherwise its record.
+    /// Returns this batch's change to a record: `Some(Some(bytes))` if it is written, `Some(None)`
+    /// if it is dropped, and `None` if it is unchanged.
     pub fn find(&self, record_id: RecordId) -> Option<&Option<Bytes>> {
         let index = self.records.binary_search_by_key(&record_id, |(record_id, _)| *record_id).ok()?;
         Some(&self.records[index].1)
@@ -114,7 +114,7 @@ impl Prepared {
 pub(super) fn last_per_key<K: Ord, V>(mut items: Vec<(K, V)>) -> Vec<(K, V)> {
     if !items.is_sorted_by(|left, right| left.0 < right.0) {
         items.sort_by(|left, right| left.0.cmp(&right.0));
-        // The sort is stable and `dedup_by` keeps the first of a run, so swap the later one in.
+        // The sort is stable and `dedup_by` keeps the first duplicate, so swap in the later value.
         items.dedup_by(|later, kept| {
             let same = later.0 == kept.0;
             if same {

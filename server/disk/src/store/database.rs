@@ -93,9 +93,8 @@ impl Database {
         }
 
         if let Some(Cut { file, kept, lost_from }) = cut {
-            // Tables are written only from what the journal had synced. If they contain a batch
-            // that the journal lost, a power cut was not the cause, and records may be missing
-            // although `applied` covers them.
+            // Tables contain only batches that were synced to the journal. If the repair removed
+            // such a batch, the journal was corrupt, not torn, and applied records may be missing.
             if lost_from.is_some_and(|lost| meta.tree.get_highest_persisted_seqno() >= Some(lost)) {
                 return Err(fjall::Error::JournalRecovery(fjall::JournalRecoveryError::ChecksumMismatch));
             }
@@ -122,8 +121,7 @@ impl Database {
         self.cache.record(record_id, || {
             let found = self.records.get(record_id.encode());
             let found = found.map_err(|error| self.fail_with_error("read a record", &error))?;
-            // Copied, because fjall returns a slice of a block of 4 KiB, which the cache would
-            // keep alive.
+            // Copy the record: fjall's slice would keep a whole 4 KiB block alive in the cache.
             Ok(found.map(|record| Bytes::copy_from_slice(&record)))
         })
     }
@@ -146,7 +144,7 @@ impl Database {
         Ok(())
     }
 
-    /// Commits one batch together with its `applied`, without syncing.
+    /// Commits one batch together with its applied position, without syncing.
     fn commit_one(&self, batch: &Batch) -> Result<(), Fatal> {
         let items = batch.records.len() + batch.meta.len() + 1;
         let mut writes = OwnedWriteBatch::with_capacity(self.database.clone(), items)
@@ -176,8 +174,8 @@ impl Database {
         Ok(())
     }
 
-    /// Lets the kernel begin to write what was committed. Otherwise the next sync has megabytes to
-    /// write at once, and the log's syncs wait behind them.
+    /// Counts newly committed bytes, and starts kernel write-back of the journal once enough have
+    /// accumulated. This keeps the next fsync small, so that it does not delay the Raft log.
     fn write_back(&self, bytes: usize) {
         let unwritten = self.unwritten.fetch_add(bytes, Ordering::Relaxed) + bytes;
         if unwritten >= WRITE_BACK_BYTES {
@@ -197,10 +195,11 @@ impl Database {
         }
     }
 
-    /// Bounds the memory of the next commit: starts to write a full memtable as a table, and waits
-    /// while the database is behind with that. fjall does both too, but only when its own
-    /// thread gets to it. It also never checks whether that thread is alive, so after a full disk
-    /// it would wait forever.
+    /// Applies backpressure before a commit: waits while flushes or merges are behind, then starts
+    /// flushing any full memtable.
+    ///
+    /// fjall's own backpressure depends on its worker thread, and would wait forever if that thread
+    /// had died, for example on a full disk.
     fn throttle(&self) -> Result<(), Fatal> {
         let started = Instant::now();
         let mut polls = 0;
@@ -226,10 +225,11 @@ impl Database {
         self.close_memtables(&full).map_err(|error| self.fail_with_error("start a memtable flush", &error))
     }
 
-    /// Closes the memtables of these keyspaces, so that they are soon written as tables. Syncs the
-    /// journal first: if a table held data that the journal can still lose, a power cut would leave
-    /// one keyspace ahead of the other. fjall syncs too, but then writes all memtables that
-    /// were closed in the meantime.
+    /// Syncs the journal, then seals the memtables of `keyspaces` so that fjall flushes them.
+    ///
+    /// If a table held data that is not synced in the journal, a power cut could leave one keyspace
+    /// ahead of the other. fjall's own sync is not enough, as fjall also flushes memtables that
+    /// were sealed after that sync.
     fn close_memtables(&self, keyspaces: &[&Keyspace]) -> fjall::Result<()> {
         let _committing = self.committing.lock();
         let newest = self.meta.tree.get_highest_seqno();
@@ -258,13 +258,13 @@ impl Database {
     pub fn persist(&self) -> Result<(), Fatal> {
         self.health()?;
         let started = Instant::now();
-        // Every batch writes to `meta`, and no commit runs at the same time.
+        // Every batch writes to `meta` and no commit is running, so this is the latest batch.
         let newest = self.meta.tree.get_highest_seqno();
         self.database.persist(PersistMode::SyncAll).map_err(|error| self.fail_with_error("sync", &error))?;
 
-        // The kernel reports a failed sync only once. If fjall's thread received that error,
-        // it stops and its memtables remain. The sync above then reported success although pages
-        // are lost.
+        // Linux reports an fsync error only once. If fjall's flush thread received it, the sync
+        // above succeeded although data was lost. Wait for running flushes to finish; the call in
+        // the loop fails if the flush thread has failed.
         while self.is_flushing() {
             self.database
                 .persist(PersistMode::Buffer)
@@ -277,8 +277,7 @@ impl Database {
         Ok(())
     }
 
-    /// Writes `applied` into a database that was filled bypassing the journal, and makes everything
-    /// survive power loss.
+    /// Completes a bulk-loaded database by writing the applied position and syncing.
     pub fn seal(&self, applied: Bytes) -> Result<(), Fatal> {
         self.commit_one(&Batch::new(Vec::new(), applied))?;
         self.persist()
@@ -289,9 +288,8 @@ impl Database {
         (&self.records, &self.meta)
     }
 
-    /// Closes all memtables, so that they are soon written as tables. Closing a memtable is also
-    /// when fjall determines which data no snapshot needs any more. The memtable of `meta` is
-    /// therefore included: it always contains data.
+    /// Starts flushing all memtables. fjall updates its garbage collection watermark only when it
+    /// seals a memtable, so the metadata memtable, which is never empty, is flushed too.
     pub fn start_flush(&self) -> fjall::Result<()> {
         self.close_memtables(&[&self.records, &self.meta])
     }
@@ -300,8 +298,8 @@ impl Database {
         self.records.sealed_memtable_count() + self.meta.sealed_memtable_count() > 0
     }
 
-    /// Merges all tables of records into the last level, which removes dropped records. Blocks for
-    /// about a second per 300 MB. fjall's thread writes no other tables meanwhile.
+    /// Runs a major compaction of the records keyspace, which removes dropped records. Blocks for
+    /// about a second per 300 MB, and fjall writes no other tables during that time.
     pub fn merge_tables(&self) -> fjall::Result<()> {
         self.records.major_compact()
     }
@@ -329,12 +327,12 @@ impl Database {
         &self.directory
     }
 
-    /// Records fjall's error, and reports it if it is the first.
+    /// Marks the database as failed because the operation `attempt` returned `error`.
     pub fn fail_with_error(&self, attempt: &str, error: &fjall::Error) -> Fatal {
         self.fail(format!("cannot {attempt}: {error}"))
     }
 
-    /// Marks the database as failed. Returns the first failure, which alone is reported.
+    /// Marks the database as failed. Only the first failure is stored, reported and returned.
     pub fn fail(&self, reason: String) -> Fatal {
         let path = self.directory.path().display();
         let fatal = Fatal(format!(

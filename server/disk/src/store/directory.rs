@@ -66,8 +66,8 @@ impl Directory {
             Some(_) => {}
         }
 
-        // CURRENT may have been replaced by a process whose sync failed. It must not revert to a
-        // database that is removed here.
+        // An earlier process may have replaced CURRENT without syncing. Sync first, so that a power
+        // cut cannot revert CURRENT to a database that is removed below.
         sync_directory(&self.path).map_err(io_error("sync", &self.path))?;
         for name in databases.iter().filter(|name| Some(*name) != current.as_ref()) {
             self.remove_database(name)?;
@@ -80,8 +80,8 @@ impl Directory {
         Ok(current.map(|name| self.path.join(name)))
     }
 
-    /// Durably marks the first database as unfinished, and returns its path. It becomes valid only
-    /// when [`Directory::switch`] names it.
+    /// Creates the `.unfinished` marker for a new store's first database, and returns the path for
+    /// that database. Call [`Directory::switch`] once the database has been created.
     pub fn begin_first_database(&self) -> Result<PathBuf, OpenError> {
         let name = database_name(0);
         let marker = self.unfinished_marker(&name);
@@ -96,7 +96,7 @@ impl Directory {
         self.path.join(database_name(number + 1))
     }
 
-    /// Makes `database` the live one, durably.
+    /// Makes `database` the live database by replacing the CURRENT file atomically and durably.
     pub fn switch(&self, database: &Path) -> io::Result<()> {
         let name = database.file_name().unwrap_or_default().as_encoded_bytes();
         let next = self.path.join(CURRENT_NEXT);
@@ -202,8 +202,8 @@ impl Drop for DatabaseDirectory {
     }
 }
 
-/// Moves the directory to `<dir>.aside`. Replaces an earlier one, so that a replica that fails
-/// repeatedly does not fill its disk.
+/// Renames `dir` to `<dir>.aside` and returns the new path. Deletes any existing `<dir>.aside`, so
+/// that repeated failures do not fill the disk.
 pub(super) fn set_aside(dir: &Path) -> Result<PathBuf, OpenError> {
     let guard = lock(dir)?;
     let mut name = dir.file_name().unwrap_or_default().to_owned();
@@ -243,7 +243,7 @@ fn database_name(number: u64) -> String {
     format!("{DATABASE_PREFIX}{number:04}")
 }
 
-/// Returns the number in a database's name, or `None` if [`database_name`] would not write `name`.
+/// Parses the number in a name such as `state-0001`. Accepts only the canonical spelling.
 fn database_number(name: &str) -> Option<u64> {
     let number = name.strip_prefix(DATABASE_PREFIX)?.parse().ok()?;
     (database_name(number) == name).then_some(number)

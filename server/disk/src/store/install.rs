@@ -60,6 +60,7 @@ pub struct Sealed {
 }
 
 impl Installer {
+    /// Starts installing a snapshot into a new database. Fails if another install is in progress.
     pub(super) fn begin(thread: Arc<StoreThread>) -> Result<Installer, InstallError> {
         let shared = thread.shared();
         if std::mem::replace(&mut shared.state.lock().installing, true) {
@@ -147,8 +148,8 @@ impl Installer {
 }
 
 impl Sealed {
-    /// Activates the new store. Readers of the old one keep it until they are done. Blocks for the
-    /// sync of a small file.
+    /// Replaces the live store with the installed one. Reads in progress continue on the old store.
+    /// Blocks for the fsync of a small file.
     ///
     /// # Errors
     /// The disk failed, so it is unknown which store the next start will find. The store is broken.
@@ -157,8 +158,7 @@ impl Sealed {
         let old = shared.engine();
         let engine = match (&mut self.installer.target, self.database.take(), &*old) {
             (Target::Database(ingester), Some(engine), Engine::Database(_)) => {
-                // The next start may already find the new database, so it must not be deleted any
-                // more.
+                // Do not delete the new database on drop: even a failed switch may make it live.
                 ingester.finished = true;
                 engine
             }
@@ -193,7 +193,7 @@ impl Sealed {
 
 impl Drop for Installer {
     fn drop(&mut self) {
-        // Clean up first: the next installation uses the same path.
+        // Drop the target and its unfinished files first, because the next install reuses the path.
         self.target = Target::Memory(Tables::default());
         self.thread.shared().state.lock().installing = false;
     }
@@ -247,13 +247,14 @@ impl Ingester {
         })
     }
 
+    /// Buffers an item of size `bytes`, and sends the buffer to the install thread when it is full.
     fn push(&mut self, item: Item, bytes: usize) -> Result<(), InstallError> {
         self.chunk.push(item);
         self.chunk_bytes += bytes + size_of::<Item>();
         if self.chunk_bytes >= CHUNK_BYTES { self.flush() } else { Ok(()) }
     }
 
-    /// Completes the new database and returns it, durable.
+    /// Sends the remaining items, waits until the new database is durable, and returns it.
     fn seal(&mut self, applied: Bytes) -> Result<Database, InstallError> {
         self.flush()?;
         self.send(Message::End { applied })?;
@@ -272,7 +273,9 @@ impl Ingester {
     }
 
     fn send(&mut self, message: Message) -> Result<(), InstallError> {
-        if self.sender.as_ref().is_some_and(|sender| sender.send(message).is_ok()) {
+        if let Some(sender) = &self.sender
+            && sender.send(message).is_ok()
+        {
             return Ok(());
         }
 
@@ -303,8 +306,8 @@ impl Drop for Ingester {
     }
 }
 
-/// Makes all readers and writers use `engine`. Earlier writes are dropped and count as committed
-/// for callers that wait for them.
+/// Switches all readers and writers to `engine`. Pending writes are discarded, and callers that
+/// wait for those writes are woken as if the writes had been committed.
 fn activate(shared: &Shared, engine: Arc<Engine>, applied: Bytes) {
     let mut state = shared.state.lock();
     let old = std::mem::replace(&mut state.engine, engine);
@@ -321,7 +324,7 @@ fn activate(shared: &Shared, engine: Arc<Engine>, applied: Bytes) {
     drop((old, dropped));
 }
 
-/// Writes the records as sorted tables, bypassing journal and memory. Returns `None` if the sender
+/// Writes the records as sorted tables, bypassing the journal. Returns `None` if the sender
 /// was dropped before [`Message::End`].
 fn ingest(database: Database, messages: &Receiver<Message>) -> Result<Option<Database>, InstallError> {
     let (records, meta) = database.keyspaces();

@@ -82,8 +82,8 @@ pub(super) struct Cut {
     pub lost_from: Option<u64>,
 }
 
-/// Records that the journal is synced up to the batch `seqno`. If this fails, the next start takes
-/// longer.
+/// Records that the journal is synced up to batch `seqno`. Errors are ignored, because the record
+/// only saves work at the next start.
 pub(super) fn record_synced(dir: &Path, seqno: Option<u64>) {
     if let Some(seqno) = seqno {
         drop(std::fs::write(dir.join(SYNCED_FILE), seqno.to_le_bytes()));
@@ -92,18 +92,19 @@ pub(super) fn record_synced(dir: &Path, seqno: Option<u64>) {
 
 /// Asks the kernel to begin writing the newest journal. Returns at once, and makes nothing durable.
 pub(super) fn write_back(dir: &Path) {
-    // If this fails, the next sync has more to write.
+    // Errors are ignored: they only leave more data for the next sync to write.
     if let Ok(Some(path)) = newest_journal(dir)
         && let Ok(file) = File::open(path)
     {
-        // `DontNeed` starts write-back. It also evicts clean pages, which only a restart reads.
+        // `DontNeed` starts write-back. Evicting pages is harmless, as only recovery reads them.
         let _ = fadvise(&file, 0, None, Advice::DontNeed);
     }
 }
 
-/// Truncates the newest journal of the database in `dir` after its last complete batch, and makes
-/// the rest durable. Returns `None` if only unused space was cut off, or if there is no journal. If
-/// the `Cut` turns out to be harmless, call [`accept`].
+/// Truncates the active journal in `dir` after its last complete batch, and syncs it.
+///
+/// Returns a `Cut` if a torn batch was removed, now or by an earlier unfinished repair. The caller
+/// must verify that no synced batch was lost, and then call [`accept`].
 pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
     let Some(path) = newest_journal(dir)? else { return Ok(None) };
     let file = File::options().read(true).write(true).open(&path)?;
@@ -121,13 +122,13 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
         last_seqno = Some(seqno);
     }
 
-    // Anything but zeros after them is a torn batch. Record the loss before truncating.
+    // Non-zero bytes after the complete batches are a torn batch. Record it before truncating.
     let mut lost_from = read_number(&dir.join(CUT_FILE))?;
     let mut torn = lost_from.is_some();
     if !is_zero(&file, kept)? {
         torn = true;
-        // A header at the start of the file lies within one page, so it was written completely or
-        // not at all.
+        // The torn batch follows the last complete one. If there is none, use the torn batch's own
+        // header, which was written atomically because it lies within the first page.
         let lost =
             last_seqno.map(|last_seqno| last_seqno + 1).or_else(|| batches.seqno().filter(|_| kept == 0));
         lost_from = lost_from.into_iter().chain(lost).min();
@@ -143,7 +144,7 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
     Ok(torn.then_some(Cut { file: path, kept, lost_from }))
 }
 
-/// Removes the record of the cut. Call this once it is certain that no synced batch is missing.
+/// Deletes the marker file that [`repair`] left. Call this only if no synced batch was lost.
 pub(super) fn accept(dir: &Path) -> io::Result<()> {
     match std::fs::remove_file(dir.join(CUT_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -160,6 +161,7 @@ fn read_number(path: &Path) -> io::Result<Option<u64>> {
     }
 }
 
+/// Atomically and durably records the lowest sequence number that a repair may have removed.
 fn write_cut_file(dir: &Path, lost_from: u64) -> io::Result<()> {
     let temporary = dir.join("cut.new");
     let mut file = File::create(&temporary)?;
@@ -251,7 +253,7 @@ impl Batches<'_> {
         (self.batch.len() >= START_BYTES && self.batch[0] == START).then(|| u64_at(&self.batch, SEQNO_OFFSET))
     }
 
-    /// Appends the next `count` bytes to the batch. Returns false if the file ends before.
+    /// Appends the next `count` bytes to the batch. Returns false if the file is too short.
     fn read_bytes(&mut self, count: usize) -> io::Result<bool> {
         Ok(self.reader.by_ref().take(count as u64).read_to_end(&mut self.batch)? == count)
     }

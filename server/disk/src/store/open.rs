@@ -44,8 +44,8 @@ pub(super) fn in_memory(memory: &Memory, options: StoreOptions) -> Shared {
     Shared::new(Location::Memory, Arc::new(Engine::Memory(tables)), applied, options)
 }
 
-/// Classifies fjall's errors by what the operator can do. Files that are missing, truncated
-/// or unexpected count as damage, not as I/O errors.
+/// Converts a fjall error to an [`OpenError`]. Missing, truncated or unexpected files are reported
+/// as damage, not as I/O errors.
 pub(super) fn classify(path: &Path, error: fjall::Error) -> OpenError {
     let path = path.to_owned();
     match error {

@@ -32,11 +32,8 @@ impl ReadCache {
         }
     }
 
-    /// Returns the record with this id, which `read` looks up if it is not in the cache.
-    ///
-    /// A read that races with a drop must not leave the record in the cache. A drop increments the
-    /// counter and then invalidates the cache entry. A read loads the counter, fills the cache, and
-    /// checks the counter again. One of the two always removes the entry.
+    /// Returns a record from the cache, or loads it with `read`. A record is cached only on its
+    /// second read, so that large scans do not evict frequently used records.
     pub fn record<E>(
         &self,
         record_id: RecordId,
@@ -49,6 +46,8 @@ impl ReadCache {
             return Ok(Some(record));
         }
 
+        // A concurrent deletion increments `drops` before it evicts the entry. Check the counter
+        // again after inserting, so that a deleted record never stays in the cache.
         let drops = self.drops.load(Ordering::SeqCst);
         let Some(record) = read()? else { return Ok(None) };
         self.records.insert(record_id, record.clone());
@@ -58,15 +57,16 @@ impl ReadCache {
         Ok(Some(record))
     }
 
-    /// Removes records that are dropped from the database.
+    /// Evicts records that were deleted from the database.
     pub fn invalidate<'a>(&self, record_ids: impl Iterator<Item = &'a RecordId>) {
+        // Increment first, so that a concurrent read notices the deletion and evicts its own entry.
         self.drops.fetch_add(1, Ordering::SeqCst);
         for record_id in record_ids {
             self.records.invalidate(record_id);
         }
     }
 
-    /// Returns the size of all records and entries.
+    /// Returns the size of the cache in bytes, including the overhead per entry.
     pub fn bytes(&self) -> u64 {
         self.records.weighted_size()
     }

@@ -19,7 +19,8 @@ use crate::background;
 
 const POLL: Duration = Duration::from_millis(5);
 
-/// Starts reclaiming, unless it is already running, or the store is closing or in memory.
+/// Starts a thread that reclaims the disk space of deleted records. Does nothing if such a thread
+/// is already running, or if the store is closing or in memory.
 pub(super) fn start(shared: &Arc<Shared>) -> io::Result<()> {
     let mut state = shared.state.lock();
     let is_running = state.reclaimer.as_ref().is_some_and(|reclaimer| !reclaimer.is_finished());
@@ -57,7 +58,7 @@ fn reclaim(shared: &Shared, engine: &Arc<Engine>, database: &Database) -> fjall:
         !state.stopping && Arc::ptr_eq(engine, &state.engine) && engine.health().is_ok()
     };
 
-    // Drops that are only in memory must be written to tables first.
+    // Flush first, because the merge sees only tombstones that are in tables.
     database.start_flush()?;
     while should_continue() && database.is_flushing() {
         thread::sleep(POLL);

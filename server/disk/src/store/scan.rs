@@ -47,8 +47,8 @@ impl Scan {
         Scan { committed, pending: pending.into_iter().peekable(), pushed_back: None }
     }
 
-    /// Returns the next records: at least one if any is left, at most `items_max`, and none after
-    /// the one that reaches `bytes_max`.
+    /// Returns the next chunk, which ends once it reaches `items_max` records or `bytes_max` bytes.
+    /// The chunk is empty only if the scan is exhausted.
     pub fn chunk(&mut self, items_max: usize, bytes_max: usize) -> Result<Chunk, Fatal> {
         let mut chunk = Chunk::default();
         let mut bytes = 0;

@@ -109,6 +109,7 @@ impl Shared {
         Shared { state: Mutex::new(state), work: Condvar::new(), progress: Condvar::new(), location, options }
     }
 
+    /// Queues a batch for the store thread to commit.
     pub fn write(&self, batch: Batch) -> Result<(), Fatal> {
         let mut state = self.state.lock();
         state.engine.health()?;
@@ -116,8 +117,8 @@ impl Shared {
         state.written += 1;
         state.backlog.push(batch);
 
-        // Wake only an idle thread: a busy one finds the batch, and waking costs more than the
-        // write. Unlock first, so that the woken thread is not handed the lock before it runs.
+        // Notify the store thread only if it is idle, because a wakeup costs more than the write.
+        // Unlock first, so that the lock is not handed to a thread that is not running yet.
         let idle = std::mem::take(&mut state.idle);
         drop(state);
         if idle {
@@ -139,10 +140,11 @@ impl Shared {
         engine.record(record_id)
     }
 
+    /// Returns an iterator over the records in `from <= id < to`, including uncommitted changes.
     pub fn scan(&self, from: RecordId, to: RecordId) -> Result<Scan, Fatal> {
         let state = self.state.lock();
         state.engine.health()?;
-        // Taken under one lock: a later view could show a drop that this backlog does not contain.
+        // Read the backlog and the database view under one lock, so that they are consistent.
         let batches = state.backlog.overlapping(from, to);
         let view = state.engine.view();
         let engine = Arc::clone(&state.engine);
@@ -153,6 +155,7 @@ impl Shared {
         Ok(Scan::new(engine, &view, pending, from, to))
     }
 
+    /// Returns the metadata pairs whose key starts with `prefix`, including uncommitted changes.
     pub fn meta(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>, Fatal> {
         let state = self.state.lock();
         state.engine.health()?;
@@ -174,12 +177,13 @@ impl Shared {
         Ok(pairs)
     }
 
-    /// Returns whether a sync or a commit is due. A failed store only has sync requests to reject.
+    /// Returns whether a sync is requested, or the store is healthy and has uncommitted batches.
     pub fn has_work(&self) -> bool {
         let state = self.state.lock();
         !state.syncs.is_empty() || (!state.backlog.is_empty() && state.engine.health().is_ok())
     }
 
+    /// Requests a sync of all earlier writes. `done` is called with the result.
     pub fn sync_then(&self, done: SyncDone) {
         let mut state = self.state.lock();
         let after = state.written;
@@ -195,7 +199,7 @@ impl Shared {
         Arc::clone(&self.state.lock().engine)
     }
 
-    /// Returns `None` for a store in memory.
+    /// Returns the store's directory, or `None` for an in-memory store.
     pub fn dir(&self) -> Option<&Path> {
         match &self.location {
             Location::Directory(directory) => Some(directory.path()),
@@ -223,7 +227,7 @@ impl Shared {
         }
     }
 
-    /// Wakes the store thread at once, because a caller is waiting.
+    /// Wakes the store thread, even if it is waiting to batch more writes.
     pub fn wake_thread(&self, state: &mut State) {
         state.idle = false;
         self.work.notify_one();

@@ -50,8 +50,8 @@ impl StoreThread {
         StoreThread { shared: Arc::new(shared), handle: Mutex::new(None), worker_lock: Mutex::new(()) }
     }
 
-    /// Does all pending work if there is no thread for it. If a sync's callback requests more work,
-    /// this only queues it: the running call picks it up before it returns.
+    /// Runs pending commits and syncs on the calling thread if the store has no thread of its own.
+    /// A reentrant call from a sync callback returns immediately; the outer call does the new work.
     pub fn run_if_inline(&self) {
         while self.shared.is_inline() && self.shared.has_work() {
             let Some(_guard) = self.worker_lock.try_lock() else { return };
@@ -72,8 +72,7 @@ impl Drop for StoreThread {
         drop(state);
         self.run_if_inline();
 
-        // A sync's callback may hold the last handle. This is then the store thread itself, which
-        // cannot join itself.
+        // A sync callback may drop the last handle on the store thread, which cannot join itself.
         if let Some(handle) = self.handle.lock().take()
             && handle.thread().id() != thread::current().id()
         {
@@ -122,8 +121,8 @@ fn run(shared: &Shared) {
                 }
             }
             Work::Stop => {
-                // fjall syncs when it closes the database, but does not report errors. A
-                // journal that is known to be durable opens faster.
+                // Sync explicitly to record that the journal is durable, which speeds up the next
+                // start. fjall also syncs on close, but does not report whether that succeeded.
                 let engine = Arc::clone(&shared.state.lock().engine);
                 if !shared.is_inline() {
                     drop(engine.persist());

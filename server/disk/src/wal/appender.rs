@@ -45,12 +45,12 @@ impl Appender {
         let direct = file.open_direct();
         // Three extra pages: one for alignment, and a partial one at each end of the batch.
         let buffer = vec![0; if direct.is_some() { DIRECT_BYTES_MAX + 3 * PAGE } else { 0 }];
-        let start = buffer.as_ptr().align_offset(PAGE);
-        Appender { file, direct, size, buffer, aligned_start: start, staged: None, end: 0, last_page: 0 }
+        let aligned_start = buffer.as_ptr().align_offset(PAGE);
+        Appender { file, direct, size, buffer, aligned_start, staged: None, end: 0, last_page: 0 }
     }
 
-    /// Writes a batch, which [`Appender::sync`] makes durable. Whatever follows it on its last page
-    /// may be overwritten with zeros.
+    /// Writes a batch at `offset`, or stages it for a direct write. Call [`Appender::sync`] to make
+    /// it durable. The remainder of the batch's last page may be overwritten with zeros.
     pub fn write(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let start = (offset % PAGE as u64) as usize;
         let page_offset = offset - start as u64;
@@ -61,8 +61,8 @@ impl Appender {
             return self.file.write_all_at(bytes, offset);
         }
 
-        // Stage whole pages. The start of the first one is still buffered if this batch follows the
-        // last.
+        // Direct writes cover whole pages, so prepend the existing start of the first page. Those
+        // bytes are still in the buffer if this batch immediately follows the last direct write.
         let pages = &mut self.buffer[self.aligned_start..];
         if self.end == offset {
             pages.copy_within(self.last_page..self.last_page + start, 0);

@@ -31,17 +31,17 @@ impl Extent {
         self.purged
     }
 
-    /// Returns the lowest index held, or the next index if no entry is held.
+    /// Returns the index of the first entry, or the next index to append if the log is empty.
     pub fn first(&self) -> u64 {
         self.first
     }
 
-    /// Returns the index after the highest one held.
+    /// Returns the index after the last entry.
     pub fn end(&self) -> u64 {
         self.last.map_or(self.first, |id| id.index + 1)
     }
 
-    /// Returns the id of an entry that is held, or was purged last.
+    /// Returns the id at `index` if that entry is in the log or is the last purged entry.
     pub fn id(&self, index: u64) -> Option<LogId> {
         if let Some(purged) = self.purged.filter(|id| id.index == index) {
             return Some(purged);
@@ -61,7 +61,7 @@ impl Extent {
         self.last.is_none_or(|last| last.index + 1 == index) && index < u64::MAX
     }
 
-    /// Appends the next entry. Returns false and changes nothing if it is not the next one.
+    /// Appends `id`. Returns false, changing nothing, if its index does not follow the last entry.
     pub fn append(&mut self, id: LogId) -> bool {
         if !self.is_next(id.index) {
             return false;
@@ -79,8 +79,8 @@ impl Extent {
         true
     }
 
-    /// Returns the last id after removing all entries after `index`, or `None` if no entry would be
-    /// removed.
+    /// Returns the id that would be last after truncating all entries after `index`. Returns `None`
+    /// if nothing would be removed, and `Some(None)` if no id would remain.
     pub fn last_after_truncation(&self, index: Option<u64>) -> Option<Option<LogId>> {
         // Purged entries cannot be truncated. `None` sorts below every index.
         let floor = self.purged.map(|id| id.index);
@@ -91,7 +91,7 @@ impl Extent {
         Some(kept.and_then(|index| self.id(index)))
     }
 
-    /// Makes `last` the last entry.
+    /// Removes all entries after `last`, or all entries if `last` is `None`.
     pub fn truncate(&mut self, last: Option<LogId>) {
         while self.runs.back().is_some_and(|run| last.is_none_or(|last| run.index > last.index)) {
             self.runs.pop_back();
@@ -104,8 +104,8 @@ impl Extent {
         }
     }
 
-    /// Forgets all entries up to and including `upto`, which may be after the last one. Returns
-    /// false if they were already purged, or if the index is `u64::MAX`, which has no successor.
+    /// Purges the entries up to and including `upto`, which may be beyond the end of the log.
+    /// Returns false if `upto` is already purged, or if its index is `u64::MAX` and would overflow.
     pub fn purge(&mut self, upto: LogId) -> bool {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) || upto.index == u64::MAX {
             return false;

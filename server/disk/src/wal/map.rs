@@ -46,7 +46,7 @@ impl Map {
         self.segments.push_back(SegmentEntries { segment, first: 0, positions: Vec::new() });
     }
 
-    /// Applies a change. Positions are relative to `base`.
+    /// Applies an append, truncation or purge. `base` is the batch's position in its segment.
     pub fn apply(&mut self, change: Change, base: u32) {
         match change {
             Change::Appended { index, position } => self.push_position(index, base + position),
@@ -75,7 +75,7 @@ impl Map {
         }
     }
 
-    /// Forgets the positions of segments that are purged completely. Others keep all of theirs.
+    /// Clears the entry positions of each segment whose entries are all at or below `upto`.
     fn purge(&mut self, upto: u64) {
         for entries in &mut self.segments {
             if entries.end() <= upto + 1 {
@@ -93,7 +93,7 @@ impl Map {
         released
     }
 
-    /// Returns the index after the highest one with a position, or 0.
+    /// Returns the index after the last entry on disk, or 0 if there is none.
     pub fn end(&self) -> u64 {
         let last = self.segments.iter().rev().find(|entries| !entries.positions.is_empty());
         last.map_or(0, SegmentEntries::end)
@@ -103,8 +103,8 @@ impl Map {
         self.segments.len()
     }
 
-    /// Returns where to read a range of entries: at least one if any has a position, up to
-    /// `bytes_max`.
+    /// Locates the entries in `range` on disk, as one span per segment. Stops after about
+    /// `bytes_max` bytes, but always includes the first entry.
     pub fn spans(&self, range: Range<u64>, bytes_max: u64) -> Vec<Span> {
         let mut spans = Vec::new();
         let mut budget = bytes_max;
@@ -143,7 +143,7 @@ pub(super) struct Span {
 }
 
 impl Span {
-    /// Returns the index after the last one.
+    /// Returns the index after the span's last entry.
     pub fn end(&self) -> u64 {
         self.first + self.positions.len() as u64
     }

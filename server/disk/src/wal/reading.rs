@@ -17,7 +17,7 @@ pub struct Located {
 }
 
 impl Located {
-    /// Returns whether [`Located::read`] needs no file.
+    /// Returns whether [`Located::read`] can complete without disk I/O.
     pub fn is_in_memory(&self) -> bool {
         self.spans.is_empty()
     }
@@ -39,13 +39,15 @@ impl Located {
 
         // Each part was limited separately, so limit the total. Keep at least one entry.
         let mut bytes = 0;
-        let first_excess = entries.iter().position(|(_, payload)| {
+        let mut count = 0;
+        for (_, payload) in &entries {
             bytes += payload.len() as u64;
-            bytes > self.bytes_max
-        });
-        if let Some(index) = first_excess {
-            entries.truncate(index.max(1));
+            if bytes > self.bytes_max {
+                break;
+            }
+            count += 1;
         }
+        entries.truncate(count.max(1));
         Ok(entries)
     }
 }
@@ -69,13 +71,13 @@ impl Inspector {
         self.shared.state().log_state().last
     }
 
-    /// Returns the id of an entry that is held, or was purged last.
+    /// Returns the id at `index` if that entry is in the log or is the last purged entry.
     pub fn id(&self, index: u64) -> Option<LogId> {
         self.shared.state().id(index)
     }
 
-    /// Returns a number for the write that waits for the disk, or `None` if the log is idle. The
-    /// number stays the same only while the disk makes no progress.
+    /// Returns the number of batches synced so far if a write is pending, or `None` if the log is
+    /// idle. A value that does not change between calls indicates a stalled disk.
     pub fn pending_write(&self) -> Option<u64> {
         self.shared.state().pending_write()
     }

@@ -83,8 +83,8 @@ impl Batch {
         self.bytes.len()
     }
 
-    /// Adds an entry. Returns its position in the stream, counted from the sector after the
-    /// checkpoint's.
+    /// Appends an entry record and returns its offset in the batch. The offset counts only data
+    /// bytes, and excludes the first sector, which is reserved for a checkpoint.
     pub fn push_entry(&mut self, id: LogId, payload: &[u8]) -> u32 {
         let full_sectors = self.bytes.len() / SECTOR - 1;
         let offset = full_sectors * DATA + self.bytes.len() % SECTOR - HEAD;
@@ -119,7 +119,7 @@ impl Batch {
         self.put(&maybe_id_bytes(id));
     }
 
-    /// Fills the reserved first sector and makes it part of the batch.
+    /// Encodes `checkpoint` into the reserved first sector, which is otherwise not written.
     pub fn set_checkpoint(&mut self, checkpoint: &Checkpoint) {
         let LogMetadata { vote, last, purged, committed } = checkpoint.metadata;
         let mut record = vec![CHECKPOINT, u8::from(vote.is_some())];
@@ -141,7 +141,7 @@ impl Batch {
         self.bytes.len().div_ceil(SECTOR) as u32 - 1
     }
 
-    /// Returns the complete sectors, ready to be sealed.
+    /// Pads the batch to whole sectors and returns them. Omits the checkpoint sector if unused.
     pub fn finish(&mut self) -> &mut [u8] {
         self.bytes.resize(self.bytes.len().next_multiple_of(SECTOR), 0);
         let start = if self.checkpointed { 0 } else { SECTOR };
@@ -165,8 +165,8 @@ impl Batch {
     }
 }
 
-/// Decodes the record at or after `offset` and returns it with the position after it; `None` at the
-/// end.
+/// Decodes the next record at or after `offset`. Returns the record and its end offset, or `None`
+/// at the end of the stream.
 ///
 /// # Errors
 /// The record is truncated or has an unknown kind.

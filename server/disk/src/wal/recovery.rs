@@ -76,7 +76,7 @@ pub(super) struct Recovered {
     pub report: Recovery,
 }
 
-/// Reads the log in `dir` and deletes files that are not part of it.
+/// Recovers the log in `dir` by replaying its segments, and deletes leftover files.
 pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenError> {
     let (segments, mut strays) = list_segments(disk, dir)?;
     let next_number = segments.last().map_or(1, |found| found.segment.number + 1);
@@ -97,7 +97,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
         active.torn = torn.is_some();
     }
 
-    // Of the other segments, keep one that is prepared and unused.
+    // Keep one unlinked segment for the next writes if it is newer than the log and still unused.
     let mut prepared = None;
     for segment in unlinked {
         let is_newer = active.as_ref().is_none_or(|active| segment.number > active.segment.number);
@@ -169,12 +169,12 @@ fn list_segments(disk: &dyn Disk, dir: &Path) -> Result<(Vec<SegmentFile>, Vec<P
     Ok((found, strays))
 }
 
-/// Follows the checkpoints back from the newest segment. Returns the log's segments, oldest first,
-/// and the remaining ones.
+/// Follows the links in the checkpoints backwards from the newest segment. Returns the linked
+/// segments and the unlinked segments, each oldest first.
 fn link_segments(found: Vec<SegmentFile>) -> Result<(Vec<LogSegment>, Vec<Segment>), OpenError> {
     let mut log = Vec::new();
     let mut rest = Vec::new();
-    // `None` before the newest segment; then the link in the checkpoint that was visited last.
+    // The link to follow next: `None` initially, and `Some(None)` after the log's first segment.
     let mut predecessor = None;
 
     for SegmentFile { segment, checkpoint } in found.into_iter().rev() {
@@ -237,7 +237,8 @@ impl Default for Replay {
 }
 
 impl Replay {
-    /// Replays a segment up to `limit`, or, for the newest, up to the first incomplete batch.
+    /// Replays a segment's batches up to the sector `limit`. The newest segment has no limit, and
+    /// is replayed up to its first incomplete batch.
     fn apply_segment(&mut self, found: &LogSegment, limit: Option<u32>) -> Result<(), OpenError> {
         let segment = &found.segment;
         let mut sectors = Sectors::of(segment)?;
@@ -344,7 +345,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Fails if entries are missing that were not purged.
+    /// Checks that all entries before the oldest segment were purged. Otherwise a file is missing.
     fn check_missing(&self, log: &[LogSegment]) -> Result<(), OpenError> {
         let (Some(oldest), Some(missing)) = (log.first(), self.missing) else { return Ok(()) };
         if self.extent.purged().is_some_and(|purged| purged.index >= missing) {
@@ -355,7 +356,8 @@ impl Replay {
         Err(damaged(&oldest.segment, 1, &format!("the preceding segment {number} is missing")))
     }
 
-    /// Checks everything after the end of the log. Only the remains of one torn batch may be there.
+    /// Scans the sectors from `end` onwards for the remains of a torn batch. Fails on a corrupt
+    /// sector, or on a sector of a later batch.
     fn find_torn(&self, segment: &Segment, end: u32) -> Result<Option<Torn>, OpenError> {
         let mut sectors = Sectors::of(segment)?;
         let mut count = 0;

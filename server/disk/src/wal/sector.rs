@@ -38,19 +38,19 @@ pub(super) struct Head {
     pub left: u32,
 }
 
-/// Returns whether the sector was written in this generation of the file. A short slice, at the end
-/// of the file, was not.
+/// Returns whether the sector was written in this generation of the file. A partial sector at the
+/// end of the file counts as unwritten.
 pub(super) fn is_written(sector: &[u8], generation: u8) -> bool {
     sector.len() == SECTOR && is_mark(sector[SECTOR - 1], generation)
 }
 
-/// Returns whether the byte is this generation's mark. One flipped bit is tolerated, because no
-/// other mark and no unwritten byte is that close.
+/// Returns whether `byte` is the marker that ends each sector written in `generation`. Tolerates
+/// one flipped bit, since markers differ from each other and from zero in at least four bits.
 pub(super) fn is_mark(byte: u8, generation: u8) -> bool {
     (byte ^ MARKS[usize::from(generation)]).count_ones() <= 1
 }
 
-/// Returns the sector's header, or `None` if the bytes were not sealed for this position.
+/// Verifies a sector's CRC and returns its header, or `None` if it is corrupt or misplaced.
 pub(super) fn verify(sector: &[u8], segment: u64, sector_index: u32) -> Option<Head> {
     if sector.len() != SECTOR {
         return None;
@@ -66,8 +66,8 @@ pub(super) fn verify(sector: &[u8], segment: u64, sector_index: u32) -> Option<H
     })
 }
 
-/// Seals `bytes` as one batch that starts at sector `sector_index` of a segment. `prev` is the crc
-/// before it. Returns the last crc.
+/// Fills in the header, CRC and end marker of each sector of a batch that starts at `sector_index`.
+/// `prev` is the CRC of the preceding sector. Returns the CRC of the batch's last sector.
 pub(super) fn seal(
     bytes: &mut [u8],
     segment: u64,
@@ -105,8 +105,8 @@ pub(super) fn position_of(sector_index: u32) -> u64 {
 }
 
 fn checksum(bytes: &[u8], segment: u64, sector_index: u32) -> u32 {
-    // A file never has the same segment number in two generations, so the seed differs from that of
-    // any old sector.
+    // Seed the CRC with the sector's location, so that stale sectors in a recycled file fail
+    // verification. The multiplier spreads the segment number over all bits.
     let seed = (segment as u32).wrapping_mul(0x9E37_79B1) ^ sector_index;
     let mut hasher = Hasher::new_with_initial(seed);
     hasher.update(bytes);

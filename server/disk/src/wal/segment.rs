@@ -54,7 +54,7 @@ impl Segment {
         Ok(Segment { number, generation, path, file })
     }
 
-    /// Returns the first sector of a segment.
+    /// Encodes a segment's header sector: magic, format version, segment number and generation.
     pub fn header(number: u64, generation: u8) -> [u8; SECTOR] {
         let mut header = [0; SECTOR];
         let data = &mut header[sector::HEAD..];
@@ -87,7 +87,7 @@ impl Segment {
         let read = self.file.read_full_at(&mut bytes, first * SECTOR as u64)?;
         bytes.truncate(read);
 
-        // Verify each sector and copy its data. Only the first one is entered in the middle.
+        // Verify each sector and copy its data, skipping the bytes before `position` in the first.
         let mut skip = (position % DATA as u64) as usize;
         let mut remaining = length;
         for sector_index in first..end {
@@ -105,7 +105,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Builds the error for a sector that was valid when it was written.
+    /// Builds the error for a sector that was corrupted after it was written.
     pub fn corruption_error(&self, sector_index: u64) -> io::Error {
         let text = format!(
             "the log file {} is corrupt at byte {}; replace this member, as its disk can no longer be trusted",
@@ -137,7 +137,7 @@ impl Sectors<'_> {
         self.size.div_ceil(SECTOR as u64) as u32
     }
 
-    /// Returns the sector at `sector_index`; shorter or empty at the end of the file.
+    /// Reads the sector at `sector_index`. The slice is short or empty at the end of the file.
     pub fn at(&mut self, sector_index: u32) -> Result<&[u8], OpenError> {
         let from = u64::from(sector_index) * SECTOR as u64;
         if from >= self.size {

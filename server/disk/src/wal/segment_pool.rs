@@ -69,7 +69,7 @@ impl SegmentPool {
         Ok(SegmentPool { worker, next_number, ready: ready.map(Ok), requested })
     }
 
-    /// Requests the next segment, unless that was done already.
+    /// Starts preparing the next segment with size `bytes`, unless one is already requested.
     pub fn request(&mut self, bytes: u64) {
         if self.requested {
             return;
@@ -90,7 +90,7 @@ impl SegmentPool {
         }
     }
 
-    /// Returns whether the requested segment is still being prepared. Collects it if it is ready.
+    /// Polls for the requested segment without blocking. Returns true if it is not ready yet.
     pub fn is_preparing(&mut self) -> bool {
         if let PoolWorker::Thread { prepared, .. } = &self.worker
             && self.requested
@@ -104,8 +104,8 @@ impl SegmentPool {
         false
     }
 
-    /// Takes the next segment, waiting for it if necessary. If preparing it had failed, tries once
-    /// more, as there may be space now.
+    /// Takes the next segment, blocking until it is ready. If an earlier request failed, retries
+    /// once, because disk space may have been freed since.
     pub fn take(&mut self, bytes: u64) -> io::Result<Segment> {
         let was_requested = self.requested;
         self.request(bytes);
@@ -136,7 +136,7 @@ impl SegmentPool {
             PoolWorker::Caller(preparer) => preparer.retire(segments),
             PoolWorker::Thread { jobs, .. } => {
                 if let Some(jobs) = jobs {
-                    // If this fails, the next start finds the files.
+                    // If the thread has exited, recovery releases the files at the next start.
                     let _ = jobs.send(Job::Retire(segments));
                 }
             }
@@ -226,7 +226,7 @@ impl SegmentPreparer {
         })
     }
 
-    /// Writes the header, after filling a new file with zeros, and gives the file its final name.
+    /// Zero-fills the file if it is new, writes the segment header, and renames the file durably.
     fn initialize(&self, temporary: &Path, number: u64, generation: u8, bytes: u64) -> Prepared {
         let is_new = generation == 0;
         let file = if is_new { self.disk.create(temporary)? } else { self.disk.open(temporary)? };
@@ -250,8 +250,8 @@ impl SegmentPreparer {
         Ok(Segment { number, generation, path, file })
     }
 
-    /// Releases segments, oldest first and each durably, so that a power cut cannot leave a gap in
-    /// the log.
+    /// Recycles or deletes segments, oldest first. Syncs after each one and stops at the first
+    /// error, so that a power cut cannot leave a gap in the log.
     fn retire(&mut self, segments: Vec<Arc<Segment>>) {
         for segment in segments {
             let number = segment.number;
@@ -268,8 +268,8 @@ impl SegmentPreparer {
     /// Keeps the segment's file as a spare if it can be reused, and deletes it otherwise.
     fn retire_one(&mut self, segment: Arc<Segment>) -> io::Result<()> {
         let path = segment.path.clone();
-        // A reader may still use the file. Deleting it, unlike recycling it, keeps the content
-        // readable.
+        // Recycle the file only if no reader still holds it. A deleted file stays readable through
+        // open handles, whereas a recycled file is overwritten.
         let recycled = match Arc::try_unwrap(segment) {
             Ok(segment)
                 if self.spares.len() < self.spares_max && segment.generation + 1 < sector::GENERATIONS =>
@@ -285,8 +285,8 @@ impl SegmentPreparer {
 
         let spare = path.with_extension("spare");
         self.disk.rename(&path, &spare)?;
-        // The old name must be durably gone before the content changes. Otherwise it could reappear
-        // as a damaged segment.
+        // Sync the rename before the file is reused. Otherwise a power cut could leave new contents
+        // under the old name, which recovery would report as damage.
         self.disk.sync_dir(&self.dir)?;
         self.spares.push((spare, segment.generation));
         Ok(())

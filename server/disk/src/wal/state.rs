@@ -162,7 +162,7 @@ impl State {
         Ok(())
     }
 
-    /// Returns where to read a range: the part on disk, then the part in memory.
+    /// Locates the entries in `range`. Returns the spans on disk and the cached entries after them.
     pub fn find(&self, range: Range<u64>, bytes_max: u64) -> (Vec<Span>, Vec<(LogId, Bytes)>) {
         let range = range.start.max(self.extent.first())..range.end.min(self.extent.end());
         let mut recent = Vec::new();
@@ -180,7 +180,8 @@ impl State {
         (spans, recent)
     }
 
-    /// Applies changes that have become durable. Positions are relative to `base`.
+    /// Updates the position map after a batch was synced at position `base`, and evicts durable
+    /// entries from the in-memory tail if it is over its limit.
     pub fn apply_durable(&mut self, changes: impl Iterator<Item = Change>, base: u32) {
         self.batches += 1;
         for change in changes {
@@ -206,8 +207,8 @@ impl Shared {
         self.state.lock()
     }
 
-    /// Appends without waking the writer. Returns true if the caller must wake it: the writer is
-    /// asleep, and no earlier caller is about to wake it.
+    /// Queues entries without waking the writer thread. Returns true if the caller must call
+    /// [`Shared::wake`], because the writer is asleep and no other caller is about to wake it.
     pub fn append(&self, entries: Vec<(LogId, Bytes)>, done: Done) -> bool {
         let mut state = self.state.lock();
         let result = match &state.stopped {
@@ -227,7 +228,7 @@ impl Shared {
         must_wake
     }
 
-    /// Wakes the writer for what was appended.
+    /// Wakes the writer thread if it is asleep.
     pub fn wake(&self) {
         self.wake_writer(self.state.lock());
     }
@@ -278,7 +279,7 @@ impl Shared {
         state.committed_unsaved = false;
     }
 
-    /// Lets the writer finish the queue and end. Later writes are refused.
+    /// Rejects further writes, and signals the writer thread to exit after draining the queue.
     pub fn close(&self) {
         let mut state = self.state.lock();
         let text = "the log is closed".to_owned();
@@ -297,8 +298,8 @@ impl Shared {
         take(&mut self.state.lock(), spare)
     }
 
-    /// Waits for work and takes the whole queue; `None` once the log is closed and everything has
-    /// been taken.
+    /// Blocks until there is work, and takes the whole queue. Returns `None` once the log is closed
+    /// and drained. Reuses the memory of `spare`.
     pub fn wait(&self, spare: &mut Vec<Work>) -> Option<WriteBatch> {
         let mut state = self.state.lock();
         loop {
@@ -315,8 +316,9 @@ impl Shared {
         }
     }
 
+    /// Queues `work` and wakes the writer thread. Discards the work if the log has stopped.
     fn enqueue(&self, mut state: MutexGuard<'_, State>, work: Work) {
-        // Appends and votes have already been refused. The other changes have no caller to inform.
+        // Only truncations and purges get here after a stop, and they have no callback to fail.
         if state.stopped.is_some() {
             return;
         }
@@ -324,8 +326,8 @@ impl Shared {
         self.wake_writer(state);
     }
 
-    /// Unlocks, then wakes the writer if it is asleep. A thread that is woken under the lock may be
-    /// handed the lock, and all others would wait until that thread runs.
+    /// Releases the lock, then wakes the writer thread if it is asleep. Notifying under the lock
+    /// could hand the lock to the writer before it is scheduled, blocking all other threads.
     fn wake_writer(&self, mut state: MutexGuard<'_, State>) {
         state.wake_promised = false;
         let asleep = std::mem::take(&mut state.writer_asleep);

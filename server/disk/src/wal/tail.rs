@@ -23,7 +23,7 @@ impl Tail {
         self.entries.push_back((id, payload));
     }
 
-    /// Returns the lowest index held, if any.
+    /// Returns the index of the oldest cached entry.
     pub fn first(&self) -> Option<u64> {
         self.entries.front().map(|(id, _)| id.index)
     }
@@ -43,16 +43,16 @@ impl Tail {
         purged
     }
 
-    /// Removes the oldest entries below `durable_end` while more than `bytes_max` are held. Later
-    /// entries are not on disk yet.
+    /// Evicts the oldest entries until the cache fits into `bytes_max`. Entries at or after
+    /// `durable_end` are kept, because they are not on disk yet.
     pub fn evict(&mut self, bytes_max: u64, durable_end: u64) {
         while self.bytes > bytes_max && self.first().is_some_and(|first| first < durable_end) {
             self.pop();
         }
     }
 
-    /// Copies the entries of a range that starts in the tail: at least one, up to `bytes_max` of
-    /// payload.
+    /// Appends the cached entries in `range` to `output`, up to `bytes_max` of payload. If `output`
+    /// is empty, the first entry is appended even if it exceeds the limit.
     pub fn read(&self, range: Range<u64>, bytes_max: u64, output: &mut Vec<(LogId, Bytes)>) {
         let Some(first) = self.first() else { return };
         let mut bytes = 0;

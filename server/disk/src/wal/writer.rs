@@ -109,15 +109,15 @@ impl Writer {
         }
     }
 
-    /// Writes the current queue.
+    /// Writes queued changes until the queue is empty, without waiting for more.
     pub fn run_once(&mut self, shared: &Shared) {
         while let Some(batch) = shared.take(&mut self.spare_queue) {
             self.write(batch, shared);
         }
     }
 
-    /// Releases the segments that recovery found to be unnecessary, and makes sure that one is
-    /// ready before the first write needs it.
+    /// Releases the empty segments that recovery found. If there is no writable active segment,
+    /// also waits until a new segment is ready for the first write.
     pub fn prepare(&mut self, empty: Vec<Arc<Segment>>) -> io::Result<()> {
         self.pool.retire(empty);
         match &self.active {
@@ -196,7 +196,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes the batch durable and reports to its callers, or fails permanently and reports that.
+    /// Writes and syncs the batch, then runs its callbacks. An I/O error stops the log permanently.
     fn commit(&mut self, shared: &Shared) -> io::Result<()> {
         if let Some(failed) = &self.failed {
             return Err(failed.error());
@@ -223,9 +223,12 @@ impl Writer {
     fn write_batch(&mut self) -> io::Result<Written> {
         let started = Instant::now();
         let sectors = self.batch.sectors();
-        let fits = self.active.as_ref().is_some_and(|active| {
-            active.has_capacity(sectors) || (active.can_grow(sectors) && self.pool.is_preparing())
-        });
+        let fits = match &self.active {
+            Some(active) if active.has_capacity(sectors) => true,
+            // Extend the active file instead of waiting for the next segment.
+            Some(active) if active.can_grow(sectors) => self.pool.is_preparing(),
+            _ => false,
+        };
         let new_segment = if fits { None } else { Some(self.begin_segment()?) };
 
         let active = self.active.as_mut().expect("there is an active segment");
@@ -250,7 +253,7 @@ impl Writer {
         Ok(Written { new_segment, position, bytes, write, sync })
     }
 
-    /// Continues in the next segment, which the current batch opens.
+    /// Switches to a new segment, and adds the segment's opening checkpoint to the current batch.
     fn begin_segment(&mut self) -> io::Result<Arc<Segment>> {
         let bytes = if self.active.is_some() { self.next_segment_bytes() } else { self.first_segment_bytes };
         let segment = Arc::new(self.pool.take(bytes)?);
@@ -263,7 +266,7 @@ impl Writer {
         Ok(segment)
     }
 
-    /// Returns the size of the next segment. A long log gets larger ones, so that it has few files.
+    /// Returns the size of the next segment, which grows with the log to limit the number of files.
     fn next_segment_bytes(&self) -> u64 {
         let doublings = (self.segments / SEGMENTS_PER_DOUBLING).min(DOUBLINGS_MAX);
         (BASE_SEGMENT_BYTES << doublings).min(self.segment_bytes)
@@ -320,8 +323,8 @@ impl Active {
         !self.torn && self.end.saturating_add(sectors) <= self.sectors
     }
 
-    /// Returns whether the batch may extend the file. That costs more than to overwrite zeros, but
-    /// less than to wait for the next segment.
+    /// Returns whether `sectors` more sectors fit if the file is extended. Extending is slower than
+    /// writing to preallocated space, but faster than waiting for the next segment.
     fn can_grow(&self, sectors: u32) -> bool {
         !self.torn && self.end.saturating_add(sectors) <= self.sectors + GROWTH_SECTORS_MAX
     }
