@@ -69,7 +69,8 @@ pub enum Invocation {
 /// A function that reads a whole file.
 pub type Files<'a> = &'a dyn Fn(&Path) -> std::io::Result<Vec<u8>>;
 
-/// Reads the configuration from `arguments` and `environment`. Fails if they name a file.
+/// Reads the configuration from `arguments` and `environment` without accessing the file system.
+/// Fails if a configuration file is requested.
 pub fn read(
     arguments: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -77,8 +78,8 @@ pub fn read(
     read_with_files(arguments, environment, &|_| Err(std::io::ErrorKind::Unsupported.into()))
 }
 
-/// Reads `arguments` (without the program's name), `environment`, and the configuration file if
-/// they name one. All three are parameters, so that tests can supply their own.
+/// Reads the configuration from `arguments` (without the program name) and `environment`. If a
+/// configuration file is requested, loads it with `files`.
 pub fn read_with_files(
     arguments: impl IntoIterator<Item = OsString>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -143,8 +144,8 @@ fn validate(sources: Sources) -> Validation {
         Ok(config) if errors.is_empty() => Ok(Box::new(config)),
         Ok(_) => Err(errors),
         Err(check_errors) => {
-            // An unreadable value was checked as its default, so errors that mention its flag are
-            // dropped.
+            // Flags that failed to parse were replaced by their defaults for the check. Drop the
+            // errors that mention those flags, because they would be misleading.
             let is_independent =
                 |error: &Error| !invalid_flags.iter().any(|flag| error.message.contains(flag.as_str()));
             errors.extend(check_errors.into_iter().filter(is_independent));
@@ -355,19 +356,17 @@ pub struct Error {
 }
 
 impl Error {
-    /// Returns the exit code. Like etcd's, it is 2 if a flag could not be read, and 1 if its value
-    /// cannot be used.
+    /// Returns the exit code. As in etcd, it is 2 for a parse error and 1 for a validation error.
     pub fn exit_code(&self) -> u8 {
         self.exit_code
     }
 
-    /// Returns whether JSON log lines were requested explicitly, so that this error should be JSON
-    /// too.
+    /// Returns whether to print this error as JSON, because `--log-format=json` was set explicitly.
     pub fn is_json_requested(&self) -> bool {
         self.json_requested
     }
 
-    /// Returns the first error, extended by the number of further ones.
+    /// Returns the first error, with the number of remaining errors appended to its message.
     fn first_of(errors: Vec<Error>) -> Error {
         let more = errors.len().saturating_sub(1);
         let mut first =

@@ -17,7 +17,7 @@ pub(super) struct InitialFlags {
 }
 
 impl Config {
-    /// Returns the URLs under which this member is first announced to the others.
+    /// Returns the peer URLs that this member advertises when it bootstraps or joins a cluster.
     pub fn initial_advertise_peer_urls(&self) -> &[Url] {
         &self.initial.advertise_peer_urls
     }
@@ -30,11 +30,11 @@ impl Config {
         &self.initial.token
     }
 
-    /// Returns the cluster to found or join if there is no data yet.
+    /// Returns the cluster that a member with an empty data directory bootstraps or joins.
     ///
     /// # Errors
-    /// Fails like [`Config::initial_members`], and if `--force-new-cluster` is set for a cluster of
-    /// several members, because it needs existing data.
+    /// The `--initial-*` flags contradict each other, or they list several members although
+    /// `--force-new-cluster` is set. That flag requires existing data.
     pub fn bootstrap(&self) -> Result<Bootstrap, Error> {
         let bootstrap = self.initial_members()?;
         if self.force_new_cluster && bootstrap.members.len() > 1 {

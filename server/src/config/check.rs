@@ -106,6 +106,7 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
 struct ErrorCollector(Vec<Error>);
 
 impl ErrorCollector {
+    /// Records `message` as an error unless `condition` holds.
     fn require(&mut self, condition: bool, message: &str) {
         if !condition {
             self.0.push(Error::check(message.to_owned()));
@@ -140,7 +141,7 @@ fn warn_ineffective_flags(limits: &LimitFlags, unsafe_flags: &UnsafeFlags, warni
     }
 }
 
-/// Returns the listen addresses with their TLS settings.
+/// Validates the listen URLs and their TLS settings, and fills in the default URLs.
 fn listen(
     member: &MemberFlags,
     clustering: &ClusteringFlags,
@@ -197,6 +198,7 @@ fn warn_unreachable_urls(client: &[Url], peer: &[Url], has_tls: bool, warnings: 
     }
 }
 
+/// Validates the Raft timing and the log segment size.
 fn raft(member: &MemberFlags, clustering: &ClusteringFlags, request_bytes_max: u64) -> Result<Raft, Error> {
     check_raft_timing(member.heartbeat_interval, member.election_timeout).map_err(Error::check)?;
 
@@ -249,6 +251,7 @@ fn check_raft_timing(heartbeat: Duration, election: Duration) -> Result<(), Stri
     Ok(())
 }
 
+/// Validates the size limits of requests and responses, and resolves the storage quota.
 fn request_limits(flags: &LimitFlags) -> Result<Limits, Error> {
     if !(1..=Limits::REQUEST_BYTES_LIMIT).contains(&flags.max_request_bytes) {
         return Err(Error::check(format!(
@@ -281,6 +284,7 @@ fn request_limits(flags: &LimitFlags) -> Result<Limits, Error> {
     })
 }
 
+/// Builds the keepalive settings. An interval or timeout of zero disables that setting.
 fn keepalive(flags: &LimitFlags) -> Keepalive {
     let unless_zero = |duration: Duration| (!duration.is_zero()).then_some(duration);
     Keepalive {
@@ -290,6 +294,7 @@ fn keepalive(flags: &LimitFlags) -> Keepalive {
     }
 }
 
+/// Builds the compaction settings. The mode determines how the retention is parsed.
 fn compaction(flags: &HistoryFlags) -> Result<Compaction, Error> {
     let retention = &flags.auto_compaction_retention;
     let auto = match flags.auto_compaction_mode.as_str() {
@@ -334,6 +339,7 @@ fn parse_revision_retention(retention: &str) -> Result<AutoCompaction, String> {
     }
 }
 
+/// Builds the authentication and audit settings. `--auth-token` has the form `TYPE[,OPTIONS]`.
 fn auth(flags: &SecurityFlags) -> Result<Auth, Error> {
     let lifetime = Duration::from_secs(u64::from(flags.auth_token_ttl));
     let (kind, options) = flags.auth_token.split_once(',').unwrap_or((&flags.auth_token, ""));
@@ -344,7 +350,7 @@ fn auth(flags: &SecurityFlags) -> Result<Auth, Error> {
             parse_jwt_options(options).map_err(|reason| Error::check(format!("--auth-token: {reason}")))?,
         ),
         other => {
-            return Err(Error::check(format!("unknown --auth-token {other:?}; choose simple or jwt,...")));
+            return Err(Error::check(format!("unknown --auth-token {other:?}; expected simple or jwt")));
         }
     };
 
@@ -368,7 +374,10 @@ fn parse_jwt_options(options: &str) -> Result<JwtSettings, String> {
         JwtSettings { method: String::new(), private_key: None, public_key: None, lifetime: JWT_LIFETIME };
 
     for option in options.split(',').filter(|option| !option.is_empty()) {
-        match option.split_once('=').ok_or_else(|| format!("{option:?} is not NAME=VALUE"))? {
+        match option
+            .split_once('=')
+            .ok_or_else(|| format!("invalid option {option:?}; expected NAME=VALUE"))?
+        {
             ("sign-method", method) => method.clone_into(&mut jwt.method),
             ("priv-key", path) => jwt.private_key = Some(path.into()),
             ("pub-key", path) => jwt.public_key = Some(path.into()),
@@ -387,6 +396,7 @@ fn parse_jwt_options(options: &str) -> Result<JwtSettings, String> {
     Ok(jwt)
 }
 
+/// Validates `--logger`, which exists only for compatibility with etcd.
 fn check_logger(flags: &ObservabilityFlags) -> Result<(), Error> {
     match flags.logger.as_str() {
         "zap" => Ok(()),
@@ -395,6 +405,7 @@ fn check_logger(flags: &ObservabilityFlags) -> Result<(), Error> {
     }
 }
 
+/// Parses the log level and the log outputs. Duplicate outputs are ignored.
 fn log(flags: &ObservabilityFlags) -> Result<logging::Settings, Error> {
     let level = match flags.log_level.to_ascii_lowercase().as_str() {
         "debug" => LevelFilter::DEBUG,

@@ -28,7 +28,7 @@ impl CheckNetworks {
     }
 }
 
-/// Returns whether `address` is an ordinary unicast address beyond this machine and its link.
+/// Returns whether `address` is a routable unicast address, which excludes loopback and link-local.
 fn is_routed(address: IpAddr) -> bool {
     let is_special = match address {
         IpAddr::V4(v4) => v4.is_link_local() || v4.is_broadcast() || v4.octets()[0] == 0,
@@ -37,7 +37,7 @@ fn is_routed(address: IpAddr) -> bool {
     !is_special && !address.is_loopback() && !address.is_multicast() && !address.is_unspecified()
 }
 
-/// Returns whether the address contains an IPv4 address, which a gateway may translate it to.
+/// Returns whether `address` embeds an IPv4 address and may therefore be translated to IPv4.
 fn embeds_v4(address: Ipv6Addr) -> bool {
     // The prefixes of NAT64, 6to4 and IPv4-compatible addresses.
     matches!(address.segments(), [0x64, 0xff9b, ..] | [0x2002, ..] | [0, 0, 0, 0, 0, 0, ..])
@@ -45,14 +45,14 @@ fn embeds_v4(address: Ipv6Addr) -> bool {
 
 /// Parses `--check-networks`. An empty list selects the default.
 pub(super) fn networks(text: &str) -> Result<CheckNetworks, String> {
-    let network = |text: &str| {
+    let parse_network = |text: &str| {
         let single_host = text.parse::<IpAddr>().map(IpNet::from);
         text.parse::<IpNet>().or(single_host).map_err(|_| {
             format!("invalid network {text:?}; expected a CIDR block such as 10.0.0.0/8, or an IP address")
         })
     };
 
-    let listed: Vec<IpNet> = items(text).map(network).collect::<Result<_, _>>()?;
+    let listed: Vec<IpNet> = items(text).map(parse_network).collect::<Result<_, _>>()?;
     Ok(if listed.is_empty() { CheckNetworks::Routed } else { CheckNetworks::Listed(listed) })
 }
 

@@ -26,6 +26,7 @@ pub enum Names {
 }
 
 impl Names {
+    /// Returns whether the service or election `name` may be resolved over DNS.
     pub fn exposes(&self, name: &str, auth_enabled: bool) -> bool {
         match self {
             Names::AllUnlessAuthEnabled => !auth_enabled,
@@ -42,18 +43,18 @@ pub(super) struct Domain(pub Vec<String>);
 
 /// Parses a comma-separated list of `IP[:PORT]`.
 pub(super) fn addresses(text: &str) -> Result<Addresses, String> {
-    let address = |text: &str| {
+    let parse_address = |text: &str| {
         let with_default_port =
             text.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT));
         text.parse()
             .or(with_default_port)
             .map_err(|_| format!("invalid address {text:?}; expected IP[:PORT], such as 127.0.0.1:{PORT}"))
     };
-    items(text).map(address).collect::<Result<_, _>>().map(Addresses)
+    items(text).map(parse_address).collect::<Result<_, _>>().map(Addresses)
 }
 
 /// Parses a domain of at most 128 bytes into lower-case labels.
-pub(super) fn domain(text: &str) -> Result<Domain, String> {
+pub(super) fn parse_domain(text: &str) -> Result<Domain, String> {
     let labels: Vec<String> = text.trim_matches('.').split('.').map(str::to_ascii_lowercase).collect();
     let is_valid = |label: &String| {
         (1..=63).contains(&label.len())
@@ -68,7 +69,7 @@ pub(super) fn domain(text: &str) -> Result<Domain, String> {
 }
 
 /// Parses a comma-separated list of name prefixes, each with an optional trailing `*`.
-pub(super) fn names(text: &str) -> Result<Names, String> {
+pub(super) fn parse_names(text: &str) -> Result<Names, String> {
     let prefixes: Vec<String> = items(text).map(|prefix| prefix.trim_end_matches('*').to_owned()).collect();
     Ok(if prefixes.is_empty() { Names::AllUnlessAuthEnabled } else { Names::StartingWith(prefixes) })
 }
@@ -85,21 +86,21 @@ mod tests {
         assert_eq!(listed, ["127.0.0.1:8600", "[::1]:8600", "10.0.0.1:53"].map(|text| text.parse().unwrap()));
         assert!(addresses("localhost").is_err());
 
-        assert_eq!(domain("Services.Example.com.").unwrap().0, ["services", "example", "com"]);
-        assert!(domain("").is_err() && domain("a..b").is_err() && domain("a b").is_err());
+        assert_eq!(parse_domain("Services.Example.com.").unwrap().0, ["services", "example", "com"]);
+        assert!(parse_domain("").is_err() && parse_domain("a..b").is_err() && parse_domain("a b").is_err());
     }
 
     #[test]
     fn authentication_hides_unlisted_names() {
-        let all = names("").unwrap();
+        let all = parse_names("").unwrap();
         assert!(all.exposes("web", false) && !all.exposes("web", true));
 
-        let restricted = names("web, public/*").unwrap();
+        let restricted = parse_names("web, public/*").unwrap();
         assert!(
             restricted.exposes("web-2", true)
                 && restricted.exposes("public/db", true)
                 && !restricted.exposes("billing", false)
         );
-        assert!(names("*").unwrap().exposes("billing", true));
+        assert!(parse_names("*").unwrap().exposes("billing", true));
     }
 }

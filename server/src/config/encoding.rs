@@ -1,13 +1,13 @@
 //! Decodes the bytes of a configuration file: UTF-8, or UTF-16 as some Windows editors save it.
 
-/// Decodes a file by its byte-order mark. Without one, it must be UTF-8.
+/// Decodes a file as UTF-8, or as UTF-16 if it starts with a UTF-16 byte-order mark.
 ///
 /// # Errors
-/// The text states which encoding the file seems to have, and what to do.
+/// The encoding is invalid or unsupported. The message names the detected encoding.
 pub(super) fn text(bytes: Vec<u8>) -> Result<String, String> {
     const ADVICE: &str = "save it as UTF-8";
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+    let decode_utf16 = |bytes: &[u8], decode_unit: fn([u8; 2]) -> u16| {
+        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| decode_unit([pair[0], pair[1]])).collect();
         let text = String::from_utf16(&units).ok().filter(|_| bytes.len().is_multiple_of(2));
         text.ok_or_else(|| format!("invalid UTF-16 after the byte-order mark; {ADVICE}"))
     };
@@ -17,8 +17,8 @@ pub(super) fn text(bytes: Vec<u8>) -> Result<String, String> {
         [0xff, 0xfe] | [0xfe, 0xff] => {
             Err(format!("the file is not UTF-8 and contains only a UTF-16 byte-order mark; {ADVICE}"))
         }
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         // In UTF-16, one of the two bytes of an ASCII character is zero.
         [0, _, ..] | [_, 0, ..] => {
             Err(format!("the file appears to be UTF-16 without a byte-order mark; {ADVICE}"))

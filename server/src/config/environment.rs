@@ -27,8 +27,10 @@ const CLIENT_VARIABLES: [&str; 15] = [
     "ETCD_VERSION",
 ];
 
-/// Removes the variables that are not settings. `TENURE_NAME` is removed with a warning if it is
-/// the name of the lock or election that the server was started under.
+/// Removes the environment variables that are not server settings.
+///
+/// `TENURE_NAME` normally sets the member name. If the server inherited it from a command such as
+/// `tenure lock`, it names a lock or election instead, and is removed with a warning.
 pub(super) fn remove_foreign(variables: &mut Vec<(String, OsString)>, warnings: &mut Vec<String>) {
     let grant_name = inherited_grant_name(variables);
     variables.retain(|(variable, value)| {

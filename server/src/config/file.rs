@@ -107,6 +107,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    /// Reads the top-level mapping, in which each key is either a section or a flag name.
     fn read_root(&mut self, pairs: Vec<Pair>) {
         for pair in self.deduplicate(pairs, "") {
             if SECTIONS.iter().any(|(section, ..)| *section == pair.key) {
@@ -123,6 +124,7 @@ impl Reader<'_> {
         }
     }
 
+    /// Reads a section such as `client-transport-security`, and maps each of its keys to a flag.
     fn read_section(&mut self, section: Pair) {
         let entries = match section.value.content {
             Content::Mapping(pairs) => pairs,
@@ -147,12 +149,13 @@ impl Reader<'_> {
         }
     }
 
+    /// Adds an entry that sets `flag`. `key` is the name used in the file, for error messages.
     fn read_setting(&mut self, flag: String, key: String, value: Node) {
         let kind = self.known.get(&flag).copied().unwrap_or(Kind::Value);
         let line = value.line;
         match flag_value(value.content, kind) {
             Ok(Some(value)) => self.entries.push(Entry { flag, key, value, line }),
-            // Like etcd, a key without a value leaves the default.
+            // As in etcd, a key without a value keeps the default.
             Ok(None) => {}
             Err(reason) => self.add_error(line, format!("{key} {reason}")),
         }
@@ -187,7 +190,7 @@ fn unknown_key_message(key: &str, nearest: Option<&str>) -> String {
     }
 }
 
-/// Returns the value as a command line would have it, or `None` if there is no value.
+/// Converts a YAML value to command-line syntax. Returns `None` for a YAML null.
 fn flag_value(content: Content, kind: Kind) -> Result<Option<String>, &'static str> {
     match content {
         Content::Mapping(_) => Err("must be a value, not a mapping"),
@@ -204,12 +207,12 @@ fn flag_value(content: Content, kind: Kind) -> Result<Option<String>, &'static s
         Content::List(_) => Err("must be a single value, not a list"),
         Content::Scalar { text, plain: true } if is_null(&text) => Ok(None),
         Content::Scalar { text, plain } => Ok(Some(match kind {
-            // Like etcd's file, a bare number is in nanoseconds, Go's representation of a duration.
+            // As in etcd's configuration file, a duration without a unit is in nanoseconds.
             Kind::Duration if plain => match tenure_units::whole_number(&text) {
                 Some(ns) if !ns.starts_with('-') => format!("{ns}ns"),
                 _ => text,
             },
-            // Quoted words are accepted too, because templates write them.
+            // Accept YAML 1.1 booleans even in quotes, because templates often quote them.
             Kind::Boolean => match text.to_ascii_lowercase().as_str() {
                 "yes" | "on" | "y" => "true".to_owned(),
                 "no" | "off" | "n" => "false".to_owned(),
@@ -275,7 +278,7 @@ struct Pair {
     value: Node,
 }
 
-/// Parses the only document. Returns `None` if it is empty.
+/// Parses `text` as a single YAML document. Returns `None` if the document is empty.
 fn parse_document(text: &str) -> Result<Option<Node>, ConfigError> {
     let mut events = Events(Parser::new_from_str(text));
     let mut root = None;

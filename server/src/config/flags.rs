@@ -11,9 +11,9 @@ use tenure_data::urls::Url;
 use tenure_units::{boolean, bytes, duration, milliseconds, signed_bytes};
 
 use super::checks::{CheckNetworks, networks};
-use super::dns::{Addresses, Domain, Names, addresses, domain, names as exposed_names};
+use super::dns::{Addresses, Domain, Names, addresses, parse_domain, parse_names};
 use super::go_syntax::Kind;
-use super::http::{Hosts, Origins, hosts, origins};
+use super::http::{Hosts, Origins, parse_hosts, parse_origins};
 use super::urls::{ListenUrl, UrlList, advertised_list, listen_client_list, listen_list, peer_list};
 use crate::logging::Format;
 
@@ -122,15 +122,15 @@ pub(super) struct MemberFlags {
     #[arg(long, default_value = "64MiB", value_name = "SIZE", value_parser = bytes)]
     pub log_segment_bytes: u64,
     /// Size of the cache for the latest values of keys (0: disabled). Other caches use up to 81 MiB
-    /// more, and less if this is below 128MiB. Not in etcd.
+    /// in addition; values below 128MiB also shrink those caches. Not in etcd.
     #[arg(long, default_value = "128MiB", value_name = "SIZE", value_parser = bytes)]
     pub value_cache_bytes: u64,
     /// Lock all memory to prevent swapping (mlockall). Startup fails if that is not permitted.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
     pub memory_mlock: bool,
-    /// Number of threads that serve clients, in addition to the Raft thread; with 1, a single
-    /// thread does both. Defaults to the number of cores, at most 8, or to 1 with fewer than 4
-    /// cores. Not in etcd.
+    /// Number of threads that serve clients, in addition to the Raft thread. If set to 1, the Raft
+    /// thread serves clients itself. Defaults to the number of cores (at most 8), or to 1 on
+    /// machines with fewer than 4 cores. Not in etcd.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=256))]
     pub runtime_threads: Option<u16>,
 }
@@ -180,9 +180,9 @@ pub(super) struct LimitFlags {
     /// machine's or container's memory, at most 2GiB. Not in etcd.
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     pub max_response_bytes: Option<u64>,
-    /// Memory budget for all in-flight responses; reads wait when it is exhausted. One larger
-    /// response at a time may exceed it. Defaults to an eighth of the machine's or container's
-    /// memory, at most 256MiB. Not in etcd.
+    /// Memory budget for all in-flight responses; reads wait when it is exhausted. Responses larger
+    /// than the budget are served one at a time. Defaults to an eighth of the machine's or
+    /// container's memory, at most 256MiB. Not in etcd.
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     pub response_budget_bytes: Option<u64>,
     /// Maximum number of concurrent streams per client connection.
@@ -211,10 +211,10 @@ pub(super) struct HttpFlags {
     #[arg(long, value_name = "MODE")]
     pub console: Option<super::Console>,
     /// Comma-separated origins allowed for CORS, as scheme://host:port (`*`: all) [default: none].
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "ORIGINS", value_parser = origins)]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "ORIGINS", value_parser = parse_origins)]
     pub cors: Origins,
     /// Host names accepted in plain HTTP requests, separated by commas (`*`: any).
-    #[arg(long, default_value = "*", value_name = "HOSTS", value_parser = hosts)]
+    #[arg(long, default_value = "*", value_name = "HOSTS", value_parser = parse_hosts)]
     pub host_whitelist: Hosts,
 }
 
@@ -226,11 +226,11 @@ pub(super) struct DnsFlags {
     #[arg(long, value_name = "ADDRESSES", value_parser = addresses)]
     pub listen_dns: Option<Addresses>,
     /// DNS domain to serve, such as `tenure` in web.service.tenure.
-    #[arg(long, default_value = "tenure", value_name = "DOMAIN", value_parser = domain)]
+    #[arg(long, default_value = "tenure", value_name = "DOMAIN", value_parser = parse_domain)]
     pub dns_domain: Domain,
     /// Name prefixes of the services and elections to expose (`*`: all) [default: all, or none if
     /// authentication is enabled]
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = exposed_names)]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = parse_names)]
     pub dns_names: Names,
 }
 
@@ -351,8 +351,8 @@ pub(super) struct SecurityFlags {
     /// `jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=TIME`, or empty to disable tokens.
     #[arg(long, default_value = "simple", value_name = "KIND", value_parser = text)]
     pub auth_token: String,
-    /// Lifetime of a simple token after its last use, in seconds. Some clients never refresh their
-    /// token.
+    /// Lifetime of a simple token after its last use, in seconds. The default is long because some
+    /// clients never refresh their token.
     #[arg(long, default_value = "86400", value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
     pub auth_token_ttl: u32,
     /// `root-certificate`: bootstrap the cluster with authentication enabled. The client
@@ -434,7 +434,7 @@ impl Flags {
         Flags::command().render_help().to_string()
     }
 
-    /// Returns the manual page, which packages install.
+    /// Renders the man page in roff format.
     pub fn manual() -> String {
         let command = Flags::command().version(env!("CARGO_PKG_VERSION"));
         let mut page = Vec::new();

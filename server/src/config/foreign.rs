@@ -177,12 +177,13 @@ const FEATURE_GATES: &[(&str, &str)] = &[
     ("PriorityRequest", "keepalives never wait behind other requests"),
 ];
 
+/// Returns the name and kind of every flag that only etcd implements.
 pub(super) fn names() -> impl Iterator<Item = (&'static str, Kind)> {
     FOREIGN.iter().map(|(name, kind, _)| (*name, *kind))
 }
 
-/// Returns the handling of a flag, or `None` if it is not foreign or requests nothing with this
-/// `value`.
+/// Returns how to handle a flag that only etcd implements. Returns `None` if `name` is not such a
+/// flag, or if `value` is empty or equals etcd's default.
 pub(super) fn handling(name: &str, value: &str) -> Option<Handling> {
     let (_, kind, handling) = FOREIGN.iter().find(|(foreign, ..)| *foreign == name)?;
     let has_effect = match kind {
@@ -193,7 +194,7 @@ pub(super) fn handling(name: &str, value: &str) -> Option<Handling> {
     has_effect.then_some(*handling)
 }
 
-/// Returns the warnings for a list such as `A=true,B=false`, or an error if it is invalid.
+/// Validates feature gates such as `A=true,B=false`. Returns one warning per gate, as none is used.
 pub(super) fn feature_gates(list: &str) -> Result<Vec<String>, String> {
     list.split(',').filter(|gate| !gate.trim().is_empty()).map(feature_gate).collect()
 }

@@ -36,7 +36,7 @@ pub(super) fn split(
     kind_of: impl Fn(&str) -> Option<Kind>,
 ) -> Result<Vec<Pair>, SyntaxError> {
     let mut pairs: Vec<Pair> = Vec::new();
-    // Remembered for the hint in the error for `--flag false`.
+    // The previous flag, if it was a boolean without a value. Used to diagnose `--flag false`.
     let mut bare_boolean = None;
     let mut rest = arguments.iter();
 

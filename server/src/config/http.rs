@@ -20,9 +20,8 @@ pub struct Http {
 }
 
 impl Http {
-    /// Returns whether to carry out a request that has an `Origin` header. Browsers send the header
-    /// whenever a script, form or WebSocket of a page could change something; other programs do not
-    /// send it. `host` is the request's `Host` header.
+    /// Returns whether a request with these `Origin` and `Host` headers is allowed. Either `--cors`
+    /// must permit the origin, or it must be a same-origin request to a trusted host name.
     pub fn allows_origin(&self, origin: &str, host: &str) -> bool {
         let origin = origin.to_ascii_lowercase();
         match &self.origins {
@@ -37,9 +36,8 @@ impl Http {
         }
     }
 
-    /// Returns whether a `Host` header certainly means this member. Any other name may belong to an
-    /// attacker, who makes it resolve to this machine's address after the browser has loaded the
-    /// page (DNS rebinding).
+    /// Returns whether a `Host` header is `localhost`, an IP address or a configured name of this
+    /// member. Other names are not trusted, to prevent DNS rebinding attacks.
     pub fn is_known(&self, host: &str) -> bool {
         let host = without_port(host).to_ascii_lowercase();
         let is_listed = matches!(&self.hosts, Hosts::Listed(names) if names.contains(&host));
@@ -98,14 +96,14 @@ fn without_port(authority: &str) -> &str {
 }
 
 /// Parses `--cors`. An empty list allows only the same origin.
-pub(super) fn origins(text: &str) -> Result<Origins, String> {
+pub(super) fn parse_origins(text: &str) -> Result<Origins, String> {
     let mut origins = Vec::new();
     for origin in items(text) {
         if origin == "*" {
             return Ok(Origins::All);
         }
 
-        // Browsers omit the default port of a scheme.
+        // An origin may omit the port, but the URL parser requires one, so retry with a port.
         if let Err(reason) = Url::advertised(origin)
             && Url::advertised(&format!("{origin}:80")).is_err()
         {
@@ -117,7 +115,7 @@ pub(super) fn origins(text: &str) -> Result<Origins, String> {
 }
 
 /// Parses `--host-whitelist`. An empty list allows any host.
-pub(super) fn hosts(text: &str) -> Result<Hosts, String> {
+pub(super) fn parse_hosts(text: &str) -> Result<Hosts, String> {
     let mut hosts = Vec::new();
     for host in items(text) {
         match host {
@@ -134,7 +132,7 @@ pub(super) fn hosts(text: &str) -> Result<Hosts, String> {
     Ok(if hosts.is_empty() { Hosts::Any } else { Hosts::Listed(hosts) })
 }
 
-/// Splits a list at its commas.
+/// Splits a comma-separated list into trimmed, non-empty items.
 pub(super) fn items(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
@@ -148,16 +146,16 @@ mod tests {
     #[test]
     fn origin_parser_requires_scheme_and_host() {
         for all in ["*", "http://a:1,*"] {
-            assert_eq!(origins(all).unwrap(), Origins::All, "{all}");
+            assert_eq!(parse_origins(all).unwrap(), Origins::All, "{all}");
         }
-        assert_eq!(origins("").unwrap(), Origins::SameOrigin);
+        assert_eq!(parse_origins("").unwrap(), Origins::SameOrigin);
 
-        let listed = origins("https://App.example.com, http://localhost:3000").unwrap();
+        let listed = parse_origins("https://App.example.com, http://localhost:3000").unwrap();
         let expected = ["https://app.example.com", "http://localhost:3000"].map(str::to_owned).to_vec();
         assert_eq!(listed, Origins::Listed(expected));
 
         for invalid in ["example.com", "ftp://a", "http://a/path", "http://"] {
-            assert!(origins(invalid).is_err(), "{invalid}");
+            assert!(parse_origins(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -166,8 +164,8 @@ mod tests {
         let http = |cors: &str, names: &str| Http {
             gateway: true,
             console: None,
-            origins: origins(cors).unwrap(),
-            hosts: hosts(names).unwrap(),
+            origins: parse_origins(cors).unwrap(),
+            hosts: parse_hosts(names).unwrap(),
             advertised_hosts: vec!["node-1.example.com".to_owned()],
         };
 
@@ -194,16 +192,16 @@ mod tests {
 
     #[test]
     fn hosts_are_compared_without_ports() {
-        assert_eq!(hosts("").unwrap(), Hosts::Any);
-        assert_eq!(hosts("a,*").unwrap(), Hosts::Any);
+        assert_eq!(parse_hosts("").unwrap(), Hosts::Any);
+        assert_eq!(parse_hosts("a,*").unwrap(), Hosts::Any);
 
-        let listed = hosts("Db.example.com,127.0.0.1,[::1]").unwrap();
+        let listed = parse_hosts("Db.example.com,127.0.0.1,[::1]").unwrap();
         for allowed in ["db.example.com", "DB.example.com:2379", "127.0.0.1:1", "[::1]:2379", "[::1]"] {
             assert!(listed.allow(allowed), "{allowed}");
         }
         for refused in ["", "example.com", "evil.db.example.com:2379", "[::2]:1", "127.0.0.2"] {
             assert!(!listed.allow(refused), "{refused}");
         }
-        assert!(hosts("http://a").is_err());
+        assert!(parse_hosts("http://a").is_err());
     }
 }

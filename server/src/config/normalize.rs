@@ -18,8 +18,8 @@ const IDENTITY_FLAGS: [&str; 2] = ["name", "initial-cluster-token"];
 /// Strips surrounding quotes and whitespace from a flag's value, and expands exponents in numbers.
 ///
 /// # Errors
-/// Fails if the value has control characters, or if it is a path in quotes or whitespace. The value is
-/// then replaced by the one that was probably meant, so that it causes no second error.
+/// The value contains control characters, or is a path surrounded by quotes or whitespace. The
+/// value is normalized even then, to avoid follow-up errors.
 pub(super) fn normalize_value(
     flag: &str,
     kind: Kind,
@@ -33,6 +33,7 @@ pub(super) fn normalize_value(
             "the path is surrounded by {padding}, which would become part of the directory name; remove the \
              {padding}, and rename the directory if it already holds data"
         ))),
+        // Keep the value unchanged, because an existing member may have been created with it.
         (None, Some(padding)) if IDENTITY_FLAGS.contains(&flag) => {
             warnings.push(setting.with_location(format!(
                 "{} is surrounded by {padding} and is used verbatim as {:?}; remove the {padding} if \
@@ -70,8 +71,8 @@ fn control_character(value: &str, kind: Kind) -> Option<&'static str> {
     }
 }
 
-/// Returns the value without surrounding whitespace and one pair of quotes, and the name of what
-/// was removed.
+/// Strips surrounding whitespace and one pair of quotes. If anything was stripped, also returns
+/// "quotes" or "whitespace" for use in messages.
 fn strip_padding(value: &str) -> (&str, Option<&'static str>) {
     let trimmed = value.trim();
     let quoted =

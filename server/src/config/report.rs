@@ -19,6 +19,8 @@ pub struct Report {
 }
 
 impl Report {
+    /// Builds the report from a validation result. Also validates the `--initial-*` flags, which
+    /// the server checks only on its first start.
     pub(super) fn new(
         provided: &BTreeMap<String, RawSetting>,
         result: Result<&Config, &[Error]>,
@@ -64,7 +66,8 @@ fn render_settings(config: &Config, provided: &BTreeMap<String, RawSetting>) -> 
     text
 }
 
-/// Returns the value in use if it can differ from the given one, or depends on other settings.
+/// Returns the effective value of a flag whose value is normalized or derived from other flags.
+/// Returns `None` for a flag that is used as given.
 fn effective_value(config: &Config, flag: &str) -> Option<String> {
     fn list<T: ToString>(items: &[T]) -> String {
         items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
@@ -78,10 +81,10 @@ fn effective_value(config: &Config, flag: &str) -> Option<String> {
         "initial-advertise-peer-urls" => list(config.initial_advertise_peer_urls()),
         "initial-cluster" => {
             let members = config.initial_members().ok()?.members;
-            let pair = |(name, urls): (&String, &Vec<_>)| {
+            let format_member = |(name, urls): (&String, &Vec<_>)| {
                 urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
             };
-            members.iter().map(pair).collect::<Vec<_>>().join(",")
+            members.iter().map(format_member).collect::<Vec<_>>().join(",")
         }
         "snapshot-count" => config.raft.snapshot_count.to_string(),
         "quota-backend-bytes" => match config.limits.quota_bytes {

@@ -115,18 +115,19 @@ pub(super) fn gather(
     Ok(if check.is_some() { Action::Check(sources) } else { Action::Run(sources) })
 }
 
-/// Returns whether JSON log lines are requested. This also works if the command line or the
-/// environment cannot be parsed.
+/// Returns whether `--log-format=json` is set by a flag or an environment variable. Scans the raw
+/// input, so that parse errors can be reported as JSON too.
 pub(super) fn requests_json(arguments: &[OsString], environment: &[(OsString, OsString)]) -> bool {
-    let flag = |text: &OsString| text.to_str().map(|text| text.trim_start_matches('-').to_owned());
-    let by_flag = arguments.iter().any(|argument| flag(argument).as_deref() == Some("log-format=json"))
-        || arguments
-            .windows(2)
-            .any(|pair| flag(&pair[0]).as_deref() == Some("log-format") && pair[1] == "json");
-    let by_variable = |(name, value): &(OsString, OsString)| {
+    let strip_dashes = |text: &OsString| text.to_str().map(|text| text.trim_start_matches('-').to_owned());
+    let has_json_flag =
+        arguments.iter().any(|argument| strip_dashes(argument).as_deref() == Some("log-format=json"))
+            || arguments
+                .windows(2)
+                .any(|pair| strip_dashes(&pair[0]).as_deref() == Some("log-format") && pair[1] == "json");
+    let is_json_variable = |(name, value): &(OsString, OsString)| {
         (name == "TENURE_LOG_FORMAT" || name == "ETCD_LOG_FORMAT") && value == "json"
     };
-    by_flag || environment.iter().any(by_variable)
+    has_json_flag || environment.iter().any(is_json_variable)
 }
 
 /// The subcommand `tenured config check [FILE]`.
@@ -137,6 +138,7 @@ struct Check {
 }
 
 impl Check {
+    /// Parses a leading `config check [FILE]`. Returns `None` if there is no subcommand.
     fn parse(arguments: &[String]) -> Result<Option<Check>, Error> {
         match arguments.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
             ["config", "check", file, ..] if !file.starts_with('-') => {
@@ -150,7 +152,8 @@ impl Check {
 }
 
 impl Sources {
-    /// Adds the settings of the file at `path`. `ignored` names the settings that it overrides.
+    /// Adds the settings from the configuration file at `path`. Warns about the flags and variables
+    /// in `ignored`, which have no effect when a file is used.
     fn read_file(
         &mut self,
         known: &BTreeMap<String, Kind>,
@@ -188,8 +191,7 @@ impl Sources {
         }
 
         for file::Entry { flag, key, value, line } in entries {
-            // Like etcd, an empty text leaves the default, because it is neither a list of URLs nor
-            // a file name.
+            // As in etcd, an empty value keeps the default.
             if !value.is_empty() {
                 let location = Some(format!("{path}:{line}"));
                 self.settings.insert(flag, RawSetting { value, origin: key, location });
@@ -214,6 +216,7 @@ impl Sources {
         }
     }
 
+    /// Adds the settings from `TENURE_*` and `ETCD_*` variables, and warns about unknown ones.
     fn add_environment(&mut self, known: &BTreeMap<String, Kind>, variables: Vec<(String, OsString)>) {
         let mut unknown = Vec::new();
         for (variable, value) in variables {
@@ -255,7 +258,7 @@ impl Sources {
         }
     }
 
-    /// Removes quotes, whitespace and the like that files and programs have left around the values.
+    /// Strips surrounding quotes and whitespace from all values, and reports invalid values.
     fn normalize_values(&mut self, known: &BTreeMap<String, Kind>) {
         let Sources { settings, warnings, errors } = self;
         // A value of only quotes or whitespace counts as not set.
@@ -264,7 +267,7 @@ impl Sources {
 
         for (flag, setting) in settings {
             match known.get(flag) {
-                // The values of foreign flags are not used, so they cause no errors here.
+                // Flags that only etcd implements are unquoted, but not validated.
                 Some(_) if foreign::names().any(|(name, _)| name == flag) => {
                     setting.value = normalize::unquote(&setting.value).to_owned();
                 }
@@ -276,8 +279,8 @@ impl Sources {
         }
     }
 
-    /// Removes the flags that Tenure does not have, with the warning or error that each requires.
-    /// Old names are replaced by the current ones.
+    /// Handles the flags that only etcd implements. Each one is ignored with a warning, rejected
+    /// with an error, or renamed to its current name.
     fn handle_foreign_flags(&mut self) {
         let foreign: Vec<&str> =
             foreign::names().map(|(name, _)| name).filter(|name| self.settings.contains_key(*name)).collect();
@@ -317,7 +320,7 @@ impl Sources {
     }
 }
 
-/// Returns the configuration file that the command line names, or else the environment.
+/// Returns the path of the configuration file. The command line overrides the environment.
 fn config_file_path(pairs: &[Pair], variables: &[(String, OsString)]) -> Option<String> {
     let flag = pairs.iter().rev().find(|(name, _)| name == CONFIG_FILE).map(|(_, value)| value.clone());
     let from_variable = |(variable, value): &(String, OsString)| {
@@ -373,7 +376,7 @@ fn utf8_arguments(arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<S
     arguments.into_iter().map(utf8).collect()
 }
 
-/// Sorts the variables by precedence: `TENURE_*` first, because a setting's first value is used.
+/// Sorts the environment variables in order of precedence: `TENURE_*` first, then by name.
 fn sorted_variables(environment: impl IntoIterator<Item = (OsString, OsString)>) -> Vec<(String, OsString)> {
     let named = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value));
     let mut variables: Vec<_> = environment.into_iter().filter_map(named).collect();

@@ -91,7 +91,7 @@ pub(super) fn tls(
     peer_urls: &[ListenUrl],
     warnings: &mut Vec<String>,
 ) -> Result<(Option<Tls>, Option<Tls>), Error> {
-    let protocol = protocol(flags, warnings)?;
+    let protocol = parse_protocol(flags, warnings)?;
     let clients = client_tls(flags, &protocol, warnings)?;
     let peers = peer_tls(flags, &protocol, warnings)?;
 
@@ -111,8 +111,8 @@ fn client_tls(
     warnings: &mut Vec<String>,
 ) -> Result<Option<Tls>, Error> {
     let pair = pair("", &flags.cert_file, &flags.key_file)?;
-    let identity = identity(pair, flags.auto_tls, flags.self_signed_cert_validity);
-    let trust = trust(&flags.trusted_ca_file, flags.client_cert_auth);
+    let identity = select_identity(pair, flags.auto_tls, flags.self_signed_cert_validity);
+    let trust = select_trust(&flags.trusted_ca_file, flags.client_cert_auth);
 
     let checks = [
         ("client-cert-auth", flags.client_cert_auth),
@@ -141,12 +141,12 @@ fn client_tls(
 fn peer_tls(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> Result<Option<Tls>, Error> {
     let client_key_pair = pair("peer-client-", &flags.peer_client_cert_file, &flags.peer_client_key_file)?;
     let key_pair = pair("peer-", &flags.peer_cert_file, &flags.peer_key_file)?;
-    let identity = identity(key_pair, flags.peer_auto_tls, flags.self_signed_cert_validity);
+    let identity = select_identity(key_pair, flags.peer_auto_tls, flags.self_signed_cert_validity);
 
     // Self-signed peer certificates have no CA to verify them against.
     let verifies_peers = !matches!(identity, Some(Identity::SelfSigned { .. }));
     let trust = if verifies_peers {
-        trust(&flags.peer_trusted_ca_file, flags.peer_client_cert_auth)
+        select_trust(&flags.peer_trusted_ca_file, flags.peer_client_cert_auth)
     } else {
         Trust::Anyone
     };
@@ -206,7 +206,7 @@ fn warn_unused_checks(
     }
 }
 
-/// Requires a certificate for `https` URLs, and warns if one is given and not used.
+/// Checks that `https` URLs have a certificate, and warns about a certificate that no URL uses.
 fn check_schemes(
     kind: &str,
     urls: &[&Url],
@@ -234,14 +234,15 @@ fn check_schemes(
     }
 }
 
-fn identity(pair: Option<KeyPair>, automatic: bool, years: u32) -> Option<Identity> {
-    match pair {
-        Some(pair) => Some(Identity::Files(pair)),
-        None => automatic.then_some(Identity::SelfSigned { years }),
+/// Selects the configured key pair, or else a self-signed certificate if `auto_tls` is set.
+fn select_identity(key_pair: Option<KeyPair>, auto_tls: bool, years: u32) -> Option<Identity> {
+    match key_pair {
+        Some(key_pair) => Some(Identity::Files(key_pair)),
+        None => auto_tls.then_some(Identity::SelfSigned { years }),
     }
 }
 
-/// Returns the key pair of two flags, which must be set together. `prefix` starts their names.
+/// Combines `--{prefix}cert-file` and `--{prefix}key-file`. Fails if only one of them is set.
 fn pair(prefix: &str, certificate: &Option<String>, key: &Option<String>) -> Result<Option<KeyPair>, Error> {
     match (optional_path(certificate), optional_path(key)) {
         (Some(certificate), Some(key)) => Ok(Some(KeyPair { certificate, key })),
@@ -250,10 +251,11 @@ fn pair(prefix: &str, certificate: &Option<String>, key: &Option<String>) -> Res
     }
 }
 
-fn trust(ca_file: &Option<String>, required: bool) -> Trust {
+/// Selects how client certificates are verified. As in etcd, a CA file makes them mandatory.
+fn select_trust(ca_file: &Option<String>, client_cert_auth: bool) -> Trust {
     match optional_path(ca_file) {
         Some(ca_file) => Trust::CaFile(ca_file),
-        None if required => Trust::System,
+        None if client_cert_auth => Trust::System,
         None => Trust::Anyone,
     }
 }
@@ -264,8 +266,8 @@ fn optional_path(path: &Option<String>) -> Option<PathBuf> {
 }
 
 /// Validates the TLS versions and cipher suites. Insecure suites are dropped with a warning.
-fn protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protocol, Error> {
-    let version = |flag, text: &str, default| match text {
+fn parse_protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protocol, Error> {
+    let parse_version = |flag, text: &str, default| match text {
         "" => Ok(default),
         "TLS1.2" => Ok(12),
         "TLS1.3" => Ok(13),
@@ -273,8 +275,8 @@ fn protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protocol, Er
             "unexpected TLS version {other:?} for --{flag}; expected TLS1.2 or TLS1.3"
         ))),
     };
-    let min_version = version("tls-min-version", &flags.tls_min_version, 12)?;
-    let max_version = version("tls-max-version", &flags.tls_max_version, 13)?;
+    let min_version = parse_version("tls-min-version", &flags.tls_min_version, 12)?;
+    let max_version = parse_version("tls-max-version", &flags.tls_max_version, 13)?;
     if min_version > max_version {
         return Err(Error::check("--tls-min-version is greater than --tls-max-version".to_owned()));
     }
@@ -288,8 +290,9 @@ fn protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protocol, Er
     let mut cipher_suites = Vec::new();
     for name in &requested {
         // Go also accepts the ChaCha20 suites without their hash suffix.
-        let full = if name.ends_with("_CHACHA20_POLY1305") { format!("{name}_SHA256") } else { name.clone() };
-        if let Some(known) = SUITES.iter().find(|known| **known == full) {
+        let full_name =
+            if name.ends_with("_CHACHA20_POLY1305") { format!("{name}_SHA256") } else { name.clone() };
+        if let Some(known) = SUITES.iter().find(|known| **known == full_name) {
             cipher_suites.push(*known);
         } else if INSECURE_SUITE_PATTERNS.iter().any(|part| name.starts_with("TLS_") && name.contains(part)) {
             warnings.push(format!("--cipher-suites: ignoring the insecure suite {name}"));

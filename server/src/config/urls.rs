@@ -39,8 +39,10 @@ impl ListenUrl {
         }
     }
 
+    /// Parses a TCP listen URL, whose host must be an IP address or `localhost`.
     pub fn parse(text: &str) -> Result<ListenUrl, String> {
         let url = Url::peer(text).map_err(|reason| {
+            // etcd reports an empty host differently for listen URLs.
             if reason.starts_with("unexpected empty host") {
                 format!("expected IP in URL for binding ({})", text.trim())
             } else {

@@ -5,6 +5,7 @@
 /// because some clients parse it.
 pub const ETCD_COMPATIBILITY_VERSION: &str = "3.6.6";
 
+/// Returns the output of `--version`. The first four lines use etcd's format, which scripts parse.
 pub(super) fn text() -> String {
     let arch = go_name_of_arch(std::env::consts::ARCH);
     let os = std::env::consts::OS;
