@@ -6,7 +6,7 @@
 //!
 //! | task | owns | input | output | bound | when full |
 //! |---|---|---|---|---|---|
-//! | `read_index` | waiting readers | readers | one proof for all | callers | next round |
+//! | `read_index` | waiting readers | readers | one confirmation for all | callers | next round |
 //! | `forwarding/sender` | the stream to the leader | pending proposals, leadership | batches | `admission` | refused earlier |
 //! | `forwarding/leases` | unsent renewals | clients' renewals | one request at a time | callers | next request |
 //! | `leases/replication/broadcast` | streams to the voters | renewals, voters' state | one round to all voters | callers | next round |
@@ -228,8 +228,7 @@ impl ApplyListener for ApplyListeners {
 }
 
 impl Node {
-    /// Loads the log and the state, and waits until all entries committed earlier are applied
-    /// again.
+    /// Loads the log and the state, replays the committed entries, and starts the background tasks.
     pub async fn start(
         settings: Settings,
         clock: Arc<dyn Clock>,
@@ -302,7 +301,7 @@ impl Node {
         Ok(node)
     }
 
-    /// Starts the tasks that need only the node's own parts.
+    /// Spawns the background tasks, except the sweeper. They run until [`Node::stop`].
     fn spawn_tasks(&mut self, settings: Settings, pending: Arc<PendingProposals>) {
         let sender = forwarding::Sender {
             pending,
@@ -354,8 +353,7 @@ impl Node {
         tasks.spawn(publish(writer.clone(), settings));
     }
 
-    /// Returns the services that this member offers to the other members, with those of higher
-    /// modules.
+    /// Returns the gRPC services to serve to peers: the node's own, plus `extra_services`.
     pub fn peer_services(&self, extra_services: impl IntoIterator<Item = ServiceEntry>) -> Services {
         let forwarding = forwarding::Service::new(forwarding::ServiceParts {
             peers: self.peers.clone(),
@@ -377,7 +375,7 @@ impl Node {
         Services::new(services.into_iter().chain(extra_services))
     }
 
-    /// Returns this member's interface for recipes.
+    /// Returns the store on which this member runs recipes such as locks and elections.
     pub fn local_store(&self) -> LocalStore {
         LocalStore::new(Arc::new(Handles {
             view: self.view.clone(),
@@ -396,7 +394,7 @@ impl Node {
         Authorizer::new(self.view.clone(), self.read_index.clone())
     }
 
-    /// Stops all tasks, the consensus last. Acknowledged writes are on disk already.
+    /// Stops the background tasks and then Raft, and waits for the store's queued writes.
     pub async fn stop(mut self) {
         self.watches.stop();
         self.tasks.shutdown().await;

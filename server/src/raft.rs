@@ -155,7 +155,7 @@ pub struct Consensus {
 }
 
 impl Consensus {
-    /// Starts consensus from the log and the state as they were left.
+    /// Starts the Raft node from the existing log and state, along with its background tasks.
     pub async fn start(
         options: Options,
         wal: Wal,
@@ -216,7 +216,7 @@ impl Consensus {
     ) -> Consensus {
         let monitor::Parts { raft, peers, contacts, guard, applied, meters } = parts.clone();
 
-        // A committed vote for itself means that this member led when it stopped.
+        // A committed vote for this member means that it was the leader before the restart.
         if let Some(vote) = wal.vote().filter(|vote| vote.committed && vote.node == peers.local_id().0) {
             tokio::spawn(failure_detector::announce_restart(raft.clone(), peers.clone(), codec::vote(vote)));
         }
@@ -253,8 +253,8 @@ impl Consensus {
         self.replication.clone()
     }
 
-    /// Founds a cluster of these members. Each founder calls this with the same members. Does
-    /// nothing if `members` is empty, or if this member has a log and so knows its cluster already.
+    /// Initializes a new cluster with `members`. Every initial member must pass the same list. Does
+    /// nothing if `members` is empty or Raft is already initialized.
     pub async fn bootstrap(&self, members: BTreeMap<u64, Vec<String>>) -> Result<(), StartError> {
         if members.is_empty() || self.raft.is_initialized().boxed().await.map_err(StartError::new)? {
             return Ok(());
@@ -269,9 +269,8 @@ impl Consensus {
         }
     }
 
-    /// On a sole voter, waits until everything committed before the last stop is applied again,
-    /// then starts an election at once instead of waiting for the timeout. With several voters,
-    /// this does nothing: none knows what is committed before it has heard from a leader.
+    /// If this member is the only voter, replays the committed entries and starts an election
+    /// immediately. Otherwise does nothing, since the commit index must come from a leader.
     pub async fn recover(&self) -> Result<(), StartError> {
         let mut voters = self.raft.voter_ids();
         let is_sole_voter = voters.next() == Some(*self.raft.node_id()) && voters.next().is_none();
@@ -284,9 +283,8 @@ impl Consensus {
         Ok(())
     }
 
-    /// Asks a voter to take over the leadership, which it does if its log is complete. Does nothing
-    /// if this member does not lead. [`Consensus::leadership`] shows whether the transfer
-    /// succeeded.
+    /// Starts a leadership transfer to voter `to`, or does nothing if this member is not the
+    /// leader. Watch [`Consensus::leadership`] for the result.
     pub async fn transfer(&self, to: u64) -> Result<(), Unavailable> {
         self.contacts.lock().transferred_term = self.leadership.borrow().term;
         self.raft.trigger().transfer_leader(to).boxed().await.map_err(|_| Unavailable::Stopped)
@@ -331,15 +329,14 @@ impl Consensus {
         &self.revocations
     }
 
-    /// Waits for the next proposal on this member. A command that is proposed right after it shares
-    /// its fsync.
+    /// Waits for the next proposal on this member, so that the caller can share its fsync.
     pub async fn next_proposal(&self) {
         self.proposed.notified().await;
     }
 
-    /// Proposes a command that carries a trailer, from the pending proposals of any member. If it
-    /// is refused, `number` is sent to `refused`. Otherwise its member sees the outcome when it
-    /// applies the entry. The command is written under this leadership or not at all.
+    /// Proposes a forwarded command, provided that `leader_term` is still current. If it is not,
+    /// `number` is sent to `refused`. Success is not reported: the originating member learns the
+    /// result when it applies the entry.
     pub fn propose_for(
         &self,
         leader_term: LeaderTerm,
@@ -359,10 +356,8 @@ impl Consensus {
         submit(self.raft.write(proposal).with_leader(leader).responder(responder).into_future())
     }
 
-    /// Returns the term in which this member leads, and the index of the last entry of its log.
-    /// Everything proposed before this call is then in the log or refused. Fails if this member
-    /// does not lead: after a restart, for example, a former leader's log does not show which
-    /// entries of that term the others have.
+    /// Returns the current term and the last log index. Every earlier proposal has by then been
+    /// either appended or refused. Fails if this member is not the leader.
     pub async fn leader_log_end(&self) -> Result<(u64, u64), Unavailable> {
         let log_end = self.raft.with_raft_state(|state| {
             let is_leader = state.server_state == ServerState::Leader;
@@ -372,21 +367,21 @@ impl Consensus {
         log_end.boxed().await.map_err(|_| Unavailable::Stopped)?.ok_or(Unavailable::NoLeader)
     }
 
-    /// Confirms with a quorum, after this call began, that this member leads. Returns the index up
-    /// to which a member must have applied entries, so that a read there sees all writes
-    /// acknowledged before. Waits as long as no quorum responds.
+    /// Confirms leadership with a quorum (ReadIndex), and returns the index that must be applied
+    /// before a linearizable read. The caller must impose a timeout.
     pub async fn read_index(&self) -> Result<u64, Unavailable> {
         let read = self.acks.begin_read();
         let options =
             LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.peers.response_timeout());
-        let proof = self.raft.get_read_linearizer(options).boxed().await.map_err(|error| match error {
-            RaftError::Fatal(_) => Unavailable::Stopped,
-            RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => Unavailable::NoLeader,
-            RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => Unavailable::LeaderChanged,
-        })?;
+        let linearizer =
+            self.raft.get_read_linearizer(options).boxed().await.map_err(|error| match error {
+                RaftError::Fatal(_) => Unavailable::Stopped,
+                RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => Unavailable::NoLeader,
+                RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => Unavailable::LeaderChanged,
+            })?;
 
-        // openraft's proof is not sufficient; see `FollowerAcks`.
-        let index = proof.read_log_id();
+        // openraft may count a stale response, so check the quorum again; see `FollowerAcks`.
+        let index = linearizer.read_log_id();
         let term = index.committed_leader_id().term;
         let metrics = self.raft.server_metrics().borrow_watched().clone();
         let voters = metrics.membership_config.membership().get_joint_config();
@@ -398,8 +393,8 @@ impl Consensus {
         }
     }
 
-    /// Returns a number for the current period in which this member is the only voter, or `None` if
-    /// there may be others.
+    /// Returns `Some` if this member is known to be the only voter. The value is an ID that changes
+    /// each time this member becomes the only voter.
     pub fn sole_voter(&self) -> Option<u64> {
         self.sole_voter.period()
     }
@@ -410,8 +405,8 @@ impl Consensus {
         self.applied.clone()
     }
 
-    /// Returns the leadership for which this member's vote is on its disk. The member never follows
-    /// an earlier one again, even after a restart.
+    /// Returns this member's last durable vote. The member never accepts an earlier leader again,
+    /// even after a restart.
     pub fn vote(&self) -> LeaderTerm {
         self.durable.vote()
     }
@@ -453,7 +448,7 @@ impl Consensus {
         }
     }
 
-    /// Returns why this member can no longer take part, or `None` if it can.
+    /// Returns the fatal error that stopped Raft on this member, if any.
     pub fn failure(&self) -> Option<String> {
         let fatal = self.raft.metrics().borrow_watched().running_state.clone().err();
         self.guard.failure().or_else(|| fatal.map(|fatal| fatal.to_string()))
@@ -466,9 +461,9 @@ impl Consensus {
     }
 }
 
-/// Passes a proposal to the consensus task. This never waits, because the task's queue has room for
-/// more proposals than a member may have in flight. So openraft's future, which is far larger than
-/// all that a request needs otherwise, can stay on the stack.
+/// Enqueues a proposal by polling openraft's future once, which avoids storing that large future
+/// for each request. One poll suffices, because openraft's queue is larger than the limit on
+/// proposals in flight. Returns `Busy` if the queue is full nonetheless.
 fn submit<E>(proposal: impl Future<Output = Result<(), E>>) -> Result<(), Unavailable> {
     match unconstrained(proposal).now_or_never() {
         Some(submitted) => submitted.map_err(|_| Unavailable::Stopped),
@@ -476,8 +471,7 @@ fn submit<E>(proposal: impl Future<Output = Result<(), E>>) -> Result<(), Unavai
     }
 }
 
-/// Triggers a snapshot whenever the log has become large, until consensus ends. Holds no reference
-/// to the state, because this task may outlive it.
+/// Triggers a snapshot each time `snapshot_due` is notified, until Raft stops.
 async fn snapshot_when_due(raft: Raft, snapshot_due: Arc<Notify>) {
     loop {
         snapshot_due.notified().await;

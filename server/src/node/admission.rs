@@ -27,6 +27,7 @@ pub(super) enum Class {
 }
 
 impl Class {
+    /// Classifies a command. Plain puts and clients' transactions that may put a key are data.
     pub fn of(command: &Command) -> Class {
         let is_internal = command.author.is_none() || command.claims.is_some();
         match &command.operation {
@@ -38,7 +39,7 @@ impl Class {
     }
 }
 
-/// Returns whether either branch may put a key. Nested transactions are assumed to.
+/// Returns whether either branch may put a key. A nested transaction counts as a put.
 fn may_put(txn: &TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure);
     ops.any(|op| matches!(op.request, Some(Request::RequestPut(_) | Request::RequestTxn(_))))
@@ -72,9 +73,10 @@ impl Admission {
         Admission { count_max, bytes_max, shared: Arc::default(), reserved: Arc::default(), window }
     }
 
-    /// Takes capacity for a proposal. `class` is called only if the shared pool is full.
+    /// Reserves capacity for a proposal, or fails with `Busy`. If the shared pool is full,
+    /// coordination commands fall back to the reserved pool. `class` is only called in that case.
     pub fn admit(&self, bytes: usize, class: impl FnOnce() -> Class) -> Result<Admitted, Unavailable> {
-        let admit_to = |pool: &Arc<Pool>| {
+        let reserve_in = |pool: &Arc<Pool>| {
             // Count first and check afterwards, so that concurrent callers cannot exceed the
             // limits. Dropping `admitted` undoes the count.
             let admitted = Admitted::new(pool, bytes);
@@ -83,13 +85,13 @@ impl Admission {
             fits.then_some(admitted).ok_or(Unavailable::Busy)
         };
 
-        match admit_to(&self.shared) {
-            Err(_) if class() == Class::Coordination => admit_to(&self.reserved),
+        match reserve_in(&self.shared) {
+            Err(_) if class() == Class::Coordination => reserve_in(&self.reserved),
             result => result,
         }
     }
 
-    /// Counts a proposal to which the limits do not apply.
+    /// Reserves capacity for a proposal without checking the limits.
     pub fn admit_unchecked(&self, bytes: usize) -> Admitted {
         Admitted::new(&self.shared, bytes)
     }

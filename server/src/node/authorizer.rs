@@ -22,8 +22,8 @@ impl Authorizer {
         Authorizer { view, read_index }
     }
 
-    /// Checks a caller's permission. A member that is behind may not know a permission that was
-    /// just granted, so before it refuses a request, it applies everything committed so far.
+    /// Checks that `author` meets `requirement`. A failed check is repeated after catching up with
+    /// the leader, because this member may not have applied a recent grant yet.
     pub async fn check(
         &self,
         author: &Author,
@@ -41,7 +41,7 @@ impl Authorizer {
         Ok(evaluate()?)
     }
 
-    /// Checks the permissions that a call of the server's own services needs.
+    /// Checks that `author` has the permissions that a lock, election or registry call requires.
     pub async fn check_claims(&self, author: &Author, claims: &Claims) -> Result<(), Error> {
         self.check(author, |access, machine| access.check_claims(claims, machine.leases())).await
     }

@@ -43,7 +43,7 @@ const INTERNAL_SAMPLES_MAX: usize = 3_600;
 const INTERNAL_BYTES_MAX: u64 = 64 << 20;
 const INTERNAL_QUOTA_DIVISOR: u64 = 16;
 
-/// Returns the maximum size in bytes of the history of the server's own keys with this quota.
+/// Returns the size limit in bytes for the history of internal keys, given the storage quota.
 pub fn internal_bytes_max(quota_bytes_max: Option<u64>) -> u64 {
     quota_bytes_max.map_or(INTERNAL_BYTES_MAX, |quota| INTERNAL_BYTES_MAX.min(quota / INTERNAL_QUOTA_DIVISOR))
 }
@@ -64,8 +64,8 @@ impl Compactor {
         }
     }
 
-    /// Samples the revision ten times per period, or every six minutes if that is more often. Ten
-    /// samples apart, it compacts at the oldest one, which is a period old.
+    /// Periodically compacts the history older than `period`. Revisions have no timestamps, so the
+    /// current revision is sampled regularly to find the one that was current a `period` ago.
     async fn compact_by_time(&self, period: Duration) {
         let sample_interval = period.min(TIME_PERIOD_MAX) / SAMPLES;
         let samples_per_period = (period.as_millis() / sample_interval.as_millis().max(1)) as usize;
@@ -96,9 +96,8 @@ impl Compactor {
         }
     }
 
-    /// Keeps the history of the server's own keys below `bytes_max`. If there is more, it compacts
-    /// the older half of the time that the history spans, so that a client that has just lost its
-    /// connection can resume its watch. Does nothing while no client uses these keys.
+    /// Compacts the history of internal keys whenever it exceeds `bytes_max`. Each compaction keeps
+    /// the newer half, by time, so that recently disconnected clients can resume their watches.
     pub async fn limit_internal_history(self, bytes_max: u64) {
         let mut samples = VecDeque::new();
         loop {

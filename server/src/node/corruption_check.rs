@@ -92,7 +92,8 @@ impl CorruptionCheck {
         }
     }
 
-    /// Compares this member with each of the others once.
+    /// Compares each peer's history with the local one, starting after the peer's revision in
+    /// `verified`. Advances `verified` on a match, and investigates the first mismatch.
     async fn compare_members(&self, verified: &mut VerifiedRevisions) -> Result<(), Fatal> {
         let (floor, internal_values, auth_revision, others) = {
             let machine = self.view.machine();
@@ -111,8 +112,8 @@ impl CorruptionCheck {
         let mut compared = 0;
         let mut verified_revision = Revision(0);
         for member in others {
-            // No member can have compacted the history at the newest revision yet. The pin keeps
-            // this member's own until its checksum is complete.
+            // Compare up to the newest revision, which no member can have compacted yet. The pin
+            // keeps the local records from being deleted during the comparison.
             let upto = self.view.machine().revision();
             let _pin = self.view.pin(upto);
             let after = verified.get(&member).copied().unwrap_or(Revision(0));
@@ -146,7 +147,8 @@ impl CorruptionCheck {
         Ok(())
     }
 
-    /// Asks all members after two of them differed, and raises the alarm for those that are wrong.
+    /// Compares the checksums of all members after a mismatch, and raises the CORRUPT alarm for
+    /// each member that differs from the majority (or from the leader, if there is no majority).
     async fn raise_alarms(&self, window: Window) -> Result<(), Fatal> {
         let local_id = self.peers.local_id().0;
         let (others, window): (Vec<u64>, _) = {
@@ -236,7 +238,7 @@ impl CorruptionCheck {
                 }
             }
 
-            // Users have changed since the window was chosen if this member's own sum is missing.
+            // The local checksum is missing if users or roles changed after the window was chosen.
             return Ok(checksums.contains_key(&local_id).then_some(checksums));
         }
         Ok(None)
@@ -264,7 +266,7 @@ impl CorruptionCheck {
     }
 }
 
-/// Returns the revision of users and roles, or 0 while a member may not know them.
+/// Returns the auth revision, or 0 if the cluster's feature level predates authentication.
 fn auth_revision(machine: &Machine) -> u64 {
     if machine.level() < AUTH { 0 } else { machine.auth().revision() }
 }

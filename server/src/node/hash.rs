@@ -52,8 +52,8 @@ pub async fn history(view: Arc<View>, revision: Revision) -> Result<HistoryHash,
     Err(Unavailable::Busy.into())
 }
 
-/// Returns the hash of the history up to `upto`, as if it were compacted at `floor`. No record
-/// above the floor may be removed meanwhile.
+/// Hashes the history up to `upto`, as if it were compacted at `floor`. The result is valid only
+/// if no record above `floor` is removed during the call.
 pub(super) async fn above(view: Arc<View>, floor: Revision, upto: Revision) -> Result<u32, Fatal> {
     let newest = Internal::newest(&view.machine());
     let pin = view.pin(upto);

@@ -28,8 +28,8 @@ pub async fn step<T: Send + 'static>(
     bulk::run(work).await.map_err(|error| Fatal(error.to_string()))?
 }
 
-/// Returns the first requested changes, and the last revision that they cover. A revision is never
-/// split. The caller must check afterwards that they were not compacted.
+/// Reads the next batch of changes for `request`, and returns it with the last revision covered.
+/// A revision is never split. The caller must check afterwards for a concurrent compaction.
 pub async fn read(
     view: &Arc<View>,
     large: &LargeChanges,
@@ -134,8 +134,8 @@ fn decode_event(
         return Ok(None);
     }
 
-    // Some of these records are already removed, so all are skipped. A watch on internal keys alone
-    // is cancelled instead.
+    // Compacted history of internal keys may be partly deleted, so skip all of it. Watches that
+    // cover only internal keys are cancelled as compacted instead.
     if is_internal(&kv.key) && record_id.revision() < view.machine().floors().internal {
         return Ok(None);
     }

@@ -1,5 +1,5 @@
 //! Lease operations. Grants and revocations go through the log. Renewals are confirmed by the
-//! leader, wherever it is, after it has proven its leadership and a majority has recorded them. A
+//! leader, wherever it is, after it has confirmed leadership and a majority has recorded them. A
 //! follower never answers from its own records how much time a lease has left.
 
 mod expiry;
@@ -130,7 +130,7 @@ impl Leases {
         Ok((LeaseId(id), ttl, written.revision))
     }
 
-    /// Returns the gRPC service with which this member, as a voter, serves leaders.
+    /// Returns the gRPC service that stores and reports lease deadlines on this voter.
     pub fn replica_service(&self) -> WitnessServer<replication::Service> {
         replication::Service::server(
             self.shared_lessor.clone(),
@@ -145,7 +145,7 @@ impl Leases {
         tokio::join!(self.broadcast.clone().run(), self.broadcast.sync_local_records());
     }
 
-    /// Returns the quality of this member's records of renewals.
+    /// Returns the sync status of the lease deadlines replicated to this member.
     pub fn record_status(&self) -> RecordStatus {
         self.shared_lessor.lessor.lock().record_status()
     }
@@ -161,7 +161,8 @@ impl Leases {
         Ok(written.revision)
     }
 
-    /// Renews the leases that can be renewed at once. Waits for a leader if there is none.
+    /// Renews leases through the leader, waiting for an election if necessary. Leases that cannot
+    /// be renewed immediately are returned in `delayed`; pass them to [`Leases::renew_waiting`].
     pub async fn renew(&self, ids: &[LeaseId]) -> Result<Renewed, Error> {
         let mut attempts = self.attempts();
         let ttls = loop {
@@ -188,7 +189,8 @@ impl Leases {
         Ok(renewed)
     }
 
-    /// Renews leases and waits for whatever delays them. Returns the TTL to report for each.
+    /// Renews leases through the leader, waiting for any pending log entries that affect them.
+    /// Returns each TTL in seconds, or 0 if the lease does not exist.
     pub async fn renew_waiting(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Error> {
         let mut attempts = self.attempts();
         loop {
@@ -220,14 +222,14 @@ impl Leases {
     }
 
     /// Waits until this member has applied `revision`, and every committed entry that revokes one
-    /// of these leases or their grants.
+    /// of the given leases or a lock or election grant held under one.
     pub(super) async fn wait_for_revocations(
         &self,
         ids: &[LeaseId],
         revision: Revision,
     ) -> Result<(), Unavailable> {
-        // A member whose disk hangs would keep a session alive without ever reporting its new
-        // grants.
+        // Fail if the disk hangs. Otherwise this member would keep sessions alive without ever
+        // applying, and reporting, the locks granted to them.
         if self.consensus.health().borrow().hung_disk.is_some() {
             return Err(Unavailable::TimedOut);
         }
@@ -247,14 +249,13 @@ impl Leases {
         Ok(())
     }
 
-    /// Proves that this member leads, with a proof that starts after this call. Waits until all
-    /// entries committed by then are applied.
+    /// Confirms this member's leadership (ReadIndex), and waits until the read index is applied.
     async fn confirm_as_leader(&self) -> Result<(), Error> {
         Ok(self.read_index.confirm_as_leader().await?)
     }
 
-    /// Waits until this member, as the leader, tracks lease deadlines. That takes one round of
-    /// proof after an election.
+    /// Waits until the lessor is promoted, that is, until this newly elected leader has started its
+    /// lease timers. Fails if leadership is lost first.
     pub async fn wait_until_promoted(&self) -> Result<(), Error> {
         let promoted = async {
             loop {
@@ -319,8 +320,8 @@ impl Leases {
             return describe(&self.view);
         }
 
-        // Keys are listed with apply paused, because a large entry detaches them before its
-        // revision is visible. A short list is read in place, a long one on a blocking thread.
+        // Pause apply while listing keys, because a partly applied entry may already have detached
+        // some. Short lists are read inline, and long lists on a blocking thread.
         if let Some(_paused) = self.view.try_pause()
             && self.view.machine().leases().get(id).is_none_or(|lease| lease.keys.len() <= LIST_BATCH_SIZE)
         {
@@ -427,8 +428,8 @@ impl Attempts {
         }
     }
 
-    /// Returns the result, or `None` if another attempt is worthwhile. An attempt ends with its
-    /// leader's term, because a former leader whose disk hangs would never respond.
+    /// Runs one attempt of a request. Returns `None` if the caller should retry. The attempt is
+    /// abandoned when the leader changes, because a former leader may never respond.
     async fn attempt<T>(
         &mut self,
         request: impl Future<Output = Result<T, Error>>,
@@ -458,7 +459,7 @@ impl Attempts {
     }
 }
 
-/// Wraps an operation of the cluster itself in a command.
+/// Wraps `operation` in an internal command, which has no author and needs no permissions.
 pub(super) fn command(operation: Operation) -> Command {
     Command { operation: Some(operation), ..Command::default() }
 }

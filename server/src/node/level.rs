@@ -39,7 +39,8 @@ impl Gate {
             return Ok(());
         }
 
-        // This member may only lag. Boxed, to keep the future of every write small.
+        // Catch up and check again, in case this member has not applied the raise yet. Boxed, to
+        // keep the future of every write small.
         Box::pin(self.read_index.confirm()).await?;
         match required {
             _ if is_reached() => Ok(()),
@@ -62,7 +63,7 @@ pub struct Raiser {
 type Reported = (Member, Option<u32>);
 
 impl Raiser {
-    /// Runs on every member and works on the leader.
+    /// While this member is the leader, polls the members' feature levels to raise the cluster's.
     pub async fn run(self) {
         let mut leadership = self.consensus.leadership();
         while leadership.wait_for(|state| state.is_leader).await.is_ok() {
@@ -84,8 +85,8 @@ impl Raiser {
         }
     }
 
-    /// Asks the members for their levels and raises the cluster's if possible. At the latest level,
-    /// it only asks those that have yet to join.
+    /// Fetches the members' supported feature levels, and raises the cluster level if possible.
+    /// Once the cluster is at the latest level, only non-voters and unstarted members are polled.
     async fn poll_members(&self) -> Vec<Reported> {
         let is_latest = self.view.machine().level() >= LATEST;
         // A new leader may not have applied the entries that tell which members have started.
@@ -107,7 +108,7 @@ impl Raiser {
         reported
     }
 
-    /// Logs a member that runs an earlier version, or whose absence prevents a raise.
+    /// Logs that `member` runs an older version, or is unreachable and blocks a level upgrade.
     fn log_member_level(&self, member: &Member, known: Option<u32>) {
         let current = self.view.machine().level();
         let has_started = !member.name.is_empty();
@@ -135,7 +136,7 @@ impl Raiser {
 
         match self.writer.write_internal(command(Operation::LevelRaise(LevelRaise { level, members }))).await
         {
-            // The members have changed since they were asked.
+            // The entry had no effect, because the membership changed after the poll.
             Ok(_) if self.view.machine().level() < level => {}
             Ok(_) => tracing::info!(
                 level = self.view.machine().level(),
@@ -160,8 +161,8 @@ fn common_level(reported: &[Reported], voters: &[u64]) -> Option<u32> {
     reported.iter().filter_map(|(_, level)| *level).min().filter(|_| has_quorum)
 }
 
-/// Returns the highest level that both a member and this one know, or `None` if it does not
-/// respond.
+/// Fetches the highest feature level that `member` supports, capped at [`LATEST`]. Returns `None`
+/// if the member does not respond.
 pub async fn fetch_supported_level(peers: &Peers, member: u64) -> Option<u32> {
     if member == peers.local_id().0 {
         return Some(LATEST);

@@ -85,12 +85,12 @@ impl Members {
         self.membership.is_learner.clone()
     }
 
-    /// Returns the members that this member has applied, ordered by ID.
+    /// Returns the cluster's members according to the local state, ordered by ID.
     pub fn list(&self) -> Vec<Member> {
         self.membership.view.machine().members().iter().cloned().collect()
     }
 
-    /// Adds a member under a new ID. Returns it, and all members.
+    /// Adds a member with a new ID. Returns the new member and the updated member list.
     pub async fn add(&self, peer_urls: &[String], is_learner: bool) -> Result<(Member, Vec<Member>), Error> {
         let peer_urls = normalize_peer_urls(peer_urls)?;
         let id = self.unused_id(&peer_urls);
@@ -146,9 +146,8 @@ impl Members {
         tokio::time::timeout(self.settings.timeout, transfer).await.unwrap_or(Err(Error::TransferFailed))
     }
 
-    /// Transfers leadership, if this member has it, before it stops. Chooses the first voter found
-    /// that is connected and nearly up to date. Without a transfer there would be no leader for an
-    /// election timeout.
+    /// Transfers leadership to an up-to-date voter before shutdown, so that the cluster need not
+    /// wait for an election timeout. Does nothing if this member is not the leader.
     pub async fn hand_over_leadership(&self) {
         let transfer = async {
             let Some(to) = self.transfer_target().await else { return Ok(()) };
@@ -193,8 +192,7 @@ impl Members {
         }
     }
 
-    /// Runs the task that gives new members their vote once they have caught up, while this member
-    /// leads.
+    /// While this member is the leader, promotes newly added voters once they have caught up.
     pub async fn promote_pending_voters(self) {
         let mut leadership = self.consensus.leadership();
         while leadership.wait_for(|state| state.is_leader).await.is_ok() {
@@ -219,16 +217,15 @@ impl Members {
         }
     }
 
-    /// Returns whether a member confirms the cluster's feature level. An earlier version stores
-    /// entries before it fails to apply them, so it can seem ready for a vote that it will never
-    /// use.
+    /// Returns whether `member` supports the cluster's feature level. Replication progress does not
+    /// show this, because an older version can store entries that it cannot apply.
     async fn supports_level(&self, member: u64) -> bool {
         let supported = level::fetch_supported_level(&self.membership.peers, member).await;
         supported.is_some_and(|supported| supported >= self.membership.view.machine().level())
     }
 
-    /// Runs the task that regularly asks the other members whether this one has been removed, while
-    /// it has no vote.
+    /// Periodically asks the peers whether this member has been removed. Only non-voters need to
+    /// ask, because a voter finds out when it requests votes.
     pub async fn watch_for_removal(self) {
         let Members { membership: MembershipTracker { local_id, peers, .. }, consensus, .. } = &self;
         loop {
@@ -245,8 +242,7 @@ impl Members {
         }
     }
 
-    /// Waits until this member is known to be removed from the cluster and has handed over its
-    /// leadership, if it had it.
+    /// Waits until this member has been removed from the cluster and is no longer the leader.
     pub async fn removed(&self) {
         if self.membership.peers.removal().wait_for(|removed| *removed).await.is_err() {
             std::future::pending::<()>().await;
@@ -276,7 +272,7 @@ impl Members {
             .unwrap_or(Err(Unavailable::TimedOut.into()))
     }
 
-    /// Makes the change here or forwards it to the leader, until its outcome is known.
+    /// Performs a membership change on the current leader, retrying until the outcome is known.
     async fn change_with_retry(&self, mut change: MembershipChange) -> Result<ChangeResult, Error> {
         let mut leadership = self.consensus.leadership();
         loop {
@@ -331,7 +327,7 @@ impl Members {
         }
     }
 
-    /// Checks a change and makes it, as the leader.
+    /// Validates and commits a membership change as the leader. A change may take several steps.
     async fn change_as_leader(&self, change: &MembershipChange) -> Result<ChangeResult, Error> {
         let Some(operation) = &change.operation else { return Err(Refused::NotFound.into()) };
         let Members { consensus, clock, settings: ChangeSettings { rules, election_timeout, .. }, .. } = self;
@@ -437,8 +433,8 @@ impl Members {
         }
     }
 
-    /// Returns the ID that etcd would give these URLs now, or in the next second for which it is
-    /// unused.
+    /// Derives a member ID from `peer_urls` and the current time, as etcd does. On a collision,
+    /// advances the timestamp by one second and tries again.
     fn unused_id(&self, peer_urls: &[String]) -> u64 {
         let machine = self.membership.view.machine();
         let is_used = |id: &u64| machine.members().get(*id).is_some() || machine.members().is_removed(*id);
@@ -480,7 +476,7 @@ impl MembershipTracker {
         membership
     }
 
-    /// Applies the current members. Call it after every change of them.
+    /// Updates the learner flag and the peer table. Call this after every membership change.
     pub fn refresh(&self) {
         let members = self.view.machine().members().clone();
         let is_learner = members.get(self.local_id.0).is_some_and(|member| member.is_learner);

@@ -165,8 +165,8 @@ impl LocalStore {
         LocalStore { node, caller: None, has_caught_up: false }
     }
 
-    /// Returns the store for a recipe that writes on behalf of a caller. Fails if the caller lacks
-    /// a permission now. It is checked again when the writes are applied.
+    /// Returns a store that writes on behalf of `author`. Fails if `author` lacks a permission in
+    /// `claims`. The permissions are checked again when each write is applied.
     pub async fn on_behalf(&self, author: &Author, claims: Claims) -> Result<Cow<'_, LocalStore>, Error> {
         let owns_leases = false;
         self.with_caller(author, claims, owns_leases).await
@@ -246,14 +246,14 @@ impl LocalStore {
         Ok(found)
     }
 
-    /// Renews the leases that can be renewed at once.
+    /// Renews leases. Those that cannot be renewed immediately are returned in `delayed`.
     pub async fn renew(&self, leases: &[i64]) -> Result<Renewed, Failure> {
         let leases: Vec<LeaseId> = leases.iter().copied().map(LeaseId).collect();
         self.node.leases.renew(&leases).await.map_err(|error| self.read_failure(error))
     }
 
-    /// Renews leases and waits for whatever delays them. Returns each TTL, 0 if the lease does not
-    /// exist.
+    /// Renews leases, waiting for any pending log entries that affect them. Returns each TTL in
+    /// seconds, or 0 if the lease does not exist.
     pub async fn renew_waiting(&self, leases: &[LeaseId]) -> Result<Vec<i64>, Failure> {
         self.node.leases.renew_waiting(leases).await.map_err(|error| self.read_failure(error))
     }
@@ -310,11 +310,12 @@ impl LocalStore {
             .by_ref()
             .take(DELETED_KEYS_MAX)
             .any(|(_, history)| history.at(machine.revision()).is_some());
-        (exists || histories.next().is_none()).then_some(exists)
+        let is_conclusive = exists || histories.next().is_none();
+        is_conclusive.then_some(exists)
     }
 
-    /// Converts the error of a write. Without a response its outcome is unknown, unless it was
-    /// certainly not proposed.
+    /// Converts a write error into a recipe failure. If the write may have been proposed and no
+    /// response arrived, the result is [`Failure::Unknown`].
     fn write_failure(&self, error: Error) -> Failure {
         match error {
             Error::Unavailable(Unavailable::NoLeader) => Failure::Unavailable(Cause::NoLeader.into()),
@@ -438,8 +439,7 @@ impl LocalWatch {
     }
 }
 
-/// Waits until there has been no leader for a long time. From then on, this member's state may be
-/// long outdated.
+/// Waits until the cluster has been leaderless for so long that the local state may be stale.
 async fn wait_for_long_outage(leadership: &mut watch::Receiver<Leadership>) {
     if leadership.wait_for(|state| state.long_lost).await.is_err() {
         // The member is stopping, which ends its watches anyway.
@@ -456,7 +456,7 @@ fn header(revision: Revision) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision: revision.0, ..ResponseHeader::default() })
 }
 
-/// Reached only through a bug: the response does not match the request type.
+/// Builds the failure for a response that does not match its request, which indicates a bug.
 fn unexpected_response(response: &Response) -> Failure {
     Failure::Unknown(Outage::new(Cause::NoQuorum, format!("unexpected response type: {response:?}")))
 }

@@ -63,14 +63,14 @@ impl Quota {
         self.bytes_max
     }
 
-    /// Checks that a request that adds about `bytes` fits in the quota. The first one that does not
-    /// raises the alarm.
+    /// Checks that about `bytes` more data fits in the quota. If not, raises the NOSPACE alarm and
+    /// fails with `NoSpace`.
     pub async fn admit(&self, bytes: usize) -> Result<(), Error> {
         if bytes == 0 {
             return Ok(());
         }
         if self.view.is_out_of_space() {
-            // etcd names the more serious alarm.
+            // As in etcd, CORRUPT takes precedence if both alarms are raised.
             let corrupt = self.view.machine().alarms().is_raised(AlarmType::Corrupt);
             return Err(if corrupt { Refusal::Corrupt } else { Refusal::NoSpace }.into());
         }

@@ -1,5 +1,5 @@
-//! Proof of leadership for linearizable reads and lease renewals, wherever the leader is. One round
-//! runs at a time. Callers that arrive meanwhile share the next one, which starts after all of them
+//! Leadership confirmation (ReadIndex) for linearizable reads and lease renewals. One round runs at
+//! a time. Callers that arrive during a round share the next one, which starts after all of them
 //! have arrived (Raft dissertation, section 6.4). The leader's rounds also serve the other members,
 //! so more members do not cause more rounds. The only voter of a cluster needs one round, and no
 //! more until there is another voter.
@@ -30,7 +30,7 @@ pub struct ReadIndex {
     /// Timeout of one round.
     round_timeout: Duration,
     rounds: Arc<Mutex<Rounds>>,
-    /// The period as the only voter in which a proof succeeded last.
+    /// The last period as the only voter in which leadership was confirmed.
     confirmed_sole_period: Arc<AtomicU64>,
 }
 
@@ -79,8 +79,8 @@ impl ReadIndex {
         }
     }
 
-    /// Waits for a proof of leadership that starts after this call, and until all entries committed
-    /// by then are applied here. Waits for a leader if there is none.
+    /// Waits until a local read is linearizable: obtains a fresh read index from the leader, and
+    /// waits until that index is applied. Waits for an election if there is no leader.
     pub async fn confirm(&self) -> Result<(), Unavailable> {
         if self.is_confirmed_sole_voter() {
             return Ok(());
@@ -91,23 +91,21 @@ impl ReadIndex {
         receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
-    /// Proves for another member that this one leads, with a proof that starts after this call.
-    /// Returns the index that the other member must have applied. Fails at once if this member does
-    /// not lead.
+    /// Confirms this member's leadership in the next ReadIndex round, and returns the read index.
+    /// Fails without retrying if this member is not the leader.
     pub async fn index_as_leader(&self) -> Result<u64, Unavailable> {
         let (sender, receiver) = oneshot::channel();
         self.join_round(|rounds| rounds.members.push(sender));
         receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
-    /// Proves that this member itself leads, with a proof that starts after this call, and waits
-    /// until all entries committed by then are applied here. Fails at once if it does not lead.
+    /// Confirms this member's leadership, and waits until the read index is applied. Fails without
+    /// retrying if this member is not the leader.
     pub async fn confirm_as_leader(&self) -> Result<(), Unavailable> {
         self.wait_applied(self.prove_leadership().await?).await
     }
 
-    /// Proves that this member leads, without waiting for apply. Returns the index that a read
-    /// would have to wait for.
+    /// Confirms this member's leadership and returns the read index, without waiting for apply.
     pub async fn prove_leadership(&self) -> Result<u64, Unavailable> {
         // A sole voter has applied everything that was acknowledged, so no read has to wait.
         if self.is_confirmed_sole_voter() && self.leadership.borrow().is_leader {
@@ -134,8 +132,8 @@ impl ReadIndex {
         }
     }
 
-    /// Returns whether this member is the only voter, and has proven its leadership since it became
-    /// so. Then everything that was acknowledged has been applied here.
+    /// Returns whether this member is the only voter and has confirmed its leadership as such. If
+    /// so, every acknowledged write is applied locally, and reads need no ReadIndex round.
     fn is_confirmed_sole_voter(&self) -> bool {
         self.consensus
             .sole_voter()
@@ -182,7 +180,7 @@ impl ReadIndex {
             let sole_period = self.consensus.sole_voter();
             let outcome = self.run_round(current, &mut remote).await;
 
-            // After one proof, a sole voter that has caught up needs no further rounds.
+            // After one confirmation, a sole voter that has caught up needs no further rounds.
             if let (Ok(index), Some(period)) = (outcome, sole_period)
                 && current.is_leader
                 && *self.applied.borrow() >= index
@@ -190,7 +188,7 @@ impl ReadIndex {
                 self.confirmed_sole_period.store(period, Ordering::Release);
             }
 
-            // Other members need a proof of this member's leadership, not another leader's index.
+            // These callers want this member's leadership confirmed, not another leader's index.
             let for_members = if current.is_leader { outcome } else { Err(Unavailable::NoLeader) };
             for sender in members {
                 // The receiver may be gone.
@@ -247,8 +245,8 @@ impl ReadIndex {
         });
     }
 
-    /// Fails the readers whose deadline has passed. If others remain, waits a moment or for another
-    /// leader.
+    /// Fails the readers whose deadline has passed. If any readers remain, waits for the retry
+    /// delay or a leader change, whichever comes first.
     async fn prepare_retry(&mut self, unavailable: Unavailable, batches: &mut VecDeque<ReaderBatch>) {
         let stopped = unavailable == Unavailable::Stopped;
         let now = self.clock.now_ms();

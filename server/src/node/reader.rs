@@ -1,4 +1,4 @@
-//! Reads of keys. Linearizable reads need a proof of leadership; serializable ones use this
+//! Reads of keys. Linearizable reads need a leadership confirmation; serializable ones use this
 //! member's current state. A small read completes under one hold of the machine's lock, where its
 //! revision and the caller's permission are decided. A larger one continues from there in steps.
 
@@ -45,8 +45,8 @@ impl Reader {
         Reader { view, read_index }
     }
 
-    /// Returns the response, and the store's revision at which it was read. The cluster itself has
-    /// no `author`.
+    /// Reads a range without a memory budget, and returns the response with the store's revision.
+    /// `author` is `None` for internal reads.
     pub async fn range(
         &self,
         author: Option<&Author>,
@@ -130,7 +130,8 @@ impl Reader {
         Ok(Read { response: txn::response(succeeded, ranges, revision), revision, reservation })
     }
 
-    /// Completes the scans if they need neither a turn nor a reservation. Returns whether it did.
+    /// Tries to complete the scans inline. Returns false if they are large enough to require
+    /// yielding or a memory reservation.
     fn read_if_small(
         &self,
         machine: &Machine,
@@ -153,7 +154,7 @@ impl Reader {
         Ok(true)
     }
 
-    /// Returns the newest change of each key in a range, also if it deleted the key.
+    /// Returns the most recent change to each key in a range, including deletions.
     pub async fn last_changes(
         &self,
         author: &Author,

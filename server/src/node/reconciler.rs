@@ -92,7 +92,7 @@ impl WorkQueue {
 }
 
 impl Reconciler {
-    /// Runs on every member, but works only on the leader.
+    /// Reconciles whenever this member is the leader, until Raft stops.
     pub async fn run(self) {
         if self.recipes.is_empty() {
             return;
@@ -108,8 +108,8 @@ impl Reconciler {
         }
     }
 
-    /// Reconciles items until the watch fails. The next call checks all keys again, so nothing is
-    /// missed.
+    /// Reconciles all existing keys, then follows their changes. Returns if the watch fails or the
+    /// backlog overflows; the caller then starts over with a full scan.
     async fn serve(&self) {
         let reconciler = self.clone();
         let scan = offload::run(Lane::Urgent, async move { reconciler.scan_and_watch().await });
@@ -162,8 +162,8 @@ impl Reconciler {
         }
     }
 
-    /// Opens a watch on the recipes' keys. Returns it with the items for all keys that existed
-    /// before.
+    /// Scans all recipe keys, and opens a watch for later changes. Returns the watch and the work
+    /// items for the scanned keys, or `None` on any error.
     async fn scan_and_watch(&self) -> Option<(WatchStream, BTreeSet<WorkItem>)> {
         let (mut key, end) = Root::server().below(&[]);
         let mut items = BTreeSet::new();
@@ -227,8 +227,8 @@ impl Reconciler {
         Some((recipe.kind, (recipe.item_for_key)(key)?))
     }
 
-    /// Reconciles an item, and returns it with whether that succeeded. A failure is returned only
-    /// after [`RETRY_DELAY`].
+    /// Reconciles `item`, and returns the item with a success flag. After a failure, sleeps for
+    /// [`RETRY_DELAY`] first, to pace retries.
     fn reconcile(&self, item: WorkItem) -> impl Future<Output = (WorkItem, bool)> + Send + 'static + use<> {
         let reconcile =
             self.recipes.iter().find(|recipe| recipe.kind == item.0).map(|recipe| recipe.reconcile);
@@ -248,9 +248,10 @@ impl Reconciler {
     }
 }
 
-/// Returns the names that lost a key in a revision. Names that also got a key are skipped: the
-/// recipe itself made that transition and left nothing due. Names without any remaining keys have
-/// no waiters.
+/// Returns the names of the locks or elections from which `events` deleted a key.
+///
+/// Skips a name if the same revision also put one of its keys, since the recipe has then handled
+/// the deletion itself. Also skips a name with no keys left, since it has no waiters.
 pub fn names_with_deletions(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
     let mut deleted = BTreeSet::new();
     let mut put = BTreeSet::new();
@@ -267,17 +268,17 @@ pub fn names_with_deletions(store: &LocalStore, events: &[&Event]) -> BTreeSet<S
     non_empty.filter_map(|prefix| name(prefix)).collect()
 }
 
-/// Returns the name that a key belongs to, which is its second segment.
+/// Extracts the decoded `<name>` from a key of the form `/_tenure/<kind>/<name>/...`.
 pub fn name(key: &[u8]) -> Option<String> {
     Root::server().segments(key)?.into_iter().nth(1)
 }
 
-/// Returns the first segment, as encoded in the key.
+/// Extracts the raw `<kind>` from a key of the form `/_tenure/<kind>/...`.
 fn kind(key: &[u8]) -> Option<&[u8]> {
     key.strip_prefix(PREFIX)?.split(|byte| *byte == b'/').next()
 }
 
-/// Returns the part of a key up to its name, including the separator after it.
+/// Returns the `/_tenure/<kind>/<name>/` prefix of a key.
 fn name_prefix(key: &[u8]) -> Option<&[u8]> {
     let suffix = key.strip_prefix(PREFIX)?;
     let (end, _) = suffix.iter().enumerate().filter(|(_, byte)| **byte == b'/').nth(1)?;

@@ -72,11 +72,11 @@ impl Node {
         Ok(())
     }
 
-    /// Raises the feature level of data from an earlier version. Returns false if a member still
-    /// runs such a version.
+    /// Raises the feature level to [`REVISION_RAISE`] if the recovered data predates that level.
+    /// Returns false if a reachable member is too old to support it.
     ///
-    /// Unlike in an upgrade, a majority suffices: a restored cluster must serve without its last
-    /// member. That member needs the current version, like any other that joins later.
+    /// Unlike in an upgrade, only a majority has to respond, because a restored cluster must be
+    /// able to serve before all of its members have started.
     async fn reach_level(&self, members: Vec<u64>) -> Result<bool, Error> {
         if self.view.machine().level() >= REVISION_RAISE {
             return Ok(true);
@@ -98,7 +98,7 @@ impl Node {
         let raise = LevelRaise { level: REVISION_RAISE, members };
         self.writer.write_internal(command(Operation::LevelRaise(raise))).await?;
         if self.view.machine().level() < REVISION_RAISE {
-            // The membership changed meanwhile.
+            // The entry had no effect, because the membership changed concurrently.
             return Err(Unavailable::Busy.into());
         }
         Ok(true)

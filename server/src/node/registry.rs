@@ -56,7 +56,7 @@ fn items_for_events(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
     items
 }
 
-/// Returns a check of the whole service, which finds what became due while there was no leader.
+/// Returns the work item for a full check (tag `!`) of the service that `key` belongs to.
 fn item_for_key(key: &[u8]) -> Option<String> {
     reconciler::name(key).map(|service| format!("!{service}"))
 }

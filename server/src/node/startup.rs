@@ -20,9 +20,8 @@ const LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Node {
-    /// Waits until a member with an unused log is admitted, then lets it take part in Raft. Peers
-    /// must be served meanwhile. `claim` stores the identity; it is not called if the log is in
-    /// use.
+    /// Waits until the cluster admits this member, then enables Raft. Does nothing if the member is
+    /// already admitted. The peer services must be running. `claim` persists the member's identity.
     pub async fn join_cluster<E: From<joining::Error>>(
         &self,
         identity: &Identity,
@@ -34,7 +33,7 @@ impl Node {
         }
         Admission::new(identity, &self.peers, net, &*self.clock).run(claim).await?;
 
-        // Before any call is accepted: after a vote, openraft refuses the founding entry.
+        // Bootstrap before accepting Raft calls, because openraft cannot bootstrap after a vote.
         if identity.origin == Origin::Founded {
             let founded = self.consensus.bootstrap(identity.first_members.clone()).await;
             founded.map_err(|error| joining::Error::Founding(error.to_string()))?;
@@ -43,15 +42,15 @@ impl Node {
         Ok(())
     }
 
-    /// Waits until this member can serve.
+    /// Waits until this member can serve clients, which requires all of the following:
     ///
     /// - There is a leader.
     /// - All entries acknowledged earlier are applied here, so that clients never see an older
     ///   state than before.
     /// - If this member leads, it tracks lease deadlines.
     /// - The log contains this member's name and addresses.
-    /// - The cluster has its feature level, so that a new cluster keeps all promises from its first
-    ///   request on. This is not awaited for long, because an earlier version may run elsewhere.
+    /// - The cluster is at the latest feature level. This condition is dropped after a short
+    ///   timeout, because another member may run an older version.
     pub async fn ready(&self, member: MemberId) -> Result<(), StartError> {
         let leadership = self.consensus.leadership();
         let mut waited_ms = 0;

@@ -84,7 +84,7 @@ impl Sweeper {
         }
     }
 
-    /// Takes over the compaction floors after a snapshot has replaced the state.
+    /// Reloads the compaction floors after a snapshot was installed.
     pub fn on_restored(&self) {
         self.view.on_restored();
         self.target.send_replace(SweepTarget { floors: self.view.machine().floors(), hash: None });
@@ -111,7 +111,7 @@ impl Sweeper {
     }
 }
 
-/// Sweeps once at start, for what an earlier run left, and then after each compaction.
+/// Removes compacted records after each compaction, and at startup to resume interrupted work.
 async fn run(
     view: Arc<View>,
     pace: Pace,
@@ -142,8 +142,8 @@ async fn run(
     }
 }
 
-/// Removes the records that these floors made unreadable: of all keys, or only of the server's
-/// own.
+/// Computes the requested history hash, if any, then removes the records compacted by `floors`.
+/// Only internal keys are swept unless `all_keys` is set.
 async fn compact(
     view: &Arc<View>,
     pace: Pace,
@@ -165,7 +165,7 @@ async fn compact(
     sweep(view, floors, &interval, pace).await
 }
 
-/// Removes the interval's unreadable records in steps, and waits until the store has written that.
+/// Deletes the compacted records in `interval` in steps, and waits for the store's writes.
 async fn sweep(view: &View, floors: Floors, interval: &Interval, pace: Pace) -> Result<(), Fatal> {
     // Reads that began before the compaction may still need these records.
     view.wait_for_long_reads().await;

@@ -44,7 +44,7 @@ impl LocalStore {
         self.node.view.machine().level() >= level::TRACKED_ACQUISITIONS
     }
 
-    /// Fails if the id is not 0 and the cluster cannot track acquisitions yet.
+    /// Rejects a nonzero acquisition ID if the cluster's feature level does not support such IDs.
     pub async fn admit_acquisition(&self, id: i64) -> Result<(), Failure> {
         if id == 0 || self.tracks_acquisitions() {
             return Ok(());
@@ -61,9 +61,10 @@ impl LocalStore {
         )))
     }
 
-    /// Returns a store for the reports of sessions that were just renewed. It is linearizable,
-    /// unless apply is behind and `known_revision` is not 0. Then it has reached that revision and
-    /// every revocation that concerns the sessions.
+    /// Returns a store that is recent enough to report the acquisitions of the renewed `sessions`.
+    ///
+    /// Normally waits for a linearizable read. If apply lags and `known_revision` is nonzero, waits
+    /// only for that revision and for all revocations that affect `sessions`.
     pub async fn for_reports(
         &self,
         sessions: &[LeaseId],

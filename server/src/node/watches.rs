@@ -59,8 +59,8 @@ struct Hub {
 }
 
 impl Hub {
-    /// Matches changes and wakes streams as far as the current step allows. Returns true if work
-    /// remains.
+    /// Matches queued changes against watchers and wakes their streams, within the remaining work
+    /// budget. Returns true if work remains.
     fn advance(&mut self) -> bool {
         self.to_wake.extend(self.watchers.advance(&mut self.work_left));
         if self.to_wake.is_empty() && std::mem::take(&mut self.wake_all) {
@@ -76,11 +76,19 @@ impl Hub {
         self.watchers.backlog() > 0 || !self.to_wake.is_empty() || self.wake_all || !self.closing.is_empty()
     }
 
-    /// Begins a new step. Returns true if work remains after it.
+    /// Resets the work budget and runs one step. Returns true if work remains.
     fn step(&mut self) -> bool {
         self.work_left = WORK_PER_STEP;
         self.wakes_left = WAKES_PER_STEP;
-        self.closing.pop_if(|stream| self.watchers.close_stream_partly(*stream, REMOVALS_PER_STEP));
+
+        // Remove a batch of one closed stream's watchers, and forget the stream once none is left.
+        if let Some(&stream) = self.closing.last() {
+            let is_closed = self.watchers.close_stream_partly(stream, REMOVALS_PER_STEP);
+            if is_closed {
+                self.closing.pop();
+            }
+        }
+
         self.advance()
     }
 }
@@ -135,7 +143,7 @@ impl Watches {
         }
     }
 
-    /// Modifies the hub. Work that does not fit into the current step is left to the task.
+    /// Applies `change` to the hub, and leaves any work beyond the budget to the background task.
     fn update(&self, change: impl FnOnce(&mut Hub)) {
         let mut hub = self.hub.lock();
         change(&mut hub);
@@ -144,7 +152,7 @@ impl Watches {
         }
     }
 
-    /// Applies the effects of commands, in log order.
+    /// Passes an effect of an applied entry to the watchers. Must be called in log order.
     pub fn on_effect(&self, effect: Effect) {
         match effect {
             Effect::Changed(change) => {
@@ -175,10 +183,10 @@ impl Watches {
         }
     }
 
-    /// Waits until few changes wait to be matched. Nothing else bounds their number.
+    /// Applies backpressure: waits until at most [`BACKLOG_MAX`] changes are queued for matching.
     pub async fn wait_for_capacity(&self) {
         while self.hub.lock().watchers.backlog() > BACKLOG_MAX {
-            // The task does not run yet while the log is replayed.
+            // Do the work here, because the background task is not running during log replay.
             self.hub.lock().step();
             tokio::task::yield_now().await;
         }
@@ -197,8 +205,8 @@ impl Watches {
         self.auth_changes.subscribe()
     }
 
-    /// Continues after a snapshot has replaced the state. Watchers read the changes in between from
-    /// the store.
+    /// Updates the watchers after a snapshot was installed. They read the revisions that they
+    /// missed from the store.
     pub fn on_restored(&self) {
         // The snapshot may contain different users and roles.
         self.auth_changed();
@@ -209,18 +217,18 @@ impl Watches {
         self.update(|hub| hub.to_wake.extend(hub.watchers.restored(current, compacted)));
     }
 
-    /// Opens a stream for a user. The cluster itself has no `author`.
+    /// Opens a watch stream for `author`, which is `None` for internal watches.
     pub fn open(&self, author: Option<Author>) -> WatchStream {
         WatchStream::open(self.clone(), author)
     }
 
-    /// Runs the task that finishes the hub's work, reports progress every `interval` to idle
-    /// watchers that requested it, and frees large changes.
+    /// Runs the background work: matching queued changes, sending progress notifications every
+    /// `interval`, and freeing cached large changes.
     pub async fn run(self, interval: Duration) {
         tokio::join!(self.finish_work(), self.report_progress(interval), self.large.free_unused());
     }
 
-    /// Works off the hub's backlog in steps, whenever [`Watches::update`] leaves one.
+    /// Processes, in steps, the work that [`Watches::update`] could not finish inline.
     async fn finish_work(&self) {
         loop {
             self.unfinished.notified().await;

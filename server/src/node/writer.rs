@@ -100,9 +100,8 @@ impl Writer {
         }
     }
 
-    /// Writes a command after which the caller must wait anyway. The leader delays it until another
-    /// one is proposed, so that both share an fsync. If each command is a reaction to the previous
-    /// one, this halves the number of consecutive disk writes.
+    /// Writes a command that is not urgent, such as joining a lock's queue. The leader delays the
+    /// command by up to [`LINGER`], so that it can share an fsync with the next proposal.
     pub async fn write_deferrable(&self, command: Command) -> Result<Written, Error> {
         if self.leadership.borrow().is_leader {
             self.linger().await;
@@ -132,8 +131,8 @@ impl Writer {
         Ok((proposal, admitted))
     }
 
-    /// Writes a command of the cluster itself. The limits do not apply: such commands are few,
-    /// their callers bound their number, and they matter most when clients overload the cluster.
+    /// Writes an internal command, bypassing the size and in-flight limits. Internal commands are
+    /// few, and must succeed even when clients overload the cluster.
     pub async fn write_internal(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, ProposalTrailer::ID_BYTES);
@@ -141,8 +140,7 @@ impl Writer {
         self.propose(proposal, admitted).await
     }
 
-    /// Writes a command that is valid only in this member's current term as the leader. It is never
-    /// forwarded.
+    /// Writes an internal command as the leader. Unlike other writes, it is never forwarded.
     pub async fn write_as_leader(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, 0);
@@ -165,7 +163,7 @@ impl Writer {
 
         let proposal = Proposal(proposal.into());
         let outcome = match self.propose_locally(proposal.clone(), admitted).await {
-            // The command was not proposed, so another leader may propose it.
+            // Leadership was lost before the command was appended, so it is safe to forward.
             Err(Unavailable::NoLeader) => {
                 let admitted = self.admission.admit_unchecked(proposal.0.len());
                 self.forward(proposal.0.to_vec(), admitted).await
@@ -180,7 +178,7 @@ impl Writer {
         tokio::time::timeout(self.limits.timeout, proposed).await.unwrap_or(Err(Unavailable::TimedOut))
     }
 
-    /// Forwards the proposal to the leader, and waits for one if there is none.
+    /// Forwards the proposal to the leader, waiting for an election if necessary.
     /// [`PendingProposals`] enforces the timeout.
     async fn forward(&self, proposal: Vec<u8>, admitted: Admitted) -> Result<Reply, Unavailable> {
         let receiver = self.pending.add(proposal, Box::new(admitted));
@@ -214,8 +212,8 @@ impl Writer {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// Counts a failed proposal and returns its error. A timeout becomes `CutOff` if a leader is
-    /// known but contact with it, or with its quorum, is lost.
+    /// Counts a failed proposal and converts its error. A timeout becomes `CutOff` if this member
+    /// has lost contact with a known leader or, as the leader, with the quorum.
     fn record_failure(&self, unavailable: Unavailable) -> Error {
         self.failures.fetch_add(1, Ordering::Relaxed);
         let state = *self.leadership.borrow();

@@ -1,9 +1,9 @@
-//! Records which messages each follower has acknowledged. A leader that serves a read proves with
-//! them that it still led when the read began.
+//! Records which messages each follower has acknowledged, so that a leader can confirm that it was
+//! still the leader when a read began.
 //!
-//! openraft has such a proof, but 0.10.0-alpha.37 can mistake the response to an earlier message
-//! for one to the latest. A former leader could then return a read that misses the latest writes.
-//! Version 0.10.2 corrects this, and makes this module unnecessary.
+//! openraft confirms leadership too, but 0.10.0-alpha.37 can mistake the response to an earlier
+//! message for one to the latest. A former leader could then serve a read that misses the latest
+//! writes. Version 0.10.2 corrects this, and makes this module unnecessary.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -34,17 +34,17 @@ impl FollowerAcks {
         FollowerAcks { local_id, reads: Arc::default(), latest: watch::Sender::default() }
     }
 
-    /// Returns the number of a read that begins now.
+    /// Registers a new read, and returns its sequence number.
     pub fn begin_read(&self) -> u64 {
         self.reads.fetch_add(1, Ordering::AcqRel) + 1
     }
 
-    /// Returns the stamp of a message that is sent after this call.
+    /// Returns a stamp that orders a message relative to reads. Call this before sending.
     pub fn stamp(&self, term: u64) -> Sent {
         Sent { term, reads: self.reads.load(Ordering::Acquire) }
     }
 
-    /// Records that a follower has acknowledged this message, and knew of no later leader.
+    /// Records that `follower` accepted `message`. Only its newest acknowledgement is kept.
     pub fn add(&self, follower: u64, message: Sent) {
         self.latest.send_modify(|latest| {
             let newest = latest.entry(follower).or_insert(message);
@@ -54,12 +54,11 @@ impl FollowerAcks {
         });
     }
 
-    /// Waits until a majority of each of these sets of voters has acknowledged a message of this
-    /// term that was sent after the read had begun. Then no later leader had been elected before
-    /// it.
+    /// Waits until a majority of each voter set has acknowledged a message sent in `term` after
+    /// read number `read` began. This confirms that no newer leader existed at the read's start.
     pub async fn wait_for_quorum(&self, voters: &[BTreeSet<u64>], term: u64, read: u64) {
         let mut latest = self.latest.subscribe();
-        // Fails only without a sender, and this handle has one.
+        // Cannot fail, because `self` keeps the sender alive.
         let _ = latest.wait_for(|latest| self.is_quorum(latest, voters, term, read)).await;
     }
 

@@ -38,15 +38,14 @@ pub trait ApplyListener: Send + Sync + 'static {
         Box::pin(async {})
     }
 
-    /// The whole state was replaced by a later one. The effects in between were not reported.
+    /// Called after a snapshot was installed. Effects of the entries it covers are not reported.
     fn on_restored(&self);
 
-    /// All further entries belong to this leadership. A proposal that an earlier leader accepted
-    /// and that is not applied by now never will be.
+    /// Called on reaching the first entry of a new leader. Proposals sent to earlier leaders that
+    /// are still unapplied will never be applied.
     fn on_new_term(&self, leader_term: LeaderTerm);
 
-    /// Reports the outcome of a proposal that another member made for this one. `number` is that of
-    /// its trailer.
+    /// Reports the result of this member's forwarded proposal `number`.
     fn on_reply(&self, number: u64, reply: Reply);
 
     /// Reports that an entry with this member's proposal `number` was skipped.
@@ -91,7 +90,7 @@ pub struct StateMachine {
 const UNSAVED_BYTES_MAX: usize = 128 << 20;
 
 impl StateMachine {
-    /// Continues from the applied position in the store.
+    /// Creates a state machine that resumes from the last applied entry recorded in the store.
     pub fn new(
         sole_voter: SoleVoter,
         view: Arc<View>,
@@ -137,7 +136,7 @@ impl StateMachine {
         self.snapshot_due.clone()
     }
 
-    /// Notifies the listener if this entry is the first of a later leadership.
+    /// Notifies the listener if `log_id` is the first entry of a new leader.
     fn enter_leader_term(&mut self, log_id: &LogId) {
         let leader_term = leader_term(log_id);
         if leader_term > self.leader_term {
@@ -154,7 +153,7 @@ impl StateMachine {
         }
     }
 
-    /// Returns the position after the last applied entry, without revisions.
+    /// Encodes the last applied log ID and the membership. The revision fields are left unset.
     fn position(&self) -> internal::Applied {
         internal::Applied {
             position: self.applied.as_ref().map(codec::position_message),
@@ -223,8 +222,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &snapshot::Meta, data: Data) -> io::Result<()> {
-        // Entries that contradict the snapshot were cut off before. If a crash brought them back
-        // after the snapshot was installed, the member could not start.
+        // Wait until the truncation of conflicting entries is durable. If a crash restored those
+        // entries after the install, the member could not restart.
         self.durable.wait_for_truncations().await?;
 
         let _guard = self.view.write_lock.clone().lock_owned().await;

@@ -18,13 +18,12 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// full, so it is far larger than the number of proposals that a leader admits.
 const UNAPPLIED_COMMITS_MAX: u64 = 1 << 20;
 
-/// Translates etcd's two timeouts into openraft's configuration.
+/// Builds openraft's configuration from etcd's heartbeat interval and election timeout.
 ///
-/// An openraft follower that receives nothing waits for the leader's lease, which equals the
-/// maximum timeout, and then for a random time between minimum and maximum. The earliest election
-/// begins one election timeout after the next heartbeat was due, so a shorter pause of the leader
-/// causes none. The random part is a quarter of the timeout: two and a half round trips if the
-/// timeout is ten of them, as etcd advises.
+/// An openraft follower campaigns after `election_timeout_max` (the leader lease) plus a random
+/// time between `election_timeout_min` and `election_timeout_max`. The two values are chosen so
+/// that the earliest election starts one etcd election timeout after a missed heartbeat, with a
+/// quarter of that timeout as jitter.
 pub fn config(options: &Options) -> Result<Arc<openraft::Config>, StartError> {
     // A heartbeat may be late by up to a quarter of its interval.
     let heartbeat_gap = options.heartbeat_ms * 5 / 4;

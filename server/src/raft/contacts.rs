@@ -59,7 +59,7 @@ impl Contacts {
         self.0.lock()
     }
 
-    /// Counts a stream of proposals to or from `member` as open until the result is dropped.
+    /// Registers an open proposal stream to or from `member`, until the returned guard is dropped.
     pub fn link(&self, member: u64) -> Link {
         let mut table = self.lock();
         let contact = table.member(member);

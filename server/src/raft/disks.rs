@@ -21,20 +21,20 @@ pub enum Disk {
 }
 
 impl Disk {
-    /// Returns the first disk whose wait has reached its limit.
+    /// Returns the first disk whose pending write has reached the stall threshold.
     pub(super) fn stalled(report: &DiskReport, election_ms: u64) -> Option<Disk> {
         [Disk::Log, Disk::Store].into_iter().find(|disk| disk.wait_ms(report) >= disk.limit_ms(election_ms))
     }
 
-    /// Returns the first disk that has waited longer than any load could explain. A batch of
-    /// millions of keys can occupy a healthy store for more than ten seconds.
+    /// Returns the first disk whose write has been pending so long that the disk must be hung. The
+    /// store's threshold is high, because a healthy store can take over 10 s for a huge batch.
     pub(super) fn hung(report: &DiskReport, election_ms: u64) -> Option<Disk> {
         let limits = [(Disk::Log, 3 * election_ms), (Disk::Store, 60 * election_ms)];
         limits.into_iter().find(|(disk, limit_ms)| disk.wait_ms(report) >= *limit_ms).map(|(disk, _)| disk)
     }
 
-    /// Returns the wait from which the disk is stalled. The store has more time, because it writes
-    /// large batches and requests do not wait for it.
+    /// Returns how long a write may be pending before the disk counts as stalled. The store's limit
+    /// is higher, because it writes large batches in the background.
     pub(super) fn limit_ms(self, election_ms: u64) -> u64 {
         match self {
             Disk::Log => election_ms,
@@ -80,7 +80,7 @@ impl DiskSampler {
 
         let store_pending = self.poll_store();
         if !store_pending {
-            // Track the writes queued since. An idle store completes them at once.
+            // Start timing the writes now queued. Poll again, as an idle store is done at once.
             self.store_write = self.view.upgrade().map(|view| (view.store().drained(), applied));
             self.poll_store();
         }
@@ -95,17 +95,22 @@ impl DiskSampler {
         *report
     }
 
-    /// Returns the index that the store is writing. That is at least the entry after the stored
-    /// ones, because a large entry reaches the store before it counts as applied.
+    /// Returns the log index that the store is writing. The result is at least `stored + 1`,
+    /// because a large entry is handed to the store before the applied index advances.
     pub fn storing(&self) -> u64 {
         self.store_write.as_ref().map_or(0, |(_, index)| *index).max(self.report.stored + 1)
     }
 
-    /// Records the store's write if it has completed. Returns whether it is still pending.
+    /// Polls the store's current write, and updates `report.stored` if the write has completed.
+    /// Returns whether the write is still pending.
     fn poll_store(&mut self) -> bool {
-        if let Some((_, index)) = self.store_write.take_if(|(write, _)| write.now_or_never().is_some()) {
-            self.report.stored = index;
+        let Some((write, index)) = &mut self.store_write else { return false };
+        if write.now_or_never().is_none() {
+            return true;
         }
-        self.store_write.is_some()
+
+        self.report.stored = *index;
+        self.store_write = None;
+        false
     }
 }

@@ -63,17 +63,15 @@ impl DurabilityRecorder {
         *last = vote.max(*last);
     }
 
-    /// Records that entries up to `last` were handed to the disk. Returns a function to call with
-    /// the result. These functions must be called in the order in which the entries were handed
-    /// over.
+    /// Registers an append of entries up to index `last`. Returns a callback to invoke with whether
+    /// the write succeeded. Callbacks must be invoked in the order of their appends.
     pub fn appended(&self, last: u64) -> impl FnOnce(bool) + Send + 'static {
         let recorder = self.clone();
         let generation = *self.truncations.lock();
 
         move |written| {
             let truncations = recorder.truncations.lock();
-            // After a truncation this index may belong to another entry, which a later completion
-            // covers.
+            // Ignore an append from before a truncation: `last` may now be a different entry.
             if written && *truncations != generation {
                 return;
             }
@@ -88,8 +86,8 @@ impl DurabilityRecorder {
         }
     }
 
-    /// Records that the entries after `last` are gone. Returns a function to call with `true` once
-    /// that is durable, or with `false` if it will not be.
+    /// Registers a truncation of the entries after `last`. Returns a callback to invoke with
+    /// whether the truncation was made durable.
     pub fn truncated(&self, last: u64) -> impl FnOnce(bool) + Send + 'static {
         self.truncating.send_modify(|count| *count += 1);
 
@@ -115,16 +113,16 @@ impl DurabilityRecorder {
 }
 
 impl Durable {
-    /// Returns the leadership for which this member voted last, or which it followed without having
-    /// voted. It never accepts an earlier one afterwards, even after a restart.
+    /// Returns this member's last durable vote. The member never accepts an earlier leader again,
+    /// even after a restart.
     pub fn vote(&self) -> LeaderTerm {
         *self.vote.lock()
     }
 
-    /// Waits until all entries up to `index` survive a crash.
+    /// Waits until all entries up to `index` are durable.
     ///
     /// # Errors
-    /// The log failed, so the entries may not survive.
+    /// Fails if a write to the log has failed.
     pub async fn wait(&mut self, index: u64) -> io::Result<()> {
         let reached = self.reached.wait_for(|reached| match reached {
             DurableIndex::Index(durable) => *durable >= index,
@@ -139,10 +137,10 @@ impl Durable {
         }
     }
 
-    /// Waits until every truncation requested before this call survives a crash.
+    /// Waits until all pending log truncations are durable.
     ///
     /// # Errors
-    /// The log failed, so entries that were cut off may come back.
+    /// Fails if a write to the log has failed, as truncated entries may then reappear.
     pub async fn wait_for_truncations(&mut self) -> io::Result<()> {
         let all_completed = self.truncating.wait_for(|count| *count == 0).await.is_ok();
         if all_completed && *self.reached.borrow() != DurableIndex::Broken {

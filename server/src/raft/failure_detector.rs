@@ -48,12 +48,13 @@ pub struct WatchedStream(mpsc::Sender<()>);
 
 impl Drop for WatchedStream {
     fn drop(&mut self) {
-        // Fails if a message waits already, which has the same effect.
+        // A full channel means that a check is already pending.
         let _ = self.0.try_send(());
     }
 }
 
 impl FailureDetector {
+    /// Spawns the task that starts an early election when the leader exits or resigns.
     pub fn start(raft: Raft, peers: Peers, inbound: Inbound) -> FailureDetector {
         let (stream_ended, mut streams) = mpsc::channel(1);
         let (resigned, mut resignations) = mpsc::channel(1);
@@ -74,7 +75,7 @@ impl FailureDetector {
         FailureDetector { stream_ended, resigned }
     }
 
-    /// Returns a guard to hold while a stream from another member is open.
+    /// Returns a guard for an inbound stream. Dropping it triggers a check of the leader.
     pub fn watch_stream(&self) -> WatchedStream {
         WatchedStream(self.stream_ended.clone())
     }
@@ -86,8 +87,8 @@ impl FailureDetector {
     }
 }
 
-/// Tells the voters that this member, which led with `vote`, has been restarted. It asks for votes
-/// after their turns, because voters of earlier versions do not.
+/// Notifies the voters that this member, the leader under `vote`, has restarted, so that they can
+/// hold an election immediately. Campaigns itself if none of them does, as with older versions.
 pub async fn announce_restart(raft: Raft, peers: Peers, vote: Vote) -> Result<(), Fatal<TypeConfig>> {
     let stored = raft.with_raft_state(|state| state.membership_state.effective().clone()).await?;
     let voters: Vec<u64> = stored.membership().voter_ids().filter(|id| *id != peers.local_id().0).collect();
@@ -96,7 +97,7 @@ pub async fn announce_restart(raft: Raft, peers: Peers, vote: Vote) -> Result<()
     }
     join_all(voters.iter().map(|voter| network::resign(&peers, *voter, vote))).await;
 
-    // Campaign only if no election has changed this member's vote by then.
+    // Give each voter time to campaign first. A changed vote means that one of them has.
     sleep(peers.response_timeout() / STAGGER_DIVISOR * voters.len() as u32).await;
     let current = raft.with_raft_state(|state| state.vote_ref().leader_id).await?;
     if !voters.is_empty() && current == vote.leader_id {
@@ -106,8 +107,8 @@ pub async fn announce_restart(raft: Raft, peers: Peers, vote: Vote) -> Result<()
     Ok(())
 }
 
-/// Checks the leader each time a stream has ended, and returns its vote once it refuses
-/// connections.
+/// Probes the leader each time an inbound stream ends. Returns the leader's vote once the leader
+/// refuses connections, or `None` if the channel closes.
 async fn wait_for_leader_exit(
     raft: &Raft,
     peers: &Peers,
@@ -129,15 +130,15 @@ async fn has_exited(peers: &Peers, leader: u64) -> bool {
         match timeout(peers.response_timeout(), peers.refuses_connections(leader)).await {
             Ok(true) => return true,
             Ok(false) => sleep(RETRY_DELAY).await,
-            // Its machine is gone or cut off. The next attempt would tell no more.
+            // The host is down or partitioned. Leave that case to the election timeout.
             Err(_) => return false,
         }
     }
     false
 }
 
-/// Allows this member to vote for another leader, and asks for votes when its turn comes. Gives up
-/// after one election timeout, because an ordinary election begins then.
+/// Starts an early election after the leader has exited: drops the leader lease, then campaigns
+/// after a staggered delay. Gives up after one election timeout, when a normal election starts.
 async fn replace_leader(
     raft: &Raft,
     peers: &Peers,

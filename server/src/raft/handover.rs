@@ -33,7 +33,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Returns the successor of a leader whose disk is stalled.
+    /// Chooses a successor for a leader whose `disk` is stalled. Returns `None` unless a voter has
+    /// a much faster disk and enough members can vote to elect it.
     pub fn successor_for_disk(&self, disk: Disk) -> Option<u64> {
         let wait_ms = disk.wait_ms(&self.disks);
         let is_better = |voter: &&Voter| match (voter.disks, disk) {
@@ -50,15 +51,15 @@ impl Cluster {
         self.best_successor(self.voters.iter().filter(is_better)).filter(|_| votes >= self.quorum)
     }
 
-    /// Returns the successor of a leader to which no quorum can connect. The election must succeed
-    /// without the leader's vote, because the request for it may not arrive.
+    /// Chooses a successor if no quorum can connect to the leader. The other voters must form a
+    /// quorum by themselves, because their vote requests may not reach the leader.
     pub fn successor_for_network(&self) -> Option<u64> {
         let connected = 1 + self.voters.iter().filter(|voter| !voter.disconnected).count();
         self.best_successor(self.voters.iter())
             .filter(|_| connected < self.quorum && self.able_to_vote() >= self.quorum)
     }
 
-    /// Returns the number of other voters whose log has waited for less than `wait_ms`.
+    /// Counts the other voters that have no log write pending for `wait_ms` or longer.
     pub fn writing_within(&self, wait_ms: u64) -> usize {
         self.voters.iter().filter(|voter| voter.disks.is_none_or(|disks| disks.log_wait_ms < wait_ms)).count()
     }

@@ -50,10 +50,11 @@ impl Leadership {
     }
 }
 
-/// Tracks openraft's reports of votes and leaders, and the time since the last one, until openraft
-/// ends. Also adds the addresses of all members in the log to the peer table, because this member
-/// may have to call a leader before it first hears from it. `view` supplies members' names for log
-/// messages and may be dropped earlier.
+/// Spawns a task that publishes the current [`Leadership`], derived from openraft's metrics and
+/// this member's health, until Raft stops.
+///
+/// The task also copies member addresses from the log into the peer table, and logs leader changes.
+/// `view` only supplies member names for those log lines.
 pub fn track(
     raft: Raft,
     peers: Peers,
@@ -145,8 +146,8 @@ struct Reporter {
 }
 
 impl Reporter {
-    /// Returns the number of checks without a leader after which the loss is logged. An ordinary
-    /// election is over earlier, and members that start together have time to find one another.
+    /// Returns how many leaderless checks to allow before logging a warning. The delay covers a
+    /// normal election, and is longer at startup, when other members may still be starting.
     fn checks_before_warning(&self) -> u32 {
         if self.last.is_some() { CHECKS_PER_TIMEOUT } else { LONG_LOSS_TIMEOUTS * CHECKS_PER_TIMEOUT }
     }
@@ -155,8 +156,11 @@ impl Reporter {
     /// enough to report it.
     fn next_event(&mut self, current: Leadership, is_overdue: bool) -> Option<LeadershipEvent> {
         if current.lost {
-            let is_new_loss = is_overdue && !std::mem::replace(&mut self.lost, true);
-            return is_new_loss.then_some(LeadershipEvent::Lost(self.last));
+            if !is_overdue || self.lost {
+                return None;
+            }
+            self.lost = true;
+            return Some(LeadershipEvent::Lost(self.last));
         }
 
         let leader_term = current.leader_term()?;

@@ -52,12 +52,11 @@ impl Log {
         self.recorder.durable()
     }
 
-    /// Wakes the log writer once the tasks that are ready now have run, so that their entries share
-    /// its fsync. Otherwise the first of many requests would get an fsync of its own, and the
-    /// others would wait for two.
+    /// Wakes the log writer after the currently runnable tasks have run, so that concurrent appends
+    /// share one fsync.
     ///
-    /// A leader's followers write the entries too, and their disks finish last. So the tasks that
-    /// send the entries to them run first.
+    /// If `leads_others` is set, yields once more so that replication starts first, because the
+    /// followers' writes take longest to complete.
     fn wake_writer(&self, leads_others: bool) {
         let wal = self.wal.clone();
         tokio::spawn(async move {
@@ -99,8 +98,7 @@ impl RaftLogReader<TypeConfig> for Log {
         self.read(indexes(&range), u64::MAX).await
     }
 
-    /// Reads the entries for apply in bounded parts. It yields between two parts, so that apply
-    /// handles one before the next is read.
+    /// Streams entries in bounded batches, yielding so that each is applied before the next read.
     async fn entries_stream<R: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: R,

@@ -37,8 +37,8 @@ impl LogGuard {
         self.failure.get().cloned()
     }
 
-    /// Returns whether this member has granted no later vote. The log knows a vote before any
-    /// candidate can count it.
+    /// Returns whether `vote` is at least as recent as this member's own vote. The WAL records a
+    /// vote before it is granted, so the result cannot miss a granted vote.
     pub fn is_current(&self, vote: &Vote) -> bool {
         self.wal.vote().is_none_or(|local| codec::vote(local).leader_id <= vote.leader_id)
     }
@@ -96,7 +96,7 @@ impl LogGuard {
         ))
     }
 
-    /// Records a failure unless there is one already, and returns the first as an error.
+    /// Records `message` unless an earlier failure is recorded, and returns the recorded failure.
     fn fail(&self, message: String) -> io::Error {
         io::Error::other(self.failure.get_or_init(|| message).clone())
     }

@@ -130,13 +130,12 @@ impl Consensus {
         Some(matched.into_iter().filter(|(id, _)| *id != metrics.id).map(follower).collect())
     }
 
-    /// Makes one change to the roster and returns the index of its entry, once the entry is applied
-    /// here. Only the leader can do this.
+    /// Commits a membership change, and returns its log index once it is applied. Fails if this
+    /// member is not the leader, or if `roster` is no longer the current membership.
     pub async fn change(&self, roster: &Roster, change: Change) -> Result<u64, ChangeError> {
         let precondition = [Precondition::LastMembershipLogId { last_membership_log_id: roster.log_id }];
         let written = match change {
-            // openraft accepts new addresses of a known member only in this way. It does not change
-            // the set of voters.
+            // openraft requires `SetNodes` to change the addresses of an existing member.
             Change::Move { id, peer_urls } => {
                 let voter_wanted =
                     roster.participants.get(&id).is_some_and(|participant| participant.voter_wanted);

@@ -78,7 +78,7 @@ struct Monitor {
     retry_ticks: u64,
 }
 
-/// Starts the task, which ends with consensus.
+/// Spawns the monitor task, which runs until Raft stops. Returns a receiver for health updates.
 pub fn start(parts: Parts, wal: Inspector, view: Weak<View>) -> watch::Receiver<Health> {
     let election_ms = parts.peers.response_timeout().as_millis() as u64;
     let (health, receiver) = watch::channel(Health::default());
@@ -116,7 +116,7 @@ impl Monitor {
             drop(metrics.borrow_and_update());
             self.tick();
 
-            // A member that has waited for a leader is healthy as soon as there is one.
+            // While there is no leader, also wake on Raft changes, to report recovery promptly.
             let silent = self.health.borrow().silent;
             tokio::select! {
                 biased;
@@ -125,7 +125,7 @@ impl Monitor {
             }
         }
 
-        // In its own task, because this one is cancelled as soon as consensus ends.
+        // Shut down from a separate task, because the shutdown cancels the monitor task.
         let raft = self.parts.raft;
         tokio::spawn(async move { raft.shutdown().await });
     }
@@ -197,7 +197,7 @@ impl Monitor {
         }
     }
 
-    /// Adds one tick to the ages of all messages.
+    /// Advances the contact timers by one tick, resetting them on a new leader or a quorum ack.
     fn advance(&mut self, table: &mut ContactTable, metrics: &Metrics, is_leader: bool) {
         // The silence ends with an election or, on the leader, with a new response from a quorum.
         let membership = metrics.membership_config.membership();
@@ -237,7 +237,7 @@ impl Monitor {
             if has_contact && contact.links == 0 { contact.unlinked_ms + self.tick_ms } else { 0 };
         let unreachable = contact.unlinked_ms >= UNREACHABLE_TICKS * self.tick_ms;
 
-        // Logged earlier, so that the log has the cause even if the leader hands over in time.
+        // Warn before the `unreachable` threshold, since the leader may hand over before then.
         if contact.unlinked_ms >= self.election_ms && self.stalled.is_none() && self.unlinked.insert(leader) {
             tracing::warn!(
                 leader = %MemberId(leader), address = self.parts.peers.urls(leader), error = contact.link_error,
@@ -249,8 +249,8 @@ impl Monitor {
         unreachable.then_some(Problem::LeaderUnreachable)
     }
 
-    /// Hands over if another member would be a better leader. Returns a problem if stalled
-    /// followers prevent commits.
+    /// Transfers leadership if this leader's disk is stalled or no quorum can connect to it.
+    /// Returns `QuorumStalled` if stalled followers prevent commits.
     fn check_as_leader(&mut self, table: &mut ContactTable, metrics: &Metrics) -> Option<Problem> {
         let membership = metrics.membership_config.membership();
         let others = membership.voter_ids().filter(|id| *id != metrics.id);
@@ -291,7 +291,7 @@ impl Monitor {
         Some((successor, "no quorum can connect to this member".to_owned()))
     }
 
-    /// Checks a voter's link to this leader. Returns `None` if it does not respond to heartbeats.
+    /// Updates and returns the status of voter `id`, or `None` if it is not answering heartbeats.
     fn check_voter(&mut self, table: &mut ContactTable, metrics: &Metrics, id: u64) -> Option<Voter> {
         let contact = table.member(id);
         let Some(response) = contact.response.filter(|last| last.age_ms <= FRESH_TICKS * self.tick_ms) else {
@@ -322,9 +322,8 @@ impl Monitor {
     }
 }
 
-/// Transfers the leadership of `term`, and steps down unless a later term begins within `timeout`.
-/// openraft would wait for ever if no other member can reach this one, even if they elect no
-/// leader.
+/// Transfers leadership to `successor`, and forces a step-down if `term` is still current after
+/// `timeout`. Without that, openraft would wait forever when no peer can reach this member.
 async fn hand_over(raft: Raft, term: u64, successor: u64, timeout: Duration) -> Option<()> {
     raft.trigger().transfer_leader(successor).await.ok()?;
     tokio::time::sleep(timeout).await;

@@ -152,14 +152,13 @@ impl Connection {
         Unreachable::from_string(format!("member {:x} cannot be reached: {reason}", self.target))
     }
 
-    /// Converts an error status from the peer or from the connection, which may also say that this
-    /// member was removed.
+    /// Converts a gRPC error for openraft, first checking whether it reports this member's removal.
     fn status_error(&self, status: &tonic::Status) -> Unreachable<TypeConfig> {
         self.peers.detect_removal(status);
         self.unreachable(status.message())
     }
 
-    /// Makes a call with one response, which may take up to one election timeout.
+    /// Makes a unary call to the peer, with a timeout of one election timeout.
     async fn unary_call<T, R>(
         &self,
         message: T,
@@ -176,13 +175,13 @@ impl Connection {
         }
     }
 
-    /// Streams entries to the peer and returns its responses, recording what they acknowledge.
+    /// Streams entries to the peer and returns its responses, tracking the acknowledged indexes.
     async fn replicate<S>(&self, mut input: S) -> Result<AppendResponses<'static>, RPCError<TypeConfig>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        // openraft implements its pause after a failure in this stream. Connecting before the first
-        // request would skip that pause.
+        // Wait for the first request before connecting, because openraft applies its retry backoff
+        // by delaying `input`.
         let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
         let term = first.vote.leader_id.term;
 
@@ -226,7 +225,7 @@ impl Connection {
                     in_flight.record_durable(durable.index);
                     contacts.lock().acknowledge(target, term, durable.index);
                 }
-                // openraft would repeat the request without a pause, for ever.
+                // Report an error, or openraft would retry this conflict forever without backoff.
                 Err(StreamAppendError::Conflict(log_id))
                     if contacts.lock().has_acknowledged(target, term, log_id.index) =>
                 {
@@ -261,7 +260,7 @@ impl Connection {
     }
 }
 
-/// Tells a voter that this member no longer leads with `vote`: a transfer without a successor.
+/// Notifies `voter` that this member has resigned as leader, without naming a successor.
 pub async fn resign(peers: &Peers, voter: u64, vote: Vote) {
     let Some(channel) = peers.channel(voter, Lane::Control) else { return };
     let request = message::transfer_request(&TransferLeaderRequest::new(vote, peers.local_id().0, None));
@@ -396,8 +395,7 @@ impl NetSnapshot<TypeConfig> for Connection {
 }
 
 impl Connection {
-    /// Sends a snapshot. `install_timeout` is the time that the peer may take once it has received
-    /// all of it.
+    /// Streams a snapshot to the peer, then waits up to `install_timeout` for its installation.
     async fn send_snapshot(
         &self,
         vote: Vote,
@@ -434,9 +432,8 @@ impl Connection {
     }
 }
 
-/// Reads a snapshot chunk by chunk in a background thread and pauses after each. Reads and pauses
-/// both take longer when the member is busy, so that sending a snapshot hardly slows down other
-/// requests.
+/// Reads a snapshot on a background thread and sends it in chunks. Pauses after each chunk in
+/// proportion to the time the chunk took, so that the transfer slows down under load.
 async fn send_chunks(
     mut splitter: SnapshotSplitter,
     chunks: mpsc::Sender<SnapshotPiece>,

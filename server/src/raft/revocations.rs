@@ -31,7 +31,8 @@ impl Revocations {
         Revocations { member, first: Arc::default(), slots }
     }
 
-    /// Returns an index after which no entry revokes the lease or one of its grants.
+    /// Returns an upper bound on the index of the last entry that revokes `lease`, or a lock or
+    /// election grant held under it.
     pub fn last(&self, lease: LeaseId) -> u64 {
         self.slot(lease.0).load(Ordering::Acquire).max(self.first.load(Ordering::Acquire))
     }
@@ -47,7 +48,7 @@ impl Revocations {
             // A leader's first entry is blank.
             EntryPayload::Blank => self.first.store(index, Ordering::Release),
             EntryPayload::Membership(_) => {}
-            // Apply reports a command that does not decode.
+            // Decoding errors are ignored here; they are reported when the entry is applied.
             EntryPayload::Normal(proposal) => {
                 match proposal.clone().command(index).map(|(command, _)| command.operation) {
                     Ok(Some(Operation::LeaseRevoke(revoke))) => {
@@ -60,7 +61,8 @@ impl Revocations {
         }
     }
 
-    /// Records the sessions that a transaction notifies, as every revocation of a grant does.
+    /// Records `index` for each lease to which `txn` may attach a notice key. Revoking a lock or
+    /// election grant always writes such a key.
     fn record_notices(&self, txn: &TxnRequest, index: u64) {
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {

@@ -69,8 +69,7 @@ impl SnapshotBuilder {
         SnapshotBuilder { view: view.clone(), meta, snapshot: view.store().snapshot() }
     }
 
-    /// Returns the snapshot without making it durable here. This suffices for a peer, which
-    /// receives all of it.
+    /// Returns the snapshot for sending to a peer, without syncing the store.
     pub fn current(self) -> io::Result<Snapshot> {
         Ok(Snapshot { meta: self.meta, snapshot: Data::Local(self.snapshot.map_err(io::Error::other)?) })
     }
@@ -92,10 +91,10 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     }
 }
 
-/// Returns a snapshot's metadata, from the `Applied` that it contains.
+/// Decodes a snapshot's metadata from its `Applied` record.
 ///
 /// # Errors
-/// The metadata is invalid, so no leader can have sent it.
+/// Fails if the membership is invalid.
 pub fn meta(applied: &internal::Applied) -> io::Result<Meta> {
     let last_log_id = applied.position.as_ref().map(codec::position);
     Ok(Meta { last_log_id, last_membership: codec::stored_membership(applied)? })
@@ -144,7 +143,7 @@ impl StateLoader {
         Ok(ReceivedState { sealed, machine: self.load.finish() })
     }
 
-    /// Builds a complete state beside the live one from a snapshot of a local store.
+    /// Copies a local store snapshot into a staged state that can replace the live one.
     fn copy(view: &View, snapshot: &StoreSnapshot, record_bytes_max: usize) -> io::Result<ReceivedState> {
         let applied = snapshot.applied().cloned().unwrap_or_default();
         let applied = internal::Applied::decode(applied).map_err(io::Error::other)?;
@@ -171,7 +170,7 @@ pub fn install(view: &View, data: Data, record_bytes_max: usize) -> io::Result<(
         Data::Local(snapshot) => StateLoader::copy(view, &snapshot, record_bytes_max)?,
     };
 
-    // The lock ensures that readers find the machine and the store of the same state.
+    // Switch both under the lock, so that readers never see a mismatched machine and store.
     let mut machine = view.machine.write();
     received.sealed.switch().map_err(io::Error::other)?;
     let replaced = std::mem::replace(&mut *machine, received.machine);

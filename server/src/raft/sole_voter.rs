@@ -1,5 +1,5 @@
 //! Tells whether this member is the cluster's only voter. No other member can then become the
-//! leader, so reads need no proof of leadership.
+//! leader, so reads need no leadership confirmation.
 //!
 //! A membership takes effect when it is written to the log, before any other member can receive it.
 //! The log reports it here first, so the flag is cleared before a new voter can take part in an
@@ -24,8 +24,8 @@ impl SoleVoter {
         SoleVoter { member, changes: Arc::default() }
     }
 
-    /// Returns a number for the current period in which this member is the only voter, or `None` if
-    /// there may be others.
+    /// Returns `Some` if this member is known to be the only voter. The value is the change
+    /// counter, which is odd in that state and differs each time the state is entered.
     pub fn period(&self) -> Option<u64> {
         Some(self.changes.load(Ordering::Acquire)).filter(|changes| changes % 2 == 1)
     }
@@ -35,19 +35,18 @@ impl SoleVoter {
         leader == self.member && self.period().is_none()
     }
 
-    /// Follows a membership that is about to be written to the log. If this member made itself the
-    /// only voter, the others can no longer elect anyone. If another leader did, that leader may
-    /// still have writes that this member lacks.
+    /// Updates the flag for a membership entry by `leader` that is about to be appended. Only this
+    /// member's own entries can set the flag, as another leader may have unreplicated writes.
     pub fn on_membership(&self, leader: u64, membership: &Membership) {
         self.set(leader == self.member && membership.voter_ids().eq([self.member]));
     }
 
-    /// Begins a period at the start, when the log names this member as the only voter.
+    /// Sets the flag. Called at startup if the log names this member as the only voter.
     pub fn begin(&self) {
         self.set(true);
     }
 
-    /// Ends the period, because entries were cut off and with them perhaps a membership.
+    /// Clears the flag. Called on log truncation, which may remove a membership entry.
     pub fn end(&self) {
         self.set(false);
     }

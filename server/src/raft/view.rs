@@ -91,18 +91,18 @@ impl View {
         task.await.ok().and_then(Result::ok).ok_or(Unavailable::Stopped)
     }
 
-    /// Pauses apply briefly. Returns `None` if the state is being changed.
+    /// Pauses apply until the returned guard is dropped. Returns `None` if that would block.
     pub fn try_pause(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         self.write_lock.try_lock().ok()
     }
 
-    /// Returns whether a new entry would wait behind long work or a full store.
+    /// Returns whether apply is busy, paused, or blocked because the store's write queue is full.
     pub fn is_apply_delayed(&self) -> bool {
         self.try_pause().is_none() || self.store.capacity().now_or_never().is_none()
     }
 
-    /// Keeps the history that is readable now from being swept, even if it is compacted. Call it
-    /// under the lock under which the read's revision was checked.
+    /// Returns a guard that keeps the currently readable history from being deleted. Call this
+    /// before releasing the machine lock under which the read's revision was validated.
     pub fn retain_history(&self) -> HistoryGuard {
         let generation = self.generation.load(Ordering::Acquire);
         HistoryGuard { _reading: self.long_reads.lock().subscribe(), generation }
@@ -115,12 +115,12 @@ impl View {
         is_same.then_some(machine).ok_or(Unavailable::LeaderChanged)
     }
 
-    /// Fails all long reads. Call it under the lock under which the machine is replaced.
+    /// Invalidates every [`HistoryGuard`]. Call this while replacing the machine, under its lock.
     pub(super) fn end_long_reads(&self) {
         self.generation.fetch_add(1, Ordering::Release);
     }
 
-    /// Waits for the long reads that have begun so far. Only the sweeper may call it.
+    /// Waits until every existing [`HistoryGuard`] is dropped. Only the sweeper may call this.
     pub async fn wait_for_long_reads(&self) {
         let earlier = std::mem::take(&mut *self.long_reads.lock());
         earlier.closed().await;
@@ -136,7 +136,7 @@ impl View {
         (machine, index)
     }
 
-    /// Returns whether calls need a user.
+    /// Returns whether authentication is enabled.
     pub fn auth_enabled(&self) -> bool {
         self.published.auth_enabled.load(Ordering::Acquire)
     }
@@ -146,13 +146,12 @@ impl View {
         self.published.out_of_space.load(Ordering::Acquire)
     }
 
-    /// Returns the size of what counts towards the quota: all records except the history of the
-    /// server's own keys.
+    /// Returns the bytes that count against the quota: all records except internal key history.
     pub fn quota_bytes(&self) -> u64 {
         self.published.quota_bytes.load(Ordering::Acquire)
     }
 
-    /// Updates the copies of parts of the machine. Call it before the machine's lock is released.
+    /// Refreshes the lock-free copies of the auth, alarm and quota state. Call before unlocking.
     pub(super) fn publish(&self, machine: &Machine) {
         self.published.update(machine);
     }
@@ -173,8 +172,7 @@ impl View {
         Some(Pin { view: self.clone(), revision })
     }
 
-    /// Adjusts the pins after the state was replaced. The new state may lack everything below its
-    /// floors.
+    /// Resets the lowest revision that can be pinned, after a snapshot was installed.
     pub fn on_restored(&self) {
         let mut pins = self.pins.lock();
         pins.swept = self.machine().floors().internal;

@@ -69,7 +69,7 @@ impl Outcome {
         HistorySumResponse { outcome: Some(outcome) }
     }
 
-    /// Returns `None` if the response is empty.
+    /// Decodes a response. Returns `None` if its `outcome` field is unset.
     pub fn from_response(response: HistorySumResponse) -> Option<Outcome> {
         Some(match response.outcome? {
             Wire::Sum(sum) => Outcome::Sum(sum),
@@ -95,12 +95,12 @@ pub async fn compute(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal>
     let mut sum = Checksum::start();
     sum.add_bytes(&auth.unwrap_or_default());
 
-    // Read first: the machine must not be locked while a pin is taken.
+    // Copy the floor out first, because `pin` must not be called with the machine locked.
     let internal_floor = view.machine().floors().internal;
     let _pin = match (window.internal_values, internal_floor) {
         (false, Revision(0)) => None,
-        // The leader sent this request before it knew that history of internal keys is compacted.
-        // The records that it needs are gone.
+        // The request covers the history of internal keys, but that history has been compacted
+        // since the leader chose the window.
         (false, _) => return Ok(Outcome::Compacted(window.upto.next())),
         (true, _) => match view.pin(window.upto) {
             None => return Ok(Outcome::Compacted(window.upto.next())),

@@ -76,8 +76,8 @@ impl RemoteReadIndex {
         self.peers.local_id().0
     }
 
-    /// Returns the leader's read index. The leader proves its leadership after it receives the
-    /// request. An error means only that another attempt is needed.
+    /// Fetches the read index from the leader, which confirms its leadership before responding.
+    /// Opens the stream if necessary. All errors are retryable.
     pub async fn fetch(&mut self, leader: LeaderTerm) -> Result<u64, Unavailable> {
         let on_error = |status: Status| {
             self.peers.detect_removal(&status);

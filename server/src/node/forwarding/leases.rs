@@ -51,12 +51,15 @@ impl RemoteLeases {
         RemoteLeases { peers, leadership, short_timeout, timeout, queue: Arc::default() }
     }
 
-    /// Renews leases. Returns each TTL in seconds: 0 if the lease does not exist, `None` if the
-    /// renewal has to wait for something.
+    /// Renews leases in the next batch sent to the leader. Returns each TTL in seconds: 0 if the
+    /// lease does not exist, or `None` if the leader cannot renew it immediately.
     pub async fn renew(&self, ids: &[LeaseId]) -> Result<Ttls, Unavailable> {
         let (receiver, was_idle) = {
             let mut queue = self.queue.lock();
-            (queue.batch.add(ids), !std::mem::replace(&mut queue.in_flight, true))
+            let receiver = queue.batch.add(ids);
+            let was_idle = !queue.in_flight;
+            queue.in_flight = true;
+            (receiver, was_idle)
         };
 
         if was_idle {
@@ -128,8 +131,8 @@ impl RemoteLeases {
         Ok(response.map_err(|status| to_unavailable(&status))?.ttls)
     }
 
-    /// Renews leases and waits for whatever delays them. Returns each TTL in seconds, 0 if the
-    /// lease does not exist.
+    /// Renews leases in a separate call, in which the leader waits for any lease that it cannot
+    /// renew immediately. Returns each TTL in seconds, or 0 if the lease does not exist.
     pub async fn renew_waiting(&self, leader: LeaderTerm, ids: &[LeaseId]) -> Result<Vec<i64>, Unavailable> {
         let ids: Vec<i64> = ids.iter().map(|id| id.0).collect();
         let count = ids.len();
@@ -159,7 +162,7 @@ impl RemoteLeases {
 
     fn client(&self, leader: LeaderTerm, lane: Lane) -> Result<ForwardingClient<Channel>, Unavailable> {
         let channel = self.peers.channel(leader.member, lane).ok_or(Unavailable::NoLeader)?;
-        // The response lists all leases, so its size has no fixed limit.
+        // A response may list every lease, so its size has no fixed limit.
         Ok(ForwardingClient::new(channel).max_decoding_message_size(usize::MAX))
     }
 

@@ -76,7 +76,7 @@ struct Slot {
 }
 
 impl Slot {
-    /// Encodes the proposal again, with an ID that includes the run.
+    /// Replaces the proposal's trailer with `id`, which includes the run ID for deduplication.
     fn set_run(&mut self, id: ProposalId) {
         let command = &self.proposal[..self.proposal.len() - ProposalTrailer::BYTES];
         let mut proposal = Vec::with_capacity(command.len() + ProposalTrailer::ID_BYTES);
@@ -94,8 +94,8 @@ impl Slot {
 }
 
 impl PendingProposals {
-    /// Creates an empty table. `first` must be random, so that proposals from before a restart are
-    /// not mistaken for those after it.
+    /// Creates an empty table. `first` seeds the proposal numbers and must be random, so that they
+    /// do not collide with the numbers used before a restart.
     pub fn new(member: u64, first: u64, deduplicated: bool, timeout_ms: u64) -> PendingProposals {
         // Halved, so that the numbers cannot overflow.
         let first = (first >> 1).max(1);
@@ -124,6 +124,7 @@ impl PendingProposals {
         self.queue(proposal, reservation, deferrable)
     }
 
+    /// Assigns the next number to a proposal, adds it to the table and wakes the sender task.
     fn queue(
         &self,
         mut proposal: Vec<u8>,
@@ -154,7 +155,8 @@ impl PendingProposals {
         receiver
     }
 
-    /// Returns the ID for a proposal's trailer. Run and floor are 0 until the cluster deduplicates.
+    /// Builds the ID of proposal `number`. The fields used for deduplication, `run` and `floor`,
+    /// are 0 until the cluster supports that feature.
     fn id(&self, table: &Table, number: u64) -> ProposalId {
         let (run, floor) = if table.deduplicated { (self.run, table.first) } else { (0, 0) };
         ProposalId { member: self.member, run, number, floor }
@@ -183,7 +185,7 @@ impl PendingProposals {
         }
     }
 
-    /// Handles a log entry with this proposal that no member applied.
+    /// Fails or resends proposal `number` after the state machine skipped its log entry.
     pub fn on_skipped(&self, number: u64, reason: SkipReason) {
         let mut table = self.table.lock();
         match reason {
@@ -198,13 +200,13 @@ impl PendingProposals {
                 }
             }
             SkipReason::WithoutRun => {
-                // The cluster has started to deduplicate, so the proposal is resent with a run.
+                // The cluster now requires a run ID for deduplication. Add it and resend.
                 table.deduplicated = true;
                 let id = self.id(&table, number);
                 let Some(slot) = table.slot(number).filter(|slot| !slot.has_run) else { return };
                 slot.set_run(id);
 
-                // An unsent proposal is still queued.
+                // Queue a retry only if the proposal was sent; otherwise it is still queued.
                 if slot.sent.take().is_some() {
                     table.retries.push_back(number);
                 }
@@ -218,7 +220,7 @@ impl PendingProposals {
         }
     }
 
-    /// Handles the refusal of a proposal by the leader `leader`, which did not write it.
+    /// Handles a proposal that `leader` refused: retries on `NotLeader`, and fails it on `Busy`.
     pub fn refuse(&self, number: u64, leader: LeaderTerm, refusal: Refusal) {
         let mut table = self.table.lock();
         // Ignore a late refusal of a proposal that has gone to another leader since.
@@ -239,8 +241,8 @@ impl PendingProposals {
         }
     }
 
-    /// Records that an entry of this leadership was applied here. Proposals sent for earlier ones
-    /// can no longer be written, so they are sent again.
+    /// Records that an entry of `leader_term` was applied locally. Pending proposals sent in
+    /// earlier terms can no longer commit, so they are queued to be sent again.
     pub fn on_new_term(&self, leader_term: LeaderTerm) {
         let waker = {
             let mut table = self.table.lock();
@@ -265,7 +267,7 @@ impl PendingProposals {
         }
     }
 
-    /// Returns the pending proposals sent for this leadership. Call it before starting a new
+    /// Returns the numbers of pending proposals sent in `leader_term`. Call before opening a new
     /// stream, and pass the result to [`PendingProposals::resend`] once the entries of the
     /// previous stream are applied.
     pub fn sent_to(&self, leader_term: LeaderTerm) -> Vec<u64> {
@@ -276,8 +278,8 @@ impl PendingProposals {
         sent.map(|(_, number)| number).collect()
     }
 
-    /// Resends those of these proposals that are still pending. The caller must be certain that
-    /// `leader` did not write them.
+    /// Queues the given proposals to be sent again, if they are still pending at `leader`. The
+    /// caller must be certain that `leader` did not append them to its log.
     pub fn resend(&self, numbers: &[u64], leader: LeaderTerm) {
         let waker = {
             let mut table = self.table.lock();
@@ -321,7 +323,7 @@ impl PendingProposals {
             let next = table.first + table.slots.len() as u64;
             table.marks.push_back((now_ms, next));
 
-            // Once a mark has reached the timeout, so have all proposals numbered below it.
+            // Proposals numbered below a mark are older than the mark, so they expire with it.
             while let Some(&(_, number)) = table
                 .marks
                 .front()
@@ -370,8 +372,8 @@ impl Table {
     fn take_batch(&mut self, leader_term: LeaderTerm) -> Vec<Outgoing> {
         let mut batch = Vec::new();
         let mut bytes = 0;
-        // A leader with a successor gets no more proposals: it would be impossible to tell which of
-        // them it wrote.
+        // Send nothing to a deposed leader. `on_new_term` has already run for its successor, so
+        // proposals lost now would not be detected and resent.
         if leader_term < self.applied_term {
             return batch;
         }
@@ -398,6 +400,7 @@ impl Table {
             let has_run = slot.has_run;
             bytes += slot.proposal.len();
             batch.push(Outgoing { proposal: slot.proposal.clone(), deferrable: slot.deferrable });
+            // Fault injection for tests: send the proposal a second time.
             if is_first && has_run && (planted::is(Bug::SendTwice) || planted::is(Bug::ApplyTwice)) {
                 self.retries.push_back(number);
             }

@@ -40,7 +40,7 @@ impl<T> RenewalBatch<T> {
         outcome
     }
 
-    /// Puts renewals back for the next request, after one whose result does not count.
+    /// Puts renewals back into the batch, to be retried in the next request.
     pub fn requeue(&mut self, renewals: Vec<Renewals<T>>) {
         self.0.extend(renewals);
     }
@@ -49,18 +49,17 @@ impl<T> RenewalBatch<T> {
         self.0.is_empty()
     }
 
-    /// Removes and returns the renewals for the next request. The rest stays for the one after it.
+    /// Removes and returns the oldest renewals, up to about [`LEASES_PER_REQUEST`] leases.
     pub fn take(&mut self) -> Vec<Renewals<T>> {
-        let mut count = 0;
-        let last_included = self.0.iter().position(|renewals| {
-            count += renewals.ids.len();
-            count >= LEASES_PER_REQUEST
-        });
-
-        match last_included {
-            Some(last) => self.0.drain(..=last).collect(),
-            None => std::mem::take(&mut self.0),
+        let mut lease_count = 0;
+        for index in 0..self.0.len() {
+            lease_count += self.0[index].ids.len();
+            if lease_count >= LEASES_PER_REQUEST {
+                return self.0.drain(..=index).collect();
+            }
         }
+
+        std::mem::take(&mut self.0)
     }
 }
 

@@ -37,7 +37,7 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Runs until the consensus stops.
+    /// Sends pending proposals to the leader and times out old ones, until Raft stops.
     pub async fn run(self) {
         let mut leadership = self.consensus.leadership();
         tokio::select! {
@@ -85,16 +85,18 @@ impl Sender {
         }
     }
 
-    /// Forwards proposals until either connection to the leader fails. An idle stream watches the
-    /// one for renewals and reads, so that the stream of proposals tells the leader that both work.
+    /// Forwards proposals until either of the two connections to the leader fails.
+    ///
+    /// Renewals and reads use a second connection, which is monitored with an idle stream. The
+    /// leader can therefore take an open proposal stream to mean that both connections work.
     async fn stay_connected(&self, leader_term: LeaderTerm, is_retry: bool) -> Result<Infallible, Status> {
         let (_open, requests) = request_channel();
         let request = self.peers.request_to(leader_term.member, requests);
         let mut client = self.client(leader_term, Lane::Forwarding)?;
         let mut idle: BoxFuture<'_, _> = Box::pin(client.read_index(request));
 
-        // The first attempt opens both streams at once, because writes wait for it after an
-        // election.
+        // On a retry, check the second connection before forwarding. The first attempt opens both
+        // streams concurrently, so that writes resume quickly after an election.
         if is_retry {
             let opened = idle.await?;
             idle = Box::pin(std::future::ready(Ok(opened)));
@@ -128,7 +130,7 @@ impl Sender {
             batch.map(|batch| Some(encode_batch(leader_term, batch)))
         });
 
-        // The connection owns the stream, which must end with this call.
+        // The connection owns the request stream. Dropping `_open` on return ends that stream.
         let (_open, closed) = oneshot::channel::<()>();
         let request = self.peers.request_to(leader_term.member, batches.take_until(closed));
         let mut refusals = client.propose(request).await?.into_inner();
@@ -154,7 +156,7 @@ impl Sender {
         }
     }
 
-    /// Handles refusals. Returns false if the member does not lead.
+    /// Retries or fails each refused proposal. Returns false if `leader` is no longer the leader.
     fn handle_refusals(&self, refused: Vec<RefusedProposal>, leader: LeaderTerm) -> bool {
         let mut is_leader = true;
         for proposal in refused {
@@ -170,9 +172,9 @@ impl Sender {
         is_leader
     }
 
-    /// Waits until this member has applied the log up to `end`, then sends again what an earlier
-    /// stream sent without effect. Never returns, so that the caller's `select!` goes on with its
-    /// other branches.
+    /// Waits until the log is applied up to `end`, then resends the `unconfirmed` proposals that
+    /// are still pending, since they never reached the log. Never returns, so that the other
+    /// branches of the caller's `select!` keep running.
     async fn resend_lost(&self, unconfirmed: Vec<u64>, leader_term: LeaderTerm, end: u64) -> Infallible {
         if !unconfirmed.is_empty() && self.consensus.applied().wait_for(|index| *index >= end).await.is_ok() {
             self.pending.resend(&unconfirmed, leader_term);
@@ -180,8 +182,8 @@ impl Sender {
         std::future::pending().await
     }
 
-    /// Proposes on this member, which leads now, what was queued before. Returns when a proposal is
-    /// refused.
+    /// Submits the queued proposals to the local Raft node, after this member became the leader.
+    /// Returns when leadership is lost or Raft stops.
     async fn propose(&self, leader_term: LeaderTerm) {
         let unconfirmed = self.pending.sent_to(leader_term);
         let end = match self.consensus.leader_log_end().await {
@@ -229,7 +231,7 @@ impl Sender {
     }
 }
 
-/// Returns the innermost error, such as that of the name lookup.
+/// Returns the message of the innermost error in `status`, such as a failed DNS lookup.
 fn root_cause(status: &Status) -> String {
     let causes = std::iter::successors(status.source(), |&error| error.source());
     causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)

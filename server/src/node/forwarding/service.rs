@@ -149,7 +149,7 @@ impl Forwarding for Service {
             async move {
                 let ids: Vec<LeaseId> = message?.ids.into_iter().map(LeaseId).collect();
                 let ttls = parts.leases.renew_as_leader(&ids).await.map_err(unavailable_status)?;
-                // -1 marks a renewal that has to wait.
+                // -1 marks a lease that cannot be renewed immediately.
                 Ok(RenewResponse { ttls: ttls.into_iter().map(|ttl| ttl.unwrap_or(-1)).collect() })
             }
         });
@@ -264,8 +264,8 @@ impl ProposalStream {
         Ok(busy)
     }
 
-    /// Proposes a command when another one is proposed, or after a moment. Does nothing if a later
-    /// stream has taken over by then, because its member then sends the command again.
+    /// Returns a future that submits `proposal` after a short delay, to share an fsync with others.
+    /// The proposal is dropped if this stream is superseded first; the follower then resends it.
     fn propose_later(
         &self,
         leader_term: LeaderTerm,

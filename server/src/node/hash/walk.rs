@@ -31,7 +31,7 @@ pub enum Users {
 }
 
 impl Walk {
-    /// Opens a pass from revision `from` on, which adds to `sum`.
+    /// Opens a scan of the selected records from revision `from`. `sum` is the initial checksum.
     pub async fn open(
         view: Arc<View>,
         from: Revision,

@@ -51,7 +51,7 @@ impl Default for LargeChanges {
 }
 
 impl LargeChanges {
-    /// Keeps a change if it is large.
+    /// Caches `change` if it has at least [`LARGE_EVENTS`] events.
     pub fn keep(&self, change: &Arc<Change>) {
         if change.events.len() >= LARGE_EVENTS {
             self.insert(Entry::new(change.clone()));
@@ -103,6 +103,7 @@ impl LargeChanges {
         }
     }
 
+    /// Adds an entry, first evicting the unused entries if the cache is over its size limit.
     fn insert(&self, entry: Entry) {
         let events: usize = self.entries.lock().values().map(|entry| entry.change.events.len()).sum();
         if events > LINGERING_EVENTS_MAX {

@@ -48,8 +48,7 @@ pub struct SharedLessor {
 }
 
 impl SharedLessor {
-    /// Starts with the leases that the view contains. Call it before the effects of any later entry
-    /// are applied.
+    /// Creates a lessor with the leases in `view`. Call this before any further entry is applied.
     pub fn new(view: Arc<View>, clock: Arc<dyn Clock>, meters: Arc<Meters>) -> SharedLessor {
         let shared_lessor = SharedLessor {
             lessor: Mutex::new(Lessor::new(LessorLimits::default())),
@@ -64,13 +63,13 @@ impl SharedLessor {
         shared_lessor
     }
 
-    /// Takes over the leases after the whole state was replaced by a newer snapshot.
+    /// Reloads the leases from the state machine after a snapshot was installed.
     pub fn on_restored(&self) {
         let mut lessor = self.lessor.lock();
         lessor.restored(self.now(), self.view.machine().leases().iter());
     }
 
-    /// Applies the effects of commands, in log order.
+    /// Updates the lessor with an effect of an applied entry. Must be called in log order.
     pub fn on_effect(&self, effect: &Effect) {
         match effect {
             Effect::LeaseGranted { .. } | Effect::ExpiryDropped { .. } => {
@@ -108,7 +107,7 @@ impl SharedLessor {
         self.stalls.lock().stalled_since(self.now())
     }
 
-    /// Stops tracking deadlines, and wakes the waiting requests so that they notice.
+    /// Stops the lease timers, and wakes waiting requests so that they see the loss of leadership.
     fn demote(&self) {
         *self.stalls.lock() = Stalls::default();
         if let Some(timers) = self.lessor.lock().demote() {
@@ -148,8 +147,7 @@ pub async fn run_expiry(leases: Leases, consensus: Consensus, peers: Peers) {
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
-            // A batch of an earlier term may last until its timeout. The new term does not wait for
-            // it.
+            // Use a new semaphore, since a batch of the previous term may still hold the old one.
             batch_semaphore = Arc::new(Semaphore::new(1));
         }
 
@@ -162,17 +160,19 @@ pub async fn run_expiry(leases: Leases, consensus: Consensus, peers: Peers) {
     }
 }
 
-/// Starts tracking once all entries of earlier leaders are applied here, and starts to ask the
-/// other voters for their records. Returns false if the proof of leadership failed.
+/// Starts the lease timers on a newly elected leader, once all earlier entries are applied. Then
+/// spawns a task that corrects the timers with the deadlines stored on the other voters. Returns
+/// false if leadership cannot be confirmed or the member is stopping.
 async fn promote(leases: &Leases, consensus: &Consensus, peers: &Peers, term: u64) -> bool {
     if leases.confirm_as_leader().await.is_err() {
         return false;
     }
 
-    // Apply is paused meanwhile, so that no effect is missed.
     let extension_ms = peers.response_timeout().as_millis() as u64;
     let applied = consensus.applied();
     let shared_lessor = leases.shared_lessor.clone();
+
+    // `inspect` pauses apply, so no grant or revocation is missed while the timers are built.
     let promotion = leases.view.inspect(move |view| {
         let applied_index = *applied.borrow();
         let now = shared_lessor.now();
@@ -192,6 +192,7 @@ async fn promote(leases: &Leases, consensus: &Consensus, peers: &Peers, term: u6
     let Ok(applied_index) = promotion.await else { return false };
 
     leases.shared_lessor.state_changed.notify_waiters();
+
     let shared_lessor = leases.shared_lessor.clone();
     let consensus = consensus.clone();
     let peers = peers.clone();
@@ -229,7 +230,7 @@ async fn remove_due(leases: &Leases, batch_semaphore: &Arc<Semaphore>) {
     let (term, expired, checkpoints) = {
         let mut lessor = shared_lessor.lessor.lock();
         let Some(term) = lessor.term() else { return };
-        // The time since a stall does not count yet, because renewals may still be unread.
+        // Expire nothing past the start of a recent stall, because renewals may still be unread.
         let cutoff = Millis(stalled_since.unwrap_or(now).0.saturating_sub(GRACE_MS));
         let checkpoints_max = if may_checkpoint { CHECKPOINTS_PER_ENTRY } else { 0 };
         (term, lessor.expired(cutoff, EXPIRIES_PER_ENTRY), lessor.checkpoints_due(now, checkpoints_max))
@@ -243,9 +244,9 @@ async fn remove_due(leases: &Leases, batch_semaphore: &Arc<Semaphore>) {
     }
 }
 
-/// Proposes one batch's removals and checkpoints. If more may be due, it then pauses for as long as
-/// the proposals took, at most [`BATCH_DELAY_MAX`]. So even if very many leases expire, they take
-/// at most half of the apply task's time, one entry at a time.
+/// Proposes a batch of lease expiries and checkpoints. After a full batch, holds `permit` for as
+/// long again as the proposals took (at most [`BATCH_DELAY_MAX`]), so that a mass expiry leaves
+/// time for other writes.
 async fn propose_due(
     leases: Leases,
     term: u64,

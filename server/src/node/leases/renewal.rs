@@ -1,5 +1,5 @@
-//! Renewals at the leader. They wait for a proof of leadership and for a majority's records, but
-//! for apply only if an unapplied entry may concern their own lease.
+//! Renewals at the leader. A renewal waits for a leadership confirmation and for replication to a
+//! majority. It waits for apply only if an unapplied entry may affect its lease.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::raft::Unavailable;
 /// Maximum time that a batch of renewals waits for apply on behalf of some of them.
 const APPLY_WAIT: Duration = Duration::from_millis(10);
 
-/// Renewals whose proof of leadership has succeeded.
+/// Renewals for which leadership has been confirmed.
 struct ConfirmedRenewals<'a> {
     ids: &'a [LeaseId],
     /// The TTLs to report, as far as they are decided.
@@ -37,7 +37,8 @@ struct Blockers {
 }
 
 impl Leases {
-    /// Renews leases as the leader. Returns `None` for each lease that has to wait for something.
+    /// Renews leases as the leader. Returns each TTL in seconds, or `None` if the lease is blocked
+    /// by an unapplied entry, a checkpoint reset or an expiry in progress.
     pub(in crate::node) async fn renew_as_leader(&self, ids: &[LeaseId]) -> Result<Vec<Option<i64>>, Error> {
         let mut renewals = self.confirm_with_quorum(ids).await?;
 
@@ -50,7 +51,8 @@ impl Leases {
         Ok(renewals.ttls)
     }
 
-    /// Renews leases as the leader, and waits for whatever delays them.
+    /// Renews leases as the leader, waiting for checkpoint resets, unapplied entries and expiries
+    /// in progress. Returns each TTL in seconds, or 0 if the lease does not exist.
     pub(in crate::node) async fn renew_waiting_as_leader(&self, ids: &[LeaseId]) -> Result<Vec<i64>, Error> {
         let renew = async {
             let mut renewals = self.confirm_with_quorum(ids).await?;
@@ -77,8 +79,8 @@ impl Leases {
         tokio::time::timeout(self.timeout, renew).await.unwrap_or(Err(Unavailable::TimedOut.into()))
     }
 
-    /// Proves that this member leads, and has a majority record that these leases may be renewed.
-    /// Both start after this call and must be complete before a renewal counts.
+    /// Confirms leadership and, concurrently, replicates the renewals to a majority of voters. Both
+    /// must succeed before a renewal is acknowledged.
     async fn confirm_with_quorum<'a>(&self, ids: &'a [LeaseId]) -> Result<ConfirmedRenewals<'a>, Error> {
         // After a stall, the request may have been waiting in a socket since the stall began.
         let arrived_at = self.shared_lessor.stalled_since().unwrap_or_else(|| self.shared_lessor.now());
@@ -99,7 +101,7 @@ impl Leases {
         Ok(ConfirmedRenewals { ids, ttls: vec![None; ids.len()], term, arrived_at, read_index })
     }
 
-    /// Decides the renewals that can be decided now.
+    /// Renews each pending lease that is not blocked, filling in its TTL. Returns the blockers.
     fn try_renew(&self, renewals: &mut ConfirmedRenewals<'_>) -> Result<Blockers, Unavailable> {
         let applied = self.read_index.applied();
         let mut lessor = self.shared_lessor.lessor.lock();
@@ -134,8 +136,8 @@ impl Leases {
         Ok(blockers)
     }
 
-    /// Returns whether an unapplied entry may grant or revoke the lease. A follower that applies
-    /// faster may have acknowledged it already.
+    /// Returns whether an unapplied entry may grant or revoke lease `id`. A faster follower may
+    /// already have acknowledged such an entry to a client.
     fn may_be_outdated(&self, lessor: &Lessor, id: LeaseId, applied: u64) -> bool {
         !lessor.tracks(id) || self.consensus.revocations().last(id) > applied
     }
@@ -149,14 +151,14 @@ impl Leases {
             return Err(Unavailable::LeaderChanged.into());
         }
 
-        // Wait for apply only if the commit does not guarantee that every reset takes effect. Each
-        // lease must be reported, so this must not short-circuit.
-        let are_all_reset = {
+        // Wait for apply unless the commit alone guarantees that every reset takes effect.
+        let mut are_all_reset = true;
+        {
             let mut lessor = self.shared_lessor.lessor.lock();
-            let reset =
-                leases.iter().filter(|lease| lessor.reset_committed(term, LeaseId(lease.id), lease.epoch));
-            reset.count() == leases.len()
-        };
+            for lease in &leases {
+                are_all_reset &= lessor.reset_committed(term, LeaseId(lease.id), lease.epoch);
+            }
+        }
         if !are_all_reset {
             self.read_index.wait_applied(position.index).await?;
         }

@@ -44,21 +44,22 @@ impl Members {
                 let skew = skewed.iter().find(|(member, _)| *member == reading.member);
                 let member = MemberId(reading.member);
                 let name = self.name(reading.member);
-                match skew {
-                    Some((id, ahead_ms)) if reported.insert(*id) => tracing::warn!(
-                        %member, name, ahead_ms,
-                        "the clock of a member differs from the others' by more than a second; check its time synchronisation (NTP)"
-                    ),
-                    None if reported.remove(&reading.member) => {
-                        tracing::info!(%member, name, "the clock of a member is in sync again")
+                if let Some((_, ahead_ms)) = skew {
+                    let is_newly_skewed = reported.insert(reading.member);
+                    if is_newly_skewed {
+                        tracing::warn!(
+                            %member, name, ahead_ms,
+                            "the clock of a member differs from the others' by more than a second; check its time synchronisation (NTP)"
+                        );
                     }
-                    _ => {}
+                } else if reported.remove(&reading.member) {
+                    tracing::info!(%member, name, "the clock of a member is in sync again");
                 }
             }
         }
     }
 
-    /// Returns the median wall clock of the members that respond, or the later one of two.
+    /// Returns the median wall-clock time of the reachable members (the upper median on a tie).
     pub async fn median_unix_ms(&self) -> u64 {
         let mut ahead_ms = vec![0];
         for other in self.list() {
@@ -74,8 +75,8 @@ impl Members {
         machine.members().get(id).map(|member| member.name.clone()).unwrap_or_default()
     }
 
-    /// Measures another member's clock offset. Returns `None` for this member, and if the other
-    /// does not respond or its version does not report the time.
+    /// Measures the clock offset of `member`. Returns `None` if `member` is the local member, does
+    /// not respond, or is too old to report its time.
     async fn read_clock(&self, member: u64) -> Option<Reading> {
         if member == self.membership.local_id.0 {
             return None;
@@ -97,8 +98,8 @@ impl Members {
     }
 }
 
-/// Returns the members whose clocks are certainly wrong, and the differences in milliseconds. With
-/// three or more members, the median is right. With two, the other member is reported.
+/// Returns the members with skewed clocks, and each skew in milliseconds. Skew is measured against
+/// the median clock, or against the local clock if there are fewer than three readings.
 fn skewed_clocks(readings: &[Reading]) -> Vec<(u64, i64)> {
     let mut offsets: Vec<i64> = readings.iter().map(|reading| reading.ahead_ms).collect();
     offsets.sort_unstable();

@@ -16,7 +16,7 @@ use crate::peers::incarnations::Stage;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Members {
-    /// Runs the task that sends the known incarnations to each member that may lack some.
+    /// Sends the table of member incarnations to every peer, and again whenever the table changes.
     pub async fn spread_incarnations(self) {
         let incarnations = self.membership.peers.incarnations();
         incarnations.reached(Stage::Admitted).await;
@@ -39,7 +39,7 @@ impl Members {
         }
     }
 
-    /// Exchanges tables with a member, and returns its id if they agree.
+    /// Exchanges incarnation tables with `member`. Returns its ID, or `None` on error or conflict.
     async fn exchange(&self, member: u64) -> Option<u64> {
         let peers = &self.membership.peers;
         let mut client = JoiningClient::new(peers.channel(member, Lane::Forwarding)?);
@@ -53,8 +53,8 @@ impl Members {
         peers.incarnations().merge(MemberId(member), &response.incarnations).ok().map(|()| member)
     }
 
-    /// Waits until another member reports a different incarnation of this one, which must then
-    /// stop.
+    /// Waits until a peer reports a different incarnation for this member's ID. The caller must
+    /// then shut this member down.
     pub async fn wait_for_incarnation_conflict(&self) {
         self.membership.peers.incarnations().reached(Stage::Refused).await;
     }

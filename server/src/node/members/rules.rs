@@ -86,13 +86,13 @@ impl ClusterStatus {
         }
     }
 
-    /// Returns whether all started members have responded. That takes a moment after an election.
+    /// Returns whether the leader is connected to every member that has ever started.
     pub fn all_started_are_connected(&self) -> bool {
         self.members.iter().all(|member| member.connected || !member.started)
     }
 
-    /// Returns a future voter that has caught up, if there is one. Its log must contain its own
-    /// addition, and lack at most `lag` entries.
+    /// Returns a pending voter that is ready for promotion: it is connected, has replicated the
+    /// latest membership entry, and is at most `lag` entries behind.
     pub fn ready_to_vote(&self, lag: u64) -> Option<u64> {
         let ready = |member: &&MemberStatus| {
             let caught_up =
@@ -153,7 +153,7 @@ impl ClusterStatus {
             return Err(Refused::NotEnoughStarted);
         }
 
-        // A new voter must get its vote before the last one is removed.
+        // This is the only active voter, so promote a pending voter before removing it.
         self.ready_to_vote(0).map(|id| Step::First(Change::Promote { id })).ok_or(Refused::Unhealthy)
     }
 
@@ -172,9 +172,9 @@ impl ClusterStatus {
 
         let voters = self.voters().count();
         let connected = self.voters().filter(|member| member.connected).count();
-        // Compares the connected voters without this member to the majority of the remaining
-        // voters.
-        if connected < 2 + (voters - 1) / 2 {
+        // `connected` includes the member to remove, so it must exceed the new quorum.
+        let new_quorum = (voters - 1) / 2 + 1;
+        if connected <= new_quorum {
             return Err(Refused::Unhealthy);
         }
         Ok(())
@@ -220,7 +220,7 @@ impl ClusterStatus {
         self.members.iter().filter(|member| !member.learner)
     }
 
-    /// Returns whether the started voters are still a quorum with one more that has not started.
+    /// Returns whether the started voters would still form a quorum after adding a voter.
     fn has_started_quorum_after_add(&self) -> bool {
         let voters = self.voters().count() + 1;
         let started = self.voters().filter(|member| member.started).count();
@@ -228,9 +228,8 @@ impl ClusterStatus {
         (started, voters) == (1, 2) || started > voters / 2
     }
 
-    /// Returns whether the connected voters are still a quorum with one more that is unreachable,
-    /// as a new member is at first. This is the rule of etcd 3.6.16. Earlier releases refused every
-    /// addition while any voter was down.
+    /// Returns whether the connected voters would still form a quorum after adding a voter that is
+    /// not yet reachable. Matches etcd 3.6.16.
     fn has_connected_quorum_after_add(&self) -> bool {
         let voters = self.voters().count();
         let connected = self.voters().filter(|member| member.connected).count();

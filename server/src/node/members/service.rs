@@ -17,7 +17,7 @@ use crate::node::error::Error;
 use crate::peers::{Lane, Peers};
 use crate::raft::Unavailable;
 
-/// Returns the service that accepts changes forwarded by other members, while this one leads.
+/// Returns the gRPC service to which followers forward membership changes.
 pub fn reconfiguration(members: Members) -> ReconfigurationServer<impl Reconfiguration> {
     ReconfigurationServer::new(ChangeService { members })
 }
@@ -84,7 +84,7 @@ impl Joining for DescribeService {
     }
 }
 
-/// Returns whether the member `peer` knows that this one has been removed.
+/// Asks `peer` whether member `local_id` has been removed. Returns false if the call fails.
 pub async fn reports_removed(peers: &Peers, peer: u64, local_id: MemberId) -> bool {
     let Some(channel) = peers.channel(peer, Lane::Forwarding) else { return false };
     let response = JoiningClient::new(channel).describe(DescribeRequest::default()).await;

@@ -28,8 +28,8 @@ impl Scans {
         Scans { view, history, scans }
     }
 
-    /// Selects the records, and returns the memory that they need. Fails as soon as that is more
-    /// than the budget can ever grant.
+    /// Selects the matching records in the index, and returns their size in bytes. Fails as soon as
+    /// the size exceeds the budget's maximum.
     pub async fn select(&mut self, budget: Option<&Budget>) -> Result<usize, Error> {
         let mut bytes = 0;
         let mut effort = super::FIRST_STEP;
@@ -52,7 +52,7 @@ impl Scans {
         Ok(bytes)
     }
 
-    /// Returns the responses. Without a budget, the read is the server's own and waits for no memory.
+    /// Reserves memory from `budget`, if given, then runs the scans and returns their responses.
     pub async fn read(mut self, budget: Option<&Budget>) -> Result<(Vec<RangeResponse>, Reservation), Error> {
         let bytes = self.select(budget).await?;
         let reservation = match budget {
@@ -74,7 +74,7 @@ impl Scans {
                 return Ok((ranges, reservation));
             }
 
-            // Renewals read too, and must not queue behind clients' lists.
+            // Small internal reads, such as those of renewals, bypass the queue of bulk jobs.
             let load = move || self.load().map(|ranges| (self, ranges));
             let loaded = match budget {
                 None if cost <= LOAD_STEP.0 => simulation::blocking(load).await,
@@ -84,7 +84,7 @@ impl Scans {
         }
     }
 
-    /// Loads the next records, without the machine's lock. Returns the responses after the last.
+    /// Loads the next batch of records from the store. Returns the responses once all are loaded.
     fn load(&mut self) -> Result<Option<Vec<RangeResponse>>, Error> {
         let mut effort = LOAD_STEP;
         let mut fetched = Vec::new();
@@ -92,8 +92,8 @@ impl Scans {
             Ok(is_done && scan.load(self.view.store(), &mut effort, &mut |record| fetched.push(record))?)
         });
 
-        // Checked first: records are missing, without any damage, if a snapshot has replaced the
-        // store.
+        // Check for a snapshot install before reporting a load error. After an install, missing
+        // records are expected and do not indicate corruption.
         let machine = self.view.machine_for(&self.history)?;
         for record in &fetched {
             machine.index().cache(record);

@@ -1,4 +1,4 @@
-//! The reads that belong to writes: ranges in transactions, and the previous values of deleted keys.
+//! Reads within writes: ranges in transactions, and the previous values of deleted keys.
 
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::{RangeRequest, RequestOp};
@@ -14,7 +14,7 @@ use crate::node::writer::Written;
 use crate::raft::Deferred;
 
 impl Reader {
-    /// Refuses a command, before it is proposed, if the response of either branch could never be sent.
+    /// Rejects a write before it is proposed if its response could exceed the whole memory budget.
     pub async fn check_response_size(&self, budget: &Budget, command: &Command) -> Result<(), Error> {
         let branches = match &command.operation {
             Some(Operation::DeleteRange(delete)) if delete.prev_kv => {
@@ -29,7 +29,7 @@ impl Reader {
                 let machine = self.view.machine();
                 let could_exceed =
                     Scan::bytes_max(machine.index()).saturating_mul(ranges.len()) > budget.bytes_max();
-                // Apply refuses a caller without permission, who must not learn any size.
+                // Skip unauthorized callers, to avoid leaking data sizes. Apply rejects them later.
                 let is_permitted = || {
                     let access = machine.access(command.author.as_ref());
                     access.and_then(|access| access.check_command(command, machine.leases())).is_ok()
@@ -46,7 +46,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Runs the reads that apply has left out of a response. Their failure does not undo the write.
+    /// Completes a write's response by running the large reads that were deferred during apply. An
+    /// error here does not undo the write.
     pub async fn complete(&self, budget: Option<&Budget>, written: Written) -> Result<Read<Response>, Error> {
         let Written { mut response, revision, deferred } = written;
         let Some(deferred) = deferred else {
@@ -62,7 +63,7 @@ impl Reader {
     }
 }
 
-/// Returns the reads of a branch, with both branches of the transactions nested in it.
+/// Collects the ranges that a transaction branch may read, including in nested transactions.
 fn ranges(branch: &[RequestOp]) -> Vec<RangeRequest> {
     let mut found = Vec::new();
     for op in branch {

@@ -73,13 +73,13 @@ impl WatchStream {
         self.watches.hub.lock().watchers.create(self.id, spec)
     }
 
-    /// Checks the next few watchers, and cancels those that the stream's user may no longer have.
+    /// Checks the next batch of watchers, and cancels those whose keys the user may no longer read.
     fn check_permissions(&self) {
         let (changes, after) = self.state.lock().checking.unzip();
         let changes = changes.unwrap_or_else(|| *self.watches.auth_changes.borrow());
         let intervals: Vec<_> =
             self.watches.hub.lock().watchers.intervals(self.id, after).take(CHECKS_PER_STEP).collect();
-        // After a full step, the next call continues behind its last watcher.
+        // If the batch was full, the next call resumes after the last watcher in it.
         let checking = intervals.get(CHECKS_PER_STEP - 1).map(|(last, _)| (changes, *last));
 
         let mut denied = Vec::new();
@@ -93,6 +93,7 @@ impl WatchStream {
             }
         }
 
+        // Cancel the denied watchers, and report only those that still existed.
         let mut hub = self.watches.hub.lock();
         denied.retain(|(watch_id, _)| hub.watchers.cancel(self.id, *watch_id));
         drop(hub);
@@ -123,7 +124,7 @@ impl WatchStream {
         &self.watches
     }
 
-    /// Counts a message, and lets others run if the stream has been busy for a while.
+    /// Charges one message to the stream's work budget, and yields if the budget is used up.
     pub async fn pace(&self) {
         {
             let mut state = self.state.lock();
@@ -154,8 +155,8 @@ impl WatchStream {
                 if hub.stopping {
                     return Ok(Next::Stopping);
                 }
-                // Compared under the lock, because events after a change of permissions arrive
-                // under it too.
+                // Check under the hub's lock, so that no event that follows a permission change is
+                // pulled before the watchers have been checked again.
                 if self.author.is_some() && checked != *self.watches.auth_changes.borrow() {
                     drop(hub);
                     self.check_permissions();
@@ -196,8 +197,8 @@ impl WatchStream {
         }
     }
 
-    /// Returns the held events once the recipe runs on a suitable thread. They stay in the state
-    /// until then, so that cancellation cannot lose them.
+    /// Returns the buffered events, if any, after moving the calling task to a blocking thread if
+    /// their number requires it. Cancel-safe, because the events stay buffered during the move.
     async fn take_held(&self) -> Option<Delivery> {
         let count = self.state.lock().held.as_ref()?.count();
         offload::charge(count).await;
@@ -216,7 +217,7 @@ impl WatchStream {
     }
 }
 
-/// Returns how an event changes the number of keys.
+/// Returns 1 if `event` creates a key, -1 if it deletes one, and 0 for an update.
 fn key_count_delta(event: &Event) -> isize {
     if event.record_id.tombstone { -1 } else { isize::from(event.previous == Previous::Nothing) }
 }

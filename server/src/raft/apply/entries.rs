@@ -72,7 +72,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Applies entries until the budget is spent or one proves large, which is returned.
+    /// Applies entries as one batch until the work budget is spent. Stops early at an entry that is
+    /// too large for one step, and returns that entry for the caller to finish.
     fn apply_batch(
         &mut self,
         entries: &mut impl ExactSizeIterator<Item = EntryResponder<TypeConfig>>,
@@ -93,8 +94,7 @@ impl StateMachine {
             }
         }
 
-        // Readers must find every record that is visible, so the store gets them before the lock is
-        // released.
+        // Write to the store before unlocking, so that readers can load every visible record.
         let Some(last) = applied.last() else { return Ok(large) };
         self.applied = Some(last.origin.log_id);
         batch.write(self.position()).map_err(io::Error::other)?;
@@ -108,7 +108,7 @@ impl StateMachine {
         Ok(large)
     }
 
-    /// Gives an entry one step, which completes all but large ones.
+    /// Runs the first step of an entry. Only large entries need further steps.
     fn begin_entry(
         &mut self,
         batch: &mut Batch<'_>,
@@ -147,7 +147,7 @@ impl StateMachine {
             return Ok(origin.applied(batch.finish(execution)));
         }
 
-        // `apply_large` admits the proposal again, in the batch that makes it visible.
+        // Undo the deduplication record. `apply_large` adds it together with the entry's changes.
         if id.is_some() {
             batch.undo_admission();
         }
@@ -194,8 +194,8 @@ impl StateMachine {
                 self.listener.on_applied(position(&origin.log_id), effects);
             }
 
-            // A later compaction in the same batch is reported after this, so the history is
-            // intact.
+            // Retain the history that deferred reads need. It is still intact, because the sweeper
+            // has not yet been notified of any later compaction in this batch.
             let deferred = (!reads.scans.is_empty())
                 .then(|| Box::new(Deferred { reads, history: self.view.retain_history() }));
             Reply { result, revision, index: origin.log_id.index, deferred }

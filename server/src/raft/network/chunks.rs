@@ -151,10 +151,10 @@ impl SnapshotAssembler {
         Box::new(SnapshotAssembler { loader, summary: ContentSummary::default() })
     }
 
-    /// Adds a chunk.
+    /// Adds a chunk to the snapshot. After the last chunk, verifies the counts and the checksum.
     ///
     /// # Errors
-    /// The chunk is invalid, or the disk failed. Everything joined so far is discarded.
+    /// Fails if the chunk is invalid or cannot be written. The partial snapshot is discarded.
     pub fn add(mut self: Box<Self>, chunk: SnapshotPiece) -> io::Result<Assembled> {
         match chunk.piece {
             Some(Piece::Records(records)) => {

@@ -32,15 +32,15 @@ impl Connection {
         Ok(stream::iter([Ok(result?)]).boxed())
     }
 
-    /// Returns the response to a heartbeat, if it arrives within one election timeout.
+    /// Sends a heartbeat and records the follower's response. Fails after one election timeout.
     async fn round_trip(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<StreamAppendResult<TypeConfig>, Unreachable<TypeConfig>> {
         let term = request.vote.leader_id.term;
         if let Some(matched) = request.prev_log_id {
-            // The follower may have reached this index by a snapshot, which the stream of entries
-            // does not see.
+            // Record the matched index here too, because the entry stream misses progress that the
+            // follower made by installing a snapshot.
             self.heartbeats.contacts.lock().acknowledge(self.target, term, matched.index);
         }
 
@@ -84,7 +84,7 @@ impl Connection {
         self.unreachable("the member has lost acknowledged entries")
     }
 
-    /// Sends the heartbeat on the open stream, or on a new one if that has ended.
+    /// Sends a heartbeat and waits for the response, reopening the stream if it has failed.
     async fn heartbeat(
         &mut self,
         request: AppendRequest,

@@ -53,10 +53,10 @@ impl HeartbeatStream {
         Ok(HeartbeatStream { requests, responses, unacked, target, acks })
     }
 
-    /// Sends a heartbeat and returns the response to it, never to an earlier one. The response
-    /// proves that the peer still followed after this heartbeat was sent. Until it arrives, the
-    /// heartbeat is repeated after each `interval` while `repeat` returns true, so that a peer that
-    /// is far away or waits for its disk still hears from its leader in time.
+    /// Sends a heartbeat and waits for its response, skipping responses to earlier heartbeats.
+    ///
+    /// While waiting, resends the heartbeat every `interval` as long as `repeat` returns true, so
+    /// that a slow or distant follower does not start an election.
     ///
     /// This call is cancel-safe: the stream stays usable.
     ///
@@ -74,8 +74,8 @@ impl HeartbeatStream {
         self.wait_for_response(request, interval, repeat).await
     }
 
-    /// Waits for the response to the last heartbeat sent, and repeats `request` meanwhile; see
-    /// [`HeartbeatStream::round_trip`].
+    /// Waits for the response to the last heartbeat sent. While waiting, resends `request` every
+    /// `interval` as long as `repeat` returns true.
     pub async fn wait_for_response(
         &mut self,
         request: AppendRequest,

@@ -49,7 +49,7 @@ impl Inbound {
         Disk::stalled(&self.contacts.lock().disks, self.election_timeout.as_millis() as u64).is_some()
     }
 
-    /// Checks a request for openraft, and records the contact with the leader.
+    /// Validates an append request against the local log, and records the contact with the leader.
     pub(super) fn admit(&self, request: &Request) -> io::Result<()> {
         if let Some(failure) = self.guard.failure() {
             return Err(io::Error::other(failure));
@@ -74,7 +74,8 @@ impl Inbound {
         Ok((AppendResponse { disks, ..message::append_response(&result) }, result.is_ok()))
     }
 
-    /// Decides the result of a request on the heartbeat stream.
+    /// Handles a heartbeat. Responds to the current leader directly and relays the heartbeat to
+    /// openraft afterwards, so that the response does not wait for pending disk writes.
     async fn handle_heartbeat(&self, request: Request) -> io::Result<StreamAppendResult<TypeConfig>> {
         let stopped = || io::Error::other("consensus has stopped");
 
@@ -86,8 +87,11 @@ impl Inbound {
         }
 
         let matched = request.prev_log_id;
-        if let Some(lost) = matched.filter(|entry| self.guard.check_acknowledged(entry).is_err()) {
-            return Ok(Err(StreamAppendError::Conflict(lost)));
+        if let Some(entry) = matched
+            && self.guard.check_acknowledged(&entry).is_err()
+        {
+            // The log has lost an entry that this member had acknowledged.
+            return Ok(Err(StreamAppendError::Conflict(entry)));
         }
 
         self.admit(&request)?;
@@ -96,8 +100,7 @@ impl Inbound {
     }
 }
 
-/// Passes heartbeats to openraft until it stops. Of those that arrive within `interval`, it gets
-/// the last one.
+/// Relays the latest heartbeat to openraft, at most once per `interval`, until Raft stops.
 async fn relay(raft: Raft, heartbeats: watch::Receiver<Option<Request>>, interval: Duration) {
     let requests = stream::unfold(heartbeats, |mut heartbeats| async move {
         tokio::time::sleep(interval).await;

@@ -34,7 +34,7 @@ pub fn leader_vote(encoded: Option<RaftVote>) -> io::Result<Vote> {
     if vote.committed { Ok(vote) } else { Err(malformed("the sender is not an elected leader")) }
 }
 
-/// Encodes a request. Consecutive entries of one leader form a run, which states their ID once.
+/// Encodes an append request, grouping consecutive entries from the same leader into runs.
 pub fn append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendRequest {
     let mut runs: Vec<EntryRun> = Vec::with_capacity(1);
     let entry_count = request.entries.len();
@@ -60,15 +60,15 @@ pub fn append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendReques
     }
 }
 
-/// Encodes a request that follows others on a stream. One that only carries the commit index needs
-/// no response.
+/// Encodes an append request that is not the first on its stream. A request without entries is
+/// marked `silent`, so that the follower responds only if it rejects the request.
 pub fn next_append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendRequest {
     let silent = request.entries.is_empty();
     AppendRequest { silent, ..append_request(request) }
 }
 
-/// Decodes a request. Fails unless its entries are consecutive, and none is from a later leader
-/// than the sender.
+/// Decodes an append request. Fails if the entries are not consecutive, or if the request refers to
+/// a leader newer than the sender.
 pub fn decode_append_request(message: AppendRequest) -> io::Result<AppendEntriesRequest<TypeConfig>> {
     let vote = leader_vote(message.vote)?;
     let previous = message.previous.as_ref().map(position);
@@ -179,7 +179,8 @@ pub fn transfer_response(response: &TransferLeaderResponse<TypeConfig>) -> Trans
     TransferResponse { accepted: false, vote, last }
 }
 
-/// Decodes the response to `request`, which openraft expects to be repeated in the result.
+/// Decodes a leadership transfer response. `request` supplies the `expected` fields of openraft's
+/// errors, since the response does not carry them.
 pub fn decode_transfer_response(
     message: TransferResponse,
     request: &TransferLeaderRequest<TypeConfig>,

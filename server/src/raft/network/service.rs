@@ -66,7 +66,7 @@ impl Service {
         ReplicationServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Returns the responses to a stream of heartbeats. The first refusal is the last response.
+    /// Serves a stream of heartbeats. The response stream ends after the first rejection.
     fn heartbeats(
         &self,
         requests: Streaming<AppendRequest>,
@@ -147,8 +147,8 @@ impl Replication for Service {
         let service = self.clone();
         let chunks = request.into_inner();
 
-        // Runs in a task of its own, because the caller may disconnect at any time. The task then
-        // still cleans up in the background thread, where it may block on the disk.
+        // Spawn a task, so that a disconnect does not cancel the cleanup of a partial snapshot.
+        // That cleanup may block on the disk, and must run on the background thread.
         let task = tokio::spawn(async move { service.receive_snapshot(chunks, caller).await });
         let vote = task.await.map_err(|error| self.stopped(error))??;
         Ok(Response::new(SnapshotReceipt { vote: Some(message::vote_message(&vote)) }))
@@ -158,7 +158,7 @@ impl Replication for Service {
         &self,
         request: Request<TransferRequest>,
     ) -> Result<Response<TransferResponse>, Status> {
-        // A leader that has removed itself still hands over.
+        // Accept removed members, since a leader transfers leadership after removing itself.
         let caller = self.peers.caller_or_removed(request.metadata())?;
         let request = message::decode_transfer_request(request.into_inner()).map_err(invalid_argument)?;
         check_voter(request.from_leader().leader_id.node_id, caller)?;
@@ -203,7 +203,7 @@ impl Service {
                 .await?;
         let received = receive_chunks(chunks, SnapshotAssembler::new(loader), &background).await?;
 
-        // The term or the log may have changed meanwhile.
+        // Check again, because the term or the log may have changed during the transfer.
         if let Some(higher_vote) = self.check_snapshot(&vote, &meta)? {
             return Ok(higher_vote);
         }
@@ -213,12 +213,12 @@ impl Service {
         Ok(response.map_err(|fatal| self.stopped(fatal))?.vote)
     }
 
-    /// Returns this member's vote if it is later than the sender's, which means that the sender no
-    /// longer leads.
+    /// Validates a snapshot's metadata. Returns this member's vote if it is higher than the
+    /// sender's `vote`, meaning that the sender is no longer the leader.
     ///
     /// # Errors
-    /// No leader of this cluster can have sent this snapshot, and openraft would fail if it were
-    /// installed.
+    /// Fails if the last log ID is missing, is from a leader newer than the sender, or conflicts
+    /// with committed entries. Installing such a snapshot would make openraft fail.
     fn check_snapshot(&self, vote: &Vote, meta: &Meta) -> Result<Option<Vote>, Status> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let rank = |vote: &Vote| (vote.leader_id, vote.committed);
@@ -307,7 +307,7 @@ impl Default for AppendWindow {
 }
 
 impl AppendWindow {
-    /// Waits until the window has capacity for a request. An oversized request takes all of it.
+    /// Reserves `bytes` of the window, waiting if necessary. Reserves at most the whole window.
     async fn acquire(&self, bytes: usize, silent: bool) {
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNWRITTEN_BYTES_MAX);
         let permit =
@@ -315,14 +315,14 @@ impl AppendWindow {
         self.in_flight.lock().push_back(InFlightAppend { _permit: permit, silent });
     }
 
-    /// Releases the oldest request, and returns whether its success needs no response.
+    /// Frees the capacity of the oldest request in flight, and returns its `silent` flag.
     fn release(&self) -> bool {
         self.in_flight.lock().pop_front().is_some_and(|append| append.silent)
     }
 }
 
-/// Returns the stream's requests until it ends or an invalid one arrives. An error is left in
-/// `window`, and the end of the stream triggers the failure detector.
+/// Decodes and validates a leader's append requests, with backpressure from `window`. Stops at the
+/// first error and stores it in `window`. The end of the stream triggers the failure detector.
 fn incoming(
     requests: Streaming<AppendRequest>,
     caller: MemberId,

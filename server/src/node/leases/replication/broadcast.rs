@@ -48,8 +48,8 @@ impl RenewalBroadcast {
         RenewalBroadcast { shared_lessor, consensus, peers, batch: Arc::default(), submitted: Arc::default() }
     }
 
-    /// Waits until a majority of the voters has recorded, after this call, that these leases may
-    /// last their TTL from then. Fails if this member does not lead, or is no longer sure to.
+    /// Replicates the renewal of the given leases, and waits until a majority of voters has
+    /// recorded it. Fails if this member is not the leader or the voters do not respond in time.
     pub async fn replicate(&self, ids: &[LeaseId]) -> Result<(), Unavailable> {
         let leader = self.record_locally(ids.iter().copied())?;
         // A sole voter is a majority by itself.
@@ -62,8 +62,8 @@ impl RenewalBroadcast {
         receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
-    /// Records renewals on this member, which is a voter too. Returns the leadership for which it
-    /// tracks deadlines.
+    /// Records renewals in this member's own replica of the lease deadlines, and returns the
+    /// current leader term. Fails if this member is not the leader.
     fn record_locally(&self, ids: impl IntoIterator<Item = LeaseId>) -> Result<LeaderTerm, Unavailable> {
         let mut lessor = self.shared_lessor.lessor.lock();
         let term = lessor.term().ok_or(Unavailable::LeaderChanged)?;
@@ -76,8 +76,8 @@ impl RenewalBroadcast {
         Ok(leader)
     }
 
-    /// Keeps this member's records as a voter complete while it leads. They are separate from its
-    /// deadlines as the leader.
+    /// Periodically refills the leader's own replica of the lease deadlines from its lease timers,
+    /// if the replica is incomplete. Like every voter, the leader keeps one for its successor.
     pub async fn sync_local_records(&self) {
         loop {
             tokio::time::sleep(self.peers.response_timeout() / CHECKS_PER_TIMEOUT).await;
@@ -93,7 +93,8 @@ impl RenewalBroadcast {
         }
     }
 
-    /// Copies the next batch of the leader's deadlines to the records. Returns where to continue.
+    /// Copies one batch of deadlines from the lease timers to the local replica. Returns the lease
+    /// to continue after, or `None` if the sync is finished or obsolete.
     fn sync_local_batch(&self, leader: LeaderTerm, resets: u64, after: Option<LeaseId>) -> Option<LeaseId> {
         let applied = *self.consensus.applied().borrow();
         let mut lessor = self.shared_lessor.lessor.lock();
@@ -112,7 +113,7 @@ impl RenewalBroadcast {
         times.last().map(|last| last.id)
     }
 
-    /// Runs the task that sends to the voters.
+    /// Replicates submitted renewals to the voters, one round at a time. Never returns.
     pub async fn run(self) {
         let mut ticks = tokio::time::interval(self.peers.response_timeout() / CHECKS_PER_TIMEOUT);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -202,8 +203,7 @@ impl Broadcaster {
         }
     }
 
-    /// Runs periodically. Fails a round that takes too long, and finds voters with incomplete
-    /// records.
+    /// Times out an overdue round, and probes idle voters for missing lease deadlines.
     fn on_tick(&mut self) {
         let now = self.broadcast.shared_lessor.now();
         if let Some(round) = self.round.take_if(|round| round.deadline <= now) {
@@ -232,8 +232,8 @@ impl Broadcaster {
         }
     }
 
-    /// Sends a request to every idle voter: the current round, or an empty one to learn the state
-    /// of its records.
+    /// Sends the current round to every idle voter. If there is nothing to send, sends an empty
+    /// request instead, whose response shows whether the voter needs a sync.
     fn send_round(&mut self) {
         for (_, voter) in std::mem::take(&mut self.idle) {
             if let Some(voter) = self.try_send_round(voter) {
@@ -242,8 +242,8 @@ impl Broadcaster {
         }
     }
 
-    /// Sends the current round to a voter. Returns the voter if there is no round or it has been
-    /// sent already.
+    /// Sends the current round to `voter`. Hands `voter` back if there is no round, or if the round
+    /// was already sent to that voter.
     fn try_send_round(&mut self, voter: Voter) -> Option<Voter> {
         if let Some(round) = &mut self.round
             && self.voters.contains(&voter.member)
@@ -274,7 +274,7 @@ impl Broadcaster {
         }));
     }
 
-    /// Counts a voter's response, then sends it the next request or marks it as idle.
+    /// Handles a voter's response, then sends the voter another request or marks the voter idle.
     fn on_response(&mut self, mut voter: Voter, round: Option<u64>, result: VoterResult) {
         let member = voter.member;
         self.busy.remove(&member);
@@ -313,8 +313,8 @@ impl Broadcaster {
         }
     }
 
-    /// Completes the round's renewals if a majority has recorded them. If the voters have changed
-    /// meanwhile, the renewals are submitted again.
+    /// Completes the current round if a majority has acknowledged it. If the set of voters changed
+    /// during the round, requeues the renewals instead.
     fn complete_if_recorded(&mut self) {
         let majority = self.voters.len() / 2 + 1;
         let Some(round) = self.round.take_if(|round| round.acks >= majority) else { return };
@@ -351,8 +351,8 @@ impl Voter {
         Voter { member, leader, stream: LeaderStream::default(), sync: SyncProgress::None }
     }
 
-    /// Returns the next part of the current lease times. It must be sent before anything that the
-    /// leader learns later.
+    /// Returns the next batch of lease deadlines for this voter, if a sync is in progress. The
+    /// batch must be sent before any later renewal.
     fn next_sync(
         &mut self,
         RenewalBroadcast { shared_lessor, consensus, .. }: &RenewalBroadcast,
@@ -391,8 +391,7 @@ impl Voter {
         tokio::time::timeout(peers.response_timeout(), exchange).await.unwrap_or_else(timed_out)
     }
 
-    /// Updates the progress from a response. `applied` is the log index that the leader has
-    /// applied.
+    /// Updates the sync state from the voter's response. `applied` is the leader's applied index.
     fn update_sync(&mut self, response: &WitnessResponse, applied: u64) {
         self.sync = match self.sync {
             _ if response.complete => SyncProgress::None,
@@ -401,7 +400,7 @@ impl Voter {
             {
                 progress
             }
-            // The records are newly incomplete, or were reset again: restart the sync.
+            // The voter has lost its lease deadlines, perhaps during a sync: start a new sync.
             _ => SyncProgress::Waiting { resets: response.resets, until: applied },
         };
 

@@ -22,10 +22,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Records of one member, ordered by lease ID, as times of this member's clock.
 type VoterReport = Vec<(LeaseId, Millis)>;
 
-/// Asks all other voters and waits for one election timeout, or longer until the responses and this
-/// member form a majority. Then it shortens the leases' deadlines to what that majority knows.
-/// Returns early if this leadership ends. `applied_index` is the log index up to which this member
-/// had applied the log when it began to track deadlines.
+/// Fetches the lease deadlines stored on the other voters, and shortens the new leader's lease
+/// timers accordingly.
+///
+/// Waits up to one election timeout for all voters, and after that only for a majority. Returns
+/// early if leadership is lost. `applied_index` is the index at which the timers were started.
 pub async fn collect_reports(
     shared_lessor: &SharedLessor,
     consensus: &Consensus,
@@ -108,6 +109,7 @@ async fn fetch_report_with_retry(
     }
 }
 
+/// Fetches the lease deadlines stored on `member`, and converts them to the local clock.
 async fn fetch_report(
     shared_lessor: &SharedLessor,
     peers: &Peers,

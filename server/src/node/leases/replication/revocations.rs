@@ -9,8 +9,8 @@ use crate::node::read_index::ReadIndex;
 use crate::peers::{Lane, Peers};
 use crate::raft::{Consensus, Unavailable};
 
-/// Returns the log index after which no committed entry revokes one of these leases or their
-/// grants. Fails unless this member leads.
+/// Returns an upper bound on the index of the last committed entry that revokes one of the given
+/// leases, or a lock or election grant held under one. Fails if this member is not the leader.
 pub async fn last_revocation_as_leader(
     consensus: &Consensus,
     read_index: &ReadIndex,

@@ -44,9 +44,8 @@ impl Service {
         WitnessServer::new(Service { shared_lessor, consensus, read_index, peers, streams: Arc::default() })
     }
 
-    /// Locks and returns the lessor if this member's vote is for that leadership. The vote may
-    /// change while the lock is held, but no other leader can read the lessor before it is
-    /// released.
+    /// Locks the lessor on behalf of `leader`. Fails unless this member's current vote is for
+    /// `leader`. Checking under the lock ensures that a later leader sees the caller's changes.
     fn lock_for_leader(&self, leader: LeaderTerm) -> Result<MutexGuard<'_, Lessor>, Status> {
         let lessor = self.shared_lessor.lessor.lock();
         let vote = self.consensus.vote();
@@ -61,8 +60,8 @@ impl Service {
         Err(Status::failed_precondition(text))
     }
 
-    /// Records a leader's renewals and sync. Fails unless they arrived on the caller's latest
-    /// stream.
+    /// Stores the renewals and lease deadlines in a leader's message. Fails if the leader has since
+    /// opened a newer stream.
     fn record(&self, caller: u64, stream: u64, message: &WitnessRequest) -> Result<WitnessResponse, Status> {
         let mut lessor = self.lock_for_leader(LeaderTerm { term: message.term, member: caller })?;
         if self.streams.lock().get(&caller) != Some(&stream) {
@@ -81,7 +80,7 @@ impl Service {
         Ok(WitnessResponse { resets: status.resets, complete: status.complete, applied })
     }
 
-    /// Returns the next page of this member's records, which is empty after the last one.
+    /// Returns the next page of the lease deadlines stored here. An empty page marks the end.
     fn report(&self, leader: LeaderTerm, after: Option<LeaseId>) -> Result<RecallResponse, Status> {
         let leases =
             self.lock_for_leader(leader)?.report(after, LEASES_PER_MESSAGE, self.shared_lessor.now());
@@ -127,7 +126,7 @@ impl Witness for Service {
 
     type RecallStream = ResponseStream<RecallResponse>;
 
-    /// Streams this member's records to a new leader, once it has applied as much as that leader.
+    /// Streams the stored lease deadlines to a new leader, after reaching its applied index.
     async fn recall(&self, request: Request<RecallRequest>) -> Result<Response<Self::RecallStream>, Status> {
         let member = self.peers.caller(request.metadata())?.0;
         let RecallRequest { term, applied: index } = request.into_inner();
