@@ -158,7 +158,8 @@ impl Work {
         Work { job, reported: Duration::ZERO, lost_at: None }
     }
 
-    /// Works until a conversion is ordered. Returns `None` when the work is over.
+    /// Simulates work until the test requests an upgrade or a downgrade, and returns that command.
+    /// Returns `None` when the job should finish.
     async fn next_conversion(&mut self, held: &Held, release_request: impl Future) -> Option<String> {
         let mut release_request = std::pin::pin!(release_request);
         let mut was_requested = false;
@@ -178,8 +179,9 @@ impl Work {
         None
     }
 
-    /// Emits `lost` when the grant first fails its check. Emits `tick` when its deadline has
-    /// advanced, or when it is wrongly valid again after a loss.
+    /// Reports the grant's state to the test. Emits `lost` the first time that the grant is
+    /// invalid. Emits `tick` if the deadline has advanced, or if a lost grant wrongly becomes valid
+    /// again.
     fn tick(&mut self, held: &Held) {
         // The clock is read first, so that a pause can only make the deadline earlier.
         let until = now() + held.remaining();

@@ -54,8 +54,9 @@ pub(crate) struct Acquisition {
 }
 
 impl Acquisition {
-    /// Starts an acquisition. A candidacy first waits for the end of another one with the same
-    /// identity, because the server cannot keep two apart.
+    /// Registers a new acquisition in the session's ledger. If the session is already campaigning
+    /// in the same election with the same candidate id, first waits for that campaign to end,
+    /// because the server cannot distinguish the two.
     pub async fn begin(identity: Identity, owns_session: bool) -> Result<Acquisition, Error> {
         let registered = identity.session.core().wait_for(|ledger| {
             let candidacy = identity.candidacy();
@@ -71,6 +72,7 @@ impl Acquisition {
         });
         let (id, tracked) = registered.await?;
 
+        // Start the stream of session reports, which announce grants and revocations.
         if tracked {
             identity.session.core().needs_reports.notify_one();
         }
@@ -94,18 +96,20 @@ impl Acquisition {
         self.tracked
     }
 
-    /// Returns the id to send: 0 if the acquisition is untracked.
+    /// Returns the acquisition id to put in requests, or 0 if the cluster does not support ids.
     pub fn wire_id(&self) -> i64 {
         if self.tracked { self.id } else { 0 }
     }
 
-    /// Returns the state in the session's latest report, or `None` if it is not listed.
+    /// Returns this acquisition's state in the latest session report, or `None` if it is not
+    /// listed.
     pub fn reported_state(&self, ledger: &Ledger) -> Option<ReportedState> {
         ledger.reported(self.id).map(|entry| entry.state())
     }
 
-    /// Records the grant, or its new token after an upgrade, and returns its handle. Fails if the
-    /// grant is no longer valid: its response may be old.
+    /// Records a grant received from the server and returns a handle to it. After a lock upgrade,
+    /// updates the token of the existing grant. Fails if the grant has already ended, which can
+    /// happen if the response was delayed.
     pub fn accept(&mut self, token: i64, guard: Option<Guard>) -> Result<Held, Error> {
         let grant = self.held.as_ref().map_or_else(|| Grant::new(token), |held| held.grant().clone());
         grant.update(|status| status.token = token);
@@ -119,13 +123,14 @@ impl Acquisition {
         Ok(held)
     }
 
-    /// Runs the follower of an untracked grant until the acquisition ends.
+    /// Spawns `follower`, which watches for the end of a grant that session reports do not cover.
+    /// The task is aborted when the acquisition ends.
     pub fn follow(&mut self, follower: impl Future<Output = ()> + Send + 'static) {
         self.follower = Some(tokio::spawn(follower));
     }
 
-    /// Ends the acquisition; its user code must have returned. If this fails or is cancelled, it
-    /// continues in the background.
+    /// Releases the grant or leaves the queue. Call this only after the holder's code has returned.
+    /// If the call fails or is cancelled, a background task retries it.
     pub async fn end(mut self) -> Result<(), Error> {
         let token = self.invalidate();
         self.end_on_server(token).await?;
@@ -133,14 +138,15 @@ impl Acquisition {
         Ok(())
     }
 
-    /// Ends an acquisition that another one in the same session will replace.
+    /// Ends the acquisition but keeps the session open, so that the caller can try again.
     pub async fn discard(mut self) {
-        // The session stays open for the replacement. A failed end continues in the background.
+        // The error is ignored, because a background task retries.
         self.owns_session = false;
         let _ = self.end().await;
     }
 
-    /// Makes all handles fail. Returns the token if the grant was valid until now.
+    /// Ends the grant locally, so that [`Held::check`] fails from now on. Returns the fencing token
+    /// if the grant was still valid.
     fn invalidate(&mut self) -> Option<i64> {
         if let Some(follower) = self.follower.take() {
             follower.abort();
@@ -152,11 +158,11 @@ impl Acquisition {
         Some(token)
     }
 
-    /// Removes the acquisition from the server, and closes its session if it owns one. `token` is
-    /// that of a grant to release. May be repeated after a failure.
+    /// Removes the acquisition from the server, first releasing the grant `token` if one is given.
+    /// Also closes the session if it was opened for this acquisition. Safe to retry.
     async fn end_on_server(&mut self, token: Option<i64>) -> Result<(), Error> {
-        // The work was interrupted and the session is about to expire. A release that won that race
-        // would cancel the lock delay.
+        // If renewals have failed, let the session expire instead. The work was interrupted, so the
+        // lock delay must apply, and an explicit release would skip it.
         if self.held.is_some() && self.session().state() == State::Lost(Loss::NotRenewed) {
             return Ok(());
         }
@@ -176,7 +182,8 @@ impl Acquisition {
         Ok(())
     }
 
-    /// Releases the grant with this token. Returns whether that has ended the acquisition.
+    /// Releases the lock or resigns the term identified by `token`. Returns true if the server is
+    /// known to have removed the acquisition too.
     async fn release(&self, token: i64) -> Result<bool, Error> {
         let Identity { session, kind, name, owner } = self.identity.clone();
 
@@ -197,14 +204,15 @@ impl Acquisition {
                 let request = ElectionResignRequest { name, token, ..ElectionResignRequest::default() };
                 let send = |channel, request| async move { elections(channel).resign(request).await };
                 let response = session.client().call(Retry::Idempotent, request, send).await?;
-                // RESIGNED also confirms another caller's Resign with `stand_again`, which keeps
-                // a tracked acquisition alive.
+                // RESIGNED is also returned if another client resigned this term with
+                // `stand_again`. A tracked acquisition is then still queued and must be ended
+                // separately.
                 Ok(response.outcome() == ResignOutcome::Resigned && !self.tracked)
             }
         }
     }
 
-    /// Ends the acquisition in any state.
+    /// Removes the acquisition from the server, whether it is still queued or already granted.
     async fn leave(&self) -> Result<(), Error> {
         let Identity { session, kind, name, owner } = self.identity.clone();
 
@@ -224,10 +232,10 @@ impl Acquisition {
         }
     }
 
-    /// Retries until a member responds or the session has expired.
+    /// Ends the acquisition on the server, retrying transient errors until the session expires.
     async fn end_in_background(mut self, token: Option<i64>) {
-        // Without an id, a cancelled request can reach the server after the request that
-        // ends it. So leave now, and again below once the cancelled request has timed out.
+        // Without an acquisition id, the server cannot reject a cancelled acquire request that
+        // arrives late. Leave the queue now, and again below once that request has timed out.
         if !self.tracked && self.held.is_none() && !self.owns_session {
             let _ = self.leave().await;
             tokio::time::sleep(self.session().client().options().attempt_timeout).await;
@@ -246,7 +254,8 @@ impl Acquisition {
 
 impl Drop for Acquisition {
     fn drop(&mut self) {
-        // `drop` cannot await, so a task takes over a copy. Dropping that copy frees the slot.
+        // `drop` cannot await, so move the state to a task that ends the acquisition on the server.
+        // The ledger is cleaned up below when that task drops its copy.
         if self.ends_on_drop {
             let token = self.invalidate();
             let cleanup = Acquisition {

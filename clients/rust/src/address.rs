@@ -12,9 +12,9 @@ pub(crate) fn split(addresses: &str) -> impl Iterator<Item = &str> {
     addresses.split([',', ' ', '\t', '\n', '\r']).filter(|address| !address.is_empty())
 }
 
-/// Returns the URL of a member's address, such as `http://10.0.0.1:2379`. Without a scheme in the
-/// address, it is `https` if `tls` is set and `http` otherwise. The default port is 2379. An IPv6
-/// address may be written with or without brackets.
+/// Normalizes a member's address to a URL, such as `http://10.0.0.1:2379`. The scheme defaults to
+/// `https` if `tls` is set and to `http` otherwise. The port defaults to 2379. An IPv6 address may
+/// be written with or without brackets.
 pub fn url(address: &str, tls: bool) -> Result<String, Error> {
     let invalid = |reason: &str| Error::Setup(format!("invalid endpoint {address:?}: {reason}"));
 

@@ -57,8 +57,8 @@ calls! {
     depose(ElectionsClient.depose: DeposeRequest) -> DeposeResponse;
     /// Reads or replaces an election's policy.
     election_policy(ElectionsClient.policy: ElectionPolicyRequest) -> ElectionPolicyResponse;
-    /// Becomes a candidate, or returns the state of its candidacy. [`Candidate::run`](crate::Candidate::run)
-    /// does this and leads.
+    /// Enters an election as a candidate, or returns the state of the existing candidacy. Most
+    /// applications should use [`Candidate::run`](crate::Candidate::run) instead.
     stand(ElectionsClient.stand: CampaignRequest) -> StandResponse;
     /// Updates a registered candidate without changing its position in the queue.
     update_candidate(ElectionsClient.update_candidate: UpdateCandidateRequest) -> UpdateCandidateResponse;
@@ -96,8 +96,8 @@ impl Admin {
         }))
     }
 
-    /// Reports the smallest token of a lock that is still valid, each time it rises. A storage
-    /// service that refuses smaller tokens refuses every former holder.
+    /// Streams the lowest valid fencing token of a lock whenever that token increases. A storage
+    /// service can fence off all former holders by rejecting lower tokens.
     pub fn lock_token_floor(
         &self,
         request: LockTokenFloorRequest,

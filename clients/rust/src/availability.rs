@@ -25,8 +25,8 @@ pub struct Availability {
 }
 
 impl Client {
-    /// Asks all members for their status, including those that this client was not given. Takes at
-    /// most three seconds.
+    /// Counts the members that respond and checks whether there is a leader. Also queries members
+    /// that are not among the configured endpoints. Takes at most three seconds.
     pub async fn availability(&self) -> Availability {
         let channels = self.channels();
         let responses =
@@ -37,7 +37,7 @@ impl Client {
 
         // Query the members that are not among the configured endpoints too.
         let responding_ids: BTreeSet<u64> = responses.iter().flatten().map(member_id).collect();
-        let members = members(channels[first_responder].clone()).await;
+        let members = fetch_members(channels[first_responder].clone()).await;
         let others = members.iter().filter(|member| !responding_ids.contains(&member.id));
         let others = futures::future::join_all(others.map(|member| self.member_status(member))).await;
 
@@ -61,8 +61,8 @@ async fn status(channel: Channel) -> Option<StatusResponse> {
     Some(response.ok()?.ok()?.into_inner())
 }
 
-/// Returns the members known to the contacted one, or none if the call fails. Needs no leader.
-async fn members(channel: Channel) -> Vec<Member> {
+/// Fetches the member list without requiring a leader. Returns an empty list if the call fails.
+async fn fetch_members(channel: Channel) -> Vec<Member> {
     let mut client = ClusterClient::new(channel);
     let request = client.member_list(MemberListRequest { linearizable: false });
     match tokio::time::timeout(RESPONSE_TIMEOUT, request).await {

@@ -62,7 +62,7 @@ impl Picked {
         &self.instance
     }
 
-    /// Returns the instance's own description of itself.
+    /// Returns the data that the instance registered, such as its endpoints and labels.
     pub fn registration(&self) -> &Registration {
         self.instance.registration.as_ref().expect("picked instances have a registration")
     }

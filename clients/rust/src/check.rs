@@ -41,7 +41,7 @@ pub struct CheckTimes {
 }
 
 impl Default for CheckTimes {
-    /// Checks every 5 s, waits 2 s, and counts 3 failures in a row.
+    /// Checks every 5 s, with a timeout of 2 s and a threshold of 3 consecutive failures.
     fn default() -> CheckTimes {
         CheckTimes { every: Duration::from_secs(5), timeout: Duration::from_secs(2), failures: 3 }
     }
@@ -63,7 +63,7 @@ impl Check {
         Check { times, probe: Arc::new(move || probe().map(Into::into).boxed()) }
     }
 
-    /// Checks for as long as it is polled, and reports changes of the health.
+    /// Runs the probe periodically, and calls `report` whenever the health changes. Never returns.
     pub async fn run(self, report: impl Fn(CheckResult)) {
         let mut tracker = HealthTracker::new(self.times.failures);
         // `interval` panics if the period is zero.
@@ -86,8 +86,8 @@ impl Check {
     }
 }
 
-/// Decides when results change the reported health. One that passes counts at once, others only
-/// after enough of them in a row.
+/// Debounces check results. A passing result takes effect at once; any other result takes effect
+/// only after `failures_max` consecutive failures.
 struct HealthTracker {
     failures_max: u32,
     failures: u32,
@@ -99,7 +99,8 @@ impl HealthTracker {
         HealthTracker { failures_max, failures: 0, health: Health::Starting }
     }
 
-    /// Records a result. Returns it, with its note truncated, if it changes the reported health.
+    /// Records a check result. If the health has changed, returns the result to report, with the
+    /// note truncated to [`NOTE_MAX`] characters.
     fn record(&mut self, mut result: CheckResult) -> Option<CheckResult> {
         self.failures = if result.health == Health::Passing { 0 } else { self.failures.saturating_add(1) };
         let is_confirmed = self.failures == 0 || self.failures >= self.failures_max;

@@ -70,14 +70,15 @@ impl Client {
         Ok(Client { shared: Arc::new(Shared { pool, login, options, lifecycle: Lifecycle::new() }) })
     }
 
-    /// Makes this client and its clones act as a user. They log in before their first call, and again
-    /// when a member asks for it. This also works while authentication is off.
+    /// Sets the credentials of this client and all its clones. The client logs in before the first
+    /// call, and again whenever its auth token is rejected. Calls also succeed if authentication is
+    /// disabled.
     pub fn as_user(self, name: impl Into<String>, password: impl Into<String>) -> Client {
         self.shared.login.set_user(name.into(), password.into());
         self
     }
 
-    /// Returns whether a login may help after a stream was refused for this reason.
+    /// Returns whether a stream's cancel `reason` is an auth error that logging in could fix.
     pub(crate) fn may_log_in_after(&self, reason: &str) -> bool {
         self.shared.login.is_needed_after_reason(reason)
     }
@@ -123,8 +124,8 @@ impl Client {
         self.shared.pool.members().iter().map(|member| self.pool().channel(member)).collect()
     }
 
-    /// Returns a connection to a member that this client was not given. Returns `None` if the
-    /// address is invalid.
+    /// Returns a channel to an address outside the configured endpoints, or `None` if the address
+    /// is invalid.
     pub(crate) fn channel_to(&self, address: &str) -> Option<Channel> {
         let pool = Pool::new(address, self.options(), &self.shared.login).ok()?;
         pool.members().first().map(|member| pool.channel(member))
@@ -142,7 +143,7 @@ impl Client {
         &self.shared.lifecycle
     }
 
-    /// Sends a request and returns the response.
+    /// Sends a unary request, failing over to other members as far as `retry` allows.
     pub(crate) async fn call<M, T, F, A>(&self, retry: Retry, message: M, send: F) -> Result<T, Error>
     where
         M: Clone,
@@ -197,7 +198,7 @@ impl Client {
         let member = pool.member(route);
         let deadline = Moment::now().after(timeout);
 
-        // Boxed, because the futures of callers would otherwise grow by several copies of it.
+        // Box this large future, which would otherwise inflate the future of every caller.
         let response = Box::pin(async { self.authenticated(pool.channel(member), send).await });
         let response = tokio::select! {
             biased;
@@ -206,7 +207,7 @@ impl Client {
         };
         let fault = match response {
             Ok(Ok(response)) => {
-                pool.reached();
+                pool.mark_reached();
                 return Ok((route, response));
             }
             Ok(Err(fault)) => fault.with_address(&member.address),
@@ -216,7 +217,7 @@ impl Client {
         tracing::debug!(member = member.address, ?fault, "attempt failed");
         match fault {
             Fault::Definite(_) => {}
-            // A member that is silent until the timeout may be frozen, so move its streams too.
+            // A member that times out may be frozen, so its open streams fail over too.
             Fault::Lost(_) if Moment::now() >= deadline => {
                 pool.reconnect(route);
                 pool.abandon(route);
@@ -224,12 +225,12 @@ impl Client {
             _ => pool.fail_over(route),
         }
         if !matches!(fault, Fault::NotConnected(_)) {
-            pool.reached();
+            pool.mark_reached();
         }
         Err(fault)
     }
 
-    /// Sends a request. If the member refuses the auth token, logs in and sends it once more.
+    /// Sends a request. If the auth token is rejected, logs in again and retries once.
     async fn authenticated<T, F, A>(&self, channel: Channel, send: F) -> Result<T, Fault>
     where
         F: Fn(Channel) -> A,
@@ -253,7 +254,7 @@ impl Client {
         send(channel).await.map(Response::into_inner).map_err(|status| self.classify(&status))
     }
 
-    /// Classifies a status. A refused auth token is not final if the client can log in.
+    /// Converts a status to a [`Fault`]. An auth error is retryable if the client has credentials.
     fn classify(&self, status: &Status) -> Fault {
         if self.shared.login.is_needed_after(status) {
             Fault::NotExecuted(status.message().to_owned())
@@ -262,8 +263,9 @@ impl Client {
         }
     }
 
-    /// Returns a stream's next message, or `None` if it must be reopened: it broke, its member was
-    /// abandoned, or it stayed silent until `deadline`. Cancel-safe.
+    /// Returns the next message of a stream. Returns `None` if the caller must reopen the stream:
+    /// the connection broke, the client failed over to another member, or no message arrived before
+    /// `deadline`. Cancel-safe.
     pub(crate) async fn receive<T>(
         &self,
         (route, stream): &mut (Route, Streaming<T>),
@@ -320,7 +322,8 @@ impl Client {
             let response = tokio::select! {
                 biased;
                 response = self.call_once(timeout, |channel| send(channel, timeout)) => response,
-                // A waiting call cannot tell a frozen member from a long wait.
+                // A long poll cannot detect a frozen member, so retry when another call detects
+                // one.
                 () = self.pool().abandoned(route), if !max_wait.is_zero() => {
                     Err(Fault::Lost("the member stopped responding".into()))
                 }
@@ -332,7 +335,7 @@ impl Client {
                 Err(fault) => fault,
             };
 
-            // Pauses only after all members have failed in turn, as the next member may work.
+            // Try the next member immediately, and back off only after a full round of failures.
             let delay =
                 if attempt % self.shared.pool.len() == 0 { backoff.next_delay() } else { Duration::ZERO };
             outcome_unknown |= matches!(fault, Fault::Lost(_));
@@ -355,7 +358,7 @@ impl Client {
 }
 
 impl Fault {
-    /// Prefixes the message with the member's address, unless every member would respond alike.
+    /// Prefixes the message of a transient fault with the address of the member that failed.
     fn with_address(self, address: &str) -> Fault {
         match self {
             Fault::NotConnected(text) => Fault::NotConnected(format!("{address}: {text}")),

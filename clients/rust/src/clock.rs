@@ -57,8 +57,8 @@ pub fn seconds(count: i64) -> Duration {
     Duration::from_secs(u64::try_from(count).unwrap_or_default())
 }
 
-/// Sleeps until the given moment. Returns up to half a second late if the machine was suspended
-/// meanwhile.
+/// Sleeps until `moment`. Tokio's timers stop while the machine is suspended, so this rereads the
+/// clock at least every [`MAX_SLEEP`].
 pub async fn sleep_until(moment: Moment) {
     loop {
         let remaining = moment.since(Moment::now());

@@ -43,20 +43,20 @@ pub enum Phase {
 }
 
 impl Deadline {
-    /// Creates the deadlines of a new lease. It was requested at `sent` and confirmed with this TTL
-    /// at `received`.
+    /// Creates the deadlines of a new lease, given the times at which the grant request was sent
+    /// and the response was received.
     pub fn confirmed(ttl: Duration, sent: Moment, received: Moment) -> Deadline {
         Deadline { ttl, sent, round_trip: received.since(sent) }
     }
 
-    /// Records a confirmed renewal. Ignores one that was sent before the latest confirmed one,
-    /// however late its response arrives.
+    /// Extends the deadlines after a successful renewal. A late response is ignored if a newer
+    /// renewal has already been recorded.
     pub fn renew(&mut self, ttl: Duration, sent: Moment, received: Moment) {
         if sent < self.sent {
             return;
         }
 
-        // A slow response widens the margin for stopping at once, and is forgotten only gradually.
+        // Keep a decaying maximum of the round-trip time, which determines the margin in `stop_at`.
         let decayed = self.round_trip - self.round_trip / 8;
         *self = Deadline { ttl, sent, round_trip: received.since(sent).max(decayed) };
     }
@@ -80,7 +80,8 @@ impl Deadline {
 
     /// Returns the time at which the work under the lease is signalled to stop.
     pub fn stop_at(&self) -> Moment {
-        // The margin grows with the TTL and the round trip. Its cap leaves time to retry renewals.
+        // The margin grows with the TTL and the round-trip time. It is capped at a quarter of the
+        // TTL to leave time for retrying renewals.
         let margin = MARGIN_MIN.max(self.ttl / MARGIN_SHARE).max(self.round_trip * 2).min(self.ttl / 4);
         Moment(self.limit().0 - margin)
     }

@@ -65,8 +65,8 @@ impl Election {
         Election { client, name: name.into() }
     }
 
-    /// Describes a candidate, which campaigns once [`Candidate::run`] is called. `id` is unique
-    /// among the candidates of an election.
+    /// Returns a builder for a candidate. The campaign starts when [`Candidate::run`] is called.
+    /// `id` must be unique within the election.
     pub fn candidate(&self, id: impl Into<String>) -> Candidate {
         let request = CampaignRequest {
             name: self.name.clone(),
@@ -89,14 +89,14 @@ impl Election {
         self.client.call(Retry::Idempotent, request, send).await
     }
 
-    /// Observes the election from its current term or vacancy on. Each term and each vacancy is
-    /// reported once and in order.
+    /// Observes the election, starting with the current term or vacancy. Each term and each vacancy
+    /// is reported once and in order.
     pub fn observe(&self) -> Observer {
         self.observe_from(0)
     }
 
-    /// Observes the election from the given epoch on, which may be in the past. Epochs that are no
-    /// longer on record are reported as a gap.
+    /// Observes the election starting at `epoch`, which may be in the past. Epochs that the server
+    /// no longer stores are reported as a gap.
     pub fn observe_from(&self, epoch: i64) -> Observer {
         Observer::new(self.client.clone(), &self.name, epoch)
     }
@@ -158,14 +158,15 @@ impl Candidate {
         self
     }
 
-    /// Campaigns with this session instead of a session of its own.
+    /// Campaigns with an existing session instead of opening a new one.
     pub fn session(mut self, session: &Session) -> Candidate {
         self.session = Some(session.clone());
         self
     }
 
-    /// Names sessions whose grants last until the caller has finished, such as that of a parent
-    /// process. A campaign that they block fails with the reason [`DEADLOCK`](crate::DEADLOCK).
+    /// Declares sessions that keep their grants until the caller has finished, such as the session
+    /// of a parent process. If one of these sessions leads the election, the campaign fails with
+    /// the reason [`DEADLOCK`](crate::DEADLOCK) instead of waiting forever.
     pub fn nested_in(mut self, sessions: impl IntoIterator<Item = i64>) -> Candidate {
         self.outer_sessions.extend(sessions);
         self
@@ -187,8 +188,8 @@ impl Candidate {
         elected.ok_or_else(|| Error::refused("an unlimited wait timed out"))?.run(lead).await
     }
 
-    /// Waits up to `wait` to be elected, runs `lead` for that term, and resigns. If the time passes
-    /// first, withdraws and returns `None`. The limit does not apply to `lead`, nor to the first
+    /// Waits up to `wait` to be elected, runs `lead` for that term, and resigns. On timeout,
+    /// withdraws and returns `None`. The timeout interrupts neither `lead` nor the initial campaign
     /// request. See [`Candidate::run`] for errors and cancellation.
     pub async fn run_within<T, F, A>(&self, wait: Duration, lead: F) -> Result<Option<T>, Error>
     where
@@ -250,7 +251,8 @@ impl Candidate {
         }
     }
 
-    /// Waits for a valid term. Returns `None` after `wait`.
+    /// Opens a session if necessary, and campaigns until elected. Returns `None` if `wait` elapses
+    /// first. Fails if the session is lost or waiting would deadlock.
     async fn wait_until_elected(&self, wait: Option<Duration>) -> Result<Option<Leadership>, Error> {
         let deadline = Moment::now().after(wait.unwrap_or(Duration::MAX));
         let session = match &self.session {
@@ -259,13 +261,13 @@ impl Candidate {
         };
         let owner = self.request.candidate_id.clone();
         let identity = Identity { session, kind: Kind::Term, name: self.request.name.clone(), owner };
-        let callers = EnclosingHolders::of(&identity, &self.outer_sessions, wait.is_some());
+        let enclosing = EnclosingHolders::of(&identity, &self.outer_sessions, wait.is_some());
 
         let elected = tokio::select! {
             biased;
             loss = identity.session.lost() => return Err(identity.session.core().error(loss)),
             elected = self.campaign(&identity, deadline) => elected?,
-            error = callers.deadlock(&identity) => return Err(error),
+            error = enclosing.deadlock(&identity) => return Err(error),
         };
 
         if elected.is_none() && self.session.is_none() {
@@ -275,8 +277,8 @@ impl Candidate {
         Ok(elected)
     }
 
-    /// Campaigns until elected, or returns `None` at `deadline`. Starts a new acquisition whenever
-    /// one ends before its term could be used.
+    /// Campaigns until elected, or returns `None` at `deadline`. If the server ends the candidacy
+    /// or the term before the caller can start leading, campaigns again.
     async fn campaign(&self, identity: &Identity, deadline: Moment) -> Result<Option<Leadership>, Error> {
         let owns_session = self.session.is_none();
         let mut backoff = Backoff::default();
@@ -313,7 +315,7 @@ impl Candidate {
                 return Ok(Some(Leadership { term, acquisition }));
             }
 
-            // The time is over, or the acquisition ended before its term could be used.
+            // Either the deadline has passed, or the server has ended the candidacy.
             drop(stream);
             identity.session.check()?;
             acquisition.discard().await;
@@ -324,7 +326,8 @@ impl Candidate {
         }
     }
 
-    /// Waits until a tracked candidacy is elected. Returns `None` if it has ended, or at `deadline`.
+    /// Enters the election and waits to be elected, using session reports to detect changes.
+    /// Returns `None` if the server ends the candidacy or `deadline` passes.
     async fn stand(
         &self,
         acquisition: &Acquisition,
@@ -399,8 +402,8 @@ impl Term {
         self.epoch
     }
 
-    /// Waits until a planned switchover asks this leader to hand over. If the leader's code returns
-    /// before the deadline, the successor's term starts in the revision that ends this one.
+    /// Waits until a planned switchover asks this leader to step down. If the leader's code returns
+    /// before the switchover's deadline, leadership passes to the successor atomically.
     pub async fn handover(&self) -> Handover {
         self.grant().wait_for(|status| status.handover.clone()).await
     }

@@ -100,7 +100,7 @@ impl Fault {
     /// known not to have been sent or proposed.
     pub(crate) fn from_status(status: &Status) -> Fault {
         let text = status.message();
-        let reason = reason(status);
+        let reason = decode_reason(status);
         let not_proposed = NOT_PROPOSED.contains(&text) || REASONS_NOT_PROPOSED.contains(&reason.as_str());
 
         match status.code() {
@@ -124,7 +124,8 @@ impl Fault {
     }
 }
 
-/// Replaces a proxy's error page, which would be decoded as a corrupt message, with a gRPC status.
+/// Converts a proxy's HTTP error page to a gRPC status. tonic would otherwise try to decode the
+/// page as a gRPC message.
 pub(crate) fn translate_error_page(response: Response<Body>) -> Response<Body> {
     let status = response.status();
     if status == StatusCode::OK || response.headers().contains_key("grpc-status") {
@@ -152,8 +153,8 @@ fn never_sent(status: &Status) -> bool {
     false
 }
 
-/// Returns the innermost error, which is the operating system's. The messages of the libraries in
-/// between do not help users.
+/// Returns the message of the innermost error, usually an OS error. The errors that wrap it add
+/// nothing useful for users.
 fn root_cause(status: &Status) -> String {
     let mut cause: &dyn std::error::Error = status;
     while let Some(source) = cause.source() {
@@ -198,7 +199,7 @@ struct ErrorInfo {
 }
 
 /// Returns the reason from the status's details. Empty if there is none or it cannot be decoded.
-fn reason(status: &Status) -> String {
+fn decode_reason(status: &Status) -> String {
     let details = Details::decode(status.details()).unwrap_or_default().details;
     let info = details.iter().find(|detail| detail.type_url.ends_with("/google.rpc.ErrorInfo"));
     let info = info.and_then(|detail| ErrorInfo::decode(&detail.value[..]).ok());
@@ -276,6 +277,6 @@ mod tests {
         let status = Status::with_details(Code::FailedPrecondition, "not the holder", details.into());
 
         assert_eq!(Fault::from_status(&status), Fault::Definite(Error::Stale("not the holder".into())));
-        assert_eq!(reason(&Status::with_details(Code::Unavailable, "", vec![0xff, 1].into())), "");
+        assert_eq!(decode_reason(&Status::with_details(Code::Unavailable, "", vec![0xff, 1].into())), "");
     }
 }

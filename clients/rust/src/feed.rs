@@ -47,19 +47,19 @@ impl<M: Clone, T> Feed<M, T> {
         }
     }
 
-    /// Reopens the stream when two heartbeats are missing. Pings do not detect that behind a proxy.
+    /// Makes the feed reopen its stream after two missed heartbeats, which the server sends every
+    /// `interval`. HTTP/2 pings cannot detect a stalled member behind a proxy.
     pub fn with_heartbeat(self, interval: Duration) -> Feed<M, T> {
         Feed { idle_timeout: interval * 5 / 2, ..self }
     }
 
-    /// Drops the stream, so that the current request is sent next.
+    /// Closes the stream. The next read reopens it with the current value of `request`.
     pub fn restart(&mut self) {
         self.stream = None;
     }
 
-    /// Returns the next message. While no member can be reached, keeps trying without a time limit.
-    /// An error is one that every member would return. Cancel-safe: no message is lost if the
-    /// future is dropped.
+    /// Returns the next message. Retries transient errors indefinitely, so any returned error is
+    /// permanent. Cancel-safe: no message is lost if the future is dropped.
     pub async fn next(&mut self) -> Result<T, Error> {
         loop {
             if let Some(message) = self.step().await? {

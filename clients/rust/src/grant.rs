@@ -43,7 +43,7 @@ impl Grant {
         self.0.send_modify(update);
     }
 
-    /// Waits until `read` returns a value.
+    /// Calls `read` now and after each status change, until it returns `Some`.
     pub async fn wait_for<T>(&self, read: impl Fn(&Status) -> Option<T>) -> T {
         let mut changes = self.0.subscribe();
         loop {
@@ -59,7 +59,8 @@ impl Grant {
         self.read(|status| status.end.is_some())
     }
 
-    /// Ends the grant. The first reason and the earliest limit are kept.
+    /// Marks the grant as ended; the holder's work must stop by `limit`. Repeated calls keep the
+    /// first reason and the earliest limit.
     pub fn end(&self, reason: &str, limit: Moment) {
         self.update(|status| {
             let end = status.end.get_or_insert_with(|| End { reason: reason.to_owned(), limit });
@@ -67,12 +68,13 @@ impl Grant {
         });
     }
 
-    /// Applies the grant's entry in the report of `revision`. Ends the grant with `limit` unless
-    /// the report vouches for it.
+    /// Checks the grant against its `entry` in the session report taken at `revision`. If the grant
+    /// is still held, copies any pending release or handover request. Otherwise ends the grant,
+    /// giving the holder until `limit` to stop.
     pub fn verify(&self, revision: i64, entry: Option<&Acquisition>, limit: Moment) {
         let (token, upgrade_sent) = self.read(|status| (status.token, status.upgrade_sent));
 
-        // A token is the revision of its grant, so an older report cannot list the grant yet.
+        // The token is the revision at which the grant was made, so older reports cannot list it.
         if token > revision {
             return;
         }

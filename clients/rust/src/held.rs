@@ -50,8 +50,8 @@ impl Held {
         self.guard.token
     }
 
-    /// Returns the guard. It proves the grant in a transaction, or in the metadata `tenure-guard`
-    /// of a write.
+    /// Returns the guard that makes writes conditional on this grant. Use it in a transaction, or
+    /// in the `tenure-guard` metadata of a write.
     pub fn guard(&self) -> &Guard {
         &self.guard
     }
@@ -65,11 +65,11 @@ impl Held {
         &self.identity.session
     }
 
-    /// Returns an error if the grant has ended. Sends no request and takes no time, so call it
-    /// before each step that has effects outside this process.
+    /// Returns an error if the grant has ended. This is a cheap local check, so call it before each
+    /// step that has effects outside this process.
     pub fn check(&self) -> Result<(), Error> {
-        // The session is read before the grant, because a renewal in between may extend the session
-        // and end the grant.
+        // Read the session before the grant. A concurrent renewal can extend the session and end
+        // the grant, and the opposite order could see only the extension.
         let session_result = self.session().check();
         match self.grant.read(|status| status.end.clone()) {
             Some(end) => Err(Error::Lost(end.reason)),
@@ -80,20 +80,22 @@ impl Held {
     /// Returns how long the grant may still be relied on. Zero once it has ended. Use it as the
     /// time limit for any step that cannot be cancelled.
     pub fn remaining(&self) -> Duration {
-        // The session is read first, because a renewal may extend it and end the grant at once.
+        // Read the session before the grant. A concurrent renewal can extend the session and end
+        // the grant, and the opposite order could see only the extension.
         let remaining = self.session().remaining();
         if self.grant.has_ended() { Duration::ZERO } else { remaining }
     }
 
-    /// Returns the time within which the work must have stopped, unless the grant is renewed. It
-    /// exceeds [`Held::remaining`] by a margin for stopping. After a loss it only decreases.
+    /// Returns the time left until the holder's work must have stopped. This is [`Held::remaining`]
+    /// plus a grace period for shutting down. Renewals extend it only while the grant is valid.
     pub fn time_to_stop(&self) -> Duration {
         self.limit().since(Moment::now())
     }
 
     /// Returns the time by which the work must have stopped. Renewals do not extend an ended grant.
     fn limit(&self) -> Moment {
-        // The session is read first, because a renewal may extend it and end the grant at once.
+        // Read the session before the grant. A concurrent renewal can extend the session and end
+        // the grant, and the opposite order could see only the extension.
         let limit = self.session().core().deadline().limit();
         self.grant.read(|status| status.end.as_ref().map_or(limit, |end| end.limit))
     }
@@ -107,7 +109,7 @@ impl Held {
         }
     }
 
-    /// Ends the grant in this process.
+    /// Marks the grant as ended locally, without contacting the server.
     pub(crate) fn end(&self, reason: &str) {
         self.grant.end(reason, self.limit());
     }
@@ -115,12 +117,14 @@ impl Held {
     /// Runs `work` if the grant is valid, and drops it once [`Held::time_to_stop`] is zero. Fails if
     /// the grant ended before `work` did. `work` no longer runs when this function returns.
     pub(crate) async fn run_guarded<A: Future>(&self, work: impl FnOnce() -> A) -> Result<A::Output, Error> {
-        // Registered before the check, so that a concurrent close either waits or fails the check.
+        // Register the work before checking the grant. A concurrent `Session::close` then either
+        // waits for the work or makes the check fail.
         let _running = self.session().core().running.subscribe();
         self.check()?;
 
         let mut work = pin!(nesting::scope(self.identity.clone(), async { work().await }));
-        // After a pause of the process, the work may wake before any timer.
+        // Check the deadline on every poll: after a process pause, the work may wake before the
+        // timer.
         let guarded = poll_fn(|context| {
             if self.time_to_stop().is_zero() {
                 return Poll::Ready(None);

@@ -6,8 +6,8 @@ pub(crate) fn bytes(text: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(text.as_ref())
 }
 
-/// Returns the end of the range of all keys that start with `prefix`: the first key after them. If
-/// there is none, returns `\0`, which stands for the end of all keys.
+/// Returns the exclusive range end that selects all keys starting with `prefix`. For a prefix that
+/// is empty or all `0xff`, returns `\0`, which etcd treats as unbounded.
 pub fn end_of_prefix(prefix: &[u8]) -> Bytes {
     // Increment the last byte that does not overflow, and drop the bytes after it.
     let mut end = prefix.to_vec();

@@ -90,7 +90,8 @@ impl Kv {
         }
     }
 
-    /// Sends a transaction under the guards, if there are any.
+    /// Sends a transaction. Fails with [`Error::Stale`] if any guard of this handle no longer
+    /// holds.
     pub(crate) async fn send_txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
         if self.guards.is_empty() {
             let send = |channel, request| async move { client(channel).txn(request).await };

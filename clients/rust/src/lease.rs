@@ -49,9 +49,8 @@ impl Leases {
         }
     }
 
-    /// Grants a lease with an id that others may use too, and returns its TTL. Returns `None` if a
-    /// lease with this id exists. This call may have created it itself if the response to an
-    /// earlier attempt was lost.
+    /// Grants a lease with the given id and returns its TTL. Returns `None` if the lease already
+    /// exists, which can also happen when this call retries after a lost response.
     pub async fn grant_as(&self, id: i64, ttl_s: i64) -> Result<Option<i64>, Error> {
         match self.grant_with_retry(Retry::Idempotent, id, ttl_s).await {
             Ok(ttl_s) => Ok(Some(ttl_s)),
@@ -90,7 +89,7 @@ impl Leases {
         }
     }
 
-    /// Returns the time left of a lease, and its keys. Returns `None` if the lease does not exist.
+    /// Returns a lease's remaining TTL and attached keys, or `None` if the lease does not exist.
     pub async fn time_to_live(&self, id: i64) -> Result<Option<LeaseTtl>, Error> {
         let request = LeaseTimeToLiveRequest { id, keys: true };
         let send =
@@ -114,12 +113,12 @@ impl Leases {
     }
 }
 
-/// Returns a new lease id. It is random, so that no other client has it, and never 0.
+/// Returns a random positive lease id. Collisions with other clients are very unlikely.
 pub(crate) fn new_id() -> i64 {
     rand::random_range(1..=i64::MAX)
 }
 
-/// Renews a lease once, on a stream of its own. Returns `None` if the lease does not exist.
+/// Renews a lease once on a new stream. Returns the TTL, or `None` if the lease does not exist.
 pub(crate) async fn keep_alive(
     channel: Channel,
     request: Request<i64>,

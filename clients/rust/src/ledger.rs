@@ -72,8 +72,8 @@ impl Ledger {
         }
     }
 
-    /// Marks the session as lost, unless it already is, and ends its grants. Their work has at most
-    /// `grace` to stop.
+    /// Marks the session as lost and ends all its grants, giving the holders at most `grace` to
+    /// stop. If the session was already lost, the original cause is kept.
     pub fn mark_lost(&mut self, loss: Loss, reason: &str, now: Moment, grace: Duration) {
         let reason = if let State::Lost(earlier) = self.state(now) {
             earlier.to_string()
@@ -88,7 +88,8 @@ impl Ledger {
         }
     }
 
-    /// Applies a renewal: first its report, so that its TTL extends only valid grants.
+    /// Extends the session's deadline after a successful renewal. The attached report is applied
+    /// first, so that revoked grants end with the old deadline.
     pub fn renew(&mut self, renewal: Renewal, now: Moment) {
         // A loss is final, even if a late response confirms a renewal.
         if let State::Lost(_) = self.state(now) {
@@ -105,7 +106,8 @@ impl Ledger {
         self.deadline.renew(renewal.ttl, renewal.sent, now);
     }
 
-    /// Checks all tracked grants against a report, unless a later one is known.
+    /// Stores a session report and ends the grants that it no longer lists as held. Ignores a
+    /// report that is older than the stored one.
     pub fn apply(&mut self, report: SessionReport) {
         if report.revision < self.report.revision {
             return;
@@ -118,7 +120,8 @@ impl Ledger {
         }
     }
 
-    /// Checks an acquisition's grant against the latest report. Reports list only tracked ones.
+    /// Checks the grant of acquisition `id` against the latest session report. Skips untracked
+    /// acquisitions, which never appear in reports.
     fn verify(&self, id: i64) {
         if let Some(Entry { tracked: true, grant: Some(grant) }) = self.live.get(&id) {
             grant.verify(self.report.revision, self.reported(id), self.deadline.limit());
@@ -135,14 +138,15 @@ impl Ledger {
         entries.binary_search_by_key(&id, |entry| entry.id).ok().map(|index| &entries[index])
     }
 
-    /// Returns the ids in the latest report that are finished in this client.
+    /// Returns the ids of acquisitions that this client has finished but the server still reports.
     pub fn leftovers(&self) -> impl Iterator<Item = i64> {
         let ids = self.report.acquisitions.iter().map(|entry| entry.id);
-        // Ids in slots that this client never allocated were not assigned by it.
+        // Skip slots that this client never allocated: those ids belong to another client.
         ids.filter(|id| slot_of(*id) < self.slots && !self.live.contains_key(id))
     }
 
-    /// Starts an acquisition and returns its id.
+    /// Registers a new acquisition and returns its id. An id consists of a reusable slot number in
+    /// the high bits and a per-slot sequence number in the low bits.
     pub fn begin(&mut self) -> Result<i64, Error> {
         // The server stores one key per slot, so free slots are reused before new ones are added.
         let previous = match self.finished.pop() {
@@ -164,8 +168,8 @@ impl Ledger {
         Ok(id)
     }
 
-    /// Records an acquisition's grant or its new token. Ends the grant if the latest report has
-    /// overtaken the response that carried it.
+    /// Attaches a new or upgraded grant to acquisition `id`. Ends the grant immediately if a newer
+    /// session report shows that it is no longer held.
     pub fn record(&mut self, id: i64, grant: &Grant) {
         self.newest_revision = self.newest_revision.max(grant.read(|status| status.token));
         if let Some(entry) = self.live.get_mut(&id) {
@@ -174,7 +178,7 @@ impl Ledger {
         self.verify(id);
     }
 
-    /// Frees an acquisition's slot.
+    /// Forgets a finished acquisition, and makes the slot part of its id available for reuse.
     pub fn finish(&mut self, id: i64) {
         self.live.remove(&id);
 

@@ -37,7 +37,7 @@ pub struct ConnectionEvent {
 
 /// A session or a registration, which [`Client::close`] ends.
 pub(crate) trait Resource: Send + Sync {
-    /// Stops its local activity at once. The future ends it on the server.
+    /// Stops the resource locally at once, and returns a future that removes it from the server.
     fn close(self: Arc<Self>) -> BoxFuture<'static, Result<(), Error>>;
 }
 
@@ -58,7 +58,8 @@ impl Lifecycle {
         }
     }
 
-    /// Makes [`Client::close`] end the resource. If closing has already begun, ends it and fails.
+    /// Registers a resource to be closed by [`Client::close`]. If the client is already closing,
+    /// closes the resource now and returns [`Error::Closed`].
     pub async fn adopt(&self, resource: Arc<dyn Resource>) -> Result<(), Error> {
         if let Some(resources) = self.resources.lock().as_mut() {
             // Prune dropped resources only when the vector is full, and leave half of it free, so
@@ -95,8 +96,8 @@ impl Lifecycle {
 }
 
 impl Client {
-    /// Streams the connection states of this client's sessions, from now until it is closed. A
-    /// reader that falls more than 1,024 events behind misses the oldest; it never delays a renewal.
+    /// Streams the connection state changes of all sessions until the client is closed. A slow
+    /// reader never delays renewals, but loses the oldest events if it lags by more than 1,024.
     pub fn connection_events(&self) -> BoxStream<'static, ConnectionEvent> {
         let events = stream::unfold(self.lifecycle().events.subscribe(), |mut events| async move {
             loop {
@@ -112,12 +113,12 @@ impl Client {
         events.take_until(async move { client.lifecycle().closed().await }).boxed()
     }
 
-    /// Closes this client and all its clones: closes its sessions as [`Session::close`] does, and
-    /// deregisters its instances. Then all calls and streams fail with [`Error::Closed`]. After an
-    /// error the client is closed too, and what it held expires.
+    /// Closes this client and all its clones. Closes every session (see [`Session::close`]) and
+    /// deregisters every instance. Afterwards, all calls and streams fail with [`Error::Closed`].
+    /// The client is closed even on error; any remaining sessions and instances then expire.
     ///
-    /// Called from code that runs under one of its grants, this returns at once, and closing
-    /// completes after that code has returned.
+    /// If called from work that runs under one of this client's locks or terms, returns immediately
+    /// and finishes closing after that work has returned.
     ///
     /// [`Session::close`]: crate::Session::close
     pub async fn close(&self) -> Result<(), Error> {
@@ -133,7 +134,8 @@ impl Client {
             });
         }
 
-        // Closing waits for code under this client's grants, so such code must not wait for it.
+        // Closing waits for all work under this client's grants, so waiting from there would
+        // deadlock.
         let is_under_grant = nesting::enclosing()
             .iter()
             .any(|grant| std::ptr::eq(grant.session.client().lifecycle(), self.lifecycle()));

@@ -86,8 +86,8 @@ impl Lock {
         self
     }
 
-    /// Acquires `permits` of `capacity` permits. A capacity of 0 uses the one already set for the
-    /// lock.
+    /// Uses the lock as a semaphore with `capacity` permits, and requests `permits` of them. Pass a
+    /// capacity of 0 to use the lock's existing capacity.
     pub fn permits(mut self, permits: u32, capacity: u32) -> Lock {
         self.spec = LockSpec { mode: LockMode::Permits.into(), permits, capacity, ..self.spec };
         self
@@ -113,14 +113,15 @@ impl Lock {
         self
     }
 
-    /// Holds the lock with this session instead of a session of its own.
+    /// Holds the lock with an existing session instead of opening a new one.
     pub fn session(mut self, session: &Session) -> Lock {
         self.session = Some(session.clone());
         self
     }
 
-    /// Names sessions whose grants last until the caller has finished, such as that of a parent
-    /// process. A wait that they block fails with the reason [`DEADLOCK`](crate::DEADLOCK).
+    /// Declares sessions that keep their grants until the caller has finished, such as the session
+    /// of a parent process. If one of these sessions blocks the lock, acquiring fails with the
+    /// reason [`DEADLOCK`](crate::DEADLOCK) instead of waiting forever.
     pub fn nested_in(mut self, sessions: impl IntoIterator<Item = i64>) -> Lock {
         self.outer_sessions.extend(sessions);
         self
@@ -130,8 +131,8 @@ impl Lock {
     /// returned, has panicked or was dropped. If the lock is lost, [`Held::lost`] returns, and
     /// `work` has [`Held::time_to_stop`] to return. After that its future is dropped.
     ///
-    /// Locks are not reentrant. Inside `work`, an unlimited wait that this grant blocks fails with
-    /// the reason [`DEADLOCK`](crate::DEADLOCK).
+    /// Locks are not reentrant. If `work` waits without a timeout for a conflicting grant of the
+    /// same lock, that wait fails with the reason [`DEADLOCK`](crate::DEADLOCK).
     pub async fn run<T, F, A>(&self, work: F) -> Result<T, Error>
     where
         F: FnOnce(Held) -> A,
@@ -141,8 +142,8 @@ impl Lock {
     }
 
     /// Waits for the lock without a time limit. If the future is dropped, the client leaves the
-    /// queue. A [`Locked`] can move between tasks, so waiting for one that the caller itself keeps is
-    /// not detected as a deadlock.
+    /// queue. Acquiring the lock again while holding the returned [`Locked`] is not detected as a
+    /// deadlock, because that value can move to another task.
     pub async fn acquire(&self) -> Result<Locked, Error> {
         match self.acquire_with_timeout(None).await? {
             Some(locked) => Ok(locked),
@@ -173,8 +174,8 @@ impl Lock {
         Ok(self.client.admin().check_lock_token(request).await?.current)
     }
 
-    /// Waits for the lock, or returns `None` after `wait`. Starts a new acquisition whenever one
-    /// ends before its grant could be used.
+    /// Waits for the lock, or returns `None` after `wait`. If the server ends the request or the
+    /// grant before the caller receives the lock, joins the queue again.
     async fn acquire_with_timeout(&self, wait: Option<Duration>) -> Result<Option<Locked>, Error> {
         let deadline = Moment::now().after(wait.unwrap_or(Duration::MAX));
         let session = match &self.session {
@@ -188,14 +189,14 @@ impl Lock {
             let owner = format!("{:016x}", lease::new_id());
             let identity =
                 Identity { session: session.clone(), kind: Kind::Lock, name: self.spec.name.clone(), owner };
-            let callers = EnclosingHolders::of(&identity, &self.outer_sessions, wait.is_some());
+            let enclosing = EnclosingHolders::of(&identity, &self.outer_sessions, wait.is_some());
             let mut acquisition = Acquisition::begin(identity.clone(), owns_session).await?;
 
             let granted = tokio::select! {
                 biased;
                 loss = session.lost() => Err(session.core().error(loss)),
                 granted = self.wait_for_grant(&mut acquisition, deadline) => granted,
-                error = callers.deadlock(&identity) => Err(error),
+                error = enclosing.deadlock(&identity) => Err(error),
             };
             match granted {
                 Ok(Some(grant)) => {
@@ -204,7 +205,7 @@ impl Lock {
                     }
                 }
                 Ok(None) => {
-                    // If leaving the queue fails, it continues in the background.
+                    // The wait timed out. If leaving the queue fails, a background task retries.
                     let _ = acquisition.end().await;
                     return Ok(None);
                 }
@@ -219,8 +220,8 @@ impl Lock {
         }
     }
 
-    /// Repeats the request until the lock is granted or the time is over. Retries while no member
-    /// responds; the caller cancels this future when the session is lost.
+    /// Long-polls until the lock is granted, or returns `None` at `deadline`. Retries transient
+    /// errors until then; the caller must cancel this future if the session is lost.
     async fn wait_for_grant(
         &self,
         acquisition: &mut Acquisition,
@@ -269,7 +270,8 @@ impl Lock {
                     Outcome::Granted => return Ok(response.grants.pop()),
                     Outcome::Queued | Outcome::Unspecified if has_time => {}
                     outcome => {
-                        // A busy lock stores nothing, but an earlier attempt may still be granted.
+                        // A BUSY response leaves no state on the server. Cleanup is still needed
+                        // after a retry, because an earlier attempt may yet be granted.
                         acquisition.is_absent_on_server =
                             outcome == Outcome::Busy && attempts.into_inner() == 1;
                         return Ok(None);
@@ -282,8 +284,8 @@ impl Lock {
     }
 }
 
-/// Waits until a report changes the acquisition's state from `reported` to any but waiting. A call
-/// that has not returned by then may hang.
+/// Waits until a session report shows that the acquisition has left the queue. `reported` is the
+/// last state that the caller saw. This lets the caller retry a stalled acquire request.
 async fn left_queue(acquisition: &Acquisition, mut reported: Option<ReportedState>) {
     let dequeued = acquisition.session().core().wait_for(|ledger| {
         let previous = std::mem::replace(&mut reported, acquisition.reported_state(ledger));
@@ -292,9 +294,9 @@ async fn left_queue(acquisition: &Acquisition, mut reported: Option<ReportedStat
     dequeued.await;
 }
 
-/// A lock that is held. It dereferences to [`Held`]. [`Locked::release`] releases it at once; if it
-/// is dropped, it is released in the background. Do one of the two also after a loss, once the work
-/// has stopped: successors wait for that, or for the TTL.
+/// A held lock, which dereferences to [`Held`]. Call [`Locked::release`] to release it, or drop it
+/// to release it in the background. Release even a lost lock once the work has stopped; otherwise
+/// the next holder has to wait for the TTL.
 pub struct Locked {
     held: Held,
     acquisition: Acquisition,
@@ -311,7 +313,7 @@ impl Deref for Locked {
 }
 
 impl Locked {
-    /// Wraps a new grant. Session reports omit an untracked one, so it gets a stream of its own.
+    /// Wraps a new grant. If session reports do not cover the grant, spawns a task to watch it.
     fn new(mut acquisition: Acquisition, held: Held) -> Locked {
         if !acquisition.is_tracked() {
             acquisition.follow(untracked::follow_lock(held.clone()));
@@ -330,8 +332,8 @@ impl Locked {
         self.grant().wait_for(|status| status.release_requested.clone()).await
     }
 
-    /// Makes an exclusive grant shared, so that other shared holders can join. It keeps its token.
-    /// Treat the grant as shared from the call on, even if it fails or is cancelled.
+    /// Downgrades an exclusive lock to shared mode, keeping the fencing token. Treat the lock as
+    /// shared as soon as this method is called, even if the call fails or is cancelled.
     pub async fn downgrade(&mut self) -> Result<(), Error> {
         self.convert(LockMode::Shared).await.map(|_| ())
     }
@@ -339,22 +341,24 @@ impl Locked {
     /// Makes a shared grant exclusive. Returns false, and changes nothing, if there are other
     /// holders.
     ///
-    /// On success the grant has a new token. Handles that were taken before, by [`Locked::held`],
-    /// cannot write under their guard any more.
+    /// On success the grant has a new fencing token, so guarded writes through handles obtained
+    /// earlier from [`Locked::held`] fail.
     pub async fn upgrade(&mut self) -> Result<bool, Error> {
         self.convert(LockMode::Exclusive).await
     }
 
     /// Converts the grant to `mode`. Returns false if other holders prevent that.
     async fn convert(&mut self, mode: LockMode) -> Result<bool, Error> {
-        // Confirm an earlier conversion first, or a delayed copy of it could undo this one.
+        // If the previous conversion's outcome is unknown, repeat that conversion first. Otherwise
+        // its delayed request could undo the new conversion.
         if let Some(earlier) = self.unconfirmed.filter(|earlier| *earlier != mode) {
             self.send_conversion(earlier).await?;
         }
         self.send_conversion(mode).await
     }
 
-    /// Sends one conversion and applies its response. Returns false if other holders prevent it.
+    /// Asks the server to convert the lock to `mode`, and stores the resulting grant. Returns false
+    /// if other holders prevent the conversion.
     async fn send_conversion(&mut self, mode: LockMode) -> Result<bool, Error> {
         self.check()?;
 
@@ -397,9 +401,9 @@ impl Locked {
         result
     }
 
-    /// Releases this grant, and never a later one. The next waiter is granted the lock in the same
-    /// revision. If this fails or its future is dropped, releasing continues in the background for
-    /// as long as the session lasts.
+    /// Releases the lock and atomically grants it to the next waiter. A later grant of the same
+    /// lock is never affected. If the call fails or is cancelled, a background task retries for as
+    /// long as the session lasts.
     pub async fn release(self) -> Result<(), Error> {
         self.acquisition.end().await
     }

@@ -46,7 +46,7 @@ impl Login {
         self.token.read().clone()
     }
 
-    /// Returns whether a login may help after this status.
+    /// Returns whether `status` is an auth error and the client has credentials to log in with.
     pub fn is_needed_after(&self, status: &Status) -> bool {
         let is_auth_error = match status.code() {
             Code::Unauthenticated => true,
@@ -56,7 +56,7 @@ impl Login {
         is_auth_error && self.has_user()
     }
 
-    /// Returns whether a login may help after the server cancelled a stream with this reason.
+    /// Returns whether a stream's cancel `reason` is an auth error and the client has credentials.
     pub fn is_needed_after_reason(&self, reason: &str) -> bool {
         let is_auth_error = LOGIN_NEEDED.iter().chain([&INVALID_TOKEN]).any(|text| reason.contains(text));
         is_auth_error && self.has_user()
@@ -78,8 +78,8 @@ impl Channel {
         Channel { inner, login, logging_in: Arc::default() }
     }
 
-    /// Logs in before a user's first call. Otherwise a client certificate could decide as whom the
-    /// call is made.
+    /// Logs in if the client has credentials and has not used them yet. Without an auth token, the
+    /// server could authenticate calls as the user named in the client certificate instead.
     pub(crate) async fn ensure_logged_in(&self) -> Result<(), Status> {
         if self.login.is_initialized.load(Ordering::Relaxed) || !self.login.has_user() {
             return Ok(());
@@ -87,8 +87,8 @@ impl Channel {
         self.log_in(None).await
     }
 
-    /// Logs in at this member. `rejected` is the token that was refused. If another call has replaced
-    /// it meanwhile, nothing is left to do.
+    /// Logs in to replace the auth token `rejected`, which is `None` for the first login. Does
+    /// nothing if a concurrent call has already replaced that token.
     pub(crate) async fn log_in(&self, rejected: Option<HeaderValue>) -> Result<(), Status> {
         let _guard = self.logging_in.lock().await;
         if self.login.token() != rejected {

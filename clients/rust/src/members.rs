@@ -40,7 +40,7 @@ impl Members {
         self.client.call(Retry::IfNotExecuted, MemberRemoveRequest { id }, send).await.map(|_| ())
     }
 
-    /// Replaces the URLs at which the other members call this one.
+    /// Replaces the peer URLs of member `id`.
     pub async fn update(&self, id: u64, peer_urls: Vec<String>) -> Result<(), Error> {
         let send = |channel, request| async move { ClusterClient::new(channel).member_update(request).await };
         let update = MemberUpdateRequest { id, peer_urls };

@@ -26,7 +26,7 @@ pub(crate) fn enclosing() -> Vec<Identity> {
     ENCLOSING.try_with(Vec::clone).unwrap_or_default()
 }
 
-/// Runs `work` with `grant` as one of its enclosing grants.
+/// Adds `grant` to the task-local list of held grants while `work` runs, for deadlock detection.
 pub(crate) fn scope<A: Future>(grant: Identity, work: A) -> impl Future<Output = A::Output> {
     let mut grants = enclosing();
     grants.push(grant);
@@ -40,9 +40,10 @@ pub(crate) struct EnclosingHolders {
 }
 
 impl EnclosingHolders {
-    /// Collects the given sessions and, for a wait without a time limit, the enclosing grants.
+    /// Collects the holders that could deadlock `waiter`: the given `sessions`, and the current
+    /// task's own grants of the same lock or election.
     pub fn of(waiter: &Identity, sessions: &[i64], has_time_limit: bool) -> EnclosingHolders {
-        // A wait with a time limit ends by itself, and only grants of the same name can block it.
+        // The task's own grants cannot deadlock a wait that times out.
         let mut grants = if has_time_limit { Vec::new() } else { enclosing() };
         grants.retain(|grant| grant.kind == waiter.kind && grant.name == waiter.name);
         EnclosingHolders { grants, sessions: sessions.to_vec() }
@@ -53,7 +54,8 @@ impl EnclosingHolders {
             || self.grants.iter().any(|grant| grant.session.id() == session && grant.owner == owner)
     }
 
-    /// Completes with an error once these holders are found to block `waiter`, and otherwise never.
+    /// Polls the server, and returns a [`DEADLOCK`] error if an enclosing holder blocks `waiter`.
+    /// Never completes if there is no deadlock.
     pub async fn deadlock(self, waiter: &Identity) -> Error {
         while !self.grants.is_empty() || !self.sessions.is_empty() {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -76,7 +78,8 @@ impl EnclosingHolders {
         std::future::pending().await
     }
 
-    /// Returns whether these holders block `waiter`, or `None` if it is not in the queue yet.
+    /// Asks the server whether an enclosing holder blocks `waiter`. Returns `None` if that cannot
+    /// be decided because `waiter` is not queued yet.
     async fn is_blocking(&self, waiter: &Identity) -> Result<Option<bool>, Error> {
         let client = waiter.session.client();
         if waiter.kind == Kind::Term {
@@ -105,8 +108,8 @@ impl EnclosingHolders {
     }
 }
 
-/// Returns whether a request cannot be granted alongside `holders`, which are not exclusive: their
-/// modes differ, or too few permits are left.
+/// Returns whether `requested` conflicts with the given non-exclusive `holders`, either because the
+/// lock modes differ or because too few permits are left.
 fn conflicts(requested: &LockSpec, holders: &[LockHolder], capacity: u32) -> bool {
     if holders.iter().any(|holder| holder.mode() != requested.mode()) {
         return true;

@@ -87,7 +87,9 @@ impl Observer {
             };
 
             let revision = message.header.map_or(i64::MAX, |header| header.revision);
-            if let Some(event) = message.event.filter(|event| self.record_if_new(event, revision)) {
+            let Some(event) = message.event else { continue };
+            let is_new = self.record_if_new(&event, revision);
+            if is_new {
                 return Ok(event);
             }
         }
@@ -121,7 +123,8 @@ impl Observer {
         let request =
             ElectionHistoryRequest { name: name.clone(), before_epoch: self.position.epoch + 1, limit: 1 };
         let Some(term) = self.client.admin().election_history(request).await?.terms.pop() else {
-            // If there are later terms, the stream reports a gap.
+            // The term is no longer stored. If later terms exist, it was pruned and not rolled
+            // back.
             return Ok(!self.client.election(name).history(1).await?.is_empty());
         };
 
@@ -130,20 +133,20 @@ impl Observer {
         Ok(term.epoch == self.position.epoch && term.token <= self.token_max && !is_revived)
     }
 
-    /// Returns whether the event is new, and records it. After a reconnect the server starts with
-    /// the epoch that was reported last.
+    /// Advances the observer's position to `event`, and returns whether to deliver the event.
+    /// Filters out progress notifications and the duplicates that the server sends after a
+    /// reconnect.
     fn record_if_new(&mut self, event: &Event, revision: i64) -> bool {
         let position = match event {
             Event::Started(term) => Position { epoch: term.epoch, phase: Phase::Started },
             Event::Ended(term) => Position { epoch: term.epoch, phase: Phase::Ended },
             Event::Vacant(vacant) => Position { epoch: vacant.epoch, phase: Phase::Vacant },
             Event::Gap(gap) => Position { epoch: gap.to, phase: Phase::Vacant },
-            // A value may be reported twice. The later one counts.
+            // A repeated value is harmless, so proclamations are not deduplicated.
             Event::Proclaimed(_) => return true,
             Event::Progress(_) => return false,
         };
 
-        // An election that never had a leader is vacant at epoch 0.
         let is_new = position > self.position;
         if is_new {
             self.position = position;

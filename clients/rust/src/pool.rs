@@ -57,7 +57,7 @@ pub(crate) struct Route {
 impl Pool {
     /// Validates the addresses and picks a random first member. Opens no connection yet.
     pub fn new(addresses: &str, options: &Options, login: &Arc<Login>) -> Result<Pool, Error> {
-        // A list that spells out both schemes mixes them on purpose.
+        // With TLS configured, http:// is probably a mistake, unless the list also uses https://.
         let has_scheme = |scheme| addresses.to_ascii_lowercase().contains(scheme);
         if options.is_tls() && has_scheme("http://") && !has_scheme("https://") {
             let hint = "use https://, or remove the TLS settings";
@@ -68,7 +68,7 @@ impl Pool {
 
         let mut members = Vec::new();
         for address in address::split(addresses) {
-            let link = Mutex::new(Link { endpoint: endpoint(address, options)?, connection: None });
+            let link = Mutex::new(Link { endpoint: build_endpoint(address, options)?, connection: None });
             members.push(Member { address: address.to_owned(), link, evictions: watch::Sender::new(0) });
         }
         if members.is_empty() {
@@ -90,7 +90,7 @@ impl Pool {
     }
 
     /// Records that a member has accepted a connection.
-    pub fn reached(&self) {
+    pub fn mark_reached(&self) {
         self.reached.store(true, Ordering::Relaxed);
     }
 
@@ -132,26 +132,28 @@ impl Pool {
         connection.get_or_insert_with(connect).0.clone()
     }
 
-    /// If the certificate files have changed, makes later calls use new connections with them.
+    /// Reloads the certificate files if they have changed, and makes later calls reconnect.
     fn reload_certificates(&self) -> Result<(), Error> {
         let mut reload = self.reload.lock();
         let Some(options) = reload.as_mut().and_then(|reload| reload()) else { return Ok(()) };
 
         for member in &self.members {
-            *member.link.lock() = Link { endpoint: endpoint(&member.address, &options)?, connection: None };
+            *member.link.lock() =
+                Link { endpoint: build_endpoint(&member.address, &options)?, connection: None };
         }
         tracing::info!("certificates reloaded");
         Ok(())
     }
 
-    /// Makes later calls go to the next member, because this one failed. Several failures on the
-    /// same route count as one.
+    /// Switches new calls to the next member after a failure on `route`. Does nothing if a
+    /// concurrent call has already switched.
     pub fn fail_over(&self, route: Route) {
         let next = route.number.wrapping_add(1);
         let _ = self.current.compare_exchange(route.number, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Makes later calls go to the next member, and moves this one's streams and waiting calls too.
+    /// Fails over to the next member, and signals the streams and long polls on `route` to
+    /// reconnect.
     pub fn abandon(&self, route: Route) {
         self.fail_over(route);
 
@@ -163,21 +165,22 @@ impl Pool {
         });
     }
 
-    /// Waits until the member is abandoned.
+    /// Waits until [`Pool::abandon`] is called for the member that `route` leads to.
     pub async fn abandoned(&self, route: Route) {
         let mut evictions = self.member(route).evictions.subscribe();
         // Cannot fail: the member owns the sender.
         let _ = evictions.wait_for(|evictions| *evictions != route.evictions).await;
     }
 
-    /// Replaces a silent connection for later calls, unless it may still be connecting. Behind a
-    /// load balancer, only a new connection reaches another member.
+    /// Discards an unresponsive connection, so that the next call opens a new one. Behind a load
+    /// balancer, this is the only way to reach another member. A connection younger than the
+    /// connect timeout is kept, because it may still be connecting.
     pub fn reconnect(&self, route: Route) {
         let connection = &mut self.member(route).link.lock().connection;
         connection.take_if(|(_, created)| Moment::now().since(*created) >= self.connect_timeout);
     }
 
-    /// Closes each connection once its calls have ended.
+    /// Drops all cached connections. Each one closes when its in-flight calls have finished.
     pub fn disconnect(&self) {
         for member in &self.members {
             member.link.lock().connection = None;
@@ -186,7 +189,7 @@ impl Pool {
 }
 
 /// Builds the transport settings for one member: its URL, timeouts, keepalive and TLS.
-fn endpoint(address: &str, options: &Options) -> Result<Endpoint, Error> {
+fn build_endpoint(address: &str, options: &Options) -> Result<Endpoint, Error> {
     let url = address::url(address, options.is_tls())?;
     if url.starts_with("https://") && !options.is_tls() {
         let text = format!("{address} requires TLS; set `Options::tls`");

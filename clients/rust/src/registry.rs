@@ -41,8 +41,8 @@ impl Registry {
         Registry { client }
     }
 
-    /// Describes an instance of a service, which [`Instance::register`] then registers. `id` is
-    /// unique within the service.
+    /// Returns a builder for a service instance; call [`Instance::register`] to register it. `id`
+    /// must be unique within the service.
     pub fn instance(&self, service: impl Into<String>, id: impl Into<String>) -> Instance {
         let registration = Registration {
             service: service.into(),
@@ -67,8 +67,8 @@ impl Registry {
         Resolver::start(self.client.clone(), service).await
     }
 
-    /// Drains an instance: it receives no new work, and has until the drain's deadline to finish
-    /// the rest.
+    /// Stops routing new traffic to an instance. The instance has until the deadline in `drain` to
+    /// finish its in-flight work.
     pub async fn drain(&self, service: &str, id: &str, drain: Drain) -> Result<(), Error> {
         let request = SetInstanceRequest {
             service: service.to_owned(),
@@ -173,8 +173,8 @@ impl Instance {
         self
     }
 
-    /// Checks the instance for as long as it is registered, and reports its health. It is starting,
-    /// and receives no traffic, until a check has passed.
+    /// Sets a health check that runs periodically while the instance is registered. Until the first
+    /// check passes, the instance receives no traffic; its initial health is [`Health::Starting`].
     ///
     /// ```no_run
     /// # async fn ping() -> std::io::Result<()> { Ok(()) }
@@ -233,7 +233,7 @@ impl Instance {
         });
         self.client.lifecycle().adopt(shared.clone()).await?;
 
-        // The check has its own task, so that one that blocks does not delay heartbeats.
+        // Use separate tasks, so that a blocking health check does not delay heartbeats.
         shared.spawn(send_heartbeats(self.client.clone(), shared.clone(), ttl, sent));
         if let Some(check) = self.check {
             let state = shared.clone();
@@ -276,14 +276,14 @@ struct Desired {
 }
 
 impl Registered {
-    /// Sets the instance's health and a note about it. Both are sent at once, and again if the
-    /// registry has lost the instance.
+    /// Sets the instance's health and an explanatory note, and reports them in an immediate
+    /// heartbeat. The values are kept if the instance has to register again.
     pub fn set_health(&self, health: Health, note: impl Into<String>) {
         self.shared.set_health(health, note.into());
     }
 
-    /// Changes the registration. Readers see all changes at once. Changes of the service, id and
-    /// incarnation are ignored. Fails if another process has taken the id.
+    /// Applies `change` to the registration and publishes the result atomically. Changes to the
+    /// service, id and incarnation are ignored. Fails if another process has taken the id.
     pub async fn update(&self, change: impl FnOnce(&mut Registration)) -> Result<(), Error> {
         let desired = {
             let mut desired = self.shared.desired.lock();
@@ -371,7 +371,8 @@ impl Desired {
     }
 }
 
-/// Returns whether the registry has this registration, or a later one of the same process.
+/// Returns whether `response` shows that this process owns the instance: `registration` was either
+/// accepted, or superseded by a newer update from the same process.
 fn is_registered(response: &RegisterResponse, registration: &Registration) -> bool {
     let stored = response.instance.as_ref().and_then(|instance| instance.registration.as_ref());
     let is_same_incarnation = stored.is_some_and(|stored| stored.incarnation == registration.incarnation);
@@ -384,8 +385,9 @@ fn is_registered(response: &RegisterResponse, registration: &Registration) -> bo
     }
 }
 
-/// Sends a heartbeat about every third of the TTL. If the registry has lost the instance, registers
-/// it again with its latest data.
+/// Sends a heartbeat about every third of the TTL, until another process replaces the instance.
+/// Registers the instance again if the server no longer knows it. `sent` is the send time of the
+/// initial registration.
 async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: Moment) {
     let mut backoff = Backoff::default();
     let mut must_restore_drain = false;
@@ -452,7 +454,7 @@ impl Shared {
         self.changed.notify_one();
     }
 
-    /// Drains the instance again after the registry has lost its record, if it was draining.
+    /// Repeats this process's drain request, if any, after the instance had to register again.
     async fn restore_drain(&self) -> Result<(), Error> {
         let Some(drain) = self.drain.lock().clone() else { return Ok(()) };
         let (service, id) = self.desired.lock().identity();
@@ -489,8 +491,8 @@ impl Shared {
     }
 }
 
-/// Returns the new TTL. An instance that depends on a session has none, and keeps the previous
-/// heartbeat interval.
+/// Returns the TTL in a heartbeat result, or `previous` if the result has no TTL because the
+/// instance is bound to a session.
 fn renewed_ttl(result: &HeartbeatResult, previous: Duration) -> Duration {
     if result.ttl_s > 0 { seconds(result.ttl_s) } else { previous }
 }

@@ -22,14 +22,13 @@ impl Remote {
         Remote { client }
     }
 
-    /// Returns the failure for a read of a compacted revision, with the first revision that is
-    /// still available. The error of a range request does not contain it, but that of a watch does.
+    /// Builds the failure for a read at a compacted `revision`. A range error does not include the
+    /// compaction revision, so this opens a watch to find it.
     async fn compaction_failure(&self, key: Vec<u8>, revision: i64) -> Failure {
         let first_change = async { Changes::next(&mut self.watch(key, Vec::new(), revision).await?).await };
         match tokio::time::timeout(self.client.options().attempt_timeout, first_change).await {
             Ok(Err(failure @ Failure::Compacted { .. })) => failure,
-            // The member may not know of the compaction yet. At least the requested revision is
-            // gone.
+            // This member may not have applied the compaction yet, so fall back to a lower bound.
             Ok(_) | Err(_) => Failure::Compacted { at: revision + 1 },
         }
     }

@@ -28,7 +28,8 @@ const FOLLOW_HEARTBEAT: Duration = Duration::from_secs(5);
 /// Minimum time between two attempts to end leftovers.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Maintains the session until it is lost.
+/// Renews the session, applies the server's reports and cleans up finished acquisitions, until the
+/// session is lost or closed.
 pub(crate) async fn maintain(session: Arc<SessionCore>) {
     let loss = tokio::select! {
         biased;
@@ -57,8 +58,9 @@ async fn renew(session: &SessionCore) -> Infallible {
     }
 }
 
-/// Sends renewals until one gets a response. After a sixth of the TTL, the next member is tried
-/// too. Earlier attempts continue, so that a slow link does not cost the session.
+/// Renews the session once, retrying until a member responds. Attempts are hedged: after a sixth of
+/// the TTL, the next member is tried while earlier attempts stay in flight, so that a slow response
+/// still counts.
 async fn renew_once(session: &SessionCore) {
     let deadline = session.deadline();
     let pool = session.client.pool();
@@ -90,7 +92,7 @@ async fn renew_once(session: &SessionCore) {
             session.client.lifecycle().announce(session.id, ConnectionState::Suspended);
         }
 
-        // Pauses shrink towards the deadline, so that the end of an outage is not missed.
+        // Retry faster as the deadline approaches, in case the cluster recovers just in time.
         let remaining = deadline.stop_at().since(Moment::now());
         tokio::time::sleep(backoff.next_delay().min(remaining / 8)).await;
     }
@@ -131,14 +133,16 @@ async fn attempt_renewal(session: &SessionCore) -> Result<(), Error> {
     })
 }
 
-/// Renews by `Sessions.Beat`, or by a lease keepalive whose result is converted to the same form.
+/// Sends one `Sessions.Beat` request. For a plain etcd lease, sends a keepalive instead and
+/// converts the result to a `BeatResponse`.
 async fn send_renewal(
     session: &SessionCore,
     known_revision: i64,
     channel: Channel,
 ) -> Result<Response<BeatResponse>, Status> {
     if !session.is_plain_lease {
-        // With a known revision, even 1, the renewal does not wait for other clients' large writes.
+        // A non-zero `known_revision` lets the server respond without waiting for unrelated large
+        // writes to be applied.
         let request =
             BeatRequest { sessions: vec![session.id], report: true, known_revision: known_revision.max(1) };
         return sessions(channel).beat(request).await;
@@ -158,7 +162,8 @@ fn record_session_end(session: &SessionCore, ended: &Ended) {
     session.mark_ended(&reason);
 }
 
-/// Applies the reports that the server streams, from the first tracked acquisition on.
+/// Streams the session's reports from the server and applies them to the ledger. The stream is
+/// opened only once the session starts to acquire a lock or a term.
 async fn follow(session: &SessionCore) -> Infallible {
     session.needs_reports.notified().await;
     tokio::time::sleep(FOLLOW_DELAY).await;
@@ -178,7 +183,7 @@ async fn follow(session: &SessionCore) -> Infallible {
                     session.update(|ledger| ledger.apply(report));
                 }
             }
-            // Renewals carry the same reports, only later.
+            // This is not fatal, because renewal responses carry the reports too.
             Err(error) => {
                 tracing::debug!(%error, "cannot follow the session");
                 tokio::time::sleep(FOLLOW_HEARTBEAT).await;
@@ -187,7 +192,8 @@ async fn follow(session: &SessionCore) -> Infallible {
     }
 }
 
-/// Ends acquisitions whose release was refused, or that a restore has brought back.
+/// Ends acquisitions that this client has finished but the server still reports. They remain after
+/// a rejected release, or reappear when the cluster is restored from a backup.
 async fn sweep(session: &SessionCore) -> Infallible {
     let mut swept_revision = 0;
     loop {

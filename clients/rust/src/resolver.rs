@@ -90,7 +90,7 @@ impl Resolver {
         Moment::now().since(self.state.borrow().last_received)
     }
 
-    /// Waits until [`Resolver::instances`] differs from what it was when this method returned last.
+    /// Waits until [`Resolver::instances`] has changed since the previous call to this method.
     pub async fn changed(&mut self) -> Result<(), Error> {
         loop {
             // The block ends the borrow before the await below.
@@ -112,9 +112,9 @@ impl Resolver {
         }
     }
 
-    /// Picks an instance for the next piece of work: of two random ones, the one with less work in
-    /// progress from this resolver, relative to its weight. The work counts as in progress until
-    /// the returned value is dropped. Returns `None` if there is no instance.
+    /// Picks an instance for a request by the power of two choices: draws two random instances, and
+    /// takes the one with fewer in-flight requests relative to its weight. The request counts as in
+    /// flight until the returned value is dropped. Returns `None` if there is no instance.
     pub fn pick(&self) -> Option<Picked> {
         self.balancer.pick(&self.instances())
     }
@@ -143,7 +143,10 @@ async fn follow(
             mirror.discard_partial_snapshot();
         }
 
-        let changed = response.event.is_some_and(|event| mirror.apply(event));
+        let changed = match response.event {
+            Some(event) => mirror.apply(event),
+            None => false,
+        };
         feed.request.after_revision = mirror.revision;
 
         sender.send_modify(|state| {
@@ -173,7 +176,7 @@ impl Mirror {
         self.partial_snapshot.clear();
     }
 
-    /// Applies an event. Returns whether the set may have changed.
+    /// Applies a watch event. Returns whether the set of instances may have changed.
     fn apply(&mut self, event: Event) -> bool {
         match event {
             Event::SnapshotPart(part) => {

@@ -187,8 +187,8 @@ impl Session {
         &self.handle.core.client
     }
 
-    /// Returns the state by this machine's clock, without sending a request. The result is correct
-    /// even if no other task of this process could run for a long time.
+    /// Returns the session's state without contacting the server. The state is derived from the
+    /// local clock, so it is correct even if the renewal task has been stalled.
     pub fn state(&self) -> State {
         self.handle.core.state()
     }
@@ -219,17 +219,18 @@ impl Session {
         self.core().lost().await
     }
 
-    /// Ends the session with everything that it holds. Others need not wait for the TTL, as they
-    /// would after a loss.
+    /// Closes the session and releases everything that it holds, so that other clients need not
+    /// wait for the TTL.
     ///
-    /// All its grants are lost at once. Code that `run` has started under them has 5 s to return
-    /// and is then dropped; only after that are the grants released. Called from such code, this
-    /// returns at once and completes in the background. It does not wait for a
-    /// [`Locked`](crate::Locked) that the caller manages: stop that work first.
+    /// All grants of the session become invalid immediately. Work started by `run` gets 5 s to
+    /// return before it is dropped, and the grants are released only after that. If called from
+    /// such work, this method returns immediately and closing completes in the background. Work
+    /// under a manually managed [`Locked`](crate::Locked) is not awaited, so stop it first.
     pub async fn close(&self) -> Result<(), Error> {
         let closing = tokio::spawn(self.handle.core.clone().close());
 
-        // Closing waits for code under this session's grants, so such code must not wait for it.
+        // Closing waits for all work under this session's grants, so waiting from there would
+        // deadlock.
         if nesting::enclosing().iter().any(|grant| grant.session.id() == self.id()) {
             return Ok(());
         }
@@ -268,14 +269,14 @@ impl SessionCore {
         }
     }
 
-    /// Changes the ledger and wakes the tasks that wait for it.
+    /// Applies `update` to the ledger, and wakes all tasks that are waiting for a change.
     pub fn update<T>(&self, update: impl FnOnce(&mut Ledger) -> T) -> T {
         let result = update(&mut self.ledger.lock());
         self.changed.send_replace(());
         result
     }
 
-    /// Calls `attempt` now and after each update, until it returns a value.
+    /// Calls `attempt` now and after each change of the ledger, until it returns `Some`.
     pub async fn wait_for<T>(&self, mut attempt: impl FnMut(&mut Ledger) -> Option<T>) -> T {
         let mut changes = self.changed.subscribe();
         loop {
@@ -296,7 +297,8 @@ impl SessionCore {
         self.closed_on_server.load(Ordering::Relaxed)
     }
 
-    /// Returns the error for the session's loss, with the refusal that caused it.
+    /// Converts `loss` to an error. If the server rejected a renewal, includes the server's
+    /// message.
     pub fn error(&self, loss: Loss) -> Error {
         match (loss, &*self.refusal.lock()) {
             (Loss::NotRenewed, Some(refusal)) => Error::Lost(format!("{loss}: {refusal}")),
@@ -304,14 +306,14 @@ impl SessionCore {
         }
     }
 
-    /// Ends acquisitions on the server. Concurrent callers share requests, because the server reads
-    /// the whole session for each one.
+    /// Ends the given acquisitions on the server. Concurrent calls are batched, because each
+    /// request makes the server read the whole session.
     pub async fn end_acquisitions(&self, ids: Vec<i64>) -> Result<(), Error> {
         self.ids_to_end.lock().extend(&ids);
         let guard = tokio::time::timeout(self.client.options().request_timeout, self.end_lock.lock()).await;
         let _guard = guard.map_err(|_| Error::Unknown("earlier releases are still in progress".into()))?;
 
-        // The previous holder of the lock may have ended these ids along with its own.
+        // A concurrent caller may already have sent these ids in its batch.
         while ids.iter().any(|id| self.ids_to_end.lock().contains(id)) {
             let batch: Vec<i64> = self.ids_to_end.lock().iter().copied().take(END_BATCH_MAX).collect();
             let request = EndAcquisitionsRequest { session: self.id, acquisition_ids: batch.clone() };
@@ -330,7 +332,7 @@ impl SessionCore {
             return Ok(());
         }
 
-        // Work that blocks its thread, or whose future is not polled, cannot be dropped.
+        // The timeout covers work that cannot be cancelled because it blocks or is never polled.
         if tokio::time::timeout(CLOSE_GRACE * 2, self.running.closed()).await.is_err() {
             let text = format!("work under session {:x} has not stopped; the session will expire", self.id);
             return Err(Error::refused(text));
@@ -356,7 +358,7 @@ impl Resource for SessionCore {
     }
 }
 
-/// Adds the labels by which operators find this process, unless they are set or do not fit.
+/// Adds the `host` and `pid` labels, without overwriting a label or exceeding [`LABELS_MAX`].
 pub(crate) fn with_process_labels(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     for (key, value) in [("host", host), ("pid", std::process::id().to_string())] {

@@ -43,7 +43,7 @@ impl TlsFiles {
         Ok(Contents { ca, identity })
     }
 
-    /// Returns false if a file is missing, or is a pipe, which can be read only once.
+    /// Returns whether all paths are regular files. A pipe, for example, cannot be read again.
     fn are_regular(&self) -> bool {
         let identity = self.identity.iter().flat_map(|(cert, key)| [cert, key]);
         self.ca.iter().chain(identity).all(|path| path.is_file())
@@ -64,9 +64,9 @@ impl Contents {
 }
 
 impl Client {
-    /// Creates a client that uses TLS with these files instead of [`Options::tls`]. Renewed files
-    /// apply to calls after at most a second. While they are incomplete, the previous ones stay in
-    /// use.
+    /// Creates a client that reads its TLS settings from `files` instead of [`Options::tls`].
+    /// Changed files take effect for new calls within a second. If a file is missing or incomplete,
+    /// the client keeps the previous certificates.
     pub fn with_tls_files(endpoints: &str, options: Options, files: TlsFiles) -> Result<Client, Error> {
         let mut contents = files.contents()?;
         let options = Options { tls: Some(contents.config()), ..options };
@@ -90,8 +90,8 @@ impl Client {
     }
 }
 
-/// Reads a PEM file, which must have a section of this kind. Drops the byte-order mark that editors
-/// on Windows write, because it would hide the first section.
+/// Reads a PEM file, and checks that it has a section of type `kind`, such as `CERTIFICATE`. Strips
+/// a leading byte-order mark, which would make the parser skip the first section.
 fn read(path: &Path, kind: &str) -> Result<String, Error> {
     let file = path.display();
     let bytes = std::fs::read(path).map_err(|error| Error::Setup(format!("cannot read {file}: {error}")))?;

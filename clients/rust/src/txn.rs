@@ -106,8 +106,8 @@ pub mod when {
         created(key, Is::Greater, 0)
     }
 
-    /// Compares the revision that created the key; 0 if it does not exist. A holder's key whose
-    /// creation revision equals a fencing token proves that this grant is still current.
+    /// Compares the key's create revision, which is 0 for a missing key. To check that a grant is
+    /// still current, compare the holder's key with the fencing token.
     pub fn created(key: impl AsRef<[u8]>, operator: Is, revision: i64) -> Compare {
         compare(key, operator, CompareTarget::Create, TargetUnion::CreateRevision(revision))
     }

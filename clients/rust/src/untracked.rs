@@ -16,7 +16,8 @@ use crate::session::{Loss, Session};
 
 const ENDED_WHILE_DISCONNECTED: &str = "the grant ended while this client was disconnected";
 
-/// Follows a lock's grant until it has ended.
+/// Watches a held lock on a dedicated stream. Forwards release requests to the holder, and ends the
+/// grant locally when the server ends it or the stream fails permanently.
 pub(crate) async fn follow_lock(held: Held) {
     use lock_event::Event;
 
@@ -30,7 +31,7 @@ pub(crate) async fn follow_lock(held: Held) {
     })
     .with_heartbeat(HEARTBEAT);
 
-    // An upgrade changes the token, so any token is accepted once one was sent.
+    // An upgrade changes the token, so accept any token once an upgrade has been requested.
     let is_ours = |token| token == held.token() || held.grant().read(|status| status.upgrade_sent);
 
     let reason = loop {
@@ -65,11 +66,12 @@ impl Campaign {
         Campaign { session: session.clone(), feed: feed.with_heartbeat(HEARTBEAT) }
     }
 
-    /// Waits for the election. Returns `None` at `deadline`, or if an unused term has ended.
+    /// Waits until this candidate is elected. Returns `None` at `deadline`, or if the candidate's
+    /// term ended before this client learned of it.
     pub async fn elected(&mut self, deadline: Moment) -> Result<Option<Elected>, Error> {
         use campaign_event::Event;
 
-        // The first event is awaited even if the time is over.
+        // Wait for the first event even past the deadline, so that a vacant election can be won.
         let mut limit = deadline.max(Moment::now().after(self.session.client().options().request_timeout));
         loop {
             let message = tokio::select! {
@@ -87,7 +89,8 @@ impl Campaign {
         }
     }
 
-    /// Follows the term until it has ended.
+    /// Watches the current term. Forwards handover requests to the leader, and ends the grant
+    /// locally when the server ends the term or the stream fails permanently.
     pub async fn follow(mut self, held: Held) {
         use campaign_event::Event;
 
@@ -108,7 +111,7 @@ impl Campaign {
         held.end(&reason);
     }
 
-    /// Returns the reason for the candidacy's end, and marks the session as lost if it ended too.
+    /// Describes why the candidacy ended. If the cause is a lost session, also records that loss.
     fn record_end(&self, ended: &campaign_event::Ended) -> String {
         match ended.reason() {
             Reason::SessionLost => {

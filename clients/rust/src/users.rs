@@ -49,7 +49,7 @@ calls! {
     Idempotent role(role_get: AuthRoleGetRequest) -> AuthRoleGetResponse;
     Idempotent roles(role_list: AuthRoleListRequest) -> AuthRoleListResponse;
     IfNotExecuted remove_role(role_delete: AuthRoleDeleteRequest) -> AuthRoleDeleteResponse;
-    /// Grants a permission to a role. One for the same keys is replaced.
+    /// Grants a permission to a role, replacing any existing permission for the same key range.
     Idempotent grant_permission(role_grant_permission: AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse;
     IfNotExecuted revoke_permission(role_revoke_permission: AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse;
 }
@@ -66,8 +66,8 @@ impl Users {
         self.client.call(Retry::Idempotent, request, send).await
     }
 
-    /// Returns the user that this client's calls are made as, or `None` if there is none. Only a
-    /// Tenure server supports this.
+    /// Returns the name of the authenticated user, or `None` for an anonymous client. Only a Tenure
+    /// server supports this.
     pub async fn whoami(&self) -> Result<Option<String>, Error> {
         let send = |channel, request| async move {
             let response = AuthClient::new(channel).auth_status(request).await?;
@@ -80,7 +80,7 @@ impl Users {
             return Ok(user);
         }
 
-        // Asking for the status needs no login, so there may have been none yet.
+        // `AuthStatus` succeeds without a token and so triggers no login. Log in and retry.
         self.client.log_in().await?;
         self.client.call(Retry::Idempotent, AuthStatusRequest {}, send).await
     }

@@ -155,13 +155,14 @@ impl Progress {
         Progress { request: Arc::default(), due, revision: 0, revision_at_open: 0, pending_requests: 0 }
     }
 
-    /// Sends a request. Returns false if the stream should be reopened instead, because its member
-    /// may be frozen behind a proxy. The intervals grow, since silence can be normal: a server
-    /// ignores these requests until it has reached the start revision.
+    /// Sends a progress request. Returns false if so many requests are unanswered that the member
+    /// may be frozen and the caller should reopen the stream.
     fn send_request(&mut self) -> bool {
         self.request.notify_one();
         self.pending_requests = self.pending_requests.wrapping_add(1);
 
+        // Reopen at growing intervals, because silence can be normal: a server ignores progress
+        // requests until it has reached the watch's start revision.
         let should_reopen =
             matches!(self.pending_requests, 5 | 15 | 40) || self.pending_requests.is_multiple_of(100);
         !should_reopen
@@ -225,8 +226,13 @@ impl Watch {
 
         match received {
             // The watch is idle. Request its progress, and fail over if requests get no response.
-            Err(_) if self.progress.send_request() => return,
-            Err(_) => self.client.pool().fail_over(stream.0),
+            Err(_) => {
+                let is_responsive = self.progress.send_request();
+                if is_responsive {
+                    return;
+                }
+                self.client.pool().fail_over(stream.0);
+            }
             Ok(Ok(Some(response))) => return self.handle_response(response),
             // The stream broke, and is reopened by the next call.
             Ok(Ok(None)) => {}
@@ -270,16 +276,15 @@ impl Watch {
             .await
     }
 
-    /// Handles a cancellation, confirmation, progress notification or batch of events.
-    fn handle_response(&mut self, response: WatchResponse) {
-        let revision = response.header.map_or(0, |header| header.revision);
-
+    /// Returns whether `response` cancels the watch. If so, either drops the stream so that it is
+    /// reopened, or stores the permanent error.
+    fn handle_cancellation(&mut self, response: &WatchResponse) -> bool {
         // A member reports a missing or invalid token here, and not when the stream opens.
         let needs_login = self.client.may_log_in_after(&response.cancel_reason);
         if response.canceled && needs_login && self.logins < LOGINS_MAX {
             self.logins += 1;
             self.stream = None;
-            return;
+            return true;
         }
 
         // If the compacted revisions are known to contain no events, resume after them.
@@ -288,7 +293,7 @@ impl Watch {
         if is_gap_empty && resume_at > self.create.start_revision {
             self.create.start_revision = resume_at;
             self.stream = None;
-            return;
+            return true;
         }
 
         if response.canceled {
@@ -296,9 +301,18 @@ impl Watch {
                 0 => Error::refused(format!("the watch was refused: {}", response.cancel_reason)),
                 at => Error::Compacted { at },
             });
+            return true;
+        }
+        false
+    }
+
+    /// Handles a cancellation, confirmation, progress notification or batch of events.
+    fn handle_response(&mut self, response: WatchResponse) {
+        if self.handle_cancellation(&response) {
             return;
         }
 
+        let revision = response.header.map_or(0, |header| header.revision);
         self.backoff = Backoff::default();
         let next_revision = &mut self.create.start_revision;
         if response.created {
