@@ -35,7 +35,7 @@ pub(crate) struct AccessFlags {
     tls: TlsFlags,
 
     /// User to log in as, once before the run
-    #[arg(long, value_name = "NAME:PASSWORD", value_parser = user)]
+    #[arg(long, value_name = "NAME:PASSWORD", value_parser = parse_credentials)]
     user: Option<(String, String)>,
 }
 
@@ -104,7 +104,7 @@ impl Access {
         Ok(token.clone())
     }
 
-    /// Makes the next connection log in again. A restarted etcd knows no earlier token.
+    /// Clears the cached auth token, which a restarted etcd would reject.
     pub(crate) async fn forget_token(&self) {
         *self.token.lock().await = None;
     }
@@ -123,7 +123,7 @@ fn file_error(path: &Path, reason: &dyn std::fmt::Display) -> String {
     format!("{}: {reason}", path.display())
 }
 
-fn user(text: &str) -> Result<(String, String), String> {
+fn parse_credentials(text: &str) -> Result<(String, String), String> {
     let (name, password) = text.split_once(':').ok_or("expected NAME:PASSWORD")?;
     Ok((name.to_owned(), password.to_owned()))
 }

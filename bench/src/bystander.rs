@@ -81,8 +81,8 @@ struct Side {
 }
 
 impl Bystander {
-    /// Runs all jobs, or until it is stopped. Also returns the reason for a non-zero exit code, if
-    /// there is one.
+    /// Runs all jobs, ending early if `stop` is set. Returns the results so far, and an error
+    /// message if the command should exit with a non-zero code.
     pub(crate) async fn run(&self, stop: Stop) -> Result<(Comparison, Option<String>), Failure> {
         if self.sides.templates().any(Template::is_tls) {
             return Err(Failure::setup("bystander does not support TLS; remove --cert-file"));
@@ -147,8 +147,8 @@ impl Bystander {
         Ok(problem_count)
     }
 
-    /// Measures one job on the side's shared cluster, or on a new one. With `--share`, keeps the
-    /// cluster for the next job if its data is unchanged.
+    /// Measures one job against one of the compared servers, starting a cluster if necessary. With
+    /// `--share`, the cluster is kept for reuse after a read-only job.
     async fn run_job(
         &self,
         job: Job,

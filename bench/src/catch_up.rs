@@ -46,7 +46,8 @@ pub(crate) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Writes in three phases: with all members, without one follower, and while it catches up.
+    /// Measures the write rate in three phases: with all members, with one follower stopped, and
+    /// while that follower catches up.
     pub(crate) async fn measure(&self, cluster: &mut Cluster, session: &Session) -> Result<Outcome, Failure> {
         if session.endpoints.len() < 3 {
             return Err(Failure::setup("catch-up requires at least 3 members; use --members 3"));
@@ -162,7 +163,7 @@ async fn wait_until_caught_up(
     Ok(caught_up)
 }
 
-/// Returns a session that uses only the other members.
+/// Returns a copy of `session` that sends no requests to the member at index `follower`.
 fn session_without(session: &Session, follower: usize) -> Session {
     let mut remaining = session.clone();
     remaining.endpoints.remove(follower);

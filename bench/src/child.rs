@@ -31,8 +31,8 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts the command with its output appended to `log`. It gets its own process group, so that
-    /// Ctrl-C at the terminal does not reach it.
+    /// Starts the command and appends its output to `log`. The child runs in a separate process
+    /// group, so that it does not receive Ctrl-C from the terminal.
     pub(crate) fn start(command: &Command, log: &Path) -> Result<Self, Failure> {
         let setup_error =
             |action: &str, error: std::io::Error| Failure::setup(format!("cannot {action}: {error}"));
@@ -75,7 +75,7 @@ impl Process {
         }
     }
 
-    /// Sends a signal and waits for the process to end. Kills it after the time limit.
+    /// Sends a signal and waits for the process to exit. Kills the process after [`STOP_TIMEOUT`].
     pub(crate) async fn stop(&mut self, signal: Signal) {
         if self.exit_status().is_some() {
             return;

@@ -92,8 +92,7 @@ impl Cluster {
         self.members.iter().map(|member| member.endpoint.clone()).collect()
     }
 
-    /// Turns authentication on. From then on, all calls are those of a user who may read and write
-    /// every key.
+    /// Enables authentication, and makes new connections log in as a user with access to all keys.
     pub(crate) async fn enable_auth(&mut self) -> Result<(), Failure> {
         let first = self.members[0].endpoint.clone();
         let user = self.retry(POLL_INTERVAL, async || users::set_up(&first).await).await?;
@@ -138,7 +137,7 @@ impl Cluster {
         Ok(started)
     }
 
-    /// Sends one member a signal that does not end it.
+    /// Sends a signal to one member, without waiting for the process to exit.
     pub(crate) fn signal(&self, number: usize, signal: Signal) {
         self.members[number].process.signal(signal);
     }
@@ -221,8 +220,7 @@ fn member_configs(count: usize, scratch: &Path, client_scheme: &str) -> Result<V
     Ok((0..count).map(config).collect())
 }
 
-/// Returns different ports that are currently free. All are bound at the same time before they are
-/// released.
+/// Returns `count` free ports. Binding all of them at once ensures that they are distinct.
 fn free_ports(count: usize) -> std::io::Result<Vec<u16>> {
     let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
     listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
@@ -246,7 +244,7 @@ impl ScratchDir {
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let path = parent.join(format!("tenure-bench-{}-{number}", std::process::id()));
 
-        // Fail if the directory exists, because it must not be removed then.
+        // Fail if the directory already exists, because `drop` would delete its contents.
         std::fs::create_dir(&path).map_err(|error| {
             Failure::setup(format!("cannot create directory {}: {error}", path.display()))
         })?;

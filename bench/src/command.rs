@@ -165,7 +165,7 @@ fn parse_env_var(word: &str) -> Option<(String, String)> {
     is_valid_name.then(|| (name.to_owned(), value.to_owned()))
 }
 
-/// Returns the names in braces. Braces around anything else are ordinary text.
+/// Returns the names of all `{name}` placeholders in `word`. Ignores other braces, as in JSON.
 fn placeholders(word: &str) -> Vec<&str> {
     let is_valid_name =
         |name: &&str| !name.is_empty() && name.chars().all(|c| c.is_ascii_lowercase() || c == '_');

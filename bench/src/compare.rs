@@ -75,8 +75,8 @@ impl Sides {
 }
 
 impl Compare {
-    /// Runs all measurements, or until it is stopped. Also returns the reason for a non-zero exit
-    /// code, if there is one.
+    /// Runs all measurements, ending early if `stop` is set. Returns the results so far, and an
+    /// error message if the command should exit with a non-zero code.
     pub(crate) async fn run(&self, stop: Stop) -> Result<(Comparison, Option<String>), Failure> {
         let mut comparison = self.sides.comparison();
         let mut problem = None;

@@ -45,8 +45,8 @@ struct Row {
 }
 
 impl Comparison {
-    /// Creates a comparison of one or two sides. If both have the same name, their letters are
-    /// added.
+    /// Creates an empty comparison of one or two servers. Equal names get the suffixes `-A` and
+    /// `-B`.
     pub(crate) fn new(names: Vec<String>, commands: Vec<String>) -> Self {
         let names = match &names[..] {
             [a, b] if a == b => vec![format!("{a}-A"), format!("{b}-B")],
@@ -193,8 +193,8 @@ impl Row {
         ratios
     }
 
-    /// Returns whether the row belongs in the table. Settings that are equal on both sides appear
-    /// only in the JSON output.
+    /// Returns whether to show the row in the table. A neutral metric, such as the number of
+    /// watchers, is hidden if it is equal for both servers.
     fn is_informative(&self) -> bool {
         self.better != Better::Neither || self.a != self.b
     }

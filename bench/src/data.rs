@@ -62,7 +62,7 @@ impl Keys {
         }
     }
 
-    /// Returns `count` keys of the same length.
+    /// Returns a key space with the same prefix and key size, but with `count` keys.
     pub(crate) fn resized(&self, count: u64) -> Result<Self, String> {
         Self::new(&self.prefix, self.prefix.len() + self.digits, count)
     }
@@ -87,8 +87,8 @@ impl Keys {
         (self.numbered(0), prefix_end(self.prefix.as_bytes()))
     }
 
-    /// Returns a range of `span` consecutive keys, as its first key and its end. It starts at a
-    /// random multiple of `span`.
+    /// Returns the start key and range end of `span` consecutive keys. The range starts at a random
+    /// multiple of `span`.
     pub(crate) fn random_span(&self, span: u64, rng: &mut SmallRng) -> (Bytes, Bytes) {
         let first = rng.random_range(0..(self.count / span).max(1)) * span;
         let last = (first + span).min(self.count) - 1;

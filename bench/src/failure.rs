@@ -44,13 +44,12 @@ impl Failure {
         Self { code: "WrongAnswer", message: message.into() }
     }
 
-    /// Creates a failure for a missing response after the time limit.
+    /// Creates a failure for an operation that timed out.
     pub(crate) fn timed_out(message: impl Into<String>) -> Self {
         Self { code: UNANSWERED, message: message.into() }
     }
 
-    /// Creates a failure for a run that could not be set up: a file, a process, a port, or data in
-    /// the server.
+    /// Creates a failure for a setup step, such as starting a server or loading data.
     pub(crate) fn setup(message: impl Into<String>) -> Self {
         Self { code: "Setup", message: message.into() }
     }

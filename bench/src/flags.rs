@@ -128,7 +128,7 @@ pub(crate) struct CommonFlags {
     warmup: Duration,
 
     /// Requests per second across all clients; latency is measured from the scheduled time
-    #[arg(long, value_parser = rate)]
+    #[arg(long, value_parser = parse_rate)]
     rate: Option<f64>,
 
     #[command(flatten)]
@@ -187,8 +187,8 @@ impl CommonFlags {
 }
 
 impl Command {
-    /// Splits a single workload's flags into the common ones and its own. Returns other commands as
-    /// the error.
+    /// Splits a workload subcommand into the common flags and the workload. Returns `Err` with the
+    /// subcommand if it is a comparison instead.
     pub(crate) fn into_workload(self) -> Result<(CommonFlags, Workload), ComparisonCommand> {
         Ok(match self {
             Self::Put(flags) => (flags.common, Workload::Put(flags.workload)),
@@ -209,7 +209,7 @@ impl Command {
     }
 }
 
-fn rate(text: &str) -> Result<f64, String> {
+fn parse_rate(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(rate) if rate > 0.0 && rate <= 1e9 => Ok(rate),
         _ => Err("rate must be a number greater than 0 and at most 1e9".to_owned()),
@@ -229,9 +229,9 @@ mod tests {
 
     #[test]
     fn rate_must_be_positive_and_finite() {
-        assert_eq!(rate("0.5"), Ok(0.5));
+        assert_eq!(parse_rate("0.5"), Ok(0.5));
         for text in ["0", "-1", "NaN", "inf", "x"] {
-            assert!(rate(text).is_err(), "{text}");
+            assert!(parse_rate(text).is_err(), "{text}");
         }
     }
 

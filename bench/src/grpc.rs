@@ -154,7 +154,7 @@ where
         .handshake(CoalescedWrites::new(socket))
         .await?;
 
-    // Each call on the connection receives its error, so the task ignores it.
+    // A connection error also fails every call, so the task can ignore the error.
     tokio::spawn(async move { connection.await.ok() });
     Ok(requests)
 }
@@ -298,7 +298,7 @@ pub(crate) fn decode<M: Message + Default>(response: Bytes) -> Result<M, Failure
     M::decode(response).map_err(|error| Failure::malformed(format!("cannot decode the response: {error}")))
 }
 
-/// Appends in place if `bytes` is the only handle to its buffer, so that repeated calls take linear time.
+/// Appends `chunk` to `bytes`. Reuses the buffer if it is not shared, to avoid quadratic copying.
 fn append(bytes: Bytes, chunk: &[u8]) -> Bytes {
     let mut buffer = BytesMut::from(bytes);
     buffer.extend_from_slice(chunk);

@@ -107,7 +107,7 @@ async fn run_workload(common: &CommonFlags, workload: &Workload) -> Result<Optio
     Ok(outcome.failure_reason(common.max_error_share))
 }
 
-/// Runs a comparison and prints its results, even partial ones. Returns its problem, if any.
+/// Runs a comparison and prints the results, even if partial. Returns the reason if it failed.
 async fn run_comparison(
     run: impl AsyncFnOnce(Stop) -> Result<(Comparison, Option<String>), Failure>,
     format: Format,

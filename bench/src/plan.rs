@@ -187,7 +187,8 @@ impl Plan {
         self.dir.clone().unwrap_or_else(std::env::temp_dir)
     }
 
-    /// Returns one case per workload and client count, or a single one if the count does not apply.
+    /// Returns every combination of workload and client count. A workload that ignores `--clients`
+    /// appears once.
     pub(crate) fn cases(&self) -> Vec<Case> {
         let cases = |kind: &Kind| {
             let sizes = if kind.scales_with_clients() {
@@ -296,8 +297,7 @@ impl Plan {
 }
 
 impl Kind {
-    /// Returns whether the workload's size is a number of clients. Other workloads run only once
-    /// per round.
+    /// Returns whether the workload runs once for each value of `--clients`.
     fn scales_with_clients(self) -> bool {
         match self {
             Self::Expiry

@@ -84,12 +84,12 @@ impl ProbeStats {
         }
     }
 
-    /// Returns the longest times without a successful put and get at any member.
+    /// Returns the longest time during which no member served a request, as `[puts, gets]`.
     pub(crate) fn longest_cluster_gap(&self, now: Instant) -> [Duration; 2] {
         self.cluster.map(|tracker| tracker.longest(now))
     }
 
-    /// Returns the longest times without a successful put and get at a single one of `members`.
+    /// Returns the longest outage of any individual member in `members`, as `[puts, gets]`.
     pub(crate) fn longest_member_gap(&self, members: &[usize], now: Instant) -> [Duration; 2] {
         let longest =
             |kind: Kind| members.iter().map(|member| self.members[*member][kind as usize].longest(now)).max();
@@ -153,8 +153,8 @@ impl Probe {
         let mut ticks = interval(period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
-        // `generation` is the number of the current connection. It distinguishes failures of earlier
-        // connections from those of this one.
+        // Connections are numbered, so that a late failure on an old connection does not discard
+        // the current connection.
         let mut connection = None;
         let mut generation = 0_u64;
         let mut calls = JoinSet::new();

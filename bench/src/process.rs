@@ -54,7 +54,7 @@ impl Sample {
     }
 }
 
-/// Returns the resident memory of a process without mapped files, which the kernel can reclaim.
+/// Returns the anonymous RSS of a process. Mapped files are excluded because they are reclaimable.
 pub(crate) fn anonymous_bytes(pid: u32) -> Result<u64, Failure> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     status_bytes(&status, "RssAnon:")
@@ -66,7 +66,7 @@ pub(crate) fn anonymous_bytes(pid: u32) -> Result<u64, Failure> {
 pub(crate) struct ThreadTimes(BTreeMap<String, Duration>);
 
 impl ThreadTimes {
-    /// Reads the threads that exist now. Threads that end meanwhile are left out.
+    /// Reads the CPU time of every thread of the processes `pids`. Skips threads that have exited.
     pub(crate) fn of(pids: &[u32]) -> Self {
         let threads = |pid: &u32| fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
         let time = |thread: fs::DirEntry| {
@@ -76,7 +76,7 @@ impl ThreadTimes {
         Self(pids.iter().flat_map(threads).filter_map(time).collect())
     }
 
-    /// Returns the greatest time that one thread has used since `before`.
+    /// Returns the CPU time that the busiest thread has used since the sample `before`.
     pub(crate) fn busiest_since(&self, before: &Self) -> Option<Duration> {
         let used = |(thread, time): (&String, &Duration)| {
             time.saturating_sub(before.0.get(thread).copied().unwrap_or_default())
@@ -89,10 +89,9 @@ fn ticks_to_duration(ticks: u64) -> Duration {
     Duration::from_micros(ticks * (1_000_000 / rustix::param::clock_ticks_per_second()))
 }
 
-/// Returns the sum of fields 14 and 15 of `/proc/PID/stat`. The second field, the name in
-/// parentheses, may itself contain spaces and parentheses.
+/// Parses `/proc/PID/stat` and returns `utime + stime` (fields 14 and 15) in clock ticks.
 fn cpu_ticks(stat: &str) -> Option<u64> {
-    // The fields after the name start with field 3.
+    // The process name (field 2) may contain spaces and parentheses, so count from the last `)`.
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut fields = after_name.split_ascii_whitespace().skip(11);
 

@@ -32,7 +32,7 @@ pub(crate) fn summary(metrics: &[Metric]) -> String {
     metrics.iter().map(format_metric).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the table of one outcome.
+/// Formats a workload's results as human-readable tables.
 pub(crate) fn text(outcome: &Outcome) -> String {
     let mut table = Table::new(2, &[]);
     table.row(vec![

@@ -32,8 +32,8 @@ pub(crate) enum StopSignal {
     Term,
 }
 
-/// Loads the data, stops the servers and starts them again. The outcome is that of loading, with
-/// the restart's results as extra metrics.
+/// Loads the data, restarts the servers, and checks that no key was lost. Returns the results of
+/// the load phase, with the restart's duration and resource usage as extra metrics.
 pub(crate) async fn measure(
     cluster: &mut Cluster,
     session: &Session,

@@ -71,8 +71,8 @@ pub(crate) struct Measured {
 }
 
 impl Run {
-    /// Starts the run's clock. `callers` is the number of callers that are counted apart, and
-    /// `server_pids` are the processes to measure.
+    /// Starts a timed run with `callers` concurrent callers. `server_pids` are the processes whose
+    /// CPU time and memory are measured.
     pub(crate) fn begin(
         label: &'static str,
         limit: Limit,
@@ -124,7 +124,8 @@ impl Run {
         }
     }
 
-    /// Returns the next ticket, or `None` if the run is over.
+    /// Schedules the next request and returns its number and due time, or `None` if the run is
+    /// over.
     pub(crate) fn next_ticket(&self) -> Option<Ticket> {
         let now = Instant::now();
         if now >= self.deadline || self.stop.is_set() || self.ended.load(Ordering::Relaxed) {
@@ -142,7 +143,7 @@ impl Run {
         (due < self.deadline).then_some(Ticket { number, due })
     }
 
-    /// Ends the run: no more tickets are given. Requests that were already sent still count.
+    /// Stops scheduling new requests. Requests in flight are still measured.
     pub(crate) fn end(&self) {
         self.ended.store(true, Ordering::Relaxed);
     }

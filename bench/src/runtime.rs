@@ -4,8 +4,8 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::failure::Failure;
 
-/// Creates the runtime. The default is one thread: with few cores, passing requests between threads
-/// costs more than it gains.
+/// Builds a Tokio runtime with `threads` workers. For one worker, uses the current-thread scheduler
+/// to avoid the cost of handing requests between threads.
 pub(crate) fn runtime(threads: u32) -> Result<Runtime, Failure> {
     let mut builder = if threads > 1 { Builder::new_multi_thread() } else { Builder::new_current_thread() };
     if threads > 1 {

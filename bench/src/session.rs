@@ -40,9 +40,8 @@ pub(crate) struct Load {
     pub(crate) seed: u64,
 }
 
-/// Returns the default number of connections for `clients` callers. The ratio is that of typical
-/// runs of etcd's own benchmark. Each endpoint gets the same number, so that no member has more
-/// callers than another.
+/// Returns the default number of connections: one per 16 clients, as is typical for etcd's
+/// benchmark tool. Rounds up to a multiple of `endpoints`, so that members are loaded evenly.
 pub(crate) fn connections_for(clients: usize, endpoints: usize) -> usize {
     (clients / 16).max(1).next_multiple_of(endpoints.max(1))
 }
@@ -122,7 +121,7 @@ impl Session {
         )
     }
 
-    /// Returns the pool of random values, generated from a stream that no caller uses.
+    /// Generates the pool of random values, with a seed that differs from every caller's seed.
     pub(crate) fn values(&self) -> Values {
         Values::new(self.value_size, &mut self.rng(usize::MAX))
     }

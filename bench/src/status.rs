@@ -32,8 +32,8 @@ pub(crate) async fn check_ready(endpoint: &Endpoint) -> Result<(), Failure> {
     Connection::open(endpoint).await?.method(RANGE).call(&read).await.map(drop)
 }
 
-/// Returns the number of the leading member. A member that was cut off may still consider itself
-/// the leader, so the one with the newest term counts.
+/// Returns the leader's index in `endpoints`. If several members claim leadership, as can happen
+/// during a partition, picks the member with the highest term.
 pub(crate) async fn find_leader(endpoints: &[Endpoint]) -> Result<usize, Failure> {
     let mut leaders = Vec::new();
     for (number, endpoint) in endpoints.iter().enumerate() {

@@ -59,8 +59,7 @@ impl Table {
     }
 }
 
-/// Formats a number for people, with thousands separators, and with decimals only for small
-/// numbers.
+/// Formats a number for display, with thousands separators. Only values below 100 get decimals.
 pub(crate) fn number(value: f64) -> String {
     match value.abs() {
         magnitude if magnitude >= 100.0 || magnitude.fract() == 0.0 => grouped(value.round() as i64),

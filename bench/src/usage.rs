@@ -28,8 +28,8 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    /// Starts the measurement. The elapsed time counts from `start`, which must be only shortly
-    /// before.
+    /// Starts measuring. Elapsed time counts from `start` but CPU time from now, so `start` must be
+    /// recent.
     pub(crate) fn begin(start: Instant, server_pids: &[u32]) -> Result<Self, Failure> {
         let client = Sample::of_self()?;
         let server = sample(server_pids)?;

@@ -30,7 +30,7 @@ pub(crate) async fn set_up(endpoint: &Endpoint) -> Result<(String, String), Fail
         call_idempotent(&connection, "/etcdserverpb.Auth/UserGrantRole", &grant).await?;
     }
 
-    // In etcd's interface, an interval from and to a zero byte holds every key.
+    // In etcd, a key and range end of `\0` select all keys.
     let every_key =
         Permission { perm_type: Type::Readwrite.into(), key: "\0".into(), range_end: "\0".into() };
     let grant = AuthRoleGrantPermissionRequest { name: USER.into(), perm: Some(every_key) };
@@ -40,7 +40,7 @@ pub(crate) async fn set_up(endpoint: &Endpoint) -> Result<(String, String), Fail
     Ok((USER.to_owned(), PASSWORD.to_owned()))
 }
 
-/// Sends a request. A response that the user or role exists counts as success.
+/// Sends a request, and treats an "already exists" error as success.
 async fn call_idempotent(
     connection: &Connection,
     path: &'static str,

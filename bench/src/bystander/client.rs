@@ -72,14 +72,15 @@ impl Clients {
         Ok(Self { finishing, cancel, thread })
     }
 
-    /// Waits for one more renewal and put of each bystander, which shows whether its lease survived.
+    /// Waits until each client has completed a final put and renewal, to detect any expired lease.
     pub(super) async fn finish(&self) {
         self.finishing.send_replace(true);
         // The thread drops the receiver when all bystanders have finished.
         self.finishing.closed().await;
     }
 
-    /// Ends the thread at once. Requests in flight count with the time that they have waited so far.
+    /// Stops the clients and returns their observations, including the latency so far of any
+    /// requests still in flight.
     pub(super) fn stop(self) -> Observations {
         drop(self.cancel);
         self.thread.join().expect("the thread does not panic")
@@ -128,7 +129,8 @@ impl<'a> Client<'a> {
         join(renewals, puts).await;
     }
 
-    /// Repeats a request, and records the longest time from a first attempt to a success.
+    /// Sends `request` in a loop until asked to finish. Records the highest latency, including
+    /// retries, in `longest`.
     async fn repeat(
         &self,
         longest: &Cell<Duration>,

@@ -73,7 +73,7 @@ impl Job {
         self.to_possible_value().expect("no variant is skipped").get_name().to_owned()
     }
 
-    /// Returns whether the job runs on the plain set of keys and leaves it unchanged.
+    /// Returns whether the job only reads the default data set. Such jobs are declared first.
     pub(super) fn is_read_only(self) -> bool {
         self <= Self::StalledReaders
     }

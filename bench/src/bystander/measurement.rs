@@ -26,7 +26,7 @@ pub(super) struct Measurement {
     pub(super) is_cluster_usable: bool,
 }
 
-/// Prepares the job, unless the cluster `is_loaded` already, and measures it.
+/// Runs and measures one job. Loads the job's data first, unless `is_loaded` is set.
 pub(super) async fn measure(
     job: Job,
     cluster: &Cluster,

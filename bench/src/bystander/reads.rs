@@ -114,8 +114,8 @@ pub(super) async fn list_storm(driver: &Driver<'_>, clients: usize) -> Result<()
     driver.concurrently(clients, clients as u64, list).await.map(drop)
 }
 
-/// Leaves responses unread, which stalls them once their HTTP/2 window is full. Then checks that
-/// another client can still read.
+/// Starts `clients` range requests and never reads the responses, so that HTTP/2 flow control
+/// stalls the streams. Then checks that another client can still read.
 pub(super) async fn stalled_readers(driver: &Driver<'_>, clients: usize) -> Result<(), Failure> {
     let request = async |connection: &Connection, _| request_tenth(driver, connection).await;
     let _stalled = driver.concurrently(clients, clients as u64, request).await?;

@@ -31,7 +31,8 @@ const LONG_TTL: i64 = 7 * 24 * 3600;
 const SHORT_TTL: i64 = 5;
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Writes every key once. As in a real store, the order of revisions differs from that of keys.
+/// Writes every key once, in scattered order, so that revision order differs from key order as it
+/// does in production.
 pub(super) async fn load(driver: &Driver<'_>, lease: i64) -> Result<(), Failure> {
     let keys = driver.settings.keys;
     let write_batch = async |connection: &Connection, batch: u64| {
@@ -57,8 +58,8 @@ pub(super) async fn load_leases(driver: &Driver<'_>) -> Result<(), Failure> {
     grant_with_keys(driver, || LONG_TTL).await
 }
 
-/// Grants leases that expire in the same second. Returns `--settle` before that second, so that the
-/// measurement starts with it.
+/// Grants leases that all expire within the same second. Then sleeps until one settling period
+/// (`--settle`) before the expiry, so that the measurement starts as the leases expire.
 pub(super) async fn load_expiring_leases(driver: &Driver<'_>) -> Result<(), Failure> {
     let expiry = Instant::now() + driver.settings.expire_after;
     let remaining = || expiry.saturating_duration_since(Instant::now());

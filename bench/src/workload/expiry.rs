@@ -132,7 +132,7 @@ pub(super) async fn grant_with_keys(
     Ok(grants.into_iter().flatten().collect())
 }
 
-/// Records deletions until all keys are gone.
+/// Records the time at which the watch reports each key's deletion, until all keys are deleted.
 pub(super) async fn record_deletions(
     mut stream: Stream,
     keys: Keys,
@@ -180,7 +180,7 @@ impl ExpiryStats {
         stats
     }
 
-    /// Adds the broken guarantees to the outcome.
+    /// Adds a violation to `outcome` if any leases expired early or never expired.
     pub(super) fn add_violations(&self, session: &Session, timeout_s: u64, outcome: &mut Outcome) {
         let early = self.early;
         let unexpired = self.unexpired;
@@ -189,7 +189,9 @@ impl ExpiryStats {
         }
         // After an interrupted run, leases may simply not have been due yet.
         if unexpired > 0 && !session.stop.is_set() {
-            outcome.violations.push(format!("{unexpired} leases had not expired {timeout_s} s late"));
+            outcome
+                .violations
+                .push(format!("{unexpired} leases still existed {timeout_s} s after their TTL had elapsed"));
         }
     }
 }

@@ -124,7 +124,8 @@ impl Idle {
         self.hold(session, tasks).await
     }
 
-    /// Waits for the hold time and measures it. Returns an error if a stream ends meanwhile.
+    /// Measures resource usage for the duration of `--hold`. Fails if any of the watch `streams`
+    /// ends.
     async fn hold(&self, session: &Session, mut streams: JoinSet<Failure>) -> Result<Usage, Failure> {
         let bar = session.progress.start("holding", None, self.hold);
         let meter = Meter::begin(Instant::now(), &session.server_pids)?;

@@ -135,7 +135,8 @@ impl Renewer {
         }
     }
 
-    /// Renews the next lease without a renewal in flight. The window ensures that there is one.
+    /// Sends a renewal for the next idle lease. An idle lease always exists, because the number of
+    /// renewals in flight is below the number of leases.
     fn send(&mut self, ticket: Ticket) -> Result<(), Failure> {
         while self.due[self.next].is_some() {
             self.next = (self.next + 1) % self.leases.len();

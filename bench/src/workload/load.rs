@@ -73,7 +73,7 @@ pub(crate) async fn fill(session: &Session, connections: &[Connection]) -> Resul
     session.prepare("filling", session.keys.count.div_ceil(batch), connections, new_caller).await.map(drop)
 }
 
-/// Reduces the number of keys per request so that it fits in [`BATCH_BYTES_MAX`], to at least 1.
+/// Limits the number of keys per request to what fits in [`BATCH_BYTES_MAX`]. Returns at least 1.
 fn clamp_batch(batch: u64, session: &Session) -> u64 {
     let pair_bytes = (session.keys.key(0).len() + session.value_size) as u64;
     batch.min(BATCH_BYTES_MAX / pair_bytes).max(1)
@@ -119,7 +119,7 @@ impl Filler {
 }
 
 impl Caller for Filler {
-    /// Writes the batch of consecutive keys that has the ticket's number.
+    /// Writes one batch of consecutive keys. The ticket number selects the batch.
     async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
         let first = ticket.number * self.batch;
         let end = (first + self.batch).min(self.keys.count);

@@ -150,7 +150,7 @@ impl Locker {
             return Err(Failure::wrong_response(format!("lock {} has two holders at once", self.name)));
         }
 
-        // Lets a caller whose grant has arrived meanwhile see the flag.
+        // Yield, so that a second holder would get a chance to run and see the flag.
         tokio::task::yield_now().await;
         self.is_held.store(false, Ordering::SeqCst);
         Ok(())

@@ -141,8 +141,8 @@ impl MassExpiry {
     }
 }
 
-/// Renews all leases as fast as the server responds, and returns them with the interval of their
-/// renewal.
+/// Renews every lease once, in parallel over all connections. Returns the leases in their original
+/// order, with the send and receive times of the renewals.
 async fn renew_all(connections: &[Connection], granted: &[Granted]) -> Result<Vec<Granted>, Failure> {
     let mut streams = JoinSet::new();
     for (offset, connection) in connections.iter().enumerate() {

@@ -127,7 +127,9 @@ impl Watch {
         Ok(streams)
     }
 
-    /// Reports lost and reordered events, and makes events the unit of the outcome.
+    /// Adds lost and reordered events to `outcome` as violations, and bases its throughput and
+    /// latency on delivered events instead of puts. `acknowledged` is the number of successful
+    /// puts.
     fn add_results(&self, outcome: &mut Outcome, stats: &[WatcherStats], acknowledged: u64) {
         let lost = stats.iter().map(|watcher| acknowledged.saturating_sub(watcher.events)).sum::<u64>();
         let out_of_order = stats.iter().map(|watcher| watcher.out_of_order).sum::<u64>();
