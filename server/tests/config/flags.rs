@@ -276,7 +276,7 @@ fn flags_for_unsupported_features_are_rejected() {
         let arguments = as_arguments(name, text);
         let error = config::read(arguments.iter().map(OsString::from), []).unwrap_err();
         assert_eq!(error.exit_code(), 1);
-        assert!(error.to_string().starts_with(&format!("unsupported setting --{name}=")), "{error}");
+        assert!(error.to_string().starts_with(&format!("cannot honour --{name}=")), "{error}");
         assert!(error.to_string().contains(expected), "{error}");
 
         let variable = format!("TENURE_{}", name.to_uppercase().replace('-', "_"));

@@ -307,7 +307,8 @@ fn architecture_names_every_module() {
     let named = modules(&page);
 
     for name in entries("server/src/") {
-        if !named.contains(name.as_str()) {
+        let directory = name.replace(".rs", "/");
+        if !named.contains(name.as_str()) && !named.contains(directory.as_str()) {
             violations.add("server/ARCHITECTURE.md", 1, &format!("does not name {name}"));
         }
     }
