@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use serde::Serialize;
 
 use crate::outcome::{Better, Metric, Outcome, metric_label};
-use crate::table::{Table, number};
+use crate::table::{Table, format_number};
 
 /// The output format of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,8 +133,8 @@ impl Comparison {
                 row.workload.clone(),
                 row.clients.to_string(),
                 row.label(),
-                median(&row.a).map(number).unwrap_or_default(),
-                median(&row.b).map(number).unwrap_or_default(),
+                median(&row.a).map(format_number).unwrap_or_default(),
+                median(&row.b).map(format_number).unwrap_or_default(),
                 median(&ratios).map(|ratio| format!("{ratio:.2}")).unwrap_or_default(),
                 spread,
                 row.winner(&ratios).map_or("", |side| &self.names[side]).to_owned(),
@@ -155,8 +155,12 @@ impl Comparison {
                 row.workload.clone(),
                 row.clients.to_string(),
                 row.label(),
-                median(&row.a).map(number).unwrap_or_default(),
-                format!("{}-{}", number(min.unwrap_or_default()), number(max.unwrap_or_default())),
+                median(&row.a).map(format_number).unwrap_or_default(),
+                format!(
+                    "{}-{}",
+                    format_number(min.unwrap_or_default()),
+                    format_number(max.unwrap_or_default())
+                ),
                 row.a.len().to_string(),
             ]);
         }

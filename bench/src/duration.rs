@@ -6,7 +6,7 @@ const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Parses a duration such as `500ms`, `5s` or `1h30m`. The maximum is 24 hours.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let duration = tenure_units::duration(text)?;
+    let duration = tenure_units::parse_duration(text)?;
     if duration > DURATION_MAX {
         return Err(format!("duration must be at most 24h, got {text}"));
     }

@@ -170,7 +170,7 @@ impl Method {
     pub(crate) async fn call(&mut self, message: &impl Message) -> Result<Bytes, Failure> {
         let end_of_stream = true;
         let (response, mut body) = self.start().await?;
-        body.send_data(frame(message), end_of_stream).map_err(from_h2)?;
+        body.send_data(encode_frame(message), end_of_stream).map_err(from_h2)?;
 
         let (head, mut body) = response.await.map_err(from_h2)?.into_parts();
         // A call that fails at once has its status in the headers instead of the trailers.
@@ -207,7 +207,7 @@ impl Method {
     pub(crate) async fn send(&mut self, message: &impl Message) -> Result<Incoming, Failure> {
         let (mut outgoing, incoming) = self.open().await?;
         let end_of_stream = true;
-        outgoing.body.send_data(frame(message), end_of_stream).map_err(from_h2)?;
+        outgoing.body.send_data(encode_frame(message), end_of_stream).map_err(from_h2)?;
         Ok(incoming)
     }
 
@@ -228,7 +228,7 @@ impl Outgoing {
     /// Queues a message. The queue is unbounded, so callers must limit their messages in flight.
     pub(crate) fn send(&mut self, message: &impl Message) -> Result<(), Failure> {
         let end_of_stream = false;
-        self.body.send_data(frame(message), end_of_stream).map_err(from_h2)
+        self.body.send_data(encode_frame(message), end_of_stream).map_err(from_h2)
     }
 }
 
@@ -306,7 +306,7 @@ fn append(bytes: Bytes, chunk: &[u8]) -> Bytes {
 }
 
 /// Encodes a message with the gRPC prefix: a compression flag of 0, and the length.
-fn frame(message: &impl Message) -> Bytes {
+fn encode_frame(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + length);
     buffer.put_u8(0);

@@ -45,11 +45,11 @@ impl Sample {
         let status = read("status")?;
 
         let parse_error = |file: &str| Failure::setup(format!("cannot parse /proc/{pid}/{file}"));
-        let ticks = cpu_ticks(&stat).ok_or_else(|| parse_error("stat"))?;
+        let ticks = parse_cpu_ticks(&stat).ok_or_else(|| parse_error("stat"))?;
         Ok(Self {
             cpu: ticks_to_duration(ticks),
-            rss_bytes: status_bytes(&status, "VmRSS:").ok_or_else(|| parse_error("status"))?,
-            peak_rss_bytes: status_bytes(&status, "VmHWM:").ok_or_else(|| parse_error("status"))?,
+            rss_bytes: parse_status_bytes(&status, "VmRSS:").ok_or_else(|| parse_error("status"))?,
+            peak_rss_bytes: parse_status_bytes(&status, "VmHWM:").ok_or_else(|| parse_error("status"))?,
         })
     }
 }
@@ -57,7 +57,7 @@ impl Sample {
 /// Returns the anonymous RSS of a process. Mapped files are excluded because they are reclaimable.
 pub(crate) fn anonymous_bytes(pid: u32) -> Result<u64, Failure> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    status_bytes(&status, "RssAnon:")
+    parse_status_bytes(&status, "RssAnon:")
         .ok_or_else(|| Failure::setup(format!("server process {pid} has exited")))
 }
 
@@ -70,7 +70,7 @@ impl ThreadTimes {
     pub(crate) fn of(pids: &[u32]) -> Self {
         let threads = |pid: &u32| fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
         let time = |thread: fs::DirEntry| {
-            let ticks = cpu_ticks(&fs::read_to_string(thread.path().join("stat")).ok()?)?;
+            let ticks = parse_cpu_ticks(&fs::read_to_string(thread.path().join("stat")).ok()?)?;
             Some((thread.file_name().to_string_lossy().into_owned(), ticks_to_duration(ticks)))
         };
         Self(pids.iter().flat_map(threads).filter_map(time).collect())
@@ -90,7 +90,7 @@ fn ticks_to_duration(ticks: u64) -> Duration {
 }
 
 /// Parses `/proc/PID/stat` and returns `utime + stime` (fields 14 and 15) in clock ticks.
-fn cpu_ticks(stat: &str) -> Option<u64> {
+fn parse_cpu_ticks(stat: &str) -> Option<u64> {
     // The process name (field 2) may contain spaces and parentheses, so count from the last `)`.
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut fields = after_name.split_ascii_whitespace().skip(11);
@@ -101,7 +101,7 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
 }
 
 /// Returns a field of `/proc/PID/status` in bytes. `name` includes the colon.
-fn status_bytes(status: &str, name: &str) -> Option<u64> {
+fn parse_status_bytes(status: &str, name: &str) -> Option<u64> {
     let kilobytes = status.lines().find_map(|line| line.strip_prefix(name))?.trim().strip_suffix(" kB")?;
     kilobytes.parse::<u64>().ok().map(|kb| kb * 1024)
 }
@@ -114,8 +114,8 @@ mod tests {
     #[test]
     fn cpu_ticks_handles_parentheses_in_the_process_name() {
         let stat = "7 (a) b (c)) S 1 7 7 0 -1 4194560 123 0 5 0 250 31 0 0 20 0 9 0 77 1000 200";
-        assert_eq!(cpu_ticks(stat), Some(281));
-        assert_eq!(cpu_ticks("7 (x) S 1"), None);
+        assert_eq!(parse_cpu_ticks(stat), Some(281));
+        assert_eq!(parse_cpu_ticks("7 (x) S 1"), None);
     }
 
     #[test]
@@ -134,9 +134,9 @@ mod tests {
     #[test]
     fn status_bytes_converts_kilobytes() {
         let status = "Name:\tx\nVmHWM:\t    2048 kB\nVmRSS:\t 1024 kB\n";
-        assert_eq!(status_bytes(status, "VmHWM:"), Some(2048 * 1024));
-        assert_eq!(status_bytes(status, "VmRSS:"), Some(1024 * 1024));
-        assert_eq!(status_bytes(status, "VmSwap:"), None);
+        assert_eq!(parse_status_bytes(status, "VmHWM:"), Some(2048 * 1024));
+        assert_eq!(parse_status_bytes(status, "VmRSS:"), Some(1024 * 1024));
+        assert_eq!(parse_status_bytes(status, "VmSwap:"), None);
     }
 
     #[test]

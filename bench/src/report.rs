@@ -8,7 +8,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use crate::outcome::{MIB, Metric, Outcome, metric_label};
-use crate::table::{Table, number};
+use crate::table::{Table, format_number};
 use crate::tally::Errors;
 
 /// Writes to standard output. A reader that has closed the pipe is not an error.
@@ -25,7 +25,7 @@ pub(crate) fn print_stderr(text: &str) {
 /// Returns the metrics on one line.
 pub(crate) fn summary(metrics: &[Metric]) -> String {
     let format_metric = |metric: &Metric| {
-        format!("{} {} {}", metric_label(metric.name), number(metric.value), metric.unit)
+        format!("{} {} {}", metric_label(metric.name), format_number(metric.value), metric.unit)
             .trim_end()
             .to_owned()
     };
@@ -40,10 +40,13 @@ pub(crate) fn text(outcome: &Outcome) -> String {
         format!("{} clients, {} connections", outcome.clients, outcome.connections),
     ]);
 
-    let operations = number(outcome.operations as f64);
+    let operations = format_number(outcome.operations as f64);
     let seconds = outcome.usage.elapsed.as_secs_f64();
-    let rate =
-        if outcome.has_throughput { format!(": {}/s", number(outcome.per_second())) } else { String::new() };
+    let rate = if outcome.has_throughput {
+        format!(": {}/s", format_number(outcome.per_second()))
+    } else {
+        String::new()
+    };
     table.row(vec![outcome.unit.to_owned(), format!("{operations} in {seconds:.2} s{rate}")]);
     table.row(vec!["errors".to_owned(), errors_text(&outcome.errors)]);
 
@@ -52,11 +55,11 @@ pub(crate) fn text(outcome: &Outcome) -> String {
             outcome.server_cpu_us().filter(|_| outcome.has_throughput),
             server.cpu.as_secs_f64() / seconds,
         );
-        let peak = number(server.peak_rss_bytes as f64 / MIB);
-        let rss = number(server.rss_bytes as f64 / MIB);
+        let peak = format_number(server.peak_rss_bytes as f64 / MIB);
+        let rss = format_number(server.rss_bytes as f64 / MIB);
         table.row(vec!["server".to_owned(), format!("{cpu}; peak RSS {peak} MiB, RSS {rss} MiB")]);
         if let Some(us) = outcome.busiest_thread_us().filter(|_| outcome.has_throughput) {
-            let text = format!("CPU {} µs/op, which limits throughput on many cores", number(us));
+            let text = format!("CPU {} µs/op, which limits throughput on many cores", format_number(us));
             table.row(vec!["busiest thread".to_owned(), text]);
         }
     }
@@ -70,7 +73,7 @@ pub(crate) fn text(outcome: &Outcome) -> String {
     for metric in &outcome.extra_metrics {
         table.row(vec![
             metric_label(metric.name).to_owned(),
-            format!("{} {}", number(metric.value), metric.unit),
+            format!("{} {}", format_number(metric.value), metric.unit),
         ]);
     }
     for violation in &outcome.violations {
@@ -80,7 +83,7 @@ pub(crate) fn text(outcome: &Outcome) -> String {
     // The table has no headers, so its first line is empty.
     let mut text = table.text().trim_start().to_owned();
     if !outcome.kinds.is_empty() {
-        text.push_str(&latencies(outcome).text());
+        text.push_str(&latency_table(outcome).text());
     }
     text
 }
@@ -95,26 +98,26 @@ pub(crate) fn json(outcome: &Outcome) -> String {
 
 fn cpu_text(per_operation_us: Option<f64>, cores: f64) -> String {
     match per_operation_us {
-        Some(us) => format!("CPU {} µs/op ({cores:.2} cores)", number(us)),
+        Some(us) => format!("CPU {} µs/op ({cores:.2} cores)", format_number(us)),
         None => format!("CPU {cores:.2} cores"),
     }
 }
 
 fn errors_text(errors: &Errors) -> String {
-    let mut text = number(errors.total() as f64);
+    let mut text = format_number(errors.total() as f64);
     for (code, (count, example)) in &errors.0 {
         write!(text, "; {code} {count} (first: {example})").expect("writing to a string succeeds");
     }
     text
 }
 
-fn latencies(outcome: &Outcome) -> Table {
+fn latency_table(outcome: &Outcome) -> Table {
     let mut table = Table::new(1, &["latency µs", "count", "mean", "p50", "p90", "p99", "p99.9", "max"]);
     for (kind, histogram) in &outcome.kinds {
         let latency = Latency::of(histogram);
         let values = [latency.mean, latency.p50, latency.p90, latency.p99, latency.p999, latency.max];
-        let mut row = vec![(*kind).to_owned(), number(histogram.len() as f64)];
-        row.extend(values.map(number));
+        let mut row = vec![(*kind).to_owned(), format_number(histogram.len() as f64)];
+        row.extend(values.map(format_number));
         table.row(row);
     }
     table

@@ -60,9 +60,9 @@ impl Table {
 }
 
 /// Formats a number for display, with thousands separators. Only values below 100 get decimals.
-pub(crate) fn number(value: f64) -> String {
+pub(crate) fn format_number(value: f64) -> String {
     match value.abs() {
-        magnitude if magnitude >= 100.0 || magnitude.fract() == 0.0 => grouped(value.round() as i64),
+        magnitude if magnitude >= 100.0 || magnitude.fract() == 0.0 => group_thousands(value.round() as i64),
         magnitude if magnitude >= 10.0 => format!("{value:.1}"),
         magnitude if magnitude >= 1.0 => format!("{value:.2}"),
         _ => format!("{value:.3}"),
@@ -70,7 +70,7 @@ pub(crate) fn number(value: f64) -> String {
 }
 
 /// Formats an integer with commas as thousands separators.
-fn grouped(value: i64) -> String {
+fn group_thousands(value: i64) -> String {
     let digits = value.unsigned_abs().to_string();
     let mut text = String::from(if value < 0 { "-" } else { "" });
 
@@ -114,7 +114,7 @@ mod tests {
         for (value, text) in
             cases.into_iter().chain([(1_234_567.0, "1,234,567"), (-4321.0, "-4,321"), (999.9, "1,000")])
         {
-            assert_eq!(number(value), text);
+            assert_eq!(format_number(value), text);
         }
     }
 }

@@ -83,7 +83,7 @@ pub async fn leave<P: Primitives>(primitives: &P, root: &Root, key: &[u8]) -> Re
 
     let elections = Elections::new(primitives.clone(), root.clone());
     let keys = elections.keys(name);
-    let Some(KeyRole::Leader(epoch)) = keys.role(key) else { return Ok(()) };
+    let Some(KeyRole::Leader(epoch)) = keys.parse_role(key) else { return Ok(()) };
     let state = elections.read(&keys).await?;
     let Some(term) = state.leading().filter(|term| term.epoch == epoch) else { return Ok(()) };
 
@@ -140,7 +140,7 @@ impl<P: Primitives> Elections<P> {
             let state = self.read(keys).await?;
             let Some(transition) = rules::due_transition(&state) else { return Ok(state) };
 
-            let result = self.attempt(keys, &state, &transition, &attempts).await;
+            let result = self.try_transition(keys, &state, &transition, &attempts).await;
             attempts.record(keys, result)?;
         }
     }
@@ -162,7 +162,7 @@ impl<P: Primitives> Elections<P> {
                 Verdict::Apply(transition, outcome) => (transition, outcome),
             };
 
-            let result = self.attempt(keys, &state, &transition, &attempts).await;
+            let result = self.try_transition(keys, &state, &transition, &attempts).await;
             if let Attempt::Done(revision) = attempts.record(keys, result)? {
                 // A vacancy or a preempting policy can make another transition due at once.
                 if transition.start.is_none() || state.policy.preempts {
@@ -178,7 +178,7 @@ impl<P: Primitives> Elections<P> {
 
     /// Grants the leases for a transition's timers, then tries to commit the transition. Returns
     /// the commit revision on success.
-    async fn attempt(
+    async fn try_transition(
         &self,
         keys: &Keys,
         state: &State,
@@ -188,7 +188,7 @@ impl<P: Primitives> Elections<P> {
         let mut leases = Vec::with_capacity(transition.timers.len());
         for (timer, ttl_s) in &transition.timers {
             let purpose = transition.timer_purpose(state);
-            leases.push(timer::lease(&self.primitives, keys, *timer, &purpose, *ttl_s).await?);
+            leases.push(timer::obtain_lease(&self.primitives, keys, *timer, &purpose, *ttl_s).await?);
         }
 
         let strict_order = attempts.conflicts < STRICT_ORDER_ATTEMPTS;

@@ -10,13 +10,13 @@ use crate::primitives::{Failure, Primitives};
 
 /// Required freshness of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fresh {
+pub enum Freshness {
     /// This member's state, however old.
-    Any,
+    Serializable,
     /// At least this revision.
-    Since(i64),
+    AtLeast(i64),
     /// Linearizable: at least as recent as the call.
-    Now,
+    Linearizable,
 }
 
 /// Several key ranges to read at one revision.
@@ -49,27 +49,35 @@ impl Reads {
     }
 
     /// Reads all ranges at one revision that satisfies `freshness`.
-    pub async fn run<P: Primitives>(self, primitives: &P, freshness: Fresh) -> Result<ReadResults, Failure> {
+    pub async fn run<P: Primitives>(
+        self,
+        primitives: &P,
+        freshness: Freshness,
+    ) -> Result<ReadResults, Failure> {
         let min_local_revision = match freshness {
-            Fresh::Now => None,
-            Fresh::Any => Some(0),
-            Fresh::Since(revision) => Some(revision),
+            Freshness::Linearizable => None,
+            Freshness::Serializable => Some(0),
+            Freshness::AtLeast(revision) => Some(revision),
         };
 
         // Try this member's state first, and fall back to a linearizable read.
         if let Some(min_revision) = min_local_revision {
-            let found = self.send(primitives, Fresh::Any).await?;
+            let found = self.send(primitives, Freshness::Serializable).await?;
             if found.revision >= min_revision {
                 return Ok(found);
             }
         }
 
-        self.send(primitives, Fresh::Now).await
+        self.send(primitives, Freshness::Linearizable).await
     }
 
     /// Sends all ranges in one request, either linearizable or serializable.
-    async fn send<P: Primitives>(&self, primitives: &P, freshness: Fresh) -> Result<ReadResults, Failure> {
-        let serializable = freshness != Fresh::Now;
+    async fn send<P: Primitives>(
+        &self,
+        primitives: &P,
+        freshness: Freshness,
+    ) -> Result<ReadResults, Failure> {
+        let serializable = freshness != Freshness::Linearizable;
         let range = |range: &RangeRequest| RangeRequest { serializable, ..range.clone() };
 
         // A single range needs no transaction.

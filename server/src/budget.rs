@@ -190,7 +190,7 @@ impl Reservation {
     pub fn frame(&self, bytes: Vec<u8>) -> Bytes {
         let Some((budget, ticket)) = &self.0 else { return bytes.into() };
 
-        budget.0.ledger.lock().buffer(*ticket, bytes.len());
+        budget.0.ledger.lock().record_buffered(*ticket, bytes.len());
         Bytes::from_owner(Frame { bytes, budget: budget.clone(), ticket: *ticket })
     }
 }
@@ -223,6 +223,6 @@ impl AsRef<[u8]> for Frame {
 
 impl Drop for Frame {
     fn drop(&mut self) {
-        self.budget.0.ledger.lock().sent(self.ticket, self.bytes.len());
+        self.budget.0.ledger.lock().record_sent(self.ticket, self.bytes.len());
     }
 }

@@ -129,7 +129,7 @@ fn validate(sources: Sources) -> Validation {
         match Flags::read(std::iter::once(pair)) {
             Ok(_) => valid.push(pair),
             Err(invalid) => {
-                errors.push(setting.invalid(&invalid.reason));
+                errors.push(setting.invalid_value_error(&invalid.reason));
                 invalid_flags.push(format!("--{name}"));
             }
         }

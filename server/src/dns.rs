@@ -268,7 +268,7 @@ impl Dns {
         if response.is_empty() && !is_truncated {
             // The SOA record sets the TTL for negative caching.
             let owner = query.parent(query.labels.len() - domain.len());
-            let _ = response.push(Section::Authorities, owner, SOA, LEADER_TTL_S, &self.soa_data());
+            let _ = response.push(Section::Authorities, owner, SOA, LEADER_TTL_S, &self.encode_soa());
         }
         Some(response.finish(code, is_truncated))
     }
@@ -304,8 +304,8 @@ impl Dns {
     /// truncated.
     fn write_apex(&self, response: &mut Response, query: &Query) -> bool {
         let data = match query.kind {
-            SOA => self.soa_data(),
-            NS => self.name_of("ns"),
+            SOA => self.encode_soa(),
+            NS => self.encode_subdomain("ns"),
             TXT => encode_txt([format!("age_s={}", self.age_s()).as_str()]),
             _ => return false,
         };
@@ -313,20 +313,20 @@ impl Dns {
     }
 
     /// Encodes the name `label.DOMAIN`.
-    fn name_of(&self, label: &str) -> Vec<u8> {
+    fn encode_subdomain(&self, label: &str) -> Vec<u8> {
         let labels = std::iter::once(label).chain(self.settings.domain.iter().map(String::as_str));
         encode_name(labels).expect("the domain's length was checked")
     }
 
     /// Returns the data of the SOA record.
-    fn soa_data(&self) -> Vec<u8> {
+    fn encode_soa(&self) -> Vec<u8> {
         let serial = self.clock.unix_seconds() as u32;
         let refresh = 60;
         let retry = 10;
         let expire = 3_600;
         let numbers = [serial, refresh, retry, expire, LEADER_TTL_S];
 
-        let mut data = [self.name_of("ns"), self.name_of("hostmaster")].concat();
+        let mut data = [self.encode_subdomain("ns"), self.encode_subdomain("hostmaster")].concat();
         data.extend(numbers.iter().flat_map(|number| number.to_be_bytes()));
         data
     }
@@ -335,7 +335,7 @@ impl Dns {
     fn member_addresses(&self) -> Vec<IpAddr> {
         let machine = self.view.machine();
         let urls = machine.members().iter().flat_map(|member| &member.client_urls);
-        urls.filter_map(|url| Url::advertised(url).ok()?.host().parse().ok()).collect()
+        urls.filter_map(|url| Url::parse_advertised(url).ok()?.host().parse().ok()).collect()
     }
 
     /// Returns the seconds since this member lost its leader, or 0 if it has one.

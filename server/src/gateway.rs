@@ -152,7 +152,7 @@ fn is_grpc(request: &Request<Body>) -> bool {
 
 /// Checks the host and origin of a non-gRPC request, routes it, and adds the CORS headers.
 async fn handle<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Request<Body>) -> Response<Body> {
-    if !shared.http.hosts.allow(host(&request)) {
+    if !shared.http.hosts.allows(host(&request)) {
         return unknown_host(host(&request));
     }
 
@@ -169,7 +169,7 @@ async fn handle<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Reques
 
     // Browsers can read these paths without `Origin`, so guard them against DNS rebinding.
     let needs_known_host = shared.is_key_request(&request) || shared.is_console_request(&request);
-    if needs_known_host && !shared.http.is_known(host(&request)) {
+    if needs_known_host && !shared.http.is_trusted_host(host(&request)) {
         return unknown_host(host(&request));
     }
 

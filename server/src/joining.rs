@@ -25,7 +25,7 @@ use tenure_proto::internal::{ClusterDescription, DescribeRequest, StoredMember};
 use crate::config::ClusterState;
 use crate::peers;
 use crate::transport::net::Net;
-pub use admission::{Admission, introduction};
+pub use admission::{Admission, registration_request};
 pub use storage::open_incarnations;
 
 /// Maximum number of attempts of a joining member. The member that acknowledged `member add`
@@ -101,7 +101,7 @@ pub async fn resolve_identity(
 
     if state == ClusterState::New {
         let identity = bootstrap.founder_identity();
-        check_new(&identity, &describe_all(&others, net, timeout).await)?;
+        check_may_bootstrap(&identity, &describe_all(&others, net, timeout).await)?;
         return Ok(identity);
     }
 
@@ -148,9 +148,9 @@ async fn describe(
 
 /// Checks that this member may bootstrap: no peer belongs to another cluster or has seen this
 /// member start before.
-fn check_new(identity: &Identity, responses: &[ClusterDescription]) -> Result<(), Error> {
+fn check_may_bootstrap(identity: &Identity, responses: &[ClusterDescription]) -> Result<(), Error> {
     responses.iter().try_for_each(|response| check_cluster(identity.cluster, response))?;
-    responses.iter().try_for_each(|response| check_unknown(identity, None, response))
+    responses.iter().try_for_each(|response| check_first_start(identity, None, response))
 }
 
 /// Checks that a peer belongs to the expected cluster, or has no membership yet.
@@ -167,7 +167,7 @@ fn check_cluster(expected: ClusterId, response: &ClusterDescription) -> Result<(
 
 /// Fails if a peer's response shows that this member was removed or has started before, that is,
 /// has published a name or registered an incarnation other than `incarnation`.
-fn check_unknown(
+fn check_first_start(
     identity: &Identity,
     incarnation: Option<u64>,
     response: &ClusterDescription,
@@ -219,7 +219,7 @@ fn assigned_identity(bootstrap: &Bootstrap, responses: &[ClusterDescription]) ->
         first_members,
     };
 
-    responses.iter().try_for_each(|response| check_unknown(&identity, None, response))?;
+    responses.iter().try_for_each(|response| check_first_start(&identity, None, response))?;
     Ok(identity)
 }
 
@@ -273,7 +273,7 @@ fn listed_members(bootstrap: &Bootstrap, cluster: &ClusterDescription) -> BTreeM
 }
 
 fn is_listed_in(url: &Url, peer_urls: &[String]) -> bool {
-    peer_urls.iter().filter_map(|other| Url::peer(other).ok()).any(|other| other.same_address(url))
+    peer_urls.iter().filter_map(|other| Url::parse_peer(other).ok()).any(|other| other.same_address(url))
 }
 
 /// Returns the responses that describe a cluster that was already founded.
@@ -283,7 +283,7 @@ fn founded_clusters(responses: &[ClusterDescription]) -> impl Iterator<Item = &C
 
 /// Returns true if both lists contain the same addresses, in any order.
 fn same_addresses(configured: &[Url], peer_urls: &[String]) -> bool {
-    let peer_urls: Vec<Url> = peer_urls.iter().filter_map(|url| Url::peer(url).ok()).collect();
+    let peer_urls: Vec<Url> = peer_urls.iter().filter_map(|url| Url::parse_peer(url).ok()).collect();
     let is_subset =
         |some: &[Url], all: &[Url]| some.iter().all(|url| all.iter().any(|other| other.same_address(url)));
     is_subset(configured, &peer_urls) && is_subset(&peer_urls, configured)
@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     fn urls(text: &str) -> Vec<Url> {
-        text.split('+').map(|url| Url::peer(url).expect("a peer URL")).collect()
+        text.split('+').map(|url| Url::parse_peer(url).expect("a peer URL")).collect()
     }
 
     fn bootstrap(name: &str, members: &[(&str, &str)], token: &str) -> Bootstrap {
@@ -424,22 +424,23 @@ mod tests {
         let running =
             |local_name| description(cluster, vec![member(local_id, local_name, A), member(other, "b", B)]);
 
-        assert_eq!(check_new(&identity, &[]), Ok(()));
-        assert_eq!(check_new(&identity, &[description(1, Vec::new())]), Ok(()));
-        assert_eq!(check_new(&identity, &[running("")]), Ok(()));
+        assert_eq!(check_may_bootstrap(&identity, &[]), Ok(()));
+        assert_eq!(check_may_bootstrap(&identity, &[description(1, Vec::new())]), Ok(()));
+        assert_eq!(check_may_bootstrap(&identity, &[running("")]), Ok(()));
 
-        let wiped = check_new(&identity, &[running("a")]).expect_err("the member has started before");
+        let wiped =
+            check_may_bootstrap(&identity, &[running("a")]).expect_err("the member has started before");
         assert!(
             wiped
                 .to_string()
                 .starts_with(&format!("member {} has already been bootstrapped", identity.member))
         );
 
-        let foreign = check_new(&identity, &[description(1, vec![member(other, "b", B)])]);
+        let foreign = check_may_bootstrap(&identity, &[description(1, vec![member(other, "b", B)])]);
         assert!(matches!(foreign, Err(Error::AnotherCluster { .. })), "{foreign:?}");
 
         let mut after_removal = description(cluster, vec![member(other, "b", B)]);
         after_removal.removed = vec![local_id];
-        assert_eq!(check_new(&identity, &[after_removal]), Err(Error::Removed(identity.member)));
+        assert_eq!(check_may_bootstrap(&identity, &[after_removal]), Err(Error::Removed(identity.member)));
     }
 }

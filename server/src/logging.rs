@@ -181,7 +181,7 @@ impl AuditLog {
         let mut file = append_to(path)?;
         let queue = Queue::start(move |line| {
             if let Err(error) = file.write_all(line) {
-                AuditLog::report(&error, &String::from_utf8_lossy(line));
+                AuditLog::report_failure(&error, &String::from_utf8_lossy(line));
             }
         });
         Ok(AuditLog { queue: queue.map_err(Error::Thread)? })
@@ -196,12 +196,12 @@ impl AuditLog {
         let line = format!(r#"{{"ts":"{timestamp}",{}"#, &entry[1..]) + "\n";
 
         if !self.queue.push(line.as_bytes()) {
-            AuditLog::report(&"the write queue is full", &line);
+            AuditLog::report_failure(&"the write queue is full", &line);
         }
     }
 
     /// Reports a failed write in the server log, with the entry, so that the entry is not lost.
-    fn report(error: &dyn fmt::Display, line: &str) {
+    fn report_failure(error: &dyn fmt::Display, line: &str) {
         tracing::error!(%error, entry = line.trim_end(), "could not write the audit log");
     }
 }

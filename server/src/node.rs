@@ -142,7 +142,7 @@ const RECIPES: Recipes = &[
     Recipe {
         kind: "election",
         items_for_events: reconciler::names_with_deletions,
-        item_for_key: reconciler::name,
+        item_for_key: reconciler::parse_name,
         reconcile: |store, name| {
             Box::pin(async move { election::reconcile(&store, &Root::server(), &name).await })
         },
@@ -152,7 +152,7 @@ const RECIPES: Recipes = &[
     Recipe {
         kind: "lock",
         items_for_events: reconciler::names_with_deletions,
-        item_for_key: reconciler::name,
+        item_for_key: reconciler::parse_name,
         reconcile: |store, name| {
             Box::pin(async move { lock::reconcile(&store, &Root::server(), &name, store.unix_ms()).await })
         },

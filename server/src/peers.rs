@@ -217,7 +217,7 @@ impl Peers {
     /// member's process is down or a firewall rejects the connections.
     pub async fn refuses_connections(&self, member: u64) -> bool {
         let urls = self.table.entries.lock().get(&member).map(|entry| entry.peer_urls.clone());
-        let urls: Vec<Url> = urls.iter().flatten().filter_map(|url| Url::peer(url).ok()).collect();
+        let urls: Vec<Url> = urls.iter().flatten().filter_map(|url| Url::parse_peer(url).ok()).collect();
 
         for url in &urls {
             let connected = self.table.net.dial(url.clone()).await;
@@ -232,9 +232,9 @@ impl Peers {
     pub fn request_to<T>(&self, target: u64, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
-        metadata.insert(CLUSTER, hexadecimal(self.table.cluster.0));
-        metadata.insert(FROM, hexadecimal(self.table.local_id.0));
-        metadata.insert(TO, hexadecimal(target));
+        metadata.insert(CLUSTER, encode_id(self.table.cluster.0));
+        metadata.insert(FROM, encode_id(self.table.local_id.0));
+        metadata.insert(TO, encode_id(target));
 
         let header =
             MetadataValue::try_from(self.table.incarnations.header()).expect("the header is visible ASCII");
@@ -249,7 +249,7 @@ impl Peers {
         if self.table.removed.lock().contains(&caller.0) {
             let text = format!("tenure: member {caller} was removed from the cluster");
             let mut refusal = Status::new(Code::PermissionDenied, text);
-            refusal.metadata_mut().insert(REMOVED, hexadecimal(caller.0));
+            refusal.metadata_mut().insert(REMOVED, encode_id(caller.0));
             return Err(refusal);
         }
 
@@ -294,7 +294,7 @@ fn parse_id(metadata: &MetadataMap, name: &str) -> Option<u64> {
     u64::from_str_radix(metadata.get(name)?.to_str().ok()?, 16).ok()
 }
 
-fn hexadecimal(id: u64) -> MetadataValue<Ascii> {
+fn encode_id(id: u64) -> MetadataValue<Ascii> {
     MetadataValue::try_from(format!("{id:x}")).expect("hexadecimal digits are visible ASCII")
 }
 
@@ -343,7 +343,8 @@ impl Dialer {
     /// Connects to the first peer URL that accepts. The endpoint enforces the connect timeout.
     async fn dial(self) -> io::Result<TokioIo<CoalescedWrites<Counted<Box<dyn PeerStream>>>>> {
         let attempt = async |url: &String| {
-            let url = Url::peer(url).map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
+            let url =
+                Url::parse_peer(url).map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
             self.net.dial(url).await
         };
         let stream = first_connected(self.urls.iter().map(attempt)).await?;

@@ -218,7 +218,11 @@ impl Consensus {
 
         // A committed vote for this member means that it was the leader before the restart.
         if let Some(vote) = wal.vote().filter(|vote| vote.committed && vote.node == peers.local_id().0) {
-            tokio::spawn(failure_detector::announce_restart(raft.clone(), peers.clone(), codec::vote(vote)));
+            tokio::spawn(failure_detector::announce_restart(
+                raft.clone(),
+                peers.clone(),
+                codec::from_disk_vote(vote),
+            ));
         }
 
         let view = Arc::downgrade(&snapshot_receiver.view);

@@ -133,8 +133,8 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     let mut signal = pin!(signal());
     let identity = tokio::select! {
         biased;
-        identity = identity(&config, &data_dir, &net) => identity?,
-        signal = &mut signal => return stopped_early(signal),
+        identity = load_identity(&config, &data_dir, &net) => identity?,
+        signal = &mut signal => return log_early_stop(signal),
     };
 
     let listeners = listen(&config.listen, &config.listen.client, &tls.clients, "listen-client-urls")?;
@@ -142,14 +142,14 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
         listen(&config.listen, &config.listen.metrics, &tls.clients, "listen-metrics-urls")?;
     let dns_listeners = dns::open(&config.dns.listen).await?;
     let (early_urls, late_urls) = split_peer_urls(&config.listen.peer, &data_dir);
-    let mut peer_sockets = peer_listeners(&*net, early_urls).await?;
+    let mut peer_sockets = bind_peer_listeners(&*net, early_urls).await?;
 
     let registry = Arc::new(Registry::default());
     let meters = Arc::new(Meters::new(&registry, config.warning_apply_duration));
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::start());
     let tokens = Tokens::new(&config.auth.tokens, clock.clone()).map_err(Error::Tokens)?;
     let node = start(&config, clock, disk, &data_dir, &identity, net.clone(), meters).await?;
-    peer_sockets.extend(peer_listeners(&*net, late_urls).await?);
+    peer_sockets.extend(bind_peer_listeners(&*net, late_urls).await?);
 
     let (stop, stopping) = watch::channel(false);
     let checks = Checks::new(&config.check_networks, &node, &registry);
@@ -167,8 +167,8 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     let early_exit = tokio::select! {
         biased;
         error = wait_for_fatal_error(&node) => Some(Err(error)),
-        ready = startup::ready(&config, &node, &data_dir, &identity, &net) => ready.err().map(Err),
-        signal = &mut signal => Some(stopped_early(signal)),
+        ready = startup::wait_until_ready(&config, &node, &data_dir, &identity, &net) => ready.err().map(Err),
+        signal = &mut signal => Some(log_early_stop(signal)),
     };
     if let Some(early_exit) = early_exit {
         peer_servers.shutdown().await;
@@ -183,7 +183,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     serve_clients(&config, &node, &identity, frontend, listeners, &stopping, &mut servers);
     dns_ready.send_replace(true);
     servers.spawn(checks.run_until(stopped(stopping.clone())));
-    announce(&config, &identity, &node);
+    log_ready(&config, &identity, &node);
     supervisor.ready();
 
     let outcome = tokio::select! {
@@ -249,7 +249,7 @@ fn split_peer_urls<'a>(urls: &'a [ListenUrl], data_dir: &DataDir) -> (&'a [Liste
 }
 
 /// Opens the listeners for the other members.
-async fn peer_listeners(net: &dyn Net, urls: &[ListenUrl]) -> Result<Vec<Box<dyn PeerListener>>, Error> {
+async fn bind_peer_listeners(net: &dyn Net, urls: &[ListenUrl]) -> Result<Vec<Box<dyn PeerListener>>, Error> {
     let mut listeners = Vec::new();
     for (address, schemes) in addresses(urls) {
         let ListenAddress::Tcp(address) = *address else { continue };
@@ -269,7 +269,7 @@ async fn stopped(mut stopping: watch::Receiver<bool>) {
 }
 
 /// Returns this member's stored identity, or a new one that is not stored yet.
-async fn identity(config: &Config, data_dir: &DataDir, net: &Arc<dyn Net>) -> Result<Identity, Error> {
+async fn load_identity(config: &Config, data_dir: &DataDir, net: &Arc<dyn Net>) -> Result<Identity, Error> {
     if let Some(identity) = data_dir.identity(config.initial_cluster_token())? {
         return Ok(identity);
     }
@@ -279,7 +279,7 @@ async fn identity(config: &Config, data_dir: &DataDir, net: &Arc<dyn Net>) -> Re
 }
 
 /// Logs that the member serves clients, its addresses, and a command to try.
-fn announce(config: &Config, identity: &Identity, node: &Node) {
+fn log_ready(config: &Config, identity: &Identity, node: &Node) {
     let urls: Vec<String> = config.listen.client.iter().map(|url| url.url().to_string()).collect();
     tracing::info!(
         name = config.name, member = %identity.member, cluster = %identity.cluster, urls = urls.join(","),
@@ -319,7 +319,7 @@ async fn stop_requested(
     Ok(())
 }
 
-fn stopped_early(signal: std::io::Result<&str>) -> Result<(), Error> {
+fn log_early_stop(signal: std::io::Result<&str>) -> Result<(), Error> {
     tracing::info!("received {}: stopping during startup", signal.map_err(Error::Signals)?);
     Ok(())
 }

@@ -31,7 +31,7 @@ impl Supervisor {
 
     fn notify(&self, message: &str) {
         let Some(socket) = &self.socket else { return };
-        let sent = address(socket)
+        let sent = parse_socket_address(socket)
             .and_then(|address| UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address));
 
         if let Err(error) = sent {
@@ -43,7 +43,7 @@ impl Supervisor {
     }
 }
 
-fn address(socket: &OsString) -> std::io::Result<SocketAddr> {
+fn parse_socket_address(socket: &OsString) -> std::io::Result<SocketAddr> {
     match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name),
         None => SocketAddr::from_pathname(socket),
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn at_sign_selects_an_abstract_socket() {
-        let address = address(&"@tenure".into()).unwrap();
+        let address = parse_socket_address(&"@tenure".into()).unwrap();
         assert_eq!(address.as_abstract_name(), Some(&b"tenure"[..]));
 
         // A missing or unreachable socket must not cause a panic.

@@ -55,7 +55,7 @@ pub(super) struct Settings {
     pub(super) settle: Duration,
 
     /// Limit on a member's anonymous RSS; a member that exceeds it is killed
-    #[arg(long, default_value = "4GiB", value_parser = tenure_units::bytes)]
+    #[arg(long, default_value = "4GiB", value_parser = tenure_units::parse_bytes)]
     pub(super) memory_cap: u64,
 
     /// Time limit for loading the data, and for each job

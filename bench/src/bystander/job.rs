@@ -118,7 +118,7 @@ impl Job {
             Self::Count => check_count("keys", keys, reads::count(driver).await?),
             Self::RangeCompare => reads::range_compare(driver).await,
             Self::Hash => driver.call(HASH_KV, &HashKvRequest::default()).await,
-            Self::Pages => reads::pages(driver).await,
+            Self::Pages => reads::read_in_pages(driver).await,
             Self::Snapshot => driver.download(SNAPSHOT, &SnapshotRequest::default(), 1).await,
             Self::KeysOnly => {
                 driver.download(RANGE, &RangeRequest { keys_only: true, ..all }, keys * KEY_BYTES).await

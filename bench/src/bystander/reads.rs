@@ -55,7 +55,7 @@ pub(super) async fn range_compare(driver: &Driver<'_>) -> Result<(), Failure> {
 }
 
 /// Reads all keys in pages at one revision, and checks that none is missing.
-pub(super) async fn pages(driver: &Driver<'_>) -> Result<(), Failure> {
+pub(super) async fn read_in_pages(driver: &Driver<'_>) -> Result<(), Failure> {
     let mut range = driver.connect().await?.method(RANGE);
     let mut request = RangeRequest { limit: PAGE_KEYS, ..driver.range() };
     let mut key_count = 0;

@@ -113,7 +113,7 @@ impl Caller for Swapper {
             return Ok(SWAPPED);
         }
 
-        self.expected[index] = current(self.compare, response)?;
+        self.expected[index] = compared_value(self.compare, response)?;
         Ok(REFUSED)
     }
 }
@@ -142,7 +142,7 @@ fn swap_request(compare: CompareField, key: Bytes, expected: i64, value: Bytes) 
 }
 
 /// Returns the revision or version that a failed transaction read; 0 if the key does not exist.
-fn current(compare: CompareField, response: TxnResponse) -> Result<i64, Failure> {
+fn compared_value(compare: CompareField, response: TxnResponse) -> Result<i64, Failure> {
     match response.responses.into_iter().next().and_then(|op| op.response) {
         Some(response_op::Response::ResponseRange(range)) => {
             Ok(range.kvs.first().map_or(0, |kv| match compare {

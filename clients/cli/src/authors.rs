@@ -44,11 +44,11 @@ pub async fn print(
         )));
     }
 
-    let rows = changes.iter().map(row).collect();
+    let rows = changes.iter().map(table_row).collect();
     print_all(format, &["KEY", "CHANGE", "REVISION", "USER"], rows, changes.iter().map(to_json).collect())
 }
 
-fn row(change: &LastChange) -> Vec<String> {
+fn table_row(change: &LastChange) -> Vec<String> {
     let kind = if change.deleted { "deleted" } else { "written" };
     let user = if change.user.is_empty() { "-" } else { &change.user };
     vec![
@@ -62,7 +62,7 @@ fn row(change: &LastChange) -> Vec<String> {
 fn to_json(change: &LastChange) -> Value {
     let user = if change.user.is_empty() { Value::Null } else { Value::from(&*change.user) };
     json!({
-        "key": output::json(&change.key), "deleted": change.deleted,
+        "key": output::bytes_json(&change.key), "deleted": change.deleted,
         "revision": change.revision, "user": user,
     })
 }

@@ -33,7 +33,7 @@ impl Certificates {
     }
 
     /// Reads the files and returns the settings for TLS.
-    pub fn settings(&self) -> Result<ClientTlsConfig, Failure> {
+    pub fn load_tls_config(&self) -> Result<ClientTlsConfig, Failure> {
         Ok(self.files().load()?)
     }
 

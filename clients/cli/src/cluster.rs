@@ -105,7 +105,7 @@ impl Cluster {
     /// with different stored peer URLs could not form a cluster.
     fn check_data_dir(&self) -> Result<(), Failure> {
         let dir = self.dir.display();
-        if data_dir::identity_at(&self.dir).map_err(Failure::failed)?.is_some() {
+        if data_dir::read_identity(&self.dir).map_err(Failure::failed)?.is_some() {
             return Err(Failure::failed(format!(
                 "{dir} is the data directory of a single member; start that with `tenured --data-dir \
                  {dir}`, or choose another --dir"
@@ -115,7 +115,7 @@ impl Cluster {
         let expected: BTreeSet<String> = (0..self.members).map(|number| self.peer_url(number)).collect();
         for number in 0..MEMBERS_MAX {
             let identity =
-                data_dir::identity_at(&self.dir.join(member_name(number))).map_err(Failure::failed)?;
+                data_dir::read_identity(&self.dir.join(member_name(number))).map_err(Failure::failed)?;
             let Some(identity) = identity else { continue };
             let found: BTreeSet<String> = identity.first_members.into_values().flatten().collect();
             if found != expected {

@@ -5,13 +5,16 @@ use std::time::Duration;
 /// Parses a duration such as `1500ms`, `15s` or `1h30m`. A number without a unit is in seconds.
 pub fn parse(text: &str) -> Result<Duration, String> {
     let has_no_unit = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let duration =
-        if has_no_unit { tenure_units::duration(&format!("{text}s")) } else { tenure_units::duration(text) };
+    let duration = if has_no_unit {
+        tenure_units::parse_duration(&format!("{text}s"))
+    } else {
+        tenure_units::parse_duration(text)
+    };
     duration.map_err(|_| syntax_error())
 }
 
 /// Parses a TTL. It is rounded up to whole seconds and must be at least 1 s.
-pub fn ttl(text: &str) -> Result<Duration, String> {
+pub fn parse_ttl(text: &str) -> Result<Duration, String> {
     match tenure_client::whole_seconds(parse(text)?) {
         0 => Err("TTL must be at least 1s".into()),
         seconds => u64::try_from(seconds).map(Duration::from_secs).map_err(|_| syntax_error()),
@@ -69,8 +72,8 @@ mod tests {
             assert!(parse(text).is_err(), "{text}");
         }
 
-        assert_eq!(ttl("1500ms"), Ok(Duration::from_secs(2)));
-        assert!(ttl("0").is_err() && ttl("0ms").is_err());
+        assert_eq!(parse_ttl("1500ms"), Ok(Duration::from_secs(2)));
+        assert!(parse_ttl("0").is_err() && parse_ttl("0ms").is_err());
 
         assert_eq!(format_age(0), "?");
         for (seconds, text) in [(9, "9s"), (252, "4m12s"), (3_720, "1h2m"), (90_000, "1d1h")] {

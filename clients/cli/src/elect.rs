@@ -10,7 +10,7 @@ use tenure_client::{Held, Term};
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::lock::{acquire_failure, close_session, open_session};
-use crate::running::{Job, Running, environment, lost, outer_sessions, warn};
+use crate::running::{Job, Running, environment, outer_sessions, wait_for_loss, warn};
 use crate::signals::{self, Signals};
 use crate::{duration, whoami};
 
@@ -46,7 +46,7 @@ pub struct Elect {
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait: Option<Duration>,
     /// Session TTL: the failover delay if this machine dies
-    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::ttl)]
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::parse_ttl)]
     ttl: Duration,
     /// Do not stop the background processes of CMD, such as daemons, when it exits
     #[arg(long)]
@@ -136,6 +136,6 @@ impl Elect {
         })?;
         let stop_request =
             async { format!("handover to {} requested", term.handover().await.to_candidate_id) };
-        running.wait(lost(&term), stop_request).await
+        running.wait(wait_for_loss(&term), stop_request).await
     }
 }

@@ -48,8 +48,8 @@ pub struct EndpointArgs {
 impl Endpoint {
     pub async fn run(self) -> Result<(), Failure> {
         match self {
-            Endpoint::Status(args) => args.status().await,
-            Endpoint::Health(args) => args.health().await,
+            Endpoint::Status(args) => args.print_status().await,
+            Endpoint::Health(args) => args.check_health().await,
         }
     }
 }
@@ -62,20 +62,20 @@ impl EndpointArgs {
     }
 
     /// Prints the status of each member. Fails if any member is unreachable.
-    async fn status(&self) -> Result<(), Failure> {
+    async fn print_status(&self) -> Result<(), Failure> {
         let statuses = self.client().await?.status().await;
         let unreachable = statuses.iter().filter(|member| member.status.is_err());
         let unreachable: Vec<&str> = unreachable.map(|member| member.address.as_str()).collect();
 
         let header = &["ENDPOINT", "ID", "ROLE", "VERSION", "REVISION", "SIZE", "TERM", "APPLIED", "ERRORS"];
-        let (rows, json) = statuses.iter().map(status).unzip();
+        let (rows, json) = statuses.iter().map(describe_status).unzip();
         output::print_all(self.output, header, rows, Value::Array(json))?;
         require_reachable(&unreachable)
     }
 
     /// Checks all members concurrently and prints the results. Fails if any member is unreachable
     /// or unhealthy.
-    async fn health(&self) -> Result<(), Failure> {
+    async fn check_health(&self) -> Result<(), Failure> {
         let statuses = self.client().await?.status().await;
         // Each member gets its own client, so that a check cannot fail over to another member.
         let client_for = |member: &MemberStatus| {
@@ -134,7 +134,7 @@ pub async fn cluster_client(client: &Client, endpoints: &Endpoints) -> Result<Cl
 }
 
 /// Returns a member's table row and its JSON.
-fn status(member: &MemberStatus) -> (Vec<String>, Value) {
+fn describe_status(member: &MemberStatus) -> (Vec<String>, Value) {
     let Ok(status) = &member.status else {
         let row = vec![member.address.clone(), "unreachable".into()];
         return (row, json!({ "endpoint": member.address, "answers": false }));

@@ -52,7 +52,7 @@ pub type MemberChannel = InterceptedService<Channel, Token>;
 impl Endpoints {
     /// Returns a client whose calls go to any member that is reachable.
     pub fn client(&self) -> Result<Client, Failure> {
-        let client = self.client_for(&self.list())?;
+        let client = self.client_for(&self.address_list())?;
         // `add_hint` uses the first client of this process to diagnose connection failures.
         let _ = CLIENT.set(client.clone());
         Ok(client)
@@ -61,9 +61,9 @@ impl Endpoints {
     /// Returns a client for `addresses`, with the TLS settings and credentials from the flags.
     pub fn client_for(&self, addresses: &str) -> Result<Client, Failure> {
         self.login.apply_to(if self.needs_tls(addresses)? {
-            Client::with_tls_files(addresses, self.timeouts(), self.certificates.files())?
+            Client::with_tls_files(addresses, self.timeout_options(), self.certificates.files())?
         } else {
-            Client::with_options(addresses, self.timeouts())?
+            Client::with_options(addresses, self.timeout_options())?
         })
     }
 
@@ -74,8 +74,8 @@ impl Endpoints {
 
     /// Returns the client options for members with these addresses.
     pub fn options(&self, addresses: &str) -> Result<Options, Failure> {
-        let tls = self.needs_tls(addresses)?.then(|| self.certificates.settings()).transpose()?;
-        Ok(Options { tls, ..self.timeouts() })
+        let tls = self.needs_tls(addresses)?.then(|| self.certificates.load_tls_config()).transpose()?;
+        Ok(Options { tls, ..self.timeout_options() })
     }
 
     /// Returns whether the flags or the addresses require TLS. Fails if they contradict each other.
@@ -90,7 +90,7 @@ impl Endpoints {
         Ok(self.certificates.is_configured() || addresses.contains("https://"))
     }
 
-    fn timeouts(&self) -> Options {
+    fn timeout_options(&self) -> Options {
         Options {
             connect_timeout: Duration::from_secs(self.dial_timeout.max(1)),
             first_contact_timeout: FIRST_CONTACT_TIMEOUT,
@@ -100,13 +100,13 @@ impl Endpoints {
 
     /// Returns the environment variables that pass these connection settings on to a child process.
     pub fn environment(&self) -> impl Iterator<Item = (&'static str, String)> {
-        let endpoints = std::iter::once(("TENURE_ENDPOINTS", self.list()));
+        let endpoints = std::iter::once(("TENURE_ENDPOINTS", self.address_list()));
         endpoints.chain(self.certificates.environment()).chain(self.login.environment())
     }
 
     /// Returns the addresses as a comma-separated list of `host:port`. Only TLS addresses include
     /// their scheme.
-    fn list(&self) -> String {
+    fn address_list(&self) -> String {
         let is_tls = self.certificates.is_configured();
         let normalize = |address: &str| match endpoint_url(address, is_tls) {
             Ok(url) if is_tls => url,

@@ -36,7 +36,7 @@ impl Exec {
 
         let (program, arguments) = self.command.split_first().expect("clap requires at least one argument");
         let error = std::process::Command::new(program).args(arguments).exec();
-        Failure::command_not_started(&program.to_string_lossy(), &error)
+        Failure::from_exec_error(&program.to_string_lossy(), &error)
     }
 }
 
@@ -47,12 +47,12 @@ pub fn current_executable() -> Result<PathBuf, Failure> {
         return Ok(link);
     }
     std::env::current_exe()
-        .map_err(|error| Failure::command_not_run(format!("cannot locate the tenure executable: {error}")))
+        .map_err(|error| Failure::not_runnable(format!("cannot locate the tenure executable: {error}")))
 }
 
 /// Returns the failure for a process that the system refused to start.
 pub fn spawn_failure(error: std::io::Error) -> Failure {
-    Failure::command_not_run(format!("cannot spawn a process for the command: {error}"))
+    Failure::not_runnable(format!("cannot spawn a process for the command: {error}"))
 }
 
 /// Asks the kernel to kill this process when `parent` exits.
@@ -60,7 +60,7 @@ pub fn spawn_failure(error: std::io::Error) -> Failure {
 fn bind(parent: i32) -> Result<(), Failure> {
     let result = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
     result.map_err(|error| {
-        Failure::command_not_run(format!("cannot set the command's parent-death signal: {error}"))
+        Failure::not_runnable(format!("cannot set the command's parent-death signal: {error}"))
     })?;
     check_parent_alive(parent)
 }
@@ -76,6 +76,6 @@ fn bind(parent: i32) -> Result<(), Failure> {
 fn check_parent_alive(parent: i32) -> Result<(), Failure> {
     match getppid().map(Pid::as_raw_nonzero) {
         Some(pid) if pid.get() == parent => Ok(()),
-        _ => Err(Failure::command_not_run("the command was not run: its parent has exited")),
+        _ => Err(Failure::not_runnable("the command was not run: its parent has exited")),
     }
 }

@@ -93,12 +93,12 @@ impl Failure {
     }
 
     /// Creates a failure with exit code 126: the command's process could not be set up.
-    pub fn command_not_run(text: impl fmt::Display) -> Failure {
+    pub fn not_runnable(text: impl fmt::Display) -> Failure {
         Failure::new(Kind::NotRunnable, text)
     }
 
     /// Returns the failure for an `exec` error, with the exit code that a shell would use.
-    pub fn command_not_started(program: &str, error: &std::io::Error) -> Failure {
+    pub fn from_exec_error(program: &str, error: &std::io::Error) -> Failure {
         let missing = error.kind() == std::io::ErrorKind::NotFound;
         let kind = if missing { Kind::NotFound } else { Kind::NotRunnable };
         Failure::new(kind, format!("cannot run {program}: {error}"))

@@ -228,7 +228,9 @@ impl Printer {
             Format::Table => {
                 let header: &[&str] = &["KEY", "VALUE", "REVISION", "LEASE"];
                 print_line(
-                    &self.columns.lines(is_first_page.then_some(header), pairs.iter().map(row).collect()),
+                    &self
+                        .columns
+                        .format_rows(is_first_page.then_some(header), pairs.iter().map(table_row).collect()),
                 )
             }
             Format::Json => {
@@ -246,7 +248,7 @@ impl Printer {
     }
 }
 
-fn row(pair: &KeyValue) -> Vec<String> {
+fn table_row(pair: &KeyValue) -> Vec<String> {
     let lease = if pair.lease == 0 { "-".into() } else { format!("{:x}", pair.lease) };
     vec![
         output::escape_bytes(&pair.key),

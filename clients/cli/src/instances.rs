@@ -43,12 +43,12 @@ pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Val
         for (row, object) in rows.iter_mut().zip(&mut objects) {
             // The first cell is the instance ID.
             let check = row.first().and_then(|id| checks.get(id));
-            row.push(check.map_or_else(|| "-".into(), check_text));
+            row.push(check.map_or_else(|| "-".into(), format_check));
             object["check"] = check.map_or(Value::Null, check_json);
         }
     }
 
-    let text = format!("service {}\n{}", escape(name), output::table(&header, rows));
+    let text = format!("service {}\n{}", escape(name), output::format_table(&header, rows));
     Ok(Some((text, json!({ "instances": objects }))))
 }
 
@@ -76,7 +76,7 @@ async fn latest_checks(
     Ok(checks)
 }
 
-fn check_text(check: &LatestCheck) -> String {
+fn format_check(check: &LatestCheck) -> String {
     let ago = duration::format_age(check.unix_ms);
     let latency_ms = f64::from(check.latency_us) / 1_000.0;
     match check.reason.as_str() {

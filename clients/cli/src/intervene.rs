@@ -57,7 +57,7 @@ pub struct Break {
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     reason: String,
     /// Session ID in hexadecimal, to select among shared holders with the same token
-    #[arg(long, value_name = "SESSION", value_parser = crate::lease::id, requires = "owner")]
+    #[arg(long, value_name = "SESSION", value_parser = crate::lease::parse_id, requires = "owner")]
     session: Option<i64>,
     /// Owner ID, to select among shared holders with the same token
     #[arg(long, value_name = "ID", requires = "session")]
@@ -284,7 +284,7 @@ async fn update_instance(
 #[derive(Args)]
 pub struct Kill {
     /// Session ID in hexadecimal, as shown by `tenure ls sessions`
-    #[arg(value_parser = crate::lease::id)]
+    #[arg(value_parser = crate::lease::parse_id)]
     session: i64,
     /// Reason to report to observers of the session's grants
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]

@@ -50,8 +50,8 @@ pub fn key_bytes(argument: &OsStr, hex: bool) -> Result<Vec<u8>, Failure> {
 /// Returns a key and its value as JSON.
 pub fn pair_json(pair: &KeyValue) -> Value {
     json!({
-        "key": output::json(&pair.key),
-        "value": output::json(&pair.value),
+        "key": output::bytes_json(&pair.key),
+        "value": output::bytes_json(&pair.value),
         "createRevision": pair.create_revision,
         "modRevision": pair.mod_revision,
         "version": pair.version,
@@ -93,7 +93,7 @@ pub struct Put {
     #[arg(long)]
     hex: bool,
     /// ID of the lease to attach the key to, in hexadecimal
-    #[arg(long, value_name = "LEASE", value_parser = crate::lease::id)]
+    #[arg(long, value_name = "LEASE", value_parser = crate::lease::parse_id)]
     lease: Option<i64>,
     #[command(flatten)]
     guarded: GuardArgs,

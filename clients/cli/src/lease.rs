@@ -26,7 +26,7 @@ pub enum Lease {
 #[derive(Args)]
 pub struct Grant {
     /// Time to live, such as 60s or 10m
-    #[arg(value_parser = duration::ttl)]
+    #[arg(value_parser = duration::parse_ttl)]
     ttl: std::time::Duration,
     #[command(flatten)]
     endpoints: Endpoints,
@@ -35,7 +35,7 @@ pub struct Grant {
 #[derive(Args)]
 pub struct LeaseArgs {
     /// Lease ID in hexadecimal
-    #[arg(value_parser = id)]
+    #[arg(value_parser = parse_id)]
     id: i64,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = Format::Table)]
@@ -54,7 +54,7 @@ pub struct Ls {
 }
 
 /// Parses a lease ID in hexadecimal, as `tenure` and etcdctl print it.
-pub fn id(text: &str) -> Result<i64, String> {
+pub fn parse_id(text: &str) -> Result<i64, String> {
     let id = u64::from_str_radix(text.trim_start_matches("0x"), 16);
     id.map(u64::cast_signed).map_err(|_| match text.parse::<i64>() {
         // etcdctl's JSON has IDs in decimal.
@@ -101,7 +101,7 @@ impl LeaseArgs {
         let lease = lease.ok_or_else(|| not_found(self.id))?;
 
         let keys = match self.output {
-            Format::Json => lease.keys.iter().map(|key| output::json(key)).collect::<Value>(),
+            Format::Json => lease.keys.iter().map(|key| output::bytes_json(key)).collect::<Value>(),
             Format::Table => {
                 let keys: Vec<String> = lease.keys.iter().map(|key| output::escape_bytes(key)).collect();
                 keys.join(", ").into()

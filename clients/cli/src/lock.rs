@@ -10,7 +10,7 @@ use tenure_client::{Client, DEADLOCK, Lock, Locked, Loss, Session, State};
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::running::{Job, Running, environment, lost, outer_sessions, warn};
+use crate::running::{Job, Running, environment, outer_sessions, wait_for_loss, warn};
 use crate::wait_progress;
 use crate::{duration, signals, whoami};
 
@@ -57,7 +57,7 @@ struct AcquireArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait: Option<Duration>,
     /// Session TTL: the failover delay if this machine dies; shorter network outages are tolerated
-    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::ttl)]
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::parse_ttl)]
     ttl: Duration,
     /// Keep the lock unavailable for this long if it is lost, so that in-flight requests can finish
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
@@ -185,7 +185,7 @@ impl AcquireArgs {
             let request = grant.release_requested().await;
             format!("{} requested the release of the lock: {}", request.by, request.reason)
         };
-        let result = running.wait(lost(&grant), request).await;
+        let result = running.wait(wait_for_loss(&grant), request).await;
 
         // The command and all its descendants have ended. After a revocation, the release tells
         // successors that they need not wait any longer.

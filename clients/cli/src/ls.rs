@@ -61,10 +61,10 @@ impl Ls {
         let mut listings = Vec::new();
         for kind in kinds {
             listings.push(match kind {
-                Kind::Locks => locks(&client, &self.prefix).await?,
-                Kind::Elections => elections(&client, &self.prefix).await?,
-                Kind::Services => services(&client, &self.prefix).await?,
-                Kind::Sessions => sessions(&client).await?,
+                Kind::Locks => list_locks(&client, &self.prefix).await?,
+                Kind::Elections => list_elections(&client, &self.prefix).await?,
+                Kind::Services => list_services(&client, &self.prefix).await?,
+                Kind::Sessions => list_sessions(&client).await?,
             });
         }
 
@@ -77,7 +77,7 @@ impl Ls {
         // An empty table is printed only if its kind was requested explicitly.
         let is_single_kind = listings.len() == 1;
         listings.retain(|listing| is_single_kind || !listing.rows.is_empty());
-        let tables = listings.into_iter().map(|listing| output::table(listing.header, listing.rows));
+        let tables = listings.into_iter().map(|listing| output::format_table(listing.header, listing.rows));
         print_line(&tables.collect::<Vec<_>>().join("\n\n"))
     }
 }
@@ -85,7 +85,7 @@ impl Ls {
 pub const LOCK_HEADER: &[&str] =
     &["LOCK", "MODE", "HOLDER", "TOKEN", "HELD", "LEASE-LEFT", "WAITING", "STATE"];
 
-async fn locks(client: &Client, prefix: &str) -> Result<Listing, Failure> {
+async fn list_locks(client: &Client, prefix: &str) -> Result<Listing, Failure> {
     let mut listing = Listing { name: "locks", header: LOCK_HEADER, rows: Vec::new(), json: Vec::new() };
     let mut request =
         ListLocksRequest { prefix: prefix.to_owned(), limit: PAGE_SIZE, ..ListLocksRequest::default() };
@@ -169,7 +169,7 @@ pub fn holder_json(holder: &LockHolder) -> Value {
     })
 }
 
-async fn elections(client: &Client, prefix: &str) -> Result<Listing, Failure> {
+async fn list_elections(client: &Client, prefix: &str) -> Result<Listing, Failure> {
     const HEADER: &[&str] = &["ELECTION", "EPOCH", "LEADER", "TOKEN", "VALUE", "CANDIDATES"];
     let mut listing = Listing { name: "elections", header: HEADER, rows: Vec::new(), json: Vec::new() };
     let mut request = ListElectionsRequest { prefix: prefix.to_owned(), ..ListElectionsRequest::default() };
@@ -236,7 +236,7 @@ pub fn term_json(term: &ElectionTerm) -> Value {
     })
 }
 
-async fn services(client: &Client, prefix: &str) -> Result<Listing, Failure> {
+async fn list_services(client: &Client, prefix: &str) -> Result<Listing, Failure> {
     const HEADER: &[&str] = &["SERVICE", "INSTANCES", "ROUTABLE", "LOST", "STATE"];
     let mut listing = Listing { name: "services", header: HEADER, rows: Vec::new(), json: Vec::new() };
     let mut request =
@@ -268,7 +268,7 @@ async fn services(client: &Client, prefix: &str) -> Result<Listing, Failure> {
     }
 }
 
-async fn sessions(client: &Client) -> Result<Listing, Failure> {
+async fn list_sessions(client: &Client) -> Result<Listing, Failure> {
     const HEADER: &[&str] = &["SESSION", "CLIENT", "TTL", "OPENED", "COMMAND"];
     let mut listing = Listing { name: "sessions", header: HEADER, rows: Vec::new(), json: Vec::new() };
     let mut request = ListSessionsRequest { limit: PAGE_SIZE, after: 0 };

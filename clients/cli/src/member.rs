@@ -49,7 +49,7 @@ pub struct Add {
 #[derive(Args)]
 pub struct Update {
     /// Member ID in hexadecimal, as shown by `tenure member ls`
-    #[arg(value_parser = id)]
+    #[arg(value_parser = parse_id)]
     id: u64,
     /// New peer URLs, separated by commas
     #[arg(long, value_name = "URL,...", value_delimiter = ',', required = true)]
@@ -61,13 +61,13 @@ pub struct Update {
 #[derive(Args)]
 pub struct MemberArgs {
     /// Member ID in hexadecimal, as shown by `tenure member ls`
-    #[arg(value_parser = id)]
+    #[arg(value_parser = parse_id)]
     id: u64,
     #[command(flatten)]
     endpoints: Endpoints,
 }
 
-fn id(text: &str) -> Result<u64, String> {
+fn parse_id(text: &str) -> Result<u64, String> {
     u64::from_str_radix(text, 16).map_err(|_| "expected a hexadecimal ID".into())
 }
 
@@ -76,7 +76,7 @@ impl Member {
         match self {
             Member::Ls(ls) => {
                 let members = ls.endpoints.client()?.members().list().await?;
-                let rows = members.iter().map(row).collect();
+                let rows = members.iter().map(table_row).collect();
                 let json = members.iter().map(member_json).collect();
                 let header = &["ID", "NAME", "PEER-URLS", "CLIENT-URLS", "ROLE"];
                 output::print_all(ls.output, header, rows, Value::Array(json))
@@ -129,7 +129,7 @@ fn initial_cluster(members: &[MemberInfo], added: u64, name: &str) -> String {
     pairs.collect::<Vec<_>>().join(",")
 }
 
-fn row(member: &MemberInfo) -> Vec<String> {
+fn table_row(member: &MemberInfo) -> Vec<String> {
     let name = if member.name.is_empty() { "(not started)" } else { &member.name };
     let role = if member.is_learner { "learner" } else { "voter" };
     vec![

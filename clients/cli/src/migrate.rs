@@ -128,7 +128,7 @@ impl Migrate {
     /// that both sides are equal.
     pub async fn run(self) -> Result<(), Failure> {
         let mut signals = Signals::listen()?;
-        let target = client(&self.to, &self.certificates, &self.login)?;
+        let target = new_client(&self.to, &self.certificates, &self.login)?;
         let source = self.open_source(&target)?;
 
         check_reachable(&target, "target").await?;
@@ -173,13 +173,13 @@ impl Migrate {
     /// Opens the snapshot file, or creates a client for the source cluster.
     fn open_source(&self, target: &Client) -> Result<Source, Failure> {
         if let Some(file) = &self.from_snapshot {
-            return Ok(Source::File(Arc::new(open(file)?)));
+            return Ok(Source::File(Arc::new(open_snapshot(file)?)));
         }
 
         let SourceCredentials { from_user, from_cacert, from_cert, from_key } = &self.access;
         let certificates = Certificates::new(from_cacert.clone(), from_cert.clone(), from_key.clone());
         let login = Login::new(from_user.clone());
-        let source = client(self.from.as_deref().unwrap_or_default(), &certificates, &login)?;
+        let source = new_client(self.from.as_deref().unwrap_or_default(), &certificates, &login)?;
         Ok(Source::Live(require_distinct(source, target)?))
     }
 
@@ -258,7 +258,7 @@ impl Migrate {
         interruptible(signals, async {
             let mut comparison = compare_with_retries(migration, revision).await?;
             if !comparison.is_equal() {
-                warn(&format!("{}; copying the differences", comparison.differences()));
+                warn(&format!("{}; copying the differences", comparison.describe_differences()));
                 let target_is_empty = false;
                 let revision = self.copy(migration, target_is_empty).await?;
                 comparison = compare_with_retries(migration, revision).await?;
@@ -272,7 +272,7 @@ impl Migrate {
 }
 
 impl Comparison {
-    fn differences(&self) -> String {
+    fn describe_differences(&self) -> String {
         format!(
             "missing at the target: {}, different: {}, only at the target: {} (first: {})",
             self.missing,
@@ -300,7 +300,7 @@ impl Comparison {
         } else {
             Err(Failure::failed(format!(
                 "source and target differ: {}; stop all writers and rerun with --again",
-                self.differences()
+                self.describe_differences()
             )))
         }
     }
@@ -337,13 +337,13 @@ async fn interruptible<T>(
     }
 }
 
-fn client(addresses: &str, certificates: &Certificates, login: &Login) -> Result<Client, Failure> {
+fn new_client(addresses: &str, certificates: &Certificates, login: &Login) -> Result<Client, Failure> {
     let needs_tls = certificates.is_configured() || addresses.contains("https://");
     // A page of large values takes longer than a typical request.
     let options = Options {
         attempt_timeout: Duration::from_secs(20),
         request_timeout: Duration::from_secs(30),
-        tls: needs_tls.then(|| certificates.settings()).transpose()?,
+        tls: needs_tls.then(|| certificates.load_tls_config()).transpose()?,
         ..Options::default()
     };
     login.apply_to(Client::with_options(addresses, options)?)
@@ -375,7 +375,7 @@ fn require_distinct(source: Client, target: &Client) -> Result<Client, Failure> 
     }
 }
 
-fn open(path: &std::path::Path) -> Result<EtcdFile, Failure> {
+fn open_snapshot(path: &std::path::Path) -> Result<EtcdFile, Failure> {
     let file = EtcdFile::open(path)?;
     if !file.has_checksum {
         warn("the file is a database without a checksum, not a snapshot; make sure that etcd was stopped");

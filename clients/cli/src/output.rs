@@ -73,14 +73,14 @@ pub fn print_all(
 ) -> Result<(), Failure> {
     match format {
         Format::Json => print_json(&json),
-        Format::Table => print_line(&table(header, rows)),
+        Format::Table => print_line(&format_table(header, rows)),
     }
 }
 
 /// Returns a table with a header. Each column is as wide as its widest cell, and two spaces
 /// separate columns.
-pub fn table(header: &[&str], rows: Vec<Vec<String>>) -> String {
-    Columns::default().lines(Some(header), rows)
+pub fn format_table(header: &[&str], rows: Vec<Vec<String>>) -> String {
+    Columns::default().format_rows(Some(header), rows)
 }
 
 /// Maximum width to which cells are padded. Longer cells are printed whole.
@@ -92,7 +92,7 @@ pub struct Columns(Vec<usize>);
 
 impl Columns {
     /// Formats the next rows of the table. Columns grow to fit the cells and never shrink.
-    pub fn lines(&mut self, header: Option<&[&str]>, rows: Vec<Vec<String>>) -> String {
+    pub fn format_rows(&mut self, header: Option<&[&str]>, rows: Vec<Vec<String>>) -> String {
         let header = header.map(|header| header.iter().map(|title| (*title).to_owned()).collect());
         let rows = header.into_iter().chain(rows);
         let rows: Vec<Vec<String>> = rows.map(|row| row.iter().map(|cell| escape(cell)).collect()).collect();
@@ -113,7 +113,7 @@ impl Columns {
 }
 
 /// Returns a row without column alignment, for output to a pipe.
-pub fn row(cells: &[String]) -> String {
+pub fn format_row(cells: &[String]) -> String {
     cells.iter().map(|cell| escape(cell)).collect::<Vec<_>>().join("  ")
 }
 
@@ -152,7 +152,7 @@ fn is_terminal_control(character: char) -> bool {
 
 /// Returns bytes as JSON: a string if they are UTF-8, otherwise an object with their hexadecimal
 /// form.
-pub fn json(bytes: &[u8]) -> Value {
+pub fn bytes_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.into(),
         Err(_) => {
@@ -258,21 +258,24 @@ mod tests {
         }
 
         assert_eq!(escape_bytes(b"a\xff"), "a\\xff");
-        assert_eq!(table(&["A"], vec![vec!["x\ny".into(), "z".into()]]), "A\nx\\ny  z");
+        assert_eq!(format_table(&["A"], vec![vec!["x\ny".into(), "z".into()]]), "A\nx\\ny  z");
     }
 
     #[test]
     fn table_prints_very_long_cells_whole() {
         let value = "v".repeat(70_000);
-        assert_eq!(table(&["K", "V"], vec![vec!["k".into(), value.clone()]]), format!("K  V\nk  {value}"));
+        assert_eq!(
+            format_table(&["K", "V"], vec![vec!["k".into(), value.clone()]]),
+            format!("K  V\nk  {value}")
+        );
     }
 
     #[test]
     fn paged_table_keeps_column_widths() {
         let mut columns = Columns::default();
         let row = |first: &str| vec![vec![first.to_owned(), "x".to_owned()]];
-        assert_eq!(columns.lines(Some(&["KEY", "V"]), row("abcd")), "KEY   V\nabcd  x");
-        assert_eq!(columns.lines(None, row("a")), "a     x");
-        assert_eq!(columns.lines(None, row("abcde")), "abcde  x");
+        assert_eq!(columns.format_rows(Some(&["KEY", "V"]), row("abcd")), "KEY   V\nabcd  x");
+        assert_eq!(columns.format_rows(None, row("a")), "a     x");
+        assert_eq!(columns.format_rows(None, row("abcde")), "abcde  x");
     }
 }

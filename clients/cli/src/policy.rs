@@ -95,7 +95,7 @@ pub struct Election {
     #[arg(long, value_name = "N")]
     history_terms: Option<u32>,
     /// Elect only candidates with this label; may be repeated, and replaces all earlier ones
-    #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     required_label: Vec<(String, String)>,
     /// Remove all required labels
     #[arg(long, conflicts_with = "required_label")]
@@ -362,7 +362,7 @@ fn set_if_some<T>(setting: &mut T, value: Option<T>) {
     }
 }
 
-fn label(text: &str) -> Result<(String, String), String> {
+fn parse_label(text: &str) -> Result<(String, String), String> {
     let pair = text.split_once('=').filter(|(key, _)| !key.is_empty());
     pair.map(|(key, value)| (key.to_owned(), value.to_owned()))
         .ok_or_else(|| "expected KEY=VALUE, such as zone=eu-1".to_owned())

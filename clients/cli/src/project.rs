@@ -33,7 +33,7 @@ pub struct Project {
     #[arg(long, value_name = "DOMAIN")]
     dns: Vec<String>,
     /// TTL of the DNS records
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration::ttl, requires = "dns")]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration::parse_ttl, requires = "dns")]
     dns_ttl: Duration,
     /// Key prefix that is set as `path` in the CoreDNS configuration
     #[arg(long, value_name = "PATH", default_value = "/skydns", requires = "dns")]

@@ -53,7 +53,7 @@ pub struct Register {
     #[arg(long, value_name = "PORT")]
     port: u16,
     /// Label for filtering lookups; repeatable
-    #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     label: Vec<(String, String)>,
     /// Zone of the instance, for filtering lookups
     #[arg(long, value_name = "ZONE", default_value = "", hide_default_value = true)]
@@ -62,7 +62,7 @@ pub struct Register {
     #[arg(long, value_name = "N", default_value_t = 100)]
     weight: u16,
     /// Time without a heartbeat after which the instance is marked as lost
-    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::ttl)]
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::parse_ttl)]
     ttl: Duration,
     #[command(flatten)]
     checks: Checks,
@@ -82,7 +82,7 @@ pub struct Register {
     command: Vec<OsString>,
 }
 
-fn label(text: &str) -> Result<(String, String), String> {
+fn parse_label(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }
@@ -126,7 +126,7 @@ impl Register {
         let job =
             Job { command: self.command, environment, held: None, keep_background: self.keep_background };
         let result = match Running::start(job) {
-            Ok(running) => running.wait(replaced(&registered), std::future::pending()).await,
+            Ok(running) => running.wait(wait_for_takeover(&registered), std::future::pending()).await,
             Err(failure) => Err(failure),
         };
 
@@ -167,7 +167,7 @@ impl Register {
 }
 
 /// Waits until another process takes over the instance's ID.
-async fn replaced(registered: &Registered) -> Lost {
+async fn wait_for_takeover(registered: &Registered) -> Lost {
     registered.replaced().await;
     let reason = "another process was registered under this ID".to_owned();
     Lost { reason, grace: Duration::from_secs(10) }

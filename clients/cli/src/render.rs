@@ -47,7 +47,7 @@ const NEW_FILE_MODE: u32 = 0o644;
 #[command(after_help = EXAMPLES)]
 pub struct Render {
     /// Template and output file
-    #[arg(value_name = "TEMPLATE=FILE", required = true, value_parser = pair)]
+    #[arg(value_name = "TEMPLATE=FILE", required = true, value_parser = parse_template_argument)]
     templates: Vec<(PathBuf, PathBuf)>,
     /// Render the files once and exit
     #[arg(long)]
@@ -59,7 +59,7 @@ pub struct Render {
     endpoints: Endpoints,
 }
 
-fn pair(text: &str) -> Result<(PathBuf, PathBuf), String> {
+fn parse_template_argument(text: &str) -> Result<(PathBuf, PathBuf), String> {
     match text.split_once('=') {
         Some((template, file)) if !template.is_empty() && !file.is_empty() => {
             Ok((template.into(), file.into()))
@@ -135,7 +135,7 @@ impl Render {
             if fs::read(file).is_ok_and(|existing| existing == text.as_bytes()) {
                 continue;
             }
-            replace(file, &text).map_err(|error| io_failure(file, &error))?;
+            replace_file(file, &text).map_err(|error| io_failure(file, &error))?;
             written.push(file.display().to_string());
         }
 
@@ -187,7 +187,7 @@ async fn spawn_watch(client: &Client, dependency: &Dependency, changed: Arc<Noti
 }
 
 /// Replaces a file atomically.
-fn replace(file: &Path, text: &str) -> std::io::Result<()> {
+fn replace_file(file: &Path, text: &str) -> std::io::Result<()> {
     // Replace the target of a symbolic link, not the link.
     let file = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
     let directory =

@@ -211,8 +211,8 @@ impl Role {
             }
             Role::Show(Show { role, ls }) => {
                 let response = ls.endpoints.client()?.users().role(AuthRoleGetRequest { role }).await?;
-                let rows = response.perm.iter().map(row).collect();
-                let json = response.perm.iter().map(self::json).collect();
+                let rows = response.perm.iter().map(permission_row).collect();
+                let json = response.perm.iter().map(self::permission_json).collect();
                 output::print_all(ls.output, &["ACCESS", "KEYS"], rows, Value::Array(json))
             }
             Role::Add(RoleArgs { role, endpoints }) => {
@@ -282,7 +282,7 @@ impl Grant {
 }
 
 /// Returns a permission's table cells: the access level and the keys.
-pub fn row(permission: &Permission) -> Vec<String> {
+pub fn permission_row(permission: &Permission) -> Vec<String> {
     let access = match permission.perm_type() {
         Type::Read => "read",
         Type::Write => "write",
@@ -303,11 +303,11 @@ pub fn row(permission: &Permission) -> Vec<String> {
     vec![access.to_owned(), keys]
 }
 
-pub fn json(permission: &Permission) -> Value {
+pub fn permission_json(permission: &Permission) -> Value {
     json!({
         "permission": permission.perm_type().as_str_name().to_lowercase(),
-        "key": output::json(&permission.key),
-        "rangeEnd": output::json(&permission.range_end),
+        "key": output::bytes_json(&permission.key),
+        "rangeEnd": output::bytes_json(&permission.range_end),
     })
 }
 
@@ -320,7 +320,7 @@ mod tests {
         assert_eq!(parse_role_argument("app").unwrap(), ("app".to_owned(), None));
         let (role, allowed) = parse_role_argument("app:readwrite:/app/").unwrap();
         assert_eq!(
-            (role.as_str(), row(&allowed.unwrap())),
+            (role.as_str(), permission_row(&allowed.unwrap())),
             ("app", vec!["read and write".into(), "/app/*".into()])
         );
 

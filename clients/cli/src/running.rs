@@ -94,7 +94,7 @@ pub struct Lost {
 }
 
 /// Waits until the lock or leadership is lost. Returns the reason and the command's grace period.
-pub async fn lost(held: &Held) -> Lost {
+pub async fn wait_for_loss(held: &Held) -> Lost {
     let reason = held.lost().await.to_string();
     let has_expired = held.session().state() == State::Lost(Loss::NotRenewed);
     // After an expiry, the grant's own deadline already limits the time to stop.
@@ -181,13 +181,13 @@ impl Running {
                 biased;
                 report = self.control.next(), if connected => match report {
                     Some(Report::Warning(text)) => warn(&text),
-                    Some(Report::Expired) => drop(lost.get_or_insert_with(expired)),
+                    Some(Report::Expired) => drop(lost.get_or_insert_with(expiry_reason)),
                     None => connected = false,
                 },
                 exited = self.children.next() => match exited {
                     Some(exited) if exited.pid == self.supervisor => {
                         if self.drain_reports().await {
-                            lost.get_or_insert_with(expired);
+                            lost.get_or_insert_with(expiry_reason);
                         }
                         self.kill_orphans(&exited).await;
                         self.finished = true;
@@ -310,7 +310,7 @@ impl Running {
 }
 
 /// Returns the reason for a loss that the supervisor reported.
-fn expired() -> String {
+fn expiry_reason() -> String {
     "lost: the session was not renewed in time, because tenure was paused or starved of CPU".to_owned()
 }
 

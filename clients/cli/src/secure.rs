@@ -44,13 +44,13 @@ const CA_VALIDITY_DAYS: u32 = 7300;
 #[command(after_help = EXAMPLES)]
 pub struct Secure {
     /// Advertised host names or addresses of all members; the peer port is PORT plus 1
-    #[arg(long, value_name = "[NAME=]HOST[:PORT],...", value_delimiter = ',', value_parser = host)]
+    #[arg(long, value_name = "[NAME=]HOST[:PORT],...", value_delimiter = ',', value_parser = parse_host)]
     hosts: Vec<Host>,
     /// Additional names for every member's certificate, such as that of a load balancer
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     names: Vec<String>,
     /// Users to create client certificates for, in addition to root
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = user)]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = parse_user_name)]
     users: Vec<String>,
     /// Output directory
     #[arg(long, value_name = "DIR", default_value = "tenure-secure")]
@@ -143,7 +143,7 @@ impl Secure {
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let name = format!("Tenure authority {:08x}", random::<u32>());
         parameters.distinguished_name.push(DnType::CommonName, name);
-        (parameters.not_before, parameters.not_after) = validity(CA_VALIDITY_DAYS);
+        (parameters.not_before, parameters.not_after) = validity_period(CA_VALIDITY_DAYS);
 
         let key_pair = KeyPair::generate().map_err(generation_failure)?;
         let signed = parameters.self_signed(&key_pair).map_err(generation_failure)?;
@@ -174,13 +174,13 @@ impl Secure {
         write_if_absent(&directory.join("ca.crt"), &ca_certificate, 0o644)?;
         write_if_absent(
             &directory.join("tenured.yml"),
-            &self.configuration(host, is_new && joins_existing),
+            &self.render_config(host, is_new && joins_existing),
             0o644,
         )
     }
 
     /// Returns the contents of a member's `tenured.yml`.
-    fn configuration(&self, host: &Host, joins_existing: bool) -> String {
+    fn render_config(&self, host: &Host, joins_existing: bool) -> String {
         // A JSON string is also a valid YAML scalar.
         let quoted = |text: &str| serde_json::Value::from(text).to_string();
         let file = |name: &str| quoted(&self.installed_in.join(name).to_string_lossy());
@@ -244,7 +244,7 @@ impl Secure {
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = usages.to_vec();
         parameters.use_authority_key_identifier_extension = true;
-        (parameters.not_before, parameters.not_after) = validity(self.days);
+        (parameters.not_before, parameters.not_after) = validity_period(self.days);
 
         let key_pair = KeyPair::generate().map_err(generation_failure)?;
         let signed = parameters.signed_by(&key_pair, ca).map_err(generation_failure)?;
@@ -282,7 +282,7 @@ impl Secure {
 }
 
 /// Parses `[NAME=]HOST[:PORT]`. The name defaults to the host.
-fn host(text: &str) -> Result<Host, String> {
+fn parse_host(text: &str) -> Result<Host, String> {
     let (name, rest) = text.split_once('=').map_or((None, text), |(name, rest)| (Some(name), rest));
     // Try a bare IP address first, because the colons of IPv6 do not introduce a port.
     let (address, port) = match rest.parse::<IpAddr>() {
@@ -314,7 +314,7 @@ fn host(text: &str) -> Result<Host, String> {
 }
 
 /// Validates a user name, which also becomes the file name of the user's certificate.
-fn user(name: &str) -> Result<String, String> {
+fn parse_user_name(name: &str) -> Result<String, String> {
     match name {
         "" => Err("the name is empty".to_owned()),
         "ca" | MEMBER_COMMON_NAME => Err("this name is reserved for the cluster's certificates".to_owned()),
@@ -326,7 +326,7 @@ fn user(name: &str) -> Result<String, String> {
 }
 
 /// Returns a certificate's validity period. It starts a day ago to tolerate clock skew.
-fn validity(days: u32) -> (OffsetDateTime, OffsetDateTime) {
+fn validity_period(days: u32) -> (OffsetDateTime, OffsetDateTime) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let now = i64::try_from(now).ok().and_then(|now| OffsetDateTime::from_unix_timestamp(now).ok());
     let now = now.unwrap_or(OffsetDateTime::UNIX_EPOCH);
@@ -370,11 +370,11 @@ mod tests {
             ("b=[::1]:4001", new_host("b", "::1", 4001)),
             ("fd00::1", new_host("fd00::1", "fd00::1", 2379)),
         ] {
-            assert_eq!(host(text), Ok(expected));
+            assert_eq!(parse_host(text), Ok(expected));
         }
 
         for invalid in ["", "a=", "a b", "../x=h", "h:65535", "h:x", "https://h:1"] {
-            assert!(host(invalid).is_err(), "{invalid}");
+            assert!(parse_host(invalid).is_err(), "{invalid}");
         }
     }
 }

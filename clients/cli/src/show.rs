@@ -130,7 +130,10 @@ async fn describe_lock(client: &Client, name: &str) -> Result<Option<(String, Va
     for holder in &summary.revoked {
         text.push_str(&format!("{}\n", escape(&why::describe_revoked(holder))));
     }
-    text.push_str(&output::table(&["HOLDER", "SESSION", "TOKEN", "HELD", "LEASE-LEFT"], holders.collect()));
+    text.push_str(&output::format_table(
+        &["HOLDER", "SESSION", "TOKEN", "HELD", "LEASE-LEFT"],
+        holders.collect(),
+    ));
     if !state.waiters.is_empty() {
         text.push_str("\n\n");
         text.push_str(&queue_table(&state.waiters));
@@ -161,7 +164,7 @@ fn queue_table(waiters: &[LockWaiter]) -> String {
             requested.collect::<Vec<_>>().join(", "),
         ]
     });
-    output::table(&["POSITION", "WAITER", "WAITED", "REQUESTED"], rows.collect())
+    output::format_table(&["POSITION", "WAITER", "WAITED", "REQUESTED"], rows.collect())
 }
 
 fn queue_json(waiters: &[LockWaiter]) -> Value {
@@ -215,7 +218,7 @@ async fn describe_election(client: &Client, name: &str) -> Result<Option<(String
             ]
         });
         let header = &["CANDIDATE", "PRIORITY", "RANK", "ELIGIBLE", "VALUE"];
-        text.push_str(&format!("\n\n{}", output::table(header, rows.collect())));
+        text.push_str(&format!("\n\n{}", output::format_table(header, rows.collect())));
     }
 
     let json = json!({

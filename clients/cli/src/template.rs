@@ -115,16 +115,18 @@ impl Dependency {
         match self {
             Dependency::Key(key) => {
                 let response = client.kv().get(key).await?;
-                Ok(response.first().map_or(Value::UNDEFINED, |record| text(&record.value)))
+                Ok(response.first().map_or(Value::UNDEFINED, |record| string_value(&record.value)))
             }
             Dependency::Keys(prefix) => {
                 let response = client.kv().get(prefix).prefix().await?;
                 let strip_prefix = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
-                let values =
-                    response.pairs.iter().map(|record| (strip_prefix(&record.key), text(&record.value)));
+                let values = response
+                    .pairs
+                    .iter()
+                    .map(|record| (strip_prefix(&record.key), string_value(&record.value)));
                 Ok(values.collect::<BTreeMap<_, _>>().into())
             }
-            Dependency::Service(name) => instances(client, name).await,
+            Dependency::Service(name) => read_instances(client, name).await,
             Dependency::Leader(name) => {
                 let request = ElectionLeaderRequest { name: name.clone(), detail: false };
                 let response = client.admin().election(request).await?;
@@ -135,12 +137,12 @@ impl Dependency {
     }
 }
 
-fn text(value: &[u8]) -> Value {
+fn string_value(value: &[u8]) -> Value {
     String::from_utf8_lossy(value).into_owned().into()
 }
 
 /// Returns the routable instances, ordered by id.
-async fn instances(client: &Client, service: &str) -> Result<Value, Failure> {
+async fn read_instances(client: &Client, service: &str) -> Result<Value, Failure> {
     let services = Some(ServiceRange { which: Some(Which::Service(service.to_owned())) });
     let selector = Some(InstanceSelector { routable: true, ..InstanceSelector::default() });
     let mut request = LookupRequest { services, selector, ..LookupRequest::default() };
@@ -148,7 +150,7 @@ async fn instances(client: &Client, service: &str) -> Result<Value, Failure> {
 
     loop {
         let page = client.admin().lookup(request.clone()).await?;
-        instances.extend(page.instances.iter().map(instance));
+        instances.extend(page.instances.iter().map(instance_value));
         request.after = page.next;
         if request.after.is_none() {
             return Ok(instances.into());
@@ -157,7 +159,7 @@ async fn instances(client: &Client, service: &str) -> Result<Value, Failure> {
 }
 
 /// Converts an instance to a template value. `host` and `port` are those of its first endpoint.
-fn instance(instance: &Instance) -> Value {
+fn instance_value(instance: &Instance) -> Value {
     let registration = instance.registration.clone().unwrap_or_default();
     let endpoints = registration.endpoints.iter().map(|endpoint| {
         Value::from(BTreeMap::<&str, Value>::from([

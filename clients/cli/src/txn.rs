@@ -68,13 +68,13 @@ impl Txn {
         let kv = self.guarded.kv(&self.endpoints.client()?)?;
         let mut txn = kv.txn();
         for text in &self.when {
-            txn = txn.when(grammar::compare(text.as_bytes()).map_err(Failure::failed)?);
+            txn = txn.when(grammar::parse_compare(text.as_bytes()).map_err(Failure::failed)?);
         }
         for text in &self.then {
-            txn = txn.then(operation(&kv, text)?);
+            txn = txn.then(parse_request_op(&kv, text)?);
         }
         for text in &self.otherwise {
-            txn = txn.otherwise(operation(&kv, text)?);
+            txn = txn.otherwise(parse_request_op(&kv, text)?);
         }
 
         let outcome = txn.commit().await?;
@@ -124,8 +124,8 @@ fn response_json(response: &ResponseOp) -> Value {
     }
 }
 
-fn operation(kv: &Kv, text: &OsStr) -> Result<RequestOp, Failure> {
-    Ok(match grammar::operation(text.as_bytes()).map_err(Failure::failed)? {
+fn parse_request_op(kv: &Kv, text: &OsStr) -> Result<RequestOp, Failure> {
+    Ok(match grammar::parse_operation(text.as_bytes()).map_err(Failure::failed)? {
         Operation::Put { key, value } => kv.put(key, value).into(),
         Operation::Get(Keys::One(key)) => kv.get(key).into(),
         Operation::Get(Keys::Prefix(prefix)) => kv.get(prefix).prefix().into(),

@@ -33,23 +33,23 @@ pub struct Ui {
 
 impl Ui {
     pub async fn run(self) -> Result<(), Failure> {
-        let address = address(&self.endpoints.url().await?, self.name.as_deref());
+        let address = console_url(&self.endpoints.url().await?, self.name.as_deref());
         print_line(&address)?;
         if !self.print && std::io::stdout().is_terminal() {
-            open(&address);
+            open_in_browser(&address);
         }
         Ok(())
     }
 }
 
-fn address(member: &str, name: Option<&str>) -> String {
+fn console_url(member: &str, name: Option<&str>) -> String {
     let page = name.map(|name| format!("#/find/{}", utf8_percent_encode(name, NON_ALPHANUMERIC)));
     format!("{}/ui/{}", member.trim_end_matches('/'), page.unwrap_or_default())
 }
 
 /// Opens an address in the browser if this process runs on a desktop. The address has been printed,
 /// so a failure needs no report.
-fn open(address: &str) {
+fn open_in_browser(address: &str) {
     let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
     let program = if has_desktop {
         "xdg-open"
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn console_url_encodes_the_name() {
-        assert_eq!(address("http://127.0.0.1:2379", None), "http://127.0.0.1:2379/ui/");
-        assert_eq!(address("https://a:1/", Some("jobs/a b")), "https://a:1/ui/#/find/jobs%2Fa%20b");
+        assert_eq!(console_url("http://127.0.0.1:2379", None), "http://127.0.0.1:2379/ui/");
+        assert_eq!(console_url("https://a:1/", Some("jobs/a b")), "https://a:1/ui/#/find/jobs%2Fa%20b");
     }
 }

@@ -284,12 +284,14 @@ async fn show(users: &Users, name: &str, format: Format) -> Result<(), Failure> 
         }
     }
 
-    let rows =
-        permissions.iter().map(|(role, perm)| [vec![role.clone()], role::row(perm)].concat()).collect();
+    let rows = permissions
+        .iter()
+        .map(|(role, perm)| [vec![role.clone()], role::permission_row(perm)].concat())
+        .collect();
     let json = json!({
         "user": name,
         "roles": roles,
-        "permissions": permissions.iter().map(|(_, perm)| role::json(perm)).collect::<Vec<Value>>(),
+        "permissions": permissions.iter().map(|(_, perm)| role::permission_json(perm)).collect::<Vec<Value>>(),
     });
 
     if format == Format::Table {

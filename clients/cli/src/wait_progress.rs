@@ -36,7 +36,7 @@ pub async fn show_progress(client: &Client, name: &str, session: i64) -> Infalli
         if in_foreground()
             && let Ok(state) = inspect_lock(client, name).await
         {
-            screen.show(lines(name, &state, session));
+            screen.show(progress_lines(name, &state, session));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -108,7 +108,7 @@ fn draw(updates: &Receiver<Vec<String>>) {
 }
 
 /// Returns the progress lines for the waiter with this session.
-fn lines(name: &str, state: &InspectLockResponse, session: i64) -> Vec<String> {
+fn progress_lines(name: &str, state: &InspectLockResponse, session: i64) -> Vec<String> {
     let waiters = &state.waiters;
     let position = waiters.iter().position(|waiter| waiter.session_id == session);
     let (ahead, since) = match position {
@@ -195,7 +195,7 @@ mod tests {
     fn progress_shows_holder_queue_and_expiry() {
         let waiters = (1..=6).map(waiter).collect();
         let held = InspectLockResponse { holders: vec![holder("h")], waiters, ..Default::default() };
-        let shown = lines("jobs", &held, 6);
+        let shown = progress_lines("jobs", &held, 6);
 
         assert!(
             shown[0].starts_with("waiting for jobs for ")
@@ -207,13 +207,13 @@ mod tests {
             shown[3].starts_with("waiters ahead: w1 for ") && shown[3].ends_with(" and 2 more"),
             "{shown:?}"
         );
-        assert_eq!(lines("jobs", &held, 1)[3], "no waiters ahead");
-        assert_eq!(lines("jobs", &held, 7)[0], "waiting for jobs");
+        assert_eq!(progress_lines("jobs", &held, 1)[3], "no waiters ahead");
+        assert_eq!(progress_lines("jobs", &held, 7)[0], "waiting for jobs");
 
         let delay = LockDelay { remaining_s: 9, lost_owner_id: "gone".into(), ..LockDelay::default() };
         let lock = Some(LockSummary { delay: Some(delay), ..LockSummary::default() });
-        let delayed = lines("jobs", &InspectLockResponse { lock, ..Default::default() }, 1);
+        let delayed = progress_lines("jobs", &InspectLockResponse { lock, ..Default::default() }, 1);
         assert!(delayed[1].contains("gone was lost") && delayed[2] == "free in 9s", "{delayed:?}");
-        assert!(lines("jobs", &InspectLockResponse::default(), 1).len() <= LINES);
+        assert!(progress_lines("jobs", &InspectLockResponse::default(), 1).len() <= LINES);
     }
 }

@@ -103,9 +103,9 @@ impl Watch {
                     Format::Json if is_put => {
                         output::json_line(&json!({ "revision": revision, "put": pair_json(&pair) }))
                     }
-                    Format::Json => {
-                        output::json_line(&json!({ "revision": revision, "del": output::json(&pair.key) }))
-                    }
+                    Format::Json => output::json_line(
+                        &json!({ "revision": revision, "del": output::bytes_json(&pair.key) }),
+                    ),
                     Format::Table if is_put => {
                         format!("{revision}  put  {key} = {}", output::escape_bytes(&pair.value))
                     }
@@ -154,7 +154,7 @@ impl Watch {
                 if !self.is_interactive() {
                     print_line(&match self.output {
                         Format::Json => output::json_line(&lock_json(&lock)),
-                        Format::Table => output::row(&lock_row(&lock)),
+                        Format::Table => output::format_row(&lock_row(&lock)),
                     })?;
                 }
                 let free = lock.holder_count == 0 && lock.waiter_count == 0 && lock.delay.is_none();
@@ -167,7 +167,7 @@ impl Watch {
 
             synced |= response.complete;
             if synced && self.is_interactive() {
-                redraw(&output::table(LOCK_HEADER, locks.values().map(lock_row).collect()))?;
+                redraw(&output::format_table(LOCK_HEADER, locks.values().map(lock_row).collect()))?;
             }
         }
     }
@@ -227,7 +227,9 @@ impl Watch {
 
             match event {
                 Some(Event::SnapshotPart(part)) => {
-                    snapshot.extend(part.instances.into_iter().map(|instance| (id(&instance), instance)));
+                    snapshot.extend(
+                        part.instances.into_iter().map(|instance| (instance_id(&instance), instance)),
+                    );
                     continue;
                 }
                 Some(Event::SnapshotEnd(_)) => {
@@ -242,7 +244,7 @@ impl Watch {
                 Some(Event::Delta(delta)) => {
                     for instance in delta.upserts {
                         self.print_instance(&instance)?;
-                        instances.insert(id(&instance), instance);
+                        instances.insert(instance_id(&instance), instance);
                     }
                     for removal in delta.removals {
                         self.print_removal(&removal.id)?;
@@ -253,7 +255,10 @@ impl Watch {
             }
 
             if self.is_interactive() {
-                redraw(&output::table(instances::HEADER, instances.values().map(instances::row).collect()))?;
+                redraw(&output::format_table(
+                    instances::HEADER,
+                    instances.values().map(instances::row).collect(),
+                ))?;
             }
         }
     }
@@ -272,12 +277,12 @@ impl Watch {
         match self.output {
             _ if self.is_interactive() => Ok(()),
             Format::Json => print_json(&instances::to_json(instance)),
-            Format::Table => print_line(&output::row(&instances::row(instance))),
+            Format::Table => print_line(&output::format_row(&instances::row(instance))),
         }
     }
 }
 
-fn id(instance: &Instance) -> String {
+fn instance_id(instance: &Instance) -> String {
     instance.registration.as_ref().map(|registration| registration.id.clone()).unwrap_or_default()
 }
 

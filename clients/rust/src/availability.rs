@@ -30,7 +30,7 @@ impl Client {
     pub async fn availability(&self) -> Availability {
         let channels = self.channels();
         let responses =
-            futures::future::join_all(channels.iter().map(|channel| status(channel.clone()))).await;
+            futures::future::join_all(channels.iter().map(|channel| fetch_status(channel.clone()))).await;
         let Some(first_responder) = responses.iter().position(Option::is_some) else {
             return Availability { members: channels.len(), answering: 0, leader: false };
         };
@@ -50,12 +50,12 @@ impl Client {
 
     /// Asks a member for its status, at the first client URL that it advertises.
     async fn member_status(&self, member: &Member) -> Option<StatusResponse> {
-        status(self.channel_to(member.client_urls.first()?)?).await
+        fetch_status(self.channel_to(member.client_urls.first()?)?).await
     }
 }
 
 /// Returns a member's status, or `None` if the call fails or times out.
-async fn status(channel: Channel) -> Option<StatusResponse> {
+async fn fetch_status(channel: Channel) -> Option<StatusResponse> {
     let mut client = MaintenanceClient::new(channel);
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.status(StatusRequest {})).await;
     Some(response.ok()?.ok()?.into_inner())

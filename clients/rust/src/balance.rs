@@ -31,19 +31,19 @@ impl Balancer {
 
         let mut in_flight = self.in_flight.lock();
         let load = |instance: &Instance| {
-            let count = in_flight.get(&key(instance)).copied().unwrap_or_default();
+            let count = in_flight.get(&instance_key(instance)).copied().unwrap_or_default();
             // Including the new request lets the weight decide between idle instances.
             f64::from(count + 1) / f64::from(instance.weight)
         };
         let chosen = if load(second) < load(first) { second } else { first };
 
-        *in_flight.entry(key(chosen)).or_default() += 1;
+        *in_flight.entry(instance_key(chosen)).or_default() += 1;
         Some(Picked { instance: chosen.clone(), balancer: self.clone() })
     }
 }
 
 /// Returns the instance's service and id.
-fn key(instance: &Instance) -> (String, String) {
+fn instance_key(instance: &Instance) -> (String, String) {
     let registration = instance.registration.as_ref();
     registration
         .map(|registration| (registration.service.clone(), registration.id.clone()))
@@ -71,7 +71,7 @@ impl Picked {
 impl Drop for Picked {
     fn drop(&mut self) {
         let mut in_flight = self.balancer.in_flight.lock();
-        let key = key(&self.instance);
+        let key = instance_key(&self.instance);
         if let Some(count) = in_flight.get_mut(&key) {
             *count -= 1;
             if *count == 0 {

@@ -267,7 +267,7 @@ impl Candidate {
             biased;
             loss = identity.session.lost() => return Err(identity.session.core().error(loss)),
             elected = self.campaign(&identity, deadline) => elected?,
-            error = enclosing.deadlock(&identity) => return Err(error),
+            error = enclosing.detect_deadlock(&identity) => return Err(error),
         };
 
         if elected.is_none() && self.session.is_none() {

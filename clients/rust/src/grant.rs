@@ -86,14 +86,16 @@ impl Grant {
                 status.release_requested.clone_from(&entry.release_requested);
                 status.handover.clone_from(&entry.handover);
             }),
-            Some(Acquisition { revocation: Some(revocation), .. }) => self.end(&describe(revocation), limit),
+            Some(Acquisition { revocation: Some(revocation), .. }) => {
+                self.end(&describe_revocation(revocation), limit)
+            }
             _ => self.end("the server ended the grant", limit),
         }
     }
 }
 
 /// Returns the text of the error that the holder of a revoked grant receives.
-fn describe(revocation: &Revocation) -> String {
+fn describe_revocation(revocation: &Revocation) -> String {
     let event = match revocation.cause() {
         Cause::Broken => "the lock was broken",
         Cause::Deposed => "the term ended: deposed",

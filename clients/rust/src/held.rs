@@ -133,7 +133,7 @@ impl Held {
         });
         let output = tokio::select! {
             biased;
-            () = self.limit_passed() => None,
+            () = self.wait_for_stop_deadline() => None,
             output = guarded => output,
         };
 
@@ -142,7 +142,7 @@ impl Held {
     }
 
     /// Waits until the grant has ended and the time for stopping its work has run out.
-    async fn limit_passed(&self) {
+    async fn wait_for_stop_deadline(&self) {
         let error = self.lost().await;
         tracing::warn!(name = self.name(), token = self.token(), %error, "grant ended; stopping its work");
 

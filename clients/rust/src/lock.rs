@@ -196,7 +196,7 @@ impl Lock {
                 biased;
                 loss = session.lost() => Err(session.core().error(loss)),
                 granted = self.wait_for_grant(&mut acquisition, deadline) => granted,
-                error = enclosing.deadlock(&identity) => Err(error),
+                error = enclosing.detect_deadlock(&identity) => Err(error),
             };
             match granted {
                 Ok(Some(grant)) => {
@@ -261,7 +261,7 @@ impl Lock {
             let response = tokio::select! {
                 biased;
                 response = self.client.call_with_wait(max_wait, Retry::Idempotent, request.clone(), send) => response,
-                () = left_queue(acquisition, reported), if request.keep_place => continue,
+                () = wait_until_dequeued(acquisition, reported), if request.keep_place => continue,
             };
 
             let has_time = Moment::now() < deadline;
@@ -286,7 +286,7 @@ impl Lock {
 
 /// Waits until a session report shows that the acquisition has left the queue. `reported` is the
 /// last state that the caller saw. This lets the caller retry a stalled acquire request.
-async fn left_queue(acquisition: &Acquisition, mut reported: Option<ReportedState>) {
+async fn wait_until_dequeued(acquisition: &Acquisition, mut reported: Option<ReportedState>) {
     let dequeued = acquisition.session().core().wait_for(|ledger| {
         let previous = std::mem::replace(&mut reported, acquisition.reported_state(ledger));
         (reported != previous && reported != Some(ReportedState::Waiting)).then_some(())

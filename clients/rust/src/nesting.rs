@@ -56,7 +56,7 @@ impl EnclosingHolders {
 
     /// Polls the server, and returns a [`DEADLOCK`] error if an enclosing holder blocks `waiter`.
     /// Never completes if there is no deadlock.
-    pub async fn deadlock(self, waiter: &Identity) -> Error {
+    pub async fn detect_deadlock(self, waiter: &Identity) -> Error {
         while !self.grants.is_empty() || !self.sessions.is_empty() {
             tokio::time::sleep(CHECK_INTERVAL).await;
 

@@ -77,7 +77,7 @@ impl Observer {
     pub async fn next(&mut self) -> Result<Event, Error> {
         loop {
             if self.unverified {
-                self.verify().await?;
+                self.restart_if_rolled_back().await?;
             }
 
             let Some(message) = self.feed.step().await? else {
@@ -96,7 +96,7 @@ impl Observer {
     }
 
     /// Starts again from the current state if the election's history has been rolled back.
-    async fn verify(&mut self) -> Result<(), Error> {
+    async fn restart_if_rolled_back(&mut self) -> Result<(), Error> {
         match self.history_continues().await {
             Ok(true) => {}
             Ok(false) => {

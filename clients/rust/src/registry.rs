@@ -207,7 +207,7 @@ impl Instance {
         let request = RegisterRequest { takeover: self.takeover, ..desired.register_request() };
         let response = self.client.admin().register(request).await?;
         let ttl = match response.outcome() {
-            RegisterOutcome::Registered => seconds(response.ttl_s),
+            RegisterOutcome::Registered => ttl_from_seconds(response.ttl_s),
             RegisterOutcome::AlreadyRegistered => {
                 let text = format!(
                     "instance {id} of {service} is already registered by another process; \
@@ -494,11 +494,11 @@ impl Shared {
 /// Returns the TTL in a heartbeat result, or `previous` if the result has no TTL because the
 /// instance is bound to a session.
 fn renewed_ttl(result: &HeartbeatResult, previous: Duration) -> Duration {
-    if result.ttl_s > 0 { seconds(result.ttl_s) } else { previous }
+    if result.ttl_s > 0 { ttl_from_seconds(result.ttl_s) } else { previous }
 }
 
 /// Converts a TTL to a duration of at least one second, so that heartbeats cannot spin.
-fn seconds(count: i64) -> Duration {
+fn ttl_from_seconds(count: i64) -> Duration {
     Duration::from_secs(u64::try_from(count).unwrap_or_default().max(1))
 }
 

@@ -35,8 +35,8 @@ pub(crate) async fn maintain(session: Arc<SessionCore>) {
         biased;
         loss = session.lost() => loss,
         never = renew(&session) => match never {},
-        never = follow(&session) => match never {},
-        never = sweep(&session) => match never {},
+        never = follow_reports(&session) => match never {},
+        never = sweep_leftovers(&session) => match never {},
     };
 
     if loss != Loss::Closed {
@@ -164,7 +164,7 @@ fn record_session_end(session: &SessionCore, ended: &Ended) {
 
 /// Streams the session's reports from the server and applies them to the ledger. The stream is
 /// opened only once the session starts to acquire a lock or a term.
-async fn follow(session: &SessionCore) -> Infallible {
+async fn follow_reports(session: &SessionCore) -> Infallible {
     session.needs_reports.notified().await;
     tokio::time::sleep(FOLLOW_DELAY).await;
 
@@ -194,7 +194,7 @@ async fn follow(session: &SessionCore) -> Infallible {
 
 /// Ends acquisitions that this client has finished but the server still reports. They remain after
 /// a rejected release, or reappear when the cluster is restored from a backup.
-async fn sweep(session: &SessionCore) -> Infallible {
+async fn sweep_leftovers(session: &SessionCore) -> Infallible {
     let mut swept_revision = 0;
     loop {
         // Each report is swept once, or again if ending its acquisitions failed.

@@ -181,7 +181,7 @@ impl Mirror {
         match event {
             Event::SnapshotPart(part) => {
                 self.partial_snapshot
-                    .extend(part.instances.into_iter().map(|instance| (identity(&instance), instance)));
+                    .extend(part.instances.into_iter().map(|instance| (instance_key(&instance), instance)));
                 false
             }
             Event::SnapshotEnd(end) => {
@@ -191,7 +191,7 @@ impl Mirror {
             }
             Event::Delta(delta) if delta.revision > self.revision => {
                 self.instances
-                    .extend(delta.upserts.into_iter().map(|instance| (identity(&instance), instance)));
+                    .extend(delta.upserts.into_iter().map(|instance| (instance_key(&instance), instance)));
                 for removal in delta.removals {
                     self.instances.remove(&(removal.service, removal.id));
                 }
@@ -216,7 +216,7 @@ impl Mirror {
 }
 
 /// Returns the instance's service and id.
-fn identity(instance: &Instance) -> (String, String) {
+fn instance_key(instance: &Instance) -> (String, String) {
     let registration = instance.registration.as_ref();
     registration
         .map(|registration| (registration.service.clone(), registration.id.clone()))

@@ -35,9 +35,9 @@ impl TlsFiles {
     }
 
     fn contents(&self) -> Result<Contents, Error> {
-        let ca = self.ca.as_ref().map(|path| read(path, "CERTIFICATE")).transpose()?;
+        let ca = self.ca.as_ref().map(|path| read_pem(path, "CERTIFICATE")).transpose()?;
         let identity = match &self.identity {
-            Some((cert, key)) => Some((read(cert, "CERTIFICATE")?, read(key, "PRIVATE KEY")?)),
+            Some((cert, key)) => Some((read_pem(cert, "CERTIFICATE")?, read_pem(key, "PRIVATE KEY")?)),
             None => None,
         };
         Ok(Contents { ca, identity })
@@ -92,7 +92,7 @@ impl Client {
 
 /// Reads a PEM file, and checks that it has a section of type `kind`, such as `CERTIFICATE`. Strips
 /// a leading byte-order mark, which would make the parser skip the first section.
-fn read(path: &Path, kind: &str) -> Result<String, Error> {
+fn read_pem(path: &Path, kind: &str) -> Result<String, Error> {
     let file = path.display();
     let bytes = std::fs::read(path).map_err(|error| Error::Setup(format!("cannot read {file}: {error}")))?;
 
@@ -113,7 +113,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let read_as = |bytes: &[u8]| {
             std::fs::write(file.path(), bytes).unwrap();
-            read(file.path(), "CERTIFICATE").map_err(|error| error.to_string())
+            read_pem(file.path(), "CERTIFICATE").map_err(|error| error.to_string())
         };
 
         const PEM: &str = "-----BEGIN CERTIFICATE-----\r\n";

@@ -195,7 +195,7 @@ impl<P: Primitives> Elections<P> {
         let range = RangeRequest {
             min_mod_revision: tracker.since_revision,
             limit: TERMS_SEARCHED,
-            ..ops::range(keys.past_terms())
+            ..ops::get_range(keys.past_terms())
         };
 
         for kv in &self.primitives.range(range).await?.kvs {
@@ -338,6 +338,6 @@ pub(super) fn changed_keys<'a>(
 ) -> impl Iterator<Item = (KeyRole, Option<&'a KeyValue>)> {
     change.events.iter().filter_map(|event| {
         let kv = event.kv.as_ref()?;
-        Some((keys.role(&kv.key)?, (event.r#type() == EventType::Put).then_some(kv)))
+        Some((keys.parse_role(&kv.key)?, (event.r#type() == EventType::Put).then_some(kv)))
     })
 }

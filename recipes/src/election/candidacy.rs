@@ -16,7 +16,7 @@ use super::{Attempts, Elections, header, ops};
 use crate::attempt::Attempt;
 use crate::guard;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
-use crate::reads::{Fresh, Reads, decode};
+use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::Step;
 use crate::tracking::{self, slot::Slot};
@@ -66,8 +66,14 @@ impl<P: Primitives> Elections<P> {
         loop {
             // Read the slot before the election. If the acquisition id is then used but the
             // candidate is missing, the acquisition has certainly ended.
-            let slot =
-                Slot::read(&self.primitives, &self.root, session, request.acquisition_id, Fresh::Now).await?;
+            let slot = Slot::read(
+                &self.primitives,
+                &self.root,
+                session,
+                request.acquisition_id,
+                Freshness::Linearizable,
+            )
+            .await?;
             let state = self.read(keys).await?;
             let existing = state.candidate(id, session);
             if existing.is_some_and(is_same_acquisition) {
@@ -128,7 +134,7 @@ impl<P: Primitives> Elections<P> {
         state: &State,
     ) -> Result<Option<ElectionTerm>, Failure> {
         let reads = Reads::default().key(keys.deposed(id, session));
-        let mut found = reads.run(&self.primitives, Fresh::Since(state.revision)).await?;
+        let mut found = reads.run(&self.primitives, Freshness::AtLeast(state.revision)).await?;
         found.take_one().as_ref().map(decode).transpose()
     }
 

@@ -153,7 +153,7 @@ impl Keys {
     }
 
     /// Parses a key. Returns `None` for other elections' keys and for keys without a role.
-    pub(super) fn role(&self, key: &[u8]) -> Option<KeyRole> {
+    pub(super) fn parse_role(&self, key: &[u8]) -> Option<KeyRole> {
         let segments = self.root.segments(key)?;
         let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
         let ["election", name, rest @ ..] = &segments[..] else { return None };
@@ -221,12 +221,12 @@ mod tests {
             (keys.timer(Timer::Deadline), KeyRole::Timer(Timer::Deadline)),
             (keys.settling(), KeyRole::Settling),
         ] {
-            assert_eq!(keys.role(&key), Some(role));
+            assert_eq!(keys.parse_role(&key), Some(role));
             let (from, to) = keys.all();
             assert!((from..to).contains(&key));
         }
 
-        assert_eq!(keys.role(&Keys::new(Root::server(), "db").latest_term()), None);
-        assert_eq!(keys.role(&keys.policy()), None);
+        assert_eq!(keys.parse_role(&Keys::new(Root::server(), "db").latest_term()), None);
+        assert_eq!(keys.parse_role(&keys.policy()), None);
     }
 }

@@ -86,7 +86,7 @@ impl<P: Primitives> Elections<P> {
         };
         let response = self.primitives.txn(ops::read([range, older])).await?;
 
-        let mut ranges = ops::ranges(response);
+        let mut ranges = ops::range_responses(response);
         let past = ranges.next().unwrap_or_default().kvs;
         for kv in past.iter().rev() {
             terms.push(state::decode_past_term(kv)?);
@@ -131,7 +131,7 @@ impl<P: Primitives> Elections<P> {
         }
 
         // One extra key shows whether there is another page.
-        let range = RangeRequest { limit: limit + 1, keys_only: true, ..ops::range((from, to)) };
+        let range = RangeRequest { limit: limit + 1, keys_only: true, ..ops::get_range((from, to)) };
         let response = self.primitives.range(range).await?;
         let revision = response.header.map_or(0, |header| header.revision);
 
@@ -145,25 +145,25 @@ impl<P: Primitives> Elections<P> {
         let more = names.len() > page_size;
         names.truncate(page_size);
 
-        let elections = self.summaries(names, revision).await?;
+        let elections = self.read_summaries(names, revision).await?;
         Ok(ListElectionsResponse { header: header(revision), elections, more })
     }
 
     /// Reads the latest term, vacancy and candidate count of each election at `revision`.
-    async fn summaries(&self, names: Vec<String>, revision: i64) -> Result<Vec<Election>, Failure> {
+    async fn read_summaries(&self, names: Vec<String>, revision: i64) -> Result<Vec<Election>, Failure> {
         if names.is_empty() {
             return Ok(Vec::new());
         }
 
         let ranges = names.iter().flat_map(|name| {
             let keys = self.keys(name);
-            let candidate_count = RangeRequest { count_only: true, ..ops::range(keys.candidates()) };
-            [ops::key(keys.latest_term()), ops::range(keys.leaders()), candidate_count]
+            let candidate_count = RangeRequest { count_only: true, ..ops::get_range(keys.candidates()) };
+            [ops::get_key(keys.latest_term()), ops::get_range(keys.leaders()), candidate_count]
                 .map(|range| RangeRequest { revision, ..range })
         });
         let response = self.primitives.txn(ops::read(ranges)).await?;
 
-        let mut ranges = ops::ranges(response);
+        let mut ranges = ops::range_responses(response);
         let mut elections = Vec::with_capacity(names.len());
         for name in names {
             // The results have the order of the three ranges above.
@@ -204,7 +204,7 @@ fn pause_reason(state: &State) -> Pause {
         return Pause::LockDelay;
     }
 
-    match (state.best(), state.is_running(Timer::Settle)) {
+    match (state.best_candidate(), state.is_running(Timer::Settle)) {
         (None, _) => Pause::NoCandidate,
         (Some(_), true) => Pause::Settle,
         (Some(_), false) => Pause::None,

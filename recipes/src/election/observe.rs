@@ -95,10 +95,10 @@ impl<P: Primitives> Observation<P> {
     async fn catch_up(&mut self) -> Result<(), Failure> {
         let primitives = &self.elections.primitives;
         loop {
-            let txn = ops::read([ops::key(self.keys.latest_term()), ops::range(self.keys.leaders())]);
+            let txn = ops::read([ops::get_key(self.keys.latest_term()), ops::get_range(self.keys.leaders())]);
             let response = primitives.txn(txn).await?;
             let revision = ops::revision(&response);
-            let mut ranges = ops::ranges(response);
+            let mut ranges = ops::range_responses(response);
             let latest = ranges.next().unwrap_or_default();
             let latest = latest.kvs.first().map(state::decode_term).transpose()?.map(|term| term.value);
             let has_leader = ranges.next().is_some_and(|leaders| !leaders.kvs.is_empty());
@@ -126,7 +126,8 @@ impl<P: Primitives> Observation<P> {
         let mut from = self.keys.past_term(from.max(0));
 
         loop {
-            let range = RangeRequest { revision, limit: TERMS_PER_READ, ..ops::range((from, to.clone())) };
+            let range =
+                RangeRequest { revision, limit: TERMS_PER_READ, ..ops::get_range((from, to.clone())) };
             let page = self.elections.primitives.range(range).await?;
             for kv in &page.kvs {
                 terms.push(state::decode_past_term(kv)?);
@@ -178,24 +179,24 @@ impl TermTracker {
         }
 
         for (index, term) in past.iter().enumerate() {
-            self.start(term, &mut events);
+            self.report_start(term, &mut events);
             let next_token = past.get(index + 1).map(|next| next.token);
             let next_token = next_token.or_else(|| {
                 latest.filter(|latest| latest.epoch == term.epoch + 1).map(|latest| latest.token)
             });
             // A direct successor's token is the revision that ended this term.
             let left_vacancy = term.end() == End::SessionExpired || next_token != Some(term.end_revision);
-            let ended = self.end(term, &mut events);
+            let ended = self.report_end(term, &mut events);
             if ended && left_vacancy {
                 events.push(Event::Vacant(Vacant { epoch: term.epoch }));
             }
         }
 
         if let Some(latest) = latest.filter(|latest| latest.end() == End::Running) {
-            self.start(latest, &mut events);
-            self.proclaim(latest, &mut events);
+            self.report_start(latest, &mut events);
+            self.report_value(latest, &mut events);
             if !has_leader {
-                let ended = self.end(&expired_term(latest), &mut events);
+                let ended = self.report_end(&expired_term(latest), &mut events);
                 if ended {
                     events.push(Event::Vacant(Vacant { epoch: latest.epoch }));
                 }
@@ -232,15 +233,15 @@ impl TermTracker {
         {
             // A leader key that is deleted without a term record means that the session expired.
             let record = record.unwrap_or_else(|| expired_term(running));
-            ended = self.end(&record, &mut events);
+            ended = self.report_end(&record, &mut events);
         }
 
         let mut started = false;
         if let Some(term) = &latest
             && term.end() == End::Running
         {
-            started = self.start(term, &mut events);
-            self.proclaim(term, &mut events);
+            started = self.report_start(term, &mut events);
+            self.report_value(term, &mut events);
         }
 
         if ended && !started {
@@ -251,7 +252,7 @@ impl TermTracker {
 
     /// Appends a `Started` event for `term`, preceded by a `Gap` if terms were missed. Returns
     /// false if the start has been reported already.
-    fn start(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) -> bool {
+    fn report_start(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) -> bool {
         if term.epoch <= self.epoch {
             return false;
         }
@@ -273,7 +274,7 @@ impl TermTracker {
 
     /// Appends an `Ended` event if `term` is the running term. Returns whether the event was
     /// appended.
-    fn end(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) -> bool {
+    fn report_end(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) -> bool {
         if self.running.as_ref().is_none_or(|running| running.epoch != term.epoch) {
             return false;
         }
@@ -283,7 +284,7 @@ impl TermTracker {
     }
 
     /// Reports the running term's published value if it is newer than the last reported one.
-    fn proclaim(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) {
+    fn report_value(&mut self, term: &ElectionTerm, events: &mut Vec<Event>) {
         let Some(running) = self.running.as_mut().filter(|running| running.epoch == term.epoch) else {
             return;
         };

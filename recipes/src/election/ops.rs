@@ -70,11 +70,11 @@ pub(super) fn delete_range((from, to): (Vec<u8>, Vec<u8>)) -> RequestOp {
     RequestOp { request: Some(Request::RequestDeleteRange(delete)) }
 }
 
-pub(super) fn key(key: Vec<u8>) -> RangeRequest {
+pub(super) fn get_key(key: Vec<u8>) -> RangeRequest {
     RangeRequest { key: key.into(), ..RangeRequest::default() }
 }
 
-pub(super) fn range((from, to): (Vec<u8>, Vec<u8>)) -> RangeRequest {
+pub(super) fn get_range((from, to): (Vec<u8>, Vec<u8>)) -> RangeRequest {
     RangeRequest { key: from.into(), range_end: to.into(), ..RangeRequest::default() }
 }
 
@@ -85,7 +85,7 @@ pub(super) fn read(ranges: impl IntoIterator<Item = RangeRequest>) -> TxnRequest
 }
 
 /// Returns the result of each range of a [`read`], in order.
-pub(super) fn ranges(response: TxnResponse) -> impl Iterator<Item = RangeResponse> {
+pub(super) fn range_responses(response: TxnResponse) -> impl Iterator<Item = RangeResponse> {
     response.responses.into_iter().filter_map(|operation| match operation.response {
         Some(Response::ResponseRange(range)) => Some(range),
         _ => None,

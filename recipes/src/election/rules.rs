@@ -58,13 +58,13 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
     let designated = if names_successor {
         state.find_eligible(&request.successor_id, request.successor_session_id)
     } else {
-        state.target()
+        state.handover_target()
     };
 
     // If the designated successor is gone, the term continues, unless the leader is closing its
     // session.
     if designated.is_none() && (names_successor || handover.is_some()) && !request.closing {
-        if handover.is_some() && state.target().is_none() {
+        if handover.is_some() && state.handover_target().is_none() {
             return Verdict::Apply(Box::new(abort_handover(Reason::TargetGone)), Departure::NoSuchSuccessor);
         }
         return Verdict::Respond(Departure::NoSuchSuccessor);
@@ -79,9 +79,9 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
     };
 
     // A switchover in progress succeeds only if its target is the successor.
-    let is_target = designated.is_some() && is_same_candidate(designated, state.target());
+    let is_target = designated.is_some() && is_same_candidate(designated, state.handover_target());
     let transfer_id = handover.filter(|_| is_target).map_or("", |handover| &handover.transfer_id);
-    let handover_end = match state.target() {
+    let handover_end = match state.handover_target() {
         Some(_) if is_target => HandoverChange::End(Phase::Committed, Reason::None),
         Some(_) => aborted(Reason::Superseded),
         None => aborted(Reason::TargetGone),
@@ -104,7 +104,7 @@ pub(super) fn depose(state: &State, token: i64, note: &str, skip_delay: bool) ->
         let mut stopped_timers = vec![Timer::Revocation, Timer::DelayPending];
         stopped_timers.retain(|timer| state.is_running(*timer));
         return Verdict::Apply(
-            Box::new(Transition { stopped_timers, ..succession(state) }),
+            Box::new(Transition { stopped_timers, ..elect_successor(state) }),
             Departure::Ended,
         );
     }
@@ -175,11 +175,13 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<T
 
 /// Returns the transition due during a term: a preemption, or the end of a switchover.
 fn due_with_leader(state: &State, term: &ElectionTerm) -> Option<Transition> {
-    let Some(StoredValue { value: handover, .. }) = &state.handover else { return preemption(state, term) };
+    let Some(StoredValue { value: handover, .. }) = &state.handover else {
+        return due_preemption(state, term);
+    };
     if handover.epoch != term.epoch {
         return Some(abort_handover(Reason::Superseded));
     }
-    if state.target().is_none() {
+    if state.handover_target().is_none() {
         return Some(abort_handover(Reason::TargetGone));
     }
     if state.is_running(Timer::Deadline) {
@@ -197,8 +199,9 @@ fn due_with_leader(state: &State, term: &ElectionTerm) -> Option<Transition> {
 
 /// Starts a switchover to a better candidate if the policy preempts leaders and the minimum tenure
 /// has passed.
-fn preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
-    let best = state.best().filter(|_| state.policy.preempts && !state.is_running(Timer::Tenure))?;
+fn due_preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
+    let best =
+        state.best_candidate().filter(|_| state.policy.preempts && !state.is_running(Timer::Tenure))?;
     let leader = term.leader.as_ref()?;
     if best.value.priority <= leader.priority {
         return None;
@@ -252,10 +255,10 @@ fn due_in_vacancy(state: &State) -> Option<Transition> {
 
 /// Fills a vacancy that is not subject to a lock delay.
 fn fill_vacancy(state: &State) -> Transition {
-    let target = state.target();
+    let target = state.handover_target();
     let settle_s = state.policy.settle_s;
     // Unless a switchover names the successor, allow `settle_s` for better candidates to enter.
-    if target.is_none() && state.best().is_some() && settle_s > 0 {
+    if target.is_none() && state.best_candidate().is_some() && settle_s > 0 {
         if !state.has_settling_started() {
             let timers = vec![(Timer::Settle, settle_s)];
             return Transition { settling: true, timers, ..Transition::default() };
@@ -265,7 +268,7 @@ fn fill_vacancy(state: &State) -> Transition {
         }
     }
 
-    succession(state)
+    elect_successor(state)
 }
 
 /// Builds the transition that removes a deposed or killed leader. `by` names the requester.
@@ -284,18 +287,18 @@ fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> T
     // passes. The lock delay starts afterwards.
     let wait_for = |open_timers| Transition { open_timers, ..Transition::default() };
     let next = match (tracked, state.policy.lock_delay_s) {
-        _ if skip_delay => succession(state),
+        _ if skip_delay => elect_successor(state),
         (true, 0) => wait_for(vec![Timer::Revocation]),
         (true, _) => wait_for(vec![Timer::Revocation, Timer::DelayPending]),
-        (false, 0) => succession(state),
+        (false, 0) => elect_successor(state),
         (false, delay_s) => Transition { timers: vec![(Timer::Delay, delay_s)], ..Transition::default() },
     };
     Transition { end: Some(ending), revocation, ..next }
 }
 
 /// Elects the target of the switchover in progress, or else the best candidate.
-fn succession(state: &State) -> Transition {
-    let target = state.target();
+fn elect_successor(state: &State) -> Transition {
+    let target = state.handover_target();
     let mut transition = start_term(state, target);
     transition.handover = state.handover.as_ref().map(|_| match target {
         Some(_) => HandoverChange::End(Phase::Forced, Reason::None),
@@ -306,7 +309,7 @@ fn succession(state: &State) -> Transition {
 
 /// Starts the term of the designated candidate, or else of the best one, if there is any.
 fn start_term(state: &State, designated: Option<&StoredValue<Candidate>>) -> Transition {
-    let Some(candidate) = designated.or_else(|| state.best()) else { return Transition::default() };
+    let Some(candidate) = designated.or_else(|| state.best_candidate()) else { return Transition::default() };
 
     // The minimum tenure only protects against preemption.
     let tenure_s = state.policy.min_tenure_s;

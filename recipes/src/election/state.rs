@@ -73,14 +73,14 @@ impl State {
     /// Returns the transaction that reads the state.
     pub(super) fn read_txn(keys: &Keys) -> TxnRequest {
         ops::read([
-            ops::key(keys.policy()),
-            ops::key(keys.latest_term()),
-            ops::range(keys.leaders()),
-            ops::range(keys.candidates()),
-            ops::range(keys.timers()),
-            ops::key(keys.handover()),
-            ops::key(keys.settling()),
-            ops::range(keys.transfers()),
+            ops::get_key(keys.policy()),
+            ops::get_key(keys.latest_term()),
+            ops::get_range(keys.leaders()),
+            ops::get_range(keys.candidates()),
+            ops::get_range(keys.timers()),
+            ops::get_key(keys.handover()),
+            ops::get_key(keys.settling()),
+            ops::get_range(keys.transfers()),
         ])
     }
 
@@ -90,12 +90,12 @@ impl State {
         let mut policy = None;
         let mut leader_epoch = None;
 
-        for kv in ops::ranges(response).flat_map(|range| range.kvs) {
+        for kv in ops::range_responses(response).flat_map(|range| range.kvs) {
             if kv.key == keys.policy() {
                 policy = Some(decode::<ElectionPolicy>(&kv)?);
                 continue;
             }
-            match keys.role(&kv.key) {
+            match keys.parse_role(&kv.key) {
                 Some(KeyRole::Leader(epoch)) => leader_epoch = Some(epoch),
                 Some(role) => state.insert(role, &kv)?,
                 None => {}
@@ -188,8 +188,8 @@ impl State {
     }
 
     /// Returns the first eligible candidate.
-    pub(super) fn best(&self) -> Option<&StoredValue<Candidate>> {
-        self.candidates.iter().find(|candidate| self.policy.admits(&candidate.value))
+    pub(super) fn best_candidate(&self) -> Option<&StoredValue<Candidate>> {
+        self.candidates.iter().find(|candidate| self.policy.is_eligible(&candidate.value))
     }
 
     /// Returns the first eligible candidate with this id and, unless it is 0, this session.
@@ -198,12 +198,12 @@ impl State {
             let candidate = &stored.value;
             candidate.id == id
                 && (session == 0 || candidate.session_id == session)
-                && self.policy.admits(candidate)
+                && self.policy.is_eligible(candidate)
         })
     }
 
     /// Returns the target of the switchover in progress if it is still eligible.
-    pub(super) fn target(&self) -> Option<&StoredValue<Candidate>> {
+    pub(super) fn handover_target(&self) -> Option<&StoredValue<Candidate>> {
         let handover = &self.handover.as_ref()?.value;
         self.find_eligible(&handover.to_candidate_id, handover.to_session_id)
     }
@@ -215,7 +215,8 @@ impl State {
             return false;
         };
         self.candidates.iter().any(|candidate| {
-            candidate.value.since_revision <= settling.mod_revision && self.policy.admits(&candidate.value)
+            candidate.value.since_revision <= settling.mod_revision
+                && self.policy.is_eligible(&candidate.value)
         })
     }
 }
@@ -253,7 +254,7 @@ impl Policy {
     }
 
     /// Returns whether the candidate is eligible.
-    pub(super) fn admits(&self, candidate: &Candidate) -> bool {
+    pub(super) fn is_eligible(&self, candidate: &Candidate) -> bool {
         !candidate.ineligible
             && self.required_labels.iter().all(|(name, value)| candidate.labels.get(name) == Some(value))
     }

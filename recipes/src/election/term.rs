@@ -104,7 +104,7 @@ impl<P: Primitives> Elections<P> {
         let Decision { revision, committed, next, .. } = self.decide(&keys, rule).await?;
 
         // A tracked leader may still block its successor. The response says for how long.
-        let barrier = self.primitives.range(ops::key(keys.timer(Timer::Revocation))).await?.kvs;
+        let barrier = self.primitives.range(ops::get_key(keys.timer(Timer::Revocation))).await?.kvs;
         let max_wait_s = revocation::max_wait_s(&self.primitives, &barrier).await?;
         if committed {
             let outcome = DeposeOutcome::Deposed.into();

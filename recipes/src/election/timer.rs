@@ -13,7 +13,7 @@ const ATTEMPTS_PER_ID: usize = 4;
 
 /// Grants or renews the lease of an election timer, and returns the lease id. The id is derived
 /// from the timer and `purpose`, so concurrent callers share one lease.
-pub(super) async fn lease<P: Primitives>(
+pub(super) async fn obtain_lease<P: Primitives>(
     primitives: &P,
     keys: &Keys,
     timer: Timer,

@@ -98,7 +98,7 @@ impl<P: Primitives> TransferProgress<P> {
             }
             TransferStatus::Finished(ended) => {
                 self.finished = true;
-                self.outcome(ended).await?
+                self.read_outcome(ended).await?
             }
             TransferStatus::AlreadyLeader(term) => {
                 self.finished = true;
@@ -137,7 +137,7 @@ impl<P: Primitives> TransferProgress<P> {
         }
 
         let event = match state.transfers.iter().find(is_requested) {
-            Some(ended) => self.outcome(ended.value.clone()).await?,
+            Some(ended) => self.read_outcome(ended.value.clone()).await?,
             // More than sixteen switchovers have ended since, so the outcome is no longer on
             // record.
             None => aborted_event(Reason::Superseded, state.revision),
@@ -148,10 +148,10 @@ impl<P: Primitives> TransferProgress<P> {
     }
 
     /// Returns the outcome of a switchover that had already ended.
-    async fn outcome(&self, ended: EndedTransfer) -> Result<TransferEvent, Failure> {
+    async fn read_outcome(&self, ended: EndedTransfer) -> Result<TransferEvent, Failure> {
         // The outcome was written in the revision that started the target's term.
         let range =
-            RangeRequest { keys_only: true, ..ops::key(self.keys.transfer(&self.request.transfer_id)) };
+            RangeRequest { keys_only: true, ..ops::get_key(self.keys.transfer(&self.request.transfer_id)) };
         let response = self.elections.primitives.range(range).await?;
         let token = response.kvs.first().map_or(0, |kv| kv.mod_revision);
         Ok(outcome_event(ended, token, self.revision))

@@ -110,13 +110,13 @@ impl Transition {
 
         let mut txn =
             TxnRequest { compare: self.compares(keys, state, strict_order), success, failure: Vec::new() };
-        self.track(keys, state).append_to(&mut txn);
+        self.tracking_step(keys, state).append_to(&mut txn);
         txn
     }
 
     /// Builds the operations for tracked acquisitions: notifies the sessions of the leader and the
     /// successor, and writes or deletes the leader's revocation record.
-    fn track(&self, keys: &Keys, state: &State) -> Step {
+    fn tracking_step(&self, keys: &Keys, state: &State) -> Step {
         let root = keys.root();
         let mut step = Step::default();
 

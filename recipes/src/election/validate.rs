@@ -30,21 +30,21 @@ pub(super) fn candidate(name: &str, id: &str, session: i64) -> Result<(), Refusa
 pub(super) fn campaign(request: &CampaignRequest) -> Result<(), Refusal> {
     candidate(&request.name, &request.candidate_id, request.session_id)?;
     check::labels(&request.labels)?;
-    value(&request.value)
+    check_value(&request.value)
 }
 
 pub(super) fn update(request: &UpdateCandidateRequest) -> Result<(), Refusal> {
     candidate(&request.name, &request.candidate_id, request.session_id)?;
     check::labels(&request.labels)?;
-    value(request.value())?;
-    seq(request.seq)
+    check_value(request.value())?;
+    check_seq(request.seq)
 }
 
 pub(super) fn proclaim(request: &ElectionProclaimRequest) -> Result<(), Refusal> {
     name(&request.name)?;
     token(request.token)?;
-    value(&request.value)?;
-    seq(request.seq)
+    check_value(&request.value)?;
+    check_seq(request.seq)
 }
 
 pub(super) fn resign(request: &ElectionResignRequest) -> Result<(), Refusal> {
@@ -59,7 +59,7 @@ pub(super) fn transfer(request: &TransferRequest) -> Result<(), Refusal> {
     check::id("transfer", &request.transfer_id)?;
     check::id("candidate", &request.to_candidate_id)?;
     check::optional_id("requester", &request.requested_by)?;
-    in_range("deadline_s", request.deadline_s, PAUSE_S_MAX)
+    check_range("deadline_s", request.deadline_s, PAUSE_S_MAX)
 }
 
 pub(super) fn token(token: i64) -> Result<(), Refusal> {
@@ -71,22 +71,22 @@ pub(super) fn token(token: i64) -> Result<(), Refusal> {
 }
 
 pub(super) fn policy(policy: &ElectionPolicy) -> Result<(), Refusal> {
-    in_range("settle_s", policy.settle_s, PAUSE_S_MAX)?;
-    in_range("lock_delay_s", policy.lock_delay_s, PAUSE_S_MAX)?;
-    in_range("min_tenure_s", policy.min_tenure_s, TENURE_S_MAX)?;
-    in_range("preemption_grace_s", policy.preemption_grace_s, PAUSE_S_MAX)?;
-    in_range("history_terms", policy.history_terms, HISTORY_TERMS_MAX)?;
+    check_range("settle_s", policy.settle_s, PAUSE_S_MAX)?;
+    check_range("lock_delay_s", policy.lock_delay_s, PAUSE_S_MAX)?;
+    check_range("min_tenure_s", policy.min_tenure_s, TENURE_S_MAX)?;
+    check_range("preemption_grace_s", policy.preemption_grace_s, PAUSE_S_MAX)?;
+    check_range("history_terms", policy.history_terms, HISTORY_TERMS_MAX)?;
     check::labels(&policy.required_labels)
 }
 
-fn in_range(field: &str, value: i64, max: i64) -> Result<(), Refusal> {
+fn check_range(field: &str, value: i64, max: i64) -> Result<(), Refusal> {
     if (0..=max).contains(&value) {
         return Ok(());
     }
     Err(Refusal::new(Reason::Invalid, format!("{field} must be between 0 and {max}, got {value}")))
 }
 
-fn seq(seq: i64) -> Result<(), Refusal> {
+fn check_seq(seq: i64) -> Result<(), Refusal> {
     if seq > 0 {
         return Ok(());
     }
@@ -95,7 +95,7 @@ fn seq(seq: i64) -> Result<(), Refusal> {
     Err(Refusal::new(Reason::Invalid, text))
 }
 
-fn value(value: &str) -> Result<(), Refusal> {
+fn check_value(value: &str) -> Result<(), Refusal> {
     if value.len() <= VALUE_BYTES_MAX {
         return Ok(());
     }

@@ -15,7 +15,7 @@ use super::{ATTEMPTS_MAX, contention_error};
 use crate::attempt::Attempt;
 use crate::key::Root;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
-use crate::reads::{Fresh, Reads};
+use crate::reads::{Freshness, Reads};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::{Step, TxnOutcome};
 use crate::tracking::slot::Slot;
@@ -62,9 +62,9 @@ pub async fn acquire<P: Primitives>(
 
     for attempt in 0..ATTEMPTS_MAX {
         // The first attempt saves a linearizable read; its transaction detects a stale state.
-        let freshness = if attempt == 0 { Fresh::Any } else { Fresh::Now };
+        let freshness = if attempt == 0 { Freshness::Serializable } else { Freshness::Linearizable };
         let urgency = if attempt < DEFERRABLE_ATTEMPTS { Urgency::Deferrable } else { Urgency::Immediate };
-        if let Attempt::Done(acquired) = call.attempt(request.clone(), freshness, urgency).await? {
+        if let Attempt::Done(acquired) = call.try_acquire(request.clone(), freshness, urgency).await? {
             return Ok(acquired);
         }
     }
@@ -89,7 +89,7 @@ enum Urgency {
 struct Snapshot {
     /// In the order of the request.
     locks: Vec<LockState>,
-    /// Always false after a read with [`Fresh::Any`], which omits the owner's keys.
+    /// Always false after a read with [`Freshness::Serializable`], which omits the owner's keys.
     owner_has_keys: bool,
     revision: i64,
 }
@@ -104,27 +104,27 @@ struct LockState {
 
 impl<P: Primitives> Call<'_, P> {
     /// Reads the locks, then grants them, joins their queues, or resumes an earlier call.
-    async fn attempt(
+    async fn try_acquire(
         &self,
         mut request: LockRequest,
-        freshness: Fresh,
+        freshness: Freshness,
         urgency: Urgency,
     ) -> Result<Attempt<Acquired>, Error> {
         let Call { primitives, root, .. } = *self;
         let snapshot = self.read(&request, freshness).await?;
-        let since_snapshot = Fresh::Since(snapshot.revision);
+        let since_snapshot = Freshness::AtLeast(snapshot.revision);
         let slot =
             Slot::read(primitives, root, request.owner.session, request.acquisition_id, since_snapshot)
                 .await?;
 
         let used_id_error = slot.as_ref().and_then(|slot| slot.check_unused().err());
-        let step = self.conditions(&request, &snapshot, slot.as_ref());
+        let step = self.base_step(&request, &snapshot, slot.as_ref());
         // Without a state key there are no holders and no waiters.
         let in_use = snapshot.locks.iter().any(|lock| lock.stored.exists());
 
         // A possibly stale read must not decide a response. It can only be the basis of a
         // transaction, whose conditions detect staleness.
-        if freshness == Fresh::Any {
+        if freshness == Freshness::Serializable {
             if used_id_error.is_some() {
                 return Ok(Attempt::Retry);
             }
@@ -150,9 +150,9 @@ impl<P: Primitives> Call<'_, P> {
 
     /// Reads the records and policies of the requested locks. Unless the read is serializable, also
     /// checks whether the owner already has keys in these locks.
-    async fn read(&self, request: &LockRequest, freshness: Fresh) -> Result<Snapshot, Failure> {
+    async fn read(&self, request: &LockRequest, freshness: Freshness) -> Result<Snapshot, Failure> {
         let needs_policy = |spec: &LockSpec| request.delay_s.is_none() || spec.mode() == LockMode::Permits;
-        let owner_keys: &[OwnerKey] = if freshness == Fresh::Any { &[] } else { &OWNER_KEYS };
+        let owner_keys: &[OwnerKey] = if freshness == Freshness::Serializable { &[] } else { &OWNER_KEYS };
 
         let mut reads = Reads::default();
         for spec in &request.locks {
@@ -190,7 +190,7 @@ impl<P: Primitives> Call<'_, P> {
     /// Builds the part of the transaction that granting and queueing share. It requires that the
     /// policies are unchanged and that no mark key remains from the owner's previous grant, and it
     /// records the acquisition id as used.
-    fn conditions(&self, request: &LockRequest, snapshot: &Snapshot, slot: Option<&Slot>) -> Step {
+    fn base_step(&self, request: &LockRequest, snapshot: &Snapshot, slot: Option<&Slot>) -> Step {
         let mut step = Step::default();
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
             let keys = Keys::new(self.root, &spec.name);
@@ -215,7 +215,9 @@ impl<P: Primitives> Call<'_, P> {
         let Call { primitives, root, .. } = *self;
         let untracked = request.acquisition_id == 0;
 
-        match read_claim(primitives, root, &request.owner, &request.locks, Fresh::Since(revision)).await? {
+        match read_claim(primitives, root, &request.owner, &request.locks, Freshness::AtLeast(revision))
+            .await?
+        {
             (Claim::Held(held), revision) if untracked => {
                 return Ok(Attempt::Done(existing_grants(root, request, &held, revision)?));
             }
@@ -229,7 +231,7 @@ impl<P: Primitives> Call<'_, P> {
         // The mark of a lost or revoked grant may remain. It must be removed before a new grant.
         for spec in &request.locks {
             let barrier = Reads::default().key(Keys::new(root, &spec.name).revoked(&request.owner));
-            if barrier.run(primitives, Fresh::Since(revision)).await?.take_one().is_some() {
+            if barrier.run(primitives, Freshness::AtLeast(revision)).await?.take_one().is_some() {
                 return Err(identity_conflict(request).into());
             }
             run_due_transitions(primitives, root, &spec.name, request.unix_ms).await?;
@@ -248,7 +250,7 @@ impl<P: Primitives> Call<'_, P> {
         let Call { primitives, root, .. } = *self;
         let id = request.acquisition_id;
 
-        match read_claim(primitives, root, &request.owner, &request.locks, Fresh::Now).await? {
+        match read_claim(primitives, root, &request.owner, &request.locks, Freshness::Linearizable).await? {
             (Claim::Held(held), revision) if held.iter().all(|grant| grant.holding.acquisition_id == id) => {
                 return Ok(Attempt::Done(existing_grants(root, &request, &held, revision)?));
             }
@@ -289,7 +291,7 @@ impl<P: Primitives> Call<'_, P> {
     async fn has_waiters(&self, spec: &LockSpec, lock: &LockState, revision: i64) -> Result<bool, Failure> {
         let keys = Keys::new(self.root, &spec.name);
         let queue_start = &lock.stored.record.line;
-        let head = read_waiters(self.primitives, &keys, queue_start, 1, Fresh::Since(revision)).await?;
+        let head = read_waiters(self.primitives, &keys, queue_start, 1, Freshness::AtLeast(revision)).await?;
         Ok(!head.is_empty())
     }
 
@@ -305,7 +307,7 @@ impl<P: Primitives> Call<'_, P> {
         *plan.step() = step;
 
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
-            plan.add_lock(&spec.name, lock.stored.clone(), Fresh::Since(snapshot.revision)).await?;
+            plan.add_lock(&spec.name, lock.stored.clone(), Freshness::AtLeast(snapshot.revision)).await?;
             // A waiter that has joined since the snapshot goes first.
             if !plan.is_queue_empty(&spec.name) {
                 return Ok(Attempt::Retry);
@@ -342,7 +344,8 @@ impl<P: Primitives> Call<'_, P> {
         // leave that to them and to the server's reconciler.
         let behind_waiters = record.holders > 0 && self.has_waiters(spec, lock, revision).await?;
         if !behind_waiters
-            && is_overdue(self.primitives, self.root, &spec.name, record, Fresh::Since(revision)).await?
+            && is_overdue(self.primitives, self.root, &spec.name, record, Freshness::AtLeast(revision))
+                .await?
             && run_due_transitions(self.primitives, self.root, &spec.name, request.unix_ms).await?
         {
             return Ok(Attempt::Retry);
@@ -451,7 +454,7 @@ impl<P: Primitives> Call<'_, P> {
 
         let queue = Keys::new(self.root, &spec.name).queue_from(&lock.stored.record.line);
         let reads = Reads::default().range(queue, i64::from(limit));
-        let waiters = reads.run(self.primitives, Fresh::Since(revision)).await?.take();
+        let waiters = reads.run(self.primitives, Freshness::AtLeast(revision)).await?.take();
         if waiters.len() < limit as usize {
             return Ok(());
         }

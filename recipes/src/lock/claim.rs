@@ -9,7 +9,7 @@ use super::{ATTEMPTS_MAX, contention_error};
 use crate::guard;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
-use crate::reads::{Fresh, ReadResults, Reads, decode};
+use crate::reads::{Freshness, ReadResults, Reads, decode};
 
 /// A waiter's position in the queue of every requested lock.
 #[derive(Clone, Debug, PartialEq)]
@@ -38,7 +38,7 @@ pub(super) async fn read_claim<P: Primitives>(
     root: &Root,
     owner: &Owner,
     locks: &[LockSpec],
-    mut freshness: Fresh,
+    mut freshness: Freshness,
 ) -> Result<(Claim, i64), Failure> {
     for _ in 0..ATTEMPTS_MAX {
         let mut reads = Reads::default();
@@ -68,7 +68,8 @@ pub(super) async fn read_claim<P: Primitives>(
             (0, Some((name, position))) if positions.len() == locks.len() => {
                 // The queue entry lists all locks that the waiter requested.
                 let key = Keys::new(root, name).queued(&position.number, owner);
-                let mut found = Reads::default().key(key).run(primitives, Fresh::Since(revision)).await?;
+                let mut found =
+                    Reads::default().key(key).run(primitives, Freshness::AtLeast(revision)).await?;
                 if let Some(kv) = found.take_one() {
                     let QueueEntry { number, queued, .. } = QueueEntry::decode(root, &kv)?;
                     let owner = owner.clone();
@@ -78,7 +79,7 @@ pub(super) async fn read_claim<P: Primitives>(
                 }
 
                 // The waiter was granted the lock or left between the two reads.
-                freshness = Fresh::Now;
+                freshness = Freshness::Linearizable;
             }
             _ => return Ok((Claim::Mixed, revision)),
         }
@@ -134,6 +135,6 @@ pub(super) async fn queue_entry<P: Primitives>(
     waiter: &QueuePlace,
 ) -> Result<Option<QueueEntry>, Failure> {
     let key = Keys::new(root, &waiter.locks[0].name).queued(&waiter.number, &waiter.owner);
-    let mut found = Reads::default().key(key).run(primitives, Fresh::Since(waiter.revision)).await?;
+    let mut found = Reads::default().key(key).run(primitives, Freshness::AtLeast(waiter.revision)).await?;
     found.take_one().map(|kv| QueueEntry::decode(root, &kv)).transpose()
 }

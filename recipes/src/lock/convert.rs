@@ -13,7 +13,7 @@ use crate::attempt::Attempt;
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
-use crate::reads::Fresh;
+use crate::reads::Freshness;
 use crate::refusal::{Error, Reason, Refusal};
 use crate::step::{Step, TxnOutcome};
 
@@ -47,7 +47,7 @@ pub async fn convert<P: Primitives>(
     let conversion = Conversion { primitives, root, name, token, mode, owner, unix_ms };
     for attempt in 0..ATTEMPTS_MAX {
         // The first attempt avoids a linearizable read. Its transaction detects a stale state.
-        let freshness = if attempt == 0 { Fresh::Any } else { Fresh::Now };
+        let freshness = if attempt == 0 { Freshness::Serializable } else { Freshness::Linearizable };
         if let Attempt::Done(converted) = conversion.try_convert(freshness).await? {
             return Ok(converted);
         }
@@ -68,14 +68,15 @@ struct Conversion<'a, P> {
 
 impl<P: Primitives> Conversion<'_, P> {
     /// Reads the lock and makes one attempt to convert the grant.
-    async fn try_convert(&self, freshness: Fresh) -> Result<Attempt<Converted>, Error> {
+    async fn try_convert(&self, freshness: Freshness) -> Result<Attempt<Converted>, Error> {
         let Conversion { primitives, root, name, token, mode, .. } = *self;
         let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), freshness).await?;
-        let held = self.find_grant(&stored, Fresh::Since(revision)).await?;
+        let held = self.find_grant(&stored, Freshness::AtLeast(revision)).await?;
 
         // A response that no transaction verifies must be based on a linearizable read.
-        let respond =
-            |converted| if freshness == Fresh::Now { Attempt::Done(converted) } else { Attempt::Retry };
+        let respond = |converted| {
+            if freshness == Freshness::Linearizable { Attempt::Done(converted) } else { Attempt::Retry }
+        };
 
         // Only a retried upgrade may identify a grant by its former token.
         let is_upgrade = mode == LockMode::Exclusive;
@@ -95,7 +96,7 @@ impl<P: Primitives> Conversion<'_, P> {
             return Ok(respond(Converted::Busy { grant: self.describe_grant(&held), revision }));
         }
 
-        Ok(self.commit(stored, held, Fresh::Since(revision)).await?)
+        Ok(self.commit(stored, held, Freshness::AtLeast(revision)).await?)
     }
 
     /// Runs the transaction that converts `held`, and returns the converted grant.
@@ -103,7 +104,7 @@ impl<P: Primitives> Conversion<'_, P> {
         &self,
         stored: StoredRecord,
         mut held: Grant,
-        freshness: Fresh,
+        freshness: Freshness,
     ) -> Result<Attempt<Converted>, Failure> {
         let (step, needs_reconcile) = self.plan(stored, &held, freshness).await?;
         let revision = match step.run(self.primitives).await {
@@ -132,7 +133,11 @@ impl<P: Primitives> Conversion<'_, P> {
     }
 
     /// Finds the grant that has the requested token, or that had it before an upgrade.
-    async fn find_grant(&self, stored: &StoredRecord, freshness: Fresh) -> Result<Option<Grant>, Failure> {
+    async fn find_grant(
+        &self,
+        stored: &StoredRecord,
+        freshness: Freshness,
+    ) -> Result<Option<Grant>, Failure> {
         let Conversion { primitives, root, name, token, .. } = *self;
         let exclusive =
             stored.record.exclusive.as_ref().map(|id| Owner { session: id.session, id: id.owner.clone() });
@@ -155,7 +160,7 @@ impl<P: Primitives> Conversion<'_, P> {
         &self,
         stored: StoredRecord,
         held: &Grant,
-        freshness: Fresh,
+        freshness: Freshness,
     ) -> Result<(Step, bool), Failure> {
         let Conversion { primitives, root, name, mode, unix_ms, .. } = *self;
         let mut plan = Plan::new(primitives, root, unix_ms);

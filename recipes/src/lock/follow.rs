@@ -12,7 +12,7 @@ use super::plan::Grant;
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Changes, Failure, Primitives};
-use crate::reads::{Fresh, Reads, decode};
+use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::Error;
 use crate::session;
 
@@ -38,7 +38,7 @@ pub struct AcquireProgress<P: Primitives> {
 
 enum State<P: Primitives> {
     /// The state must be read before the next report.
-    Unread(Fresh),
+    Unread(Freshness),
     Waiting {
         number: String,
         changes: P::Changes,
@@ -64,7 +64,14 @@ pub fn follow<P: Primitives>(
     let primitives = primitives.clone();
     let root = root.clone();
     let owner = owner.clone();
-    Ok(AcquireProgress { primitives, root, spec, owner, state: State::Unread(Fresh::Now), pending: None })
+    Ok(AcquireProgress {
+        primitives,
+        root,
+        spec,
+        owner,
+        state: State::Unread(Freshness::Linearizable),
+        pending: None,
+    })
 }
 
 impl<P: Primitives> AcquireProgress<P> {
@@ -89,21 +96,21 @@ impl<P: Primitives> AcquireProgress<P> {
             let change = match change {
                 Ok(change) => change,
                 Err(Failure::Compacted { .. }) => {
-                    self.state = State::Unread(Fresh::Now);
+                    self.state = State::Unread(Freshness::Linearizable);
                     continue;
                 }
                 Err(failure) => return Err(failure),
             };
 
             for event in &change.events {
-                if let Some(request) = self.new_release_request(event)? {
+                if let Some(request) = self.apply_holder_event(event)? {
                     return Ok(Some((AcquireState::ReleaseRequested(request), change.revision)));
                 }
 
                 // The watched key is deleted when the acquisition is granted, upgraded or ended.
                 // Read the state to find out which happened.
                 if event.r#type() == EventType::Delete {
-                    let freshness = Fresh::Since(change.revision);
+                    let freshness = Freshness::AtLeast(change.revision);
                     let previous = std::mem::replace(&mut self.state, State::Unread(freshness));
                     if let Some(update) = self.refresh(freshness, Some(previous)).await? {
                         return Ok(Some(update));
@@ -115,7 +122,7 @@ impl<P: Primitives> AcquireProgress<P> {
 
     /// Updates the cached grant from a write to the holder key. Returns the release request if the
     /// write added or changed one.
-    fn new_release_request(&mut self, event: &Event) -> Result<Option<ReleaseRequested>, Failure> {
+    fn apply_holder_event(&mut self, event: &Event) -> Result<Option<ReleaseRequested>, Failure> {
         let (State::Holding { held, .. }, Some(kv), EventType::Put) =
             (&mut self.state, &event.kv, event.r#type())
         else {
@@ -131,7 +138,7 @@ impl<P: Primitives> AcquireProgress<P> {
     /// revision, or `None` if the owner still waits at the same position as in `previous`.
     async fn refresh(
         &mut self,
-        freshness: Fresh,
+        freshness: Freshness,
         previous: Option<State<P>>,
     ) -> Result<Option<(AcquireState, i64)>, Failure> {
         let (claim, revision) =
@@ -165,7 +172,7 @@ impl<P: Primitives> AcquireProgress<P> {
                 AcquireState::Queued(waiter)
             }
             Claim::Nothing | Claim::Mixed => {
-                let ended = self.determine_end(previous, Fresh::Since(revision)).await?;
+                let ended = self.determine_end(previous, Freshness::AtLeast(revision)).await?;
                 self.state = State::Finished;
                 AcquireState::Ended(ended)
             }
@@ -176,7 +183,11 @@ impl<P: Primitives> AcquireProgress<P> {
 
     /// Determines why the acquisition ended: an operator broke it, the session ended, or it was
     /// released. `previous` is the last known state, if any.
-    async fn determine_end(&self, previous: Option<State<P>>, freshness: Fresh) -> Result<Ended, Failure> {
+    async fn determine_end(
+        &self,
+        previous: Option<State<P>>,
+        freshness: Freshness,
+    ) -> Result<Ended, Failure> {
         let token = match previous {
             None | Some(State::Unread(_) | State::Waiting { .. } | State::Finished) => 0,
             Some(State::Holding { ref held, .. }) => held.token,

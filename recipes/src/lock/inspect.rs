@@ -11,7 +11,7 @@ use super::reading::{StoredRecord, decode_policy};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
-use crate::reads::{Fresh, Reads, decode};
+use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::Error;
 
 /// Maximum number of holders in a summary.
@@ -43,8 +43,8 @@ pub async fn inspect<P: Primitives>(
     let limit = if limit <= 0 { DEFAULT_LIMIT } else { limit.min(LIMIT_MAX) };
 
     let keys = Keys::new(root, name);
-    let (stored, revision) = StoredRecord::read(primitives, &keys, Fresh::Now).await?;
-    let freshness = Fresh::Since(revision);
+    let (stored, revision) = StoredRecord::read(primitives, &keys, Freshness::Linearizable).await?;
+    let freshness = Freshness::AtLeast(revision);
     let mut reads = Reads::default().key(keys.policy());
     if !stored.record.line.is_empty() {
         reads = reads.range(keys.queue_from(&stored.record.line), limit);
@@ -78,11 +78,12 @@ pub async fn inspect<P: Primitives>(
 
 /// Returns a summary of the lock's holders and queue from this member's possibly stale state.
 pub async fn summary<P: Primitives>(primitives: &P, root: &Root, name: &str) -> Result<LockSummary, Failure> {
-    let (stored, revision) = StoredRecord::read(primitives, &Keys::new(root, name), Fresh::Any).await?;
+    let (stored, revision) =
+        StoredRecord::read(primitives, &Keys::new(root, name), Freshness::Serializable).await?;
     let mut lock = summarize_record(primitives, root, name, &stored.record).await?;
     let limit = SUMMARY_HOLDERS_MAX as i64;
     lock.holders =
-        read_holders(primitives, root, name, &stored.record, limit, Fresh::Since(revision)).await?;
+        read_holders(primitives, root, name, &stored.record, limit, Freshness::AtLeast(revision)).await?;
     Ok(lock)
 }
 
@@ -94,7 +95,7 @@ pub async fn ahead<P: Primitives>(
     number: &str,
 ) -> Result<i64, Failure> {
     let keys = Keys::new(root, name);
-    let (stored, _) = StoredRecord::read(primitives, &keys, Fresh::Any).await?;
+    let (stored, _) = StoredRecord::read(primitives, &keys, Freshness::Serializable).await?;
     let queue_start = &stored.record.line;
     count_keys(primitives, keys.queue_at(queue_start), keys.queue_at(number)).await
 }
@@ -115,7 +116,7 @@ async fn summarize_record<P: Primitives>(
 
     if record.revocations > 0 {
         let reads = Reads::default().range(Keys::new(root, name).all_revoked(), SUMMARY_HOLDERS_MAX as i64);
-        let barriers = reads.run(primitives, Fresh::Any).await?.take();
+        let barriers = reads.run(primitives, Freshness::Serializable).await?.take();
         lock.revoked = barriers.iter().map(decode).collect::<Result<_, _>>()?;
     }
     Ok(lock)
@@ -150,7 +151,7 @@ async fn read_holders<P: Primitives>(
     name: &str,
     record: &LockRecord,
     limit: i64,
-    freshness: Fresh,
+    freshness: Freshness,
 ) -> Result<Vec<LockHolder>, Failure> {
     let keys = Keys::new(root, name);
     let reads = match &record.exclusive {

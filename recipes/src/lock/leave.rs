@@ -12,7 +12,7 @@ use super::{ATTEMPTS_MAX, contention_error, reconcile};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
-use crate::reads::{Fresh, Reads, decode};
+use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::Error;
 use crate::step::{Step, TxnOutcome};
 use crate::tracking;
@@ -66,7 +66,7 @@ pub async fn leave<P: Primitives>(
         let spec = [LockSpec { name: name.clone(), ..LockSpec::default() }];
         // Repeat until nothing is left, because a waiter can be granted the lock while it leaves.
         for attempt in 0..ATTEMPTS_MAX {
-            match read_claim(primitives, root, owner, &spec, Fresh::Now).await?.0 {
+            match read_claim(primitives, root, owner, &spec, Freshness::Linearizable).await?.0 {
                 Claim::Nothing | Claim::Mixed => break,
                 Claim::Held(held) => {
                     let token = held.first().map_or(0, |held| held.token);
@@ -112,7 +112,7 @@ pub async fn abandon<P: Primitives>(
 ) -> Result<Waited, Failure> {
     for attempt in 0..ATTEMPTS_MAX {
         let (claim, revision) =
-            read_claim(primitives, root, &waiter.owner, &waiter.locks, Fresh::Now).await?;
+            read_claim(primitives, root, &waiter.owner, &waiter.locks, Freshness::Linearizable).await?;
         match claim {
             Claim::Waiting(current) if current.number == waiter.number => {
                 // The next read shows whether the removal or a grant came first.
@@ -141,23 +141,23 @@ struct Call<'a, P> {
 impl<P: Primitives> Call<'_, P> {
     /// Releases the grant, retrying after conflicts. The first attempt uses a possibly stale read.
     async fn run(&self) -> Result<Option<i64>, Error> {
-        let mut freshness = Fresh::Any;
+        let mut freshness = Freshness::Serializable;
         let mut maybe_committed = false;
 
         for _ in 0..ATTEMPTS_MAX {
             let (stored, revision) = StoredRecord::read(self.primitives, &self.keys(), freshness).await?;
-            let optimistic = freshness == Fresh::Any;
-            let Some(held) = self.find(&stored, optimistic, Fresh::Since(revision)).await? else {
+            let optimistic = freshness == Freshness::Serializable;
+            let Some(held) = self.find(&stored, optimistic, Freshness::AtLeast(revision)).await? else {
                 // Only a linearizable read proves that the grant has ended.
-                if freshness == Fresh::Any {
-                    freshness = Fresh::Now;
+                if freshness == Freshness::Serializable {
+                    freshness = Freshness::Linearizable;
                     continue;
                 }
                 // If a response was lost, that transaction most likely ended the grant.
                 return Ok(maybe_committed.then_some(revision));
             };
 
-            let (step, needs_reconcile) = self.plan(stored, &held, Fresh::Since(revision)).await?;
+            let (step, needs_reconcile) = self.plan(stored, &held, Freshness::AtLeast(revision)).await?;
             match step.run(self.primitives).await {
                 Ok(TxnOutcome::Committed(revision)) => {
                     if needs_reconcile {
@@ -171,7 +171,7 @@ impl<P: Primitives> Call<'_, P> {
                 Err(Failure::LeaseUnknown) => {}
                 Err(failure) => return Err(failure.into()),
             }
-            freshness = Fresh::Now;
+            freshness = Freshness::Linearizable;
         }
         Err(contention_error(self.name).into())
     }
@@ -182,7 +182,7 @@ impl<P: Primitives> Call<'_, P> {
         &self,
         stored: StoredRecord,
         held: &Grant,
-        freshness: Fresh,
+        freshness: Freshness,
     ) -> Result<(Step, bool), Failure> {
         let mut plan = Plan::new(self.primitives, self.root, self.unix_ms);
         plan.add_lock(self.name, stored, freshness).await?;
@@ -203,7 +203,7 @@ impl<P: Primitives> Call<'_, P> {
         &self,
         stored: &StoredRecord,
         optimistic: bool,
-        freshness: Fresh,
+        freshness: Freshness,
     ) -> Result<Option<Grant>, Failure> {
         let Some(id) = &stored.record.exclusive else {
             return find_by_token(self.primitives, self.root, self.name, self.token, self.owner, freshness)
@@ -245,7 +245,7 @@ pub(super) async fn find_by_token<P: Primitives>(
     name: &str,
     token: i64,
     owner: Option<&Owner>,
-    freshness: Fresh,
+    freshness: Freshness,
 ) -> Result<Option<Grant>, Failure> {
     let mut found = find(primitives, root, name, owner, freshness, |held| held.token == token).await?;
     if found.len() > 1 {
@@ -265,7 +265,7 @@ pub(super) async fn find<P: Primitives>(
     root: &Root,
     name: &str,
     owner: Option<&Owner>,
-    freshness: Fresh,
+    freshness: Freshness,
     predicate: impl Fn(&Grant) -> bool,
 ) -> Result<Vec<Grant>, Failure> {
     let keys = Keys::new(root, name);
@@ -320,7 +320,7 @@ pub(super) async fn remove_waiter<P: Primitives>(
     /// that condition keeps failing, so later attempts omit it and rely on the caller to reconcile.
     const STRICT_ATTEMPTS: usize = 8;
 
-    let freshness = Fresh::Since(waiter.revision);
+    let freshness = Freshness::AtLeast(waiter.revision);
     let mut plan = Plan::new(primitives, root, unix_ms);
     let mut locks_to_promote = Vec::new();
     for spec in &waiter.locks {

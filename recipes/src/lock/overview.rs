@@ -12,7 +12,7 @@ use super::inspect::{SUMMARY_HOLDERS_MAX, base_summary, decode_holder, summary};
 use super::keys::{KIND, Owner, Part, part};
 use crate::key::Root;
 use crate::primitives::{Change, Failure, Primitives};
-use crate::reads::{Fresh, Reads, decode};
+use crate::reads::{Freshness, Reads, decode};
 
 /// Maximum number of locks per page.
 pub const PAGE_MAX: i64 = 1_000;
@@ -50,12 +50,12 @@ pub async fn list<P: Primitives>(
 
     let mut locks = Vec::new();
     let mut revision = 0;
-    let mut freshness = Fresh::Now;
+    let mut freshness = Freshness::Linearizable;
     loop {
         // Read one key to find the next lock's name.
         let mut found = Reads::default().range((from, end.clone()), 1).run(primitives, freshness).await?;
         revision = revision.max(found.revision);
-        freshness = Fresh::Since(found.revision);
+        freshness = Freshness::AtLeast(found.revision);
 
         let next = found
             .take_one()

@@ -31,7 +31,7 @@ use super::reading::{QueueEntry, StoredRecord, read_waiters};
 use super::request::{admits, exceeds_capacity};
 use crate::key::Root;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
-use crate::reads::Fresh;
+use crate::reads::Freshness;
 use crate::step::Step;
 use crate::tracking;
 
@@ -65,7 +65,7 @@ struct PlannedLock {
     leaving: Option<Owner>,
     /// Waiter at the head that cannot be granted all its locks.
     blocked: Option<QueueEntry>,
-    fresh: Fresh,
+    freshness: Freshness,
 }
 
 /// A grant as its keys describe it.
@@ -97,10 +97,10 @@ impl<'a, P: Primitives> Plan<'a, P> {
     }
 
     /// Reads a lock and the head of its queue.
-    pub async fn load(&mut self, name: &str, freshness: Fresh) -> Result<&mut LockRecord, Failure> {
+    pub async fn load(&mut self, name: &str, freshness: Freshness) -> Result<&mut LockRecord, Failure> {
         let (stored, revision) =
             StoredRecord::read(self.primitives, &Keys::new(self.root, name), freshness).await?;
-        self.add_lock(name, stored, Fresh::Since(revision)).await
+        self.add_lock(name, stored, Freshness::AtLeast(revision)).await
     }
 
     /// Adds a lock with an already loaded record to the plan, and reads the head of the lock's
@@ -109,7 +109,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
         &mut self,
         name: &str,
         stored: StoredRecord,
-        freshness: Fresh,
+        freshness: Freshness,
     ) -> Result<&mut LockRecord, Failure> {
         // Most transitions grant the lock to at most one waiter. Further waiters are read on
         // demand.
@@ -124,7 +124,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             removed: 0,
             leaving: None,
             blocked: None,
-            fresh: freshness,
+            freshness,
         };
         self.locks.insert(name.to_owned(), lock);
         Ok(self.record(name))
@@ -364,7 +364,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
     async fn may_be_granted(&mut self, name: &str, entry: &QueueEntry) -> Result<bool, Failure> {
         for spec in &entry.queued.locks {
             if spec.name != name && !self.locks.contains_key(&spec.name) {
-                let freshness = self.lock_mut(name).fresh;
+                let freshness = self.lock_mut(name).freshness;
                 self.load(&spec.name, freshness).await?;
             }
 
@@ -447,7 +447,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             }
 
             let queue_start = lock.stored.record.line.clone();
-            let freshness = lock.fresh;
+            let freshness = lock.freshness;
             let removed = lock.front.clone();
             let (front, has_more) = self.read_front(name, &queue_start, GRANTS_MAX + 1, freshness).await?;
             let lock = self.lock_mut(name);
@@ -469,7 +469,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
         name: &str,
         queue_start: &str,
         limit: usize,
-        freshness: Fresh,
+        freshness: Freshness,
     ) -> Result<(Vec<QueueEntry>, bool), Failure> {
         let keys = Keys::new(self.root, name);
         let found = read_waiters(self.primitives, &keys, queue_start, limit as i64 + 1, freshness).await?;

@@ -11,7 +11,7 @@ use super::{ATTEMPTS_MAX, contention_error, request};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
-use crate::reads::{Fresh, Reads};
+use crate::reads::{Freshness, Reads};
 use crate::refusal::Error;
 use crate::step::{Step, TxnOutcome};
 
@@ -25,7 +25,8 @@ pub async fn policy<P: Primitives>(
     name: &str,
 ) -> Result<(LockPolicy, i64), Error> {
     check::name("lock", name)?;
-    let mut found = Reads::default().key(Keys::new(root, name).policy()).run(primitives, Fresh::Now).await?;
+    let mut found =
+        Reads::default().key(Keys::new(root, name).policy()).run(primitives, Freshness::Linearizable).await?;
     Ok((decode_policy(found.take_one().as_ref())?, found.revision))
 }
 
@@ -42,7 +43,7 @@ pub async fn set_policy<P: Primitives>(
     for _ in 0..ATTEMPTS_MAX {
         let mut plan = Plan::new(primitives, root, UNKNOWN_UNIX_MS);
         let keys = Keys::new(root, name);
-        let (stored, revision) = StoredRecord::read(primitives, &keys, Fresh::Now).await?;
+        let (stored, revision) = StoredRecord::read(primitives, &keys, Freshness::Linearizable).await?;
 
         // The record of a lock in use has a copy of the capacity that must be updated. Compare even
         // a missing record, because a concurrent acquisition could create it with the old capacity.
@@ -51,7 +52,7 @@ pub async fn set_policy<P: Primitives>(
             plan.step().require_unchanged(keys.state(), stored.mod_revision);
         }
 
-        let record = plan.add_lock(name, stored, Fresh::Since(revision)).await?;
+        let record = plan.add_lock(name, stored, Freshness::AtLeast(revision)).await?;
         if resizes {
             record.capacity = policy.capacity;
         }

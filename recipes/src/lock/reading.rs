@@ -8,7 +8,7 @@ use tenure_proto::tenure::v1::{LockPolicy, LockQueued, LockRecord};
 use super::keys::{Keys, Owner, Part, hexadecimal, part};
 use crate::key::Root;
 use crate::primitives::{Failure, Primitives};
-use crate::reads::{Fresh, Reads, decode};
+use crate::reads::{Freshness, Reads, decode};
 
 /// A lock's record and the revision of its last write.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -45,7 +45,7 @@ impl StoredRecord {
     pub async fn read<P: Primitives>(
         primitives: &P,
         keys: &Keys<'_>,
-        freshness: Fresh,
+        freshness: Freshness,
     ) -> Result<(StoredRecord, i64), Failure> {
         let mut found = Reads::default().key(keys.state()).run(primitives, freshness).await?;
         Ok((StoredRecord::decode(found.take_one().as_ref())?, found.revision))
@@ -76,7 +76,7 @@ pub async fn read_waiters<P: Primitives>(
     keys: &Keys<'_>,
     queue_start: &str,
     limit: i64,
-    freshness: Fresh,
+    freshness: Freshness,
 ) -> Result<Vec<KeyValue>, Failure> {
     const SHORT_RANGE_REVISIONS: i64 = 256;
 

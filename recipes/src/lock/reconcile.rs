@@ -14,7 +14,7 @@ use super::request::exceeds_capacity;
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::key::{Root, derived_lease};
 use crate::primitives::{Failure, Primitives};
-use crate::reads::{Fresh, Reads, decode};
+use crate::reads::{Freshness, Reads, decode};
 use crate::session;
 use crate::step::{Step, TxnOutcome};
 use crate::tracking::revocation::remaining_s;
@@ -47,7 +47,7 @@ pub(super) async fn run_due_transitions<P: Primitives>(
     name: &str,
     unix_ms: i64,
 ) -> Result<bool, Failure> {
-    let mut freshness = Fresh::Any;
+    let mut freshness = Freshness::Serializable;
     let mut changed = false;
 
     for _ in 0..ATTEMPTS_MAX {
@@ -61,8 +61,8 @@ pub(super) async fn run_due_transitions<P: Primitives>(
             continue;
         }
 
-        let step =
-            plan_due_transition(primitives, root, name, unix_ms, stored, Fresh::Since(revision)).await?;
+        let step = plan_due_transition(primitives, root, name, unix_ms, stored, Freshness::AtLeast(revision))
+            .await?;
         if step.changes_nothing() {
             return Ok(changed);
         }
@@ -70,10 +70,10 @@ pub(super) async fn run_due_transitions<P: Primitives>(
 
         // The transition may have made another one due.
         freshness = match step.run(primitives).await {
-            Ok(TxnOutcome::Committed(revision)) => Fresh::Since(revision),
-            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => Fresh::Now,
+            Ok(TxnOutcome::Committed(revision)) => Freshness::AtLeast(revision),
+            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => Freshness::Linearizable,
             // A waiting session has just ended, and its queue entry with it.
-            Err(Failure::LeaseUnknown) => Fresh::Now,
+            Err(Failure::LeaseUnknown) => Freshness::Linearizable,
             Err(failure) => return Err(failure),
         };
     }
@@ -90,10 +90,12 @@ pub(super) async fn evict_oversized<P: Primitives>(
     unix_ms: i64,
 ) -> Result<bool, Failure> {
     let keys = Keys::new(root, name);
-    let (stored, revision) = StoredRecord::read(primitives, &keys, Fresh::Any).await?;
+    let (stored, revision) = StoredRecord::read(primitives, &keys, Freshness::Serializable).await?;
 
     let mut evicted = false;
-    for kv in read_waiters(primitives, &keys, &stored.record.line, limit, Fresh::Since(revision)).await? {
+    for kv in
+        read_waiters(primitives, &keys, &stored.record.line, limit, Freshness::AtLeast(revision)).await?
+    {
         let QueueEntry { owner, number, queued, .. } = QueueEntry::decode(root, &kv)?;
         if exceeds_capacity(name, &stored.record, &queued.locks) {
             let waiter = QueuePlace { owner, locks: queued.locks, number, revision };
@@ -112,7 +114,7 @@ pub(super) async fn is_overdue<P: Primitives>(
     root: &Root,
     name: &str,
     record: &LockRecord,
-    freshness: Fresh,
+    freshness: Freshness,
 ) -> Result<bool, Failure> {
     let keys = Keys::new(root, name);
     // Read the keys that keep the lock taken. A transition is due if none of them exists.
@@ -136,7 +138,7 @@ async fn plan_due_transition<P: Primitives>(
     name: &str,
     unix_ms: i64,
     stored: StoredRecord,
-    freshness: Fresh,
+    freshness: Freshness,
 ) -> Result<Step, Failure> {
     let keys = Keys::new(root, name);
     let lost = find_lost_holders(primitives, root, name, &stored.record, freshness).await?;
@@ -207,7 +209,7 @@ pub(super) async fn begin_delay<P: Primitives>(
 async fn is_delay_over<P: Primitives>(
     primitives: &P,
     keys: &Keys<'_>,
-    freshness: Fresh,
+    freshness: Freshness,
 ) -> Result<bool, Failure> {
     let mut found = Reads::default().key(keys.delay()).run(primitives, freshness).await?;
     Ok(found.take_one().is_none())
@@ -219,7 +221,7 @@ async fn find_lost_holders<P: Primitives>(
     root: &Root,
     name: &str,
     record: &LockRecord,
-    freshness: Fresh,
+    freshness: Freshness,
 ) -> Result<Vec<LostHolder>, Failure> {
     if record.holders == 0 {
         return Ok(Vec::new());

@@ -16,7 +16,7 @@ use super::{ATTEMPTS_MAX, contention_error, reconcile};
 use crate::check;
 use crate::key::Root;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
-use crate::reads::{Fresh, Reads, decode};
+use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::Error;
 use crate::step::TxnOutcome;
 use crate::tracking::revocation;
@@ -96,8 +96,8 @@ impl<P: Primitives> Call<'_, P> {
         let mut maybe_committed = false;
 
         for _ in 0..ATTEMPTS_MAX {
-            let (stored, revision) = StoredRecord::read(primitives, &keys, Fresh::Now).await?;
-            let freshness = Fresh::Since(revision);
+            let (stored, revision) = StoredRecord::read(primitives, &keys, Freshness::Linearizable).await?;
+            let freshness = Freshness::AtLeast(revision);
             let record_revision = stored.mod_revision;
             let mut plan = Plan::new(primitives, root, request.unix_ms);
             plan.add_lock(name, stored, freshness).await?;
@@ -116,7 +116,7 @@ impl<P: Primitives> Call<'_, P> {
                     revocation::start_timers(primitives, root, holder.session_id).await?;
                     return Ok(Some(revision));
                 }
-                self.plan_skip(&mut plan, &barrier, holder).await?;
+                self.plan_skip_delay(&mut plan, &barrier, holder).await?;
             }
 
             plan.promote(name).await?;
@@ -191,7 +191,7 @@ impl<P: Primitives> Call<'_, P> {
     }
 
     /// Plans the removal of a revoked holder without a lock delay.
-    async fn plan_skip(
+    async fn plan_skip_delay(
         &self,
         plan: &mut Plan<'_, P>,
         barrier: &KeyValue,
@@ -220,7 +220,7 @@ async fn find_barrier<P: Primitives>(
         None => Reads::default().full_range(keys.all_revoked()),
     };
 
-    for kv in reads.run(primitives, Fresh::Any).await?.take() {
+    for kv in reads.run(primitives, Freshness::Serializable).await?.take() {
         if decode::<LockHolder>(&kv)?.token == token {
             return Ok(Some(kv));
         }

@@ -10,7 +10,7 @@ use super::reading::StoredRecord;
 use super::{ATTEMPTS_MAX, contention_error};
 use crate::key::Root;
 use crate::primitives::{Changes, Failure, Primitives};
-use crate::reads::{Fresh, Reads, decode};
+use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::Error;
 use crate::step::{Step, TxnOutcome};
 use crate::tracking;
@@ -42,14 +42,14 @@ pub async fn check<P: Primitives>(
 ) -> Result<Checked, Error> {
     crate::check::name("lock", name)?;
 
-    let (floor, revision) = min_valid_token(primitives, root, name, Fresh::Now).await?;
+    let (floor, revision) = min_valid_token(primitives, root, name, Freshness::Linearizable).await?;
     if token < floor {
         return Ok(Checked { current: false, floor, revision });
     }
 
     // A token at or above the floor may have been released, or never granted.
     let holders =
-        find(primitives, root, name, owner, Fresh::Since(revision), |held| held.token == token).await?;
+        find(primitives, root, name, owner, Freshness::AtLeast(revision), |held| held.token == token).await?;
     Ok(Checked { current: !holders.is_empty(), floor, revision })
 }
 
@@ -61,7 +61,7 @@ pub async fn holder<P: Primitives>(
     token: i64,
 ) -> Result<Option<Owner>, Error> {
     crate::check::name("lock", name)?;
-    let found = find_by_token(primitives, root, name, token, None, Fresh::Now).await?;
+    let found = find_by_token(primitives, root, name, token, None, Freshness::Linearizable).await?;
     Ok(found.map(|held| held.owner))
 }
 
@@ -81,10 +81,10 @@ impl<P: Primitives> Floor<P> {
     pub async fn next(&mut self) -> Result<(i64, i64), Failure> {
         loop {
             let freshness = match &mut self.changes {
-                None => Fresh::Now,
+                None => Freshness::Linearizable,
                 Some(changes) => match changes.next().await {
-                    Ok(change) => Fresh::Since(change.revision),
-                    Err(Failure::Compacted { .. }) => Fresh::Now,
+                    Ok(change) => Freshness::AtLeast(change.revision),
+                    Err(Failure::Compacted { .. }) => Freshness::Linearizable,
                     Err(failure) => return Err(failure),
                 },
             };
@@ -92,7 +92,7 @@ impl<P: Primitives> Floor<P> {
             let (floor, revision) =
                 min_valid_token(&self.primitives, &self.root, &self.name, freshness).await?;
             // Start the watch on the first call, and again after a compaction.
-            if freshness == Fresh::Now {
+            if freshness == Freshness::Linearizable {
                 let state = Keys::new(&self.root, &self.name).state();
                 self.changes = Some(self.primitives.watch(state, Vec::new(), revision + 1).await?);
             }
@@ -111,7 +111,7 @@ async fn min_valid_token<P: Primitives>(
     primitives: &P,
     root: &Root,
     name: &str,
-    freshness: Fresh,
+    freshness: Freshness,
 ) -> Result<(i64, i64), Failure> {
     let keys = Keys::new(root, name);
     let (stored, revision) = StoredRecord::read(primitives, &keys, freshness).await?;
@@ -126,7 +126,7 @@ async fn min_valid_token<P: Primitives>(
         None => Reads::default().full_range(keys.holders(ORIGINAL)).full_range(keys.holders(UPGRADED)),
     };
 
-    let found = reads.run(primitives, Fresh::Since(revision)).await?;
+    let found = reads.run(primitives, Freshness::AtLeast(revision)).await?;
     let tokens = found.into_kvs().map(|kv| kv.create_revision);
     // The second read may be newer than `revision` and miss holders that have left. That is safe,
     // because their tokens are no longer valid.
@@ -147,12 +147,12 @@ pub async fn request_release<P: Primitives>(
     crate::check::optional_id("requester", &request.by)?;
 
     for _ in 0..ATTEMPTS_MAX {
-        let found = find_by_token(primitives, root, name, token, owner, Fresh::Now).await?;
+        let found = find_by_token(primitives, root, name, token, owner, Freshness::Linearizable).await?;
         let Some(held) = found else { return Ok(false) };
 
         // Read the key again for its modification revision, which the transaction compares.
         let key = Keys::new(root, name).holder(&held.owner, held.upgraded);
-        let mut found = Reads::default().key(key.clone()).run(primitives, Fresh::Now).await?;
+        let mut found = Reads::default().key(key.clone()).run(primitives, Freshness::Linearizable).await?;
         let Some(kv) = found.take_one().filter(|kv| kv.create_revision == token) else { continue };
 
         let holding = LockHolding { release_requested: Some(request.clone()), ..decode(&kv)? };

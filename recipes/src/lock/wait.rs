@@ -8,7 +8,7 @@ use super::claim::{Claim, QueuePlace, grant_messages, read_claim};
 use super::keys::Keys;
 use crate::key::Root;
 use crate::primitives::{Changes, Failure, Primitives};
-use crate::reads::{Fresh, decode};
+use crate::reads::{Freshness, decode};
 use crate::refusal::{Error, Refusal};
 
 /// Result of waiting.
@@ -72,9 +72,9 @@ async fn watch_queue_entry<P: Primitives>(
                 for kv in change.events.iter().filter_map(|event| event.kv.as_ref()) {
                     leaving |= decode::<LockQueued>(kv)?.leaving;
                 }
-                Fresh::Since(change.revision)
+                Freshness::AtLeast(change.revision)
             }
-            Err(Failure::Compacted { .. }) => Fresh::Now,
+            Err(Failure::Compacted { .. }) => Freshness::Linearizable,
             Err(failure) => return Err(failure),
         };
 

@@ -161,7 +161,7 @@ impl<P: Primitives> Registry<P> {
             revision,
             stored,
             alive: alive.is_some(),
-            policy: Policy::stored(policy.as_ref()),
+            policy: Policy::from_stored(policy.as_ref()),
             withdrawals,
         });
         Ok((revision, state))

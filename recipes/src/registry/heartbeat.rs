@@ -51,7 +51,7 @@ impl<P: Primitives> Registry<P> {
                 continue;
             };
 
-            let health_changed = self.reports_new_health(beat, *health);
+            let health_changed = self.observe_health(beat, *health);
             match ttls.get(lease) {
                 Some(ttl_s) if !health_changed => {
                     results[index] = heartbeat_result(Outcome::Alive, *ttl_s, *health)
@@ -109,7 +109,7 @@ impl<P: Primitives> Registry<P> {
 
     /// Compares a heartbeat's health with the stored health, and resets the damping counter if they
     /// are equal. Returns whether the heartbeat reports a different health.
-    fn reports_new_health(&self, beat: &Heartbeat, stored_health: Health) -> bool {
+    fn observe_health(&self, beat: &Heartbeat, stored_health: Health) -> bool {
         let reported = beat.health();
         if reported != Health::Unspecified && reported != stored_health {
             return true;
@@ -166,9 +166,9 @@ impl<P: Primitives> Registry<P> {
         };
 
         let mut record = stored.record.clone();
-        let health_changed = self.reports_new_health(beat, record.health());
+        let health_changed = self.observe_health(beat, record.health());
         if health_changed && store_health.is_none() {
-            *store_health = Some(self.count_report(beat, &stored, &Policy::stored(policy.as_ref())));
+            *store_health = Some(self.count_report(beat, &stored, &Policy::from_stored(policy.as_ref())));
         }
         if health_changed && *store_health == Some(true) {
             record.health = beat.health;

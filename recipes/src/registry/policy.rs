@@ -55,7 +55,7 @@ impl Policy {
 
     /// Decodes a stored policy and fills in the defaults. A missing or malformed value gives the
     /// default policy.
-    pub fn stored(kv: Option<&KeyValue>) -> Policy {
+    pub fn from_stored(kv: Option<&KeyValue>) -> Policy {
         Policy::from_message(&decode(kv))
     }
 }

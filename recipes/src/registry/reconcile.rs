@@ -101,7 +101,7 @@ impl<P: Primitives> Registry<P> {
         }
 
         let (_, [policy]) = read_keys(&self.primitives, [&self.keys.policy(service)]).await?;
-        let policy = Policy::stored(policy.as_ref());
+        let policy = Policy::from_stored(policy.as_ref());
         let counts = survey.counts();
         if is_mass_loss(&counts, &policy) {
             self.start_protection(service, &counts, &policy).await?;
@@ -119,7 +119,7 @@ impl<P: Primitives> Registry<P> {
         silent: Vec<String>,
     ) -> Result<bool, Failure> {
         let (_, [policy]) = read_keys(&self.primitives, [&self.keys.policy(service)]).await?;
-        let policy = Policy::stored(policy.as_ref());
+        let policy = Policy::from_stored(policy.as_ref());
 
         // While the timer runs, recent losses are undone and silent instances stay.
         let recently_lost = survey.recently_lost();

@@ -85,7 +85,7 @@ impl<P: Primitives> Registry<P> {
             return Err(Refusal::new(Reason::PolicyConflict, text).into());
         }
 
-        let policy = Policy::stored(state.policy.as_ref());
+        let policy = Policy::from_stored(state.policy.as_ref());
         let mut requested_ttl_s = if registration.ttl_s > 0 { registration.ttl_s } else { policy.ttl_s };
         if let Some(check) = check.filter(|_| registration.remote) {
             requested_ttl_s = requested_ttl_s.max(remote::ttl_min_s(&check));
@@ -264,7 +264,7 @@ impl<P: Primitives> Registry<P> {
             }
 
             // A registration may still be in flight, so leave a tombstone that rejects it.
-            let policy = Policy::stored(state.policy.as_ref());
+            let policy = Policy::from_stored(state.policy.as_ref());
             let (lease, _) = self.grant_lease(policy.ttl_s).await?;
             let tombstone = self.keys.instance_key(InstanceKey::Tombstone, &request.service, &request.id);
             let transition = Transition::default()

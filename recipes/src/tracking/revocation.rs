@@ -8,7 +8,7 @@ use tenure_proto::tenure::v1::RevocationRecord;
 
 use crate::key::{Root, derived_lease, hexadecimal};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
-use crate::reads::{Fresh, Reads, decode};
+use crate::reads::{Freshness, Reads, decode};
 use crate::step::{Step, TxnOutcome};
 
 /// First segment of the records' keys.
@@ -96,7 +96,8 @@ pub(crate) async fn pending<P: Primitives>(
     root: &Root,
     session: i64,
 ) -> Result<Vec<Pending>, Failure> {
-    let mut found = Reads::default().full_range(range(root, session)).run(primitives, Fresh::Now).await?;
+    let mut found =
+        Reads::default().full_range(range(root, session)).run(primitives, Freshness::Linearizable).await?;
     found.take().into_iter().map(Pending::decode).collect()
 }
 

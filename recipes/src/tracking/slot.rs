@@ -3,7 +3,7 @@
 
 use crate::key::{Root, hexadecimal};
 use crate::primitives::{Failure, Primitives};
-use crate::reads::{Fresh, Reads, decode};
+use crate::reads::{Freshness, Reads, decode};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::session;
 use crate::step::{Step, TxnOutcome};
@@ -32,7 +32,7 @@ impl Slot {
         root: &Root,
         session: i64,
         id: i64,
-        freshness: Fresh,
+        freshness: Freshness,
     ) -> Result<Option<Slot>, Error> {
         if id == 0 {
             return Ok(None);
@@ -83,7 +83,7 @@ pub fn check_id(id: i64) -> Result<(), Refusal> {
 /// Marks an acquisition id as used, so that a delayed request with that id cannot start an
 /// acquisition.
 pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id: i64) -> Result<(), Error> {
-    let mut freshness = Fresh::Any;
+    let mut freshness = Freshness::Serializable;
     for _ in 0..ATTEMPTS_MAX {
         let slot = Slot::read(primitives, root, session, id, freshness).await?;
         let Some(slot) = slot.filter(|slot| slot.check_unused().is_ok()) else { return Ok(()) };
@@ -93,7 +93,7 @@ pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id
         match step.run(primitives).await {
             // A session that has ended cannot start an acquisition either.
             Ok(TxnOutcome::Committed(_)) | Err(Failure::LeaseUnknown) => return Ok(()),
-            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => freshness = Fresh::Now,
+            Ok(TxnOutcome::Conflict | TxnOutcome::Unknown) => freshness = Freshness::Linearizable,
             Err(failure) => return Err(failure.into()),
         }
     }

@@ -78,7 +78,7 @@ function published(term) {
 const PAUSES = {
   LOCK_DELAY: "The previous leader was lost, and the lock delay has not elapsed.",
   REVOCATION: "The last term was revoked, and its leader has not confirmed that it stopped.",
-  SETTLE: "Waiting for better candidates until the settle time elapses.",
+  SETTLE: "Waiting for better candidates until the settling period elapses.",
   NO_CANDIDATE: "No candidate is eligible.",
   NONE: "The next leader is being elected.",
 };

@@ -37,12 +37,12 @@ impl<'a> Batch<'a> {
 
     /// Checks whether a proposal is a duplicate, and records its id. The caller must apply the
     /// proposal only if the result is [`Admission::First`].
-    pub fn admit(&mut self, id: ProposalId) -> Admission {
+    pub fn admit_proposal(&mut self, id: ProposalId) -> Admission {
         if !self.proposers.contains(&id.member) {
             self.proposers.push(id.member);
         }
         self.last_admission = Some(self.machine.before_admission(id.member));
-        self.machine.admit(id)
+        self.machine.deduplicate_proposal(id)
     }
 
     /// Forgets the most recently recorded proposal id. Call this if the proposal's command does not
@@ -86,7 +86,7 @@ impl<'a> Batch<'a> {
     }
 
     pub fn set_members(&mut self, membership: &Membership) {
-        self.pending.extend(self.machine.set_members(members(membership)));
+        self.pending.extend(self.machine.set_members(to_members(membership)));
     }
 
     /// Writes the batch to the store. `applied` must hold the log position of the last entry; the
@@ -147,7 +147,7 @@ fn finish(execution: Execution) -> (Outcome, Vec<Write>, Commit) {
 
 /// Converts a Raft membership to the state machine's member list. A node that was added as a voter
 /// is listed as a voter even while it is still catching up as a Raft learner.
-fn members(membership: &Membership) -> Vec<Member> {
+fn to_members(membership: &Membership) -> Vec<Member> {
     let is_voter = |id: u64| membership.configs.iter().any(|voters| voters.ids.contains(&id));
     let to_member = |node: &Node| Member {
         id: node.id,

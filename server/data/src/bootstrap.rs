@@ -81,7 +81,7 @@ impl Bootstrap {
 
     /// Computes the ID of a new cluster from its initial members.
     pub fn cluster_id(&self) -> ClusterId {
-        ClusterId::of(&self.member_ids().into_values().collect::<Vec<_>>())
+        ClusterId::from_members(&self.member_ids().into_values().collect::<Vec<_>>())
     }
 
     /// Returns this member's identity as an initial member of a new cluster.
@@ -114,7 +114,7 @@ fn parse_members(text: &str, names: Names) -> Result<BTreeMap<String, Vec<Url>>,
                 "expected name=url, got {entry:?}; use --initial-cluster a=http://10.0.0.1:2380,b=..."
             ))
         })?;
-        let urls = urls::peer_urls(url).map_err(invalid)?;
+        let urls = urls::parse_peer_urls(url).map_err(invalid)?;
         members.entry(name.trim().to_owned()).or_default().extend(urls);
     }
 

@@ -92,7 +92,7 @@ impl StoppedMember {
     /// # Errors
     /// The directory is in use, or is not a data directory.
     pub fn lock(path: &Path) -> Result<StoppedMember, Error> {
-        let Some(identity) = identity_at(path)? else { return Err(Error::NoMember(path.to_owned())) };
+        let Some(identity) = read_identity(path)? else { return Err(Error::NoMember(path.to_owned())) };
         let io_error = |attempt| move |source| Error::Io { attempt, path: path.to_owned(), source };
 
         // A file opened for reading suffices for the lock, so data can also be saved from a disk
@@ -107,7 +107,7 @@ impl StoppedMember {
 }
 
 /// Reads the member identity from a data directory. Returns `None` if the directory is unused.
-pub fn identity_at(path: &Path) -> Result<Option<Identity>, Error> {
+pub fn read_identity(path: &Path) -> Result<Option<Identity>, Error> {
     if path.join(ETCD_SUBDIR).is_dir() {
         return Err(Error::Etcd(path.to_owned()));
     }
@@ -174,7 +174,7 @@ impl DataDir {
             _ => io_error("lock data directory")(source),
         })?;
 
-        Ok(DataDir { path: path.to_owned(), identity: identity_at(path)?, _lock: lock })
+        Ok(DataDir { path: path.to_owned(), identity: read_identity(path)?, _lock: lock })
     }
 
     /// Locks a directory that is empty or does not exist yet, and durably marks it as unfinished.

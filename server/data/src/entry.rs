@@ -80,7 +80,7 @@ impl ProposalTrailer {
     pub const BYTES: usize = 18;
 
     /// Appends the fields of `id` to an encoded proposal, which must not have an id yet.
-    pub fn put(id: ProposalId, proposal: &mut Vec<u8>) {
+    pub fn append_id(id: ProposalId, proposal: &mut Vec<u8>) {
         let values = [id.run, id.floor, id.member, id.number];
         // If `id.run` is 0, omit `run` and `floor`, to match the encoding of earlier releases.
         let skipped = if id.run == 0 { 2 } else { 0 };
@@ -91,7 +91,7 @@ impl ProposalTrailer {
     }
 
     /// Decodes the trailer at the end of an encoded proposal. Returns `None` if there is none.
-    pub fn of(proposal: &[u8]) -> Option<ProposalTrailer> {
+    pub fn decode(proposal: &[u8]) -> Option<ProposalTrailer> {
         let trailer: &[u8; ProposalTrailer::BYTES] = proposal.last_chunk()?;
         let (member, number) = trailer.split_at(ProposalTrailer::BYTES / 2);
 
@@ -191,11 +191,11 @@ mod tests {
         let mut bytes = encoded(ProposalTrailer::ID_BYTES);
         let capacity = bytes.capacity();
 
-        ProposalTrailer::put(id, &mut bytes);
+        ProposalTrailer::append_id(id, &mut bytes);
 
         assert_eq!((bytes.len(), bytes.capacity()), (capacity, capacity), "the id fits without reallocation");
         assert_eq!(
-            ProposalTrailer::of(&bytes),
+            ProposalTrailer::decode(&bytes),
             Some(ProposalTrailer { member: id.member, number: id.number })
         );
         assert!(Proposal::is_command(&bytes));
@@ -210,7 +210,7 @@ mod tests {
         let mut bytes = encoded(0);
         let command_len = bytes.len();
 
-        ProposalTrailer::put(id, &mut bytes);
+        ProposalTrailer::append_id(id, &mut bytes);
         assert_eq!(bytes[command_len..], [0x21, 3, 0, 0, 0, 0, 0, 0, 0, 0x29, 4, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(Proposal(bytes.into()).command(1).expect("the proposal decodes").1, Some(id));
     }
@@ -218,8 +218,8 @@ mod tests {
     #[test]
     fn command_without_id_has_no_trailer() {
         let bytes = encoded(0);
-        assert_eq!(ProposalTrailer::of(&bytes), None);
+        assert_eq!(ProposalTrailer::decode(&bytes), None);
         assert_eq!(Proposal(bytes.into()).command(1).expect("the proposal decodes").1, None);
-        assert_eq!(ProposalTrailer::of(&[]), None);
+        assert_eq!(ProposalTrailer::decode(&[]), None);
     }
 }

@@ -35,7 +35,7 @@ pub struct ClusterId(pub u64);
 
 impl ClusterId {
     /// Returns the id of a cluster with these initial members, in any order.
-    pub fn of(members: &[MemberId]) -> ClusterId {
+    pub fn from_members(members: &[MemberId]) -> ClusterId {
         let mut sorted = members.to_vec();
         sorted.sort_unstable();
 
@@ -91,7 +91,7 @@ mod tests {
         for (urls, token, member, cluster) in cases {
             let id = MemberId::at_bootstrap(urls, token);
             assert_eq!(
-                (id, ClusterId::of(&[id])),
+                (id, ClusterId::from_members(&[id])),
                 (MemberId(member), ClusterId(cluster)),
                 "{urls:?} {token}"
             );
@@ -109,7 +109,7 @@ mod tests {
     fn cluster_id_ignores_member_order() {
         let a = MemberId(1);
         let b = MemberId(u64::MAX);
-        assert_eq!(ClusterId::of(&[a, b]), ClusterId::of(&[b, a]));
-        assert_ne!(ClusterId::of(&[a]), ClusterId::of(&[b]));
+        assert_eq!(ClusterId::from_members(&[a, b]), ClusterId::from_members(&[b, a]));
+        assert_ne!(ClusterId::from_members(&[a]), ClusterId::from_members(&[b]));
     }
 }

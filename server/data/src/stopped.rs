@@ -181,7 +181,7 @@ fn apply_entry(
         }
         Payload::Command(proposal) => {
             let (command, proposal_id) = proposal.command(id.index).map_err(fatal)?;
-            let admission = proposal_id.map(|proposal_id| batch.admit(proposal_id));
+            let admission = proposal_id.map(|proposal_id| batch.admit_proposal(proposal_id));
             if matches!(admission, None | Some(Admission::First)) {
                 batch.apply(Position { term: id.term, index: id.index }, &command)?;
             }

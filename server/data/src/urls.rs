@@ -29,7 +29,7 @@ pub struct Url {
 
 impl Url {
     /// Parses an advertised URL: `http(s)://host:port` or `unix(s)://path`.
-    pub fn advertised(text: &str) -> Result<Url, String> {
+    pub fn parse_advertised(text: &str) -> Result<Url, String> {
         let text = text.trim();
         let (scheme, address) = split_scheme(text)?;
 
@@ -56,8 +56,8 @@ impl Url {
     }
 
     /// Parses a peer URL, which must be HTTP or HTTPS.
-    pub fn peer(text: &str) -> Result<Url, String> {
-        let url = Url::advertised(text)?;
+    pub fn parse_peer(text: &str) -> Result<Url, String> {
+        let url = Url::parse_advertised(text)?;
         match url.scheme {
             Scheme::Http | Scheme::Https => Ok(url),
             Scheme::Unix | Scheme::Unixs => Err(format!("{UNIX_PEER_ERROR}: {url}")),
@@ -111,12 +111,12 @@ impl fmt::Display for Url {
 }
 
 /// Parses comma-separated peer URLs.
-pub fn peer_urls(text: &str) -> Result<Vec<Url>, String> {
-    list(text, Url::peer)
+pub fn parse_peer_urls(text: &str) -> Result<Vec<Url>, String> {
+    parse_list(text, Url::parse_peer)
 }
 
 /// Parses comma-separated URLs. Returns them sorted and without duplicates, like etcd.
-pub fn list<U: Ord>(text: &str, parse: impl Fn(&str) -> Result<U, String>) -> Result<Vec<U>, String> {
+pub fn parse_list<U: Ord>(text: &str, parse: impl Fn(&str) -> Result<U, String>) -> Result<Vec<U>, String> {
     const EXAMPLE: &str = "expected a URL such as http://10.0.0.1:2379";
     if text.trim().is_empty() {
         return Err(format!("no URL given; {EXAMPLE}"));
@@ -170,13 +170,13 @@ mod tests {
         for text in
             ["http://127.0.0.1:2379", "http://EXAMPLE.com:80", "https://[::1]:443", "http://node-1.x:0"]
         {
-            assert_eq!(Url::advertised(text).unwrap().to_string(), text);
+            assert_eq!(Url::parse_advertised(text).unwrap().to_string(), text);
         }
 
-        let url = Url::advertised(" http://[fe80::1]:2380 ").unwrap();
+        let url = Url::parse_advertised(" http://[fe80::1]:2380 ").unwrap();
         assert_eq!((url.as_str(), url.host(), url.port()), ("http://[fe80::1]:2380", "fe80::1", 2380));
         assert_eq!(url.scheme(), Scheme::Http);
-        assert_eq!(Url::advertised("unixs:///run/a").unwrap().scheme(), Scheme::Unixs);
+        assert_eq!(Url::parse_advertised("unixs:///run/a").unwrap().scheme(), Scheme::Unixs);
     }
 
     #[test]
@@ -198,25 +198,25 @@ mod tests {
         ];
 
         for (text, expected) in cases {
-            assert_eq!(Url::advertised(text).unwrap_err(), expected);
+            assert_eq!(Url::parse_advertised(text).unwrap_err(), expected);
         }
     }
 
     #[test]
     fn url_lists_are_sorted_and_deduplicated() {
-        let urls = peer_urls("http://b:1, http://a:1,http://b:1").unwrap();
+        let urls = parse_peer_urls("http://b:1, http://a:1,http://b:1").unwrap();
         assert_eq!(urls.iter().map(Url::as_str).collect::<Vec<_>>(), ["http://a:1", "http://b:1"]);
-        assert!(peer_urls("").unwrap_err().contains("no URL given"));
-        assert!(peer_urls("http://a:1,").is_err());
+        assert!(parse_peer_urls("").unwrap_err().contains("no URL given"));
+        assert!(parse_peer_urls("http://a:1,").is_err());
     }
 
     #[test]
     fn same_address_ignores_case_and_localhost_alias() {
-        let same = |a: &str, b: &str| Url::peer(a).unwrap().same_address(&Url::peer(b).unwrap());
+        let same = |a: &str, b: &str| Url::parse_peer(a).unwrap().same_address(&Url::parse_peer(b).unwrap());
         assert!(same("http://localhost:1", "http://127.0.0.1:1"));
         assert!(same("http://Node:1", "http://node:1"));
         assert!(!same("http://a:1", "http://a:2"));
-        assert!(Url::peer("http://0.0.0.0:1").unwrap().is_unspecified());
-        assert!(!Url::peer("http://localhost:1").unwrap().is_unspecified());
+        assert!(Url::parse_peer("http://0.0.0.0:1").unwrap().is_unspecified());
+        assert!(!Url::parse_peer("http://localhost:1").unwrap().is_unspecified());
     }
 }

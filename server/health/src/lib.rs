@@ -77,7 +77,7 @@ fn root_cause(mut error: &(dyn Error + 'static)) -> String {
 }
 
 /// Formats `host:port`, with brackets around an IPv6 address.
-fn authority(host: &str, port: u16) -> String {
+fn format_authority(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
@@ -89,7 +89,7 @@ async fn probe_http(host: &str, addresses: &[SocketAddr], path: &str) -> Result<
     }
 
     let mut stream = TcpStream::connect(addresses).await?;
-    let authority = authority(host, addresses.first().map_or(80, SocketAddr::port));
+    let authority = format_authority(host, addresses.first().map_or(80, SocketAddr::port));
     // With `connection: close` the server closes first, so TIME_WAIT stays on its side.
     let request = format!(
         "GET {path} HTTP/1.1\r\nhost: {authority}\r\nuser-agent: tenure-check\r\nconnection: close\r\n\r\n"
@@ -138,7 +138,7 @@ fn parse_status(mut input: &[u8]) -> Result<Option<StatusCode>, BoxError> {
 async fn probe_grpc(host: &str, addresses: &[SocketAddr], service: &str) -> Result<Verdict, BoxError> {
     let mut last_error: BoxError = "the host has no IP address".into();
     for address in addresses {
-        let origin = format!("http://{}", authority(host, address.port())).parse()?;
+        let origin = format!("http://{}", format_authority(host, address.port())).parse()?;
         match Endpoint::from_shared(format!("http://{address}"))?.origin(origin).connect().await {
             Ok(channel) => {
                 let mut client = HealthClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);

@@ -56,7 +56,12 @@ impl ClusterConfig {
         let founders: BTreeMap<u64, Vec<String>> =
             (0..members).map(|member| (member_id(member).0, urls(member))).collect();
         let ids: Vec<MemberId> = founders.keys().map(|id| MemberId(*id)).collect();
-        ClusterConfig { cluster: ClusterId::of(&ids), founders, heartbeat: HEARTBEAT, election: ELECTION }
+        ClusterConfig {
+            cluster: ClusterId::from_members(&ids),
+            founders,
+            heartbeat: HEARTBEAT,
+            election: ELECTION,
+        }
     }
 }
 

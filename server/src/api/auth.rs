@@ -67,7 +67,7 @@ impl AuthService {
     }
 
     /// Returns the hash for a new password. Clients may send a hash instead of the password.
-    async fn hash(&self, password: String, hashed: &str) -> Result<Bytes, Status> {
+    async fn hash_password(&self, password: String, hashed: &str) -> Result<Bytes, Status> {
         if !password.is_empty() || hashed.is_empty() {
             return self.credentials.passwords.hash(password).await.map_err(password_status);
         }
@@ -159,7 +159,7 @@ impl Auth for AuthService {
         let AuthUserAddRequest { name, password, options, .. } = request.get_ref().clone();
         let no_password = options.is_some_and(|options| options.no_password);
         // Like etcd, this ignores a hash that the client sends.
-        let password_hash = if no_password { Bytes::new() } else { self.hash(password, "").await? };
+        let password_hash = if no_password { Bytes::new() } else { self.hash_password(password, "").await? };
 
         let add = UserAdd { name, password_hash, no_password };
         let header = self.write_as_caller(request, |_| Change::UserAdd(add)).await?;
@@ -207,7 +207,7 @@ impl Auth for AuthService {
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
         let AuthUserChangePasswordRequest { name, password, hashed_password } = request.get_ref().clone();
-        let password_hash = self.hash(password, &hashed_password).await?;
+        let password_hash = self.hash_password(password, &hashed_password).await?;
 
         let change = PasswordChange { name, password_hash, recovery: false };
         let header = self.write_as_caller(request, |_| Change::PasswordChange(change)).await?;

@@ -62,7 +62,7 @@ struct Authenticator {
 }
 
 /// Returns the token that a request carries.
-fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
+fn token_header(headers: &HeaderMap) -> Option<&HeaderValue> {
     headers.get(&TOKEN).or_else(|| headers.get(AUTHORIZATION))
 }
 
@@ -76,7 +76,7 @@ impl Authenticator {
             return None;
         }
 
-        let Some(token) = token(request.headers()) else {
+        let Some(token) = token_header(request.headers()) else {
             return Some(caller_from_certificate(connection));
         };
 
@@ -87,7 +87,7 @@ impl Authenticator {
     /// Identifies the caller by password or token, or by certificate if the request has neither.
     /// Caches a valid token on the connection.
     async fn identify(&self, headers: &HeaderMap, connection: &ConnectionInfo) -> Result<Caller, Status> {
-        let Some(token) = token(headers) else { return Ok(caller_from_certificate(connection)) };
+        let Some(token) = token_header(headers) else { return Ok(caller_from_certificate(connection)) };
 
         if let Some((name, password)) = parse_basic_auth(token.as_bytes()) {
             let token = self.credentials.verify(name, password).await?;

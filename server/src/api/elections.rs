@@ -102,7 +102,10 @@ impl ElectionsApi for ElectionsService {
         let name = &request.get_ref().name;
         let session = request.get_ref().session_id;
         let elections = self.for_session(&author, name, session).await?;
-        self.store.admit_acquisition(request.get_ref().acquisition_id).await.map_err(reason::from_failure)?;
+        self.store
+            .check_acquisition_id(request.get_ref().acquisition_id)
+            .await
+            .map_err(reason::from_failure)?;
 
         let response = elections.stand(request.get_ref()).await.map_err(reason::from_error)?;
         Ok(Response::new(StandResponse { header: self.header(response.header), ..response }))
@@ -234,7 +237,7 @@ impl ElectionsApi for ElectionsService {
 
         let elections = self.for_session(&author, &request.name, request.session_id).await?;
         let claims = claims::to_write(ELECTION, &request.name);
-        self.store.admit_acquisition(request.acquisition_id).await.map_err(reason::from_failure)?;
+        self.store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
 
         let candidacy = if request.withdraw_on_disconnect {
             Candidacy::start_detached(elections.into_owned(), self.elections.clone(), request).await

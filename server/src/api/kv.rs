@@ -128,7 +128,7 @@ impl Kv for KvService {
         let request = request.into_inner();
         check::put(&request).map_err(|refusal| status::from_refusal(&refusal))?;
         reserved::check(&request.key)?;
-        self.quota.admit(request.key.len() + request.value.len()).await.map_err(status::from_error)?;
+        self.quota.check_space(request.key.len() + request.value.len()).await.map_err(status::from_error)?;
 
         let command = new_command(author, Operation::Put(request), guards);
         self.authorizer.check_proposal(&command).await.map_err(status::from_error)?;
@@ -180,7 +180,7 @@ impl Kv for KvService {
             return Ok(reply::unary(TxnResponse { header: self.header(revision), ..response }, reservation));
         }
 
-        self.quota.admit(txn::put_bytes(&request)).await.map_err(status::from_error)?;
+        self.quota.check_space(txn::put_bytes(&request)).await.map_err(status::from_error)?;
         let (operation, original) = match reserved::exclude_from_txn(&request)? {
             None => (request, None),
             Some(rewritten) => (rewritten, Some(request)),

@@ -39,7 +39,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseGrantResponse>, Status> {
         let author = authentication::author(&request)?;
         let LeaseGrantRequest { ttl, id } = request.into_inner();
-        self.quota.admit(LEASE_BYTES).await.map_err(status::from_error)?;
+        self.quota.check_space(LEASE_BYTES).await.map_err(status::from_error)?;
 
         let (id, ttl, revision) =
             self.leases.grant(Some(author), id, ttl).await.map_err(status::from_error)?;

@@ -52,7 +52,7 @@ impl Locks for LocksService {
         let claims = claims::to_write_all(LOCK, names.iter().map(String::as_str));
         let claims = claims::with_session(claims, request.session_id);
         let store = claims::on_behalf(&self.store, &author, claims.clone()).await?;
-        self.store.admit_acquisition(request.acquisition_id).await.map_err(reason::from_failure)?;
+        self.store.check_acquisition_id(request.acquisition_id).await.map_err(reason::from_failure)?;
 
         let wait = parse_wait(request.wait_ms)?;
         let keep_place = request.keep_place;

@@ -83,7 +83,7 @@ impl Maintenance for MaintenanceService {
 
         // Member 0 and type `None` are wildcards.
         let alarms = machine.alarms().list(0, AlarmType::None);
-        let mut errors: Vec<String> = alarms.iter().map(alarm_text).collect();
+        let mut errors: Vec<String> = alarms.iter().map(format_alarm).collect();
         if leadership.lost {
             errors.push("etcdserver: no leader".into());
         }
@@ -161,7 +161,7 @@ impl Maintenance for MaintenanceService {
         let snapshot = simulation::blocking(move || store.snapshot()).await.map_err(|_| status::stopped())?;
         let snapshot = snapshot.map_err(|fatal| status::from_error(fatal.into()))?;
         let total_bytes = self.view.machine().index().record_bytes();
-        let head = self.backup_head(&snapshot).map_err(status::from_error)?;
+        let head = self.encode_backup_head(&snapshot).map_err(status::from_error)?;
 
         // A background thread encodes the backup, and holds the permit until it has finished.
         let (sender, receiver) = mpsc::channel(SNAPSHOT_CHUNKS_MAX);
@@ -215,7 +215,7 @@ impl Maintenance for MaintenanceService {
 impl MaintenanceService {
     /// Encodes the header of a backup file: the source cluster and member, the applied index, the
     /// current time and the server version.
-    fn backup_head(&self, snapshot: &Snapshot) -> Result<Vec<u8>, Error> {
+    fn encode_backup_head(&self, snapshot: &Snapshot) -> Result<Vec<u8>, Error> {
         let applied = snapshot.applied().map(|bytes| Applied::decode(bytes.clone())).transpose();
         let applied =
             applied.map_err(|error| Fatal(format!("cannot decode the store's applied index: {error}")))?;
@@ -256,7 +256,7 @@ fn until_stalled<T: Send + 'static>(
 }
 
 /// Formats an alarm as etcd does in `StatusResponse.errors`, including the trailing space.
-fn alarm_text(alarm: &AlarmMember) -> String {
+fn format_alarm(alarm: &AlarmMember) -> String {
     format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name())
 }
 

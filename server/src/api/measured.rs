@@ -89,7 +89,7 @@ where
         let Some(call) = self.call.take() else { return Poll::Ready(Ok(response)) };
 
         // A response without messages has its status in the headers.
-        if let Some(code) = code(response.headers()) {
+        if let Some(code) = parse_status_code(response.headers()) {
             call.end(code as i32);
             return Poll::Ready(Ok(response));
         }
@@ -103,7 +103,7 @@ where
     }
 }
 
-fn code(headers: &HeaderMap) -> Option<Code> {
+fn parse_status_code(headers: &HeaderMap) -> Option<Code> {
     headers.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
 }
 
@@ -135,7 +135,7 @@ impl CountedBody {
                 Direction::Out(None) => {}
             }
         } else if let Some(trailers) = frame.trailers_ref() {
-            self.end(code(trailers).unwrap_or(Code::Unknown));
+            self.end(parse_status_code(trailers).unwrap_or(Code::Unknown));
         }
     }
 

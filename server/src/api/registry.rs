@@ -62,7 +62,7 @@ impl Registry for RegistryService {
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
         let registration = request.get_ref().registration.clone().unwrap_or_default();
-        self.admit_remote(registration.remote).await?;
+        self.check_remote_support(registration.remote).await?;
         self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
 
         let claims =
@@ -166,7 +166,7 @@ impl Registry for RegistryService {
         request: Request<SetServicePolicyRequest>,
     ) -> Result<Response<SetServicePolicyResponse>, Status> {
         let has_check = request.get_ref().policy.as_ref().is_some_and(|policy| policy.check.is_some());
-        self.admit_remote(has_check).await?;
+        self.check_remote_support(has_check).await?;
         self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
 
         let claims = claims::to_administer();
@@ -220,7 +220,7 @@ impl RegistryService {
 
     /// If `concerns_remote` is set, checks that all members support remote instances: those that
     /// the cluster health-checks because they send no heartbeats.
-    async fn admit_remote(&self, concerns_remote: bool) -> Result<(), Status> {
+    async fn check_remote_support(&self, concerns_remote: bool) -> Result<(), Status> {
         if !concerns_remote || self.store.has_remote_instances() {
             return Ok(());
         }

@@ -52,22 +52,22 @@ impl From<Refused> for Status {
 /// Wraps the response of a unary call. `reservation` is its share of the memory budget.
 pub fn unary<M: Divisible>(message: M, reservation: Reservation) -> Response<M> {
     // tonic encodes a small message itself.
-    if !reservation.is_counted() && size(&message).is_some_and(|bytes| bytes <= FRAME_BYTES) {
+    if !reservation.is_counted() && encoded_len_if_cheap(&message).is_some_and(|bytes| bytes <= FRAME_BYTES) {
         return Response::new(message);
     }
 
-    with_body(M::default(), frames(message, |message| [message], |_| reservation))
+    with_body(M::default(), encode_frames(message, |message| [message], |_| reservation))
 }
 
 /// Wraps the response of a unary call, and charges its encoded size to the memory budget.
 pub fn charged<M: Divisible>(message: M, budget: &Budget) -> Response<M> {
-    if let Some(bytes) = size(&message) {
+    if let Some(bytes) = encoded_len_if_cheap(&message) {
         return unary(message, budget.charge(bytes));
     }
 
     // Measuring so large a message would block this thread. Charge it once its size is known.
     let budget = budget.clone();
-    with_body(M::default(), frames(message, |message| [message], move |bytes| budget.charge(bytes)))
+    with_body(M::default(), encode_frames(message, |message| [message], move |bytes| budget.charge(bytes)))
 }
 
 /// Returns a plain HTTP body that is charged to the budget.
@@ -85,7 +85,7 @@ pub fn split<W: Divisible, M: Divisible>(
     split: fn(W) -> Vec<M>,
     reservation: Reservation,
 ) -> Response<Messages<M>> {
-    with_body(stream::empty().boxed(), frames(whole, split, |_| reservation))
+    with_body(stream::empty().boxed(), encode_frames(whole, split, |_| reservation))
 }
 
 /// A message of a stream.
@@ -120,9 +120,11 @@ pub fn streaming<M: Divisible>(
             }
 
             match items.poll_next_unpin(context) {
-                Poll::Ready(Some(Ok(Item::Ready(message)))) => match size(&message) {
+                Poll::Ready(Some(Ok(Item::Ready(message)))) => match encoded_len_if_cheap(&message) {
                     Some(bytes) if bytes <= FRAME_BYTES => parts::append(&message, bytes, &mut batch),
-                    _ => large = Some(frames(message, |message| [message], |_| Reservation::default())),
+                    _ => {
+                        large = Some(encode_frames(message, |message| [message], |_| Reservation::default()))
+                    }
                 },
                 Poll::Ready(Some(Ok(Item::Encoded(frames)))) => large = Some(frames),
                 // Queue the error like a large message, so that the current batch is sent first.
@@ -157,13 +159,13 @@ fn with_body<T>(placeholder: T, frames: Messages<Bytes>) -> Response<T> {
 }
 
 /// Returns the encoded size of a message, or `None` if computing it would take too long.
-fn size(message: &impl Divisible) -> Option<usize> {
+fn encoded_len_if_cheap(message: &impl Divisible) -> Option<usize> {
     (message.elements() <= INLINE_ELEMENTS_MAX).then(|| message.encoded_len())
 }
 
 /// Splits `whole` into messages and encodes them as a stream of frames. Calls `reserve` with the
 /// total encoded size to obtain the budget reservation.
-fn frames<W: Divisible, I: IntoIterator<Item: Divisible> + 'static>(
+fn encode_frames<W: Divisible, I: IntoIterator<Item: Divisible> + 'static>(
     whole: W,
     split: fn(W) -> I,
     reserve: impl FnOnce(usize) -> Reservation + Send + 'static,

@@ -106,7 +106,9 @@ impl Sessions for SessionService {
 
         // A unary call has only one response, so it waits for the delayed renewals too.
         if !delayed.is_empty() {
-            response.beats.extend(self.renew_delayed(delayed, reporting(request.get_ref())).await?.beats);
+            response
+                .beats
+                .extend(self.renew_delayed(delayed, requested_reporting(request.get_ref())).await?.beats);
         }
         Ok(Response::new(response))
     }
@@ -148,7 +150,7 @@ impl Sessions for SessionService {
 
         // One id is enough to check that the cluster supports acquisition ids.
         let any_id = acquisition_ids.first().copied().unwrap_or(0);
-        self.store.admit_acquisition(any_id).await.map_err(reason::from_failure)?;
+        self.store.check_acquisition_id(any_id).await.map_err(reason::from_failure)?;
 
         let store =
             claims::on_behalf(&self.store, &author, claims::with_session(Claims::default(), session)).await?;
@@ -315,7 +317,7 @@ impl SessionService {
         let header = self.header();
         let Renewed { completed, delayed } =
             self.store.renew(&request.sessions).await.map_err(reason::from_failure)?;
-        Ok((self.respond(header, completed, reporting(request)).await?, delayed))
+        Ok((self.respond(header, completed, requested_reporting(request)).await?, delayed))
     }
 
     /// Renews sessions that could not be renewed immediately.
@@ -407,7 +409,7 @@ impl SessionService {
 type Reporting = Option<i64>;
 
 /// Returns the client's known revision if the client requested acquisition reports.
-fn reporting(request: &BeatRequest) -> Reporting {
+fn requested_reporting(request: &BeatRequest) -> Reporting {
     request.report.then_some(request.known_revision)
 }
 
@@ -449,7 +451,7 @@ impl KeepAliveStream {
         let (response, delayed) = self.service.renew(&self.author, request).await?;
         if !delayed.is_empty() {
             let service = self.service.clone();
-            let reporting = reporting(request);
+            let reporting = requested_reporting(request);
             self.delayed.push(Box::pin(async move { service.renew_delayed(delayed, reporting).await }));
         }
         Ok(response)

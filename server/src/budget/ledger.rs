@@ -128,7 +128,7 @@ impl Ledger {
 
     /// Reserves memory, or returns a receiver for the grant. The ticket must be closed either way.
     pub fn request(&mut self, client: Client, bytes: usize) -> (Ticket, Option<oneshot::Receiver<()>>) {
-        let (ticket, class, share) = self.open(client, bytes);
+        let (ticket, class, share) = self.issue_ticket(client, bytes);
 
         // A connection may always reserve one frame, which is smaller than its socket buffers.
         let is_exempt = share.reserved + bytes <= FRAME_BYTES;
@@ -146,13 +146,13 @@ impl Ledger {
 
     /// Reserves memory immediately, even beyond the capacity of its class.
     pub fn charge(&mut self, client: Client, bytes: usize) -> Ticket {
-        let (ticket, class, share) = self.open(client, bytes);
+        let (ticket, class, share) = self.issue_ticket(client, bytes);
         share.hold(class, ticket.number, bytes);
         ticket
     }
 
     /// Issues a ticket in the smallest class that admits `bytes`. Creates the account if necessary.
-    fn open(&mut self, client: Client, bytes: usize) -> (Ticket, &mut Class, &mut Share) {
+    fn issue_ticket(&mut self, client: Client, bytes: usize) -> (Ticket, &mut Class, &mut Share) {
         self.sequence += 1;
         let class = self.classes.iter().take_while(|class| bytes > class.response_bytes_max).count();
         let ticket = Ticket { client: client.id(), class, number: self.sequence };
@@ -182,7 +182,7 @@ impl Ledger {
     }
 
     /// Records that a frame was passed to the transport.
-    pub fn buffer(&mut self, ticket: Ticket, bytes: usize) {
+    pub fn record_buffered(&mut self, ticket: Ticket, bytes: usize) {
         if let Some(holder) = self.holder(ticket) {
             holder.buffered += bytes;
             holder.awaits_client = true;
@@ -190,7 +190,7 @@ impl Ledger {
     }
 
     /// Records that the transport has dropped a frame.
-    pub fn sent(&mut self, ticket: Ticket, bytes: usize) {
+    pub fn record_sent(&mut self, ticket: Ticket, bytes: usize) {
         let Some(account) = self.accounts.get_mut(&ticket.client) else { return };
         account.idle_ticks = 0;
         account.deficit = account.deficit.saturating_sub(bytes);

@@ -93,7 +93,7 @@ impl Checker {
         };
 
         let allowed: Vec<SocketAddr> =
-            resolved.iter().filter(|address| self.networks.include(address.ip())).copied().collect();
+            resolved.iter().filter(|address| self.networks.allows(address.ip())).copied().collect();
         match resolved.first() {
             Some(first) if allowed.is_empty() => {
                 let ip = first.ip();

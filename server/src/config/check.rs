@@ -34,19 +34,19 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
     warn_ineffective_flags(&limits, &flags.unsafe_flags, warnings);
 
     let metrics_urls = observability.listen_metrics_urls.as_ref();
-    let listen = errors.record(listen(&member, &clustering, metrics_urls, &flags.tls, warnings));
+    let listen = errors.record(parse_listen_flags(&member, &clustering, metrics_urls, &flags.tls, warnings));
     let advertise_client_urls = urls_or_default(clustering.advertise_client_urls.clone(), default_url(2379));
-    let initial = initial(&clustering);
+    let initial = collect_initial_flags(&clustering);
     // Assume TLS if the listeners are invalid, to avoid a misleading warning.
     let has_tls = listen.as_ref().is_none_or(|listen| listen.client_tls.is_some());
     warn_unreachable_urls(&advertise_client_urls, &initial.advertise_peer_urls, has_tls, warnings);
 
-    let request_limits = errors.record(request_limits(&limits));
-    let raft = errors.record(raft(&member, &clustering, limits.max_request_bytes));
-    let compaction = errors.record(compaction(&history));
-    let auth = errors.record(auth(&flags.security));
+    let request_limits = errors.record(parse_limit_flags(&limits));
+    let raft = errors.record(parse_raft_flags(&member, &clustering, limits.max_request_bytes));
+    let compaction = errors.record(parse_compaction_flags(&history));
+    let auth = errors.record(parse_auth_flags(&flags.security));
     errors.record(check_logger(&observability));
-    let log = errors.record(log(&observability));
+    let log = errors.record(parse_log_flags(&observability));
 
     // Continue only if every part is valid and the list of errors is empty.
     let (Some(listen), Some(request_limits), Some(raft), Some(compaction), Some(auth), Some(log), []) =
@@ -96,7 +96,7 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
         },
         check_networks: flags.checks.check_networks,
         advertise_client_urls,
-        keepalive: keepalive(&limits),
+        keepalive: parse_keepalive_flags(&limits),
         force_new_cluster: flags.unsafe_flags.force_new_cluster,
         initial,
     })
@@ -142,7 +142,7 @@ fn warn_ineffective_flags(limits: &LimitFlags, unsafe_flags: &UnsafeFlags, warni
 }
 
 /// Validates the listen URLs and their TLS settings, and fills in the default URLs.
-fn listen(
+fn parse_listen_flags(
     member: &MemberFlags,
     clustering: &ClusteringFlags,
     metrics: Option<&UrlList<ListenUrl>>,
@@ -164,11 +164,11 @@ fn listen(
 
     let peer = urls_or_default(member.listen_peer_urls.clone(), default_listener(2380));
     let metrics = metrics.map(|list| list.0.clone()).unwrap_or_default();
-    let (client_tls, peer_tls) = super::tls::tls(tls, &client, &metrics, &peer, warnings)?;
+    let (client_tls, peer_tls) = super::tls::parse_tls_flags(tls, &client, &metrics, &peer, warnings)?;
     Ok(Listen { client, client_tls, peer, peer_tls, metrics, reuse_port: member.socket_reuse_port })
 }
 
-fn initial(clustering: &ClusteringFlags) -> InitialFlags {
+fn collect_initial_flags(clustering: &ClusteringFlags) -> InitialFlags {
     InitialFlags {
         advertise_peer_urls: urls_or_default(
             clustering.initial_advertise_peer_urls.clone(),
@@ -199,7 +199,11 @@ fn warn_unreachable_urls(client: &[Url], peer: &[Url], has_tls: bool, warnings: 
 }
 
 /// Validates the Raft timing and the log segment size.
-fn raft(member: &MemberFlags, clustering: &ClusteringFlags, request_bytes_max: u64) -> Result<Raft, Error> {
+fn parse_raft_flags(
+    member: &MemberFlags,
+    clustering: &ClusteringFlags,
+    request_bytes_max: u64,
+) -> Result<Raft, Error> {
     check_raft_timing(member.heartbeat_interval, member.election_timeout).map_err(Error::check)?;
 
     // An oversized request limit is reported by `request_limits`.
@@ -252,7 +256,7 @@ fn check_raft_timing(heartbeat: Duration, election: Duration) -> Result<(), Stri
 }
 
 /// Validates the size limits of requests and responses, and resolves the storage quota.
-fn request_limits(flags: &LimitFlags) -> Result<Limits, Error> {
+fn parse_limit_flags(flags: &LimitFlags) -> Result<Limits, Error> {
     if !(1..=Limits::REQUEST_BYTES_LIMIT).contains(&flags.max_request_bytes) {
         return Err(Error::check(format!(
             "--max-request-bytes[{}] must be from 1 to {}",
@@ -285,7 +289,7 @@ fn request_limits(flags: &LimitFlags) -> Result<Limits, Error> {
 }
 
 /// Builds the keepalive settings. An interval or timeout of zero disables that setting.
-fn keepalive(flags: &LimitFlags) -> Keepalive {
+fn parse_keepalive_flags(flags: &LimitFlags) -> Keepalive {
     let unless_zero = |duration: Duration| (!duration.is_zero()).then_some(duration);
     Keepalive {
         min_time: flags.grpc_keepalive_min_time,
@@ -295,7 +299,7 @@ fn keepalive(flags: &LimitFlags) -> Keepalive {
 }
 
 /// Builds the compaction settings. The mode determines how the retention is parsed.
-fn compaction(flags: &HistoryFlags) -> Result<Compaction, Error> {
+fn parse_compaction_flags(flags: &HistoryFlags) -> Result<Compaction, Error> {
     let retention = &flags.auto_compaction_retention;
     let auto = match flags.auto_compaction_mode.as_str() {
         "periodic" => parse_periodic_retention(retention),
@@ -326,7 +330,7 @@ fn compaction(flags: &HistoryFlags) -> Result<Compaction, Error> {
 fn parse_periodic_retention(retention: &str) -> Result<AutoCompaction, String> {
     let retained = match retention.parse::<u32>() {
         Ok(hours) => Duration::from_secs(u64::from(hours) * 3600),
-        Err(_) => tenure_units::duration(retention)?,
+        Err(_) => tenure_units::parse_duration(retention)?,
     };
     Ok(if retained.is_zero() { AutoCompaction::Off } else { AutoCompaction::Periodic(retained) })
 }
@@ -340,7 +344,7 @@ fn parse_revision_retention(retention: &str) -> Result<AutoCompaction, String> {
 }
 
 /// Builds the authentication and audit settings. `--auth-token` has the form `TYPE[,OPTIONS]`.
-fn auth(flags: &SecurityFlags) -> Result<Auth, Error> {
+fn parse_auth_flags(flags: &SecurityFlags) -> Result<Auth, Error> {
     let lifetime = Duration::from_secs(u64::from(flags.auth_token_ttl));
     let (kind, options) = flags.auth_token.split_once(',').unwrap_or((&flags.auth_token, ""));
     let tokens = match kind {
@@ -381,7 +385,7 @@ fn parse_jwt_options(options: &str) -> Result<JwtSettings, String> {
             ("sign-method", method) => method.clone_into(&mut jwt.method),
             ("priv-key", path) => jwt.private_key = Some(path.into()),
             ("pub-key", path) => jwt.public_key = Some(path.into()),
-            ("ttl", ttl) => jwt.lifetime = tenure_units::duration(ttl)?,
+            ("ttl", ttl) => jwt.lifetime = tenure_units::parse_duration(ttl)?,
             (name, _) => {
                 return Err(format!(
                     "unknown option {name:?}; valid options are sign-method, priv-key, pub-key and ttl"
@@ -406,7 +410,7 @@ fn check_logger(flags: &ObservabilityFlags) -> Result<(), Error> {
 }
 
 /// Parses the log level and the log outputs. Duplicate outputs are ignored.
-fn log(flags: &ObservabilityFlags) -> Result<logging::Settings, Error> {
+fn parse_log_flags(flags: &ObservabilityFlags) -> Result<logging::Settings, Error> {
     let level = match flags.log_level.to_ascii_lowercase().as_str() {
         "debug" => LevelFilter::DEBUG,
         "" | "info" => LevelFilter::INFO,
@@ -442,7 +446,7 @@ fn urls_or_default<U>(value: Option<UrlList<U>>, default: U) -> Vec<U> {
 }
 
 fn default_url(port: u16) -> Url {
-    Url::peer(&format!("http://localhost:{port}")).expect("the default URL is valid")
+    Url::parse_peer(&format!("http://localhost:{port}")).expect("the default URL is valid")
 }
 
 fn default_listener(port: u16) -> ListenUrl {

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-use super::http::items;
+use super::http::split_list;
 
 /// Networks in which members check remote instances. Users who may register an instance choose its
 /// address, so it must not lead to services that trust this machine.
@@ -18,7 +18,7 @@ pub enum CheckNetworks {
 
 impl CheckNetworks {
     /// Returns whether health checks may connect to `address`.
-    pub fn include(&self, address: IpAddr) -> bool {
+    pub fn allows(&self, address: IpAddr) -> bool {
         // An IPv4-mapped IPv6 address is checked as the IPv4 address that it reaches.
         let address = address.to_canonical();
         match self {
@@ -44,7 +44,7 @@ fn embeds_v4(address: Ipv6Addr) -> bool {
 }
 
 /// Parses `--check-networks`. An empty list selects the default.
-pub(super) fn networks(text: &str) -> Result<CheckNetworks, String> {
+pub(super) fn parse_networks(text: &str) -> Result<CheckNetworks, String> {
     let parse_network = |text: &str| {
         let single_host = text.parse::<IpAddr>().map(IpNet::from);
         text.parse::<IpNet>().or(single_host).map_err(|_| {
@@ -52,7 +52,7 @@ pub(super) fn networks(text: &str) -> Result<CheckNetworks, String> {
         })
     };
 
-    let listed: Vec<IpNet> = items(text).map(parse_network).collect::<Result<_, _>>()?;
+    let listed: Vec<IpNet> = split_list(text).map(parse_network).collect::<Result<_, _>>()?;
     Ok(if listed.is_empty() { CheckNetworks::Routed } else { CheckNetworks::Listed(listed) })
 }
 
@@ -63,12 +63,12 @@ mod tests {
     use super::*;
 
     fn include(networks: &CheckNetworks, address: &str) -> bool {
-        networks.include(address.parse().unwrap())
+        networks.allows(address.parse().unwrap())
     }
 
     #[test]
     fn loopback_and_link_local_require_explicit_listing() {
-        let routed = networks("").unwrap();
+        let routed = parse_networks("").unwrap();
         for address in ["10.0.0.9", "192.168.1.1", "203.0.113.7", "2001:db8::1", "fd00::1"] {
             assert!(include(&routed, address), "{address}");
         }
@@ -93,9 +93,9 @@ mod tests {
             assert!(!include(&routed, address), "{address}");
         }
 
-        let listed = networks("127.0.0.1, 10.1.0.0/16").unwrap();
+        let listed = parse_networks("127.0.0.1, 10.1.0.0/16").unwrap();
         assert!(include(&listed, "127.0.0.1") && include(&listed, "::ffff:10.1.2.3"));
         assert!(!include(&listed, "127.0.0.2") && !include(&listed, "10.2.0.1") && !include(&listed, "::1"));
-        assert!(networks("localhost").is_err() && networks("10.0.0.0/33").is_err());
+        assert!(parse_networks("localhost").is_err() && parse_networks("10.0.0.0/33").is_err());
     }
 }

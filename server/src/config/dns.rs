@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::http::items;
+use super::http::split_list;
 
 /// The default port, which is also Consul's.
 const PORT: u16 = 8600;
@@ -42,7 +42,7 @@ pub(super) struct Addresses(pub Vec<SocketAddr>);
 pub(super) struct Domain(pub Vec<String>);
 
 /// Parses a comma-separated list of `IP[:PORT]`.
-pub(super) fn addresses(text: &str) -> Result<Addresses, String> {
+pub(super) fn parse_addresses(text: &str) -> Result<Addresses, String> {
     let parse_address = |text: &str| {
         let with_default_port =
             text.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT));
@@ -50,7 +50,7 @@ pub(super) fn addresses(text: &str) -> Result<Addresses, String> {
             .or(with_default_port)
             .map_err(|_| format!("invalid address {text:?}; expected IP[:PORT], such as 127.0.0.1:{PORT}"))
     };
-    items(text).map(parse_address).collect::<Result<_, _>>().map(Addresses)
+    split_list(text).map(parse_address).collect::<Result<_, _>>().map(Addresses)
 }
 
 /// Parses a domain of at most 128 bytes into lower-case labels.
@@ -70,7 +70,8 @@ pub(super) fn parse_domain(text: &str) -> Result<Domain, String> {
 
 /// Parses a comma-separated list of name prefixes, each with an optional trailing `*`.
 pub(super) fn parse_names(text: &str) -> Result<Names, String> {
-    let prefixes: Vec<String> = items(text).map(|prefix| prefix.trim_end_matches('*').to_owned()).collect();
+    let prefixes: Vec<String> =
+        split_list(text).map(|prefix| prefix.trim_end_matches('*').to_owned()).collect();
     Ok(if prefixes.is_empty() { Names::AllUnlessAuthEnabled } else { Names::StartingWith(prefixes) })
 }
 
@@ -82,9 +83,9 @@ mod tests {
 
     #[test]
     fn dns_addresses_and_domains_parse() {
-        let listed = addresses("127.0.0.1, [::1], 10.0.0.1:53").unwrap().0;
+        let listed = parse_addresses("127.0.0.1, [::1], 10.0.0.1:53").unwrap().0;
         assert_eq!(listed, ["127.0.0.1:8600", "[::1]:8600", "10.0.0.1:53"].map(|text| text.parse().unwrap()));
-        assert!(addresses("localhost").is_err());
+        assert!(parse_addresses("localhost").is_err());
 
         assert_eq!(parse_domain("Services.Example.com.").unwrap().0, ["services", "example", "com"]);
         assert!(parse_domain("").is_err() && parse_domain("a..b").is_err() && parse_domain("a b").is_err());

@@ -4,7 +4,7 @@
 ///
 /// # Errors
 /// The encoding is invalid or unsupported. The message names the detected encoding.
-pub(super) fn text(bytes: Vec<u8>) -> Result<String, String> {
+pub(super) fn decode_text(bytes: Vec<u8>) -> Result<String, String> {
     const ADVICE: &str = "save it as UTF-8";
     let decode_utf16 = |bytes: &[u8], decode_unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| decode_unit([pair[0], pair[1]])).collect();
@@ -51,10 +51,10 @@ mod tests {
             utf16(expected, u16::to_le_bytes),
             utf16(expected, u16::to_be_bytes),
         ] {
-            assert_eq!(text(bytes).as_deref(), Ok(expected));
+            assert_eq!(decode_text(bytes).as_deref(), Ok(expected));
         }
 
-        assert_eq!(text(Vec::new()).as_deref(), Ok(""));
+        assert_eq!(decode_text(Vec::new()).as_deref(), Ok(""));
     }
 
     #[test]
@@ -66,7 +66,7 @@ mod tests {
             (b"\xff\xfe\0\0n\0\0\0".to_vec(), "UTF-32"),
             (b"\xff\xfen\0a".to_vec(), "invalid UTF-16"),
         ] {
-            let error = text(bytes).expect_err(cause);
+            let error = decode_text(bytes).expect_err(cause);
             assert!(error.contains(cause) && error.contains("save it as UTF-8"), "{error}");
         }
     }

@@ -31,7 +31,7 @@ const CLIENT_VARIABLES: [&str; 15] = [
 ///
 /// `TENURE_NAME` normally sets the member name. If the server inherited it from a command such as
 /// `tenure lock`, it names a lock or election instead, and is removed with a warning.
-pub(super) fn remove_foreign(variables: &mut Vec<(String, OsString)>, warnings: &mut Vec<String>) {
+pub(super) fn remove_client_variables(variables: &mut Vec<(String, OsString)>, warnings: &mut Vec<String>) {
     let grant_name = inherited_grant_name(variables);
     variables.retain(|(variable, value)| {
         if variable == "TENURE_NAME" && grant_name.as_deref().is_some_and(|grant_name| value == grant_name) {
@@ -63,7 +63,7 @@ mod tests {
         let mut variables =
             variables.iter().map(|(name, value)| ((*name).to_owned(), OsString::from(value))).collect();
         let mut warnings = Vec::new();
-        remove_foreign(&mut variables, &mut warnings);
+        remove_client_variables(&mut variables, &mut warnings);
         (variables.into_iter().map(|(name, _)| name).collect(), warnings.len())
     }
 

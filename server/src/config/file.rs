@@ -118,7 +118,7 @@ impl Reader<'_> {
             } else {
                 let sections = SECTIONS.iter().map(|(section, ..)| *section);
                 let candidates = self.known.keys().map(String::as_str).chain(sections);
-                let suggestion = nearest(&pair.key, candidates);
+                let suggestion = closest_match(&pair.key, candidates);
                 self.add_error(pair.line, unknown_key_message(&pair.key, suggestion));
             }
         }
@@ -143,7 +143,10 @@ impl Reader<'_> {
                 Some((_, _, flag)) => self.read_setting((*flag).to_owned(), path, pair.value),
                 None => self.add_error(
                     pair.line,
-                    unknown_key_message(&path, nearest(&pair.key, section_keys().map(|(_, key, _)| *key))),
+                    unknown_key_message(
+                        &path,
+                        closest_match(&pair.key, section_keys().map(|(_, key, _)| *key)),
+                    ),
                 ),
             }
         }
@@ -153,7 +156,7 @@ impl Reader<'_> {
     fn read_setting(&mut self, flag: String, key: String, value: Node) {
         let kind = self.known.get(&flag).copied().unwrap_or(Kind::Value);
         let line = value.line;
-        match flag_value(value.content, kind) {
+        match to_flag_value(value.content, kind) {
             Ok(Some(value)) => self.entries.push(Entry { flag, key, value, line }),
             // As in etcd, a key without a value keeps the default.
             Ok(None) => {}
@@ -191,7 +194,7 @@ fn unknown_key_message(key: &str, nearest: Option<&str>) -> String {
 }
 
 /// Converts a YAML value to command-line syntax. Returns `None` for a YAML null.
-fn flag_value(content: Content, kind: Kind) -> Result<Option<String>, &'static str> {
+fn to_flag_value(content: Content, kind: Kind) -> Result<Option<String>, &'static str> {
     match content {
         Content::Mapping(_) => Err("must be a value, not a mapping"),
         Content::List(items) if kind == Kind::List => {
@@ -208,7 +211,7 @@ fn flag_value(content: Content, kind: Kind) -> Result<Option<String>, &'static s
         Content::Scalar { text, plain: true } if is_null(&text) => Ok(None),
         Content::Scalar { text, plain } => Ok(Some(match kind {
             // As in etcd's configuration file, a duration without a unit is in nanoseconds.
-            Kind::Duration if plain => match tenure_units::whole_number(&text) {
+            Kind::Duration if plain => match tenure_units::normalize_integer(&text) {
                 Some(ns) if !ns.starts_with('-') => format!("{ns}ns"),
                 _ => text,
             },
@@ -229,7 +232,7 @@ fn is_null(text: &str) -> bool {
 
 /// Returns the candidate with the smallest edit distance, unless that exceeds a third of the word's
 /// length.
-pub(super) fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub(super) fn closest_match<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let (distance, suggestion) =
         candidates.map(|candidate| (edit_distance(word, candidate), candidate)).min()?;
     (distance <= word.len().max(3) / 3).then_some(suggestion)
@@ -293,7 +296,7 @@ fn parse_document(text: &str) -> Result<Option<Node>, ConfigError> {
                     text: "multiple YAML documents are not supported".to_owned(),
                 });
             }
-            start_event => root = Some(events.node(start_event, line, 1)?),
+            start_event => root = Some(events.parse_node(start_event, line, 1)?),
         }
     }
 
@@ -317,7 +320,7 @@ impl<'a> Events<'a> {
     }
 
     /// Parses the node that begins with `start_event`, including its children.
-    fn node(&mut self, start_event: Event<'a>, line: usize, depth: usize) -> Result<Node, ConfigError> {
+    fn parse_node(&mut self, start_event: Event<'a>, line: usize, depth: usize) -> Result<Node, ConfigError> {
         let reject = |text: &str| Err(ConfigError { line, text: text.to_owned() });
         if depth > DEPTH_MAX {
             return reject("the value is nested too deeply");
@@ -332,7 +335,7 @@ impl<'a> Events<'a> {
                 loop {
                     match self.next()? {
                         (Event::SequenceEnd, _) => break Content::List(items),
-                        (item, line) => items.push(self.node(item, line, depth + 1)?),
+                        (item, line) => items.push(self.parse_node(item, line, depth + 1)?),
                     }
                 }
             }
@@ -343,7 +346,7 @@ impl<'a> Events<'a> {
                         (Event::MappingEnd, _) => break Content::Mapping(pairs),
                         (Event::Scalar(key, ..), line) => {
                             let (value, value_line) = self.next()?;
-                            let value = self.node(value, value_line, depth + 1)?;
+                            let value = self.parse_node(value, value_line, depth + 1)?;
                             pairs.push(Pair { key: key.into_owned(), line, value });
                         }
                         (_, line) => {

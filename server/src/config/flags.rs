@@ -8,13 +8,16 @@ use std::time::Duration;
 use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory, Parser};
 use tenure_data::urls::Url;
-use tenure_units::{boolean, bytes, duration, milliseconds, signed_bytes};
+use tenure_units::{parse_boolean, parse_bytes, parse_duration, parse_milliseconds, parse_signed_bytes};
 
-use super::checks::{CheckNetworks, networks};
-use super::dns::{Addresses, Domain, Names, addresses, parse_domain, parse_names};
+use super::checks::{CheckNetworks, parse_networks};
+use super::dns::{Addresses, Domain, Names, parse_addresses, parse_domain, parse_names};
 use super::go_syntax::Kind;
 use super::http::{Hosts, Origins, parse_hosts, parse_origins};
-use super::urls::{ListenUrl, UrlList, advertised_list, listen_client_list, listen_list, peer_list};
+use super::urls::{
+    ListenUrl, UrlList, parse_advertised_urls, parse_listen_client_urls, parse_listen_peer_urls,
+    parse_peer_urls,
+};
 use crate::logging::Format;
 
 const USAGE: &str = "\
@@ -78,37 +81,37 @@ pub(super) struct Flags {
 #[command(next_help_heading = "Member")]
 pub(super) struct MemberFlags {
     /// YAML file to read all settings from. Other flags and environment variables are then ignored.
-    #[arg(long, value_name = "FILE", value_parser = text)]
+    #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub config_file: Option<String>,
     /// This member's name, unique in the cluster.
-    #[arg(long, default_value = "default", value_name = "NAME", value_parser = text)]
+    #[arg(long, default_value = "default", value_name = "NAME", value_parser = parse_string)]
     pub name: String,
     /// Directory for this member's data [default: ${name}.etcd]
-    #[arg(long, value_name = "DIRECTORY", value_parser = text)]
+    #[arg(long, value_name = "DIRECTORY", value_parser = parse_string)]
     pub data_dir: Option<String>,
     /// Directory for the Raft log, if it is on a separate disk [default: within the data directory]
-    #[arg(long, value_name = "DIRECTORY", value_parser = text)]
+    #[arg(long, value_name = "DIRECTORY", value_parser = parse_string)]
     pub wal_dir: Option<String>,
     /// URLs to listen on for other members; 0.0.0.0 accepts IPv4 and IPv6 [default:
     /// http://localhost:2380]
-    #[arg(long, value_name = "URLS", value_parser = listen_list)]
+    #[arg(long, value_name = "URLS", value_parser = parse_listen_peer_urls)]
     pub listen_peer_urls: Option<UrlList<ListenUrl>>,
     /// URLs to listen on for clients; 0.0.0.0 accepts IPv4 and IPv6; unix:///run/tenure.sock is a
     /// Unix socket [default: http://localhost:2379]
-    #[arg(long, value_name = "URLS", value_parser = listen_client_list)]
+    #[arg(long, value_name = "URLS", value_parser = parse_listen_client_urls)]
     pub listen_client_urls: Option<UrlList<ListenUrl>>,
     /// Additional URLs to listen on for clients. Unlike in etcd, they serve gRPC as well as HTTP.
-    #[arg(long, value_name = "URLS", value_parser = listen_client_list)]
+    #[arg(long, value_name = "URLS", value_parser = parse_listen_client_urls)]
     pub listen_client_http_urls: Option<UrlList<ListenUrl>>,
     /// Set SO_REUSEPORT on listeners, so that other processes can bind the same ports.
-    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
+    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub socket_reuse_port: bool,
     /// Time between heartbeats of the leader, in milliseconds.
-    #[arg(long, default_value = "100", value_name = "MS", value_parser = milliseconds)]
+    #[arg(long, default_value = "100", value_name = "MS", value_parser = parse_milliseconds)]
     pub heartbeat_interval: Duration,
     /// Time a member waits for a leader before it starts an election, in milliseconds. At least
     /// five heartbeats.
-    #[arg(long, default_value = "1000", value_name = "MS", value_parser = milliseconds)]
+    #[arg(long, default_value = "1000", value_name = "MS", value_parser = parse_milliseconds)]
     pub election_timeout: Duration,
     /// Number of applied log entries between snapshots (0: the default). A snapshot only syncs the
     /// store, so that the log can be truncated.
@@ -119,14 +122,14 @@ pub(super) struct MemberFlags {
     #[arg(long, default_value = "5000", value_name = "COUNT")]
     pub snapshot_catchup_entries: u64,
     /// Maximum size of one file of the Raft log; at least twice --max-request-bytes. Not in etcd.
-    #[arg(long, default_value = "64MiB", value_name = "SIZE", value_parser = bytes)]
+    #[arg(long, default_value = "64MiB", value_name = "SIZE", value_parser = parse_bytes)]
     pub log_segment_bytes: u64,
     /// Size of the cache for the latest values of keys (0: disabled). Other caches use up to 81 MiB
     /// in addition; values below 128MiB also shrink those caches. Not in etcd.
-    #[arg(long, default_value = "128MiB", value_name = "SIZE", value_parser = bytes)]
+    #[arg(long, default_value = "128MiB", value_name = "SIZE", value_parser = parse_bytes)]
     pub value_cache_bytes: u64,
     /// Lock all memory to prevent swapping (mlockall). Startup fails if that is not permitted.
-    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
+    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub memory_mlock: bool,
     /// Number of threads that serve clients, in addition to the Raft thread. If set to 1, the Raft
     /// thread serves clients itself. Defaults to the number of cores (at most 8), or to 1 on
@@ -139,25 +142,25 @@ pub(super) struct MemberFlags {
 #[command(next_help_heading = "Clustering (initial-* apply only until the data directory exists)")]
 pub(super) struct ClusteringFlags {
     /// Peer URLs to advertise to the other members [default: http://localhost:2380]
-    #[arg(long, value_name = "URLS", value_parser = peer_list)]
+    #[arg(long, value_name = "URLS", value_parser = parse_peer_urls)]
     pub initial_advertise_peer_urls: Option<UrlList<Url>>,
     /// Initial cluster members, as name=url pairs [default: ${name}=${initial-advertise-peer-urls}]
-    #[arg(long, value_name = "NAME=URL,...", value_parser = text)]
+    #[arg(long, value_name = "NAME=URL,...", value_parser = parse_string)]
     pub initial_cluster: Option<String>,
     /// `new` to bootstrap a cluster, `existing` to join one that already lists this member.
     #[arg(long, default_value = "new", value_name = "STATE")]
     pub initial_cluster_state: super::ClusterState,
     /// Token that distinguishes clusters that were bootstrapped with the same URLs.
-    #[arg(long, default_value = "etcd-cluster", value_name = "TOKEN", value_parser = text)]
+    #[arg(long, default_value = "etcd-cluster", value_name = "TOKEN", value_parser = parse_string)]
     pub initial_cluster_token: String,
     /// URLs to advertise to clients [default: http://localhost:2379]
-    #[arg(long, value_name = "URLS", value_parser = advertised_list)]
+    #[arg(long, value_name = "URLS", value_parser = parse_advertised_urls)]
     pub advertise_client_urls: Option<UrlList<Url>>,
     /// Reject membership changes that would cause a loss of quorum.
-    #[arg(long, default_value = "true", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
+    #[arg(long, default_value = "true", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub strict_reconfig_check: bool,
     /// Enable Raft pre-vote, so that a rejoining member does not disrupt the leader.
-    #[arg(long, default_value = "true", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
+    #[arg(long, default_value = "true", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub pre_vote: bool,
     /// Maximum number of learners (non-voting members).
     #[arg(long, default_value = "1", value_name = "COUNT")]
@@ -168,34 +171,34 @@ pub(super) struct ClusteringFlags {
 #[command(next_help_heading = "Limits")]
 pub(super) struct LimitFlags {
     /// Storage quota; writes are rejected when it is reached (0: 2 GiB; negative: no limit).
-    #[arg(long, default_value = "0", value_name = "SIZE", value_parser = signed_bytes)]
+    #[arg(long, default_value = "0", value_name = "SIZE", value_parser = parse_signed_bytes)]
     pub quota_backend_bytes: i64,
     /// Maximum number of operations in a transaction.
     #[arg(long, default_value = "128", value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub max_txn_ops: u32,
     /// Maximum size of a request.
-    #[arg(long, default_value = "1572864", value_name = "SIZE", value_parser = bytes)]
+    #[arg(long, default_value = "1572864", value_name = "SIZE", value_parser = parse_bytes)]
     pub max_request_bytes: u64,
     /// Maximum memory for one response; larger reads must use paging. Defaults to a quarter of the
     /// machine's or container's memory, at most 2GiB. Not in etcd.
-    #[arg(long, value_name = "SIZE", value_parser = bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     pub max_response_bytes: Option<u64>,
     /// Memory budget for all in-flight responses; reads wait when it is exhausted. Responses larger
     /// than the budget are served one at a time. Defaults to an eighth of the machine's or
     /// container's memory, at most 256MiB. Not in etcd.
-    #[arg(long, value_name = "SIZE", value_parser = bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     pub response_budget_bytes: Option<u64>,
     /// Maximum number of concurrent streams per client connection.
     #[arg(long, default_value = "4294967295", value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub max_concurrent_streams: u32,
     /// Minimum interval between client pings. Accepted for etcd compatibility, but not enforced.
-    #[arg(long, default_value = "5s", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "5s", value_name = "DURATION", value_parser = parse_duration)]
     pub grpc_keepalive_min_time: Duration,
     /// Interval at which the server pings an idle client (0: never).
-    #[arg(long, default_value = "2h", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "2h", value_name = "DURATION", value_parser = parse_duration)]
     pub grpc_keepalive_interval: Duration,
     /// Time to wait for a ping response before closing the connection (0: no limit).
-    #[arg(long, default_value = "20s", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "20s", value_name = "DURATION", value_parser = parse_duration)]
     pub grpc_keepalive_timeout: Duration,
 }
 
@@ -204,7 +207,7 @@ pub(super) struct LimitFlags {
 pub(super) struct HttpFlags {
     /// Serve the JSON gateway under /v3/ and /v1/. Does not affect /version, /health, /livez and
     /// /readyz.
-    #[arg(long, default_value = "true", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
+    #[arg(long, default_value = "true", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub enable_grpc_gateway: bool,
     /// Mode of the web console at /ui/: off, read (read-only) or full [default: full if
     /// authentication is enabled, otherwise read]. Not in etcd.
@@ -223,7 +226,7 @@ pub(super) struct HttpFlags {
 pub(super) struct DnsFlags {
     /// Addresses to serve DNS queries for services and leaders on; the default port is 8600
     /// [default: none]
-    #[arg(long, value_name = "ADDRESSES", value_parser = addresses)]
+    #[arg(long, value_name = "ADDRESSES", value_parser = parse_addresses)]
     pub listen_dns: Option<Addresses>,
     /// DNS domain to serve, such as `tenure` in web.service.tenure.
     #[arg(long, default_value = "tenure", value_name = "DOMAIN", value_parser = parse_domain)]
@@ -239,7 +242,7 @@ pub(super) struct DnsFlags {
 pub(super) struct CheckFlags {
     /// Networks in which this member may health-check remote instances, such as 10.0.0.0/8
     /// [default: all except loopback, link-local and multicast]
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "NETWORKS", value_parser = networks)]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "NETWORKS", value_parser = parse_networks)]
     pub check_networks: CheckNetworks,
 }
 
@@ -247,23 +250,23 @@ pub(super) struct CheckFlags {
 #[command(next_help_heading = "History")]
 pub(super) struct HistoryFlags {
     /// Unit of --auto-compaction-retention: `periodic` (time) or `revision`.
-    #[arg(long, default_value = "periodic", value_name = "MODE", value_parser = text)]
+    #[arg(long, default_value = "periodic", value_name = "MODE", value_parser = parse_string)]
     pub auto_compaction_mode: String,
     /// History to keep: 10m or 1h (a bare number is hours), or a number of revisions (0: all).
-    #[arg(long, default_value = "0", value_name = "AMOUNT", value_parser = text)]
+    #[arg(long, default_value = "0", value_name = "AMOUNT", value_parser = parse_string)]
     pub auto_compaction_retention: String,
     /// Maximum number of revisions deleted in one compaction batch.
     #[arg(long, default_value = "1000", value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub compaction_batch_limit: u32,
     /// Pause between compaction batches.
-    #[arg(long, default_value = "10ms", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "10ms", value_name = "DURATION", value_parser = parse_duration)]
     pub compaction_sleep_interval: Duration,
     /// Interval between progress notifications for idle watches that request them.
-    #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = parse_duration)]
     pub watch_progress_notify_interval: Duration,
     /// Interval at which the leader compares the members' data; a difference raises the CORRUPT
     /// alarm (0: never).
-    #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = parse_duration)]
     pub corrupt_check_time: Duration,
 }
 
@@ -271,76 +274,76 @@ pub(super) struct HistoryFlags {
 #[command(next_help_heading = "TLS (changed files apply to new connections, without a restart)")]
 pub(super) struct TlsFlags {
     /// Server certificate chain for client connections, in PEM.
-    #[arg(long, value_name = "FILE", value_parser = text)]
+    #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub cert_file: Option<String>,
     /// Unencrypted private key for --cert-file, in PEM.
-    #[arg(long, value_name = "FILE", value_parser = text)]
+    #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub key_file: Option<String>,
     /// Trusted CA certificates in PEM. Clients must then present a certificate signed by one of
     /// them.
-    #[arg(long, value_name = "FILE", value_parser = text)]
+    #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub trusted_ca_file: Option<String>,
     /// Require client certificates (mTLS). Without --trusted-ca-file, the system trust store is
     /// used.
-    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
+    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub client_cert_auth: bool,
     /// Certificate revocation list (CRL) for clients, in PEM or DER, signed by their CA.
-    #[arg(long, value_name = "FILE", value_parser = text)]
+    #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub client_crl_file: Option<String>,
     /// Accept only clients whose certificate is valid for one of these names.
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = text)]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = parse_string)]
     pub client_cert_allowed_hostname: String,
     /// Generate a self-signed certificate for client connections if none is set. Traffic is
     /// encrypted, but clients cannot verify the server.
-    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
+    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub auto_tls: bool,
     /// Certificate for incoming and outgoing peer connections.
-    #[arg(long, value_name = "FILE", value_parser = text)]
+    #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub peer_cert_file: Option<String>,
     /// Private key for --peer-cert-file.
-    #[arg(long, value_name = "FILE", value_parser = text)]
+    #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub peer_key_file: Option<String>,
     /// Trusted CA certificates for peers. Peers must then present a certificate signed by one of
     /// them.
-    #[arg(long, value_name = "FILE", value_parser = text)]
+    #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub peer_trusted_ca_file: Option<String>,
     /// Require client certificates on incoming peer connections (mTLS).
-    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
+    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub peer_client_cert_auth: bool,
     /// Separate certificate for outgoing peer connections.
-    #[arg(long, value_name = "FILE", value_parser = text)]
+    #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub peer_client_cert_file: Option<String>,
     /// Private key for --peer-client-cert-file.
-    #[arg(long, value_name = "FILE", value_parser = text)]
+    #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub peer_client_key_file: Option<String>,
     /// Certificate revocation list (CRL) for peers.
-    #[arg(long, value_name = "FILE", value_parser = text)]
+    #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub peer_crl_file: Option<String>,
     /// Accept only members whose certificate has one of these common names.
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = text)]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = parse_string)]
     pub peer_cert_allowed_cn: String,
     /// Accept only members whose certificate is valid for one of these names.
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = text)]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = parse_string)]
     pub peer_cert_allowed_hostname: String,
     /// Generate a self-signed certificate for peer connections if none is set. Peer certificates
     /// are then not verified.
-    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
+    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub peer_auto_tls: bool,
     /// Do not verify a peer's address against the subject alternative names (SANs) of its
     /// certificate.
-    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
+    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub peer_skip_client_san_verification: bool,
     /// Validity of self-signed certificates in years.
     #[arg(long, default_value = "1", value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=100))]
     pub self_signed_cert_validity: u32,
     /// Comma-separated TLS 1.2 cipher suites, named as in Go [default: all secure suites]
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = text)]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = parse_string)]
     pub cipher_suites: String,
     /// Minimum TLS version: TLS1.2 or TLS1.3.
-    #[arg(long, default_value = "TLS1.2", value_name = "VERSION", value_parser = text)]
+    #[arg(long, default_value = "TLS1.2", value_name = "VERSION", value_parser = parse_string)]
     pub tls_min_version: String,
     /// Maximum TLS version [default: TLS1.3]
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "VERSION", value_parser = text)]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "VERSION", value_parser = parse_string)]
     pub tls_max_version: String,
 }
 
@@ -349,7 +352,7 @@ pub(super) struct TlsFlags {
 pub(super) struct SecurityFlags {
     /// Authentication token type: `simple` (signed by the cluster),
     /// `jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=TIME`, or empty to disable tokens.
-    #[arg(long, default_value = "simple", value_name = "KIND", value_parser = text)]
+    #[arg(long, default_value = "simple", value_name = "KIND", value_parser = parse_string)]
     pub auth_token: String,
     /// Lifetime of a simple token after its last use, in seconds. The default is long because some
     /// clients never refresh their token.
@@ -361,11 +364,11 @@ pub(super) struct SecurityFlags {
     pub initial_auth: Option<super::InitialAuth>,
     /// File with a new password for root, to recover from a lost password. The file is deleted once
     /// the password is set. Not in etcd.
-    #[arg(long, value_name = "FILE", value_parser = text)]
+    #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub recover_root: Option<String>,
     /// Audit log file. Records denied requests, authentication attempts, and administrative changes
     /// to users, members and locks. Not in etcd.
-    #[arg(long, value_name = "FILE", value_parser = text)]
+    #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub audit_log: Option<String>,
     /// Additional requests to record in the audit log: none, writes or all.
     #[arg(long, default_value = "none", value_name = "CALLS")]
@@ -379,28 +382,28 @@ pub(super) struct SecurityFlags {
 #[command(next_help_heading = "Logging and monitoring")]
 pub(super) struct ObservabilityFlags {
     /// Additional URLs that serve only the metrics and health endpoints.
-    #[arg(long, value_name = "URLS", value_parser = listen_client_list)]
+    #[arg(long, value_name = "URLS", value_parser = parse_listen_client_urls)]
     pub listen_metrics_urls: Option<UrlList<ListenUrl>>,
     /// Log level: debug, info, warn or error. panic and fatal are treated as error.
-    #[arg(long, default_value = "info", value_name = "LEVEL", value_parser = text)]
+    #[arg(long, default_value = "info", value_name = "LEVEL", value_parser = parse_string)]
     pub log_level: String,
     /// Log format: `json` with etcd's field names, or `console` for human-readable output.
     #[arg(long, default_value = "json", value_name = "FORMAT")]
     pub log_format: Format,
     /// Outputs for log lines: default (stderr), stderr, stdout or paths of files, separated by
     /// commas.
-    #[arg(long, default_value = "default", value_name = "OUTPUTS", value_parser = text)]
+    #[arg(long, default_value = "default", value_name = "OUTPUTS", value_parser = parse_string)]
     pub log_outputs: String,
     /// Accepted for etcd compatibility; only `zap` is supported.
-    #[arg(long, default_value = "zap", value_name = "LOGGER", value_parser = text)]
+    #[arg(long, default_value = "zap", value_name = "LOGGER", value_parser = parse_string)]
     pub logger: String,
     /// Log a warning, at most once per second, if applying a batch of entries takes longer than
     /// this.
-    #[arg(long, default_value = "100ms", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "100ms", value_name = "DURATION", value_parser = parse_duration)]
     pub warning_apply_duration: Duration,
     /// Log a warning, at most once per second, if a unary request takes longer than this. Blocking
     /// calls, such as lock acquisition, are exempt.
-    #[arg(long, default_value = "300ms", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "300ms", value_name = "DURATION", value_parser = parse_duration)]
     pub warning_unary_request_duration: Duration,
 }
 
@@ -409,10 +412,10 @@ pub(super) struct ObservabilityFlags {
 pub(super) struct UnsafeFlags {
     /// Force a single-member cluster from this member's data after a permanent loss of quorum.
     /// Takes effect once; to repeat it, first start without the flag.
-    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
+    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub force_new_cluster: bool,
     /// Accepted for etcd compatibility, but has no effect: writes are always fsynced.
-    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = boolean, action = clap::ArgAction::Set)]
+    #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub unsafe_no_fsync: bool,
 }
 
@@ -427,7 +430,7 @@ impl Flags {
     /// Parses flags that `go_syntax::split` has split into names and values.
     pub fn read<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Flags, InvalidValue> {
         Flags::try_parse_from(pairs.map(|(name, value)| format!("--{name}={value}")))
-            .map_err(|error| explain(&error))
+            .map_err(|error| convert_clap_error(&error))
     }
 
     pub fn help() -> String {
@@ -475,7 +478,7 @@ pub(super) fn names() -> Vec<(String, Kind)> {
 }
 
 /// Returns the flag that was probably meant by `unknown`.
-pub(super) fn similar_to(unknown: &str) -> Option<String> {
+pub(super) fn suggest_flag(unknown: &str) -> Option<String> {
     let error = Flags::try_parse_from([format!("--{unknown}")]).err()?;
     match error.get(ContextKind::SuggestedArg)? {
         ContextValue::String(flag) => Some(flag.clone()),
@@ -483,12 +486,12 @@ pub(super) fn similar_to(unknown: &str) -> Option<String> {
     }
 }
 
-fn text(text: &str) -> Result<String, std::convert::Infallible> {
+fn parse_string(text: &str) -> Result<String, std::convert::Infallible> {
     Ok(text.to_owned())
 }
 
 /// Extracts the flag's name and a one-line reason from a clap error.
-fn explain(error: &clap::Error) -> InvalidValue {
+fn convert_clap_error(error: &clap::Error) -> InvalidValue {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.as_str(),
         _ => "",

@@ -188,23 +188,23 @@ pub(super) fn handling(name: &str, value: &str) -> Option<Handling> {
     let (_, kind, handling) = FOREIGN.iter().find(|(foreign, ..)| *foreign == name)?;
     let has_effect = match kind {
         // A boolean has an effect only if it differs from etcd's default.
-        Boolean => tenure_units::boolean(value) != Ok(ON_BY_DEFAULT.contains(&name)),
+        Boolean => tenure_units::parse_boolean(value) != Ok(ON_BY_DEFAULT.contains(&name)),
         Duration | List | Number | Value => !value.is_empty() && !NEUTRAL.contains(&(name, value)),
     };
     has_effect.then_some(*handling)
 }
 
 /// Validates feature gates such as `A=true,B=false`. Returns one warning per gate, as none is used.
-pub(super) fn feature_gates(list: &str) -> Result<Vec<String>, String> {
-    list.split(',').filter(|gate| !gate.trim().is_empty()).map(feature_gate).collect()
+pub(super) fn check_feature_gates(list: &str) -> Result<Vec<String>, String> {
+    list.split(',').filter(|gate| !gate.trim().is_empty()).map(check_feature_gate).collect()
 }
 
 /// Returns the warning for one `NAME=BOOL`, or an error if the gate is unknown or malformed.
-fn feature_gate(gate: &str) -> Result<String, String> {
+fn check_feature_gate(gate: &str) -> Result<String, String> {
     let (name, value) =
         gate.split_once('=').ok_or(format!("missing bool value for feature gate {:?}", gate.trim()))?;
     let name = name.trim();
-    tenure_units::boolean(value.trim())
+    tenure_units::parse_boolean(value.trim())
         .map_err(|reason| format!("invalid value {value:?} of feature gate {name:?}: {reason}"))?;
 
     match FEATURE_GATES.iter().find(|(known, _)| *known == name) {

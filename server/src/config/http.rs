@@ -31,14 +31,14 @@ impl Http {
                 let same_origin = origin
                     .split_once("://")
                     .is_some_and(|(_, origin_host)| origin_host.eq_ignore_ascii_case(host));
-                same_origin && self.is_known(host)
+                same_origin && self.is_trusted_host(host)
             }
         }
     }
 
     /// Returns whether a `Host` header is `localhost`, an IP address or a configured name of this
     /// member. Other names are not trusted, to prevent DNS rebinding attacks.
-    pub fn is_known(&self, host: &str) -> bool {
+    pub fn is_trusted_host(&self, host: &str) -> bool {
         let host = without_port(host).to_ascii_lowercase();
         let is_listed = matches!(&self.hosts, Hosts::Listed(names) if names.contains(&host));
         host == "localhost"
@@ -79,7 +79,7 @@ pub enum Hosts {
 
 impl Hosts {
     /// Returns whether a request may be addressed to `authority`, a host with or without a port.
-    pub fn allow(&self, authority: &str) -> bool {
+    pub fn allows(&self, authority: &str) -> bool {
         match self {
             Hosts::Any => true,
             Hosts::Listed(names) => names.contains(&without_port(authority).to_ascii_lowercase()),
@@ -98,14 +98,14 @@ fn without_port(authority: &str) -> &str {
 /// Parses `--cors`. An empty list allows only the same origin.
 pub(super) fn parse_origins(text: &str) -> Result<Origins, String> {
     let mut origins = Vec::new();
-    for origin in items(text) {
+    for origin in split_list(text) {
         if origin == "*" {
             return Ok(Origins::All);
         }
 
         // An origin may omit the port, but the URL parser requires one, so retry with a port.
-        if let Err(reason) = Url::advertised(origin)
-            && Url::advertised(&format!("{origin}:80")).is_err()
+        if let Err(reason) = Url::parse_advertised(origin)
+            && Url::parse_advertised(&format!("{origin}:80")).is_err()
         {
             return Err(format!("{reason}; expected an origin such as http://example.com"));
         }
@@ -117,7 +117,7 @@ pub(super) fn parse_origins(text: &str) -> Result<Origins, String> {
 /// Parses `--host-whitelist`. An empty list allows any host.
 pub(super) fn parse_hosts(text: &str) -> Result<Hosts, String> {
     let mut hosts = Vec::new();
-    for host in items(text) {
+    for host in split_list(text) {
         match host {
             "*" => return Ok(Hosts::Any),
             _ if host.contains(['/', ' ', '@']) => {
@@ -133,7 +133,7 @@ pub(super) fn parse_hosts(text: &str) -> Result<Hosts, String> {
 }
 
 /// Splits a comma-separated list into trimmed, non-empty items.
-pub(super) fn items(text: &str) -> impl Iterator<Item = &str> {
+pub(super) fn split_list(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
@@ -197,10 +197,10 @@ mod tests {
 
         let listed = parse_hosts("Db.example.com,127.0.0.1,[::1]").unwrap();
         for allowed in ["db.example.com", "DB.example.com:2379", "127.0.0.1:1", "[::1]:2379", "[::1]"] {
-            assert!(listed.allow(allowed), "{allowed}");
+            assert!(listed.allows(allowed), "{allowed}");
         }
         for refused in ["", "example.com", "evil.db.example.com:2379", "[::2]:1", "127.0.0.2"] {
-            assert!(!listed.allow(refused), "{refused}");
+            assert!(!listed.allows(refused), "{refused}");
         }
         assert!(parse_hosts("http://a").is_err());
     }

@@ -27,9 +27,9 @@ pub(super) fn normalize_value(
     warnings: &mut Vec<String>,
 ) -> Result<(), Error> {
     let (bare, padding) = strip_padding(&setting.value);
-    let rejection = match (control_character(&setting.value, kind), padding) {
-        (Some(reason), _) => Some(setting.invalid(reason)),
-        (None, Some(padding)) if PATH_FLAGS.contains(&flag) => Some(setting.invalid(&format!(
+    let rejection = match (control_character_error(&setting.value, kind), padding) {
+        (Some(reason), _) => Some(setting.invalid_value_error(reason)),
+        (None, Some(padding)) if PATH_FLAGS.contains(&flag) => Some(setting.invalid_value_error(&format!(
             "the path is surrounded by {padding}, which would become part of the directory name; remove the \
              {padding}, and rename the directory if it already holds data"
         ))),
@@ -46,7 +46,7 @@ pub(super) fn normalize_value(
     };
 
     setting.value = match kind {
-        Kind::Number => tenure_units::whole_number(bare).unwrap_or_else(|| bare.to_owned()),
+        Kind::Number => tenure_units::normalize_integer(bare).unwrap_or_else(|| bare.to_owned()),
         Kind::Boolean | Kind::Duration | Kind::List | Kind::Value => bare.to_owned(),
     };
     rejection.map_or(Ok(()), Err)
@@ -59,7 +59,7 @@ pub(super) fn unquote(value: &str) -> &str {
 
 /// Returns an error text for the first control character that a value of this kind must not
 /// contain.
-fn control_character(value: &str, kind: Kind) -> Option<&'static str> {
+fn control_character_error(value: &str, kind: Kind) -> Option<&'static str> {
     // Lists may span several lines.
     let allowed = |c: char| kind == Kind::List && matches!(c, '\n' | '\t');
     match value.chars().find(|c| c.is_control() && !allowed(*c))? {

@@ -60,7 +60,7 @@ fn render_settings(config: &Config, provided: &BTreeMap<String, RawSetting>) -> 
             None => "default",
         };
 
-        let setting = format!("{flag}: {}", quoted(&value));
+        let setting = format!("{flag}: {}", quote_yaml(&value));
         text += &format!("{:<80} # {origin}\n", setting);
     }
     text
@@ -96,7 +96,7 @@ fn effective_value(config: &Config, flag: &str) -> Option<String> {
 }
 
 /// Quotes a text if YAML would otherwise not read it back unchanged. An empty text stays empty.
-fn quoted(text: &str) -> String {
+fn quote_yaml(text: &str) -> String {
     let has_safe_characters = text.chars().all(|c| c.is_ascii_alphanumeric() || "/.-_:,=+".contains(c));
     let has_safe_start = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/');
     let is_null_or_key = ["null", "Null", "NULL"].contains(&text) || text.ends_with(':');

@@ -41,7 +41,7 @@ impl RawSetting {
         }
     }
 
-    pub fn invalid(&self, reason: &str) -> Error {
+    pub fn invalid_value_error(&self, reason: &str) -> Error {
         Error::usage(
             self.with_location(format!("invalid value {:?} for {}: {reason}", self.value, self.origin)),
         )
@@ -78,7 +78,7 @@ pub(super) fn gather(
     let arguments = utf8_arguments(arguments)?;
     let check = Check::parse(&arguments)?;
     let flags = &arguments[check.as_ref().map_or(0, |check| check.argument_count)..];
-    let pairs = go_syntax::split(flags, |name| known.get(name).copied()).map_err(explain)?;
+    let pairs = go_syntax::split(flags, |name| known.get(name).copied()).map_err(convert_syntax_error)?;
 
     let is_set =
         |names: &[&str]| pairs.iter().any(|(name, value)| names.contains(&name.as_str()) && value == "true");
@@ -94,7 +94,7 @@ pub(super) fn gather(
 
     let mut variables = sorted_variables(environment);
     let mut sources = Sources::default();
-    environment::remove_foreign(&mut variables, &mut sources.warnings);
+    environment::remove_client_variables(&mut variables, &mut sources.warnings);
 
     let file_to_check = check.as_ref().and_then(|check| check.file.clone());
     match file_to_check.or_else(|| config_file_path(&pairs, &variables)) {
@@ -297,17 +297,17 @@ impl Sources {
                     let text = setting.with_location(format!("cannot honour {origin}={value:?}: {reason}"));
                     self.errors.push(Error::check(text));
                 }
-                Some(Handling::Renamed(new)) => self.rename(new, setting),
-                Some(Handling::FeatureGates) => match foreign::feature_gates(value) {
+                Some(Handling::Renamed(new)) => self.insert_renamed(new, setting),
+                Some(Handling::FeatureGates) => match foreign::check_feature_gates(value) {
                     Ok(notes) => self.warnings.extend(notes),
-                    Err(reason) => self.errors.push(setting.invalid(&reason)),
+                    Err(reason) => self.errors.push(setting.invalid_value_error(&reason)),
                 },
             }
         }
     }
 
     /// Stores a setting that was given under an old name as `new`, unless `new` is set as well.
-    fn rename(&mut self, new: &str, setting: RawSetting) {
+    fn insert_renamed(&mut self, new: &str, setting: RawSetting) {
         if let Some(newer) = self.settings.get(new) {
             let text = format!("{} is not used: {} takes precedence", setting.origin, newer.origin);
             self.warnings.push(setting.with_location(text));
@@ -359,7 +359,7 @@ fn read_text(path: &str, files: Files<'_>) -> Result<String, String> {
             file::BYTES_MAX
         ));
     }
-    encoding::text(bytes)
+    encoding::decode_text(bytes)
 }
 
 fn known_flags() -> BTreeMap<String, Kind> {
@@ -391,9 +391,9 @@ fn setting_name(variable: &str) -> Option<String> {
     Some(if is_upper_snake_case { rest.to_ascii_lowercase().replace('_', "-") } else { rest.to_owned() })
 }
 
-fn explain(error: SyntaxError) -> Error {
+fn convert_syntax_error(error: SyntaxError) -> Error {
     Error::usage(match error {
-        SyntaxError::UnknownFlag(name) => match flags::similar_to(&name) {
+        SyntaxError::UnknownFlag(name) => match flags::suggest_flag(&name) {
             Some(similar) => format!("flag provided but not defined: --{name}; did you mean {similar}?"),
             None => format!("flag provided but not defined: --{name}"),
         },

@@ -84,7 +84,7 @@ const INSECURE_SUITE_PATTERNS: &[&str] = &["_CBC_", "_RC4_", "TLS_RSA_WITH_"];
 
 /// Returns the TLS settings of the client port and of the peer port, and checks them against the
 /// schemes of the listen URLs.
-pub(super) fn tls(
+pub(super) fn parse_tls_flags(
     flags: &TlsFlags,
     client_urls: &[ListenUrl],
     metrics_urls: &[ListenUrl],
@@ -110,7 +110,7 @@ fn client_tls(
     protocol: &Protocol,
     warnings: &mut Vec<String>,
 ) -> Result<Option<Tls>, Error> {
-    let pair = pair("", &flags.cert_file, &flags.key_file)?;
+    let pair = parse_key_pair("", &flags.cert_file, &flags.key_file)?;
     let identity = select_identity(pair, flags.auto_tls, flags.self_signed_cert_validity);
     let trust = select_trust(&flags.trusted_ca_file, flags.client_cert_auth);
 
@@ -139,8 +139,9 @@ fn client_tls(
 
 /// Returns the TLS settings of the peer port, or `None` if it has no certificate.
 fn peer_tls(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> Result<Option<Tls>, Error> {
-    let client_key_pair = pair("peer-client-", &flags.peer_client_cert_file, &flags.peer_client_key_file)?;
-    let key_pair = pair("peer-", &flags.peer_cert_file, &flags.peer_key_file)?;
+    let client_key_pair =
+        parse_key_pair("peer-client-", &flags.peer_client_cert_file, &flags.peer_client_key_file)?;
+    let key_pair = parse_key_pair("peer-", &flags.peer_cert_file, &flags.peer_key_file)?;
     let identity = select_identity(key_pair, flags.peer_auto_tls, flags.self_signed_cert_validity);
 
     // Self-signed peer certificates have no CA to verify them against.
@@ -243,7 +244,11 @@ fn select_identity(key_pair: Option<KeyPair>, auto_tls: bool, years: u32) -> Opt
 }
 
 /// Combines `--{prefix}cert-file` and `--{prefix}key-file`. Fails if only one of them is set.
-fn pair(prefix: &str, certificate: &Option<String>, key: &Option<String>) -> Result<Option<KeyPair>, Error> {
+fn parse_key_pair(
+    prefix: &str,
+    certificate: &Option<String>,
+    key: &Option<String>,
+) -> Result<Option<KeyPair>, Error> {
     match (optional_path(certificate), optional_path(key)) {
         (Some(certificate), Some(key)) => Ok(Some(KeyPair { certificate, key })),
         (None, None) => Ok(None),

@@ -31,7 +31,7 @@ impl fmt::Display for ListenAddress {
 impl ListenUrl {
     /// Parses a URL to listen on for clients, which may also be a Unix socket.
     pub fn for_clients(text: &str) -> Result<ListenUrl, String> {
-        match Url::advertised(text) {
+        match Url::parse_advertised(text) {
             Ok(url) if matches!(url.scheme(), Scheme::Unix | Scheme::Unixs) => {
                 Ok(ListenUrl { address: ListenAddress::Unix(url.host().into()), url })
             }
@@ -41,7 +41,7 @@ impl ListenUrl {
 
     /// Parses a TCP listen URL, whose host must be an IP address or `localhost`.
     pub fn parse(text: &str) -> Result<ListenUrl, String> {
-        let url = Url::peer(text).map_err(|reason| {
+        let url = Url::parse_peer(text).map_err(|reason| {
             // etcd reports an empty host differently for listen URLs.
             if reason.starts_with("unexpected empty host") {
                 format!("expected IP in URL for binding ({})", text.trim())
@@ -89,24 +89,24 @@ impl fmt::Display for ListenUrl {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UrlList<U>(pub Vec<U>);
 
-pub fn listen_list(text: &str) -> Result<UrlList<ListenUrl>, String> {
-    list(text, ListenUrl::parse)
+pub fn parse_listen_peer_urls(text: &str) -> Result<UrlList<ListenUrl>, String> {
+    parse_list(text, ListenUrl::parse)
 }
 
-pub fn listen_client_list(text: &str) -> Result<UrlList<ListenUrl>, String> {
-    list(text, ListenUrl::for_clients)
+pub fn parse_listen_client_urls(text: &str) -> Result<UrlList<ListenUrl>, String> {
+    parse_list(text, ListenUrl::for_clients)
 }
 
-pub fn peer_list(text: &str) -> Result<UrlList<Url>, String> {
-    list(text, Url::peer)
+pub fn parse_peer_urls(text: &str) -> Result<UrlList<Url>, String> {
+    parse_list(text, Url::parse_peer)
 }
 
-pub fn advertised_list(text: &str) -> Result<UrlList<Url>, String> {
-    list(text, Url::advertised)
+pub fn parse_advertised_urls(text: &str) -> Result<UrlList<Url>, String> {
+    parse_list(text, Url::parse_advertised)
 }
 
-fn list<U: Ord>(text: &str, parse: impl Fn(&str) -> Result<U, String>) -> Result<UrlList<U>, String> {
-    urls::list(text, parse).map(UrlList)
+fn parse_list<U: Ord>(text: &str, parse: impl Fn(&str) -> Result<U, String>) -> Result<UrlList<U>, String> {
+    urls::parse_list(text, parse).map(UrlList)
 }
 
 #[cfg(test)]

@@ -95,7 +95,7 @@ impl Jwt {
             (Some(path), _) => read_public_key(path)?,
             (None, Some(key)) => {
                 let public = key.public_key().ok_or("this key type also requires pub-key=FILE")?;
-                key_bits(&public)?
+                extract_raw_public_key(&public)?
             }
             (None, None) => return Err("priv-key=FILE or pub-key=FILE is required".to_owned()),
         };
@@ -213,7 +213,7 @@ fn read_signing_key(path: &Path, scheme: SignatureScheme) -> Result<Arc<dyn Sign
 fn read_public_key(path: &Path) -> Result<Vec<u8>, String> {
     let pem = read_file(path)?;
     if let Ok(key) = SubjectPublicKeyInfoDer::from_pem_slice(&pem) {
-        return key_bits(&key);
+        return extract_raw_public_key(&key);
     }
 
     let invalid = |cause: String| format!("{} is not a valid public key: {cause}", path.display());
@@ -224,7 +224,7 @@ fn read_public_key(path: &Path) -> Result<Vec<u8>, String> {
 }
 
 /// Extracts the raw public key, which is the form that ring verifies with.
-fn key_bits(key: &SubjectPublicKeyInfoDer<'_>) -> Result<Vec<u8>, String> {
+fn extract_raw_public_key(key: &SubjectPublicKeyInfoDer<'_>) -> Result<Vec<u8>, String> {
     let parsed = SubjectPublicKeyInfo::from_der(key.as_ref());
     let (_, parsed) = parsed.map_err(|error| format!("cannot parse the public key: {error}"))?;
     Ok(parsed.subject_public_key.data.to_vec())

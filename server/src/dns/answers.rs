@@ -99,7 +99,7 @@ fn write_services(response: &mut Response, targets: &[Target], domain: &[String]
         let target_name = match host {
             Host::Name(host) => encode_name(host.trim_end_matches('.').split('.')),
             Host::Address(address) => encode_name(
-                [names::address_label(*address).as_str(), "addr"].into_iter().chain(domain.clone()),
+                [names::encode_address_label(*address).as_str(), "addr"].into_iter().chain(domain.clone()),
             ),
         };
         let Some(target_name) = target_name else { continue };

@@ -49,14 +49,14 @@ pub fn parse(labels: &[String], domain: &[String]) -> Option<Subject> {
             let endpoint = Some(endpoint[1..].to_owned());
             Subject::Service(vec![Selection { service: service[1..].to_owned(), tag: None, endpoint }])
         }
-        [name @ .., "service"] if !name.is_empty() => Subject::Service(selections(name)),
+        [name @ .., "service"] if !name.is_empty() => Subject::Service(parse_selections(name)),
         _ => Subject::Unknown,
     })
 }
 
 /// Lists the possible interpretations of a service name, in lookup order. For example, `a.b` may
 /// mean the service `a.b`, the service `b/a`, or the instances of `b` that have the tag `a`.
-fn selections(labels: &[&str]) -> Vec<Selection> {
+fn parse_selections(labels: &[&str]) -> Vec<Selection> {
     let mut candidates = Vec::new();
     for (tag, name) in [(None, labels), (Some(labels[0]), &labels[1..])] {
         let tag = tag.map(str::to_owned);
@@ -76,14 +76,14 @@ fn to_path(labels: &[&str]) -> String {
 }
 
 /// Encodes an IP address as a hexadecimal label.
-pub fn address_label(address: IpAddr) -> String {
+pub fn encode_address_label(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("{:08x}", u32::from(address)),
         IpAddr::V6(address) => format!("{:032x}", u128::from(address)),
     }
 }
 
-/// Parses the hexadecimal label that [`address_label`] returns.
+/// Parses the hexadecimal label that [`encode_address_label`] returns.
 fn parse_address(digits: &str) -> Option<IpAddr> {
     match digits.len() {
         8 => u32::from_str_radix(digits, 16).ok().map(|bits| Ipv4Addr::from(bits).into()),
@@ -145,7 +145,7 @@ mod tests {
         for address in ["10.0.0.7", "::1", "2001:db8::7"] {
             let address: IpAddr = address.parse().unwrap();
             assert_eq!(
-                parse_name(&format!("{}.addr.tenure", address_label(address))),
+                parse_name(&format!("{}.addr.tenure", encode_address_label(address))),
                 Some(Subject::Address(address))
             );
         }

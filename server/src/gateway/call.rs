@@ -68,7 +68,7 @@ async fn forward<S: GrpcRoutes>(route: &Route, service: S, head: &Parts, message
         return if route.server_streaming { stream_error(&status) } else { unary_error(&status) };
     }
 
-    convert(route, response.into_body()).await
+    to_json_response(route, response.into_body()).await
 }
 
 /// Sends a gRPC request to the in-process services.
@@ -203,7 +203,7 @@ pub async fn read_message(response: Response<Body>) -> Result<Bytes, Status> {
 
 /// Converts a gRPC response body to an HTTP response in JSON. Waits for the first chunk, so that an
 /// early failure can still set the HTTP status.
-async fn convert(route: &Route, body: Body) -> Response<Body> {
+async fn to_json_response(route: &Route, body: Body) -> Response<Body> {
     let mut text = Text::new(route, body);
     let body = match text.next().await {
         Err(status) if route.server_streaming => return stream_error(&status),

@@ -94,7 +94,9 @@ pub async fn handle(shared: &Shared, request: Request<Body>) -> Response<Body> {
             Err(error) => text_response(StatusCode::BAD_REQUEST, format!("{error}\n")),
         },
         (_, &Method::GET | &Method::HEAD) => match name {
-            "settings" => typed_response(StatusCode::OK, "application/json", settings(shared).to_string()),
+            "settings" => {
+                typed_response(StatusCode::OK, "application/json", settings_json(shared).to_string())
+            }
             _ => serve_file(shared, if name.is_empty() { "index.html" } else { name }, &head.headers),
         },
         _ => text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
@@ -157,11 +159,11 @@ fn content_security_policy(members: &[String]) -> HeaderValue {
 
 /// Returns the origins of all members' client URLs.
 fn member_origins(shared: &Shared) -> Vec<String> {
-    shared.pages.client_urls().iter().filter_map(|url| origin(url)).collect()
+    shared.pages.client_urls().iter().filter_map(|url| parse_origin(url)).collect()
 }
 
 /// Returns the origin of a URL, as browsers write it: `http://10.0.0.1:2379`.
-fn origin(url: &str) -> Option<String> {
+fn parse_origin(url: &str) -> Option<String> {
     let url = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "http" | "https"))?;
     Some(url.origin().ascii_serialization())
 }
@@ -169,7 +171,7 @@ fn origin(url: &str) -> Option<String> {
 /// Returns whether `page_origin` belongs to a cluster member. A console served by another member
 /// makes cross-origin requests when it fails over to this one. `host` is the request's target host.
 pub fn is_member_origin(shared: &Shared, page_origin: &str, host: &str) -> bool {
-    if !shared.has_console() || !shared.http.is_known(host) {
+    if !shared.has_console() || !shared.http.is_trusted_host(host) {
         return false;
     }
 
@@ -183,7 +185,7 @@ pub fn is_member_origin(shared: &Shared, page_origin: &str, host: &str) -> bool 
 
 /// Builds the body of `/ui/settings`. Without `--console`, the console is read-only unless
 /// authentication is enabled.
-fn settings(shared: &Shared) -> Value {
+fn settings_json(shared: &Shared) -> Value {
     let (allows_changes, hint) = match shared.http.console {
         Some(Console::Full) => (true, ""),
         None if shared.pages.auth_enabled() => (true, ""),
@@ -253,9 +255,9 @@ mod tests {
 
     #[test]
     fn member_origins_use_browser_serialization() {
-        assert_eq!(origin("HTTP://Node-1:80/").unwrap(), "http://node-1");
-        assert_eq!(origin("https://[::1]:2379").unwrap(), "https://[::1]:2379");
-        assert_eq!(origin("unix:///run/tenure.sock"), None);
+        assert_eq!(parse_origin("HTTP://Node-1:80/").unwrap(), "http://node-1");
+        assert_eq!(parse_origin("https://[::1]:2379").unwrap(), "https://[::1]:2379");
+        assert_eq!(parse_origin("unix:///run/tenure.sock"), None);
 
         let policy = content_security_policy(&["http://a:1".to_owned(), "http://b:1".to_owned()]);
         assert!(policy.to_str().unwrap().contains("connect-src 'self' http://a:1 http://b:1;"));

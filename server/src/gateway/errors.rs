@@ -29,12 +29,12 @@ pub fn unary_body(status: &Status) -> String {
     let code = status.code() as i32;
     let text = json!(status.message());
     // Formatted as text to fix the order of the fields.
-    format!(r#"{{"error":{text},"code":{code},"message":{text}{}}}"#, details(status))
+    format!(r#"{{"error":{text},"code":{code},"message":{text}{}}}"#, format_details(status))
 }
 
 /// Returns the `details` field with a leading comma, or an empty string if the status has no
 /// machine-readable reason.
-fn details(status: &Status) -> String {
+fn format_details(status: &Status) -> String {
     let Some(info) = status.get_details_error_info() else { return String::new() };
     let info = json!({
         "@type": "type.googleapis.com/google.rpc.ErrorInfo",
@@ -50,7 +50,7 @@ pub fn stream_line(status: &Status) -> String {
     let text = json!(status.message());
     let http_code = http.as_u16();
     let http_reason = json!(http.canonical_reason().unwrap_or_default());
-    let details = details(status);
+    let details = format_details(status);
 
     // Formatted as text to fix the order of the fields.
     let codes = format!(r#""grpc_code":{code},"http_code":{http_code}"#);

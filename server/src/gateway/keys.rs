@@ -147,7 +147,7 @@ impl KeyRequest {
         let is_put = head.method == Method::PUT;
         for (name, value) in url::form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes()) {
             let duration =
-                || tenure_units::duration(&value).map_err(|error| format!("{name}={value}: {error}\n"));
+                || tenure_units::parse_duration(&value).map_err(|error| format!("{name}={value}: {error}\n"));
             match &*name {
                 "ttl" if is_put => request.ttl = Some(duration()?),
                 "wait" if !is_put => request.wait = Some(duration()?),

@@ -116,7 +116,7 @@ impl Pages {
         }
 
         match path {
-            "/version" => version(),
+            "/version" => version_response(),
             "/health" => self.health(query).await,
             prometheus::PATH => match self.corruption_alarm() {
                 Some(alarm) => {
@@ -142,7 +142,7 @@ impl Pages {
     async fn health(&self, query: &str) -> Response<Body> {
         let excluded = query_values(query, "exclude");
         let serializable = query_values(query, "serializable").any(|value| value == "true");
-        let reason = match self.alarm(&excluded.collect::<Vec<_>>()) {
+        let reason = match self.first_active_alarm(&excluded.collect::<Vec<_>>()) {
             Some(alarm) => format!("ALARM {alarm}"),
             None if !serializable && self.problem() == Some(Problem::NoLeader) => "RAFT NO LEADER".to_owned(),
             None => self
@@ -191,7 +191,7 @@ impl Pages {
     }
 
     /// Returns the first active alarm that is not excluded.
-    fn alarm(&self, excluded: &[&str]) -> Option<&'static str> {
+    fn first_active_alarm(&self, excluded: &[&str]) -> Option<&'static str> {
         let machine = self.view.machine();
         // Member 0 and type `None` are wildcards.
         let alarms = machine.alarms().list(0, AlarmType::None);
@@ -200,7 +200,7 @@ impl Pages {
 
     /// Returns the first active alarm other than NOSPACE, which does not affect reads.
     fn corruption_alarm(&self) -> Option<&'static str> {
-        self.alarm(&[AlarmType::Nospace.as_str_name()])
+        self.first_active_alarm(&[AlarmType::Nospace.as_str_name()])
     }
 
     /// Tries a read and discards its result.
@@ -280,7 +280,7 @@ fn probe_request() -> RangeRequest {
 }
 
 /// Builds the `/version` response. The versions have no suffix, because some clients parse them.
-fn version() -> Response<Body> {
+fn version_response() -> Response<Body> {
     let (major_minor, _) =
         ETCD_COMPATIBILITY_VERSION.rsplit_once('.').unwrap_or((ETCD_COMPATIBILITY_VERSION, ""));
     let body = format!(r#"{{"etcdserver":"{ETCD_COMPATIBILITY_VERSION}","etcdcluster":"{major_minor}.0"}}"#);

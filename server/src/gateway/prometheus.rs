@@ -67,8 +67,9 @@ impl Discovery {
     async fn targets(self, query: Query) -> Response<Body> {
         match self.instances(&query).await {
             Ok(Some(instances)) => {
-                let groups =
-                    instances.iter().filter_map(|instance| target_group(instance, query.endpoint.as_deref()));
+                let groups = instances
+                    .iter()
+                    .filter_map(|instance| to_target_group(instance, query.endpoint.as_deref()));
                 let groups: Vec<_> = groups.collect();
                 typed_response(
                     StatusCode::OK,
@@ -184,7 +185,7 @@ impl Query {
 
 /// Converts an instance to a Prometheus target group. Returns `None` if the instance lacks the
 /// requested endpoint.
-fn target_group(instance: &Instance, endpoint: Option<&str>) -> Option<serde_json::Value> {
+fn to_target_group(instance: &Instance, endpoint: Option<&str>) -> Option<serde_json::Value> {
     let registration = instance.registration.as_ref()?;
     let find_endpoint = |name: &str| registration.endpoints.iter().find(|endpoint| endpoint.name == name);
     let endpoint = match endpoint {
@@ -214,11 +215,11 @@ fn target_group(instance: &Instance, endpoint: Option<&str>) -> Option<serde_jso
         (format!("{LABEL_PREFIX}label_{}", sanitize_label(name)), value.as_str().into())
     });
     let labels: serde_json::Map<String, serde_json::Value> = attributes.chain(labels).collect();
-    Some(serde_json::json!({ "targets": [address(endpoint)], "labels": labels }))
+    Some(serde_json::json!({ "targets": [format_address(endpoint)], "labels": labels }))
 }
 
 /// Formats `host:port`, with brackets around an IPv6 address.
-fn address(Endpoint { host, port, .. }: &Endpoint) -> String {
+fn format_address(Endpoint { host, port, .. }: &Endpoint) -> String {
     if host.contains(':') && !host.starts_with('[') {
         format!("[{host}]:{port}")
     } else {
@@ -251,8 +252,8 @@ mod tests {
     #[test]
     fn addresses_and_labels_use_prometheus_syntax() {
         let endpoint = |host: &str| Endpoint { host: host.into(), port: 80, ..Endpoint::default() };
-        assert_eq!(address(&endpoint("::1")), "[::1]:80");
-        assert_eq!(address(&endpoint("web-1")), "web-1:80");
+        assert_eq!(format_address(&endpoint("::1")), "[::1]:80");
+        assert_eq!(format_address(&endpoint("web-1")), "web-1:80");
         assert_eq!(sanitize_label("app.kubernetes.io/name"), "app_kubernetes_io_name");
     }
 }

@@ -59,16 +59,16 @@ pub fn is_strict(headers: &HeaderMap) -> bool {
 
 /// Returns the value of [`UNKNOWN_FIELDS`], or `None` if all fields are known.
 pub fn header_value(fields: &[UnknownField]) -> Option<HeaderValue> {
-    if fields.is_empty() { None } else { HeaderValue::try_from(list(fields)).ok() }
+    if fields.is_empty() { None } else { HeaderValue::try_from(format_list(fields)).ok() }
 }
 
 pub fn to_status(fields: &[UnknownField]) -> Status {
-    Status::invalid_argument(format!("unknown fields: {}", list(fields)))
+    Status::invalid_argument(format!("unknown fields: {}", format_list(fields)))
 }
 
 /// Formats up to [`REPORTED_FIELDS_MAX`] fields as a comma-separated list, with "N more" for the
 /// rest.
-fn list(fields: &[UnknownField]) -> String {
+fn format_list(fields: &[UnknownField]) -> String {
     let mut names: Vec<String> = fields.iter().take(REPORTED_FIELDS_MAX).map(ToString::to_string).collect();
     if fields.len() > REPORTED_FIELDS_MAX {
         names.push(format!("{} more", fields.len() - REPORTED_FIELDS_MAX));

@@ -51,7 +51,7 @@ pub fn accept<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, mut request: Requ
 
     let mut response = response.map(|()| Body::empty());
     // Browsers send the token as a subprotocol, and require the server to select one.
-    if let Some(token) = token(&head.headers) {
+    if let Some(token) = parse_protocol_token(&head.headers) {
         head.headers.insert(AUTHORIZATION, token);
         response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
     }
@@ -62,7 +62,7 @@ pub fn accept<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, mut request: Requ
 }
 
 /// Converts the protocol list `Bearer, TOKEN` to the value of an `Authorization` header.
-fn token(headers: &HeaderMap) -> Option<HeaderValue> {
+fn parse_protocol_token(headers: &HeaderMap) -> Option<HeaderValue> {
     let (scheme, token) = headers.get(SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?.split_once(',')?;
     if !scheme.trim().eq_ignore_ascii_case(BEARER) {
         return None;
@@ -112,7 +112,7 @@ async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Part
         let request = Request::from_parts(head, Body::new(StreamBody::new(Box::pin(body))));
         let response = call::call(route, service, request, shared.body_bytes_max).await;
         // After an error the socket is dropped without a closing handshake.
-        if send(response.into_body(), &mut sink).await.is_some() {
+        if send_lines(response.into_body(), &mut sink).await.is_some() {
             let _ = sink.close().await;
         }
     };
@@ -125,7 +125,7 @@ async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Part
 
 /// Sends each line of `body` as a WebSocket text message. A line that spans several chunks is sent
 /// as a fragmented message. Returns `None` if reading the body or writing to the socket fails.
-async fn send(body: Body, socket: &mut (impl Sink<Message> + Unpin)) -> Option<()> {
+async fn send_lines(body: Body, socket: &mut (impl Sink<Message> + Unpin)) -> Option<()> {
     let fragment = |text, kind, is_final| Message::Frame(Frame::message(text, OpCode::Data(kind), is_final));
     let mut body = Paced::new(body);
     let mut kind = Data::Text;

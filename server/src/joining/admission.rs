@@ -13,7 +13,7 @@ use tenure_data::data_dir::{Identity, Origin};
 use tenure_data::ids::MemberId;
 use tenure_proto::internal::{ClusterDescription, DescribeRequest};
 
-use super::{Error, check_cluster, check_unknown, describe};
+use super::{Error, check_cluster, check_first_start, describe};
 use crate::clock::Clock;
 use crate::peers::Peers;
 use crate::peers::incarnations::Stage;
@@ -131,7 +131,8 @@ impl<'a> Admission<'a> {
         let incarnations = self.peers.incarnations();
         incarnations.set_stage(Stage::Registering);
 
-        let mut responses = self.send(introduction(self.peers), |id| responded.contains_key(&id)).await?;
+        let mut responses =
+            self.send(registration_request(self.peers), |id| responded.contains_key(&id)).await?;
         responses.retain(|id, response| {
             let is_stored = response.incarnations.contains_key(&self.identity.member.0);
             let agrees = incarnations.merge(MemberId(*id), &response.incarnations).is_ok();
@@ -167,7 +168,7 @@ impl<'a> Admission<'a> {
             if origin == Origin::Founded {
                 check_cluster(cluster, &response)?;
             }
-            check_unknown(self.identity, incarnation, &response)?;
+            check_first_start(self.identity, incarnation, &response)?;
 
             // A different member may be listening at the address; its response does not count.
             if response.cluster == cluster.0 && (response.member == id || is_earlier_version(&response)) {
@@ -193,7 +194,7 @@ impl<'a> Admission<'a> {
 }
 
 /// Builds a request that asks a peer to store the incarnations known to this member.
-pub fn introduction(peers: &Peers) -> DescribeRequest {
+pub fn registration_request(peers: &Peers) -> DescribeRequest {
     let incarnations = peers.incarnations().shared();
     DescribeRequest { cluster: peers.cluster().0, member: peers.local_id().0, incarnations }
 }

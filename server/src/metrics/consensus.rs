@@ -73,7 +73,7 @@ impl Apply {
     }
 
     /// Records an applied batch, and logs a rate-limited warning if it was slow.
-    pub fn applied(&self, entries: usize, elapsed: Duration) {
+    pub fn record_batch(&self, entries: usize, elapsed: Duration) {
         self.duration.record(elapsed);
         self.entries.record(entries as f64);
         if !self.slow.is_slow(elapsed) {

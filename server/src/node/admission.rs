@@ -75,7 +75,7 @@ impl Admission {
 
     /// Reserves capacity for a proposal, or fails with `Busy`. If the shared pool is full,
     /// coordination commands fall back to the reserved pool. `class` is only called in that case.
-    pub fn admit(&self, bytes: usize, class: impl FnOnce() -> Class) -> Result<Admitted, Unavailable> {
+    pub fn try_reserve(&self, bytes: usize, class: impl FnOnce() -> Class) -> Result<Admitted, Unavailable> {
         let reserve_in = |pool: &Arc<Pool>| {
             // Count first and check afterwards, so that concurrent callers cannot exceed the
             // limits. Dropping `admitted` undoes the count.
@@ -92,7 +92,7 @@ impl Admission {
     }
 
     /// Reserves capacity for a proposal without checking the limits.
-    pub fn admit_unchecked(&self, bytes: usize) -> Admitted {
+    pub fn reserve_unchecked(&self, bytes: usize) -> Admitted {
         Admitted::new(&self.shared, bytes)
     }
 
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn full_shared_pool_still_admits_coordination_commands() {
         let admission = Admission::new(10, 1_000);
-        let admit = |command: &Command| admission.admit(10, || Class::of(command)).ok();
+        let admit = |command: &Command| admission.try_reserve(10, || Class::of(command)).ok();
         let put = by_client(Operation::Put(Default::default()));
         let put_in_txn = txn(Request::RequestPut(Default::default()));
 

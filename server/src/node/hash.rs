@@ -41,7 +41,7 @@ pub async fn history(view: Arc<View>, revision: Revision) -> Result<HistoryHash,
             return Err(Refusal::Compacted.into());
         }
 
-        let hash = above(view.clone(), compacted, at).await?;
+        let hash = compute_above(view.clone(), compacted, at).await?;
         // Retry after a concurrent compaction, which may have removed records before they were
         // read.
         if view.machine().compacted() == compacted {
@@ -54,7 +54,7 @@ pub async fn history(view: Arc<View>, revision: Revision) -> Result<HistoryHash,
 
 /// Hashes the history up to `upto`, as if it were compacted at `floor`. The result is valid only
 /// if no record above `floor` is removed during the call.
-pub(super) async fn above(view: Arc<View>, floor: Revision, upto: Revision) -> Result<u32, Fatal> {
+pub(super) async fn compute_above(view: Arc<View>, floor: Revision, upto: Revision) -> Result<u32, Fatal> {
     let newest = Internal::newest(&view.machine());
     let pin = view.pin(upto);
     // Without a pin, the internal keys' values at `upto` may be gone, so these keys are left out.

@@ -451,7 +451,7 @@ fn is_connected(follower: &Follower, max_silence: Duration) -> bool {
 fn normalize_peer_urls(peer_urls: &[String]) -> Result<Vec<String>, Refused> {
     let mut urls = peer_urls
         .iter()
-        .map(|url| Url::peer(url).map(|url| url.to_string()))
+        .map(|url| Url::parse_peer(url).map(|url| url.to_string()))
         .collect::<Result<Vec<_>, _>>()
         .map_err(|_| Refused::BadPeerUrls)?;
 

@@ -88,7 +88,7 @@ impl Primitives for LocalStore {
         let (mut response, revision) = result.map_err(|error| self.read_failure(error))?;
 
         offload::charge(response.kvs.len().max(1)).await;
-        response.header = header(revision);
+        response.header = response_header(revision);
         Ok(response)
     }
 
@@ -214,7 +214,7 @@ impl LocalStore {
     /// of space.
     pub async fn check_quota(&self, request: &impl Message) -> Result<(), Failure> {
         let bytes = LEASE_BYTES + request.encoded_len();
-        self.node.quota.admit(bytes).await.map_err(|error| self.read_failure(error))
+        self.node.quota.check_space(bytes).await.map_err(|error| self.read_failure(error))
     }
 
     /// Returns an ID that no lease has or ever had.
@@ -290,7 +290,7 @@ impl LocalStore {
         };
 
         offload::charge(offload::keys_in(&response)).await;
-        response.header = header(revision);
+        response.header = response_header(revision);
         Ok(response)
     }
 
@@ -320,7 +320,7 @@ impl LocalStore {
         match error {
             Error::Unavailable(Unavailable::NoLeader) => Failure::Unavailable(Cause::NoLeader.into()),
             Error::Unavailable(Unavailable::Busy) => Failure::Unavailable(Cause::Overloaded.into()),
-            Error::Unavailable(unavailable) => Failure::Unknown(cause(unavailable).into()),
+            Error::Unavailable(unavailable) => Failure::Unknown(outage_cause(unavailable).into()),
             Error::Fatal(_) => Failure::Unknown(Cause::Stopping.into()),
             error => self.read_failure(error),
         }
@@ -330,7 +330,7 @@ impl LocalStore {
     pub(super) fn read_failure(&self, error: Error) -> Failure {
         match error {
             Error::Refused(refusal) => self.refusal_failure(&refusal),
-            Error::Unavailable(unavailable) => Failure::Unavailable(cause(unavailable).into()),
+            Error::Unavailable(unavailable) => Failure::Unavailable(outage_cause(unavailable).into()),
             Error::TooLarge => Failure::Invalid("the request is larger than --max-request-bytes".into()),
             Error::Budget(_) => Failure::Unavailable(Cause::Overloaded.into()),
             Error::Fatal(_) => Failure::Unavailable(Cause::Stopping.into()),
@@ -362,7 +362,7 @@ impl LocalStore {
     }
 }
 
-fn cause(unavailable: Unavailable) -> Cause {
+fn outage_cause(unavailable: Unavailable) -> Cause {
     match unavailable {
         Unavailable::NoLeader => Cause::NoLeader,
         Unavailable::Busy => Cause::Overloaded,
@@ -433,7 +433,7 @@ impl LocalWatch {
     fn buffer(&mut self, delivery: &Delivery) {
         let change = |piece: &Piece| Change {
             revision: piece.revision().0,
-            events: piece.events().map(event).collect(),
+            events: piece.events().map(encode_event).collect(),
         };
         self.buffered.extend(delivery.pieces.iter().map(change));
     }
@@ -447,12 +447,12 @@ async fn wait_for_long_outage(leadership: &mut watch::Receiver<Leadership>) {
     }
 }
 
-fn event(event: &Event) -> mvccpb::Event {
+fn encode_event(event: &Event) -> mvccpb::Event {
     let kind = if event.record_id.tombstone { EventType::Delete } else { EventType::Put };
     mvccpb::Event { r#type: kind.into(), kv: Some(event.key_value()), prev_kv: None }
 }
 
-fn header(revision: Revision) -> Option<ResponseHeader> {
+fn response_header(revision: Revision) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision: revision.0, ..ResponseHeader::default() })
 }
 

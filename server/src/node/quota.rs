@@ -65,7 +65,7 @@ impl Quota {
 
     /// Checks that about `bytes` more data fits in the quota. If not, raises the NOSPACE alarm and
     /// fails with `NoSpace`.
-    pub async fn admit(&self, bytes: usize) -> Result<(), Error> {
+    pub async fn check_space(&self, bytes: usize) -> Result<(), Error> {
         if bytes == 0 {
             return Ok(());
         }
@@ -80,13 +80,13 @@ impl Quota {
             return Ok(());
         }
 
-        if !self.is_raised() {
+        if !self.is_alarm_raised() {
             tracing::warn!(
                 quota_bytes = bytes_max,
                 "out of space: raising the NOSPACE alarm; delete keys and compact"
             );
             // Boxed, to keep the future of every put small.
-            Box::pin(self.writer.write_internal(self.alarm(AlarmAction::Activate))).await?;
+            Box::pin(self.writer.write_internal(self.alarm_command(AlarmAction::Activate))).await?;
         }
         Err(Refusal::NoSpace.into())
     }
@@ -97,8 +97,8 @@ impl Quota {
 
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if self.is_raised() && self.view.quota_bytes() < bytes_max / 10 * LOW_WATER_TENTHS {
-                match self.writer.write_internal(self.alarm(AlarmAction::Deactivate)).await {
+            if self.is_alarm_raised() && self.view.quota_bytes() < bytes_max / 10 * LOW_WATER_TENTHS {
+                match self.writer.write_internal(self.alarm_command(AlarmAction::Deactivate)).await {
                     Ok(_) => tracing::info!("space is available again; cleared the NOSPACE alarm"),
                     Err(error) => tracing::warn!(?error, "cannot clear the NOSPACE alarm; retrying"),
                 }
@@ -106,11 +106,11 @@ impl Quota {
         }
     }
 
-    fn is_raised(&self) -> bool {
+    fn is_alarm_raised(&self) -> bool {
         !self.view.machine().alarms().list(self.member, AlarmType::Nospace).is_empty()
     }
 
-    fn alarm(&self, action: AlarmAction) -> tenure_proto::internal::Command {
+    fn alarm_command(&self, action: AlarmAction) -> tenure_proto::internal::Command {
         command(Operation::Alarm(AlarmRequest {
             action: action as i32,
             member_id: self.member,

@@ -102,11 +102,11 @@ impl ReadIndex {
     /// Confirms this member's leadership, and waits until the read index is applied. Fails without
     /// retrying if this member is not the leader.
     pub async fn confirm_as_leader(&self) -> Result<(), Unavailable> {
-        self.wait_applied(self.prove_leadership().await?).await
+        self.wait_applied(self.confirm_leadership().await?).await
     }
 
     /// Confirms this member's leadership and returns the read index, without waiting for apply.
-    pub async fn prove_leadership(&self) -> Result<u64, Unavailable> {
+    pub async fn confirm_leadership(&self) -> Result<u64, Unavailable> {
         // A sole voter has applied everything that was acknowledged, so no read has to wait.
         if self.is_confirmed_sole_voter() && self.leadership.borrow().is_leader {
             return Ok(0);

@@ -265,11 +265,11 @@ pub fn names_with_deletions(store: &LocalStore, events: &[&Event]) -> BTreeSet<S
     }
 
     let non_empty = deleted.difference(&put).filter(|prefix| store.may_have_keys_below(prefix));
-    non_empty.filter_map(|prefix| name(prefix)).collect()
+    non_empty.filter_map(|prefix| parse_name(prefix)).collect()
 }
 
 /// Extracts the decoded `<name>` from a key of the form `/_tenure/<kind>/<name>/...`.
-pub fn name(key: &[u8]) -> Option<String> {
+pub fn parse_name(key: &[u8]) -> Option<String> {
     Root::server().segments(key)?.into_iter().nth(1)
 }
 
@@ -309,7 +309,7 @@ mod tests {
         let key = Root::server().key(&["lock", "jobs/nightly", "h", "1"]);
         assert_eq!(kind(&key), Some(&b"lock"[..]));
         assert_eq!(name_prefix(&key), Some(&b"/_tenure/lock/jobs%2Fnightly/"[..]));
-        assert_eq!(name(&key).as_deref(), Some("jobs/nightly"));
+        assert_eq!(parse_name(&key).as_deref(), Some("jobs/nightly"));
         assert_eq!((kind(b"/elsewhere"), name_prefix(b"/_tenure/locks/a")), (None, None));
     }
 }

@@ -58,7 +58,7 @@ fn items_for_events(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
 
 /// Returns the work item for a full check (tag `!`) of the service that `key` belongs to.
 fn item_for_key(key: &[u8]) -> Option<String> {
-    reconciler::name(key).map(|service| format!("!{service}"))
+    reconciler::parse_name(key).map(|service| format!("!{service}"))
 }
 
 /// Runs the check that an item encodes; see [`CHECK_TAGS`].

@@ -153,7 +153,7 @@ async fn compact(
     hashes: &Hashes,
 ) -> Result<(), Fatal> {
     if let Some(HashRequest { above, at }) = hash {
-        let hash = hash::above(view.clone(), above, at).await?;
+        let hash = hash::compute_above(view.clone(), above, at).await?;
         let mut hashes = hashes.lock();
         hashes.push_back(HistoryHash { hash, at, compacted: above, current: at });
         if hashes.len() > HASHES_MAX {

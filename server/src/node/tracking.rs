@@ -27,9 +27,9 @@ pub const RECIPE: Recipe = Recipe {
     kind: revocation::KIND,
     items_for_events: |_, events| {
         let written = events.iter().filter(|event| !event.record_id.tombstone);
-        written.filter_map(|event| reconciler::name(&event.key)).collect()
+        written.filter_map(|event| reconciler::parse_name(&event.key)).collect()
     },
-    item_for_key: reconciler::name,
+    item_for_key: reconciler::parse_name,
     reconcile: |store, session| {
         Box::pin(async move {
             let Some(session) = session::from_hex(&session) else { return Ok(()) };
@@ -45,7 +45,7 @@ impl LocalStore {
     }
 
     /// Rejects a nonzero acquisition ID if the cluster's feature level does not support such IDs.
-    pub async fn admit_acquisition(&self, id: i64) -> Result<(), Failure> {
+    pub async fn check_acquisition_id(&self, id: i64) -> Result<(), Failure> {
         if id == 0 || self.tracks_acquisitions() {
             return Ok(());
         }

@@ -127,7 +127,7 @@ impl Writer {
             return Err(Error::TooLarge);
         }
 
-        let admitted = self.admission.admit(proposal.len(), || class)?;
+        let admitted = self.admission.try_reserve(proposal.len(), || class)?;
         Ok((proposal, admitted))
     }
 
@@ -136,7 +136,7 @@ impl Writer {
     pub async fn write_internal(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, ProposalTrailer::ID_BYTES);
-        let admitted = self.admission.admit_unchecked(proposal.len());
+        let admitted = self.admission.reserve_unchecked(proposal.len());
         self.propose(proposal, admitted).await
     }
 
@@ -144,7 +144,7 @@ impl Writer {
     pub async fn write_as_leader(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
         let proposal = Proposal::encode(command, 0);
-        let admitted = self.admission.admit_unchecked(proposal.len());
+        let admitted = self.admission.reserve_unchecked(proposal.len());
         self.finish(self.propose_locally(Proposal(proposal.into()), admitted).await)
     }
 
@@ -165,7 +165,7 @@ impl Writer {
         let outcome = match self.propose_locally(proposal.clone(), admitted).await {
             // Leadership was lost before the command was appended, so it is safe to forward.
             Err(Unavailable::NoLeader) => {
-                let admitted = self.admission.admit_unchecked(proposal.0.len());
+                let admitted = self.admission.reserve_unchecked(proposal.0.len());
                 self.forward(proposal.0.to_vec(), admitted).await
             }
             outcome => outcome,
@@ -195,7 +195,7 @@ impl Writer {
         let bytes = proposal.0.len();
         // Decoded only if the shared pool is full. The index 0 would only appear in an error.
         let class = || proposal.command(0).map_or(Class::Data, |(command, _)| Class::of(&command));
-        Ok(Box::new(self.admission.admit(bytes, class)?))
+        Ok(Box::new(self.admission.try_reserve(bytes, class)?))
     }
 
     pub fn request_bytes_max(&self) -> usize {

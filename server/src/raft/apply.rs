@@ -103,7 +103,10 @@ impl StateMachine {
         let (applied, membership) = match view.store().applied() {
             Some(bytes) => {
                 let applied = internal::Applied::decode(bytes).map_err(io::Error::other)?;
-                (applied.position.as_ref().map(codec::position), codec::stored_membership(&applied)?)
+                (
+                    applied.position.as_ref().map(codec::decode_log_id),
+                    codec::decode_stored_membership(&applied)?,
+                )
             }
             None => (None, StoredMembership::default()),
         };
@@ -154,11 +157,11 @@ impl StateMachine {
     }
 
     /// Encodes the last applied log ID and the membership. The revision fields are left unset.
-    fn position(&self) -> internal::Applied {
+    fn encode_applied(&self) -> internal::Applied {
         internal::Applied {
-            position: self.applied.as_ref().map(codec::position_message),
-            membership_position: self.membership.log_id().as_ref().map(codec::position_message),
-            membership: Some(codec::membership_message(self.membership.membership())),
+            position: self.applied.as_ref().map(codec::encode_log_id),
+            membership_position: self.membership.log_id().as_ref().map(codec::encode_log_id),
+            membership: Some(codec::encode_membership(self.membership.membership())),
             ..internal::Applied::default()
         }
     }
@@ -200,7 +203,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let stopwatch = Stopwatch::start();
             let count = chunk.len();
             self.apply_entries(chunk).await?;
-            self.meters.apply.applied(count, stopwatch.elapsed());
+            self.meters.apply.record_batch(count, stopwatch.elapsed());
         }
         Ok(())
     }

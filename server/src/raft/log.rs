@@ -71,12 +71,13 @@ impl Log {
     async fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Entry>> {
         let located = self.wal.locate(range, bytes_max);
         let in_memory = located.is_in_memory();
-        let read = move || located.read()?.into_iter().map(|(id, bytes)| codec::entry(id, bytes)).collect();
+        let read =
+            move || located.read()?.into_iter().map(|(id, bytes)| codec::decode_entry(id, bytes)).collect();
         if in_memory { read() } else { simulation::blocking(read).await.map_err(io::Error::other)? }
     }
 }
 
-fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
+fn to_index_range(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
         Bound::Excluded(start) => start.saturating_add(1),
@@ -95,7 +96,7 @@ impl RaftLogReader<TypeConfig> for Log {
         &mut self,
         range: R,
     ) -> io::Result<Vec<Entry>> {
-        self.read(indexes(&range), u64::MAX).await
+        self.read(to_index_range(&range), u64::MAX).await
     }
 
     /// Streams entries in bounded batches, yielding so that each is applied before the next read.
@@ -104,7 +105,7 @@ impl RaftLogReader<TypeConfig> for Log {
         range: R,
     ) -> impl Stream<Item = io::Result<Entry>> + Send {
         let log = &*self;
-        let Range { start, end } = indexes(&range);
+        let Range { start, end } = to_index_range(&range);
         let first = log.wal.state().last_purged.map_or(start, |purged| start.max(purged.index + 1));
 
         let batches = stream::try_unfold(first, move |next| async move {
@@ -124,7 +125,7 @@ impl RaftLogReader<TypeConfig> for Log {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.wal.vote().map(codec::vote))
+        Ok(self.wal.vote().map(codec::from_disk_vote))
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
@@ -138,8 +139,8 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let state = self.wal.state();
         Ok(LogState {
-            last_purged_log_id: state.last_purged.map(codec::log_id),
-            last_log_id: state.last.map(codec::log_id),
+            last_purged_log_id: state.last_purged.map(codec::from_disk_id),
+            last_log_id: state.last.map(codec::from_disk_id),
         })
     }
 
@@ -149,7 +150,7 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (done, durable) = oneshot::channel();
-        self.wal.save_vote(codec::disk_vote(vote), move |outcome| {
+        self.wal.save_vote(codec::to_disk_vote(vote), move |outcome| {
             // Fails only if the member is stopping and no longer waits.
             let _ = done.send(outcome);
         });
@@ -160,12 +161,12 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        self.wal.save_committed(committed.as_ref().map(codec::disk_id));
+        self.wal.save_committed(committed.as_ref().map(codec::to_disk_id));
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(self.wal.committed().map(codec::log_id))
+        Ok(self.wal.committed().map(codec::from_disk_id))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
@@ -179,7 +180,7 @@ impl RaftLogStorage<TypeConfig> for Log {
                 self.sole_voter.on_membership(entry.log_id.committed_leader_id().node_id, membership);
             }
             self.revocations.record(&entry);
-            (codec::disk_id(&entry.log_id), codec::entry_bytes(&entry))
+            (codec::to_disk_id(&entry.log_id), codec::encode_entry(&entry))
         };
         let entries: Vec<_> = entries.into_iter().map(encode).collect();
 
@@ -211,7 +212,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        self.wal.purge(codec::disk_id(&upto));
+        self.wal.purge(codec::to_disk_id(&upto));
         Ok(())
     }
 }
@@ -267,9 +268,9 @@ mod tests {
             let mut log = log(1);
             log.wal.save_committed(Some(id(committed)));
             log.guard.set_applied_at_start(applied);
-            log.truncate_after(Some(codec::log_id(id(4)))).await.unwrap();
+            log.truncate_after(Some(codec::from_disk_id(id(4)))).await.unwrap();
 
-            log.truncate_after(Some(codec::log_id(id(3)))).await.unwrap_err();
+            log.truncate_after(Some(codec::from_disk_id(id(3)))).await.unwrap_err();
             assert!(log.guard.failure().unwrap().contains("overwrite entry 4"));
             assert_eq!(log.wal.state().last, Some(id(4)));
         }

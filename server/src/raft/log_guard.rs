@@ -40,7 +40,7 @@ impl LogGuard {
     /// Returns whether `vote` is at least as recent as this member's own vote. The WAL records a
     /// vote before it is granted, so the result cannot miss a granted vote.
     pub fn is_current(&self, vote: &Vote) -> bool {
-        self.wal.vote().is_none_or(|local| codec::vote(local).leader_id <= vote.leader_id)
+        self.wal.vote().is_none_or(|local| codec::from_disk_vote(local).leader_id <= vote.leader_id)
     }
 
     /// Checks that the log still has an entry that this member acknowledged to the current leader.
@@ -84,7 +84,7 @@ impl LogGuard {
     /// Returns whether the log has a different entry at this index. Entry 0 is exempt: each founder
     /// writes it under its own ID.
     fn differs(&self, entry: &LogId) -> bool {
-        entry.index > 0 && self.wal.id(entry.index).is_some_and(|local| local != codec::disk_id(entry))
+        entry.index > 0 && self.wal.id(entry.index).is_some_and(|local| local != codec::to_disk_id(entry))
     }
 
     fn diverged(&self, index: u64) -> io::Error {

@@ -195,8 +195,8 @@ impl Connection {
                 request
             }
         };
-        let first = stream::iter([message::append_request(track(first))]);
-        let rest = input.map(move |request| message::next_append_request(track(request)));
+        let first = stream::iter([message::encode_append_request(track(first))]);
+        let rest = input.map(move |request| message::encode_next_append_request(track(request)));
 
         // openraft shares state between this stream and the next one. So when the responses are
         // dropped, the stream of requests must end, even if the connection still holds it.
@@ -263,7 +263,8 @@ impl Connection {
 /// Notifies `voter` that this member has resigned as leader, without naming a successor.
 pub async fn resign(peers: &Peers, voter: u64, vote: Vote) {
     let Some(channel) = peers.channel(voter, Lane::Control) else { return };
-    let request = message::transfer_request(&TransferLeaderRequest::new(vote, peers.local_id().0, None));
+    let request =
+        message::encode_transfer_request(&TransferLeaderRequest::new(vote, peers.local_id().0, None));
     let mut client = ReplicationClient::new(channel);
 
     // After a failure, the voter's election timeout applies.
@@ -342,7 +343,7 @@ impl Connection {
         request: &VoteRequest<TypeConfig>,
         is_pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let message = message::ballot_request(request, is_pre_vote);
+        let message = message::encode_ballot_request(request, is_pre_vote);
         let response =
             self.unary_call(message, async |mut client, request| client.ballot(request).await).await?;
         message::decode_ballot_response(response).map_err(|error| self.unreachable(error).into())
@@ -355,7 +356,7 @@ impl NetTransferLeader<TypeConfig> for Connection {
         request: TransferLeaderRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let message = message::transfer_request(&request);
+        let message = message::encode_transfer_request(&request);
         let response =
             self.unary_call(message, async |mut client, request| client.transfer(request).await).await?;
         message::decode_transfer_response(response, &request).map_err(|error| self.unreachable(error).into())
@@ -402,7 +403,7 @@ impl Connection {
         snapshot: StoreSnapshot,
         install_timeout: Duration,
     ) -> Result<SnapshotResponse<TypeConfig>, Unreachable<TypeConfig>> {
-        let splitter = SnapshotSplitter::new(&snapshot, message::vote_message(&vote))
+        let splitter = SnapshotSplitter::new(&snapshot, message::encode_vote(&vote))
             .map_err(|error| self.unreachable(error))?;
         let background = Background::start("snapshot-send").map_err(|error| self.unreachable(error))?;
         let (chunks, receiver) = mpsc::channel(READ_AHEAD_CHUNKS);
@@ -427,7 +428,7 @@ impl Connection {
         };
 
         let receipt = response.map_err(|status| self.status_error(&status))?.into_inner();
-        let vote = message::vote(receipt.vote).map_err(|error| self.unreachable(error))?;
+        let vote = message::decode_vote(receipt.vote).map_err(|error| self.unreachable(error))?;
         Ok(SnapshotResponse::new(vote))
     }
 }

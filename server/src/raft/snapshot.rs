@@ -96,8 +96,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 /// # Errors
 /// Fails if the membership is invalid.
 pub fn meta(applied: &internal::Applied) -> io::Result<Meta> {
-    let last_log_id = applied.position.as_ref().map(codec::position);
-    Ok(Meta { last_log_id, last_membership: codec::stored_membership(applied)? })
+    let last_log_id = applied.position.as_ref().map(codec::decode_log_id);
+    Ok(Meta { last_log_id, last_membership: codec::decode_stored_membership(applied)? })
 }
 
 /// A store and a machine that are being filled from a snapshot. Every method may block on the disk,

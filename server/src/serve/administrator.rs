@@ -29,7 +29,7 @@ const ATTEMPTS_PER_WARNING: u32 = 50;
 
 /// Waits until the node is ready. Then enables authentication on a new cluster or resets the root
 /// password, if `auth` asks for it.
-pub async fn ready(auth: &Auth, node: &Node, identity: &Identity) -> Result<(), Error> {
+pub async fn set_up_root(auth: &Auth, node: &Node, identity: &Identity) -> Result<(), Error> {
     node.ready(identity.member).await?;
 
     // A cluster still counts as new if a restart interrupted the setup below. A cluster with data
@@ -50,13 +50,13 @@ pub async fn ready(auth: &Auth, node: &Node, identity: &Identity) -> Result<(), 
     }
 
     match &auth.recover_root {
-        Some(path) => recover(path, auth.bcrypt_cost, node).await,
+        Some(path) => reset_root_password(path, auth.bcrypt_cost, node).await,
         None => Ok(()),
     }
 }
 
 /// Resets the password of `root` to the contents of the file at `path`, then deletes the file.
-async fn recover(path: &Path, bcrypt_cost: u32, node: &Node) -> Result<(), Error> {
+async fn reset_root_password(path: &Path, bcrypt_cost: u32, node: &Node) -> Result<(), Error> {
     let file_error = |reason: String| Error::Recovery(format!("{}: {reason}", path.display()));
     if !path.exists() {
         tracing::warn!(file = %path.display(), "the password file does not exist; remove --recover-root");

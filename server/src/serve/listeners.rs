@@ -60,7 +60,7 @@ pub fn serve_pages(
     for bound in listeners {
         let pages = MonitoringLayer::new(pages.clone()).layer(());
         let connections = incoming(bound, Arc::default());
-        let limits = limits(config);
+        let limits = http_limits(config);
         let stopping = stopped(stopping.clone());
         let threads = Arc::default();
         servers.spawn(transport::serve(connections, threads, pages, limits, stopping));
@@ -106,7 +106,7 @@ pub fn serve_clients(
         let connections = incoming(bound, frontend.clients.clone());
         let threads = frontend.threads.clone();
         let stopping = stopped(stopping.clone());
-        servers.spawn(transport::serve(connections, threads, service.clone(), limits(config), stopping));
+        servers.spawn(transport::serve(connections, threads, service.clone(), http_limits(config), stopping));
     }
 }
 
@@ -143,7 +143,7 @@ pub fn listen(
     Ok(listeners)
 }
 
-fn limits(config: &Config) -> HttpLimits {
+fn http_limits(config: &Config) -> HttpLimits {
     HttpLimits {
         http1: true,
         connection_window: CONNECTION_WINDOW,

@@ -9,7 +9,7 @@ use crate::metrics::Responses;
 
 /// Creates the response budget. Limits that are not configured are derived from available memory.
 pub fn response_budget(limits: &Limits, meters: Responses) -> Budget {
-    let memory = available(|path| std::fs::read_to_string(path).ok()).unwrap_or(u64::MAX);
+    let memory = available_memory(|path| std::fs::read_to_string(path).ok()).unwrap_or(u64::MAX);
     let shared = limits.response_budget_bytes.unwrap_or((memory / 8).min(256 << 20));
     let single = limits.response_bytes_max.unwrap_or((memory / 4).min(Limits::RESPONSE_BYTES_LIMIT));
 
@@ -19,7 +19,7 @@ pub fn response_budget(limits: &Limits, meters: Responses) -> Budget {
 
 /// Returns the smallest of the machine's memory and the limits of all enclosing cgroups, in bytes.
 /// Returns `None` on systems other than Linux.
-fn available(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+fn available_memory(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
         let kib: u64 = text.split_once("MemTotal:")?.1.split_whitespace().next()?.parse().ok()?;
         kib.checked_mul(1024)
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn available_memory_is_the_lowest_limit() {
         let in_group = |group: &str| {
-            available(|path| {
+            available_memory(|path| {
                 Some(String::from(match path.to_str()? {
                     "/proc/meminfo" => "MemTotal:   8 kB\nMemFree:   1 kB\n",
                     "/proc/self/cgroup" => group,
@@ -100,7 +100,7 @@ mod tests {
         assert_eq!(in_group("0::/\n"), Some(8192));
         assert_eq!(in_group("0::/pod/member\n"), Some(5000));
         assert_eq!(in_group("5:cpu:/docker/a\n4:memory:/docker/a\n"), Some(3000));
-        assert_eq!(available(|_| None), None);
+        assert_eq!(available_memory(|_| None), None);
     }
 
     #[test]

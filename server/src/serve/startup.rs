@@ -87,7 +87,8 @@ pub async fn start(
 
     new_cluster::force(config, &Files, data_dir, identity, &wal, &store)?;
     let recovery = recovery::begin(&Files, data_dir, &wal)?;
-    Ok(Node::start(settings(config, identity, caches, recovery, meters), clock, peers, wal, store).await?)
+    Ok(Node::start(node_settings(config, identity, caches, recovery, meters), clock, peers, wal, store)
+        .await?)
 }
 
 /// Stores the identity in the data directory, unless one is stored already. Call it as late as
@@ -100,7 +101,7 @@ fn claim(data_dir: &DataDir, identity: &Identity) -> Result<(), Error> {
 }
 
 /// Completes startup: joins the cluster, finishes any disaster recovery and sets up the root user.
-pub async fn ready(
+pub async fn wait_until_ready(
     config: &Config,
     node: &Node,
     data_dir: &DataDir,
@@ -113,7 +114,7 @@ pub async fn ready(
         node.complete_recovery().await;
         Ok(recovery::finish(&Files, data_dir)?)
     };
-    tokio::try_join!(recovered, administrator::ready(&config.auth, node, identity)).map(drop)
+    tokio::try_join!(recovered, administrator::set_up_root(&config.auth, node, identity)).map(drop)
 }
 
 /// Opens the store. A damaged store is replaced by an empty one if the log still has all entries
@@ -132,7 +133,7 @@ fn open_store(dir: &Path, log: &Wal, options: StoreOptions) -> Result<Store, Ope
     Store::open(dir, options)
 }
 
-fn settings(
+fn node_settings(
     config: &Config,
     identity: &Identity,
     caches: CacheSizes,

@@ -272,7 +272,7 @@ impl HeaderRewriter {
     /// authority and rewrites it if necessary. `consumed` is passed through to the returned step.
     fn finish_frame(&mut self, consumed: usize, out: &mut Vec<u8>) -> Step {
         let frame = &self.buffered[self.frame_start..];
-        let Some(fragment) = fragment(frame) else { return Step::Done(consumed) };
+        let Some(fragment) = parse_fragment(frame) else { return Step::Done(consumed) };
         self.block.extend_from_slice(fragment);
 
         let is_last = frame[FLAGS_OFFSET] & END_HEADERS != 0;
@@ -302,7 +302,7 @@ impl HeaderRewriter {
 }
 
 /// Returns the header block fragment of a HEADERS or CONTINUATION frame.
-fn fragment(frame: &[u8]) -> Option<&[u8]> {
+fn parse_fragment(frame: &[u8]) -> Option<&[u8]> {
     let kind = frame[KIND_OFFSET];
     let flags = frame[FLAGS_OFFSET];
     let mut payload = &frame[FRAME_HEADER_BYTES..];

@@ -77,7 +77,7 @@ impl ConnectionInfo {
     }
 
     /// Records the common name once the certificate was verified.
-    pub fn identify(&self, common_name: String) {
+    pub fn set_common_name(&self, common_name: String) {
         // A connection has one handshake, so nothing was recorded before.
         let _ = self.common_name.set(common_name);
     }

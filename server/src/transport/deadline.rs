@@ -47,7 +47,8 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture<S::Future> {
-        let deadline = timeout(request.headers()).map(|duration| Box::pin(tokio::time::sleep(duration)));
+        let deadline =
+            parse_timeout(request.headers()).map(|duration| Box::pin(tokio::time::sleep(duration)));
         ResponseFuture { response: self.service.call(request), deadline }
     }
 }
@@ -78,7 +79,7 @@ where
 
 /// Parses the `grpc-timeout` header: at most eight digits and a unit. Returns `None` if the header
 /// is missing or malformed.
-fn timeout(headers: &HeaderMap) -> Option<Duration> {
+fn parse_timeout(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(&TIMEOUT)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -108,7 +109,7 @@ mod tests {
         let timeout = |text: &str| {
             let mut headers = HeaderMap::new();
             headers.insert("grpc-timeout", text.parse().unwrap());
-            timeout(&headers)
+            parse_timeout(&headers)
         };
 
         assert_eq!(timeout("3H"), Some(Duration::from_secs(10_800)));
@@ -122,7 +123,7 @@ mod tests {
         for invalid in ["", "S", "5", "-5S", "+5S", "123456789S", "5x", "5 S"] {
             assert_eq!(timeout(invalid), None, "{invalid:?}");
         }
-        assert_eq!(super::timeout(&HeaderMap::new()), None);
+        assert_eq!(super::parse_timeout(&HeaderMap::new()), None);
     }
 
     #[tokio::test]

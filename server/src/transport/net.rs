@@ -146,7 +146,7 @@ pub fn listener(address: SocketAddr, ports_shared: bool) -> io::Result<TcpListen
 /// Binds a UDP socket. A wildcard address accepts both IPv4 and IPv6 where possible.
 pub fn udp_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     bind_dual_stack(address, |address| {
-        let socket = socket(address, Type::DGRAM)?;
+        let socket = new_socket(address, Type::DGRAM)?;
         socket.bind(&address.into())?;
         UdpSocket::from_std(socket.into())
     })
@@ -175,7 +175,7 @@ fn bind_dual_stack<T>(address: SocketAddr, bind: impl Fn(SocketAddr) -> io::Resu
     Ok(socket)
 }
 
-fn socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+fn new_socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
     socket.set_nonblocking(true)?;
     if address.is_ipv6() {
@@ -186,7 +186,7 @@ fn socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {
 }
 
 fn bind_tcp(address: SocketAddr, ports_shared: bool) -> io::Result<TcpListener> {
-    let socket = TcpSocket::from_std_stream(socket(address, Type::STREAM)?.into());
+    let socket = TcpSocket::from_std_stream(new_socket(address, Type::STREAM)?.into());
     // Allows a restart while the kernel still remembers connections of the previous process.
     socket.set_reuseaddr(true)?;
     socket.set_reuseport(ports_shared)?;

@@ -43,7 +43,7 @@ impl Error {
 
 /// Returns the paths of the certificate and the key. With auto-TLS, creates a self-signed pair
 /// under `data_dir` if necessary.
-fn key_pair(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<KeyPair, Error> {
+fn resolve_key_pair(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<KeyPair, Error> {
     match &tls.identity {
         Identity::Files(pair) => Ok(pair.clone()),
         Identity::SelfSigned { years } => {
@@ -55,7 +55,7 @@ fn key_pair(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<KeyPair, Err
 }
 
 /// Returns the crypto provider with the allowed cipher suites.
-fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
+fn crypto_provider(protocol: &Protocol) -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();
     let allowed = &protocol.cipher_suites;
     provider.cipher_suites.retain(|suite| {
@@ -66,7 +66,7 @@ fn provider(protocol: &Protocol) -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-fn versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
+fn protocol_versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
     let versions = [(protocol.tls13, &rustls::version::TLS13), (protocol.tls12, &rustls::version::TLS12)];
     versions.into_iter().filter_map(|(allowed, version)| allowed.then_some(version)).collect()
 }

@@ -51,14 +51,14 @@ pub const TXN_DEPTH_MAX: usize = 32;
 /// Validates a transaction. `operations_max` limits the number of compares and the length of each
 /// branch. A nested transaction's limit is reduced by the size of its parent.
 pub fn txn(request: &TxnRequest, operations_max: usize) -> CheckResult {
-    operations(request, operations_max, TXN_DEPTH_MAX)?;
+    check_operations(request, operations_max, TXN_DEPTH_MAX)?;
     WriteSet::of_branch(&request.success)?;
     WriteSet::of_branch(&request.failure)?;
     Ok(())
 }
 
 /// Checks the number and nesting of a transaction's operations, and validates each of them.
-fn operations(request: &TxnRequest, operations_max: usize, depth_max: usize) -> CheckResult {
+fn check_operations(request: &TxnRequest, operations_max: usize, depth_max: usize) -> CheckResult {
     let count = request.compare.len().max(request.success.len()).max(request.failure.len());
     if count > operations_max || depth_max == 0 {
         return Err(Refusal::TooManyOperations);
@@ -72,7 +72,9 @@ fn operations(request: &TxnRequest, operations_max: usize, depth_max: usize) -> 
             Some(Request::RequestRange(request)) => range(request)?,
             Some(Request::RequestPut(request)) => put(request)?,
             Some(Request::RequestDeleteRange(request)) => delete_range(request)?,
-            Some(Request::RequestTxn(request)) => operations(request, operations_max - count, depth_max - 1)?,
+            Some(Request::RequestTxn(request)) => {
+                check_operations(request, operations_max - count, depth_max - 1)?
+            }
             // etcd returns this error for an empty operation.
             None => return Err(Refusal::KeyNotFound),
         }

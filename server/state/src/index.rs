@@ -236,7 +236,7 @@ impl Index {
         // A key without a history gets a new entry.
         let Some((shared, history)) = self.keys.get_mut(key) else {
             if !tombstone {
-                newest.record = self.cache.admit(record);
+                newest.record = self.cache.insert_unread(record);
             }
             let shared: Key = key.into();
             self.keys.insert(shared.clone(), History { older: Vec::new(), newest });

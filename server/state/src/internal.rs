@@ -90,7 +90,7 @@ pub(crate) fn floor_write(floor: Revision) -> Write {
     Write::Meta { key: Bytes::from_static(stored::INTERNAL_FLOOR), value }
 }
 
-pub(crate) fn read_floor(stored: &[u8]) -> Result<Revision, Fatal> {
+pub(crate) fn decode_floor(stored: &[u8]) -> Result<Revision, Fatal> {
     let bytes =
         stored.try_into().map_err(|_| Fatal("the stored floor of internal history is damaged".into()))?;
     Ok(Revision(i64::from_be_bytes(bytes)))

@@ -85,7 +85,7 @@ impl Leases {
         }
 
         let lease = Lease { ttl_s, epoch, remaining_s: 0, keys: BTreeSet::new(), owner };
-        let write = write(id, &lease);
+        let write = lease_write(id, &lease);
         self.leases.insert(id, lease);
         Ok(write)
     }
@@ -102,7 +102,7 @@ impl Leases {
         // At least 1, because 0 means that there is no checkpoint.
         lease.remaining_s = remaining_s.clamp(1, lease.ttl_s.max(1));
         lease.epoch = new_epoch;
-        Some(write(id, lease))
+        Some(lease_write(id, lease))
     }
 
     pub(crate) fn remove(&mut self, id: LeaseId) -> Option<Lease> {
@@ -137,7 +137,7 @@ impl Leases {
 }
 
 /// Returns the write that persists a lease.
-fn write(id: LeaseId, lease: &Lease) -> Write {
+fn lease_write(id: LeaseId, lease: &Lease) -> Write {
     let stored = StoredLease {
         id: id.0,
         ttl: lease.ttl_s,

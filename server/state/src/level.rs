@@ -35,7 +35,7 @@ use crate::stored;
 pub const LATEST: u32 = 5;
 
 /// Minimum level at which a proposal that reaches the log twice is applied only once: see
-/// [`crate::Machine::admit`].
+/// [`crate::Machine::deduplicate_proposal`].
 pub const PROPOSALS_ONCE: u32 = 1;
 
 /// Minimum level at which the server removes the history of its own keys by itself, and at which

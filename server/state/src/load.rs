@@ -98,7 +98,7 @@ impl Load {
             stored::APPLIED => {}
             stored::RESTORE_COMPLETED => self.machine.restore_completed = true,
             stored::LEVEL => self.machine.restore_level(level::read(value)?),
-            stored::INTERNAL_FLOOR => self.machine.set_internal_floor(internal::read_floor(value)?),
+            stored::INTERNAL_FLOOR => self.machine.set_internal_floor(internal::decode_floor(value)?),
             [stored::ALARM, ..] => {
                 self.machine.alarms.restore(AlarmMember::decode(value).map_err(decode_error)?)
             }

@@ -102,8 +102,8 @@ impl Machine {
 
     /// Checks whether a forwarded proposal is a duplicate, and records it as applied if not. Must
     /// be called exactly once per entry, right before [`Machine::apply`].
-    pub fn admit(&mut self, id: ProposalId) -> Admission {
-        if self.level < level::PROPOSALS_ONCE { Admission::First } else { self.proposals.admit(id) }
+    pub fn deduplicate_proposal(&mut self, id: ProposalId) -> Admission {
+        if self.level < level::PROPOSALS_ONCE { Admission::First } else { self.proposals.deduplicate(id) }
     }
 
     /// Returns the write that persists the deduplication state of a member's proposals. The write

@@ -66,7 +66,7 @@ impl Members {
             writes.push(Write::Meta { key: stored::member_key(id), value: None });
             writes.push(Write::Meta { key: stored::removed_key(id), value: Some(Bytes::new()) });
         }
-        writes.extend(self.members.values().map(write));
+        writes.extend(self.members.values().map(member_write));
         writes
     }
 
@@ -75,7 +75,7 @@ impl Members {
         let member = self.members.get_mut(&publish.id)?;
         member.name = publish.name.clone();
         member.client_urls = publish.client_urls.clone();
-        Some(write(member))
+        Some(member_write(member))
     }
 
     pub(crate) fn restore_removed(&mut self, id: u64) {
@@ -89,7 +89,7 @@ impl Members {
 }
 
 /// Returns the write that persists a member.
-fn write(member: &Member) -> Write {
+fn member_write(member: &Member) -> Write {
     let Member { id, name, peer_urls, client_urls, is_learner } = member.clone();
     let stored = StoredMember { id, name, client_urls, peer_urls, is_learner };
     Write::Meta { key: stored::member_key(id), value: Some(Bytes::from(stored.encode_to_vec())) }

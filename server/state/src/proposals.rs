@@ -76,7 +76,7 @@ pub struct AdmissionUndo {
 
 impl Proposals {
     /// Checks whether a proposal is a duplicate, and records it as applied if not.
-    pub fn admit(&mut self, id: ProposalId) -> Admission {
+    pub fn deduplicate(&mut self, id: ProposalId) -> Admission {
         if id.run == 0 {
             return Admission::WithoutRun;
         }
@@ -254,7 +254,7 @@ mod tests {
             let number = floor + (rng >> 33) % 300;
 
             let expected = if seen.insert(number) { Admission::First } else { Admission::Repeated };
-            assert_eq!(proposals.admit(id(1_000, number, floor)), expected, "{number}");
+            assert_eq!(proposals.deduplicate(id(1_000, number, floor)), expected, "{number}");
             if step % 1_000 == 0 {
                 assert_eq!(round_trip(&proposals), proposals);
             }
@@ -265,7 +265,7 @@ mod tests {
     fn consecutive_numbers_only_raise_the_floor() {
         let mut proposals = Proposals::default();
         for number in 5..500 {
-            assert_eq!(proposals.admit(id(5, number, 5)), Admission::First);
+            assert_eq!(proposals.deduplicate(id(5, number, 5)), Admission::First);
         }
 
         let applied = &proposals.members[&MEMBER];
@@ -275,31 +275,31 @@ mod tests {
     #[test]
     fn proposal_below_floor_is_skipped() {
         let mut proposals = Proposals::default();
-        assert_eq!(proposals.admit(id(5, 9, 8)), Admission::First);
-        assert_eq!(proposals.admit(id(5, 7, 5)), Admission::Repeated);
-        assert_eq!(proposals.admit(id(5, 8, 5)), Admission::First);
+        assert_eq!(proposals.deduplicate(id(5, 9, 8)), Admission::First);
+        assert_eq!(proposals.deduplicate(id(5, 7, 5)), Admission::Repeated);
+        assert_eq!(proposals.deduplicate(id(5, 8, 5)), Admission::First);
     }
 
     #[test]
     fn new_run_supersedes_earlier_runs() {
         let mut proposals = Proposals::default();
         for run in [900, 5, 70] {
-            assert_eq!(proposals.admit(id(run, run, run)), Admission::First);
+            assert_eq!(proposals.deduplicate(id(run, run, run)), Admission::First);
         }
 
         for run in [900, 5] {
-            assert_eq!(proposals.admit(id(run, run + 1, run)), Admission::Repeated);
+            assert_eq!(proposals.deduplicate(id(run, run + 1, run)), Admission::Repeated);
         }
-        assert_eq!(proposals.admit(id(70, 71, 70)), Admission::First);
+        assert_eq!(proposals.deduplicate(id(70, 71, 70)), Admission::First);
         assert_eq!(round_trip(&proposals), proposals);
     }
 
     #[test]
     fn admission_is_per_member_and_requires_a_run() {
         let mut proposals = Proposals::default();
-        assert_eq!(proposals.admit(id(5, 5, 5)), Admission::First);
-        assert_eq!(proposals.admit(ProposalId { member: 0xb, ..id(5, 5, 5) }), Admission::First);
-        assert_eq!(proposals.admit(id(0, 6, 0)), Admission::WithoutRun);
+        assert_eq!(proposals.deduplicate(id(5, 5, 5)), Admission::First);
+        assert_eq!(proposals.deduplicate(ProposalId { member: 0xb, ..id(5, 5, 5) }), Admission::First);
+        assert_eq!(proposals.deduplicate(id(0, 6, 0)), Admission::WithoutRun);
     }
 
     #[test]
@@ -308,12 +308,12 @@ mod tests {
         let numbers = |upto: u64| (0..upto).map(|number| 10 + 2 * number);
 
         for number in numbers(3 * RANGES_MAX as u64) {
-            assert_eq!(proposals.admit(id(5, number, 5)), Admission::First);
+            assert_eq!(proposals.deduplicate(id(5, number, 5)), Admission::First);
         }
         assert_eq!(proposals.members[&MEMBER].ranges.len(), RANGES_MAX);
 
         for number in numbers(3 * RANGES_MAX as u64) {
-            assert_eq!(proposals.admit(id(5, number, 5)), Admission::Repeated);
+            assert_eq!(proposals.deduplicate(id(5, number, 5)), Admission::Repeated);
         }
     }
 

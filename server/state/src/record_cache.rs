@@ -45,7 +45,7 @@ impl RecordCache {
 
     /// Caches a newly written record. Returns an empty slot instead if the cache has reached the
     /// lower size limit that applies to records that were never read.
-    pub fn admit(&self, record: Bytes) -> CachedRecord {
+    pub fn insert_unread(&self, record: Bytes) -> CachedRecord {
         let slot = CachedRecord::default();
         self.fill(&slot, record, self.bytes_max / UNREAD_SHARE);
         slot
@@ -54,7 +54,7 @@ impl RecordCache {
     /// Caches a record that overwrites `previous`. If `previous` was cached, the full size limit
     /// applies; otherwise the lower limit for unread records does.
     pub fn replace(&self, previous: &CachedRecord, record: Bytes) -> CachedRecord {
-        let Some(replaced) = previous.get() else { return self.admit(record) };
+        let Some(replaced) = previous.get() else { return self.insert_unread(record) };
         self.release(replaced);
 
         let slot = CachedRecord::default();
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn unread_records_use_only_a_share_of_the_cache() {
         let cache = RecordCache::new(3 * UNREAD_SHARE * COST);
-        let written: Vec<CachedRecord> = (0..5).map(|_| cache.admit(RECORD)).collect();
+        let written: Vec<CachedRecord> = (0..5).map(|_| cache.insert_unread(RECORD)).collect();
         let kept = |slots: &[CachedRecord]| slots.iter().filter(|slot| slot.get().is_some()).count();
         assert_eq!((kept(&written), used(&cache)), (3, 3 * COST));
 
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn cache_stays_within_its_limit() {
         let cache = RecordCache::new(2 * COST);
-        let slots: Vec<CachedRecord> = (0..3).map(|_| cache.admit(RECORD)).collect();
+        let slots: Vec<CachedRecord> = (0..3).map(|_| cache.insert_unread(RECORD)).collect();
         for slot in &slots {
             cache.keep(slot, &RECORD);
         }

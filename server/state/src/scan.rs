@@ -27,7 +27,7 @@ use order::{Order, Ranking};
 
 /// Memory per key of a response besides its record.
 const KEY_OVERHEAD: usize = size_of::<KeyValue>() + size_of::<Candidate>();
-/// Number of candidates beyond which a scan only measures, until [`Scan::admit`] is called.
+/// Number of candidates beyond which a scan only measures, until [`Scan::mark_memory_reserved`] is called.
 const CANDIDATES_MAX: usize = 1_024;
 
 /// A range read in progress.
@@ -40,7 +40,7 @@ pub struct Scan {
     /// Leaves out internal keys, because their history at this revision was compacted.
     without_internal: bool,
     /// The caller has reserved memory, so the number of candidates is not limited.
-    is_admitted: bool,
+    is_memory_reserved: bool,
     selection: Selection,
     /// Indexes of the candidates to read ahead from the store, the next one last.
     read_ahead: Vec<u32>,
@@ -103,7 +103,7 @@ impl Scan {
             order: Order::of(&request),
             until: revision.map_or(latest, |revision| RecordId::first_of(revision.next())),
             without_internal: revision.is_some_and(lacks_internal),
-            is_admitted: false,
+            is_memory_reserved: false,
             selection: Selection::default(),
             read_ahead: Vec::new(),
             loaded: Vec::new(),
@@ -128,7 +128,7 @@ impl Scan {
 
     /// Reads the whole range in one call.
     pub fn complete(mut self, index: &Index, records: &dyn Records) -> Result<RangeResponse, Fatal> {
-        self.admit();
+        self.mark_memory_reserved();
         let mut effort = Effort::UNLIMITED;
         self.try_complete(index, records, &mut effort)?;
         Ok(self.finish())
@@ -228,7 +228,7 @@ impl Scan {
         let selection = &mut self.selection;
         let rank = passes.and_then(|_| self.order.rank(record_id, newest));
         if let Some(rank) = rank
-            && !selection.ranking.admit(rank, self.order.wanted)
+            && !selection.ranking.try_insert(rank, self.order.wanted)
         {
             return;
         }
@@ -243,7 +243,7 @@ impl Scan {
         selection.measured += 1;
         selection.bytes += bytes;
         selection.largest_bytes = selection.largest_bytes.max(bytes);
-        if !selection.try_reserve(self.is_admitted) {
+        if !selection.try_reserve(self.is_memory_reserved) {
             return;
         }
 
@@ -273,8 +273,8 @@ impl Scan {
 
     /// Lifts the limit on the number of selected records, once the caller has reserved
     /// [`Scan::bytes`] of memory. Call [`Scan::select`] again afterwards.
-    pub fn admit(&mut self) {
-        self.is_admitted = true;
+    pub fn mark_memory_reserved(&mut self) {
+        self.is_memory_reserved = true;
         if self.selection.has_overflowed {
             // The candidates were only measured, so the selection starts over.
             let candidates = VecDeque::with_capacity(self.selection.measured);

@@ -52,7 +52,8 @@ async fn node_passes_store_conformance_suite() {
     let member = MemberId(0xa1);
     let wal = Wal::open(Arc::new(Files), &home.path().join("wal"), WalOptions::default()).unwrap();
     let store = Store::in_memory(&Memory::default(), StoreOptions::default());
-    let peers = Peers::new(ClusterId::of(&[member]), member, Arc::new(Tcp::default()), ELECTION_TIMEOUT);
+    let peers =
+        Peers::new(ClusterId::from_members(&[member]), member, Arc::new(Tcp::default()), ELECTION_TIMEOUT);
     let clock = Arc::new(SystemClock::start());
     let node = Node::start(settings(member), clock, peers, wal, store).await.unwrap();
     node.ready(member).await.unwrap();

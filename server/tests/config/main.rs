@@ -155,7 +155,7 @@ fn cors_and_host_whitelist_are_parsed_and_validated() {
                       --enable-grpc-gateway=false --socket-reuse-port --experimental-memory-mlock");
     let origins = ["https://a.example.com", "http://b:3000"].map(str::to_owned).to_vec();
     assert_eq!(config.http.origins, Origins::Listed(origins));
-    assert!(config.http.hosts.allow("db.example.com:2379") && !config.http.hosts.allow("localhost"));
+    assert!(config.http.hosts.allows("db.example.com:2379") && !config.http.hosts.allows("localhost"));
     assert!(!config.http.gateway && config.listen.reuse_port && config.memory_locked);
 
     let expected = "invalid value \"example.com\" for --cors: URL scheme must be http or https: example.com; \

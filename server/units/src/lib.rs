@@ -34,7 +34,7 @@ const DIGITS_MAX: usize = 40;
 
 /// Parses a duration in Go's notation: one or more numbers with a unit each, such as `300ms`,
 /// `1.5h` or `1h30m`. A bare `0` is allowed.
-pub fn duration(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let unsigned = text.strip_prefix('+').unwrap_or(text);
     if unsigned == "0" {
         return Ok(Duration::ZERO);
@@ -46,7 +46,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         return Err(format!("missing unit; use for example {unsigned}s or {unsigned}ms"));
     }
 
-    match nanoseconds(unsigned) {
+    match parse_nanoseconds(unsigned) {
         Some(total) => Ok(Duration::from_nanos(total)),
         None => Err("expected a duration such as 300ms, 5s or 1h30m".to_owned()),
     }
@@ -54,32 +54,34 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 
 /// Parses a duration for a flag that etcd defines in milliseconds. Accepts a bare number of
 /// milliseconds, or a duration with units.
-pub fn milliseconds(text: &str) -> Result<Duration, String> {
+pub fn parse_milliseconds(text: &str) -> Result<Duration, String> {
     match text.parse::<u32>() {
         Ok(ms) => Ok(Duration::from_millis(u64::from(ms))),
-        Err(_) => duration(text).map_err(|_| "expected a number of milliseconds such as 100".to_owned()),
+        Err(_) => {
+            parse_duration(text).map_err(|_| "expected a number of milliseconds such as 100".to_owned())
+        }
     }
 }
 
 /// Parses a number of bytes, with or without a unit.
-pub fn bytes(text: &str) -> Result<u64, String> {
-    size(text).ok_or_else(|| "expected a number of bytes or a size such as 512MB or 2GiB".to_owned())
+pub fn parse_bytes(text: &str) -> Result<u64, String> {
+    parse_size(text).ok_or_else(|| "expected a number of bytes or a size such as 512MB or 2GiB".to_owned())
 }
 
 /// Parses a number of bytes that may be negative, with or without a unit.
-pub fn signed_bytes(text: &str) -> Result<i64, String> {
+pub fn parse_signed_bytes(text: &str) -> Result<i64, String> {
     let (sign, unsigned) = match text.strip_prefix('-') {
         Some(rest) => (-1, rest),
         None => (1, text),
     };
-    let magnitude = i64::try_from(bytes(unsigned)?).map_err(|_| "the size is too large".to_owned())?;
+    let magnitude = i64::try_from(parse_bytes(unsigned)?).map_err(|_| "the size is too large".to_owned())?;
     Ok(sign * magnitude)
 }
 
 /// Normalizes an integer in any notation that YAML, Go or Helm produce (`8.589934592e+09`, `256.0`,
 /// `8_589_934_592`, `0x200000000`) to decimal digits. Returns `None` for anything else, such as a
 /// number with a unit.
-pub fn whole_number(text: &str) -> Option<String> {
+pub fn normalize_integer(text: &str) -> Option<String> {
     let (sign, unsigned) = match text.strip_prefix('-') {
         Some(rest) => ("-", rest),
         None => ("", text.strip_prefix('+').unwrap_or(text)),
@@ -118,7 +120,7 @@ pub fn whole_number(text: &str) -> Option<String> {
 }
 
 /// Parses a boolean in the spellings that Go's flag package accepts.
-pub fn boolean(text: &str) -> Result<bool, String> {
+pub fn parse_boolean(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
@@ -127,7 +129,7 @@ pub fn boolean(text: &str) -> Result<bool, String> {
 }
 
 /// Parses a duration such as `1h30m` into nanoseconds. Returns `None` on invalid input or overflow.
-fn nanoseconds(text: &str) -> Option<u64> {
+fn parse_nanoseconds(text: &str) -> Option<u64> {
     let mut rest = text;
     let mut total = 0_u64;
     while !rest.is_empty() {
@@ -136,7 +138,7 @@ fn nanoseconds(text: &str) -> Option<u64> {
         let (unit, after) = after.split_at(unit_len);
 
         let (_, nanoseconds) = DURATION_UNITS.iter().find(|(name, _)| *name == unit)?;
-        total = total.checked_add(scaled(number, *nanoseconds)?)?;
+        total = total.checked_add(parse_scaled(number, *nanoseconds)?)?;
         rest = after;
     }
 
@@ -144,12 +146,12 @@ fn nanoseconds(text: &str) -> Option<u64> {
 }
 
 /// Parses a number with an optional size unit. Returns `None` if it is malformed or overflows.
-fn size(text: &str) -> Option<u64> {
+fn parse_size(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(number_len(text));
     let unit = unit.trim_start().to_ascii_lowercase();
     let unit = unit.strip_suffix('b').unwrap_or(&unit);
     let (_, bytes) = SIZE_UNITS.iter().find(|(name, _)| *name == unit)?;
-    scaled(number, *bytes)
+    parse_scaled(number, *bytes)
 }
 
 /// Returns the length of the decimal number at the start of the text.
@@ -159,7 +161,7 @@ fn number_len(text: &str) -> usize {
 
 /// Multiplies a decimal number by a unit and rounds down. Returns `None` if the text is not a
 /// number or the result does not fit.
-fn scaled(number: &str, unit: u64) -> Option<u64> {
+fn parse_scaled(number: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.len() + fraction.len() == 0 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
@@ -197,22 +199,22 @@ mod tests {
             ("2h0m0s", 7_200_000_000_000),
         ];
         for (text, nanoseconds) in cases {
-            assert_eq!(duration(text), Ok(Duration::from_nanos(nanoseconds)), "{text}");
+            assert_eq!(parse_duration(text), Ok(Duration::from_nanos(nanoseconds)), "{text}");
         }
 
         for text in ["", "s", "5", "5x", "5s5", "1.2.3s", ".s", "-5s", "1 s", "9999999999h", "5S", "\u{661}s"]
         {
-            assert!(duration(text).is_err(), "{text}");
+            assert!(parse_duration(text).is_err(), "{text}");
         }
-        assert_eq!(duration("5"), Err("missing unit; use for example 5s or 5ms".to_owned()));
+        assert_eq!(parse_duration("5"), Err("missing unit; use for example 5s or 5ms".to_owned()));
     }
 
     #[test]
     fn bare_number_parses_as_milliseconds() {
-        assert_eq!(milliseconds("100"), Ok(Duration::from_millis(100)));
-        assert_eq!(milliseconds("1s"), Ok(Duration::from_secs(1)));
+        assert_eq!(parse_milliseconds("100"), Ok(Duration::from_millis(100)));
+        assert_eq!(parse_milliseconds("1s"), Ok(Duration::from_secs(1)));
         for text in ["", "-5", "1x", "99999999999"] {
-            assert!(milliseconds(text).is_err(), "{text}");
+            assert!(parse_milliseconds(text).is_err(), "{text}");
         }
     }
 
@@ -230,17 +232,17 @@ mod tests {
             ("100B", 100),
         ];
         for (text, expected) in cases {
-            assert_eq!(bytes(text), Ok(expected), "{text}");
+            assert_eq!(parse_bytes(text), Ok(expected), "{text}");
         }
 
         for text in ["", "GiB", "1XB", "1.2.3", "-1", "99999999TiB", "0x10", "1bb"] {
-            assert!(bytes(text).is_err(), "{text}");
+            assert!(parse_bytes(text).is_err(), "{text}");
         }
 
-        assert_eq!(signed_bytes("-1"), Ok(-1));
-        assert_eq!(signed_bytes("8GiB"), Ok(8 << 30));
-        assert!(signed_bytes("99999999999999999999").is_err());
-        assert!(signed_bytes("--1").is_err());
+        assert_eq!(parse_signed_bytes("-1"), Ok(-1));
+        assert_eq!(parse_signed_bytes("8GiB"), Ok(8 << 30));
+        assert!(parse_signed_bytes("99999999999999999999").is_err());
+        assert!(parse_signed_bytes("--1").is_err());
     }
 
     #[test]
@@ -276,20 +278,20 @@ mod tests {
         ];
 
         for (text, expected) in cases {
-            assert_eq!(whole_number(text).unwrap_or_default(), expected, "{text}");
+            assert_eq!(normalize_integer(text).unwrap_or_default(), expected, "{text}");
         }
     }
 
     #[test]
     fn booleans_parse_as_in_go() {
         for text in ["1", "t", "T", "true", "TRUE", "True"] {
-            assert_eq!(boolean(text), Ok(true));
+            assert_eq!(parse_boolean(text), Ok(true));
         }
         for text in ["0", "f", "F", "false", "FALSE", "False"] {
-            assert_eq!(boolean(text), Ok(false));
+            assert_eq!(parse_boolean(text), Ok(false));
         }
         for text in ["", "yes", "on", "tRUE"] {
-            assert!(boolean(text).is_err());
+            assert!(parse_boolean(text).is_err());
         }
     }
 }

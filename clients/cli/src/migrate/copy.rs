@@ -86,7 +86,7 @@ impl Migration {
         let mut writer = Writer::new(self.target.clone());
         let mut copied = CopyStats::default();
 
-        while let Some(entry) = self.next(&mut source_scan, &mut target_scan).await? {
+        while let Some(entry) = self.next_entry(&mut source_scan, &mut target_scan).await? {
             match entry {
                 MergedEntry::OnlyRight(_) if self.keep_others => {}
                 MergedEntry::OnlyRight(pair) => writer.delete(pair.key).await?,
@@ -135,7 +135,7 @@ impl Migration {
         let mut expired = 0;
         let mut first_difference = None;
 
-        while let Some(entry) = self.next(&mut source_scan, &mut target_scan).await? {
+        while let Some(entry) = self.next_entry(&mut source_scan, &mut target_scan).await? {
             let differing_key = match entry {
                 MergedEntry::OnlyRight(_) if self.keep_others => None,
                 MergedEntry::OnlyRight(pair) => {
@@ -179,7 +179,7 @@ impl Migration {
 
     /// Returns the next entry of the two scans in key order. Whenever a source page is fetched, the
     /// leases of its keys are copied to the target, so that the keys can be attached to them.
-    async fn next(
+    async fn next_entry(
         &self,
         source_scan: &mut Scan,
         target_scan: &mut Scan,

@@ -94,7 +94,7 @@ impl EtcdFile {
         let has_checksum = bytes % PAGE_BYTES_MIN == CHECKSUM_BYTES;
         let data_bytes = if has_checksum { bytes - CHECKSUM_BYTES } else { bytes };
         if has_checksum {
-            verify(&file, data_bytes)?;
+            verify_checksum(&file, data_bytes)?;
         }
 
         let bolt = Bolt::open(file, data_bytes)?;
@@ -102,9 +102,9 @@ impl EtcdFile {
             return Err(Error::Damaged("not an etcd database: the key bucket is missing".into()));
         }
 
-        let (keys, revision) = keys(&bolt)?;
-        let leases = leases(&bolt, &keys)?;
-        let accounts = accounts(&bolt)?;
+        let (keys, revision) = read_keys(&bolt)?;
+        let leases = read_leases(&bolt, &keys)?;
+        let accounts = read_accounts(&bolt)?;
         Ok(EtcdFile { bolt, keys, leases, revision, has_checksum, accounts })
     }
 
@@ -113,7 +113,7 @@ impl EtcdFile {
     }
 
     /// Reads the pairs in `[start, end)` in key order, stopping once their size reaches `bytes`.
-    pub fn page(&self, start: &[u8], end: &[u8], bytes: usize) -> Result<Vec<KeyValue>, Failure> {
+    pub fn read_page(&self, start: &[u8], end: &[u8], bytes: usize) -> Result<Vec<KeyValue>, Failure> {
         let mut pairs = Vec::new();
         let mut budget = bytes;
         for (key, location) in self.range(start, end) {
@@ -157,7 +157,7 @@ fn has_bytes_at(path: &Path, offset: u64, expected: &[u8]) -> bool {
 }
 
 /// Checks that the file ends with the SHA-256 of its first `data_bytes` bytes.
-fn verify(file: &File, data_bytes: u64) -> Result<(), Error> {
+fn verify_checksum(file: &File, data_bytes: u64) -> Result<(), Error> {
     let bar = progress::ByteProgress::start("verifying", data_bytes);
     let mut input = bar.wrap_reader(BufReader::with_capacity(1 << 20, file));
     let mut hasher = Sha256::new();
@@ -184,7 +184,7 @@ fn verify(file: &File, data_bytes: u64) -> Result<(), Error> {
 }
 
 /// Returns the newest record of each key that is not deleted, and the newest revision.
-fn keys(bolt: &Bolt) -> Result<(BTreeMap<Vec<u8>, RecordLocation>, i64), Error> {
+fn read_keys(bolt: &Bolt) -> Result<(BTreeMap<Vec<u8>, RecordLocation>, i64), Error> {
     let mut keys = BTreeMap::new();
     let mut newest = 0;
     bolt.for_each("key", |record| {
@@ -212,7 +212,10 @@ fn keys(bolt: &Bolt) -> Result<(BTreeMap<Vec<u8>, RecordLocation>, i64), Error> 
 }
 
 /// Reads all leases and attaches their keys.
-fn leases(bolt: &Bolt, keys: &BTreeMap<Vec<u8>, RecordLocation>) -> Result<BTreeMap<i64, LeaseTtl>, Error> {
+fn read_leases(
+    bolt: &Bolt,
+    keys: &BTreeMap<Vec<u8>, RecordLocation>,
+) -> Result<BTreeMap<i64, LeaseTtl>, Error> {
     let mut leases = BTreeMap::new();
     bolt.for_each("lease", |record| {
         let lease = Lease::decode(record.value)
@@ -231,7 +234,7 @@ fn leases(bolt: &Bolt, keys: &BTreeMap<Vec<u8>, RecordLocation>) -> Result<BTree
     Ok(leases)
 }
 
-fn accounts(bolt: &Bolt) -> Result<Accounts, Error> {
+fn read_accounts(bolt: &Bolt) -> Result<Accounts, Error> {
     let damaged = |error| Error::Damaged(format!("cannot decode a user or role: {error}"));
     let mut accounts = Accounts::default();
 

@@ -111,7 +111,7 @@ impl Migration {
             }
 
             batch_size += change.events.len();
-            self.write(writer, change.events).await?;
+            self.queue_events(writer, change.events).await?;
             if batch_size >= BATCH_CHANGES_MAX {
                 break revision;
             }
@@ -126,7 +126,7 @@ impl Migration {
     }
 
     /// Queues the events of one revision in `writer`, after copying their leases.
-    async fn write(&self, writer: &mut Writer, events: Vec<Event>) -> Result<(), Failure> {
+    async fn queue_events(&self, writer: &mut Writer, events: Vec<Event>) -> Result<(), Failure> {
         let lease = |event: &Event| event.kv.as_ref().map_or(0, |pair| pair.lease);
         self.leases.copy_missing(events.iter().map(lease)).await?;
         writer.reserve_batch(events.len()).await?;

@@ -187,7 +187,7 @@ impl Shared {
             Some(ttl_s) => (id, ttl_s),
             None => self.resolve_id_conflict(id, ttl_s, &source_lease).await?,
         };
-        Ok(LeaseState::Copied(Copied::new(target_id, seconds(ttl_s), renewed)))
+        Ok(LeaseState::Copied(Copied::new(target_id, clamped_duration(ttl_s), renewed)))
     }
 
     /// Handles a source lease whose ID already exists at the target. Returns the ID and TTL to use.
@@ -252,7 +252,7 @@ impl Shared {
     async fn renew(&self, id: i64, copied: Copied) {
         let source_remaining = match &self.source {
             Source::Live(client) => match client.leases().time_to_live(id).await {
-                Ok(Some(lease)) => seconds(lease.remaining_s),
+                Ok(Some(lease)) => clamped_duration(lease.remaining_s),
                 Ok(None) => {
                     // The lease's keys are deleted at the target when their watch events arrive.
                     self.lock().insert(id, LeaseState::Expired(Some(copied.id)));
@@ -273,7 +273,7 @@ impl Shared {
         let renewed = Instant::now();
         match self.target.leases().keep_alive(copied.id).await {
             Ok(Some(ttl_s)) => {
-                self.record(id, Copied::new(copied.id, seconds(ttl_s), renewed));
+                self.record(id, Copied::new(copied.id, clamped_duration(ttl_s), renewed));
             }
             // The lease has expired at the target. Removing it here lets it be copied again, and
             // the final comparison restores its keys.
@@ -284,6 +284,6 @@ impl Shared {
 }
 
 /// Converts a number of seconds from a response, which may be negative or very large.
-fn seconds(count: i64) -> Duration {
+fn clamped_duration(count: i64) -> Duration {
     Duration::from_secs(u64::try_from(count).unwrap_or_default()).min(FOREVER)
 }

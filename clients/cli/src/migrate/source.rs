@@ -135,7 +135,7 @@ impl Scan {
             None => return Ok(()),
             Some(Source::Live(client)) => self.request_page(client).await?,
             Some(Source::File(file)) => {
-                let pairs = file.page(&self.range.start, &self.range.end, PAGE_BYTES)?;
+                let pairs = file.read_page(&self.range.start, &self.range.end, PAGE_BYTES)?;
                 let more = !pairs.is_empty();
                 (pairs, more)
             }

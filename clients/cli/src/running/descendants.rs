@@ -75,7 +75,7 @@ pub fn signal_all(signal: Signal) -> Vec<Process> {
 /// Returns all running descendants, parents before their children. The list is empty on systems
 /// without `/proc`.
 pub fn descendants() -> Vec<Process> {
-    let mut remaining = processes();
+    let mut remaining = list_processes();
     let mut found: Vec<Process> = Vec::new();
     let mut parent = rustix::process::getpid().as_raw_nonzero().get();
 
@@ -90,15 +90,15 @@ pub fn descendants() -> Vec<Process> {
     found
 }
 
-fn processes() -> Vec<Process> {
+fn list_processes() -> Vec<Process> {
     let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
     let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    pids.filter_map(|pid| parse(pid, &std::fs::read(format!("/proc/{pid}/stat")).ok()?)).collect()
+    pids.filter_map(|pid| parse_stat(pid, &std::fs::read(format!("/proc/{pid}/stat")).ok()?)).collect()
 }
 
 /// Parses `/proc/PID/stat`: `PID (NAME) STATE PARENT ...`, where the name may contain any
 /// character. Returns `None` for a zombie or a malformed line.
-fn parse(pid: i32, stat: &[u8]) -> Option<Process> {
+fn parse_stat(pid: i32, stat: &[u8]) -> Option<Process> {
     let stat = String::from_utf8_lossy(stat);
     let (start, rest) = stat.rsplit_once(") ")?;
     let (_, name) = start.split_once(" (")?;
@@ -127,10 +127,10 @@ mod tests {
                 .into_bytes()
         };
 
-        let process = parse(7, &stat("a) Z 1 (b", 'S', 1)).unwrap();
+        let process = parse_stat(7, &stat("a) Z 1 (b", 'S', 1)).unwrap();
         assert_eq!((process.name.as_str(), process.parent), ("a) Z 1 (b", 3));
-        assert!(parse(7, &stat("sh", 'Z', 1)).is_none(), "a zombie is not running");
-        assert!(parse(7, &stat("java", 'Z', 2)).is_some(), "other threads are still running");
-        assert!(parse(7, b"").is_none());
+        assert!(parse_stat(7, &stat("sh", 'Z', 1)).is_none(), "a zombie is not running");
+        assert!(parse_stat(7, &stat("java", 'Z', 2)).is_some(), "other threads are still running");
+        assert!(parse_stat(7, b"").is_none());
     }
 }

@@ -99,7 +99,7 @@ impl Restore {
 
     /// Builds the initial cluster configuration from the flags and the cluster `token`.
     fn bootstrap(&self, token: &str) -> Result<Bootstrap, Failure> {
-        let peer_urls = urls::peer_urls(&self.initial_advertise_peer_urls)
+        let peer_urls = urls::parse_peer_urls(&self.initial_advertise_peer_urls)
             .map_err(|reason| Failure::failed(format!("--initial-advertise-peer-urls: {reason}")))?;
         let bootstrap = match &self.initial_cluster {
             None => Bootstrap::single_member(&self.name, &peer_urls, token),

@@ -64,13 +64,13 @@ fn summary_fields(backup: &VerifiedBackup, hash: u32) -> Vec<Field> {
         Field::new("member", "member", MemberId(head.member).to_string()).note(&head.member_name),
         Field::new("term", "raft term", position.term),
         Field::new("index", "raft index", position.index),
-        Field::new("takenAt", "taken", head.taken_unix_seconds).note(age(head.taken_unix_seconds)),
+        Field::new("takenAt", "taken", head.taken_unix_seconds).note(format_age(head.taken_unix_seconds)),
         Field::new("sha256", "sha256", sha256),
     ]
 }
 
 /// Returns the backup's age as text, shown next to the Unix time.
-fn age(taken_at: i64) -> String {
+fn format_age(taken_at: i64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     match now.checked_sub(taken_at.unsigned_abs()) {
         Some(seconds @ 0..60) => format!("({seconds} s ago)"),

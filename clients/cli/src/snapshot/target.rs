@@ -128,12 +128,12 @@ impl Stream {
         self.hasher.update(&self.tail[..payload_bytes]);
         self.tail.drain(..payload_bytes);
 
-        self.output.write_all(bytes).map_err(|error| self.failed(&error))
+        self.output.write_all(bytes).map_err(|error| self.write_failure(&error))
     }
 
     /// Flushes the stream, verifies the checksum, and returns the backup's revision.
     fn finish(mut self) -> Result<i64, Failure> {
-        self.output.flush().map_err(|error| self.failed(&error))?;
+        self.output.flush().map_err(|error| self.write_failure(&error))?;
         if self.hasher.finalize()[..] != self.tail[..] {
             return Err(Failure::damaged(format!(
                 "the backup written to {} is corrupt: checksum mismatch; save it again",
@@ -146,7 +146,7 @@ impl Stream {
         Ok(backup::head(reader.head()).map_err(invalid)?.applied.unwrap_or_default().revision)
     }
 
-    fn failed(&self, error: &std::io::Error) -> Failure {
+    fn write_failure(&self, error: &std::io::Error) -> Failure {
         Failure::failed(format!("cannot write to {}: {error}", self.name))
     }
 }

@@ -26,7 +26,7 @@ pub enum Keys {
 }
 
 /// Parses a transaction condition, such as `absent(KEY)` or `value(KEY)=TEXT`.
-pub fn compare(text: &[u8]) -> Result<Compare, String> {
+pub fn parse_compare(text: &[u8]) -> Result<Compare, String> {
     let invalid = || invalid_condition(text);
     let open = text.iter().position(|byte| *byte == b'(').ok_or_else(invalid)?;
     let target = text[..open].trim_ascii();
@@ -50,12 +50,12 @@ pub fn compare(text: &[u8]) -> Result<Compare, String> {
         b"value" | b"val" => match value.strip_prefix(b"=") {
             None => when::value(key, operator, parse_word(text, "the value", value)?),
             // For example `value(KEY)==TEXT`.
-            Some(remainder) => return Err(ambiguous(text, "the value", value, remainder.trim_ascii())),
+            Some(remainder) => return Err(ambiguity_error(text, "the value", value, remainder.trim_ascii())),
         },
         b"version" | b"ver" => when::version(key, operator, integer()?),
         b"created" | b"create" => when::created(key, operator, integer()?),
         b"changed" | b"mod" => when::changed(key, operator, integer()?),
-        b"lease" => when::lease(key, operator, crate::lease::id(&operand()?)?),
+        b"lease" => when::lease(key, operator, crate::lease::parse_id(&operand()?)?),
         _ => return Err(invalid()),
     })
 }
@@ -86,7 +86,7 @@ fn split_key<'a>(
     match closing[..] {
         [] => Err(invalid_condition(text)),
         [index] => Ok((parse_word(text, "the key", &rest[..index])?, &rest[index + 1..])),
-        [first, second, ..] => Err(ambiguous(text, "the key", &rest[..first], &rest[..second])),
+        [first, second, ..] => Err(ambiguity_error(text, "the key", &rest[..first], &rest[..second])),
     }
 }
 
@@ -109,7 +109,7 @@ fn parse_operator(text: &[u8]) -> Option<(Is, &[u8])> {
 }
 
 /// Parses a `put`, `get` or `del` operation.
-pub fn operation(text: &[u8]) -> Result<Operation, String> {
+pub fn parse_operation(text: &[u8]) -> Result<Operation, String> {
     let invalid = || format!("invalid operation `{}`; see `tenure txn --help`", output::escape_bytes(text));
     let trimmed = text.trim_ascii_start();
     let space = trimmed.iter().position(|byte| *byte == b' ').ok_or_else(invalid)?;
@@ -128,7 +128,7 @@ pub fn operation(text: &[u8]) -> Result<Operation, String> {
     }
 
     match keyword {
-        b"put" => put(text, rest),
+        b"put" => parse_put(text, rest),
         b"get" => Ok(Operation::Get(parse_keys(text, keyword, rest)?)),
         b"del" => Ok(Operation::Delete(parse_keys(text, keyword, rest)?)),
         _ => Err(invalid()),
@@ -137,7 +137,7 @@ pub fn operation(text: &[u8]) -> Result<Operation, String> {
 
 /// Parses `rest` as the `KEY VALUE` of a put. An unquoted value is taken verbatim, including
 /// whitespace. `text` is the whole operation, for error messages.
-fn put(text: &[u8], rest: &[u8]) -> Result<Operation, String> {
+fn parse_put(text: &[u8], rest: &[u8]) -> Result<Operation, String> {
     let quoted = quotes::parse_prefix(rest).filter(|quoted| quoted.rest.is_empty() || quoted.rest[0] == b' ');
     let (key, remainder) = match quoted {
         Some(quoted) => (quoted.word, quoted.rest),
@@ -145,7 +145,7 @@ fn put(text: &[u8], rest: &[u8]) -> Result<Operation, String> {
             // An unquoted key ends at the first space. A tab or newline before that is ambiguous.
             let end = rest.iter().position(|byte| *byte == b' ').unwrap_or(rest.len());
             if let Some(index) = rest[..end].iter().position(u8::is_ascii_whitespace) {
-                return Err(ambiguous(text, "the key", &rest[..end], &rest[..index]));
+                return Err(ambiguity_error(text, "the key", &rest[..end], &rest[..index]));
             }
             (parse_word(text, "the key", &rest[..end])?, &rest[end..])
         }
@@ -156,9 +156,9 @@ fn put(text: &[u8], rest: &[u8]) -> Result<Operation, String> {
     // If anything surrounds a quoted word, the quotes may or may not be part of the value.
     let value = match quotes::parse_exact(inner) {
         Some(word) if inner.len() == value.len() => word,
-        Some(word) => return Err(ambiguous(text, "the value", value, &word)),
+        Some(word) => return Err(ambiguity_error(text, "the value", value, &word)),
         None if quotes::starts_with_quote(value) => {
-            return Err(ambiguous(text, "the value", value, &strip_quotes(value)));
+            return Err(ambiguity_error(text, "the value", value, &strip_quotes(value)));
         }
         None => value.to_vec(),
     };
@@ -208,8 +208,10 @@ fn parse_word(text: &[u8], label: &str, part: &[u8]) -> Result<Vec<u8>, String> 
     let inner = part.trim_ascii();
     match quotes::parse_exact(inner) {
         Some(word) => Ok(word),
-        None if quotes::starts_with_quote(inner) => Err(ambiguous(text, label, part, &strip_quotes(inner))),
-        None if inner.len() < part.len() => Err(ambiguous(text, label, part, inner)),
+        None if quotes::starts_with_quote(inner) => {
+            Err(ambiguity_error(text, label, part, &strip_quotes(inner)))
+        }
+        None if inner.len() < part.len() => Err(ambiguity_error(text, label, part, inner)),
         None => Ok(part.to_vec()),
     }
 }
@@ -220,7 +222,7 @@ fn strip_quotes(text: &[u8]) -> Vec<u8> {
 }
 
 /// Formats the error for a key or value (`label`) in `text` that could mean `first` or `second`.
-fn ambiguous(text: &[u8], label: &str, first: &[u8], second: &[u8]) -> String {
+fn ambiguity_error(text: &[u8], label: &str, first: &[u8], second: &[u8]) -> String {
     format!(
         "`{}` is ambiguous: {label} may be {} or {}; use one of these quoted forms",
         output::escape_bytes(text),
@@ -254,11 +256,11 @@ mod tests {
             ("mod(a) < 7 ", when::changed("a", Is::Less, 7)),
             ("lease(a)=1f", when::lease("a", Is::Equal, 0x1f)),
         ] {
-            assert_eq!(compare(text.as_bytes()), Ok(expected), "{text}");
+            assert_eq!(parse_compare(text.as_bytes()), Ok(expected), "{text}");
         }
 
         for text in ["", "a", "value(a)", "version(a)=x", "other(a)=1", "absent(a)=1", "value(a)~1"] {
-            assert!(compare(text.as_bytes()).unwrap_err().contains("invalid condition"), "{text}");
+            assert!(parse_compare(text.as_bytes()).unwrap_err().contains("invalid condition"), "{text}");
         }
     }
 
@@ -280,13 +282,13 @@ mod tests {
             (r#"del "a...""#, Ok(Operation::Delete(Keys::One("a...".into())))),
             (r#"get "a" "b""#, Ok(Operation::Get(Keys::Range("a".into(), "b".into())))),
         ] {
-            assert_eq!(operation(text.as_bytes()), expected, "{text}");
+            assert_eq!(parse_operation(text.as_bytes()), expected, "{text}");
         }
 
         for text in ["", "put", "a b", "move a b"] {
-            assert!(operation(text.as_bytes()).unwrap_err().contains("invalid operation"), "{text}");
+            assert!(parse_operation(text.as_bytes()).unwrap_err().contains("invalid operation"), "{text}");
         }
-        assert!(operation(b"get --prefix a").unwrap_err().contains("get KEY..."));
+        assert!(parse_operation(b"get --prefix a").unwrap_err().contains("get KEY..."));
     }
 
     #[test]
@@ -300,7 +302,7 @@ mod tests {
             ("del a b", r#""a b""#, r#""a" "b""#),
             (r#"del "a"b"#, r#""\"a\"b""#, r#""ab""#),
         ] {
-            let error = operation(text.as_bytes()).unwrap_err();
+            let error = parse_operation(text.as_bytes()).unwrap_err();
             assert!(
                 error.contains("ambiguous") && error.contains(first) && error.contains(second),
                 "{error}"
@@ -315,7 +317,7 @@ mod tests {
             ("value(a)==b", r#""=b""#, r#""b""#),
             ("value(a)=b)=c", r#""a""#, r#""a)=b""#),
         ] {
-            let error = compare(text.as_bytes()).unwrap_err();
+            let error = parse_compare(text.as_bytes()).unwrap_err();
             assert!(
                 error.contains("ambiguous") && error.contains(first) && error.contains(second),
                 "{error}"

@@ -51,17 +51,17 @@ fn unescape<'a>(text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
         b'\\' | b'"' | b'\'' | b'/' => kind,
         // An octal escape has no marker, so `kind` is its first digit.
         b'0'..=b'7' => {
-            let (value, rest) = number(text, 3, 8)?;
+            let (value, rest) = parse_digits(text, 3, 8)?;
             word.push(u8::try_from(value).ok()?);
             return Some(rest);
         }
         b'x' => {
-            let (value, rest) = number(rest, 2, 16)?;
+            let (value, rest) = parse_digits(rest, 2, 16)?;
             word.push(u8::try_from(value).ok()?);
             return Some(rest);
         }
         b'u' | b'U' => {
-            let (value, rest) = number(rest, if kind == b'u' { 4 } else { 8 }, 16)?;
+            let (value, rest) = parse_digits(rest, if kind == b'u' { 4 } else { 8 }, 16)?;
             let character = char::from_u32(value)?;
             word.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
             return Some(rest);
@@ -74,7 +74,7 @@ fn unescape<'a>(text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
 }
 
 /// Parses a number of exactly `digits` digits. Returns it with the text after it.
-fn number(text: &[u8], digits: usize, radix: u32) -> Option<(u32, &[u8])> {
+fn parse_digits(text: &[u8], digits: usize, radix: u32) -> Option<(u32, &[u8])> {
     let (number, rest) = text.split_at_checked(digits)?;
     // `from_str_radix` would accept a leading plus sign.
     let number = std::str::from_utf8(number).ok().filter(|number| !number.starts_with('+'))?;

@@ -294,8 +294,8 @@ async fn migration_copies_users_and_password_hashes() {
         let tenure = start_tenure(&home.path().join(number.to_string()));
         let endpoint = tenure.endpoint(0);
         let migrate = [&["migrate", "--to", &endpoint][..], source].concat();
-        assert!(run_ok(&migrate).contains("users 3, roles 1; added 3 and 1"));
-        assert!(run_ok(&migrate).contains("added 0 and 0"));
+        assert!(run_ok(&migrate).contains("users 3, roles 1; users added 3, roles added 1"));
+        assert!(run_ok(&migrate).contains("users added 0, roles added 0"));
         let run = |args: &[&str]| run_ok(&[args, &["--endpoints", &endpoint]].concat());
         if source.contains(&"--from") {
             run(&["user", "password", "root", "--new-password", "of-root"]);

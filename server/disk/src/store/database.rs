@@ -98,7 +98,7 @@ impl Database {
             if lost_from.is_some_and(|lost| meta.tree.get_highest_persisted_seqno() >= Some(lost)) {
                 return Err(fjall::Error::JournalRecovery(fjall::JournalRecoveryError::ChecksumMismatch));
             }
-            journal::accept(path)?;
+            journal::accept_truncation(path)?;
             (options.observer)(StoreEvent::Repaired { file, kept });
         }
 

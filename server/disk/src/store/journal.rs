@@ -104,7 +104,7 @@ pub(super) fn write_back(dir: &Path) {
 /// Truncates the active journal in `dir` after its last complete batch, and syncs it.
 ///
 /// Returns a `Cut` if a torn batch was removed, now or by an earlier unfinished repair. The caller
-/// must verify that no synced batch was lost, and then call [`accept`].
+/// must verify that no synced batch was lost, and then call [`accept_truncation`].
 pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
     let Some(path) = newest_journal(dir)? else { return Ok(None) };
     let file = File::options().read(true).write(true).open(&path)?;
@@ -145,7 +145,7 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
 }
 
 /// Deletes the marker file that [`repair`] left. Call this only if no synced batch was lost.
-pub(super) fn accept(dir: &Path) -> io::Result<()> {
+pub(super) fn accept_truncation(dir: &Path) -> io::Result<()> {
     match std::fs::remove_file(dir.join(CUT_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => sync_directory(dir),

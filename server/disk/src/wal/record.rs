@@ -92,7 +92,7 @@ impl Batch {
         let mut head = [0; ENTRY_HEAD];
         head[0] = ENTRY;
         head[1..5].copy_from_slice(&(payload.len() as u32).to_le_bytes());
-        head[5..].copy_from_slice(&id_bytes(id));
+        head[5..].copy_from_slice(&encode_id(id));
 
         self.put(&head);
         self.put(payload);
@@ -101,31 +101,31 @@ impl Batch {
 
     pub fn push_vote(&mut self, vote: Vote) {
         self.put(&[VOTE]);
-        self.put(&vote_bytes(vote));
+        self.put(&encode_vote(vote));
     }
 
     pub fn push_truncation(&mut self, last: Option<LogId>) {
         self.put(&[TRUNCATE]);
-        self.put(&maybe_id_bytes(last));
+        self.put(&encode_optional_id(last));
     }
 
     pub fn push_purge(&mut self, upto: LogId) {
         self.put(&[PURGE]);
-        self.put(&id_bytes(upto));
+        self.put(&encode_id(upto));
     }
 
     pub fn push_committed(&mut self, id: Option<LogId>) {
         self.put(&[COMMITTED]);
-        self.put(&maybe_id_bytes(id));
+        self.put(&encode_optional_id(id));
     }
 
     /// Encodes `checkpoint` into the reserved first sector, which is otherwise not written.
     pub fn set_checkpoint(&mut self, checkpoint: &Checkpoint) {
         let LogMetadata { vote, last, purged, committed } = checkpoint.metadata;
         let mut record = vec![CHECKPOINT, u8::from(vote.is_some())];
-        record.extend(vote.map_or([0; 17], vote_bytes));
+        record.extend(vote.map_or([0; 17], encode_vote));
         for id in [last, purged, committed] {
-            record.extend(maybe_id_bytes(id));
+            record.extend(encode_optional_id(id));
         }
         let (segment, end) = checkpoint.previous.unwrap_or((0, 0));
         record.push(u8::from(checkpoint.previous.is_some()));
@@ -181,18 +181,18 @@ pub(super) fn decode(stream: &[u8], offset: usize) -> Result<Option<(Record, usi
     if start >= stream.len() {
         return Ok(None);
     }
-    let record = decoder.record(start).ok_or("a record is truncated or has an unknown kind")?;
+    let record = decoder.read_record(start).ok_or("a record is truncated or has an unknown kind")?;
     Ok(Some((record, decoder.offset)))
 }
 
 /// Decodes an entry's id and payload length, or `None` if the bytes are not an entry's head.
 pub(super) fn decode_entry_head(head: &[u8]) -> Option<(LogId, usize)> {
     let mut decoder = Decoder { stream: head, offset: 0 };
-    if decoder.byte()? != ENTRY {
+    if decoder.read_u8()? != ENTRY {
         return None;
     }
-    let length = decoder.u32()? as usize;
-    Some((decoder.id()?, length))
+    let length = decoder.read_u32()? as usize;
+    Some((decoder.read_id()?, length))
 }
 
 struct Decoder<'a> {
@@ -202,68 +202,68 @@ struct Decoder<'a> {
 
 impl Decoder<'_> {
     /// Decodes the record at the current offset, which must be `start`.
-    fn record(&mut self, start: usize) -> Option<Record> {
-        Some(match self.byte()? {
+    fn read_record(&mut self, start: usize) -> Option<Record> {
+        Some(match self.read_u8()? {
             ENTRY => {
                 let (id, length) = decode_entry_head(self.stream.get(start..start + ENTRY_HEAD)?)?;
                 self.offset = start + ENTRY_HEAD;
                 self.skip(length)?;
                 Record::Entry { id, offset: start }
             }
-            VOTE => Record::Vote(self.vote()?),
-            TRUNCATE => Record::Truncate(self.maybe_id()?),
-            PURGE => Record::Purge(self.id()?),
-            COMMITTED => Record::Committed(self.maybe_id()?),
-            CHECKPOINT => Record::Checkpoint(self.checkpoint()?),
+            VOTE => Record::Vote(self.read_vote()?),
+            TRUNCATE => Record::Truncate(self.read_optional_id()?),
+            PURGE => Record::Purge(self.read_id()?),
+            COMMITTED => Record::Committed(self.read_optional_id()?),
+            CHECKPOINT => Record::Checkpoint(self.read_checkpoint()?),
             _ => return None,
         })
     }
 
-    fn checkpoint(&mut self) -> Option<Checkpoint> {
-        let voted = self.flag()?;
-        let vote = self.vote()?;
-        let last = self.maybe_id()?;
-        let purged = self.maybe_id()?;
-        let committed = self.maybe_id()?;
-        let has_previous = self.flag()?;
-        let segment = self.u64()?;
-        let end = self.u32()?;
+    fn read_checkpoint(&mut self) -> Option<Checkpoint> {
+        let voted = self.read_bool()?;
+        let vote = self.read_vote()?;
+        let last = self.read_optional_id()?;
+        let purged = self.read_optional_id()?;
+        let committed = self.read_optional_id()?;
+        let has_previous = self.read_bool()?;
+        let segment = self.read_u64()?;
+        let end = self.read_u32()?;
 
         let metadata = LogMetadata { vote: voted.then_some(vote), last, purged, committed };
         Some(Checkpoint { metadata, previous: has_previous.then_some((segment, end)) })
     }
 
-    fn vote(&mut self) -> Option<Vote> {
-        Some(Vote { term: self.u64()?, node: self.u64()?, committed: self.flag()? })
+    fn read_vote(&mut self) -> Option<Vote> {
+        Some(Vote { term: self.read_u64()?, node: self.read_u64()?, committed: self.read_bool()? })
     }
 
-    fn maybe_id(&mut self) -> Option<Option<LogId>> {
-        let is_some = self.flag()?;
-        let id = self.id()?;
+    fn read_optional_id(&mut self) -> Option<Option<LogId>> {
+        let is_some = self.read_bool()?;
+        let id = self.read_id()?;
         Some(is_some.then_some(id))
     }
 
-    fn id(&mut self) -> Option<LogId> {
-        Some(LogId { term: self.u64()?, node: self.u64()?, index: self.u64()? })
+    fn read_id(&mut self) -> Option<LogId> {
+        Some(LogId { term: self.read_u64()?, node: self.read_u64()?, index: self.read_u64()? })
     }
 
-    fn flag(&mut self) -> Option<bool> {
-        match self.byte()? {
+    fn read_bool(&mut self) -> Option<bool> {
+        match self.read_u8()? {
             0 => Some(false),
             1 => Some(true),
             _ => None,
         }
     }
 
-    fn byte(&mut self) -> Option<u8> {
+    fn read_u8(&mut self) -> Option<u8> {
         Some(self.take::<1>()?[0])
     }
 
-    fn u32(&mut self) -> Option<u32> {
+    fn read_u32(&mut self) -> Option<u32> {
         Some(u32::from_le_bytes(self.take()?))
     }
 
-    fn u64(&mut self) -> Option<u64> {
+    fn read_u64(&mut self) -> Option<u64> {
         Some(u64::from_le_bytes(self.take()?))
     }
 
@@ -279,7 +279,7 @@ impl Decoder<'_> {
     }
 }
 
-fn id_bytes(id: LogId) -> [u8; 24] {
+fn encode_id(id: LogId) -> [u8; 24] {
     let mut bytes = [0; 24];
     bytes[..8].copy_from_slice(&id.term.to_le_bytes());
     bytes[8..16].copy_from_slice(&id.node.to_le_bytes());
@@ -287,14 +287,14 @@ fn id_bytes(id: LogId) -> [u8; 24] {
     bytes
 }
 
-fn maybe_id_bytes(id: Option<LogId>) -> [u8; 25] {
+fn encode_optional_id(id: Option<LogId>) -> [u8; 25] {
     let mut bytes = [0; 25];
     bytes[0] = u8::from(id.is_some());
-    bytes[1..].copy_from_slice(&id.map_or([0; 24], id_bytes));
+    bytes[1..].copy_from_slice(&id.map_or([0; 24], encode_id));
     bytes
 }
 
-fn vote_bytes(vote: Vote) -> [u8; 17] {
+fn encode_vote(vote: Vote) -> [u8; 17] {
     let mut bytes = [0; 17];
     bytes[..8].copy_from_slice(&vote.term.to_le_bytes());
     bytes[8..16].copy_from_slice(&vote.node.to_le_bytes());

@@ -156,7 +156,7 @@ fn list_segments(disk: &dyn Disk, dir: &Path) -> Result<(Vec<SegmentFile>, Vec<P
     let mut stream = Vec::new();
     for number in numbers {
         let segment = Segment::open(disk, dir, number)?;
-        let mut sectors = Sectors::of(&segment)?;
+        let mut sectors = Sectors::new(&segment)?;
         let checkpoint = match read_batch(&segment, &mut sectors, 1, &mut stream)? {
             BatchRead::Incomplete => None,
             BatchRead::Complete { .. } => match decode(&stream, 0) {
@@ -241,7 +241,7 @@ impl Replay {
     /// is replayed up to its first incomplete batch.
     fn apply_segment(&mut self, found: &LogSegment, limit: Option<u32>) -> Result<(), OpenError> {
         let segment = &found.segment;
-        let mut sectors = Sectors::of(segment)?;
+        let mut sectors = Sectors::new(segment)?;
         let mut sector_index = 1;
         self.map.push_segment(segment.clone());
 
@@ -359,10 +359,10 @@ impl Replay {
     /// Scans the sectors from `end` onwards for the remains of a torn batch. Fails on a corrupt
     /// sector, or on a sector of a later batch.
     fn find_torn(&self, segment: &Segment, end: u32) -> Result<Option<Torn>, OpenError> {
-        let mut sectors = Sectors::of(segment)?;
+        let mut sectors = Sectors::new(segment)?;
         let mut count = 0;
         for sector_index in end..sectors.end() {
-            let sector = sectors.at(sector_index)?;
+            let sector = sectors.read_sector(sector_index)?;
             if !sector::is_written(sector, segment.generation) {
                 continue;
             }
@@ -417,7 +417,7 @@ fn read_batch(
     let mut previous: Option<sector::Head> = None;
 
     for index in start.. {
-        let sector = sectors.at(index)?;
+        let sector = sectors.read_sector(index)?;
         if !sector::is_written(sector, segment.generation) {
             return Ok(BatchRead::Incomplete);
         }

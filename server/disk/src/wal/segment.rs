@@ -55,7 +55,7 @@ impl Segment {
     }
 
     /// Encodes a segment's header sector: magic, format version, segment number and generation.
-    pub fn header(number: u64, generation: u8) -> [u8; SECTOR] {
+    pub fn encode_header(number: u64, generation: u8) -> [u8; SECTOR] {
         let mut header = [0; SECTOR];
         let data = &mut header[sector::HEAD..];
         data[..8].copy_from_slice(MAGIC);
@@ -127,7 +127,7 @@ pub(super) struct Sectors<'a> {
 const BUFFER_BYTES: u64 = 256 << 10;
 
 impl Sectors<'_> {
-    pub fn of(segment: &Segment) -> Result<Sectors<'_>, OpenError> {
+    pub fn new(segment: &Segment) -> Result<Sectors<'_>, OpenError> {
         let size = segment.file.size().map_err(|source| read_error(segment, source))?;
         Ok(Sectors { segment, size, buffer: Vec::new(), buffer_offset: 0 })
     }
@@ -138,7 +138,7 @@ impl Sectors<'_> {
     }
 
     /// Reads the sector at `sector_index`. The slice is short or empty at the end of the file.
-    pub fn at(&mut self, sector_index: u32) -> Result<&[u8], OpenError> {
+    pub fn read_sector(&mut self, sector_index: u32) -> Result<&[u8], OpenError> {
         let from = u64::from(sector_index) * SECTOR as u64;
         if from >= self.size {
             return Ok(&[]);
@@ -184,18 +184,18 @@ mod tests {
     fn foreign_segment_header_is_rejected() {
         let disk = FakeDisk::default();
         let file = disk.create(&path(Path::new("/d"), 7)).unwrap();
-        file.write_all_at(&Segment::header(7, 3), 0).unwrap();
+        file.write_all_at(&Segment::encode_header(7, 3), 0).unwrap();
         let segment = Segment::open(&disk, Path::new("/d"), 7).unwrap();
         assert_eq!((segment.number, segment.generation), (7, 3));
 
-        let mut header = Segment::header(7, 3);
+        let mut header = Segment::encode_header(7, 3);
         header[sector::HEAD + 8] = 2;
         sector::seal_segment_header(&mut header);
         file.write_all_at(&header, 0).unwrap();
         let error = Segment::open(&disk, Path::new("/d"), 7).err().unwrap().to_string();
         assert!(error.contains("has format 2, but this version supports format 1"), "{error}");
 
-        file.write_all_at(&Segment::header(8, 3), 0).unwrap();
+        file.write_all_at(&Segment::encode_header(8, 3), 0).unwrap();
         let error = Segment::open(&disk, Path::new("/d"), 7).err().unwrap().to_string();
         assert!(error.contains("belongs to another segment"), "{error}");
     }

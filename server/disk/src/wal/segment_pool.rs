@@ -91,7 +91,7 @@ impl SegmentPool {
     }
 
     /// Polls for the requested segment without blocking. Returns true if it is not ready yet.
-    pub fn is_preparing(&mut self) -> bool {
+    pub fn poll_preparing(&mut self) -> bool {
         if let PoolWorker::Thread { prepared, .. } = &self.worker
             && self.requested
             && self.ready.is_none()
@@ -241,7 +241,7 @@ impl SegmentPreparer {
             }
         }
 
-        file.write_all_at(&Segment::header(number, generation), 0)?;
+        file.write_all_at(&Segment::encode_header(number, generation), 0)?;
         file.sync_data()?;
 
         let path = segment::path(&self.dir, number);

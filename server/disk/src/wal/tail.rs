@@ -19,7 +19,7 @@ pub(super) struct Tail {
 
 impl Tail {
     pub fn push(&mut self, id: LogId, payload: Bytes) {
-        self.bytes += cost(&payload);
+        self.bytes += entry_size(&payload);
         self.entries.push_back((id, payload));
     }
 
@@ -31,7 +31,7 @@ impl Tail {
     /// Removes the entries after `last`.
     pub fn truncate(&mut self, last: Option<LogId>) {
         while self.entries.back().is_some_and(|(id, _)| last.is_none_or(|last| id.index > last.index)) {
-            self.bytes -= self.entries.pop_back().map_or(0, |(_, payload)| cost(&payload));
+            self.bytes -= self.entries.pop_back().map_or(0, |(_, payload)| entry_size(&payload));
         }
     }
 
@@ -39,7 +39,7 @@ impl Tail {
     pub fn purge(&mut self, upto: u64) -> Vec<(LogId, Bytes)> {
         let count = self.entries.partition_point(|(id, _)| id.index <= upto);
         let purged: Vec<_> = self.entries.drain(..count).collect();
-        self.bytes -= purged.iter().map(|(_, payload)| cost(payload)).sum::<u64>();
+        self.bytes -= purged.iter().map(|(_, payload)| entry_size(payload)).sum::<u64>();
         purged
     }
 
@@ -69,10 +69,10 @@ impl Tail {
     }
 
     fn pop(&mut self) {
-        self.bytes -= self.entries.pop_front().map_or(0, |(_, payload)| cost(&payload));
+        self.bytes -= self.entries.pop_front().map_or(0, |(_, payload)| entry_size(&payload));
     }
 }
 
-fn cost(payload: &Bytes) -> u64 {
+fn entry_size(payload: &Bytes) -> u64 {
     payload.len() as u64 + ENTRY_BYTES
 }

@@ -226,7 +226,7 @@ impl Writer {
         let fits = match &self.active {
             Some(active) if active.has_capacity(sectors) => true,
             // Extend the active file instead of waiting for the next segment.
-            Some(active) if active.can_grow(sectors) => self.pool.is_preparing(),
+            Some(active) if active.can_grow(sectors) => self.pool.poll_preparing(),
             _ => false,
         };
         let new_segment = if fits { None } else { Some(self.begin_segment()?) };

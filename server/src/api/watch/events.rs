@@ -46,7 +46,7 @@ pub fn respond(
     // A small response that needs no disk read is built immediately.
     let needs_disk = |event: &Event| delivery.prev_kv && matches!(event.previous, Previous::At(_));
     if delivery.count() <= INLINE_EVENTS_MAX && !delivery.events().any(needs_disk) {
-        let events = delivery.events().map(|event| convert(event, floors, view.store()));
+        let events = delivery.events().map(|event| event_to_proto(event, floors, view.store()));
         return Ok(Item::Ready(WatchResponse { events: events.collect::<Result<_, _>>()?, ..head }));
     }
 
@@ -119,7 +119,8 @@ impl Encoder {
         let mut is_full = false;
 
         for event in self.unmeasured.events() {
-            let size = message::encoded_len(EVENTS_TAG, &convert(event, self.floors, self.view.store())?);
+            let size =
+                message::encoded_len(EVENTS_TAG, &event_to_proto(event, self.floors, self.view.store())?);
             // A fragment takes at least one event, however large.
             is_full = self.bytes > 0 && self.bytes + size > bytes_max;
             if is_full || self.bytes >= step_end {
@@ -154,7 +155,7 @@ impl Encoder {
         let start = frame.len();
         let mut count = 0;
         for event in self.unsent.events().take(measured) {
-            message::encode(EVENTS_TAG, &convert(event, self.floors, self.view.store())?, frame);
+            message::encode(EVENTS_TAG, &event_to_proto(event, self.floors, self.view.store())?, frame);
             count += 1;
             if frame.len() >= STEP_BYTES {
                 break;
@@ -176,7 +177,11 @@ impl Encoder {
 
 /// Converts an event to protobuf. If `floors` (the compaction revisions) is given, includes the
 /// key's previous value unless that value has been compacted.
-fn convert(event: &Event, floors: Option<Floors>, records: &impl Records) -> Result<mvccpb::Event, Status> {
+fn event_to_proto(
+    event: &Event,
+    floors: Option<Floors>,
+    records: &impl Records,
+) -> Result<mvccpb::Event, Status> {
     let to_status = |fatal: Fatal| status::from_error(fatal.into());
     let include_previous = floors.is_some_and(|floors| event.record_id.revision() > floors.of(&event.key));
     let previous = match &event.previous {

@@ -81,7 +81,7 @@ impl Slot {
         let command = &self.proposal[..self.proposal.len() - ProposalTrailer::BYTES];
         let mut proposal = Vec::with_capacity(command.len() + ProposalTrailer::ID_BYTES);
         proposal.extend_from_slice(command);
-        ProposalTrailer::put(id, &mut proposal);
+        ProposalTrailer::append_id(id, &mut proposal);
         self.proposal = proposal.into();
         self.has_run = true;
     }
@@ -135,7 +135,7 @@ impl PendingProposals {
         let waker = {
             let mut table = self.table.lock();
             let number = table.first + table.slots.len() as u64;
-            ProposalTrailer::put(self.id(&table, number), &mut proposal);
+            ProposalTrailer::append_id(self.id(&table, number), &mut proposal);
             let proposal = proposal.into();
             let has_run = table.deduplicated;
             table.slots.push_back(Some(Slot {

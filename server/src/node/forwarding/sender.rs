@@ -197,7 +197,7 @@ impl Sender {
                 for Outgoing { proposal, .. } in
                     poll_fn(|context| self.pending.poll_batch(leader_term, context)).await
                 {
-                    let Some(trailer) = ProposalTrailer::of(&proposal) else { continue };
+                    let Some(trailer) = ProposalTrailer::decode(&proposal) else { continue };
                     // `PendingProposals` already holds the reserved capacity.
                     let reservation = Box::new(());
                     let number = trailer.number;

@@ -292,7 +292,7 @@ impl ProposalStream {
     /// Returns the number of a forwarded proposal. Rejects payloads that are not a command with the
     /// sender's trailer, because applying them would stop every member.
     fn proposal_number(&self, payload: &Bytes) -> Result<u64, Status> {
-        let trailer = ProposalTrailer::of(payload).filter(|trailer| trailer.member == self.from);
+        let trailer = ProposalTrailer::decode(payload).filter(|trailer| trailer.member == self.from);
         let trailer = trailer.filter(|_| Proposal::is_command(payload)).ok_or_else(|| {
             Status::invalid_argument(
                 "tenure: invalid forwarded proposal: expected a command with the sender's trailer",

@@ -33,7 +33,7 @@ fn sent(pending: &PendingProposals, leader: LeaderTerm) -> Vec<(Vec<u8>, u64)> {
     let batch = pending.poll_batch(leader, &mut Context::from_waker(Waker::noop()));
     let Poll::Ready(batch) = batch else { return Vec::new() };
     let read = |Outgoing { proposal: bytes, .. }| {
-        let trailer = ProposalTrailer::of(&bytes).unwrap();
+        let trailer = ProposalTrailer::decode(&bytes).unwrap();
         assert_eq!(trailer.member, MEMBER);
         (bytes[..bytes.len() - ProposalTrailer::ID_BYTES].to_vec(), trailer.number)
     };
@@ -229,13 +229,13 @@ fn proposal_without_run_id_is_resent_once_with_one() {
     let first: Vec<Bytes> = poll();
     assert_eq!(first.iter().map(Bytes::len).collect::<Vec<_>>(), [1 + ProposalTrailer::BYTES; 2]);
     let numbers: Vec<u64> =
-        first.iter().map(|proposal| ProposalTrailer::of(proposal).unwrap().number).collect();
+        first.iter().map(|proposal| ProposalTrailer::decode(proposal).unwrap().number).collect();
 
     pending.on_skipped(numbers[0], SkipReason::WithoutRun);
     let resent = poll();
     assert_eq!(resent.len(), 1);
     assert_eq!(resent[0].len(), 1 + ProposalTrailer::ID_BYTES);
-    assert_eq!(ProposalTrailer::of(&resent[0]).unwrap().number, numbers[0]);
+    assert_eq!(ProposalTrailer::decode(&resent[0]).unwrap().number, numbers[0]);
 
     // Another copy without a run does not affect the proposal that has one.
     pending.on_skipped(numbers[0], SkipReason::WithoutRun);

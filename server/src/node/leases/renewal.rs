@@ -95,7 +95,7 @@ impl Leases {
         let mut read_index = 0;
         if !planted::is(Bug::RenewUnproven) {
             (read_index, ()) =
-                tokio::try_join!(self.read_index.prove_leadership(), self.broadcast.replicate(ids))?;
+                tokio::try_join!(self.read_index.confirm_leadership(), self.broadcast.replicate(ids))?;
         }
 
         Ok(ConfirmedRenewals { ids, ttls: vec![None; ids.len()], term, arrived_at, read_index })

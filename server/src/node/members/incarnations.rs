@@ -43,7 +43,7 @@ impl Members {
     async fn exchange(&self, member: u64) -> Option<u64> {
         let peers = &self.membership.peers;
         let mut client = JoiningClient::new(peers.channel(member, Lane::Forwarding)?);
-        let call = client.describe(joining::introduction(peers));
+        let call = client.describe(joining::registration_request(peers));
         let response =
             tokio::time::timeout(self.settings.election_timeout, call).await.ok()?.ok()?.into_inner();
 

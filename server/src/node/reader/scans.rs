@@ -63,7 +63,7 @@ impl Scans {
         let cost = self.scans.iter().map(Scan::load_cost).fold(0, usize::saturating_add);
         // A large selection was only measured. Repeat it now that its memory is reserved.
         for scan in &mut self.scans {
-            scan.admit();
+            scan.mark_memory_reserved();
         }
         self.select(None).await?;
 

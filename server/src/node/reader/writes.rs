@@ -20,7 +20,7 @@ impl Reader {
             Some(Operation::DeleteRange(delete)) if delete.prev_kv => {
                 [vec![txn::deleted_range(delete)], Vec::new()]
             }
-            Some(Operation::Txn(txn)) => [ranges(&txn.success), ranges(&txn.failure)],
+            Some(Operation::Txn(txn)) => [collect_ranges(&txn.success), collect_ranges(&txn.failure)],
             _ => return Ok(()),
         };
 
@@ -64,7 +64,7 @@ impl Reader {
 }
 
 /// Collects the ranges that a transaction branch may read, including in nested transactions.
-fn ranges(branch: &[RequestOp]) -> Vec<RangeRequest> {
+fn collect_ranges(branch: &[RequestOp]) -> Vec<RangeRequest> {
     let mut found = Vec::new();
     for op in branch {
         match &op.request {
@@ -73,8 +73,8 @@ fn ranges(branch: &[RequestOp]) -> Vec<RangeRequest> {
                 found.push(txn::deleted_range(delete))
             }
             Some(Request::RequestTxn(nested)) => {
-                found.extend(ranges(&nested.success));
-                found.extend(ranges(&nested.failure));
+                found.extend(collect_ranges(&nested.success));
+                found.extend(collect_ranges(&nested.failure));
             }
             _ => {}
         }

@@ -97,7 +97,7 @@ impl StateMachine {
         // Write to the store before unlocking, so that readers can load every visible record.
         let Some(last) = applied.last() else { return Ok(large) };
         self.applied = Some(last.origin.log_id);
-        batch.write(self.position()).map_err(io::Error::other)?;
+        batch.write(self.encode_applied()).map_err(io::Error::other)?;
         view.publish(&machine);
         drop(machine);
 
@@ -119,7 +119,7 @@ impl StateMachine {
             EntryPayload::Normal(proposal) => proposal,
             EntryPayload::Blank => return Ok(origin.applied(batch.outcome_without_command(Vec::new()))),
             EntryPayload::Membership(membership) => {
-                batch.set_members(&codec::membership_message(&membership));
+                batch.set_members(&codec::encode_membership(&membership));
                 let voters_changed = !membership.voter_ids().eq(self.membership.membership().voter_ids());
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
 
@@ -132,14 +132,14 @@ impl StateMachine {
         self.count_toward_snapshot(proposal.0.len());
         let (command, id) = proposal.command(entry.log_id.index)?;
         origin.proposal = id;
-        match id.map_or(Admission::First, |id| batch.admit(id)) {
+        match id.map_or(Admission::First, |id| batch.admit_proposal(id)) {
             Admission::First => {}
             Admission::Repeated if planted::is(Bug::ApplyTwice) => {}
             Admission::Repeated => return Ok(origin.skipped(SkipReason::Repeated)),
             Admission::WithoutRun => return Ok(origin.skipped(SkipReason::WithoutRun)),
         }
 
-        let mut execution = Execution::new(position(&origin.log_id), command);
+        let mut execution = Execution::new(to_position(&origin.log_id), command);
         let mut effort = Effort::STEP;
         let is_ready = batch.step(&mut execution, &mut effort).map_err(io::Error::other)?;
         self.budget.spend(Effort::STEP.0 - effort.0);
@@ -172,10 +172,10 @@ impl StateMachine {
         let mut machine = view.machine.write();
         let mut batch = Batch::new(&mut machine, view.store(), 1);
         if let Some(id) = origin.proposal {
-            batch.admit(id);
+            batch.admit_proposal(id);
         }
         self.applied = Some(origin.log_id);
-        let written = batch.write_assembled(assembled, self.position());
+        let written = batch.write_assembled(assembled, self.encode_applied());
         let (outcome, removed_leases) = written.map_err(io::Error::other)?;
         view.publish(&machine);
         drop(machine);
@@ -191,7 +191,7 @@ impl StateMachine {
         self.enter_leader_term(&origin.log_id);
         let reply = result.map(|Outcome { result, revision, effects, deferred: reads }| {
             if !effects.is_empty() {
-                self.listener.on_applied(position(&origin.log_id), effects);
+                self.listener.on_applied(to_position(&origin.log_id), effects);
             }
 
             // Retain the history that deferred reads need. It is still intact, because the sweeper
@@ -220,6 +220,6 @@ impl StateMachine {
     }
 }
 
-fn position(log_id: &LogId) -> Position {
+fn to_position(log_id: &LogId) -> Position {
     Position { term: leader_term(log_id).term, index: log_id.index }
 }

@@ -39,9 +39,9 @@ fn open(dir: &Path) -> StateMachine {
 /// Returns the entry at `index` that holds a follower's proposal `number`.
 fn forwarded(index: u64, number: u64, operation: Operation) -> EntryResponder<TypeConfig> {
     let mut proposal = Proposal::encode(Command { operation: Some(operation), ..Command::default() }, 0);
-    ProposalTrailer::put(ProposalId { member: 2, run: 7, number, floor: 1 }, &mut proposal);
+    ProposalTrailer::append_id(ProposalId { member: 2, run: 7, number, floor: 1 }, &mut proposal);
 
-    let log_id = codec::position(&LogPosition { term: 1, node: 1, index });
+    let log_id = codec::decode_log_id(&LogPosition { term: 1, node: 1, index });
     (Entry { log_id, payload: EntryPayload::Normal(Proposal(proposal.into())) }, None)
 }
 

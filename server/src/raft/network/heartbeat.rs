@@ -46,9 +46,10 @@ impl Connection {
 
         let stopwatch = Stopwatch::start();
         let timeout = self.peers.response_timeout();
-        let response = tokio::time::timeout(timeout, self.heartbeat(message::append_request(request), term))
-            .await
-            .map_err(|_| self.unreachable("the request timed out"))??;
+        let response =
+            tokio::time::timeout(timeout, self.heartbeat(message::encode_append_request(request), term))
+                .await
+                .map_err(|_| self.unreachable("the request timed out"))??;
         let round_trip = stopwatch.elapsed();
         self.meter.record_response(round_trip);
 

@@ -50,7 +50,7 @@ impl Inbound {
     }
 
     /// Validates an append request against the local log, and records the contact with the leader.
-    pub(super) fn admit(&self, request: &Request) -> io::Result<()> {
+    pub(super) fn check_request(&self, request: &Request) -> io::Result<()> {
         if let Some(failure) = self.guard.failure() {
             return Err(io::Error::other(failure));
         }
@@ -71,7 +71,7 @@ impl Inbound {
     pub(super) async fn heartbeat(&self, request: Request) -> io::Result<(AppendResponse, bool)> {
         let result = self.handle_heartbeat(request).await?;
         let disks = Some(self.contacts.lock().disks);
-        Ok((AppendResponse { disks, ..message::append_response(&result) }, result.is_ok()))
+        Ok((AppendResponse { disks, ..message::encode_append_response(&result) }, result.is_ok()))
     }
 
     /// Handles a heartbeat. Responds to the current leader directly and relays the heartbeat to
@@ -81,7 +81,7 @@ impl Inbound {
 
         // Only an empty request of the current leader can bypass openraft.
         if !self.guard.is_current(&request.vote) || !request.entries.is_empty() {
-            self.admit(&request)?;
+            self.check_request(&request)?;
             let result = self.raft.stream_append(stream::iter([request])).boxed().next().await;
             return result.ok_or_else(stopped)?.map_err(io::Error::other);
         }
@@ -94,7 +94,7 @@ impl Inbound {
             return Ok(Err(StreamAppendError::Conflict(entry)));
         }
 
-        self.admit(&request)?;
+        self.check_request(&request)?;
         self.latest.send(Some(request)).map_err(|_| stopped())?;
         Ok(Ok(matched))
     }

@@ -15,32 +15,32 @@ use tenure_proto::internal::{
     TransferResponse, append_response::Outcome,
 };
 
-use crate::raft::codec::{self, position, position_message};
+use crate::raft::codec::{self, decode_log_id, encode_log_id};
 use crate::raft::types::{CommittedLeaderId, LogId, TypeConfig, Vote};
 
-pub fn vote_message(vote: &Vote) -> RaftVote {
-    let disk::Vote { term, node, committed } = codec::disk_vote(vote);
+pub fn encode_vote(vote: &Vote) -> RaftVote {
+    let disk::Vote { term, node, committed } = codec::to_disk_vote(vote);
     RaftVote { term, node, committed }
 }
 
-pub fn vote(encoded: Option<RaftVote>) -> io::Result<Vote> {
+pub fn decode_vote(encoded: Option<RaftVote>) -> io::Result<Vote> {
     let RaftVote { term, node, committed } = encoded.ok_or_else(|| malformed("the vote is missing"))?;
-    Ok(codec::vote(disk::Vote { term, node, committed }))
+    Ok(codec::from_disk_vote(disk::Vote { term, node, committed }))
 }
 
 /// Decodes the vote of a leader. Only an elected leader may send entries.
-pub fn leader_vote(encoded: Option<RaftVote>) -> io::Result<Vote> {
-    let vote = vote(encoded)?;
+pub fn decode_leader_vote(encoded: Option<RaftVote>) -> io::Result<Vote> {
+    let vote = decode_vote(encoded)?;
     if vote.committed { Ok(vote) } else { Err(malformed("the sender is not an elected leader")) }
 }
 
 /// Encodes an append request, grouping consecutive entries from the same leader into runs.
-pub fn append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendRequest {
+pub fn encode_append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendRequest {
     let mut runs: Vec<EntryRun> = Vec::with_capacity(1);
     let entry_count = request.entries.len();
     for entry in &request.entries {
-        let id = codec::disk_id(&entry.log_id);
-        let payload = codec::entry_bytes(entry);
+        let id = codec::to_disk_id(&entry.log_id);
+        let payload = codec::encode_entry(entry);
         match runs.last_mut().filter(|run| run.term == id.term && run.node == id.node) {
             Some(run) => run.payloads.push(payload),
             None => {
@@ -52,26 +52,26 @@ pub fn append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendReques
     }
 
     AppendRequest {
-        vote: Some(vote_message(&request.vote)),
-        previous: request.prev_log_id.as_ref().map(position_message),
+        vote: Some(encode_vote(&request.vote)),
+        previous: request.prev_log_id.as_ref().map(encode_log_id),
         runs,
-        committed: request.leader_commit.as_ref().map(position_message),
+        committed: request.leader_commit.as_ref().map(encode_log_id),
         silent: false,
     }
 }
 
 /// Encodes an append request that is not the first on its stream. A request without entries is
 /// marked `silent`, so that the follower responds only if it rejects the request.
-pub fn next_append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendRequest {
+pub fn encode_next_append_request(request: AppendEntriesRequest<TypeConfig>) -> AppendRequest {
     let silent = request.entries.is_empty();
-    AppendRequest { silent, ..append_request(request) }
+    AppendRequest { silent, ..encode_append_request(request) }
 }
 
 /// Decodes an append request. Fails if the entries are not consecutive, or if the request refers to
 /// a leader newer than the sender.
 pub fn decode_append_request(message: AppendRequest) -> io::Result<AppendEntriesRequest<TypeConfig>> {
-    let vote = leader_vote(message.vote)?;
-    let previous = message.previous.as_ref().map(position);
+    let vote = decode_leader_vote(message.vote)?;
+    let previous = message.previous.as_ref().map(decode_log_id);
     let mut next = match previous {
         Some(previous) => next_index(previous.index)?,
         None => 0,
@@ -88,12 +88,12 @@ pub fn decode_append_request(message: AppendRequest) -> io::Result<AppendEntries
 
         for payload in run.payloads {
             let id = disk::LogId { term: run.term, node: run.node, index: next };
-            entries.push(codec::entry(id, payload)?);
+            entries.push(codec::decode_entry(id, payload)?);
             next = next_index(next)?;
         }
     }
 
-    let committed = message.committed.as_ref().map(position);
+    let committed = message.committed.as_ref().map(decode_log_id);
     let sender = CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
     if last_leader.is_some_and(|last_leader| last_leader > sender)
         || committed.is_some_and(|id: LogId| *id.committed_leader_id() > sender)
@@ -108,73 +108,75 @@ fn next_index(index: u64) -> io::Result<u64> {
     index.checked_add(1).ok_or_else(|| malformed("the log index overflows"))
 }
 
-pub fn append_response(result: &StreamAppendResult<TypeConfig>) -> AppendResponse {
+pub fn encode_append_response(result: &StreamAppendResult<TypeConfig>) -> AppendResponse {
     let outcome = match result {
-        Ok(Some(id)) => Outcome::Durable(position_message(id)),
+        Ok(Some(id)) => Outcome::Durable(encode_log_id(id)),
         Ok(None) => Outcome::Nothing(true),
-        Err(StreamAppendError::Conflict(id)) => Outcome::Conflict(position_message(id)),
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::Later(vote_message(vote)),
+        Err(StreamAppendError::Conflict(id)) => Outcome::Conflict(encode_log_id(id)),
+        Err(StreamAppendError::HigherVote(vote)) => Outcome::Later(encode_vote(vote)),
     };
     AppendResponse { outcome: Some(outcome), disks: None }
 }
 
 pub fn decode_append_response(message: AppendResponse) -> io::Result<StreamAppendResult<TypeConfig>> {
     match message.outcome {
-        Some(Outcome::Durable(id)) => Ok(Ok(Some(position(&id)))),
+        Some(Outcome::Durable(id)) => Ok(Ok(Some(decode_log_id(&id)))),
         Some(Outcome::Nothing(_)) => Ok(Ok(None)),
-        Some(Outcome::Conflict(id)) => Ok(Err(StreamAppendError::Conflict(position(&id)))),
-        Some(Outcome::Later(encoded)) => Ok(Err(StreamAppendError::HigherVote(vote(Some(encoded))?))),
+        Some(Outcome::Conflict(id)) => Ok(Err(StreamAppendError::Conflict(decode_log_id(&id)))),
+        Some(Outcome::Later(encoded)) => Ok(Err(StreamAppendError::HigherVote(decode_vote(Some(encoded))?))),
         None => Err(malformed("unknown append outcome")),
     }
 }
 
-pub fn ballot_request(request: &VoteRequest<TypeConfig>, is_pre_vote: bool) -> BallotRequest {
+pub fn encode_ballot_request(request: &VoteRequest<TypeConfig>, is_pre_vote: bool) -> BallotRequest {
     BallotRequest {
-        vote: Some(vote_message(&request.vote)),
-        last: request.last_log_id.as_ref().map(position_message),
+        vote: Some(encode_vote(&request.vote)),
+        last: request.last_log_id.as_ref().map(encode_log_id),
         pre: is_pre_vote,
         transfer: request.leadership_transfer,
     }
 }
 
 pub fn decode_ballot_request(message: BallotRequest) -> io::Result<VoteRequest<TypeConfig>> {
-    let mut request = VoteRequest::new(vote(message.vote)?, message.last.as_ref().map(position));
+    let mut request = VoteRequest::new(decode_vote(message.vote)?, message.last.as_ref().map(decode_log_id));
     request.leadership_transfer = message.transfer;
     Ok(request)
 }
 
-pub fn ballot_response(response: &VoteResponse<TypeConfig>) -> BallotResponse {
+pub fn encode_ballot_response(response: &VoteResponse<TypeConfig>) -> BallotResponse {
     BallotResponse {
-        vote: Some(vote_message(&response.vote)),
+        vote: Some(encode_vote(&response.vote)),
         granted: response.vote_granted,
-        last: response.last_log_id.as_ref().map(position_message),
+        last: response.last_log_id.as_ref().map(encode_log_id),
     }
 }
 
 pub fn decode_ballot_response(message: BallotResponse) -> io::Result<VoteResponse<TypeConfig>> {
-    Ok(VoteResponse::new(vote(message.vote)?, message.last.as_ref().map(position), message.granted))
+    Ok(VoteResponse::new(
+        decode_vote(message.vote)?,
+        message.last.as_ref().map(decode_log_id),
+        message.granted,
+    ))
 }
 
-pub fn transfer_request(request: &TransferLeaderRequest<TypeConfig>) -> TransferRequest {
+pub fn encode_transfer_request(request: &TransferLeaderRequest<TypeConfig>) -> TransferRequest {
     TransferRequest {
-        from: Some(vote_message(request.from_leader())),
+        from: Some(encode_vote(request.from_leader())),
         to: *request.to_node_id(),
-        last: request.last_log_id().map(position_message),
+        last: request.last_log_id().map(encode_log_id),
     }
 }
 
 pub fn decode_transfer_request(message: TransferRequest) -> io::Result<TransferLeaderRequest<TypeConfig>> {
-    let from = leader_vote(message.from)?;
-    Ok(TransferLeaderRequest::new(from, message.to, message.last.as_ref().map(position)))
+    let from = decode_leader_vote(message.from)?;
+    Ok(TransferLeaderRequest::new(from, message.to, message.last.as_ref().map(decode_log_id)))
 }
 
-pub fn transfer_response(response: &TransferLeaderResponse<TypeConfig>) -> TransferResponse {
+pub fn encode_transfer_response(response: &TransferLeaderResponse<TypeConfig>) -> TransferResponse {
     let (vote, last) = match response {
         Ok(()) => return TransferResponse { accepted: true, vote: None, last: None },
-        Err(TransferLeaderError::VoteChanged { actual, .. }) => (Some(vote_message(actual)), None),
-        Err(TransferLeaderError::LogNotFlushed { actual, .. }) => {
-            (None, actual.as_ref().map(position_message))
-        }
+        Err(TransferLeaderError::VoteChanged { actual, .. }) => (Some(encode_vote(actual)), None),
+        Err(TransferLeaderError::LogNotFlushed { actual, .. }) => (None, actual.as_ref().map(encode_log_id)),
     };
     TransferResponse { accepted: false, vote, last }
 }
@@ -189,11 +191,11 @@ pub fn decode_transfer_response(
         (true, _) => Ok(()),
         (false, Some(encoded)) => Err(TransferLeaderError::VoteChanged {
             expected: *request.from_leader(),
-            actual: vote(Some(encoded))?,
+            actual: decode_vote(Some(encoded))?,
         }),
         (false, None) => Err(TransferLeaderError::LogNotFlushed {
             expected: request.last_log_id().copied(),
-            actual: message.last.as_ref().map(position),
+            actual: message.last.as_ref().map(decode_log_id),
         }),
     })
 }

@@ -67,7 +67,7 @@ impl Service {
     }
 
     /// Serves a stream of heartbeats. The response stream ends after the first rejection.
-    fn heartbeats(
+    fn serve_heartbeats(
         &self,
         requests: Streaming<AppendRequest>,
         caller: MemberId,
@@ -99,11 +99,11 @@ impl Replication for Service {
     ) -> Result<Response<Self::AppendStream>, Status> {
         let caller = self.peers.caller(request.metadata())?;
         if request.metadata().contains_key(HEARTBEATS) {
-            return Ok(Response::new(self.heartbeats(request.into_inner(), caller).boxed()));
+            return Ok(Response::new(self.serve_heartbeats(request.into_inner(), caller).boxed()));
         }
 
         let window = Arc::new(AppendWindow::default());
-        let input = incoming(request.into_inner(), caller, window.clone(), self);
+        let input = decode_request_stream(request.into_inner(), caller, window.clone(), self);
 
         let service = self.clone();
         let response_window = window.clone();
@@ -111,7 +111,7 @@ impl Replication for Service {
             let silent = response_window.release();
             future::ready(match outcome {
                 Ok(Ok(_)) if silent => None,
-                Ok(outcome) => Some(Ok(message::append_response(&outcome))),
+                Ok(outcome) => Some(Ok(message::encode_append_response(&outcome))),
                 Err(fatal) => Some(Err(service.stopped(fatal))),
             })
         });
@@ -136,7 +136,7 @@ impl Replication for Service {
         let response =
             if is_pre_vote { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
         let response = response.map_err(|error| self.stopped(error))?;
-        Ok(Response::new(message::ballot_response(&response)))
+        Ok(Response::new(message::encode_ballot_response(&response)))
     }
 
     async fn install(
@@ -151,7 +151,7 @@ impl Replication for Service {
         // That cleanup may block on the disk, and must run on the background thread.
         let task = tokio::spawn(async move { service.receive_snapshot(chunks, caller).await });
         let vote = task.await.map_err(|error| self.stopped(error))??;
-        Ok(Response::new(SnapshotReceipt { vote: Some(message::vote_message(&vote)) }))
+        Ok(Response::new(SnapshotReceipt { vote: Some(message::encode_vote(&vote)) }))
     }
 
     async fn transfer(
@@ -172,7 +172,7 @@ impl Replication for Service {
 
         let response =
             self.raft.handle_transfer_leader(request).await.map_err(|error| self.stopped(error))?;
-        Ok(Response::new(message::transfer_response(&response)))
+        Ok(Response::new(message::encode_transfer_response(&response)))
     }
 }
 
@@ -187,7 +187,7 @@ impl Service {
         let Some(SnapshotPiece { piece: Some(Piece::Head(head)) }) = chunks.message().await? else {
             return Err(invalid_argument(malformed("the header is missing")));
         };
-        let vote = message::leader_vote(head.vote).map_err(invalid_argument)?;
+        let vote = message::decode_leader_vote(head.vote).map_err(invalid_argument)?;
         check_voter(vote.leader_id.node_id, caller)?;
         let applied = head.applied.unwrap_or_default();
         let meta = snapshot::meta(&applied).map_err(invalid_argument)?;
@@ -323,7 +323,7 @@ impl AppendWindow {
 
 /// Decodes and validates a leader's append requests, with backpressure from `window`. Stops at the
 /// first error and stores it in `window`. The end of the stream triggers the failure detector.
-fn incoming(
+fn decode_request_stream(
     requests: Streaming<AppendRequest>,
     caller: MemberId,
     window: Arc<AppendWindow>,
@@ -335,7 +335,7 @@ fn incoming(
             Ok(Some(message)) => {
                 let silent = message.silent;
                 decode_request(message, caller).and_then(|(request, bytes)| {
-                    service.inbound.admit(&request).map_err(|error| service.stopped(error))?;
+                    service.inbound.check_request(&request).map_err(|error| service.stopped(error))?;
                     Ok(Some((request, bytes, silent)))
                 })
             }

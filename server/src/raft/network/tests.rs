@@ -64,14 +64,16 @@ fn entries_round_trip_without_copying() {
         panic!("expected a command")
     };
     assert_eq!(first.as_ptr(), sent.runs[0].payloads[0].as_ptr());
-    assert_eq!(message::append_request(decoded), sent);
+    assert_eq!(message::encode_append_request(decoded), sent);
 }
 
 #[test]
 fn append_request_needs_no_response_only_without_entries() {
     let decode = |request| message::decode_append_request(request).unwrap();
-    assert!(!message::next_append_request(decode(request())).silent);
-    assert!(message::next_append_request(decode(AppendRequest { runs: Vec::new(), ..request() })).silent);
+    assert!(!message::encode_next_append_request(decode(request())).silent);
+    assert!(
+        message::encode_next_append_request(decode(AppendRequest { runs: Vec::new(), ..request() })).silent
+    );
 }
 
 #[test]

@@ -42,7 +42,7 @@ fn open_log(disk: &FakeDisk, workers: Workers) -> Wal {
 fn follower_log(disk: &FakeDisk, workers: Workers) -> Wal {
     let wal = open_log(disk, workers);
     // The bytes are the encoding of a blank entry.
-    let blank = codec::entry_bytes(&codec::entry(id(1, 1), vec![0x08, 1].into()).unwrap());
+    let blank = codec::encode_entry(&codec::decode_entry(id(1, 1), vec![0x08, 1].into()).unwrap());
     wal.append((0..=150).map(|index| (id(1, index), blank.clone())).collect(), |outcome| outcome.unwrap());
     wal.save_vote(wal::Vote { term: 2, node: 2, committed: true }, |outcome| outcome.unwrap());
     wal.work();
@@ -133,7 +133,7 @@ async fn install_waits_for_the_preceding_truncation() {
     {
         let view = view(&state);
         let mut machine = machine(&view, &log);
-        log.truncate_after(Some(codec::log_id(id(1, 50)))).await.unwrap();
+        log.truncate_after(Some(codec::from_disk_id(id(1, 50)))).await.unwrap();
         let mut installing = Box::pin(machine.install_snapshot(&snapshot.meta, snapshot.snapshot));
         assert!(installing.as_mut().now_or_never().is_none(), "the truncation is not written yet");
         tokio::time::sleep(Duration::from_millis(200)).await;

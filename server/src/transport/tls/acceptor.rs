@@ -17,7 +17,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::reload::Reloadable;
 use super::socket::{FirstByte, Opened, TlsSocket};
-use super::{Error, callers, files, key_pair, provider, versions};
+use super::{Error, callers, crypto_provider, files, protocol_versions, resolve_key_pair};
 use crate::bulk;
 use crate::config::{KeyPair, Tls};
 use crate::metrics::Stopwatch;
@@ -79,7 +79,7 @@ struct Warnings {
 impl Acceptor {
     /// Loads a port's TLS configuration. `hosts` are the names for a self-signed certificate.
     pub fn new(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<Acceptor, Error> {
-        let pair = key_pair(tls, data_dir, hosts)?;
+        let pair = resolve_key_pair(tls, data_dir, hosts)?;
         let watched = files::watched_paths(tls, &pair);
         let settings = tls.clone();
 
@@ -173,7 +173,7 @@ impl Acceptor {
         if self.common_name_is_user
             && let Some(certificate) = certificate
         {
-            info.identify(callers::common_name(certificate).unwrap_or_default());
+            info.set_common_name(callers::common_name(certificate).unwrap_or_default());
         }
         Ok(Opened::Tls(Box::new(stream)))
     }
@@ -220,17 +220,17 @@ impl Acceptor {
 
 /// Builds the rustls server configuration from the certificate, key, CA and CRL files.
 fn config(tls: &Tls, pair: &KeyPair) -> Result<ServerConfig, Error> {
-    let provider = provider(&tls.protocol);
+    let provider = crypto_provider(&tls.protocol);
     let builder = ServerConfig::builder_with_provider(provider.clone())
-        .with_protocol_versions(&versions(&tls.protocol))
+        .with_protocol_versions(&protocol_versions(&tls.protocol))
         .map_err(Error::new)?;
     let builder = match callers::verifier(tls, &provider)? {
         Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
     };
 
-    let chain = files::chain(&pair.certificate)?;
-    let key = files::key(&pair.key)?;
+    let chain = files::read_cert_chain(&pair.certificate)?;
+    let key = files::read_private_key(&pair.key)?;
     let mut config =
         builder.with_single_cert(chain, key).map_err(|error| files::key_pair_error(pair, &error))?;
 

@@ -21,11 +21,11 @@ pub fn verifier(
     tls: &Tls,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Option<Arc<dyn ClientCertVerifier>>, Error> {
-    let Some(roots) = files::root_store(&tls.trust)? else { return Ok(None) };
+    let Some(roots) = files::load_root_store(&tls.trust)? else { return Ok(None) };
     let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
     if let Some(path) = &tls.crl_file {
         // Chains without a CRL from their CA are accepted, as in etcd.
-        builder = builder.with_crls(files::revocations(path)?).allow_unknown_revocation_status();
+        builder = builder.with_crls(files::read_crls(path)?).allow_unknown_revocation_status();
     }
 
     let verifier = builder

@@ -14,7 +14,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::reload::Reloadable;
-use super::{Error, files, key_pair, provider, versions};
+use super::{Error, crypto_provider, files, protocol_versions, resolve_key_pair};
 use crate::config::{Identity, KeyPair, Tls, Trust};
 
 pub struct Connector {
@@ -27,7 +27,7 @@ impl Connector {
     pub fn new(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<Connector, Error> {
         let identity = match &tls.client_key_pair {
             Some(pair) => pair.clone(),
-            None => key_pair(tls, data_dir, hosts)?,
+            None => resolve_key_pair(tls, data_dir, hosts)?,
         };
         let watched = files::watched_paths(tls, &identity);
         let settings = tls.clone();
@@ -46,24 +46,24 @@ impl Connector {
 
 /// Builds a rustls client configuration that presents the certificate `identity`.
 fn config(tls: &Tls, identity: &KeyPair) -> Result<ClientConfig, Error> {
-    let provider = provider(&tls.protocol);
+    let provider = crypto_provider(&tls.protocol);
     let builder = ClientConfig::builder_with_provider(provider.clone())
-        .with_protocol_versions(&versions(&tls.protocol))
+        .with_protocol_versions(&protocol_versions(&tls.protocol))
         .map_err(Error::new)?;
 
     // Self-signed certificates have no CA. Others are verified, by default with the system's CAs.
     let roots = match (&tls.identity, &tls.trust) {
         (Identity::SelfSigned { .. }, _) => None,
-        (Identity::Files(_), Trust::Anyone) => files::root_store(&Trust::System)?,
-        (Identity::Files(_), trust) => files::root_store(trust)?,
+        (Identity::Files(_), Trust::Anyone) => files::load_root_store(&Trust::System)?,
+        (Identity::Files(_), trust) => files::load_root_store(trust)?,
     };
     let builder = match roots {
         Some(roots) => builder.with_root_certificates(roots),
         None => builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(provider))),
     };
 
-    let chain = files::chain(&identity.certificate)?;
-    let key = files::key(&identity.key)?;
+    let chain = files::read_cert_chain(&identity.certificate)?;
+    let key = files::read_private_key(&identity.key)?;
     let mut config =
         builder.with_client_auth_cert(chain, key).map_err(|error| files::key_pair_error(identity, &error))?;
     config.alpn_protocols = vec![b"h2".to_vec()];

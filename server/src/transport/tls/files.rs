@@ -16,7 +16,7 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
 }
 
 /// Reads a certificate with its chain.
-pub fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
+pub fn read_cert_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     match CertificateDer::pem_slice_iter(&read(path)?).collect::<Result<Vec<_>, _>>() {
         Ok(chain) if !chain.is_empty() => Ok(chain),
         Ok(_) => Err(file_error(path, "no certificate found; the file must be in PEM format")),
@@ -24,7 +24,7 @@ pub fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     }
 }
 
-pub fn key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
+pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
     PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|error| match error {
         rustls::pki_types::pem::Error::NoItemsFound => file_error(
             path,
@@ -35,12 +35,12 @@ pub fn key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
 }
 
 /// Reads the trusted CA certificates. Returns `None` if clients need no certificate.
-pub fn root_store(trust: &Trust) -> Result<Option<RootCertStore>, Error> {
+pub fn load_root_store(trust: &Trust) -> Result<Option<RootCertStore>, Error> {
     let mut store = RootCertStore::empty();
     match trust {
         Trust::Anyone => return Ok(None),
         Trust::CaFile(path) => {
-            for certificate in chain(path)? {
+            for certificate in read_cert_chain(path)? {
                 store.add(certificate).map_err(|error| file_error(path, error))?;
             }
         }
@@ -57,7 +57,7 @@ pub fn root_store(trust: &Trust) -> Result<Option<RootCertStore>, Error> {
 }
 
 /// Reads the CRLs in a PEM file. Any other file is treated as a single DER-encoded CRL.
-pub fn revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
+pub fn read_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
     let bytes = read(path)?;
     let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&bytes).collect();
     match lists {

@@ -49,7 +49,7 @@ pub fn load_or_create(dir: &Path, hosts: &[String], years: u32) -> Result<KeyPai
 }
 
 fn is_valid(pair: &KeyPair) -> bool {
-    let Ok(chain) = files::chain(&pair.certificate) else { return false };
+    let Ok(chain) = files::read_cert_chain(&pair.certificate) else { return false };
     let parsed = parse_x509_certificate(&chain[0]);
     pair.key.is_file() && parsed.is_ok_and(|(_, certificate)| certificate.validity().is_valid())
 }

@@ -151,7 +151,7 @@ async fn peer_address_must_match_its_certificate() {
     ];
 
     for (serial, (host, address, expected)) in (1..).zip(cases) {
-        let certificate = files::chain(&pair(&ca, host, serial).certificate).unwrap().remove(0);
+        let certificate = files::read_cert_chain(&pair(&ca, host, serial).certificate).unwrap().remove(0);
         let may_call = callers::allows_address(&certificate, address.parse().unwrap()).await;
         assert_eq!(may_call, expected, "{host} from {address}");
     }
@@ -163,7 +163,7 @@ fn reload_applies_valid_ca_files_and_ignores_invalid_ones() {
     let dir = TempDir::new().unwrap();
     let file = CertificateAuthority::new(dir.path(), "ca").file;
     let path = file.clone();
-    let load = move || Ok(files::chain(&path)?.len());
+    let load = move || Ok(files::read_cert_chain(&path)?.len());
     let loaded = Reloadable::new(vec![file.clone()], Box::new(load)).unwrap();
     let certificate_count = || *loaded.get_with_interval(Duration::ZERO);
     assert_eq!(certificate_count(), 1);

@@ -108,7 +108,7 @@ impl Actions {
         let mut scan = Scan::until(range, self.draft.next_record_id(), machine);
         // An allowance above one step means that the caller does not bound the scan's size.
         if self.read_allowance.0 > Effort::STEP.0 {
-            scan.admit();
+            scan.mark_memory_reserved();
         }
 
         if scan.try_complete(machine.index(), &self.draft.records(records), &mut self.read_allowance)? {

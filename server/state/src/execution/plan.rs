@@ -133,12 +133,12 @@ impl Planner {
         }
 
         let actions = std::mem::take(&mut self.actions);
-        Ok(Some(check(&actions, machine).map(|()| Plan { actions, response: None })))
+        Ok(Some(check_actions(&actions, machine).map(|()| Plan { actions, response: None })))
     }
 }
 
 /// Checks a transaction's actions against the state: first all puts, then all reads, as in etcd.
-fn check(actions: &VecDeque<Action>, machine: &Machine) -> Result<(), Refusal> {
+fn check_actions(actions: &VecDeque<Action>, machine: &Machine) -> Result<(), Refusal> {
     actions.iter().try_for_each(|action| match action {
         Action::Put(put) => check_key_exists(put, machine).and(check_lease(put, machine)),
         Action::Empty => Err(Refusal::KeyNotFound),

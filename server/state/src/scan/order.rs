@@ -86,7 +86,7 @@ pub(super) struct Ranking(BinaryHeap<i64>);
 
 impl Ranking {
     /// Inserts a rank, keeping only the `wanted` lowest. Returns false if `rank` is not among them.
-    pub fn admit(&mut self, rank: i64, wanted: usize) -> bool {
+    pub fn try_insert(&mut self, rank: i64, wanted: usize) -> bool {
         if self.0.len() == wanted {
             if self.worst().is_some_and(|worst| worst <= rank) {
                 return false;

@@ -25,7 +25,7 @@ pub fn read(mut scan: Scan, machine: &Machine, memory: &Memory, step: Effort) ->
                 break;
             }
         }
-        scan.admit();
+        scan.mark_memory_reserved();
     }
 
     while !scan.load(memory, &mut { step }, &mut drop).unwrap() {}
