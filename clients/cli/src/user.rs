@@ -163,7 +163,7 @@ impl NewPassword {
     }
 }
 
-/// Returns 24 random letters and digits (about 140 bits), without look-alikes such as 0 and O.
+/// Returns 24 random letters and digits (about 140 bits), without confusable ones such as 0 and O.
 fn random_password() -> String {
     const LETTERS: &[u8] = b"abcdefghijkmnopqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
     (0..24).map(|_| char::from(LETTERS[rand::random_range(0..LETTERS.len())])).collect()
