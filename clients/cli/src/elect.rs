@@ -80,7 +80,8 @@ impl Elect {
         let candidate = candidate.priority(self.priority).value(&self.value).labels(labels);
 
         let mut signals = Signals::listen().map_err(Failure::before_command)?;
-        warn(&format!("campaigning in {}; `tenure why {}` shows the current leader", self.name, self.name));
+        // Scripts wait for the start of this line.
+        warn(&format!("standing for {}; `tenure why {}` shows the current leader", self.name, self.name));
         let progress = Progress::default();
         let result = {
             let campaign = candidate.run_within(self.wait.unwrap_or(Duration::MAX), |term| async {
