@@ -9,7 +9,7 @@
 //!     + the line of etcd's in its place
 //!
 //! ## kv/another (not asked)
-//! Why it cannot be run against etcd at all.
+//! The reason why the script cannot run against etcd.
 //! ```
 
 use std::collections::BTreeMap;

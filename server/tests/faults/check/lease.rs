@@ -2,7 +2,7 @@
 //! counted on the holder's clock from the start of the request. All its keys are removed in one
 //! revision, and a removed lease is never reported as alive.
 //!
-//! How late leases end is measured but not asserted, because a cluster without a leader removes
+//! Expiry delay is measured but not asserted, because a cluster without a leader removes
 //! nothing.
 
 use std::collections::BTreeMap;
