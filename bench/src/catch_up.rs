@@ -59,14 +59,17 @@ impl CatchUp {
         let remaining = session_without(session, follower);
         let connections = remaining.connect().await?;
 
+        // Phase 1: all members.
         let limit = session.load.limit.clone();
         let before = write(&remaining, &connections, "before", limit).await?;
 
+        // Phase 2: the follower misses writes.
         self.stop_follower(cluster, follower).await;
         let outage_limit = Limit { total: Some(self.writes), ..unthrottled(OUTAGE_TIMEOUT) };
         let degraded = write(&remaining, &connections, "degraded", outage_limit).await?;
         let missed = degraded.counts.all().len();
 
+        // Phase 3: write until the follower has caught up.
         self.resume_follower(cluster, follower)?;
         let run = remaining.begin("catching up", unthrottled(self.timeout));
         let tasks = run.spawn(putters(&remaining, &connections));

@@ -71,6 +71,7 @@ impl Failover {
         let failed = counts.errors.total();
         let mut outcome =
             Outcome::from_requests(session, "failover", Measured { counts, usage: meter.end()? });
+
         // Calls to a killed member are expected to fail.
         outcome.errors = Errors::default();
         // Latencies are only for the JSON output. The comparison uses the unavailability.

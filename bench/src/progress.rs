@@ -63,6 +63,7 @@ fn draw(
         let start = Instant::now();
         loop {
             tokio::time::sleep(REDRAW_INTERVAL).await;
+
             let count = done.load(Ordering::Relaxed);
             let elapsed = start.elapsed();
             let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);

@@ -49,6 +49,7 @@ pub(crate) async fn measure(
     let endpoint = session.endpoints[0].clone();
     let last_key = session.keys.key(outcome.operations.saturating_sub(1));
     let read = RangeRequest { key: last_key, ..Default::default() };
+
     let connection = cluster
         .retry(POLL_INTERVAL, async || {
             let connection = Connection::open(&endpoint).await?;

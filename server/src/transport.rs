@@ -151,6 +151,8 @@ pub async fn run(origin: Option<RequestOrigin>, mut connection: Pin<Box<impl Fut
     }
 }
 
+/// Serves HTTP on one connection, with all its requests in the current task. Shuts the connection
+/// down gracefully once `closing` signals.
 async fn serve_connection<C, S, B>(
     connection: C,
     service: S,

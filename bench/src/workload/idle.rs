@@ -52,6 +52,7 @@ pub(crate) enum ObjectKind {
 }
 
 impl Idle {
+    /// Holds the leases or watchers, and reports the memory and CPU time that they cost the server.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         let before = Sample::of(&session.server_pids)?;

@@ -83,6 +83,7 @@ pub struct Get {
 }
 
 impl Get {
+    /// Prints one key, a range of keys, or their authors, depending on the flags.
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         let key = key_bytes(&self.key, self.hex)?;
@@ -109,6 +110,7 @@ impl Get {
         if self.output == Some(Format::Raw) {
             return Err(Failure::failed("-o raw prints the value of one key; omit --prefix and --to"));
         }
+
         tokio::select! {
             result = self.print_range(&client, key, &end) => result,
             () = output::stdout_closed() => Ok(()),
@@ -218,6 +220,7 @@ impl Printer {
         Printer { format, columns: Columns::default(), started: false }
     }
 
+    /// Prints one page of a range. The first page also opens the table or the JSON array.
     fn print_page(&mut self, pairs: &[KeyValue]) -> Result<(), Failure> {
         let is_first_page = !std::mem::replace(&mut self.started, true);
         match self.format {

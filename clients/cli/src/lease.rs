@@ -64,6 +64,7 @@ pub fn parse_id(text: &str) -> Result<i64, String> {
 }
 
 impl Lease {
+    /// Runs the subcommand. `grant` prints only the ID, so that scripts can capture it.
     pub async fn run(self) -> Result<(), Failure> {
         match self {
             Lease::Grant(grant) => {

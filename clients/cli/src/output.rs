@@ -58,6 +58,7 @@ pub fn print(format: Format, fields: Vec<Field>) -> Result<(), Failure> {
                 };
                 format!("{:width$}  {value} {}", field.label, escape(&field.note)).trim_end().to_owned()
             };
+
             fields.into_iter().map(line).collect::<Vec<_>>().join("\n")
         }
     };

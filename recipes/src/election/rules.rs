@@ -134,6 +134,7 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<T
     if let Some(ended) = state.transfers.iter().find(is_requested) {
         return Verdict::Respond(TransferStatus::Finished(ended.value.clone()));
     }
+
     match &state.handover {
         Some(handover) if has_same_id(&handover.value) => {
             return Verdict::Respond(TransferStatus::InProgress(handover.value.clone()));
@@ -148,6 +149,8 @@ pub(super) fn switch_over(state: &State, request: &TransferRequest) -> Verdict<T
     let Some(term) = state.leading() else {
         return Verdict::Respond(TransferStatus::Rejected(Reason::NoLeader));
     };
+
+    // Session 0 selects the candidate by its id alone.
     let id = &request.to_candidate_id;
     let session = request.to_session_id;
     let is_target = |leader: &Candidate| leader.id == *id && (session == 0 || leader.session_id == session);

@@ -165,6 +165,7 @@ impl<P: Primitives> Call<'_, P> {
                 reads = reads.key(owner_key(&keys, &request.owner));
             }
         }
+
         let mut found = reads.run(self.primitives, freshness).await?;
 
         // The results have the order of the reads.

@@ -45,6 +45,7 @@ pub async fn inspect<P: Primitives>(
     let keys = Keys::new(root, name);
     let (stored, revision) = StoredRecord::read(primitives, &keys, Freshness::Linearizable).await?;
     let freshness = Freshness::AtLeast(revision);
+
     let mut reads = Reads::default().key(keys.policy());
     if !stored.record.line.is_empty() {
         reads = reads.range(keys.queue_from(&stored.record.line), limit);
@@ -63,6 +64,7 @@ pub async fn inspect<P: Primitives>(
         }
     }
 
+    // Revoked holders and the lock delay show how long they still block successors.
     for holder in &mut lock.revoked {
         let owner = Owner { session: holder.session_id, id: holder.owner_id.clone() };
         holder.remaining_s =

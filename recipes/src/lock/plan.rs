@@ -450,11 +450,13 @@ impl<'a, P: Primitives> Plan<'a, P> {
             let freshness = lock.freshness;
             let removed = lock.front.clone();
             let (front, has_more) = self.read_front(name, &queue_start, GRANTS_MAX + 1, freshness).await?;
+
             let lock = self.lock_mut(name);
             // The queue has changed since the first read, so the transaction will fail anyway.
             if front.len() < removed.len() || front[..removed.len()] != removed {
                 return Ok(None);
             }
+
             lock.front = front;
             lock.has_more = has_more;
         }

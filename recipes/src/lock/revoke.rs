@@ -99,6 +99,8 @@ impl<P: Primitives> Call<'_, P> {
             let (stored, revision) = StoredRecord::read(primitives, &keys, Freshness::Linearizable).await?;
             let freshness = Freshness::AtLeast(revision);
             let record_revision = stored.mod_revision;
+
+            // Commit only if the lock is still as it was read.
             let mut plan = Plan::new(primitives, root, request.unix_ms);
             plan.add_lock(name, stored, freshness).await?;
             plan.step().require_unchanged(keys.state(), record_revision);
@@ -111,6 +113,7 @@ impl<P: Primitives> Call<'_, P> {
                 let Some(barrier) = find_barrier(primitives, &keys, token, owner).await? else {
                     return Ok(maybe_committed.then_some(revision));
                 };
+
                 let holder: LockHolder = decode(&barrier)?;
                 if !request.skip_delay {
                     revocation::start_timers(primitives, root, holder.session_id).await?;

@@ -26,6 +26,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
+/// Appends batches of 256-byte entries, one at a time, and prints a row with rate, latency and CPU time.
 fn measure(dir: &Path, batch_size: u64, duration: Duration) -> Result<(), Box<dyn Error>> {
     let wal = Wal::open(Arc::new(Files), dir, WalOptions::default())?;
     let payload = Bytes::from(vec![7; 256]);
@@ -38,6 +39,7 @@ fn measure(dir: &Path, batch_size: u64, duration: Duration) -> Result<(), Box<dy
     while started.elapsed() < duration {
         let (sender, receiver) = sync_channel(1);
         let appended_at = Instant::now();
+
         let entries =
             (next_index..next_index + batch_size).map(|index| (id(index), payload.clone())).collect();
         wal.append(entries, move |outcome| sender.send(outcome).expect("the receiver is waiting"));

@@ -51,6 +51,8 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
     let mut records = 0u64;
     let mut pairs = 0u64;
     let mut body = BytesMut::with_capacity(FRAME_BYTES + 4096);
+
+    // Send the records, then the metadata, each in frames of about `FRAME_BYTES`.
     for record in snapshot.records() {
         let (record_id, bytes): (RecordId, Bytes) = record?;
         body.put_slice(&record_id.encode());
@@ -69,6 +71,7 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
         if *key == *SIGNING_KEY {
             continue;
         }
+
         for part in [key, value] {
             body.put_u32(part.len() as u32);
             body.put_slice(&part);

@@ -147,6 +147,7 @@ impl Client {
                 }
             });
         }
+
         member.spawn(async move { journal.record_reply(exchange, execute::run(&handles, sent).await) });
     }
 

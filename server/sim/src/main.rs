@@ -117,6 +117,8 @@ fn print_progress(
     }
 }
 
+/// Prints totals for each cluster size, and the command that repeats each failure. Returns success
+/// only if every seed has passed.
 fn print_summary(
     options: &Options,
     results: &[(Plan, Result<RunReport, Violation>)],

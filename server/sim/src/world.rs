@@ -379,11 +379,13 @@ impl World {
         Ok(())
     }
 
+    /// Runs the final checks of all invariants, and summarizes the run.
     fn finish(mut self) -> Result<RunReport, Violation> {
         self.check_invariants(self.now_ms, |invariant, context| invariant.check_final(context))?;
 
         let leaders = self.invariants.iter().map(|invariant| invariant.leaders()).sum();
         let abandoned_leases = self.invariants.iter().map(|invariant| invariant.abandoned_leases()).sum();
+
         let is_success = |reply: &Reply| !matches!(reply, Reply::Unknown(_) | Reply::Refused(_));
         let succeeded = self.journal.read(|exchanges| {
             exchanges

@@ -87,6 +87,7 @@ impl Election for ElectionService {
 
     type ObserveStream = ResponseStream<LeaderResponse>;
 
+    /// Streams the leader and its changes, for as long as the caller may read the election.
     async fn observe(
         &self,
         request: Request<LeaderRequest>,
@@ -99,6 +100,8 @@ impl Election for ElectionService {
 
         let observer = Observer::begin(self.store.clone(), name).await;
         let observer = observer.map_err(status::from_failure)?;
+
+        // The stream ends after the first error.
         let headers = self.headers.clone();
         let responses = stream::unfold(Some(observer), move |observer| {
             let headers = headers.clone();

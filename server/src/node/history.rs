@@ -94,6 +94,7 @@ fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) 
         let chunk = scan.chunk(RECORDS_PER_STEP, BYTES_PER_STEP)?;
         records.extend(chunk.records);
         let Some(next) = chunk.next else { break upto };
+
         let first = records.first().map_or(next.main, |(record_id, _): &(RecordId, Bytes)| record_id.main);
         if first < next.main {
             // Leave out the revision that continues in the next chunk.
@@ -105,6 +106,7 @@ fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) 
         }
     };
 
+    // Decode the records into one change per revision.
     let mut changes = Vec::new();
     for revision_records in records.chunk_by(|(a, _), (b, _)| a.main == b.main) {
         let mut events = Vec::new();

@@ -173,6 +173,7 @@ impl Reporter {
 }
 
 impl LeadershipEvent {
+    /// Logs the event with the leader's name, which is empty if the member is shutting down.
     fn log(self, view: &Weak<View>) {
         let name = |leader: LeaderTerm| {
             let Some(view) = view.upgrade() else { return String::new() };

@@ -59,6 +59,7 @@ impl NetworkMetrics {
         }
     }
 
+    /// Sets the traffic metrics of clients, of current members and of removed members.
     pub fn update(&self) {
         self.received.absolute(self.clients.received());
         self.sent.absolute(self.clients.sent());

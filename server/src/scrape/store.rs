@@ -69,6 +69,8 @@ impl StoreMetrics {
         }
     }
 
+    /// Sets the metrics of the store, the state machine and the watchers. Holds the machine's lock
+    /// only to read counters.
     pub fn update(&self) {
         let stats = self.view.store().stats();
         self.disk_bytes.set(stats.size_on_disk as f64);

@@ -224,6 +224,7 @@ impl Index {
         let record_id = newest.record_id();
         let tombstone = record_id.tombstone;
         let size = u64::from(newest.size) + RECORD_ID_BYTES;
+
         self.record_bytes += size;
         let internal = is_internal(key);
         if !tombstone {

@@ -224,6 +224,7 @@ enum Message {
 }
 
 impl Ingester {
+    /// Starts the thread that creates a database at `path` and writes the queued chunks to it.
     fn start(path: PathBuf, shared: &Shared) -> Result<Ingester, InstallError> {
         let (sender, receiver) = sync_channel(CHUNKS_MAX);
         let options = shared.options.clone();
@@ -233,6 +234,7 @@ impl Ingester {
                 Database::open(&database_path, &options).map_err(install_error("create the database"))?;
             ingest(database, &receiver)
         };
+
         let thread = background::start("store-install", work).map_err(|error| {
             InstallError(format!("cannot start the install thread: {error}; free memory and retry"))
         })?;

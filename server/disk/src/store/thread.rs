@@ -100,6 +100,7 @@ fn run(shared: &Shared) {
         match next_work(shared) {
             Work::Commit { engine, batches } => {
                 let outcome = engine.commit(&batches);
+
                 let mut state = shared.state.lock();
                 // If an install replaced the engine in the meantime, it also dropped this backlog.
                 if outcome.is_ok() && Arc::ptr_eq(&engine, &state.engine) {
@@ -107,6 +108,7 @@ fn run(shared: &Shared) {
                     state.committed += batches.len() as u64;
                     state.applied_committed = batches.last().map(|batch| batch.applied.clone());
                 }
+
                 shared.notify_waiters(&mut state);
             }
             Work::Sync { engine, applied, done } => {

@@ -127,6 +127,7 @@ impl Batch {
         for id in [last, purged, committed] {
             record.extend(encode_optional_id(id));
         }
+
         let (segment, end) = checkpoint.previous.unwrap_or((0, 0));
         record.push(u8::from(checkpoint.previous.is_some()));
         record.extend(segment.to_le_bytes());
@@ -219,12 +220,14 @@ impl Decoder<'_> {
         })
     }
 
+    /// Decodes the fields of a checkpoint. Absent values still take their full width.
     fn read_checkpoint(&mut self) -> Option<Checkpoint> {
         let voted = self.read_bool()?;
         let vote = self.read_vote()?;
         let last = self.read_optional_id()?;
         let purged = self.read_optional_id()?;
         let committed = self.read_optional_id()?;
+
         let has_previous = self.read_bool()?;
         let segment = self.read_u64()?;
         let end = self.read_u32()?;

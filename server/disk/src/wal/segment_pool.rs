@@ -230,6 +230,7 @@ impl SegmentPreparer {
     fn initialize(&self, temporary: &Path, number: u64, generation: u8, bytes: u64) -> Prepared {
         let is_new = generation == 0;
         let file = if is_new { self.disk.create(temporary)? } else { self.disk.open(temporary)? };
+
         if is_new {
             let zeros = vec![0; ZERO_CHUNK_BYTES.min(bytes as usize)];
             let mut filled = 0;

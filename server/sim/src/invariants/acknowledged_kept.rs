@@ -56,6 +56,7 @@ fn check_write(
                 // A request with an unknown result may or may not have been applied.
                 _ => revisions.len() <= 1,
             };
+
             if consistent {
                 Ok(())
             } else {

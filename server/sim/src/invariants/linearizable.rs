@@ -91,6 +91,7 @@ fn check_replies(context: &CheckContext<'_>, exchanges: &[Exchange]) -> Result<(
     let mut state = State::new();
     let mut state_revision = 1;
     let mut revisions = context.history.revisions().peekable();
+
     for (revision, exchange, reply) in replies {
         // Replays the history up to the response's revision.
         while state_revision < revision {
@@ -101,6 +102,7 @@ fn check_replies(context: &CheckContext<'_>, exchanges: &[Exchange]) -> Result<(
             commit.apply(&mut state);
             state_revision = next;
         }
+
         check_reply(exchange, reply, &before, &state)?;
     }
     Ok(())

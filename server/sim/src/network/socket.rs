@@ -20,6 +20,7 @@ impl AsyncRead for Socket {
         if pipe.reset {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
+
         let Some(first) = pipe.arrived.front_mut() else {
             if pipe.ended {
                 return Poll::Ready(Ok(()));
@@ -36,6 +37,7 @@ impl AsyncRead for Socket {
         }
         pipe.unread_bytes -= count;
 
+        // The writer may be waiting for room in the pipe.
         let waker = pipe.writer.take();
         drop(state);
         if let Some(waker) = waker {

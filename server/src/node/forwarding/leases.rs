@@ -89,6 +89,7 @@ impl RemoteLeases {
             let current = *leadership.borrow_and_update();
             let call =
                 tokio::time::timeout(self.short_timeout, self.send_renewals(current, ids, &mut stream));
+
             let response = tokio::select! {
                 biased;
                 // The member that was asked no longer leads.

@@ -136,6 +136,7 @@ impl PendingProposals {
             let mut table = self.table.lock();
             let number = table.first + table.slots.len() as u64;
             ProposalTrailer::append_id(self.id(&table, number), &mut proposal);
+
             let proposal = proposal.into();
             let has_run = table.deduplicated;
             table.slots.push_back(Some(Slot {

@@ -206,6 +206,7 @@ impl ProposalStream {
     /// the other member closes the stream.
     async fn next(&mut self) -> Result<Option<Vec<RefusedProposal>>, Status> {
         let refusal = |number, reason: Reason| RefusedProposal { number, reason: reason as i32 };
+
         loop {
             tokio::select! {
                 biased;
@@ -218,6 +219,7 @@ impl ProposalStream {
                 }
                 batch = self.batches.message() => {
                     let Some(batch) = batch? else { return Ok(None) };
+
                     let busy = self.propose(batch).await?;
                     if !busy.is_empty() {
                         let busy = busy.into_iter().map(|number| refusal(number, Reason::Busy));

@@ -83,6 +83,7 @@ impl SharedLessor {
                 let overdue = lessor.overdue_ms(*id, now).map(Duration::from_millis);
                 lessor.apply_effect(effect, now);
                 drop(lessor);
+
                 self.meters.leases.record(effect, overdue);
                 self.state_changed.notify_waiters();
             }

@@ -169,11 +169,13 @@ impl StateMachine {
         }
         let assembled = simulation::blocking(|| Assembled::new(execution)).await.map_err(io::Error::other)?;
 
+        // Publish the result under one lock, so that readers see all of it or nothing.
         let mut machine = view.machine.write();
         let mut batch = Batch::new(&mut machine, view.store(), 1);
         if let Some(id) = origin.proposal {
             batch.admit_proposal(id);
         }
+
         self.applied = Some(origin.log_id);
         let written = batch.write_assembled(assembled, self.encode_applied());
         let (outcome, removed_leases) = written.map_err(io::Error::other)?;

@@ -152,6 +152,7 @@ impl Index {
         group
     }
 
+    /// Removes a group that has no watchers left, and its entry in the lookup table for its shape.
     fn remove_group(&mut self, group: Group) {
         let members = self.groups.remove(group.0).expect("a watcher's group exists");
         match shape(&members.interval) {

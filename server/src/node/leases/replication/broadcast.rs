@@ -379,11 +379,13 @@ impl Voter {
                 let channel = peers.channel(self.member, Lane::Forwarding).ok_or_else(unknown)?;
                 let (requests, receiver) = request_channel();
                 let request = peers.request_to(self.member, receiver);
+
                 let mut client = WitnessClient::new(channel);
                 // Boxed, because the compiler otherwise cannot resolve the lifetimes.
                 let call: BoxFuture<'_, _> = Box::pin(client.tell(request));
                 self.stream.attach(target, requests, call.await?.into_inner());
             }
+
             self.stream.request(message).await
         };
 
