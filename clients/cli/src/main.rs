@@ -53,7 +53,6 @@ mod show;
 mod signals;
 mod snapshot;
 mod supervisor;
-mod template;
 mod txn;
 mod ui;
 mod user;

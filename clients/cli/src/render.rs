@@ -1,47 +1,60 @@
 //! The subcommand `render`, which writes files from templates and keeps them up to date.
+//!
+//! Each pass renders all templates from fresh values, replaces the files that differ, and runs the
+//! reload command if one is due. A pass that fails in any step is repeated until it succeeds, so
+//! files and reload catch up without a further change.
 
-use std::collections::BTreeSet;
+mod hooks;
+mod line_ends;
+mod raw_text;
+mod target;
+mod template;
+mod triggers;
+mod values;
+
 use std::ffi::OsString;
-use std::fs::{self, Permissions};
-use std::io::Write;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use tenure_client::Client;
-use tokio::process::Command;
-use tokio::sync::Notify;
 
+use self::hooks::Hooks;
+use self::target::Target;
+use self::triggers::Triggers;
+use self::values::Values;
+use crate::duration;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
-use crate::output::{escape, print_line};
+use crate::output::{self, escape, print_line};
 use crate::running::warn;
-use crate::template::{self, Dependency, Rendered, ResolvedValues};
 
 const EXAMPLES: &str = "\
 Templates use Jinja syntax and can call these functions:
 
-  {{ key(\"config/colour\") }}                      the value of a key
-  {{ key(\"config/colour\") | default(\"blue\") }}    with a fallback for a missing key
-  {% for name, value in keys(\"config/\") | items %}  the keys below a prefix
-  {% for i in service(\"web\") %} {{ i.host }}:{{ i.port }}   routable instances; also id, zone, version, weight, labels
-  {{ leader(\"db/main\") }}                         the value that the leader of an election publishes
+  key(\"config/colour\")   the value of a key; add `| default(\"blue\")` if it may be missing
+  keys(\"config/\")        the keys below a prefix, as a map without the prefix
+  service(\"web\")         the routable instances, each with id, address, host, port,
+                         endpoints, zone, version, weight and labels
+  services()             the names of all services; services(\"team/\") selects a prefix
+  leader(\"db/main\")      the value that the leader of an election publishes
+  env(\"HOME\")            an environment variable
 
-A file is replaced atomically, and only if its content changes; CMD is then run. If a template
-cannot be rendered, for example because a key is missing, its file is left unchanged.
+The filters `fromjson` and `tojson` parse and write JSON.
+
+A file is replaced only if its content changes, and keeps its owner and mode; CMD is then run. If a
+template cannot be rendered or fails --check, its file is left unchanged. Every failed step is
+retried, including CMD.
 
 Examples:
-  tenure render nginx.conf.tpl=/etc/nginx/nginx.conf -- nginx -s reload
-  tenure render --once app.tpl=app.ini";
+  tenure render nginx.conf.tpl=/etc/nginx/nginx.conf --check 'nginx -t -c' -- nginx -s reload
+  tenure render --once app.tpl=app.ini
+  tenure render --dry-run app.tpl=app.ini";
 
-/// Time to gather changes before files are rendered again.
-const DEBOUNCE: Duration = Duration::from_millis(100);
-/// Pause after a failed attempt.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Mode of a file that did not exist.
-const NEW_FILE_MODE: u32 = 0o644;
+/// Bounds of the pause after a failed pass, which doubles with each further failure.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -52,6 +65,19 @@ pub struct Render {
     /// Render the files once and exit
     #[arg(long)]
     once: bool,
+    /// Print the rendered text and exit, without writing files or running CMD
+    #[arg(long)]
+    dry_run: bool,
+    /// Shell command that validates each new file before it replaces the old one. The path of the
+    /// new file is appended, unless the command uses "$1"
+    #[arg(long, value_name = "COMMAND")]
+    check: Option<String>,
+    /// Kill the check or CMD if it runs for longer, and count it as failed
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    timeout: Option<Duration>,
+    /// Time to collect further changes before rendering
+    #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = duration::parse)]
+    debounce: Duration,
     /// Command to run after files have changed
     #[arg(last = true)]
     cmd: Vec<OsString>,
@@ -69,135 +95,156 @@ fn parse_template_argument(text: &str) -> Result<(PathBuf, PathBuf), String> {
 }
 
 impl Render {
-    /// Renders the files, and again whenever a dependency changes unless `--once` is set.
+    /// Renders the files once, or keeps them up to date until the process is stopped.
     pub async fn run(self) -> Result<(), Failure> {
+        target::check_distinct(&self.templates)?;
         let client = self.endpoints.client()?;
-        let changed = Arc::new(Notify::new());
-        let mut watched = BTreeSet::new();
-        let mut last_error = String::new();
+        let hooks = Hooks { check: self.check, reload: self.cmd, timeout: self.timeout };
+        let files: Vec<_> =
+            self.templates.into_iter().map(|(template, file)| (template, Target::new(file))).collect();
+
+        // An earlier run may have ended between writing a file and reloading.
+        let is_reload_due = files.iter().any(|(_, target)| target.has_reload_marker());
+        let mut renderer = Renderer { client, files, hooks, is_reload_due };
+
+        if self.dry_run {
+            renderer.print().await
+        } else if self.once {
+            renderer.run_once().await
+        } else {
+            renderer.follow(self.debounce).await
+        }
+    }
+}
+
+struct Renderer {
+    client: Client,
+    /// Each template with its output file.
+    files: Vec<(PathBuf, Target)>,
+    hooks: Hooks,
+    /// A file has changed since the last successful reload.
+    is_reload_due: bool,
+}
+
+impl Renderer {
+    /// Prints the rendered text of all templates, with a heading for each if there are several.
+    async fn print(&self) -> Result<(), Failure> {
+        let values = Values::new(self.client.clone());
+        for (template, target) in &self.files {
+            let content = template::render_file(template, &values).await?;
+            if self.files.len() > 1 {
+                print_line(&format!("==> {} <==", escape(&target.to_string())))?;
+            }
+            output::write(&content)?;
+
+            if self.hooks.check.is_some() {
+                self.hooks.check(target, target.stage_elsewhere(&content)?.path()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs one pass. Returns its last failure, after printing the others.
+    async fn run_once(&mut self) -> Result<(), Failure> {
+        let mut failures = self.pass(&Values::new(self.client.clone())).await;
+        let last = failures.pop();
+        for failure in failures {
+            warn(&failure.to_string());
+        }
+        last.map_or(Ok(()), Err)
+    }
+
+    /// Runs a pass after every change and after every failure. Reports each failure once, and the
+    /// recovery from it.
+    async fn follow(&mut self, debounce: Duration) -> Result<(), Failure> {
+        let templates = self.files.iter().map(|(template, _)| template.clone()).collect();
+        let outputs = self.files.iter().map(|(_, target)| target.path().to_owned()).collect();
+        let mut triggers = Triggers::new(self.client.clone(), templates, outputs)?;
+        let mut reported: Vec<String> = Vec::new();
+        let mut retry_delay = RETRY_DELAY_MIN;
 
         loop {
-            match self.update(&client, &mut watched, &changed).await {
-                Ok(()) if self.once => return Ok(()),
-                Err(failure) if self.once => return Err(failure),
-                Ok(()) => last_error.clear(),
-                Err(failure) => {
-                    // Report a persistent error only once.
-                    if failure.to_string() != last_error {
-                        last_error = failure.to_string();
-                        warn(&last_error);
-                    }
-                    // Retry after an interval even if no dependency changes, as the error may be
-                    // transient.
-                    let _ = tokio::time::timeout(RETRY_INTERVAL, changed.notified()).await;
-                    continue;
-                }
-            }
+            let values = Values::new(self.client.clone());
+            triggers.start_pass();
+            let failures: Vec<String> = self.pass(&values).await.iter().map(Failure::to_string).collect();
+            triggers.finish_pass(&values);
 
-            changed.notified().await;
-            tokio::time::sleep(DEBOUNCE).await;
+            for failure in failures.iter().filter(|failure| !reported.contains(failure)) {
+                warn(&format!("{failure}; retrying"));
+            }
+            if failures.is_empty() && !reported.is_empty() {
+                warn("all files are up to date again");
+            }
+            reported = failures;
+
+            if !reported.is_empty() {
+                let _ = tokio::time::timeout(retry_delay, triggers.next()).await;
+                retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
+            } else if let Err(failure) = triggers.next().await {
+                warn(&format!("the files are no longer kept up to date: {failure}; retrying"));
+                reported.push(failure.to_string());
+            }
+            if reported.is_empty() {
+                retry_delay = RETRY_DELAY_MIN;
+            }
+            tokio::time::sleep(debounce).await;
         }
     }
 
-    /// Renders all templates, and runs the command if any output file has changed. Each new
-    /// dependency is added to `watched` and gets a watch that notifies `changed`.
-    async fn update(
-        &self,
-        client: &Client,
-        watched: &mut BTreeSet<Dependency>,
-        changed: &Arc<Notify>,
-    ) -> Result<(), Failure> {
-        let mut values = ResolvedValues::default();
+    /// Updates all files and reloads if necessary. A failing template does not hold back the others.
+    async fn pass(&mut self, values: &Arc<Values>) -> Vec<Failure> {
+        let mut failures = Vec::new();
         let mut written = Vec::new();
-        for (template, file) in &self.templates {
-            let source = fs::read_to_string(template).map_err(|error| io_failure(template, &error))?;
-            // Rendering reveals the dependencies, so repeat it until all of them have been read.
-            let text = loop {
-                match template::render(&source, &values) {
-                    Rendered::Text(text) => break text,
-                    Rendered::Missing(missing) => {
-                        for dependency in missing {
-                            // The watch begins before the value is read, so no change is missed.
-                            if !self.once && !watched.contains(&dependency) {
-                                spawn_watch(client, &dependency, changed.clone()).await?;
-                                watched.insert(dependency.clone());
-                            }
-                            let value = dependency.read(client).await?;
-                            values.insert(dependency, value);
-                        }
-                    }
-                    Rendered::Failed(reason) => {
-                        return Err(Failure::failed(format!("{}: {reason}", template.display())));
-                    }
-                }
+        for (template, target) in &mut self.files {
+            let result = match template::render_file(template, values).await {
+                Ok(content) => update(target, content, &self.hooks).await,
+                Err(failure) => Err(failure),
             };
 
-            if fs::read(file).is_ok_and(|existing| existing == text.as_bytes()) {
-                continue;
-            }
-            replace_file(file, &text).map_err(|error| io_failure(file, &error))?;
-            written.push(file.display().to_string());
-        }
-
-        if written.is_empty() {
-            return Ok(());
-        }
-        print_line(&escape(&format!("wrote {}", written.join(", "))))?;
-        self.run_command().await
-    }
-
-    async fn run_command(&self) -> Result<(), Failure> {
-        let [program, arguments @ ..] = &self.cmd[..] else { return Ok(()) };
-        let result = Command::new(program).args(arguments).kill_on_drop(true).status().await;
-        let name = program.to_string_lossy();
-
-        match result {
-            Ok(status) if status.success() => Ok(()),
-            Ok(status) => Err(Failure::failed(format!("{name} failed: {status}"))),
-            Err(error) => Err(Failure::failed(format!("cannot run {name}: {error}"))),
-        }
-    }
-}
-
-fn io_failure(path: &Path, error: &std::io::Error) -> Failure {
-    Failure::failed(format!("{}: {error}", path.display()))
-}
-
-/// Notifies `changed` of every change to a dependency, until the process exits.
-async fn spawn_watch(client: &Client, dependency: &Dependency, changed: Arc<Notify>) -> Result<(), Failure> {
-    let (key, is_prefix) = dependency.watch_key();
-    let builder = client.watch(key);
-    let mut watch = if is_prefix { builder.prefix().await? } else { builder.await? };
-
-    tokio::spawn(async move {
-        loop {
-            match watch.next().await {
-                // A progress notification has no events.
-                Ok(change) if change.events.is_empty() => {}
-                Ok(_) => changed.notify_one(),
-                // Render again, which reports the error if it persists.
-                Err(_) => {
-                    changed.notify_one();
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                }
+            match result {
+                Ok(true) if target.is_stdout() => self.is_reload_due = true,
+                Ok(true) => written.push(target.to_string()),
+                Ok(false) => {}
+                Err(failure) => failures.push(failure),
             }
         }
-    });
-    Ok(())
+
+        if !written.is_empty() {
+            self.is_reload_due = true;
+            failures.extend(print_line(&escape(&format!("wrote {}", written.join(", ")))).err());
+        }
+        if self.is_reload_due && self.hooks.has_reload() {
+            failures.extend(self.reload().await.err());
+        }
+
+        // During an outage, all templates fail for the same reason.
+        failures.dedup_by_key(|failure| failure.to_string());
+        failures
+    }
+
+    async fn reload(&mut self) -> Result<(), Failure> {
+        self.hooks.reload().await?;
+
+        self.is_reload_due = false;
+        for (_, target) in &self.files {
+            target.remove_reload_marker();
+        }
+        Ok(())
+    }
 }
 
-/// Replaces a file atomically.
-fn replace_file(file: &Path, text: &str) -> std::io::Result<()> {
-    // Replace the target of a symbolic link, not the link.
-    let file = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
-    let directory =
-        file.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let mode = fs::metadata(&file).map_or(NEW_FILE_MODE, |existing| existing.permissions().mode());
+/// Validates and writes `content` unless the file has it already. Returns whether it was written.
+async fn update(target: &mut Target, content: Vec<u8>, hooks: &Hooks) -> Result<bool, Failure> {
+    if target.has_content(&content) {
+        return Ok(false);
+    }
 
-    let mut temp_file = tempfile::NamedTempFile::new_in(directory)?;
-    temp_file.write_all(text.as_bytes())?;
-    temp_file.as_file().set_permissions(Permissions::from_mode(mode))?;
-    temp_file.as_file().sync_all()?;
-    temp_file.persist(&file)?;
-    Ok(())
+    let staged = target.stage(&content)?;
+    hooks.check(target, staged.path()).await?;
+
+    if hooks.has_reload() {
+        target.create_reload_marker();
+    }
+    target.commit(staged, content)?;
+    Ok(true)
 }

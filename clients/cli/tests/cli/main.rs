@@ -11,6 +11,7 @@ mod holding;
 mod migrate;
 mod operating;
 mod recovery;
+mod render;
 mod secured;
 mod snapshot;
 mod subcommands;

@@ -5,7 +5,6 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::fixture::running::{Running, until};
 use crate::fixture::{Cluster, free_ports, run_err, run_ok, tenure};
 
 fn json_of(args: &[&str]) -> Value {
@@ -152,41 +151,12 @@ fn internal_subcommands_are_never_advertised() {
 }
 
 #[test]
-fn render_updates_files_when_keys_change() {
+fn ui_prints_the_address_of_a_search() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);
     let endpoint = endpoint.as_str();
-    let file = |name: &str| home.path().join(name).to_str().unwrap().to_owned();
-    let template = file("app.tpl");
-    let rendered = file("app.ini");
-    let marker = file("told");
-    std::fs::write(
-        &template,
-        "{% for name, value in keys(\"app/\") | items %}\n{{ name }}={{ value }}\r\n{% endfor %}\n",
-    )
-    .unwrap();
-    let pair = format!("{template}={rendered}");
 
-    run_ok(&["put", "app/colour", "red", "--endpoints", endpoint]);
-    assert_eq!(run_ok(&["render", "--once", &pair, "--endpoints", endpoint]), format!("wrote {rendered}\n"));
-    assert_eq!(std::fs::read_to_string(&rendered).unwrap(), "colour=red\r\n");
-    assert_eq!(run_ok(&["render", "--once", &pair, "--endpoints", endpoint]), "", "nothing has changed");
-
-    let count = format!("echo >> {marker}");
-    let renderer = Running::start(&["render", &pair, "--endpoints", endpoint, "--", "sh", "-c", &count]);
-    // The watch may not have started yet, so keep writing until the file changes.
-    until("the file follows", || {
-        run_ok(&["put", "app/colour", "blue", "--endpoints", endpoint]);
-        std::fs::read_to_string(&rendered).unwrap() == "colour=blue\r\n"
-    });
-    until("the command is run", || std::fs::exists(&marker).unwrap());
-    drop(renderer);
-
-    std::fs::write(&template, "{{ key(\"app/size\") }}").unwrap();
-    let (code, stderr) = run_err(&["render", "--once", &pair, "--endpoints", endpoint]);
-    assert!(code == 1 && stderr.contains("line 1") && stderr.contains("default("), "{stderr}");
-    assert_eq!(std::fs::read_to_string(&rendered).unwrap(), "colour=blue\r\n", "the file stays");
     assert_eq!(run_ok(&["ui", "app", "--endpoints", endpoint]), format!("http://{endpoint}/ui/#/find/app\n"));
     cluster.stop();
 }

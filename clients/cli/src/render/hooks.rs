@@ -1,0 +1,80 @@
+//! The user's commands: the check before a file is replaced, and the reload afterwards.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::process::Command;
+
+use super::target::Target;
+use crate::duration::format_duration;
+use crate::failure::Failure;
+use crate::running::warn;
+
+/// Time after which a command without a timeout is reported as still running.
+const SLOW_COMMAND: Duration = Duration::from_secs(15);
+
+pub struct Hooks {
+    /// A shell command.
+    pub check: Option<String>,
+    /// A program and its arguments, or nothing.
+    pub reload: Vec<OsString>,
+    pub timeout: Option<Duration>,
+}
+
+impl Hooks {
+    pub fn has_reload(&self) -> bool {
+        !self.reload.is_empty()
+    }
+
+    /// Runs the check, if there is one, on `staged`, which holds the new content of `target`.
+    pub async fn check(&self, target: &Target, staged: &Path) -> Result<(), Failure> {
+        let Some(check) = &self.check else { return Ok(()) };
+
+        // The path is passed as an argument, so the shell never interprets it.
+        let uses_path = ["$1", "${1", "$@"].iter().any(|parameter| check.contains(parameter));
+        let script = if uses_path { check.clone() } else { format!("{} \"$1\"", check.trim_end()) };
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", &script, "sh"]).arg(staged).stdin(Stdio::null()).stdout(std::io::stderr());
+
+        let result = self.run(command, "the check").await;
+        result.map_err(|failure| Failure::failed(format!("{target} was not replaced: {failure}")))
+    }
+
+    pub async fn reload(&self) -> Result<(), Failure> {
+        let [program, arguments @ ..] = &self.reload[..] else { return Ok(()) };
+        let mut command = Command::new(program);
+        command.args(arguments);
+        self.run(command, &program.to_string_lossy()).await
+    }
+
+    /// Runs a command to its end, or kills it with its children after the timeout.
+    async fn run(&self, mut command: Command, name: &str) -> Result<(), Failure> {
+        let cannot_run = |error| Failure::failed(format!("cannot run {name}: {error}"));
+        // Without a timeout the command stays in our process group, where Ctrl-C reaches it.
+        if self.timeout.is_some() {
+            command.process_group(0);
+        }
+        let mut child = command.kill_on_drop(true).spawn().map_err(cannot_run)?;
+
+        let limit = self.timeout.unwrap_or(SLOW_COMMAND);
+        if tokio::time::timeout(limit, child.wait()).await.is_err() {
+            let elapsed = format_duration(limit);
+            if self.timeout.is_some() {
+                if let Some(group) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
+                    let _ = kill_process_group(group, Signal::KILL);
+                }
+                return Err(Failure::failed(format!("{name} did not finish within {elapsed}")));
+            }
+            warn(&format!(
+                "{name} is still running after {elapsed}, and no file is updated until it ends; set --timeout \
+                 to limit it"
+            ));
+        }
+
+        let status = child.wait().await.map_err(cannot_run)?;
+        if status.success() { Ok(()) } else { Err(Failure::failed(format!("{name} failed: {status}"))) }
+    }
+}

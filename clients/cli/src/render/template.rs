@@ -1,0 +1,185 @@
+//! The template language: Jinja with functions that read from the cluster.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use minijinja::syntax::SyntaxConfig;
+use minijinja::{AutoEscape, Environment, Error, ErrorKind, UndefinedBehavior, Value};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+
+use super::values::{Dependency, Values};
+use super::{line_ends, raw_text};
+use crate::failure::Failure;
+
+/// Returns the value of a dependency, or `None` if it cannot be read.
+type Lookup = Arc<dyn Fn(Dependency) -> Option<Value> + Send + Sync>;
+
+/// Reads and renders a template. The engine runs on a blocking thread, because its functions wait
+/// for the cluster.
+pub async fn render_file(path: &Path, values: &Arc<Values>) -> Result<Vec<u8>, Failure> {
+    let failed = |reason: String| Failure::failed(format!("{}: {reason}", path.display()));
+    let source = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
+
+    let runtime = Handle::current();
+    let read_failure = Arc::new(Mutex::new(None));
+    let lookup: Lookup = Arc::new({
+        let values = values.clone();
+        let read_failure = read_failure.clone();
+        move |dependency| {
+            let result = runtime.block_on(values.get(dependency));
+            result.map_err(|failure| *read_failure.lock() = Some(failure)).ok()
+        }
+    });
+    let rendered = tokio::task::spawn_blocking(move || render(&source, lookup)).await;
+
+    // A failed read keeps its own message and exit code.
+    if let Some(failure) = read_failure.lock().take() {
+        return Err(failure);
+    }
+    rendered.map_err(|error| failed(error.to_string()))?.map_err(failed)
+}
+
+fn render(source: &[u8], lookup: Lookup) -> Result<Vec<u8>, String> {
+    if source.starts_with(b"\xff\xfe") || source.starts_with(b"\xfe\xff") {
+        return Err("the template is encoded in UTF-16; save it as UTF-8".to_owned());
+    }
+
+    // Editors on Windows add a byte-order mark, which most servers reject in their configuration.
+    let source = raw_text::from_bytes(source.strip_prefix(b"\xef\xbb\xbf").unwrap_or(source));
+    let rendered = environment(lookup).render_str(&line_ends::protect(&source), ());
+    rendered.map(|text| raw_text::to_bytes(&text)).map_err(|error| describe_error(&source, &error))
+}
+
+fn environment(lookup: Lookup) -> Environment<'static> {
+    let mut syntax = SyntaxConfig::builder();
+    syntax.trim_blocks(true).lstrip_blocks(true).keep_trailing_newline(true);
+
+    let mut environment = Environment::new();
+    environment.set_undefined_behavior(UndefinedBehavior::Strict);
+    environment.set_auto_escape_callback(|_| AutoEscape::None);
+    environment.set_syntax(syntax.build().expect("the default delimiters are valid"));
+
+    let read = move |dependency| lookup(dependency).ok_or_else(|| invalid("cannot read from the cluster"));
+    let mut add_function = |name: &'static str, dependency: fn(String) -> Dependency| {
+        let read = read.clone();
+        environment.add_function(name, move |argument: String| read(dependency(argument)));
+    };
+    add_function("key", |key| Dependency::Key(raw_text::to_bytes(&key)));
+    add_function("keys", |prefix| Dependency::Keys(raw_text::to_bytes(&prefix)));
+    add_function("service", Dependency::Service);
+    add_function("leader", Dependency::Leader);
+
+    environment.add_function("services", move |prefix: Option<String>| {
+        read(Dependency::Services(prefix.unwrap_or_default()))
+    });
+    environment.add_function("env", |name: String| match std::env::var_os(name) {
+        Some(value) => raw_text::from_bytes(value.as_encoded_bytes()).into(),
+        None => Value::UNDEFINED,
+    });
+    environment.add_filter("fromjson", parse_json);
+    environment
+}
+
+/// Parses JSON text. An undefined value stays undefined, so that `default` can follow.
+fn parse_json(text: &Value) -> Result<Value, Error> {
+    if text.is_undefined() {
+        return Ok(Value::UNDEFINED);
+    }
+
+    let text = text.as_str().ok_or_else(|| invalid("fromjson expects text"))?;
+    let parsed = serde_json::from_str(text.trim_start_matches('\u{feff}'));
+    parsed.map(json_to_value).map_err(|error| invalid(&format!("the value is not valid JSON: {error}")))
+}
+
+fn json_to_value(json: serde_json::Value) -> Value {
+    match json {
+        serde_json::Value::Null => Value::from(()),
+        serde_json::Value::Bool(value) => value.into(),
+        serde_json::Value::Number(number) => {
+            number.as_i128().map_or_else(|| number.as_f64().into(), Value::from)
+        }
+        serde_json::Value::String(text) => text.into(),
+        serde_json::Value::Array(items) => items.into_iter().map(json_to_value).collect::<Vec<_>>().into(),
+        serde_json::Value::Object(fields) => {
+            let fields = fields.into_iter().map(|(name, value)| (name, json_to_value(value)));
+            fields.collect::<std::collections::BTreeMap<_, _>>().into()
+        }
+    }
+}
+
+fn invalid(reason: &str) -> Error {
+    Error::new(ErrorKind::InvalidOperation, reason.to_owned())
+}
+
+/// Formats a template error with its line number and source line.
+fn describe_error(source: &str, error: &Error) -> String {
+    let number = error.line().unwrap_or_default();
+    let line = source.lines().nth(number.saturating_sub(1)).unwrap_or_default().trim();
+    if error.kind() == ErrorKind::UndefinedError {
+        return format!(
+            "line {number} uses an undefined value: {line}; add `| default(\"...\")` to provide a fallback"
+        );
+    }
+
+    let detail = error.detail().map(|detail| format!(": {detail}")).unwrap_or_default();
+    let is_go_syntax = error.kind() == ErrorKind::SyntaxError && looks_like_go_template(line);
+    let hint = if is_go_syntax {
+        "; templates use Jinja syntax, not that of Go: see `tenure render --help`"
+    } else {
+        ""
+    };
+    format!("line {number}: {}{detail}: {line}{hint}", error.kind())
+}
+
+/// Recognizes the actions of consul-template and confd, such as `{{ range service "web" }}`.
+fn looks_like_go_template(line: &str) -> bool {
+    const OPENINGS: [&str; 8] = ["range ", "with ", "if ", "key ", "keyOrDefault ", "getv ", ".", "$"];
+    let mut actions = line.split("{{").skip(1).map(|action| action.trim_start_matches(['-', ' ']));
+    actions.any(|action| OPENINGS.iter().any(|opening| action.starts_with(opening)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Renders with a cluster in which only the key `json` exists.
+    fn render_text(source: &str) -> Result<String, String> {
+        let lookup = |dependency| match dependency {
+            Dependency::Key(key) if key == b"json" => {
+                Some(Value::from(r#"{"ports": [80, 443], "a": "x\"y"}"#))
+            }
+            _ => Some(Value::UNDEFINED),
+        };
+        render(source.as_bytes(), Arc::new(lookup)).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    #[test]
+    fn undefined_value_requires_a_default() {
+        assert_eq!(render_text("a\n{{ key('colour') | default('blue') }}\n"), Ok("a\nblue\n".to_owned()));
+        assert_eq!(render_text("{{ env('TENURE_UNSET') | default('x') }}"), Ok("x".to_owned()));
+
+        let reason = render_text("a\n{{ key('colour') }}").expect_err("the key is missing");
+        assert!(reason.starts_with("line 2") && reason.contains("default("), "{reason}");
+    }
+
+    #[test]
+    fn json_filters_parse_and_quote() {
+        let source = "{% set v = key('json') | fromjson %}\n{{ v.ports[1] }} {{ v.a | tojson }}";
+        assert_eq!(render_text(source), Ok(r#"443 "x\"y""#.to_owned()));
+        assert_eq!(render_text("{{ key('other') | fromjson | default(1) }}"), Ok("1".to_owned()));
+        assert!(render_text("{{ 'x' | fromjson }}").is_err_and(|reason| reason.contains("not valid JSON")));
+    }
+
+    #[test]
+    fn windows_template_keeps_its_line_ends_and_loses_its_byte_order_mark() {
+        let source = "\u{feff}{% if true %}\r\na={% if true %}1{% endif %}\r\nb {# c #}\r\n{% endif %}\r\n";
+        assert_eq!(render_text(source), Ok("a=1\r\nb \r\n".to_owned()));
+    }
+
+    #[test]
+    fn go_template_error_names_the_expected_syntax() {
+        let reason = render_text("{{ range service \"web\" }}{{ end }}").expect_err("it is not Jinja");
+        assert!(reason.contains("Jinja syntax"), "{reason}");
+    }
+}
