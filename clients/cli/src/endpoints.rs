@@ -117,7 +117,7 @@ impl Endpoints {
         self.addresses().map(normalize).collect::<Vec<_>>().join(",")
     }
 
-    fn addresses(&self) -> impl Iterator<Item = &str> {
+    pub fn addresses(&self) -> impl Iterator<Item = &str> {
         self.endpoints.iter().flat_map(|address| address.split_whitespace())
     }
 
@@ -135,12 +135,17 @@ impl Endpoints {
 
     /// Connects to the member with this address.
     pub async fn connect_to(&self, address: &str) -> Result<MemberChannel, Failure> {
-        let channel = self.endpoint(address)?.connect().await;
-        let channel = channel.map_err(|_| Failure::unreachable(format!("no response from {address}")))?;
-        self.authenticate(channel).await
+        self.authenticate(self.open_channel(address).await?).await
     }
 
-    async fn authenticate(&self, channel: Channel) -> Result<MemberChannel, Failure> {
+    /// Connects to the member with this address, without logging in.
+    pub async fn open_channel(&self, address: &str) -> Result<Channel, Failure> {
+        let channel = self.endpoint(address)?.connect().await;
+        channel.map_err(|_| Failure::unreachable(format!("no response from {address}")))
+    }
+
+    /// Logs in as `--user`, if that flag is set, and adds the token to all calls.
+    pub async fn authenticate(&self, channel: Channel) -> Result<MemberChannel, Failure> {
         let token = self.login.token(channel.clone()).await?;
         Ok(InterceptedService::new(channel, token))
     }

@@ -7,6 +7,7 @@
 //! running supervisor exec signals        start, supervise and stop that command
 //! ls show why intervene policy project   inspect and administer locks, elections and services
 //! member endpoint maintain cluster ui    manage the cluster
+//! doctor log                             diagnose problems
 //! snapshot migrate                       backup, restore and migration from etcd
 //! user role secure                       authentication, RBAC and certificates
 //! endpoints certificates login           connection settings
@@ -20,6 +21,7 @@ mod authors;
 mod certificates;
 mod check;
 mod cluster;
+mod doctor;
 mod duration;
 mod elect;
 mod endpoint;
@@ -33,6 +35,7 @@ mod intervene;
 mod keys;
 mod lease;
 mod lock;
+mod log;
 mod login;
 mod ls;
 mod maintain;
@@ -168,6 +171,11 @@ enum PublicCommand {
     /// Show the status or health of individual members
     #[command(subcommand)]
     Endpoint(endpoint::Endpoint),
+    /// Check the cluster and suggest a remedy for each problem
+    Doctor(doctor::Doctor),
+    /// Inspect the Raft log in a member's data directory
+    #[command(subcommand)]
+    Log(log::Log),
     /// Discard the key history before a revision
     Compact(maintain::Compact),
     /// List or clear alarms
@@ -296,6 +304,8 @@ async fn run(subcommand: PublicCommand) -> Result<u8, Failure> {
         PublicCommand::Lease(lease) => lease.run().await,
         PublicCommand::Member(member) => member.run().await,
         PublicCommand::Endpoint(endpoint) => endpoint.run().await,
+        PublicCommand::Doctor(doctor) => doctor.run().await,
+        PublicCommand::Log(log) => log.run(),
         PublicCommand::Compact(compact) => compact.run().await,
         PublicCommand::Alarm(alarm) => alarm.run().await,
         PublicCommand::Defrag(defrag) => defrag.run().await,

@@ -45,6 +45,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 pub use reading::{Inspector, Located};
+pub use recovery::read_only::ReadOnlyLog;
 
 use crate::disk::Disk;
 use recovery::Recovered;

@@ -4,10 +4,12 @@
 
 mod cluster;
 mod descendants;
+mod doctor;
 mod etcd_client;
 mod exit_codes;
 mod fixture;
 mod holding;
+mod log_dump;
 mod migrate;
 mod operating;
 mod recovery;

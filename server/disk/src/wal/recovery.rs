@@ -50,6 +50,8 @@
 //!
 //! All this assumes that writing a sector does not affect its neighbours, even if the power fails.
 
+pub(super) mod read_only;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -83,11 +85,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
     let (log, unlinked) = link_segments(segments)?;
 
     let mut replay = Replay::default();
-    for (index, found) in log.iter().enumerate() {
-        // The next segment's checkpoint records where this one ends.
-        let limit = log.get(index + 1).and_then(|next| next.checkpoint.previous).map(|(_, end)| end);
-        replay.apply_segment(found, limit)?;
-    }
+    replay.apply_segments(&log)?;
     replay.check_missing(&log)?;
 
     let mut active = replay.active.take();
@@ -152,21 +150,23 @@ fn list_segments(disk: &dyn Disk, dir: &Path) -> Result<(Vec<SegmentFile>, Vec<P
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment::parse_number(name)).collect();
     numbers.sort_unstable();
 
-    let mut found = Vec::with_capacity(numbers.len());
+    let found = numbers.into_iter().map(|number| read_checkpoint(Segment::open(disk, dir, number)?));
+    Ok((found.collect::<Result<_, _>>()?, strays))
+}
+
+/// Reads the checkpoint in a segment's first batch.
+fn read_checkpoint(segment: Segment) -> Result<SegmentFile, OpenError> {
+    let mut sectors = Sectors::new(&segment)?;
     let mut stream = Vec::new();
-    for number in numbers {
-        let segment = Segment::open(disk, dir, number)?;
-        let mut sectors = Sectors::new(&segment)?;
-        let checkpoint = match read_batch(&segment, &mut sectors, 1, &mut stream)? {
-            BatchRead::Incomplete => None,
-            BatchRead::Complete { .. } => match decode(&stream, 0) {
-                Ok(Some((Record::Checkpoint(checkpoint), _))) => Some(checkpoint),
-                _ => return Err(damaged(&segment, 1, "the segment does not begin with a checkpoint")),
-            },
-        };
-        found.push(SegmentFile { segment, checkpoint });
-    }
-    Ok((found, strays))
+
+    let checkpoint = match read_batch(&segment, &mut sectors, 1, &mut stream)? {
+        BatchRead::Incomplete => None,
+        BatchRead::Complete { .. } => match decode(&stream, 0) {
+            Ok(Some((Record::Checkpoint(checkpoint), _))) => Some(checkpoint),
+            _ => return Err(damaged(&segment, 1, "the segment does not begin with a checkpoint")),
+        },
+    };
+    Ok(SegmentFile { segment, checkpoint })
 }
 
 /// Follows the links in the checkpoints backwards from the newest segment. Returns the linked
@@ -237,6 +237,16 @@ impl Default for Replay {
 }
 
 impl Replay {
+    /// Replays linked segments, oldest first.
+    fn apply_segments(&mut self, log: &[LogSegment]) -> Result<(), OpenError> {
+        for (index, found) in log.iter().enumerate() {
+            // The next segment's checkpoint records where this one ends.
+            let limit = log.get(index + 1).and_then(|next| next.checkpoint.previous).map(|(_, end)| end);
+            self.apply_segment(found, limit)?;
+        }
+        Ok(())
+    }
+
     /// Replays a segment's batches up to the sector `limit`. The newest segment has no limit, and
     /// is replayed up to its first incomplete batch.
     fn apply_segment(&mut self, found: &LogSegment, limit: Option<u32>) -> Result<(), OpenError> {
@@ -369,6 +379,7 @@ impl Replay {
             let Some(head) = sector::verify(sector, segment.number, sector_index) else {
                 return Err(damaged(segment, sector_index, "sector checksum mismatch"));
             };
+
             // A later batch proves that the incomplete one had been acknowledged.
             if head.batch > self.next_batch {
                 let reason = format!(

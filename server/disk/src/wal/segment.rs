@@ -24,12 +24,21 @@ pub(super) struct Segment {
 impl Segment {
     /// Opens the file with this number and checks that its header matches.
     pub fn open(disk: &dyn Disk, dir: &Path, number: u64) -> Result<Segment, OpenError> {
+        Segment::open_with(dir, number, |path| disk.open(path))
+    }
+
+    /// Like [`Segment::open`], with the function that opens the file.
+    pub fn open_with(
+        dir: &Path,
+        number: u64,
+        open: impl FnOnce(&Path) -> io::Result<Arc<dyn DiskFile>>,
+    ) -> Result<Segment, OpenError> {
         let path = path(dir, number);
         let io_error = |source| OpenError::Io { attempt: "read", path: path.clone(), source };
         let damaged =
             |reason: &str| OpenError::Damaged { file: path.clone(), offset: 0, reason: reason.to_owned() };
 
-        let file = disk.open(&path).map_err(io_error)?;
+        let file = open(&path).map_err(io_error)?;
         let mut header = [0; SECTOR];
         let read = file.read_full_at(&mut header, 0).map_err(io_error)?;
         // The header is always sealed as sector 0 of segment 0.
@@ -96,6 +105,7 @@ impl Segment {
             if sector::verify(sector, self.number, sector_index as u32).is_none() {
                 return Err(self.corruption_error(sector_index));
             }
+
             let data = &sector::data(sector)[skip..];
             let data = &data[..remaining.min(data.len())];
             output.extend_from_slice(data);

@@ -1,0 +1,94 @@
+//! The subcommand `doctor`, which examines all members and prints each problem with its remedy.
+
+mod checks;
+mod metrics;
+mod survey;
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use self::checks::{Finding, Thresholds};
+use self::survey::{Member, Survey};
+use crate::endpoints::Endpoints;
+use crate::failure::Failure;
+use crate::output::{self, Format, escape};
+
+const HELP: &str = "\
+Reads the status and the metrics of every member, also without a quorum, and changes nothing. The
+JSON output includes the members' figures but no keys or values, so it can go into a bug report.
+
+Exits with 0 if there are no findings, with 1 if there are, and with 3 if no member is reachable.
+
+Examples:
+  tenure doctor
+  tenure doctor --max-backup-age 2h -o json";
+
+#[derive(Args)]
+#[command(after_help = HELP)]
+pub struct Doctor {
+    #[command(flatten)]
+    thresholds: Thresholds,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = Format::Table)]
+    output: Format,
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+impl Doctor {
+    pub async fn run(self) -> Result<(), Failure> {
+        let survey = Survey::collect(&self.endpoints).await?;
+        let findings = checks::run(&survey, &self.thresholds);
+
+        match self.output {
+            Format::Table => output::print_line(&format_report(&survey, &findings))?,
+            Format::Json => output::print_json(&json!({
+                "members": survey.members.iter().map(member_json).collect::<Value>(),
+                "findings": findings.iter().map(finding_json).collect::<Value>(),
+            }))?,
+        }
+
+        match findings.len() {
+            0 => Ok(()),
+            1 => Err(Failure::failed("found 1 problem")),
+            count => Err(Failure::failed(format!("found {count} problems"))),
+        }
+    }
+}
+
+fn format_report(survey: &Survey, findings: &[Finding]) -> String {
+    if findings.is_empty() {
+        let tolerated = survey.tolerated_failures();
+        return format!(
+            "no problems found (members: {}, failures tolerated: {tolerated})",
+            survey.members.len()
+        );
+    }
+
+    let paragraphs = findings.iter().map(|finding| {
+        let Finding { severity, code, problem, remedy } = finding;
+        format!("{} [{code}]: {}\n  remedy: {}", severity.name(), escape(problem), escape(remedy))
+    });
+    paragraphs.collect::<Vec<_>>().join("\n\n")
+}
+
+fn finding_json(finding: &Finding) -> Value {
+    json!({
+        "code": finding.code,
+        "severity": finding.severity.name(),
+        "problem": finding.problem,
+        "remedy": finding.remedy,
+    })
+}
+
+fn member_json(member: &Member) -> Value {
+    let report = member.report.as_ref().ok();
+    json!({
+        "id": format!("{:x}", member.id),
+        "name": member.name,
+        "voter": member.is_voter,
+        "endpoint": report.map(|report| &report.address),
+        "error": member.report.as_ref().err(),
+        "metrics": report.and_then(|report| report.metrics.as_ref().ok()).map(metrics::Metrics::to_json),
+    })
+}

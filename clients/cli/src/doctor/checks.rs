@@ -1,0 +1,351 @@
+//! The rules that turn a survey of the cluster into findings.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use clap::Args;
+
+use super::survey::Survey;
+use crate::duration::{self, format_duration, now_unix_ms};
+use crate::output::format_bytes;
+
+/// Share of the quota from which its exhaustion is announced.
+const QUOTA_WARNING_PERCENT: i64 = 80;
+/// Minimum number of fsyncs for a meaningful average.
+const FSYNC_SAMPLES_MIN: f64 = 10.0;
+/// Time for which a pending write must have waited to count as stalled, in seconds.
+const STALL_SECONDS: f64 = 2.0;
+
+#[derive(Args)]
+pub struct Thresholds {
+    /// Number of log entries that a member may be behind the leader
+    #[arg(long, value_name = "ENTRIES", default_value_t = 5000)]
+    max_lag: u64,
+    /// Average duration of an fsync that is still acceptable
+    #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = duration::parse)]
+    max_fsync: Duration,
+    /// Age of the newest backup that is still acceptable; 0 disables this check
+    #[arg(long, value_name = "DURATION", default_value = "26h", value_parser = duration::parse)]
+    max_backup_age: Duration,
+    /// Remaining validity that each certificate must have
+    #[arg(long, value_name = "DURATION", default_value = "720h", value_parser = duration::parse)]
+    min_validity: Duration,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// Requests fail, or a member is missing.
+    Error,
+    Warning,
+}
+
+impl Severity {
+    pub fn name(self) -> &'static str {
+        match self {
+            Severity::Error => "error",
+            Severity::Warning => "warning",
+        }
+    }
+}
+
+pub struct Finding {
+    pub severity: Severity,
+    /// A stable name for scripts. docs/doctor.md lists them.
+    pub code: &'static str,
+    pub problem: String,
+    pub remedy: String,
+}
+
+fn error(code: &'static str, problem: String, remedy: impl Into<String>) -> Finding {
+    Finding { severity: Severity::Error, code, problem, remedy: remedy.into() }
+}
+
+fn warning(code: &'static str, problem: String, remedy: impl Into<String>) -> Finding {
+    Finding { severity: Severity::Warning, code, problem, remedy: remedy.into() }
+}
+
+/// Returns all findings, errors first.
+pub fn run(survey: &Survey, thresholds: &Thresholds) -> Vec<Finding> {
+    let now_s = now_unix_ms() as f64 / 1e3;
+
+    let mut findings = Vec::new();
+    findings.extend(foreign_cluster(survey));
+    findings.extend(missing_leader(survey));
+    findings.extend(missing_members(survey));
+    findings.extend(even_voters(survey));
+    findings.extend(lagging_members(survey, thresholds.max_lag));
+    findings.extend(alarms(survey));
+    findings.extend(low_space(survey));
+    findings.extend(slow_disks(survey, thresholds.max_fsync));
+    findings.extend(unfinished_upgrade(survey));
+    findings.extend(old_backup(survey, thresholds.max_backup_age, now_s));
+    findings.extend(expiring_certificates(survey, thresholds.min_validity, now_s));
+    findings.extend(missing_metrics(survey));
+
+    findings.sort_by_key(|finding| finding.severity);
+    findings
+}
+
+fn foreign_cluster(survey: &Survey) -> Option<Finding> {
+    let addresses = survey.foreign_addresses.join(", ");
+    (!addresses.is_empty()).then(|| {
+        error(
+            "different-clusters",
+            format!(
+                "the endpoints belong to more than one cluster; {addresses} is not part of the one examined"
+            ),
+            "correct the list of endpoints; clients that mix two clusters can hold the same lock twice",
+        )
+    })
+}
+
+fn missing_leader(survey: &Survey) -> Vec<Finding> {
+    let responding = survey.responding_voters();
+    let has_leader = survey.reports().any(|(_, report)| report.status.leader != 0);
+    if !has_leader && responding < survey.quorum() {
+        let cause = match survey.voters() {
+            0 => "the members cannot be listed, because a login needs one".to_owned(),
+            voters => format!("{responding} of {voters} voters respond, and a quorum is {}", survey.quorum()),
+        };
+        return vec![error(
+            "no-quorum",
+            format!("the cluster has no leader: {cause}"),
+            "start the other members; if their data is lost for good, restart one survivor with \
+             --force-new-cluster, or restore a backup",
+        )];
+    }
+
+    let cut_off = survey.reports().filter(|(_, report)| {
+        let metrics = report.metrics.as_ref().ok();
+        report.status.leader == 0
+            || metrics.and_then(|metrics| metrics.value("tenure_leader_unreachable")) > Some(0.0)
+    });
+    let findings = cut_off.map(|(member, _)| {
+        error(
+            "no-leader",
+            format!("member {} is running but has no connection to a leader", member.label()),
+            "check that the members reach each other at the peer URLs in `tenure member ls` and accept \
+             each other's certificates; the member's log names the cause",
+        )
+    });
+    findings.collect()
+}
+
+fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
+    survey.members.iter().filter_map(|member| {
+        let reason = member.report.as_ref().err()?;
+        let label = member.label();
+        if member.name.is_empty() {
+            return Some(warning(
+                "member-unstarted",
+                format!("member {label} was added but has never started"),
+                format!("start it, or run `tenure member remove {label}`"),
+            ));
+        }
+
+        let tolerated = survey.tolerated_failures();
+        Some(error(
+            "member-unreachable",
+            format!("member {label} is unreachable: {reason}; further failures tolerated: {tolerated}"),
+            format!(
+                "start it; if it has lost its data, run `tenure member replace {label}` first; if it runs, check \
+                 its --advertise-client-urls or add its address to --endpoints"
+            ),
+        ))
+    })
+}
+
+fn even_voters(survey: &Survey) -> Option<Finding> {
+    let voters = survey.voters();
+    (voters > 0 && voters.is_multiple_of(2)).then(|| {
+        warning(
+            "even-voters",
+            format!("the cluster has {voters} voters, which tolerate no more failures than {}", voters - 1),
+            "add a member with `tenure member add`, or remove one",
+        )
+    })
+}
+
+fn lagging_members(survey: &Survey, max_lag: u64) -> impl Iterator<Item = Finding> {
+    let committed = survey.reports().map(|(_, report)| report.status.raft_index).max().unwrap_or(0);
+    survey.reports().filter_map(move |(member, report)| {
+        let lag = committed.saturating_sub(report.status.raft_applied_index);
+        (lag > max_lag).then(|| {
+            warning(
+                "member-lagging",
+                format!("member {} is {lag} log entries behind", member.label()),
+                "wait if it has just started; otherwise check its disk, its CPU and its link to the leader",
+            )
+        })
+    })
+}
+
+fn alarms(survey: &Survey) -> Vec<Finding> {
+    // Every member lists all alarms, in the form `memberID:7 alarm:NOSPACE`.
+    let errors: BTreeSet<&String> = survey.reports().flat_map(|(_, report)| &report.status.errors).collect();
+    let mut findings = Vec::new();
+
+    if errors.iter().any(|text| text.contains("alarm:NOSPACE")) {
+        findings.push(error(
+            "no-space",
+            "the alarm NOSPACE is active, so writes are rejected".to_owned(),
+            "delete keys and run `tenure compact`, or raise --quota-backend-bytes; the alarm then clears itself",
+        ));
+    }
+
+    for text in errors.iter().filter(|text| text.contains("alarm:CORRUPT")) {
+        let member = survey.members.iter().find(|member| text.contains(&format!("memberID:{} ", member.id)));
+        let label = member.map_or_else(|| "NAME".to_owned(), |member| member.label());
+        let subject = member.map_or_else(|| "a member".to_owned(), |_| format!("member {label}"));
+        findings.push(error(
+            "corrupt",
+            format!("the alarm CORRUPT is active: the data of {subject} differs from that of the others"),
+            format!(
+                "stop the member, move its data directory away, run `tenure member replace {label}` and start \
+                 it; then run `tenure alarm disarm`"
+            ),
+        ));
+    }
+    findings
+}
+
+fn low_space(survey: &Survey) -> Option<Finding> {
+    // The size is the same on all members, but their quotas can differ.
+    let with_quota = survey.reports().filter(|(_, report)| report.status.db_size_quota > 0);
+    let (member, report) = with_quota.min_by_key(|(_, report)| report.status.db_size_quota)?;
+    let quota = report.status.db_size_quota;
+    let percent = report.status.db_size.saturating_mul(100) / quota;
+
+    (percent >= QUOTA_WARNING_PERCENT).then(|| {
+        warning(
+            "low-space",
+            format!(
+                "the data takes {percent} % of the quota of member {} ({}); {} of it are current values",
+                member.label(),
+                format_bytes(quota.unsigned_abs()),
+                format_bytes(report.status.db_size_in_use.unsigned_abs())
+            ),
+            "run `tenure compact` and set --auto-compaction-retention, or raise --quota-backend-bytes",
+        )
+    })
+}
+
+fn slow_disks(survey: &Survey, max_fsync: Duration) -> impl Iterator<Item = Finding> {
+    survey.metrics().filter_map(move |(member, metrics)| {
+        let value = |name| metrics.value(name).unwrap_or(0.0);
+        let waited_s = value("tenure_disk_write_wait_seconds");
+        let fsyncs = value("etcd_disk_wal_fsync_duration_seconds_count");
+        let average_s = value("etcd_disk_wal_fsync_duration_seconds_sum") / fsyncs;
+
+        let symptom = if waited_s >= STALL_SECONDS {
+            format!("a write has been waiting for {waited_s:.0} s")
+        } else if fsyncs >= FSYNC_SAMPLES_MIN && average_s > max_fsync.as_secs_f64() {
+            format!("an fsync has taken {:.1} ms on average since its start", average_s * 1e3)
+        } else {
+            return None;
+        };
+        Some(warning(
+            "slow-disk",
+            format!("the disk of member {} is slow: {symptom}", member.label()),
+            "move other work off that disk, or give the member a faster one for --wal-dir",
+        ))
+    })
+}
+
+fn unfinished_upgrade(survey: &Survey) -> Option<Finding> {
+    // Builds with the same version number can still support different feature levels.
+    let mut members_by_version: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (member, metrics) in survey.metrics() {
+        let version =
+            metrics.by_label("tenure_build_info", "version").next().map_or("", |(version, _)| version);
+        let level = metrics.value("tenure_feature_level_supported");
+        let level = level.map(|level| format!(" (feature level {level})")).unwrap_or_default();
+        members_by_version.entry(format!("{version}{level}")).or_default().push(member.label());
+    }
+
+    if members_by_version.len() > 1 {
+        let groups =
+            members_by_version.iter().map(|(version, names)| format!("{version} on {}", names.join(", ")));
+        return Some(warning(
+            "mixed-versions",
+            format!("the members run different versions: {}", groups.collect::<Vec<_>>().join("; ")),
+            "finish the upgrade, one member at a time",
+        ));
+    }
+    held_level(survey)
+}
+
+fn held_level(survey: &Survey) -> Option<Finding> {
+    let holding = survey.metrics().filter(|(_, metrics)| {
+        let supported = metrics.value("tenure_feature_level_supported");
+        metrics.value("tenure_feature_level") < supported
+            && metrics.value("tenure_feature_level_limit") < supported
+    });
+    let names: Vec<String> = holding.map(|(member, _)| member.label()).collect();
+
+    (!names.is_empty()).then(|| {
+        warning(
+            "feature-level-held",
+            format!("--max-feature-level on {} keeps the newest features disabled", names.join(", ")),
+            "once you no longer need to roll back, remove the flag and restart these members one at a time",
+        )
+    })
+}
+
+fn old_backup(survey: &Survey, max_age: Duration, now_s: f64) -> Option<Finding> {
+    // A member knows only the backups since its start, so an earlier one cannot be ruled out.
+    let times = survey.metrics().map(|(_, metrics)| {
+        let last_backup = metrics.value("tenure_last_backup_timestamp_seconds")?;
+        Some(last_backup.max(metrics.value("process_start_time_seconds")?))
+    });
+    let times: Vec<f64> = times.collect::<Option<_>>()?;
+    let age = Duration::try_from_secs_f64(now_s - times.iter().copied().reduce(f64::max)?).ok()?;
+
+    let has_all_members = times.len() == survey.members.len();
+    (has_all_members && !max_age.is_zero() && age > max_age).then(|| {
+        warning(
+            "old-backup",
+            format!("no member has sent a backup for {}", format_duration(age)),
+            "run `tenure snapshot save DIR --keep N` on a schedule, as tenure-backup.timer does",
+        )
+    })
+}
+
+fn expiring_certificates(survey: &Survey, min_validity: Duration, now_s: f64) -> Vec<Finding> {
+    const REMEDY: &str =
+        "replace the file with a renewed certificate; the member reloads it without a restart";
+
+    let mut findings = Vec::new();
+    for (member, metrics) in survey.metrics() {
+        for (usage, expiry_s) in metrics.by_label("tenure_certificate_expiry_timestamp_seconds", "usage") {
+            let subject =
+                format!("the {} certificate of member {}", usage.replace("_ca", " CA"), member.label());
+            let finding = match Duration::try_from_secs_f64(expiry_s - now_s) {
+                Ok(remaining) if remaining >= min_validity => continue,
+                Ok(remaining) => {
+                    let problem = format!("{subject} expires in {}", format_duration(remaining));
+                    warning("certificate-expiry", problem, REMEDY)
+                }
+                Err(_) => error("certificate-expiry", format!("{subject} has expired"), REMEDY),
+            };
+            findings.push(finding);
+        }
+    }
+    findings
+}
+
+fn missing_metrics(survey: &Survey) -> impl Iterator<Item = Finding> {
+    survey.reports().filter_map(|(member, report)| {
+        let reason = report.metrics.as_ref().err()?;
+        Some(warning(
+            "no-metrics",
+            format!(
+                "the disk, version and certificates of member {} were not checked: cannot read /metrics at {}: \
+                 {reason}",
+                member.label(),
+                report.address
+            ),
+            "pass the address of the Tenure member itself in --endpoints, not that of a gRPC proxy",
+        ))
+    })
+}

@@ -1,0 +1,189 @@
+//! Tests `tenure doctor`. Each test creates the conditions of some findings.
+
+use serde_json::Value;
+use tenure_harness::{Cluster, Launch, Server, eventually, free_port};
+use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
+use tenure_proto::etcdserverpb::{AlarmRequest, AlarmType};
+
+use crate::fixture::etcd::Etcd;
+use crate::fixture::{Client, TIMEOUT, run_err, run_ok, tenure};
+
+/// Runs `tenure doctor` until it reports exactly the findings `codes`. Returns them as text.
+fn expect_findings(endpoints: &str, flags: &[&str], codes: &[&str]) -> String {
+    // The disk of a test machine may be slow.
+    let fsync: &[&str] = if flags.contains(&"--max-fsync") { &[] } else { &["--max-fsync", "1m"] };
+    let args = [&["doctor", "-o", "json", "--endpoints", endpoints], fsync, flags].concat();
+
+    eventually(&format!("the findings are {codes:?}"), TIMEOUT, || {
+        let output = tenure(&args);
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        println!("{} {}", report["findings"], String::from_utf8_lossy(&output.stderr));
+
+        let findings = report["findings"].as_array()?;
+        assert_eq!(output.status.code(), Some(i32::from(!findings.is_empty())));
+        assert!(findings.iter().all(|finding| finding["remedy"] != ""));
+        findings.iter().map(|finding| &finding["code"]).eq(codes).then(|| report["findings"].to_string())
+    })
+}
+
+#[test]
+fn doctor_follows_a_cluster_from_healthy_to_no_quorum() {
+    let mut cluster = Cluster::start(3);
+    let endpoint = cluster.members[0].endpoint();
+    expect_findings(&endpoint, &[], &[]);
+    let healthy = run_ok(&["doctor", "--max-fsync", "1m", "--endpoints", &endpoint]);
+    assert_eq!(healthy, "no problems found (members: 3, failures tolerated: 1)\n");
+
+    // A paused member accepts connections but never responds.
+    cluster.members[2].freeze();
+    let findings = expect_findings(&endpoint, &[], &["member-unreachable"]);
+    assert!(findings.contains("tenure member replace m2") && findings.contains("tolerated: 0"), "{findings}");
+
+    cluster.members[2].kill();
+    cluster.members[1].kill();
+    expect_findings(&endpoint, &[], &["no-quorum", "member-unreachable", "member-unreachable"]);
+
+    cluster.members[0].kill();
+    assert_eq!(run_err(&["doctor", "--endpoints", &endpoint]).0, 3);
+
+    // After a restart, a member serves no clients until it has found a leader.
+    cluster.members[0].spawn();
+    eventually("the missing quorum is named", TIMEOUT, || {
+        let output = tenure(&["doctor", "--endpoints", &endpoint]);
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap().contains("quorum").then_some(())
+    });
+}
+
+#[test]
+fn doctor_works_with_a_password_and_without_a_quorum() {
+    let mut cluster = Cluster::start(2);
+    let endpoint = cluster.members[0].endpoint();
+    run_ok(&["user", "add", "root:secret", "--role", "root", "--endpoints", &endpoint]);
+    run_ok(&["auth", "enable", "--endpoints", &endpoint]);
+    let login = ["--user", "root:secret"];
+
+    expect_findings(&endpoint, &login, &["even-voters"]);
+    assert!(run_err(&["doctor", "--endpoints", &endpoint]).1.contains("authentication"));
+
+    cluster.members[1].kill();
+    expect_findings(&endpoint, &login, &["no-quorum"]);
+}
+
+#[tokio::test]
+async fn doctor_finds_a_member_that_is_cut_off_and_behind() {
+    let cluster = Cluster::start(3);
+    let follower = (cluster.leader().await + 1) % 3;
+    let endpoint = cluster.members[(follower + 1) % 3].endpoint();
+
+    // A wrong peer URL keeps the leader from reaching the follower.
+    let wrong_url = format!("http://127.0.0.1:{}", free_port());
+    run_ok(&[
+        "member",
+        "update",
+        &format!("m{follower}"),
+        "--peer-urls",
+        &wrong_url,
+        "--endpoints",
+        &endpoint,
+    ]);
+    for number in 0..10 {
+        run_ok(&["put", "key", &number.to_string(), "--endpoints", &endpoint]);
+    }
+
+    expect_findings(&endpoint, &["--max-lag", "3"], &["no-leader", "member-lagging"]);
+}
+
+#[test]
+fn doctor_finds_unstarted_members_and_foreign_endpoints() {
+    let server = Server::start();
+    let other = Server::start();
+    let endpoint = server.endpoint();
+    expect_findings(&format!("{endpoint},{}", other.endpoint()), &[], &["different-clusters"]);
+
+    let peer_url = format!("http://127.0.0.1:{}", free_port());
+    run_ok(&["member", "add", "new", "--learner", "--peer-urls", &peer_url, "--endpoints", &endpoint]);
+    expect_findings(&endpoint, &[], &["member-unstarted"]);
+}
+
+#[tokio::test]
+async fn doctor_finds_low_space_and_alarms() {
+    let cluster = Cluster::start_with(1, &["--quota-backend-bytes", "100000"]);
+    let endpoint = cluster.members[0].endpoint();
+    run_ok(&["put", "a", &"x".repeat(92_000), "--endpoints", &endpoint]);
+    expect_findings(&endpoint, &[], &["low-space"]);
+
+    run_err(&["put", "b", &"x".repeat(85_000), "--endpoints", &endpoint]);
+    expect_findings(&endpoint, &[], &["no-space", "low-space"]);
+
+    let member_id = cluster.status(0).await.unwrap().leader;
+    let alarm =
+        AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm: AlarmType::Corrupt.into() };
+    Client::connect(endpoint.trim_start_matches("http://")).maintenance.alarm(alarm).await.unwrap();
+    let findings = expect_findings(&endpoint, &[], &["no-space", "corrupt", "low-space"]);
+    assert!(findings.contains("tenure member replace m0"), "{findings}");
+}
+
+#[test]
+fn doctor_finds_slow_disks_and_old_backups() {
+    let server = Server::start();
+    let endpoint = server.endpoint();
+    for number in 0..10 {
+        run_ok(&["put", "key", &number.to_string(), "--endpoints", &endpoint]);
+    }
+    expect_findings(&endpoint, &["--max-fsync", "0"], &["slow-disk"]);
+
+    // Once the member is older than the limit, only a backup can clear the finding.
+    let limit = ["--max-backup-age", "3s"];
+    expect_findings(&endpoint, &limit, &["old-backup"]);
+    let dir = tempfile::tempdir().unwrap();
+    eventually("a backup clears the finding", TIMEOUT, || {
+        run_ok(&["snapshot", "save", dir.path().to_str().unwrap(), "--keep", "1", "--endpoints", &endpoint]);
+        let args = [&["doctor", "--max-fsync", "1m", "--endpoints", &endpoint], &limit[..]].concat();
+        tenure(&args).status.success().then_some(())
+    });
+}
+
+#[test]
+fn doctor_finds_expiring_certificates() {
+    let cluster = Cluster::start_with(1, &[]);
+    let mut server = cluster.members.into_iter().next().unwrap();
+    let plain = server.endpoint();
+    let secure = format!("https://127.0.0.1:{}", free_port());
+    server.stop();
+    let urls = format!("--listen-client-urls={plain},{secure}");
+    server.launch.extra_flags =
+        vec![urls, "--auto-tls".to_owned(), "--self-signed-cert-validity=1".to_owned()];
+    server.restart();
+
+    expect_findings(&plain, &[], &[]);
+    let findings = expect_findings(&plain, &["--min-validity", "9000h"], &["certificate-expiry"]);
+    assert!(findings.contains("client certificate of member m0 expires in 36"), "{findings}");
+}
+
+#[test]
+fn doctor_finds_a_held_feature_level() {
+    let cluster = Cluster::start_with(1, &["--max-feature-level", "4"]);
+    expect_findings(&cluster.members[0].endpoint(), &[], &["feature-level-held"]);
+}
+
+#[test]
+fn doctor_reports_checks_that_it_could_not_run() {
+    let dir = tempfile::tempdir().unwrap();
+    let etcd = Etcd::start(tenure_harness::NEW, dir.path());
+    expect_findings(&etcd.endpoint(), &[], &["no-metrics"]);
+}
+
+#[test]
+#[ignore = "needs an earlier release in TENURE_EARLIER"]
+fn doctor_finds_a_member_of_an_earlier_release() {
+    let mut cluster = Cluster::prepared(3, &[]);
+    cluster.members[0].launch.program = std::env::var_os("TENURE_EARLIER").unwrap().into();
+    cluster.members.iter_mut().for_each(Server::spawn);
+    let endpoint = cluster.members[1].endpoint();
+    expect_findings(&endpoint, &[], &["mixed-versions"]);
+
+    cluster.members[0].stop();
+    cluster.members[0].launch.program = Launch::program_under_test();
+    cluster.members[0].restart();
+    expect_findings(&endpoint, &[], &[]);
+}
