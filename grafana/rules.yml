@@ -134,6 +134,14 @@ groups:
           severity: warning
         annotations:
           summary: 'More than half of the data of {{ $labels.instance }} is history: see --auto-compaction-retention.'
+      # A restart resets the metric, so the rule looks back instead of reading its current value.
+      - alert: TenureBackupOverdue
+        expr: 'time() - max by (job) (max_over_time(tenure_last_backup_timestamp_seconds{job=~".*(tenure|etcd).*"}[1d])) > 24 * 60 * 60'
+        for: 2h
+        labels:
+          severity: warning
+        annotations:
+          summary: 'No member of {{ $labels.job }} has sent a backup for more than a day: check tenure-backup.timer or the CronJob.'
       - alert: TenureApplyBehind
         expr: 'tenure_apply_behind_entries{job=~".*(tenure|etcd).*"} > 5000'
         for: 5m

@@ -223,6 +223,7 @@ fn maintenance_service(headers: Headers, node: &Node) -> maintenance::Maintenanc
         clock: node.clock.clone(),
         members: node.members.clone(),
         sweeper: node.sweeper.clone(),
+        backups: node.meters.backups.clone(),
         full_scans: Arc::new(tokio::sync::Semaphore::new(FULL_SCANS_MAX)),
     }
 }

@@ -16,9 +16,11 @@
 //! | `changes`   | changes of keys, and the events that they stand for           |
 //! | `leases`    | grants, renewals, ends, delays                                |
 //! | `responses` | the memory budget for responses                               |
+//! | `backups`   | the time of the last backup                                   |
 //! | `process`   | figures of the operating system about this process            |
 //! | `slow`      | limits the log lines about slow operations                    |
 
+mod backups;
 mod buckets;
 mod changes;
 mod consensus;
@@ -35,6 +37,7 @@ use std::time::{Duration, Instant};
 
 pub use ::metrics::{Counter, Gauge, Histogram};
 
+pub use backups::Backups;
 pub use changes::Changes;
 pub use consensus::{Apply, Leaders, Peer, PeerFamily};
 pub use disk::Disk;
@@ -54,6 +57,7 @@ pub struct Meters {
     pub changes: Changes,
     pub leases: Leases,
     pub responses: Responses,
+    pub backups: Backups,
 }
 
 impl Meters {
@@ -67,6 +71,7 @@ impl Meters {
             changes: Changes::new(registry),
             leases: Leases::new(registry),
             responses: Responses::new(registry),
+            backups: Backups::new(registry),
         }
     }
 

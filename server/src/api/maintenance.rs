@@ -21,6 +21,7 @@ use super::header::Headers;
 use super::{authentication, status};
 use crate::clock::Clock;
 use crate::config::ETCD_COMPATIBILITY_VERSION;
+use crate::metrics::Backups;
 use crate::node::{Authorizer, DatabaseSize, Error, Members, Quota, Sweeper, View, Writer, hash};
 use crate::raft::Consensus;
 use crate::simulation;
@@ -40,6 +41,7 @@ pub struct MaintenanceService {
     pub clock: Arc<dyn Clock>,
     pub members: Members,
     pub sweeper: Sweeper,
+    pub backups: Backups,
     /// Limits concurrent reads of the whole store; further ones wait.
     pub full_scans: Arc<Semaphore>,
 }
@@ -192,7 +194,11 @@ impl Maintenance for MaintenanceService {
                 }
             })
         });
-        Ok(Response::new(Box::pin(stream)))
+
+        let clock = self.clock.clone();
+        let last_sent = self.backups.last_sent.clone();
+        let record_backup = move || last_sent.set(clock.unix_seconds() as f64);
+        Ok(Response::new(Box::pin(on_success(stream, record_backup))))
     }
 
     async fn move_leader(
@@ -238,7 +244,7 @@ impl MaintenanceService {
 /// closes `chunks` to stop the producer, and ends the stream with an error.
 fn until_stalled<T: Send + 'static>(
     mut chunks: mpsc::Receiver<Result<T, Status>>,
-) -> impl Stream<Item = Result<T, Status>> {
+) -> ReceiverStream<Result<T, Status>> {
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         while let Some(chunk) = chunks.recv().await {
@@ -253,6 +259,28 @@ fn until_stalled<T: Send + 'static>(
     });
 
     ReceiverStream::new(receiver)
+}
+
+/// Forwards `chunks`, and calls `completed` once all of them were read and none was an error.
+fn on_success<T>(
+    mut chunks: impl Stream<Item = Result<T, Status>> + Unpin,
+    completed: impl FnOnce(),
+) -> impl Stream<Item = Result<T, Status>> {
+    let mut completed = Some(completed);
+
+    futures::stream::poll_fn(move |context| {
+        let chunk = std::task::ready!(chunks.poll_next_unpin(context));
+        match &chunk {
+            Some(Ok(_)) => {}
+            Some(Err(_)) => completed = None,
+            None => {
+                if let Some(completed) = completed.take() {
+                    completed();
+                }
+            }
+        }
+        std::task::Poll::Ready(chunk)
+    })
 }
 
 /// Formats an alarm as etcd does in `StatusResponse.errors`, including the trailing space.

@@ -1,0 +1,19 @@
+//! Metrics of the backups that clients take from this member.
+
+use super::{Gauge, Registry};
+
+#[derive(Clone)]
+pub struct Backups {
+    /// Unix time in seconds, or 0 if no backup was sent since the member started.
+    pub last_sent: Gauge,
+}
+
+impl Backups {
+    pub fn new(registry: &Registry) -> Backups {
+        let descriptor = (
+            "tenure_last_backup_timestamp_seconds",
+            "Unix time at which this member last sent a complete snapshot to a client; 0 if none since its start.",
+        );
+        Backups { last_sent: registry.gauge(descriptor, &[]) }
+    }
+}
