@@ -1,23 +1,29 @@
 //! The subcommand `secure`, which generates a CA, certificates and configuration files for a
 //! cluster that uses mTLS and authentication from its first start.
+//!
+//! ```text
+//! ca       loads or generates the CA, and signs
+//! verify   checks a certificate as a TLS handshake would
+//! files    reads existing files, and writes the new ones once all checks have passed
+//! ```
 
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::{ErrorKind, Write};
+mod ca;
+mod files;
+mod verify;
+
+use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use rand::random;
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
-};
-use time::{Duration, OffsetDateTime};
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyUsagePurpose};
 
 use crate::failure::Failure;
 use crate::output::print_line;
+use crate::running::warn;
+use ca::Ca;
+use files::{KeyFiles, PendingFiles};
+use verify::Subject;
 
 const EXAMPLES: &str = "\
 Writes a CA, a directory for each host with its certificate and configuration file, and a client
@@ -25,7 +31,8 @@ certificate for the administrator, root. The common name of a client certificate
 
 Existing files are kept, so rerunning the command adds only missing ones. To renew a certificate,
 first remove it and its key; servers reload the files without a restart. To use your own CA, first
-put its ca.crt and ca.key into the output directory.
+put its ca.crt and ca.key into the output directory. Nothing is written unless all new and existing
+certificates verify against the CA.
 
 Examples:
   tenure secure --hosts 10.0.0.1,10.0.0.2,10.0.0.3
@@ -37,8 +44,9 @@ const CLIENT_PORT: u16 = 2379;
 /// client's certificate comes from the same CA.
 const MEMBER_COMMON_NAME: &str = "tenure-member";
 const ROOT: &str = "root";
-/// Lifetime of the CA, in days. No certificate may outlive it.
-const CA_VALIDITY_DAYS: u32 = 7300;
+/// Names that are added to a member's certificate if the CA's name constraints permit, in the order
+/// in which they are tried.
+const LOOPBACK_NAMES: [&[&str]; 4] = [&["localhost", "127.0.0.1"], &["127.0.0.1"], &["localhost"], &[]];
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -62,7 +70,7 @@ pub struct Secure {
     #[arg(long, value_name = "DIR", default_value = "/var/lib/tenure")]
     data_dir: PathBuf,
     /// Lifetime of the certificates, in days
-    #[arg(long, value_name = "DAYS", default_value_t = 1825, value_parser = clap::value_parser!(u32).range(1..=i64::from(CA_VALIDITY_DAYS)))]
+    #[arg(long, value_name = "DAYS", default_value_t = 1825, value_parser = clap::value_parser!(u32).range(1..=i64::from(ca::VALIDITY_DAYS)))]
     days: u32,
 }
 
@@ -90,93 +98,146 @@ fn https_url(address: &str, port: u16) -> String {
 
 impl Secure {
     pub fn run(self) -> Result<(), Failure> {
-        if self.hosts.is_empty() && self.users.is_empty() {
-            return Err(Failure::failed("nothing to generate: pass --hosts or --users"));
-        }
-        for (position, host) in self.hosts.iter().enumerate() {
-            if self.hosts[..position].iter().any(|other| other.name == host.name) {
-                return Err(Failure::failed(format!(
-                    "--hosts lists {} twice; use distinct names: a={0},b={0}",
-                    host.name
-                )));
-            }
-        }
+        self.check_arguments()?;
+        let mut pending = PendingFiles::default();
 
-        create_private_dir(&self.out)?;
-        let ca = self.load_or_create_ca()?;
+        let ca_stem = self.out.join("ca");
+        let ca_files = match KeyFiles::read(&ca_stem, "add the other one, or remove it to generate a new CA")?
+        {
+            Some(existing) => existing,
+            None => {
+                let generated = Ca::generate()?;
+                pending.add_key_files(&ca_stem, &generated);
+                generated
+            }
+        };
+        let ca = Ca::parse(&self.out, &ca_files)?;
+
         // If an earlier run has set up any of the hosts, the new ones join that cluster.
         let joins_existing = self.hosts.iter().any(|host| self.out.join(&host.name).exists());
         for host in &self.hosts {
-            self.write_member_files(host, &ca, joins_existing)?;
+            let directory = self.out.join(&host.name);
+            let hosts = [&host.address].into_iter().chain(&self.names).cloned().collect();
+            let subject = Subject { common_name: MEMBER_COMMON_NAME.to_owned(), hosts };
+
+            self.prepare_key_files(&directory.join("server"), &subject, &ca, &mut pending)?;
+            prepare_trust_file(&directory.join("ca.crt"), &ca, &ca_files.certificate, &mut pending)?;
+            self.prepare_config(host, joins_existing && !directory.exists(), &mut pending)?;
         }
 
-        for name in [ROOT].into_iter().chain(self.users.iter().map(String::as_str)) {
-            let parameters = CertificateParams::default();
-            self.write_key_pair(
-                &self.out.join(name),
-                name,
-                parameters,
-                &[ExtendedKeyUsagePurpose::ClientAuth],
-                &ca,
-            )?;
+        let users: BTreeSet<&str> = self.users.iter().map(String::as_str).chain([ROOT]).collect();
+        for name in users {
+            let subject = Subject { common_name: name.to_owned(), hosts: Vec::new() };
+            self.prepare_key_files(&self.out.join(name), &subject, &ca, &mut pending)?;
         }
 
+        pending.write()?;
+        if ca.not_after.date() < ca::validity_period(self.days).1.date() {
+            warn(&format!("the CA expires on {}, and its certificates with it", ca.not_after.date()));
+        }
         self.print_instructions()
     }
 
-    /// Loads the CA from the output directory, or creates it.
-    fn load_or_create_ca(&self) -> Result<Issuer<'static, KeyPair>, Failure> {
-        let certificate = self.out.join("ca.crt");
-        let key = self.out.join("ca.key");
-        if certificate.exists() || key.exists() {
-            let invalid_file = |path: &Path, error: &dyn std::fmt::Display| {
-                Failure::failed(format!("invalid CA file {}: {error}", path.display()))
-            };
-            let text = |path: &Path| fs::read_to_string(path).map_err(|error| invalid_file(path, &error));
-            let key_pair = KeyPair::from_pem(&text(&key)?).map_err(|error| invalid_file(&key, &error))?;
-            return Issuer::from_ca_cert_pem(&text(&certificate)?, key_pair)
-                .map_err(|error| invalid_file(&certificate, &error));
+    /// Rejects arguments from which no working cluster can result.
+    fn check_arguments(&self) -> Result<(), Failure> {
+        if self.hosts.is_empty() && self.users.is_empty() {
+            return Err(Failure::failed("nothing to generate: pass --hosts or --users"));
+        }
+        for name in self.hosts.iter().map(|host| &host.address).chain(&self.names) {
+            verify::server_name(name).map_err(Failure::failed)?;
         }
 
-        let mut parameters = CertificateParams::default();
-        parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let name = format!("Tenure authority {:08x}", random::<u32>());
-        parameters.distinguished_name.push(DnType::CommonName, name);
-        (parameters.not_before, parameters.not_after) = validity_period(CA_VALIDITY_DAYS);
+        for (position, host) in self.hosts.iter().enumerate() {
+            let Host { name, address, port } = host;
+            let earlier = &self.hosts[..position];
+            let shares_port = |other: &&Host| other.address == *address && other.port.abs_diff(*port) < 2;
 
-        let key_pair = KeyPair::generate().map_err(generation_failure)?;
-        let signed = parameters.self_signed(&key_pair).map_err(generation_failure)?;
-        write_if_absent(&key, &key_pair.serialize_pem(), 0o600)?;
-        write_if_absent(&certificate, &signed.pem(), 0o644)?;
-        Ok(Issuer::new(parameters, key_pair))
+            let problem = if earlier.iter().any(|other| other.name == *name) {
+                format!("lists {name} twice; use distinct names and ports: a={address}:2379,b={address}:2389")
+            } else if let Some(other) = earlier.iter().find(shares_port) {
+                format!(
+                    "gives {} and {name} the same port; each member uses PORT and PORT plus 1",
+                    other.name
+                )
+            } else if address.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified()) {
+                format!("lists {address}; use the address at which others reach the member")
+            } else {
+                continue;
+            };
+            return Err(Failure::failed(format!("--hosts {problem}")));
+        }
+        Ok(())
     }
 
-    /// Writes a member's key pair, a copy of the CA certificate and its configuration file.
-    fn write_member_files(
+    /// Verifies `STEM.crt` and `STEM.key` if they exist, and otherwise generates them.
+    fn prepare_key_files(
+        &self,
+        stem: &Path,
+        subject: &Subject,
+        ca: &Ca,
+        pending: &mut PendingFiles,
+    ) -> Result<(), Failure> {
+        let Some(existing) = KeyFiles::read(stem, "remove it to regenerate both")? else {
+            pending.add_key_files(stem, &self.issue(subject, ca)?);
+            return Ok(());
+        };
+
+        verify::check(&existing, subject, &ca.trusted).map_err(|problem| {
+            let stem = stem.display();
+            Failure::failed(format!(
+                "cannot use {stem}.crt: {problem}; remove it and {stem}.key to regenerate both"
+            ))
+        })
+    }
+
+    /// Generates a key and a certificate, and verifies them against each CA of the chain.
+    fn issue(&self, subject: &Subject, ca: &Ca) -> Result<KeyFiles, Failure> {
+        let is_member = !subject.hosts.is_empty();
+        let mut problem = String::new();
+
+        for loopback in if is_member { &LOOPBACK_NAMES[..] } else { &[&[] as &[&str]] } {
+            let names = subject.hosts.iter().cloned().chain(loopback.iter().map(|name| (*name).to_owned()));
+            let names = Vec::from_iter(BTreeSet::from_iter(names));
+            let mut parameters = CertificateParams::new(names).map_err(ca::generation_failure)?;
+            parameters.distinguished_name.push(DnType::CommonName, &subject.common_name);
+            parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+            parameters.extended_key_usages.extend(is_member.then_some(ExtendedKeyUsagePurpose::ServerAuth));
+            parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+
+            let issued = ca.issue(parameters, self.days)?;
+            match ca.chain.chunks(1).try_for_each(|anchor| verify::check(&issued, subject, anchor)) {
+                Ok(()) => return Ok(issued),
+                Err(cause) => problem = cause,
+            }
+        }
+
+        let names = if is_member { subject.hosts.join(", ") } else { subject.common_name.clone() };
+        Err(Failure::failed(format!(
+            "cannot issue a valid certificate for {names}: {problem}; use other names or another CA"
+        )))
+    }
+
+    /// Generates a member's configuration file, unless it exists.
+    fn prepare_config(
         &self,
         host: &Host,
-        ca: &Issuer<'_, KeyPair>,
         joins_existing: bool,
+        pending: &mut PendingFiles,
     ) -> Result<(), Failure> {
-        let directory = self.out.join(&host.name);
-        let is_new = create_private_dir(&directory)?;
+        let path = self.out.join(&host.name).join("tenured.yml");
+        let peer_url = host.peer_url(&host.address);
 
-        let mut names = vec![host.address.clone(), "localhost".to_owned(), "127.0.0.1".to_owned()];
-        names.extend(self.names.iter().cloned());
-        names.sort();
-        names.dedup();
-        let parameters = CertificateParams::new(names).map_err(generation_failure)?;
-        let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        self.write_key_pair(&directory.join("server"), MEMBER_COMMON_NAME, parameters, &usages, ca)?;
-
-        let ca_certificate = fs::read_to_string(self.out.join("ca.crt")).map_err(Failure::failed)?;
-        write_if_absent(&directory.join("ca.crt"), &ca_certificate, 0o644)?;
-        write_if_absent(
-            &directory.join("tenured.yml"),
-            &self.render_config(host, is_new && joins_existing),
-            0o644,
-        )
+        match files::read(&path)? {
+            None => pending.add(path, &self.render_config(host, joins_existing)),
+            Some(existing) if existing.contains(&peer_url) => {}
+            Some(_) => {
+                return Err(Failure::failed(format!(
+                    "{} was written for another address than {peer_url}; edit it, or remove it to regenerate it",
+                    path.display()
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the contents of a member's `tenured.yml`.
@@ -215,43 +276,6 @@ impl Secure {
         lines.join("\n") + "\n"
     }
 
-    /// Writes `STEM.crt` and `STEM.key`, unless they exist.
-    fn write_key_pair(
-        &self,
-        stem: &Path,
-        name: &str,
-        mut parameters: CertificateParams,
-        usages: &[ExtendedKeyUsagePurpose],
-        ca: &Issuer<'_, KeyPair>,
-    ) -> Result<(), Failure> {
-        // `with_extension` would truncate a name that contains a dot.
-        let path_with = |kind: &str| PathBuf::from(format!("{}.{kind}", stem.display()));
-        let certificate = path_with("crt");
-        let key = path_with("key");
-        match (certificate.exists(), key.exists()) {
-            (true, true) => return Ok(()),
-            (false, false) => {}
-            _ => {
-                let text = format!(
-                    "only one of {0}.crt and {0}.key exists; remove it to regenerate both",
-                    stem.display()
-                );
-                return Err(Failure::failed(text));
-            }
-        }
-
-        parameters.distinguished_name.push(DnType::CommonName, name);
-        parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        parameters.extended_key_usages = usages.to_vec();
-        parameters.use_authority_key_identifier_extension = true;
-        (parameters.not_before, parameters.not_after) = validity_period(self.days);
-
-        let key_pair = KeyPair::generate().map_err(generation_failure)?;
-        let signed = parameters.signed_by(&key_pair, ca).map_err(generation_failure)?;
-        write_if_absent(&key, &key_pair.serialize_pem(), 0o600)?;
-        write_if_absent(&certificate, &signed.pem(), 0o644)
-    }
-
     fn print_instructions(&self) -> Result<(), Failure> {
         let out = self.out.display();
         for name in &self.users {
@@ -279,6 +303,30 @@ impl Secure {
         ))?;
         print_line(&format!("Keep {out}/ca.key secret: it can sign a certificate for any user."))
     }
+}
+
+/// Makes a member's `ca.crt` trust the signing CA. A CA that the member trusts is never removed,
+/// because running members and clients may depend on it.
+fn prepare_trust_file(path: &Path, ca: &Ca, ca_pem: &str, pending: &mut PendingFiles) -> Result<(), Failure> {
+    let unusable = |problem: &str| {
+        Failure::failed(format!(
+            "cannot use {}: {problem}; remove it to get a copy of ca.crt",
+            path.display()
+        ))
+    };
+    let existing = files::read(path)?.map(|pem| files::parse_certificates(&pem)).transpose();
+    let existing = existing.map_err(|problem| unusable(&problem))?.unwrap_or_default();
+
+    if existing.iter().all(|certificate| ca.trusted.contains(certificate)) {
+        if existing.len() < ca.trusted.len() {
+            pending.add(path.to_owned(), ca_pem);
+        }
+    } else if existing.iter().any(|certificate| ca.chain.contains(certificate)) {
+        warn(&format!("{} trusts a CA that ca.crt lacks; remove it to get a copy of ca.crt", path.display()));
+    } else {
+        return Err(unusable("it belongs to another CA"));
+    }
+    Ok(())
 }
 
 /// Parses `[NAME=]HOST[:PORT]`. The name defaults to the host.
@@ -322,37 +370,6 @@ fn parse_user_name(name: &str) -> Result<String, String> {
             Err("the name must not contain / or start with a dot".to_owned())
         }
         name => Ok(name.to_owned()),
-    }
-}
-
-/// Returns a certificate's validity period. It starts a day ago to tolerate clock skew.
-fn validity_period(days: u32) -> (OffsetDateTime, OffsetDateTime) {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let now = i64::try_from(now).ok().and_then(|now| OffsetDateTime::from_unix_timestamp(now).ok());
-    let now = now.unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    (now - Duration::days(1), now + Duration::days(i64::from(days)))
-}
-
-fn generation_failure(error: rcgen::Error) -> Failure {
-    Failure::failed(format!("cannot generate a certificate: {error}"))
-}
-
-/// Creates a directory that only its owner may read. Returns false if it exists.
-fn create_private_dir(path: &Path) -> Result<bool, Failure> {
-    match DirBuilder::new().mode(0o700).create(path) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => Ok(false),
-        Err(error) => Err(Failure::failed(format!("cannot create {}: {error}", path.display()))),
-    }
-}
-
-/// Creates a file with this content and mode. An existing file is left unchanged.
-fn write_if_absent(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
-    let failed = |error: std::io::Error| Failure::failed(format!("cannot write {}: {error}", path.display()));
-    match OpenOptions::new().write(true).create_new(true).mode(mode).open(path) {
-        Ok(mut file) => file.write_all(text.as_bytes()).map_err(failed),
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-        Err(error) => Err(failed(error)),
     }
 }
 

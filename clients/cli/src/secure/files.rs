@@ -1,0 +1,104 @@
+//! Reads the files in the output directory of `tenure secure`, and collects new ones, so that
+//! nothing is written before everything has been verified.
+
+use std::fs::{self, DirBuilder, Permissions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use crate::failure::Failure;
+
+/// The PEM contents of `STEM.crt` and `STEM.key`.
+pub struct KeyFiles {
+    pub certificate: String,
+    pub key: String,
+}
+
+impl KeyFiles {
+    /// Reads both files. Returns `None` if neither exists; if only one does, fails with `advice`.
+    pub fn read(stem: &Path, advice: &str) -> Result<Option<KeyFiles>, Failure> {
+        match (read(&with_suffix(stem, "crt"))?, read(&with_suffix(stem, "key"))?) {
+            (Some(certificate), Some(key)) => Ok(Some(KeyFiles { certificate, key })),
+            (None, None) => Ok(None),
+            _ => Err(Failure::failed(format!(
+                "only one of {0}.crt and {0}.key exists; {advice}",
+                stem.display()
+            ))),
+        }
+    }
+}
+
+/// Appends a suffix. `Path::with_extension` would truncate a name that contains a dot.
+fn with_suffix(stem: &Path, suffix: &str) -> PathBuf {
+    let mut path = stem.as_os_str().to_owned();
+    path.push(format!(".{suffix}"));
+    path.into()
+}
+
+/// Returns a file's text without a byte order mark, or `None` if the file does not exist.
+pub fn read(path: &Path) -> Result<Option<String>, Failure> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())),
+        Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => Ok(None),
+        Err(error) => Err(Failure::failed(format!("cannot read {}: {error}", path.display()))),
+    }
+}
+
+/// Parses all certificates of a PEM text. Fails if there is none.
+pub fn parse_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+    match CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>() {
+        Ok(certificates) if certificates.is_empty() => {
+            Err("it has no PEM certificate; `openssl x509` converts other formats".to_owned())
+        }
+        result => result.map_err(|error| format!("invalid PEM: {error}")),
+    }
+}
+
+/// Parses a PEM private key in the format PKCS#8, PKCS#1 or SEC1.
+pub fn parse_key(pem: &str) -> Result<PrivateKeyDer<'static>, String> {
+    if pem.contains("BEGIN ENCRYPTED PRIVATE KEY") || pem.contains("Proc-Type: 4,ENCRYPTED") {
+        return Err("the key is encrypted; decrypt it with `openssl pkey`".to_owned());
+    }
+    PrivateKeyDer::from_pem_slice(pem.as_bytes())
+        .map_err(|_| "it has no PEM private key; `openssl pkey` converts other formats".to_owned())
+}
+
+/// Files that are yet to be written, with their contents and modes.
+#[derive(Default)]
+pub struct PendingFiles(Vec<(PathBuf, String, u32)>);
+
+impl PendingFiles {
+    pub fn add(&mut self, path: PathBuf, text: &str) {
+        self.0.push((path, text.to_owned(), 0o644));
+    }
+
+    pub fn add_key_files(&mut self, stem: &Path, contents: &KeyFiles) {
+        self.0.push((with_suffix(stem, "key"), contents.key.clone(), 0o600));
+        self.add(with_suffix(stem, "crt"), &contents.certificate);
+    }
+
+    /// Writes all files, in directories that only their owner may read.
+    pub fn write(self) -> Result<(), Failure> {
+        for (path, text, mode) in self.0 {
+            let written = write_atomically(&path, &text, mode);
+            written.map_err(|error| Failure::failed(format!("cannot write {}: {error}", path.display())))?;
+        }
+        Ok(())
+    }
+}
+
+/// Writes under a temporary name first, so that a full disk leaves no truncated file.
+fn write_atomically(path: &Path, text: &str, mode: u32) -> io::Result<()> {
+    let directory = path.parent().unwrap_or(Path::new("."));
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+
+    let mut file =
+        tempfile::Builder::new().permissions(Permissions::from_mode(mode)).tempfile_in(directory)?;
+    file.write_all(text.as_bytes())?;
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    Ok(())
+}
