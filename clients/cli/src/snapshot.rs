@@ -2,6 +2,7 @@
 //! own module; this one holds the shared parts.
 
 mod restore;
+mod rotation;
 mod save;
 mod status;
 mod stopped;

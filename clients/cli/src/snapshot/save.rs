@@ -8,8 +8,9 @@ use clap::Args;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::SnapshotRequest;
 
+use super::rotation::Rotation;
 use super::stopped::OfflineState;
-use super::target::Target;
+use super::target::{Saved, Target};
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::running::warn;
@@ -19,6 +20,9 @@ const EXAMPLES: &str = "\
 The backup is written to a temporary file, verified and then renamed. Only its owner can read it,
 because it contains all values. A pipe or device is written directly and verified while streaming.
 
+With --keep, FILE is an existing directory, and the backup is named after the cluster ID, the UTC
+time and the revision. Once it is verified, the cluster's oldest backups with such names are deleted.
+
 With --data-dir, the backup is created offline from a stopped member, even if no other member
 survives. The directory is not modified. Writes that had not been replicated to this member are not
 included.
@@ -26,6 +30,7 @@ included.
 Examples:
   tenure snapshot save backup.db
   tenure snapshot save /backup/$(date +%F).db --endpoints 10.0.0.1:2379,10.0.0.2:2379
+  tenure snapshot save /backup --keep 48
   tenure snapshot save - | gzip > backup.db.gz
   tenure snapshot save backup.db --data-dir /var/lib/tenure";
 
@@ -37,6 +42,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Save {
     /// File to write, replacing an existing one; - is standard output
     file: PathBuf,
+    /// Save into the directory FILE under a generated name, and keep the newest N backups there
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    keep: Option<u32>,
     /// Save from the data directory of a stopped member instead of from a running cluster
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -58,25 +66,40 @@ struct WrittenBackup {
 impl Save {
     pub async fn run(self) -> Result<(), Failure> {
         let started = Instant::now();
+        let rotation = self.keep.map(|keep| Rotation::open(&self.file, keep as usize)).transpose()?;
         let WrittenBackup { source, bytes, target } = match &self.data_dir {
-            Some(data_dir) => self.copy_directory(data_dir).await?,
-            None => self.download().await?,
+            Some(data_dir) => self.copy_directory(data_dir, rotation.as_ref()).await?,
+            None => self.download(rotation.as_ref()).await?,
         };
 
         let report = target.reporter();
-        let revision = target.finish()?;
+        let Saved { revision, name } = target.finish()?;
+        let path = name.as_ref().map_or_else(|| self.file.clone(), |name| self.file.join(name.file_name()));
         report(&format!(
             "saved {} from {source}: revision {revision}, {}, verified, in {:.1} s",
-            self.file.display(),
+            path.display(),
             output::format_bytes(bytes),
             started.elapsed().as_secs_f64()
-        ))
+        ))?;
+
+        rotation.zip(name).map_or(Ok(()), |(rotation, name)| rotation.prune(&name))
+    }
+
+    fn open_target(&self, rotation: Option<&Rotation<'_>>) -> Result<Target, Failure> {
+        match rotation {
+            Some(rotation) => Target::unnamed(rotation.prepare_partial_file()?),
+            None => Target::open(&self.file),
+        }
     }
 
     /// Writes a backup from the data directory of a stopped member.
-    async fn copy_directory(&self, data_dir: &Path) -> Result<WrittenBackup, Failure> {
+    async fn copy_directory(
+        &self,
+        data_dir: &Path,
+        rotation: Option<&Rotation<'_>>,
+    ) -> Result<WrittenBackup, Failure> {
         let stopped = OfflineState::open(data_dir, self.wal_dir.as_deref())?;
-        let mut target = Target::open(&self.file)?;
+        let mut target = self.open_target(rotation)?;
         let bytes = stopped.write(&mut target)?;
 
         warn(
@@ -95,9 +118,9 @@ impl Save {
     }
 
     /// Streams a backup from the first reachable member to the output file.
-    async fn download(&self) -> Result<WrittenBackup, Failure> {
+    async fn download(&self, rotation: Option<&Rotation<'_>>) -> Result<WrittenBackup, Failure> {
         let (endpoint, channel) = self.endpoints.connect().await?;
-        let mut target = Target::open(&self.file)?;
+        let mut target = self.open_target(rotation)?;
         let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);
         let request_failed = |status: tonic::Status| {
             Failure::failed(format!("snapshot request to {endpoint} failed: {}", status.message()))

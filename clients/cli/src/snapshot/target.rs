@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest, Sha256};
 use tenure_data::backup;
 use tenure_disk::backup::Reader;
+use tenure_proto::internal::BackupHead;
 
 use super::BackupFile;
+use super::rotation::BackupName;
 use crate::failure::Failure;
 use crate::output;
 use crate::progress;
@@ -23,7 +25,16 @@ const HEAD_BYTES: usize = 1 << 20;
 /// The destination that a backup is written to.
 pub enum Target {
     File(PartialFile),
+    /// A file that is named after its contents once they are verified.
+    Unnamed(PartialFile),
     Stream(Stream),
+}
+
+/// A complete and verified backup.
+pub struct Saved {
+    pub revision: i64,
+    /// The generated name, if the target was [`Target::Unnamed`].
+    pub name: Option<BackupName>,
 }
 
 impl Target {
@@ -50,7 +61,7 @@ impl Target {
         };
 
         if kind.is_dir() {
-            return reject("is a directory; specify a file");
+            return reject("is a directory; specify a file, or add --keep N");
         }
         if kind.is_block_device() {
             return reject("is a block device, which the backup would overwrite; specify a file");
@@ -67,22 +78,34 @@ impl Target {
         }
     }
 
+    /// Creates a file at the temporary `path`, which gets its name in the same directory.
+    pub fn unnamed(path: PathBuf) -> Result<Target, Failure> {
+        Ok(Target::Unnamed(PartialFile::create_at(path.clone(), path)?))
+    }
+
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         match self {
-            Target::File(part) => part.write(bytes),
+            Target::File(part) | Target::Unnamed(part) => part.write(bytes),
             Target::Stream(stream) => stream.write(bytes),
         }
     }
 
-    /// Verifies the written backup and makes it final. Returns its revision.
-    pub fn finish(self) -> Result<i64, Failure> {
+    /// Verifies the written backup and makes it final.
+    pub fn finish(self) -> Result<Saved, Failure> {
         match self {
             Target::File(part) => {
-                let revision = part.verify()?;
+                let revision = revision(&part.verify()?);
                 part.finish()?;
-                Ok(revision)
+                Ok(Saved { revision, name: None })
             }
-            Target::Stream(stream) => stream.finish(),
+            Target::Unnamed(mut part) => {
+                let head = part.verify()?;
+                let name = BackupName::new(head.cluster, revision(&head));
+                part.target.set_file_name(name.file_name());
+                part.finish()?;
+                Ok(Saved { revision: revision(&head), name: Some(name) })
+            }
+            Target::Stream(stream) => Ok(Saved { revision: stream.finish()?, name: None }),
         }
     }
 
@@ -90,7 +113,7 @@ impl Target {
     /// error, because the stream may be standard output.
     pub fn reporter(&self) -> fn(&str) -> Result<(), Failure> {
         match self {
-            Target::File(_) => output::print_line,
+            Target::File(_) | Target::Unnamed(_) => output::print_line,
             Target::Stream(_) => |text| {
                 // If standard error cannot be written, the exit code alone reports the result.
                 let _ = writeln!(std::io::stderr(), "{text}");
@@ -143,7 +166,7 @@ impl Stream {
 
         let invalid = |error: backup::Error| Failure::from_backup_error(Path::new(&self.name), &error);
         let reader = Reader::open(&self.head[..]).map_err(|error| invalid(error.into()))?;
-        Ok(backup::head(reader.head()).map_err(invalid)?.applied.unwrap_or_default().revision)
+        Ok(revision(&backup::head(reader.head()).map_err(invalid)?))
     }
 
     fn write_failure(&self, error: &std::io::Error) -> Failure {
@@ -166,13 +189,16 @@ impl PartialFile {
         }
 
         name.push(".part");
-        let path = target.with_file_name(name);
+        PartialFile::create_at(target.with_file_name(name), target.to_owned())
+    }
+
+    fn create_at(path: PathBuf, target: PathBuf) -> Result<PartialFile, Failure> {
         // Do not reuse a file left by an earlier run: it may be readable by other users.
         let _ = std::fs::remove_file(&path);
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
         let file =
             file.map_err(|error| Failure::failed(format!("cannot create {}: {error}", path.display())))?;
-        Ok(PartialFile { path, target: target.to_owned(), file })
+        Ok(PartialFile { path, target, file })
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
@@ -180,8 +206,8 @@ impl PartialFile {
         written.map_err(|error| Failure::failed(format!("cannot write {}: {error}", self.path.display())))
     }
 
-    /// Reads the file back and verifies it. Returns its revision.
-    fn verify(&self) -> Result<i64, Failure> {
+    /// Reads the file back and verifies it. Returns its header.
+    fn verify(&self) -> Result<BackupHead, Failure> {
         let file = BackupFile::new(&self.path)?;
         let bar = progress::ByteProgress::start("verifying", file.size);
         let damaged = |error: backup::Error| Failure::from_backup_error(&self.path, &error);
@@ -193,7 +219,7 @@ impl PartialFile {
             item.map_err(|error| damaged(error.into()))?;
         }
 
-        Ok(backup::head(reader.head()).map_err(damaged)?.applied.unwrap_or_default().revision)
+        backup::head(reader.head()).map_err(damaged)
     }
 
     /// Syncs the file, renames it to its final name, and syncs the directory.
@@ -218,6 +244,10 @@ impl Drop for PartialFile {
         // After the rename this file no longer exists, and the error does not matter.
         let _ = std::fs::remove_file(&self.path);
     }
+}
+
+fn revision(head: &BackupHead) -> i64 {
+    head.applied.as_ref().map_or(0, |applied| applied.revision)
 }
 
 fn parent_of(path: &Path) -> &Path {
