@@ -47,6 +47,7 @@ pub use checks::{KeyChange, ServiceCheck, affected};
 pub use follow::{Follow, Update};
 pub use instance::StoredInstance;
 pub use mirror::{Delta, InstanceChange, Mirror};
+pub use projection::prefix as projection_prefix;
 pub use remote::{CheckedServices, interval_ms, timeout_ms};
 pub use selector::selects;
 

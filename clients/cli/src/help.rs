@@ -8,7 +8,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Elections", &["elect", "history", "transfer"]),
     ("Service registry", &["register", "drain", "undrain", "deregister", "project"]),
     ("Inspection and policies", &["ls", "show", "why", "watch", "policy", "ui"]),
-    ("Keys and leases", &["get", "put", "del", "txn", "lease", "render"]),
+    ("Keys and leases", &["get", "put", "del", "undo", "txn", "lease", "render"]),
     ("Cluster", &["cluster", "member", "endpoint", "move-leader", "alarm", "compact", "defrag"]),
     ("Backup and migration", &["snapshot", "migrate"]),
     ("Security", &["secure", "auth", "user", "role", "grant", "whoami"]),

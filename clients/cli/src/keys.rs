@@ -13,6 +13,7 @@ use tenure_client::{Client, Kv};
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, print_line};
+use crate::running::warn;
 
 const PUT: &str = "\
 Examples:
@@ -21,6 +22,8 @@ Examples:
   tenure lock jobs/nightly -- sh -c 'tenure put jobs/nightly/step 7 --guard \"$TENURE_GUARD\"'";
 
 const DEL: &str = "\
+Prints the number of deleted keys, and on standard error the revision for `tenure undo`.
+
 Examples:
   tenure del config/colour
   tenure del jobs/ --prefix";
@@ -138,7 +141,14 @@ impl Del {
     pub async fn run(self) -> Result<(), Failure> {
         let key = key_bytes(&self.key, self.hex)?;
         let delete = self.guarded.kv(&self.endpoints.client()?)?.delete(key);
-        let count = if self.prefix { delete.prefix().await? } else { delete.await? };
-        print_line(&format!("{count} removed"))
+        let delete = if self.prefix { delete.prefix() } else { delete };
+        let (count, revision) = delete.with_revision().await?;
+
+        // Scripts parse standard output, so the revision goes to standard error.
+        print_line(&format!("{count} removed"))?;
+        if count > 0 {
+            warn(&format!("deleted at revision {revision}; to revert, run `tenure undo {revision}`"));
+        }
+        Ok(())
     }
 }

@@ -2,7 +2,7 @@
 //! exit code. Subcommands use the same API as any other client of the cluster.
 //!
 //! ```text
-//! get keys txn lease watch render        keys, leases, watches and templates
+//! get keys undo txn lease watch render   keys, leases, watches and templates
 //! lock elect register                    run a command under a grant or a registration
 //! running supervisor exec signals        start, supervise and stop that command
 //! ls show why intervene policy project   inspect and administer locks, elections and services
@@ -56,6 +56,7 @@ mod supervisor;
 mod template;
 mod txn;
 mod ui;
+mod undo;
 mod user;
 mod wait_progress;
 mod watch;
@@ -158,6 +159,8 @@ enum PublicCommand {
     /// Delete a key or all keys with a prefix
     #[command(aliases = ["delete", "rm"])]
     Del(keys::Del),
+    /// Revert an accidental put or deletion
+    Undo(undo::Undo),
     /// Run a conditional transaction
     Txn(txn::Txn),
     /// Grant, renew, show and revoke leases
@@ -293,6 +296,7 @@ async fn run(subcommand: PublicCommand) -> Result<u8, Failure> {
         PublicCommand::Get(get) => get.run().await,
         PublicCommand::Put(put) => put.run().await,
         PublicCommand::Del(del) => del.run().await,
+        PublicCommand::Undo(undo) => undo.run().await,
         PublicCommand::Txn(txn) => txn.run().await,
         PublicCommand::Lease(lease) => lease.run().await,
         PublicCommand::Member(member) => member.run().await,

@@ -300,6 +300,22 @@ impl Delete {
         self
     }
 
+    /// Sends the deletion. Returns the number of deleted keys and the store's revision after it.
+    pub async fn with_revision(self) -> Result<(i64, i64), Error> {
+        let response = if self.kv.guards.is_empty() {
+            let send = |channel, request| async move { client(channel).delete_range(request).await };
+            self.kv.client.call(Retry::IfNotExecuted, self.delete, send).await?
+        } else {
+            let kv = self.kv.clone();
+            match kv.send_guarded(self.into_op()).await?.response {
+                Some(OpResponse::ResponseDeleteRange(response)) => response,
+                _ => return Err(Error::Unknown("unexpected response type for a delete".into())),
+            }
+        };
+
+        Ok((response.deleted, response.header.map_or(0, |header| header.revision)))
+    }
+
     pub(crate) fn into_op(self) -> RequestOp {
         RequestOp { request: Some(Op::RequestDeleteRange(self.delete)) }
     }
@@ -310,17 +326,6 @@ impl IntoFuture for Delete {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move {
-            if self.kv.guards.is_empty() {
-                let send = |channel, request| async move { client(channel).delete_range(request).await };
-                return Ok(self.kv.client.call(Retry::IfNotExecuted, self.delete, send).await?.deleted);
-            }
-
-            let kv = self.kv.clone();
-            match kv.send_guarded(self.into_op()).await?.response {
-                Some(OpResponse::ResponseDeleteRange(result)) => Ok(result.deleted),
-                _ => Err(Error::Unknown("unexpected response type for a delete".into())),
-            }
-        })
+        Box::pin(async move { Ok(self.with_revision().await?.0) })
     }
 }

@@ -1,0 +1,92 @@
+//! Writes a plan in as few transactions as the server's limits allow. Each transaction compares all
+//! its keys, so a concurrent write is never overwritten.
+
+use tenure_client::when::{self, Is};
+use tenure_client::{Client, Error, Kv, Txn};
+
+use super::plan::{Action, Step, exceeds_limit};
+use crate::failure::Failure;
+use crate::output::escape_bytes;
+use crate::progress::KeyProgress;
+use crate::running::warn;
+
+/// Maximum number of keys and bytes per transaction, within the server's default limits.
+const BATCH_KEYS_MAX: usize = 128;
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// Performs the writes among `steps`, which revert `revision`, and returns the revision of each
+/// transaction. A step that cannot be performed becomes a conflict.
+pub async fn write(client: &Client, steps: &mut [Step], revision: i64) -> Result<Vec<i64>, Failure> {
+    let kv = client.kv();
+    let mut writes: Vec<&mut Step> = steps.iter_mut().filter(|step| step.is_write()).collect();
+    let total = writes.len();
+    let bar = KeyProgress::start("reverting", total as u64);
+
+    let mut revisions = Vec::new();
+    let mut position = 0;
+    let mut keys_max = BATCH_KEYS_MAX;
+    while position < total {
+        let length = batch_length(&writes[position..], keys_max);
+        let batch = &mut writes[position..position + length];
+
+        let conflict = match transaction(&kv, batch, revision).commit().await {
+            Ok(outcome) if outcome.succeeded => {
+                revisions.push(outcome.revision);
+                None
+            }
+            Ok(_) => Some("changed concurrently".to_owned()),
+            Err(error) if exceeds_limit(&error) => Some(error.to_string()),
+            Err(error) => return Err(interrupted(error, position, total)),
+        };
+
+        // Halving the batch isolates the key that has changed, or fits a server with lower limits.
+        match (conflict, batch) {
+            (None, _) => keys_max = (keys_max * 2).min(BATCH_KEYS_MAX),
+            (Some(reason), [step]) => {
+                warn(&format!("cannot revert {}: {reason}", escape_bytes(&step.key)));
+                step.action = Action::Conflict(reason);
+            }
+            (Some(_), _) => {
+                keys_max = length / 2;
+                continue;
+            }
+        }
+        position += length;
+        bar.set_progress(position as u64, total as u64);
+    }
+    Ok(revisions)
+}
+
+/// Returns how many of the first `steps` fit into one transaction, at least one.
+fn batch_length(steps: &[&mut Step], keys_max: usize) -> usize {
+    let mut bytes = 0;
+    let fitting = steps.iter().take(keys_max).take_while(|step| {
+        // The key occurs in the compare and in the write.
+        bytes += 2 * step.key.len();
+        if let Action::Restore(value) = &step.action {
+            bytes += value.len();
+        }
+        bytes <= BATCH_BYTES_MAX
+    });
+    fitting.count().max(1)
+}
+
+fn transaction(kv: &Kv, batch: &[&mut Step], revision: i64) -> Txn {
+    batch.iter().fold(kv.txn(), |txn, step| {
+        let key = &step.key;
+        let unchanged =
+            if step.was_deleted { when::absent(key) } else { when::changed(key, Is::Equal, revision) };
+
+        match &step.action {
+            Action::Restore(value) => txn.when(unchanged).then(kv.put(key, value)),
+            Action::Delete => txn.when(unchanged).then(kv.delete(key)),
+            Action::Done | Action::Skip(_) | Action::Conflict(_) => txn,
+        }
+    })
+}
+
+fn interrupted(error: Error, done: usize, total: usize) -> Failure {
+    let failure = Failure::from(error);
+    let text = format!("stopped after {done} of {total} keys: {failure}; rerun the command to continue");
+    failure.with_message(text)
+}
