@@ -2,20 +2,25 @@
 //! a snapshot file.
 //!
 //! ```text
-//! source   reads keys                    target      writes keys      leases   copies leases and keeps them alive
-//! copy     one pass over both sides      follow      copies later changes until the cut-over
-//! bolt     reads a bbolt database        etcd_file   interprets etcd's data in it    users    copies users and roles
-//! revisions   raises the target's revision above the source's
+//! source target            read and write keys
+//! copy follow              one pass over both sides; later changes until the cutover
+//! leases revisions         copy leases and keep them alive; raise the target's revision
+//! cluster_wide rules       what belongs to no prefix: users (users, accounts) and policies
+//! bolt etcd_file           read a bbolt database; interpret etcd's data in it
 //! ```
 //!
 //! Keys are read and written through the etcd v3 API, so it can also copy back to etcd.
 
+mod accounts;
 mod bolt;
+mod cluster_wide;
 mod copy;
 mod etcd_file;
 mod follow;
 mod leases;
+mod policies;
 mod revisions;
+mod rules;
 mod source;
 mod target;
 mod users;
@@ -33,15 +38,17 @@ use crate::login::Login;
 use crate::output;
 use crate::running::warn;
 use crate::signals::{self, Signals};
+use cluster_wide::ClusterWide;
 use copy::{Comparison, Migration};
 pub use etcd_file::EtcdFile;
 use follow::{FollowOutcome, interrupted};
 use leases::Leases;
 use revisions::Revisions;
-use source::{KeyRange, ScanError, Source};
+use rules::Existing;
+use source::{KeyRange, ScanError, Source, with_retries};
 
 const EXAMPLES: &str = "\
-Copies users, roles, keys and leases at one revision, then replicates each change. Ctrl-C or SIGTERM
+Copies users, roles, policies, keys and leases at one revision, then replicates each change. Ctrl-C or SIGTERM
 starts the cutover: pending changes are written and both sides are compared. The target assigns its
 own revisions and versions. A Tenure target first raises its revision above the source's, so that
 fencing tokens keep increasing. It also compacts its history, unless --prefix or --keep-others
@@ -50,8 +57,9 @@ preserves existing data.
 Leases keep their IDs unless the target already uses them. They get their remaining TTL, or the full
 TTL if more than half remains, and are renewed for as long as they are renewed at the source.
 
-Passwords can be copied from a snapshot file, but not from a running etcd. Existing users and roles
-of the target are kept.
+Passwords can be copied from a snapshot file, but not from a running etcd; existing users get them
+only with --again. Users, roles and policies that only the target has are kept. The last line names
+everything that was not copied.
 
 To cut over: stop the writers, Ctrl-C, wait for \"both sides agree\", start the writers with the new addresses.
 
@@ -63,6 +71,8 @@ Examples:
 
 /// Maximum number of passes. A pass restarts if its revision is compacted meanwhile.
 const PASSES_MAX: usize = 5;
+/// Number of times that the cutover copies differences before it gives up.
+const REPAIRS_MAX: usize = 2;
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
@@ -91,11 +101,11 @@ pub struct Migrate {
     /// Cut over automatically once the target has caught up
     #[arg(long)]
     until_caught_up: bool,
-    /// Resynchronize a non-empty target: overwrite differing keys and delete keys that are not in
-    /// the source
+    /// Resynchronize a non-empty target: overwrite differing keys, rights, passwords and policies,
+    /// and delete keys that are not in the source
     #[arg(long)]
     again: bool,
-    /// Overwrite differing keys, but keep keys that are not in the source
+    /// Overwrite differing keys, but keep keys and rights that are not in the source
     #[arg(long, conflicts_with = "again")]
     keep_others: bool,
     #[command(flatten)]
@@ -134,16 +144,14 @@ impl Migrate {
         check_reachable(&target, "target").await?;
         if let Source::Live(source) = &source {
             check_reachable(source, "source").await?;
+            interruptible(&mut signals, require_distinct_clusters(source, &target)).await?;
         }
 
-        let leases = Leases::new(source.clone(), target.clone());
         let range = KeyRange::from_prefix(&self.prefix);
+        let leases = Leases::new(source.clone(), target.clone(), (!self.keep_others).then(|| range.clone()));
         let migration = Migration { source, target, leases, range, keep_others: self.keep_others };
         let mut target_is_empty = interruptible(&mut signals, self.check_target(&migration)).await?;
-        // Users belong to the whole cluster, so a partial migration omits them.
-        if self.prefix.is_empty() {
-            interruptible(&mut signals, users::copy(&migration.source, &migration.target)).await?;
-        }
+        let cluster_wide = interruptible(&mut signals, self.copy_cluster_wide(&migration)).await?;
 
         let replaces_all = self.prefix.is_empty() && !self.keep_others;
         let mut revisions = interruptible(&mut signals, Revisions::new(&migration, replaces_all)).await?;
@@ -158,16 +166,29 @@ impl Migrate {
             }
             match migration.follow(copied_revision, self.until_caught_up, &mut signals).await? {
                 FollowOutcome::Until(revision) => break revision,
-                FollowOutcome::Compacted => {
-                    warn("the source compacted changes that were not replicated yet; restarting the copy");
+                FollowOutcome::Incomplete(reason) => {
+                    warn(&format!("{reason}; restarting the copy"));
                     target_is_empty = false;
                 }
             }
         };
 
-        // The source's revision may have overtaken the target's during the migration.
-        interruptible(&mut signals, revisions.raise(&migration)).await?;
-        self.finish(&migration, revision, &mut signals).await
+        interruptible(&mut signals, self.finish(&migration, revision, &mut revisions, cluster_wide)).await
+    }
+
+    /// Copies users and policies. Returns `None` for a partial migration, which omits them.
+    async fn copy_cluster_wide(&self, migration: &Migration) -> Result<Option<ClusterWide>, Failure> {
+        if !self.prefix.is_empty() {
+            return Ok(None);
+        }
+
+        let existing = match (self.again, self.keep_others) {
+            (true, _) => Existing::Replace,
+            (_, true) => Existing::Merge,
+            _ => Existing::Refuse,
+        };
+        let login = self.login.user()?.map(|(name, _)| name);
+        ClusterWide::start(migration, existing, login).await.map(Some)
     }
 
     /// Opens the snapshot file, or creates a client for the source cluster.
@@ -227,7 +248,11 @@ impl Migrate {
                 migration.leases.copy_all().await?;
             }
             if copied.reserved > 0 {
-                warn(&format!("skipped {} keys with the reserved prefix /_tenure/", copied.reserved));
+                warn(&format!(
+                    "skipped {} keys with the reserved prefix /_tenure/; sessions, grants and registered \
+                     instances are not copied",
+                    copied.reserved
+                ));
             }
 
             output::print_line(&format!(
@@ -247,27 +272,80 @@ impl Migrate {
         )))
     }
 
-    /// Compares both sides, copies the differences once if there are any, and reports whether both
-    /// sides agree.
+    /// Brings everything up to date, compares both sides, and reports the result. Differences are
+    /// copied up to `REPAIRS_MAX` times.
     async fn finish(
         &self,
         migration: &Migration,
-        revision: i64,
-        signals: &mut Signals,
+        mut revision: i64,
+        revisions: &mut Revisions,
+        mut cluster_wide: Option<ClusterWide>,
     ) -> Result<(), Failure> {
-        interruptible(signals, async {
-            let mut comparison = compare_with_retries(migration, revision).await?;
-            if !comparison.is_equal() {
-                warn(&format!("{}; copying the differences", comparison.describe_differences()));
-                let target_is_empty = false;
-                let revision = self.copy(migration, target_is_empty).await?;
-                comparison = compare_with_retries(migration, revision).await?;
-            }
+        let mut repairs = 0;
+        let (comparison, later_change) = loop {
+            // The source's revision may have overtaken the target's during the migration.
+            revisions.raise(migration).await?;
+            migration.leases.refresh().await?;
+            let comparison = compare_with_retries(migration, revision).await?;
 
-            migration.leases.revoke_expired().await?;
-            comparison.report()
-        })
-        .await
+            if let Some(cluster_wide) = &mut cluster_wide {
+                migration.leases.copy_all().await?;
+                cluster_wide.copy().await?;
+            }
+            // This comes last, so that it covers the time that all other steps took.
+            let later_change = match migration.first_change_after(comparison.revision).await {
+                Ok(key) => key,
+                Err(ScanError::Compacted) => Some("unknown, already compacted".to_owned()),
+                Err(ScanError::Failed(failure)) => return Err(failure),
+            };
+
+            let is_final = comparison.is_equal() && (later_change.is_none() || self.once);
+            if is_final || repairs == REPAIRS_MAX {
+                break (comparison, later_change);
+            }
+            match &later_change {
+                Some(key) => warn(&format!("the source has changed (first: {key}); copying the differences")),
+                None => warn(&format!("{}; copying the differences", comparison.describe_differences())),
+            }
+            let target_is_empty = false;
+            revision = self.copy(migration, target_is_empty).await?;
+            repairs += 1;
+        };
+
+        migration.leases.revoke_expired().await?;
+        comparison.report()?;
+        let omissions = cluster_wide.map_or_else(Vec::new, |cluster_wide| cluster_wide.report());
+        self.print_verdict(comparison.revision, later_change, &omissions)
+    }
+
+    /// Prints the last line, for a target whose keys are those of the source at `revision`. Fails if
+    /// the source is still being written at a cutover.
+    fn print_verdict(
+        &self,
+        revision: i64,
+        later_change: Option<String>,
+        omissions: &[String],
+    ) -> Result<(), Failure> {
+        let verdict = match later_change {
+            None => "both sides agree".to_owned(),
+            Some(key) if self.once => {
+                warn(&format!(
+                    "the source has changed since (first: {key}); rerun with --again before a cutover"
+                ));
+                format!("the target matches revision {revision} of the source")
+            }
+            Some(key) => {
+                return Err(Failure::failed(format!(
+                    "the source is still being written (first: {key}), so the target lacks its changes after \
+                     revision {revision}; stop all writers and rerun with --again"
+                )));
+            }
+        };
+
+        if omissions.is_empty() {
+            return output::print_line(&verdict);
+        }
+        output::print_line(&output::escape(&format!("{verdict}, except for {}", omissions.join(" and "))))
     }
 }
 
@@ -296,7 +374,7 @@ impl Comparison {
         }
 
         if self.is_equal() {
-            output::print_line("both sides agree")
+            Ok(())
         } else {
             Err(Failure::failed(format!(
                 "source and target differ: {}; stop all writers and rerun with --again",
@@ -373,6 +451,31 @@ fn require_distinct(source: Client, target: &Client) -> Result<Client, Failure> 
         Some(address) => Err(Failure::failed(format!("{address} is both source and target; set --to"))),
         None => Ok(source),
     }
+}
+
+/// Fails if both clients reach the same cluster through different addresses.
+async fn require_distinct_clusters(source: &Client, target: &Client) -> Result<(), Failure> {
+    let cluster_id = async |client: &Client| {
+        let mut statuses = client.status().await.into_iter();
+        statuses.find_map(|member| member.status.ok()?.header).map(|header| header.cluster_id)
+    };
+    if cluster_id(source).await != cluster_id(target).await {
+        return Ok(());
+    }
+
+    // Clusters that were founded with the same flags have the same ID, so a lease must decide.
+    let target_leases = target.leases();
+    let source_leases = source.leases();
+    let (probe, _) = with_retries(|| target_leases.grant(60)).await?;
+    let is_shared = with_retries(|| source_leases.time_to_live(probe)).await?.is_some();
+    with_retries(|| target_leases.revoke(probe)).await?;
+
+    if is_shared {
+        return Err(Failure::failed(
+            "--from and --to are members of the same cluster; set --to to the other one",
+        ));
+    }
+    Ok(())
 }
 
 fn open_snapshot(path: &std::path::Path) -> Result<EtcdFile, Failure> {

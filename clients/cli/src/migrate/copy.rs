@@ -9,7 +9,6 @@ use tenure_client::proto::mvccpb::KeyValue;
 use super::leases::Leases;
 use super::source::{KeyRange, MergedEntry, Scan, ScanError, Source, merge_next, with_retries};
 use super::target::{WriteStats, Writer};
-use crate::failure::Failure;
 use crate::progress::KeyProgress;
 
 /// Both sides of a migration and its settings.
@@ -42,6 +41,8 @@ pub struct DataDigest {
 
 /// The result of a comparison.
 pub struct Comparison {
+    /// The source's revision that was compared.
+    pub revision: i64,
     pub source: DataDigest,
     pub target: DataDigest,
     /// Number of keys that only the source has, and of keys whose value or lease differs.
@@ -49,7 +50,7 @@ pub struct Comparison {
     pub different: u64,
     /// Number of keys that only the target has.
     pub extra: u64,
-    /// Number of keys that are missing at the target because their lease expired on either side.
+    /// Number of keys that are missing at the target because their lease expired at the source.
     pub expired: u64,
     /// The first key that differs.
     pub first_difference: Option<String>,
@@ -65,9 +66,7 @@ impl Migration {
     /// Returns whether the target has no keys in the range, ignoring the server's internal ones.
     pub async fn target_is_empty(&self) -> Result<bool, ScanError> {
         let mut scan = self.scan_target();
-        while !scan.is_ready() {
-            scan.fetch().await?;
-        }
+        scan.fill().await?;
         Ok(scan.buffered.is_empty())
     }
 
@@ -143,7 +142,7 @@ impl Migration {
                     extra += 1;
                     Some(pair.key)
                 }
-                MergedEntry::OnlyLeft(pair) if self.lease_expired(&pair).await? => {
+                MergedEntry::OnlyLeft(pair) if self.leases.has_expired(pair.lease).await? => {
                     expired += 1;
                     None
                 }
@@ -174,7 +173,39 @@ impl Migration {
 
         let source = source.finish();
         let target = target.finish();
-        Ok(Comparison { source, target, missing, different, extra, expired, first_difference })
+        Ok(Comparison { revision, source, target, missing, different, extra, expired, first_difference })
+    }
+
+    /// Returns a key that was written or deleted at the source after `revision`, if there is one.
+    /// Keys that ended with their lease do not count, because leases expire after clients stop.
+    pub async fn first_change_after(&self, revision: i64) -> Result<Option<String>, ScanError> {
+        let Source::Live(client) = &self.source else { return Ok(None) };
+        let latest = self.source.revision().await?;
+        if latest == revision {
+            return Ok(None);
+        }
+
+        let mut before = self.source.scan(&self.range, revision).keys_only();
+        let mut after = self.source.scan(&self.range, latest).keys_only();
+        loop {
+            before.fill().await?;
+            after.fill().await?;
+
+            let changed = match merge_next(&mut before, &mut after) {
+                None => return Ok(None),
+                Some(MergedEntry::Both(old, new)) if old.mod_revision == new.mod_revision => continue,
+                Some(MergedEntry::Both(_, pair) | MergedEntry::OnlyRight(pair)) => pair,
+                Some(MergedEntry::OnlyLeft(pair)) => {
+                    let found =
+                        with_retries(|| client.kv().get(&pair.key).revision(revision).into_future()).await?;
+                    if self.leases.has_expired(found.first().map_or(0, |pair| pair.lease)).await? {
+                        continue;
+                    }
+                    pair
+                }
+            };
+            return Ok(Some(changed.key.escape_ascii().to_string()));
+        }
     }
 
     /// Returns the next entry of the two scans in key order. Whenever a source page is fetched, the
@@ -188,23 +219,8 @@ impl Migration {
             source_scan.fetch().await?;
             self.leases.copy_missing(source_scan.buffered.iter().map(|pair| pair.lease)).await?;
         }
-        while !target_scan.is_ready() {
-            target_scan.fetch().await?;
-        }
+        target_scan.fill().await?;
         Ok(merge_next(source_scan, target_scan))
-    }
-
-    /// Returns whether the lease of a source key has expired at the source or at the target.
-    async fn lease_expired(&self, pair: &KeyValue) -> Result<bool, Failure> {
-        let id = match self.leases.target_id(pair.lease) {
-            // The key has no lease.
-            Some(0) => return Ok(false),
-            None => return Ok(true),
-            Some(id) => id,
-        };
-
-        let leases = self.target.leases();
-        Ok(with_retries(|| async { leases.time_to_live(id).await }).await?.is_none())
     }
 }
 

@@ -14,8 +14,8 @@ use tenure_client::LeaseTtl;
 use tenure_client::proto::authpb::{Role, User};
 use tenure_client::proto::mvccpb::KeyValue;
 
+use super::accounts::Accounts;
 use super::bolt::{self, Bolt, Error};
-use super::users::Accounts;
 use crate::failure::Failure;
 use crate::progress;
 

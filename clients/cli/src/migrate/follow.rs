@@ -26,8 +26,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum FollowOutcome {
     /// Everything is written up to this revision, which was the source's newest at the cutover.
     Until(i64),
-    /// The source compacted revisions that had not been copied yet.
-    Compacted,
+    /// The target has missed changes for this reason, so the copy must be repeated.
+    Incomplete(&'static str),
 }
 
 impl Migration {
@@ -65,6 +65,9 @@ impl Migration {
                     cutover_revision = Some(latest_revision(client).await?);
                     continue;
                 }
+                () = self.leases.lost(), if cutover_revision.is_none() => {
+                    return Ok(FollowOutcome::Incomplete("a lease expired at the target but not at the source"));
+                }
                 change = watch.next() => change,
                 // Revisions that change only keys outside the range produce no watch events.
                 () = tokio::time::sleep(IDLE_TIMEOUT), if cutover_revision.is_some() => {
@@ -78,7 +81,13 @@ impl Migration {
             };
             match result {
                 Ok(revision) => reached = revision,
-                Err(ScanError::Compacted) => return Ok(FollowOutcome::Compacted),
+                // A cutover that has begun continues: its comparison finds what is missing.
+                Err(ScanError::Compacted) => {
+                    let reason = "the source compacted changes that were not replicated yet";
+                    return Ok(
+                        cutover_revision.map_or(FollowOutcome::Incomplete(reason), FollowOutcome::Until)
+                    );
+                }
                 Err(ScanError::Failed(failure)) => return Err(failure),
             }
 

@@ -4,15 +4,19 @@
 //! A lease with more than half of its time left is probably being renewed by a client. It gets its
 //! full TTL at the target, so that the client finds the usual TTL. Any other lease gets its
 //! remaining time. So no lease ends earlier than it would have at the source.
+//!
+//! While the source does not respond, all copies are renewed. A copy that expires nevertheless is
+//! granted again, and its keys are copied again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tenure_client::{Client, Error, LeaseTtl};
+use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::source::{Source, with_retries};
+use super::source::{KeyRange, Source, with_retries};
 use crate::failure::Failure;
 use crate::running::warn;
 
@@ -22,6 +26,8 @@ const CONCURRENCY: usize = 32;
 /// of the same lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// Time that a renewal waits for the source. It must leave the shortest lease time to be renewed.
+const SOURCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A practically infinite duration.
 const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 
@@ -50,6 +56,10 @@ impl Copied {
         let due = Instant::now() + (ttl / 4).min(remaining / 2).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX);
         Copied { id, ttl, renewed, due }
     }
+
+    fn remaining(&self) -> Duration {
+        self.ttl.saturating_sub(self.renewed.elapsed())
+    }
 }
 
 #[derive(Clone)]
@@ -57,6 +67,10 @@ struct Shared {
     source: Source,
     target: Client,
     known: Arc<Mutex<BTreeMap<i64, LeaseState>>>,
+    /// The target's keys that the migration may delete, or `None` if it deletes none.
+    replaced: Option<KeyRange>,
+    /// Notified when a copy has expired before its original.
+    lost: Arc<Notify>,
 }
 
 /// All known leases, and the task that renews them until this value is dropped.
@@ -72,17 +86,20 @@ impl Drop for Leases {
 }
 
 impl Leases {
-    pub fn new(source: Source, target: Client) -> Leases {
-        let shared = Shared { source, target, known: Arc::default() };
+    pub fn new(source: Source, target: Client, replaced: Option<KeyRange>) -> Leases {
+        let shared = Shared { source, target, known: Arc::default(), replaced, lost: Arc::default() };
         let renewal_task = tokio::spawn(shared.clone().run_renewals());
         Leases { shared, renewal_task }
     }
 
-    /// Grants the given source leases at the target, skipping ID 0 and leases seen before.
+    /// Grants the given source leases at the target, skipping ID 0 and leases that have a copy. An
+    /// expired lease is looked up again, because clients can reuse its ID.
     pub async fn copy_missing(&self, ids: impl IntoIterator<Item = i64>) -> Result<(), Failure> {
         let mut new_ids: Vec<i64> = {
             let known = self.shared.lock();
-            ids.into_iter().filter(|id| *id != 0 && !known.contains_key(id)).collect()
+            ids.into_iter()
+                .filter(|id| *id != 0 && !matches!(known.get(id), Some(LeaseState::Copied(_))))
+                .collect()
         };
         new_ids.sort_unstable();
         new_ids.dedup();
@@ -93,8 +110,10 @@ impl Leases {
                 let shared = self.shared.clone();
                 let id = *id;
                 tasks.spawn(async move {
-                    let state = shared.copy(id).await?;
-                    shared.lock().insert(id, state);
+                    match shared.copy(id).await? {
+                        Some(copied) => shared.record(id, copied),
+                        None => shared.record_expiry(id),
+                    }
                     Ok(())
                 });
             }
@@ -114,6 +133,36 @@ impl Leases {
         self.copy_missing(ids).await
     }
 
+    /// Checks all copies now. Afterwards each lasts at least as long as its original, or has been
+    /// granted again without its keys.
+    pub async fn refresh(&self) -> Result<(), Failure> {
+        let copies = self.shared.copies();
+        for batch in copies.chunks(CONCURRENCY) {
+            let checks = batch.iter().map(|(id, copied)| self.shared.verify(*id, *copied));
+            futures::future::try_join_all(checks).await?;
+        }
+        self.copy_missing(copies.iter().map(|(id, _)| *id)).await
+    }
+
+    /// Returns whether the source no longer has the lease `id`. The state of the copy does not
+    /// matter. ID 0 and the leases of a snapshot file never expire.
+    pub async fn has_expired(&self, id: i64) -> Result<bool, Failure> {
+        if id == 0 || matches!(self.shared.source, Source::File(_)) {
+            return Ok(false);
+        }
+
+        let has_expired = self.shared.read_source_lease(id).await?.is_none();
+        if has_expired {
+            self.shared.record_expiry(id);
+        }
+        Ok(has_expired)
+    }
+
+    /// Waits until a copy has expired before its original, and has taken its keys with it.
+    pub async fn lost(&self) {
+        self.shared.lost.notified().await;
+    }
+
     /// Maps a source lease ID to the ID of its copy at the target. ID 0 (no lease) maps to 0.
     /// Returns `None` if the lease has expired or has not been copied.
     pub fn target_id(&self, id: i64) -> Option<i64> {
@@ -131,7 +180,7 @@ impl Leases {
         self.shared.lock().values().filter(|state| matches!(state, LeaseState::Copied(_))).count()
     }
 
-    /// Revokes the target's copies of expired source leases, unless keys are still attached.
+    /// Revokes the target's copies of expired source leases, which deletes their keys.
     pub async fn revoke_expired(&self) -> Result<(), Failure> {
         let expired: Vec<i64> = {
             let known = self.shared.lock();
@@ -143,11 +192,8 @@ impl Leases {
         };
 
         let leases = self.shared.target.leases();
-        for id in expired {
-            let lease = with_retries(|| async { leases.time_to_live(id).await }).await?;
-            if lease.is_some_and(|lease| lease.keys.is_empty()) {
-                with_retries(|| async { leases.revoke(id).await }).await?;
-            }
+        for batch in expired.chunks(CONCURRENCY) {
+            futures::future::try_join_all(batch.iter().map(|id| with_retries(|| leases.revoke(*id)))).await?;
         }
         Ok(())
     }
@@ -165,14 +211,15 @@ impl Shared {
         }
     }
 
-    /// Grants the source's lease `id` at the target, under the same ID if that is free.
-    async fn copy(&self, id: i64) -> Result<LeaseState, Error> {
+    /// Grants the source's lease `id` at the target, under the same ID if that is free. Returns
+    /// `None` if the lease has expired.
+    async fn copy(&self, id: i64) -> Result<Option<Copied>, Error> {
         let Some(source_lease) = self.read_source_lease(id).await? else {
             return Ok(match &self.source {
-                Source::Live(_) => LeaseState::Expired(None),
+                Source::Live(_) => None,
                 // The file has the key but no longer its lease. An etcd started from this file
                 // would keep the key, so it is copied without a lease.
-                Source::File(_) => LeaseState::Copied(Copied::new(0, FOREVER, Instant::now())),
+                Source::File(_) => Some(Copied::new(0, FOREVER, Instant::now())),
             });
         };
 
@@ -187,22 +234,23 @@ impl Shared {
             Some(ttl_s) => (id, ttl_s),
             None => self.resolve_id_conflict(id, ttl_s, &source_lease).await?,
         };
-        Ok(LeaseState::Copied(Copied::new(target_id, clamped_duration(ttl_s), renewed)))
+        Ok(Some(Copied::new(target_id, clamped_duration(ttl_s), renewed)))
     }
 
     /// Handles a source lease whose ID already exists at the target. Returns the ID and TTL to use.
     ///
-    /// The existing lease is reused if all its keys also belong to the source lease, as after an
-    /// interrupted migration. Otherwise a lease with a new ID is granted.
+    /// The existing lease is reused if each of its keys belongs to the source lease or will be
+    /// replaced, as after an earlier migration. Otherwise a lease with a new ID is granted.
     async fn resolve_id_conflict(
         &self,
         id: i64,
         ttl_s: i64,
         source_lease: &LeaseTtl,
     ) -> Result<(i64, i64), Error> {
+        let is_replaced = |key: &[u8]| self.replaced.as_ref().is_some_and(|range| range.covers(key));
         let leases = self.target.leases();
         if let Some(existing) = with_retries(|| async { leases.time_to_live(id).await }).await?
-            && existing.keys.iter().all(|key| source_lease.keys.contains(key))
+            && existing.keys.iter().all(|key| is_replaced(key) || source_lease.keys.contains(key))
             && let Some(ttl_s) = with_retries(|| async { leases.keep_alive(id).await }).await?
         {
             return Ok((id, ttl_s));
@@ -219,66 +267,105 @@ impl Shared {
     async fn run_renewals(self) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let due: Vec<(i64, Copied)> = {
-                let known = self.lock();
-                let copied = known.iter().filter_map(|(id, state)| match state {
-                    LeaseState::Copied(copied) => Some((*id, *copied)),
-                    LeaseState::Expired(_) => None,
-                });
-                // ID 0 marks a lease that was missing from a snapshot and has no copy.
-                copied.filter(|(_, copied)| copied.id != 0 && copied.due <= Instant::now()).collect()
-            };
+            let mut due = self.copies();
+            due.retain(|(_, copied)| copied.due <= Instant::now());
 
+            // A stalled source delays only the first batch of a round.
+            let mut source_responds = true;
             for batch in due.chunks(CONCURRENCY) {
-                let mut tasks = JoinSet::new();
-                for (id, copied) in batch {
-                    let shared = self.clone();
-                    let id = *id;
-                    let copied = *copied;
-                    tasks.spawn(async move { shared.renew(id, copied).await });
-                }
-                // Leases whose check failed stay due.
-                while tasks.join_next().await.is_some() {}
+                let renewals = batch.iter().map(|(id, copied)| self.renew(*id, *copied, source_responds));
+                source_responds = futures::future::join_all(renewals).await.contains(&true);
             }
         }
+    }
+
+    /// Returns the leases that have a copy, by their ID at the source.
+    fn copies(&self) -> Vec<(i64, Copied)> {
+        let known = self.lock();
+        let copies = known.iter().filter_map(|(id, state)| match state {
+            // ID 0 marks a lease that was missing from a snapshot and has no copy.
+            LeaseState::Copied(copied) if copied.id != 0 => Some((*id, *copied)),
+            LeaseState::Copied(_) | LeaseState::Expired(_) => None,
+        });
+        copies.collect()
     }
 
     fn record(&self, id: i64, copied: Copied) {
         self.lock().insert(id, LeaseState::Copied(copied));
     }
 
-    /// Renews the target's copy of lease `id` if it would expire before the original. After an
-    /// error the lease stays due, so the next round retries.
-    async fn renew(&self, id: i64, copied: Copied) {
-        let source_remaining = match &self.source {
-            Source::Live(client) => match client.leases().time_to_live(id).await {
-                Ok(Some(lease)) => clamped_duration(lease.remaining_s),
-                Ok(None) => {
-                    // The lease's keys are deleted at the target when their watch events arrive.
-                    self.lock().insert(id, LeaseState::Expired(Some(copied.id)));
-                    return;
-                }
-                Err(_) => return,
-            },
-            // Leases in a snapshot never expire, so always renew their copies.
-            Source::File(_) => FOREVER,
+    /// Records that the source no longer has the lease `id`.
+    fn record_expiry(&self, id: i64) {
+        let mut known = self.lock();
+        let state = known.entry(id).or_insert(LeaseState::Expired(None));
+        if let LeaseState::Copied(copied) = *state {
+            *state = LeaseState::Expired(Some(copied.id));
+        }
+    }
+
+    /// Renews the copy of lease `id` unless the source says that it needs no renewal. Returns
+    /// whether the source was queried and has responded.
+    async fn renew(&self, id: i64, copied: Copied, query_source: bool) -> bool {
+        let response = match &self.source {
+            Source::Live(client) if query_source => {
+                let leases = client.leases();
+                tokio::time::timeout(SOURCE_TIMEOUT, leases.time_to_live(id)).await.ok().and_then(Result::ok)
+            }
+            Source::Live(_) | Source::File(_) => None,
         };
 
-        let target_remaining = copied.ttl.saturating_sub(copied.renewed.elapsed());
-        if target_remaining >= source_remaining {
-            self.record(id, Copied::new(copied.id, copied.ttl, copied.renewed));
-            return;
-        }
-
-        let renewed = Instant::now();
-        match self.target.leases().keep_alive(copied.id).await {
-            Ok(Some(ttl_s)) => {
-                self.record(id, Copied::new(copied.id, clamped_duration(ttl_s), renewed));
+        let source_remaining = match &response {
+            // The source rounds the remaining time down.
+            Some(Some(lease)) => clamped_duration(lease.remaining_s.saturating_add(1)),
+            Some(None) => {
+                // The lease's keys are deleted at the target when their watch events arrive.
+                self.record_expiry(id);
+                return true;
             }
-            // The lease has expired at the target. Removing it here lets it be copied again, and
-            // the final comparison restores its keys.
-            Ok(None) => drop(self.lock().remove(&id)),
-            Err(_) => {}
+            None => FOREVER,
+        };
+
+        if copied.remaining() > source_remaining {
+            self.reschedule(id, Copied::new(copied.id, copied.ttl, copied.renewed));
+        } else {
+            // After an error the lease stays due, so the next round retries.
+            let _ = self.keep_alive(id, copied).await;
+        }
+        response.is_some()
+    }
+
+    /// Checks the lease `id` on both sides, and renews its copy if that would expire first.
+    async fn verify(&self, id: i64, copied: Copied) -> Result<(), Error> {
+        let Some(original) = self.read_source_lease(id).await? else {
+            self.record_expiry(id);
+            return Ok(());
+        };
+
+        let leases = self.target.leases();
+        let copy = with_retries(|| leases.time_to_live(copied.id)).await?;
+        if copy.is_none_or(|copy| copy.remaining_s < original.remaining_s) {
+            with_retries(|| self.keep_alive(id, copied)).await?;
+        }
+        Ok(())
+    }
+
+    /// Renews the copy of lease `id`. Forgets a copy that has expired, so that it is granted again.
+    async fn keep_alive(&self, id: i64, copied: Copied) -> Result<(), Error> {
+        let renewed = Instant::now();
+        match self.target.leases().keep_alive(copied.id).await? {
+            Some(ttl_s) => self.reschedule(id, Copied::new(copied.id, clamped_duration(ttl_s), renewed)),
+            None => {
+                self.lock().remove(&id);
+                self.lost.notify_one();
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the record of a copy, unless the lease was meanwhile found to have expired.
+    fn reschedule(&self, id: i64, update: Copied) {
+        if let Some(LeaseState::Copied(copied)) = self.lock().get_mut(&id) {
+            *copied = update;
         }
     }
 }

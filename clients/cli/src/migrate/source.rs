@@ -32,6 +32,12 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
+    /// Returns whether `key` is in the range and is not internal to the server.
+    pub fn covers(&self, key: &[u8]) -> bool {
+        let is_below_end = self.end == [0] || key < &self.end[..];
+        &self.start[..] <= key && is_below_end && !key.starts_with(RESERVED)
+    }
+
     /// Returns the range of all keys with this prefix. An empty prefix selects all keys.
     pub fn from_prefix(prefix: &str) -> KeyRange {
         let start = if prefix.is_empty() { vec![0] } else { prefix.as_bytes().to_vec() };
@@ -78,6 +84,7 @@ impl Source {
             limit: PAGE_KEYS_FIRST,
             buffered: VecDeque::new(),
             reserved: 0,
+            keys_only: false,
         }
     }
 }
@@ -115,13 +122,35 @@ pub struct Scan {
     pub buffered: VecDeque<KeyValue>,
     /// Number of internal keys that were skipped.
     pub reserved: u64,
+    keys_only: bool,
 }
 
 impl Scan {
     /// Returns a scan without keys.
     pub fn empty() -> Scan {
         let range = KeyRange { start: Vec::new(), end: Vec::new() };
-        Scan { source: None, range, revision: 0, limit: 0, buffered: VecDeque::new(), reserved: 0 }
+        Scan {
+            source: None,
+            range,
+            revision: 0,
+            limit: 0,
+            buffered: VecDeque::new(),
+            reserved: 0,
+            keys_only: false,
+        }
+    }
+
+    /// Omits the values of a running cluster. etcd may then omit the leases too.
+    pub fn keys_only(self) -> Scan {
+        Scan { keys_only: true, ..self }
+    }
+
+    /// Fetches pages until [`Scan::is_ready`] is true.
+    pub async fn fill(&mut self) -> Result<(), ScanError> {
+        while !self.is_ready() {
+            self.fetch().await?;
+        }
+        Ok(())
     }
 
     /// Returns whether a key is buffered, or no more keys can be fetched.
@@ -169,6 +198,7 @@ impl Scan {
     async fn request_page(&self, client: &Client) -> Result<(Vec<KeyValue>, bool), Error> {
         let get = client.kv().get(&self.range.start).to(&self.range.end);
         let get = get.revision(self.revision).limit(self.limit);
+        let get = if self.keys_only { get.keys_only() } else { get };
         let response = with_retries(|| get.clone().into_future()).await?;
         Ok((response.pairs, response.more))
     }

@@ -91,24 +91,23 @@ impl Writer {
         self.bytes = 0;
         let batch = std::mem::take(&mut self.batch);
 
-        if let Err(error) = self.send(&batch).await {
-            if batch.len() == 1 {
-                return Err(write_failure(&batch[0], error));
+        if batch.len() > 1 {
+            match self.send(&batch).await {
+                Ok(()) => return Ok(()),
+                // The target's --max-txn-ops is below the default, so later batches must be smaller.
+                Err(error) if is_too_many_operations(&error) => self.batch_max = batch.len() / 2,
+                Err(_) => {}
             }
-            // The target's --max-txn-ops is below the default, so later batches must be smaller.
-            if is_too_many_operations(&error) {
-                self.batch_max = (batch.len() / 2).max(1);
-            }
+        }
 
-            // Sending the changes one by one identifies the rejected one and writes the others.
-            for change in batch {
-                match self.send(std::slice::from_ref(&change)).await {
-                    Ok(()) => {}
-                    // The lease has expired at the target, so the key would have been deleted
-                    // anyway.
-                    Err(error) if error.is_not_found() => {}
-                    Err(error) => return Err(write_failure(&change, error)),
-                }
+        // Sending the changes one by one identifies the rejected one and writes the others.
+        for change in batch {
+            match self.send(std::slice::from_ref(&change)).await {
+                Ok(()) => {}
+                // The lease has expired at the target. If the source still has it, the final
+                // comparison finds the key missing.
+                Err(error) if error.is_not_found() => {}
+                Err(error) => return Err(write_failure(&change, error)),
             }
         }
         Ok(())
@@ -118,7 +117,6 @@ impl Writer {
     async fn send(&mut self, batch: &[Change]) -> Result<(), Error> {
         let kv = self.client.kv();
         match batch {
-            [] => return Ok(()),
             // A request without a transaction leaves room for a value of the maximum size.
             [Change::Put { key, value, lease }] => {
                 with_retries(|| kv.put(key, value).lease(*lease).into_future()).await?;

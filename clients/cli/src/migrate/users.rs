@@ -1,157 +1,220 @@
-//! Copies roles and users. A snapshot file has the hashes of passwords; a running etcd does not
-//! show them.
+//! Copies roles and users. A snapshot file has the hashes of passwords; a running cluster does not
+//! show them, so they can be neither read from a running source nor compared at the target.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use rand::random;
-use tenure_client::proto::authpb::{Role, User, UserAddOptions};
-use tenure_client::proto::etcdserverpb::*;
+use std::collections::BTreeSet;
+
+use tenure_client::proto::etcdserverpb::AuthStatusRequest;
 use tenure_client::{Client, Error, Users};
 use tonic::Code;
 
+use super::accounts::{self, Accounts, Entry, ROOT, lossy_string};
+use super::rules::{CopyError, Existing};
 use super::source::Source;
 use crate::failure::Failure;
 use crate::output::print_line;
 use crate::running::warn;
 
-/// The users and roles of a source.
-#[derive(Default)]
-pub struct Accounts {
-    pub roles: Vec<Role>,
-    pub users: Vec<User>,
-    /// Authentication is enabled on the source.
-    pub auth_enabled: bool,
+const SUBJECT: &str = "users and roles";
+
+pub struct UserCopy {
+    source: Source,
+    admin: Users,
+    existing: Existing,
+    /// The user as which this command is authenticated at the target.
+    caller: Option<String>,
+    /// The source's users and roles at the last copy.
+    copied: Accounts,
+    /// Users whose password is known to be that of the source.
+    passwords_copied: BTreeSet<String>,
+    /// Users and roles that only the target has.
+    kept: Vec<Entry>,
+    target_has_auth: bool,
 }
 
-/// Adds the roles and users that the target does not have. Existing ones are not changed.
-pub async fn copy(source: &Source, target: &Client) -> Result<(), Failure> {
-    let fetched;
-    let accounts = match source {
-        Source::File(file) => &file.accounts,
-        Source::Live(client) => {
-            fetched = read_accounts(client).await?;
-            &fetched
-        }
-    };
-    if accounts.roles.is_empty() && accounts.users.is_empty() {
-        return Ok(());
-    }
+impl UserCopy {
+    /// Prepares the copy. `login` is the name given with `--user`.
+    pub async fn new(source: Source, target: &Client, existing: Existing, login: Option<String>) -> UserCopy {
+        let admin = target.users();
+        let target_has_auth = admin.status(AuthStatusRequest {}).await.is_ok_and(|status| status.enabled);
+        let caller = if target_has_auth { admin.whoami().await.ok().flatten().or(login) } else { None };
 
-    let admin = target.users();
-    let added_roles = add_roles(&admin, &accounts.roles).await?;
-    let (added_users, without_password) = add_users(&admin, &accounts.users).await?;
-    let all_users = accounts.users.len();
-    let all_roles = accounts.roles.len();
-    print_line(&format!(
-        "users {all_users}, roles {all_roles}; users added {added_users}, roles added {added_roles}"
-    ))?;
-
-    if !without_password.is_empty() {
-        warn(&format!(
-            "passwords cannot be read from a running etcd; set them with `tenure user password NAME` for {}, \
-             or copy the users from a snapshot file",
-            without_password.join(", ")
-        ));
-    }
-    if accounts.auth_enabled && !admin.status(AuthStatusRequest {}).await?.enabled {
-        warn("authentication is enabled on the source but not on the target; run `tenure auth enable`");
-    }
-    Ok(())
-}
-
-/// Adds the missing roles with their permissions, and returns their number.
-async fn add_roles(admin: &Users, roles: &[Role]) -> Result<usize, Failure> {
-    let existing = admin.roles(AuthRoleListRequest {}).await?.roles;
-    // The role root needs no permissions and exists without being added.
-    let is_missing = |role: &&Role| role.name != "root" && !existing.contains(&lossy_string(&role.name));
-    let new_roles: Vec<&Role> = roles.iter().filter(is_missing).collect();
-
-    for role in &new_roles {
-        let name = lossy_string(&role.name);
-        admin.add_role(AuthRoleAddRequest { name: name.clone() }).await?;
-        for permission in &role.key_permission {
-            let grant = AuthRoleGrantPermissionRequest { name: name.clone(), perm: Some(permission.clone()) };
-            admin.grant_permission(grant).await?;
+        let copied = Accounts::default();
+        let passwords_copied = BTreeSet::new();
+        UserCopy {
+            source,
+            admin,
+            existing,
+            caller,
+            copied,
+            passwords_copied,
+            kept: Vec::new(),
+            target_has_auth,
         }
     }
-    Ok(new_roles.len())
-}
 
-/// Adds the users that the target lacks. Returns the number of added users and the names of those
-/// whose password could not be copied.
-async fn add_users(admin: &Users, users: &[User]) -> Result<(usize, Vec<String>), Failure> {
-    let existing = admin.list(AuthUserListRequest {}).await?.users;
-    let new_users: Vec<&User> =
-        users.iter().filter(|user| !existing.contains(&lossy_string(&user.name))).collect();
-    let mut without_password = Vec::new();
+    /// Fails if a user or role of the source has further rights at the target, and the operator has
+    /// not decided what happens to them.
+    pub async fn check_target(&self) -> Result<(), CopyError> {
+        let source = self.read_source().await?.entries();
+        if self.existing != Existing::Refuse || source.is_empty() {
+            return Ok(());
+        }
 
-    for user in &new_users {
-        let name = lossy_string(&user.name);
-        let no_password = user.options.as_ref().is_some_and(|options| options.no_password);
-        let add = AuthUserAddRequest {
-            name: name.clone(),
-            // A random placeholder prevents authentication until the real password is set.
-            password: random::<[u64; 4]>().iter().map(|part| format!("{part:016x}")).collect(),
-            options: Some(UserAddOptions { no_password }),
-            ..AuthUserAddRequest::default()
-        };
-        admin.add(add).await?;
+        match self.surplus(&source, &self.read_target().await?).first() {
+            None => Ok(()),
+            Some(entry) => Err(CopyError::Failed(Failure::failed(format!(
+                "the {entry} exists only at the target, or differs there; nothing was written. Use --again to \
+                 mirror the source, or --keep-others to keep additional rights"
+            )))),
+        }
+    }
 
-        if !user.password.is_empty() {
-            // A password hash can be set only by changing the password, not when adding the user.
-            let change = AuthUserChangePasswordRequest {
-                name: name.clone(),
-                hashed_password: STANDARD.encode(&user.password),
-                ..AuthUserChangePasswordRequest::default()
+    /// Gives the source's current users and roles the same rights at the target, and verifies them.
+    pub async fn copy(&mut self) -> Result<(), CopyError> {
+        let accounts = self.read_source().await?;
+        let source = accounts.entries();
+        let previous = self.copied.entries();
+        if source.is_empty() && previous.is_empty() {
+            return Ok(());
+        }
+
+        if self.existing == Existing::Replace && matches!(self.source, Source::File(_)) {
+            self.remove_outdated_users(&accounts).await?;
+        }
+
+        // Grant before revoking, so that a permission whose access changes never lapses.
+        let missing: Vec<Entry> = source.difference(&self.read_target().await?).cloned().collect();
+        for entry in &missing {
+            entry.add(&self.admin, &accounts).await.map_err(target_error)?;
+            if let (Entry::User(name), Source::File(_)) = (entry, &self.source) {
+                self.passwords_copied.insert(name.clone());
+            }
+        }
+        for entry in self.surplus(&source, &self.read_target().await?).iter().rev() {
+            entry.remove(&self.admin).await.map_err(target_error)?;
+        }
+
+        let target = self.read_target().await?;
+        if let Some(entry) = source.difference(&target).chain(&self.surplus(&source, &target)).next() {
+            let text = format!(
+                "source and target differ in the {entry}; stop changing users and rerun with --again"
+            );
+            return Err(Failure::failed(text).into());
+        }
+
+        if source != previous {
+            let added_users = missing.iter().filter(|entry| matches!(entry, Entry::User(_))).count();
+            let added_roles = missing.iter().filter(|entry| matches!(entry, Entry::Role(_))).count();
+            print_line(&format!(
+                "users {}, roles {}; users added {added_users}, roles added {added_roles}",
+                accounts.users.len(),
+                accounts.roles.len()
+            ))?;
+        }
+        self.kept = target.difference(&source).filter(|entry| entry.owner().is_none()).cloned().collect();
+        self.copied = accounts;
+        Ok(())
+    }
+
+    /// Warns about the steps that remain for the operator. Returns the names of the users whose
+    /// passwords were not copied.
+    pub fn report(&self) -> Vec<String> {
+        let users = self.copied.users.iter().filter(|user| !accounts::has_no_password(user));
+        let mut names: Vec<String> = users.map(|user| lossy_string(&user.name)).collect();
+        names.retain(|name| !self.passwords_copied.contains(name));
+
+        if !names.is_empty() {
+            let (reason, alternative) = match (&self.source, self.existing) {
+                (Source::Live(_), _) => (
+                    "passwords cannot be read from a running cluster",
+                    ", or import a current etcd snapshot with --from-snapshot FILE --again",
+                ),
+                (Source::File(_), Existing::Replace) => {
+                    ("the administrators of a target with authentication keep their passwords", "")
+                }
+                (Source::File(_), _) => ("existing users keep their passwords", ", or rerun with --again"),
             };
-            admin.change_password(change).await?;
-        } else if !no_password {
-            without_password.push(name.clone());
+            let names = names.join(", ");
+            warn(&format!("{reason}; set them with `tenure user password NAME` for {names}{alternative}"));
         }
 
-        for role in &user.roles {
-            let grant = AuthUserGrantRoleRequest { user: name.clone(), role: role.clone() };
-            admin.grant_role(grant).await?;
+        if !self.kept.is_empty() {
+            let kept: Vec<String> = self.kept.iter().map(Entry::to_string).collect();
+            warn(&format!("kept what only the target has: {}", kept.join(", ")));
         }
-    }
-    Ok((new_users.len(), without_password))
-}
-
-/// Reads the users and roles of a running cluster, without passwords.
-async fn read_accounts(source: &Client) -> Result<Accounts, Failure> {
-    let admin = source.users();
-    let names = match admin.roles(AuthRoleListRequest {}).await {
-        Ok(response) => response.roles,
-        Err(error) if is_refused(&error) => {
+        if self.copied.auth_enabled && !self.target_has_auth {
+            let condition = if names.is_empty() { "" } else { "set the passwords, then " };
             warn(&format!(
-                "skipping users and roles, because reading them from the source requires root: {error}"
+                "authentication is enabled on the source but not on the target; {condition}run `tenure auth enable`"
             ));
-            return Ok(Accounts::default());
         }
-        Err(error) => return Err(error.into()),
-    };
-
-    let mut accounts = Accounts::default();
-    for name in names {
-        let response = admin.role(AuthRoleGetRequest { role: name.clone() }).await?;
-        accounts.roles.push(Role { name: name.into(), key_permission: response.perm });
-    }
-    for name in admin.list(AuthUserListRequest {}).await?.users {
-        let roles = admin.get(AuthUserGetRequest { name: name.clone() }).await?.roles;
-        accounts.users.push(User { name: name.into(), roles, ..User::default() });
+        names
     }
 
-    // This RPC requires etcd 3.5.
-    accounts.auth_enabled = admin.status(AuthStatusRequest {}).await.is_ok_and(|status| status.enabled);
-    Ok(accounts)
+    /// Returns the entries to remove from the target: those that the source had at the last copy,
+    /// and, unless they are to be kept, further rights of the source's users and roles.
+    fn surplus(&self, source: &BTreeSet<Entry>, target: &BTreeSet<Entry>) -> Vec<Entry> {
+        let previous = self.copied.entries();
+        let is_protected = |entry: &Entry| match entry {
+            Entry::User(name) => self.is_administrator(name),
+            Entry::Membership { user, role } => role == ROOT && self.is_administrator(user),
+            Entry::Role(_) | Entry::Permission { .. } => false,
+        };
+        let is_further_right = |entry: &Entry| {
+            self.existing != Existing::Merge && entry.owner().is_some_and(|owner| source.contains(&owner))
+        };
+
+        let removable = target.difference(source).filter(|entry| !is_protected(entry));
+        removable.filter(|entry| previous.contains(entry) || is_further_right(entry)).cloned().collect()
+    }
+
+    /// Removes the target's users that are to get the password of a snapshot file, so that they are
+    /// added again. A user without a password would silently ignore a new one.
+    async fn remove_outdated_users(&self, source: &Accounts) -> Result<(), CopyError> {
+        let target = self.read_target().await?;
+
+        for name in source.users.iter().map(|user| lossy_string(&user.name)) {
+            let is_outdated = !self.is_administrator(&name) && !self.passwords_copied.contains(&name);
+            let entry = Entry::User(name);
+            if is_outdated && target.contains(&entry) {
+                entry.remove(&self.admin).await.map_err(target_error)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether access to the target depends on this user. Such a user is never removed, and
+    /// keeps its password and the role root.
+    fn is_administrator(&self, name: &str) -> bool {
+        self.target_has_auth && (name == ROOT || self.caller.as_deref() == Some(name))
+    }
+
+    async fn read_source(&self) -> Result<Accounts, CopyError> {
+        let client = match &self.source {
+            Source::File(file) => return Ok(file.accounts.clone()),
+            Source::Live(client) => client,
+        };
+
+        match Accounts::read(&client.users()).await {
+            Ok(accounts) => Ok(accounts),
+            // A release without users has none to copy.
+            Err(Error::Refused { code: Code::Unimplemented, .. }) => Ok(Accounts::default()),
+            Err(Error::Refused {
+                code: Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated,
+                text,
+                ..
+            }) => Err(CopyError::Skipped(format!(
+                "{SUBJECT} were not copied, because reading them from the source requires root: {text}"
+            ))),
+            Err(error) => Err(Failure::from(error).into()),
+        }
+    }
+
+    async fn read_target(&self) -> Result<BTreeSet<Entry>, CopyError> {
+        Ok(Accounts::read(&self.admin).await.map_err(target_error)?.entries())
+    }
 }
 
-fn lossy_string(name: &[u8]) -> String {
-    String::from_utf8_lossy(name).into_owned()
-}
-
-/// Returns whether the source denied access or does not support users.
-fn is_refused(error: &Error) -> bool {
-    let codes = [Code::InvalidArgument, Code::PermissionDenied, Code::Unauthenticated, Code::Unimplemented];
-    matches!(error, Error::Refused { code, .. } if codes.contains(code))
+fn target_error(error: Error) -> CopyError {
+    CopyError::from_target(SUBJECT, error)
 }
