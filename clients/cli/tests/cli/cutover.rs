@@ -1,0 +1,236 @@
+//! Tests that `tenure migrate` reports agreement only if everything that it was to copy agrees.
+
+use std::io::{BufRead, BufReader, Read};
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tenure_harness::NEW;
+use tenure_proto::etcdserverpb::*;
+
+use crate::fixture::etcd::Etcd;
+use crate::fixture::running::until;
+use crate::fixture::single::{Single, printed};
+use crate::fixture::{Client, Cluster, free_ports, run_err, run_ok};
+
+/// A `tenure migrate` that has finished its initial copy.
+struct Following {
+    child: Child,
+    stdout: BufReader<ChildStdout>,
+}
+
+impl Following {
+    fn start(source: &Single, target: &Single) -> Following {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
+        command.args(["migrate", "--from", &source.address(), "--to", &target.address()]);
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+
+        let stdout = BufReader::new(child.stdout.take().unwrap());
+        let mut following = Following { child, stdout };
+        assert!((&mut following.stdout).lines().any(|line| line.unwrap().starts_with("following")));
+        following
+    }
+
+    /// Cuts over. Returns whether the command succeeded, and its remaining output.
+    fn cut_over(mut self) -> (bool, String) {
+        kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
+        let mut text = String::new();
+        self.stdout.read_to_string(&mut text).unwrap();
+        self.child.stderr.take().unwrap().read_to_string(&mut text).unwrap();
+        (self.child.wait().unwrap().success(), text)
+    }
+}
+
+impl Drop for Following {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+async fn grant(client: &mut Client, id: i64, ttl: i64) {
+    client.lease.lease_grant(LeaseGrantRequest { id, ttl }).await.unwrap();
+}
+
+async fn lease(client: &mut Client, id: i64) -> LeaseTimeToLiveResponse {
+    client.lease.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }).await.unwrap().into_inner()
+}
+
+#[tokio::test]
+async fn cutover_copies_later_users_policies_and_leases() {
+    let source = Single::start(&[]);
+    let target = Single::start(&[]);
+    for line in [
+        "user add app:of-app --role app:readwrite:app/ --role view:read:shared/",
+        "user add former --no-password",
+        "policy lock licences --capacity 3",
+        "policy lock jobs/old --delay 5s",
+    ] {
+        source.ok(line);
+    }
+    target.ok("user add local --no-password");
+
+    let following = Following::start(&source, &target);
+    grant(&mut source.client(), 7, 600).await;
+    for line in [
+        "user remove former",
+        "role remove view",
+        "user add late --no-password --role app",
+        "policy lock jobs/old --delay 0s",
+        "policy election db/main --settle 5s",
+        "policy service web --min-available 2",
+    ] {
+        source.ok(line);
+    }
+
+    let (succeeded, text) = following.cut_over();
+    assert!(
+        succeeded && text.contains("both sides agree, except for the passwords of app, late\n"),
+        "{text}"
+    );
+    assert!(text.contains("only the target has: user local"), "{text}");
+    assert_eq!(lease(&mut target.client(), 7).await.granted_ttl, 600);
+
+    target.ok("user remove local");
+    for line in [
+        "user ls",
+        "role ls",
+        "policy lock licences",
+        "policy lock jobs/old",
+        "policy election db/main",
+        "policy service web",
+    ] {
+        assert_eq!(target.ok(line), source.ok(line), "{line}");
+    }
+}
+
+#[test]
+fn migration_overwrites_rights_and_policies_only_on_request() {
+    let source = Single::start(&[]);
+    let target = Single::start(&[]);
+    let migrate = format!("migrate --from {} --once", source.address());
+    source.ok("put key value");
+    source.ok("user add app --no-password --role app:read:app/");
+    source.ok("policy lock licences --capacity 3");
+
+    target.ok("policy lock licences --capacity 9");
+    assert!(target.err(&migrate).1.contains("lock licences has a different policy"));
+    target.ok("user add app --no-password --role app:readwrite:app/ --role view:read:shared/");
+    assert!(target.err(&migrate).1.contains("permission of role app"));
+    target.err("get key");
+
+    target.ok(&format!("{migrate} --keep-others"));
+    assert_eq!(target.ok("policy lock licences"), source.ok("policy lock licences"));
+    assert!(target.ok("user show app").contains("shared/"));
+    target.ok(&format!("{migrate} --again"));
+    assert_eq!(target.ok("user show app"), source.ok("user show app"));
+}
+
+#[test]
+fn snapshot_import_replaces_passwords_only_with_again() {
+    let home = tempfile::tempdir().unwrap();
+    let etcd = Etcd::start(NEW, &home.path().join("etcd"));
+    let file = home.path().join("etcd.db").display().to_string();
+    etcd.etcdctl(&["user", "add", "root:of-root"]);
+    etcd.etcdctl(&["user", "grant-role", "root", "root"]);
+    etcd.etcdctl(&["snapshot", "save", &file]);
+
+    let target = Single::start(&[]);
+    target.ok("user add root --no-password --role root");
+    let migrate = format!("migrate --from-snapshot {file}");
+    assert!(target.ok(&migrate).ends_with("agree, except for the passwords of root\n"));
+    assert!(target.ok(&format!("{migrate} --again")).ends_with("both sides agree\n"));
+
+    target.ok("auth enable");
+    target.ok("user password root --new-password changed --user root:of-root");
+    assert!(target.ok(&format!("{migrate} --again --user root:changed")).ends_with("passwords of root\n"));
+    target.ok("user ls --user root:changed");
+}
+
+#[tokio::test]
+async fn keys_of_a_lease_that_ends_only_at_the_target_are_copied_again() {
+    let source = Single::start(&[]);
+    let target = Single::start(&[]);
+    grant(&mut source.client(), 7, 600).await;
+    source.ok("put first 1 --lease 7");
+
+    let following = Following::start(&source, &target);
+    target.ok("lease revoke 7");
+    // This change is written alone, and is refused for its lease.
+    source.ok("put second 2 --lease 7");
+
+    let (succeeded, text) = following.cut_over();
+    assert!(succeeded && text.contains("both sides agree") && !text.contains("not counted"), "{text}");
+    assert_eq!(lease(&mut target.client(), 7).await.keys.len(), 2);
+}
+
+#[tokio::test]
+async fn copies_of_leases_are_renewed_while_the_source_stalls() {
+    let source = Single::start(&[]);
+    let target = Single::start(&[]);
+    let _following = Following::start(&source, &target);
+    grant(&mut source.client(), 7, 8).await;
+    source.ok("put held 1 --lease 7");
+    until("the key is copied", || target.run("get held").status.success());
+    source.server.freeze();
+
+    // A longer lease that is never renewed measures the stall.
+    grant(&mut target.client(), 8, 9).await;
+    target.ok("put timer 1 --lease 8");
+    until("the stall has outlasted the TTL", || !target.run("get timer").status.success());
+
+    let held = target.run("get held");
+    source.server.resume();
+    assert!(held.status.success(), "{}", printed(&held));
+}
+
+#[tokio::test]
+async fn rerun_keeps_the_id_of_a_lease_whose_keys_have_changed() {
+    let source = Single::start(&[]);
+    let target = Single::start(&[]);
+    let migrate = format!("migrate --from {} --once --again", source.address());
+    grant(&mut source.client(), 7, 600).await;
+    source.ok("put old 1 --lease 7");
+    target.ok(&migrate);
+
+    source.ok("del old");
+    source.ok("put new 1 --lease 7");
+    target.ok(&migrate);
+    assert_eq!(lease(&mut target.client(), 7).await.keys, ["new"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn cutover_fails_while_the_source_is_being_written() {
+    let source = Single::start(&[]);
+    let target = Single::start(&[]);
+    let mut client = source.client();
+    let writer = tokio::spawn(async move {
+        for number in 0.. {
+            client.put("counter", &number.to_string(), 0).await;
+        }
+    });
+    until("the writer runs", || source.run("get counter").status.success());
+
+    // A busy machine may pause the writer for a whole comparison, after which agreement is correct.
+    let migrate = format!("migrate --from {} --again", source.address());
+    until("the cutover fails", || {
+        let output = target.run(&format!("{migrate} --until-caught-up"));
+        !output.status.success() && printed(&output).contains("still being written (first: counter)")
+    });
+    until("a single copy names its revision", || {
+        target.ok(&format!("{migrate} --once")).contains("matches revision")
+    });
+    writer.abort();
+}
+
+#[test]
+fn migration_refuses_two_addresses_of_one_cluster() {
+    let home = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start_ready(home.path(), 2, free_ports(2));
+    let first = cluster.endpoint(0);
+    let second = cluster.endpoint(1);
+    run_ok(&["put", "key", "old", "--endpoints", &first]);
+
+    assert!(run_err(&["migrate", "--from", &first, "--to", &second, "--once"]).1.contains("same cluster"));
+    assert_eq!(run_ok(&["get", "key", "--rev", "2", "--endpoints", &first]), "old\n", "the history is kept");
+    cluster.stop();
+}
