@@ -334,7 +334,7 @@ impl Shared {
         response.is_some()
     }
 
-    /// Checks the lease `id` on both sides, and renews its copy if that would expire first.
+    /// Checks the lease `id` on both sides, and renews or forgets a copy that would expire first.
     async fn verify(&self, id: i64, copied: Copied) -> Result<(), Error> {
         let Some(original) = self.read_source_lease(id).await? else {
             self.record_expiry(id);
@@ -343,8 +343,15 @@ impl Shared {
 
         let leases = self.target.leases();
         let copy = with_retries(|| leases.time_to_live(copied.id)).await?;
-        if copy.is_none_or(|copy| copy.remaining_s < original.remaining_s) {
-            with_retries(|| self.keep_alive(id, copied)).await?;
+        match copy {
+            Some(copy) if copy.remaining_s >= original.remaining_s => {}
+            // The copy got only the remaining time, and the original was renewed later. A TTL
+            // cannot be changed, so the lease must be granted again.
+            Some(copy) if copy.granted_s < original.remaining_s => {
+                self.lock().remove(&id);
+                with_retries(|| leases.revoke(copied.id)).await?;
+            }
+            Some(_) | None => with_retries(|| self.keep_alive(id, copied)).await?,
         }
         Ok(())
     }

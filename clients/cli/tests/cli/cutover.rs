@@ -198,6 +198,20 @@ async fn rerun_keeps_the_id_of_a_lease_whose_keys_have_changed() {
     assert_eq!(lease(&mut target.client(), 7).await.keys, ["new"]);
 }
 
+#[tokio::test]
+async fn copy_with_too_short_a_ttl_is_granted_again() {
+    let source = Single::start(&[]);
+    let target = Single::start(&[]);
+    grant(&mut source.client(), 7, 6000).await;
+    source.ok("put held 1 --lease 7");
+    // As an earlier run leaves it if the lease was close to its end then.
+    grant(&mut target.client(), 7, 600).await;
+
+    target.ok(&format!("migrate --from {} --once", source.address()));
+    let copy = lease(&mut target.client(), 7).await;
+    assert!(copy.granted_ttl == 6000 && copy.keys == ["held"], "{copy:?}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn cutover_fails_while_the_source_is_being_written() {
     let source = Single::start(&[]);
