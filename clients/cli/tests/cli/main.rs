@@ -2,7 +2,9 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod backups;
 mod cluster;
+mod cutover;
 mod descendants;
 mod doctor;
 mod etcd_client;
@@ -12,9 +14,11 @@ mod holding;
 mod log_dump;
 mod migrate;
 mod operating;
+mod own_ca;
 mod recovery;
 mod render;
 mod secured;
 mod snapshot;
 mod subcommands;
 mod text;
+mod undo;
