@@ -222,6 +222,7 @@ fn maintenance_service(headers: Headers, node: &Node) -> maintenance::Maintenanc
         quota: node.quota.clone(),
         clock: node.clock.clone(),
         members: node.members.clone(),
+        levels: node.levels.clone(),
         sweeper: node.sweeper.clone(),
         full_scans: Arc::new(tokio::sync::Semaphore::new(FULL_SCANS_MAX)),
     }

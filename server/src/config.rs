@@ -230,6 +230,9 @@ pub struct Raft {
 pub struct Membership {
     pub strict_reconfig_check: bool,
     pub learners_max: usize,
+    /// At most the highest level of this version.
+    pub feature_level_max: u32,
+    pub leader_priority: u32,
 }
 
 #[derive(Debug, Clone)]

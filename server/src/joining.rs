@@ -2,6 +2,9 @@
 //! `--initial-cluster` which cluster runs there. Then it founds a cluster with the others, joins
 //! theirs, or fails with the reason.
 //!
+//! A running cluster that waits for an added member at this member's peer URLs is joined, whatever
+//! else the flags say. A replaced member therefore needs no change of its flags.
+//!
 //! A member that lost its data must not return under its old id. It has made promises to the others
 //! (votes, entries on its disk) that it no longer knows of. Silence proves nothing, so an identity
 //! is not enough to take part in Raft: see [`Admission`].
@@ -9,7 +12,6 @@
 mod admission;
 mod storage;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,30 +49,34 @@ pub enum Error {
     )]
     NoPeers,
     #[error(
-        "member {0} has already been bootstrapped: its data directory lacks the data that it had; restore the directory, or remove \
-         the member and add it again under a new id (etcdctl member remove {0}; etcdctl member add), then start it with an empty \
-         --data-dir and --initial-cluster-state=existing. If a majority lost its data, first start a member that has it with \
-         --force-new-cluster"
+        "member {0} has already been bootstrapped: its data directory lacks the data that it had; restore the directory, or run \
+         `tenure member replace {0}` (or etcdctl member remove and member add), then start it with an empty --data-dir. If a \
+         majority lost its data, first start a member that has it with --force-new-cluster"
     )]
     AlreadyBootstrapped(MemberId),
     #[error(
         "member {0} has already been bootstrapped: its Raft log files are missing; was another --wal-dir given before? Otherwise \
-         replace the member (etcdctl member remove {0}; etcdctl member add), then start it with an empty --data-dir and \
-         --initial-cluster-state=existing. If it is the only member, restore a backup"
+         run `tenure member replace {0}` (or etcdctl member remove and member add), then start it with an empty --data-dir. If \
+         it is the only member, restore a backup"
     )]
     LogLost(MemberId),
+    #[error(
+        "cannot join as the new member {member}: {} contains the Raft log of an earlier member; empty that directory",
+        dir.display()
+    )]
+    ForeignLog { member: MemberId, dir: PathBuf },
     #[error("cannot read or store INCARNATIONS in {}: {reason}; check the disk and the permissions", dir.display())]
     Storage { dir: PathBuf, reason: String },
     #[error("{0}")]
     Founding(String),
     #[error(
-        "member {0} was removed from the cluster, and its id cannot be reused; add it again (etcdctl member add) and start it with \
-         an empty --data-dir and --initial-cluster-state=existing"
+        "member {0} was removed from the cluster, and its id cannot be reused; add it again (tenure member add) unless it has \
+         been replaced, then start it with an empty --data-dir"
     )]
     Removed(MemberId),
     #[error(
-        "cluster {found} runs at {urls}, and the flags describe another one, {expected}: to join it, add this member \
-         (etcdctl member add) and set --initial-cluster-state=existing; to bootstrap a new one, remove these URLs from --initial-cluster"
+        "cluster {found} runs at {urls}, and the flags describe another one, {expected}: to join it, first add this member \
+         (tenure member add); to bootstrap a new one, remove these URLs from --initial-cluster"
     )]
     AnotherCluster { found: ClusterId, expected: ClusterId, urls: String },
     #[error(
@@ -78,15 +84,15 @@ pub enum Error {
     )]
     AnotherToken { found: String, expected: String, urls: String },
     #[error(
-        "error validating peerURLs {cluster}: member count is unequal: --initial-cluster names {expected}, the cluster has {found}; \
-         set --initial-cluster as `etcdctl member add` printed it"
+        "error validating peerURLs {cluster}: member count is unequal: --initial-cluster names {expected}, the cluster has {found}, \
+         and none of them has the peer URLs {local}; first add this member (tenure member add)"
     )]
-    CountUnequal { found: usize, expected: usize, cluster: String },
+    CountUnequal { found: usize, expected: usize, local: String, cluster: String },
     #[error(
-        "error validating peerURLs {cluster}: PeerURLs: no match found for existing member ({member}, {urls}); set \
-         --initial-cluster as `etcdctl member add` printed it"
+        "error validating peerURLs {cluster}: PeerURLs: no match found for existing member: none has the peer URLs {local}; \
+         correct --initial-advertise-peer-urls, or first add this member (tenure member add)"
     )]
-    NoMatch { member: MemberId, urls: String, cluster: String },
+    NoMatch { local: String, cluster: String },
 }
 
 /// Decides the identity of a member without data. `timeout` bounds each call to a peer.
@@ -100,9 +106,7 @@ pub async fn resolve_identity(
     let others: Vec<Vec<String>> = others.map(|(_, urls)| url_strings(urls)).collect();
 
     if state == ClusterState::New {
-        let identity = bootstrap.founder_identity();
-        check_may_bootstrap(&identity, &describe_all(&others, net, timeout).await)?;
-        return Ok(identity);
+        return founder_or_assigned_identity(bootstrap, &describe_all(&others, net, timeout).await);
     }
 
     if others.is_empty() {
@@ -146,6 +150,26 @@ async fn describe(
     Some(response.ok()?.ok()?.into_inner())
 }
 
+/// Returns the identity of a member that was started with `--initial-cluster-state=new`: that of a
+/// founder, unless a running cluster has added a member with the same peer URLs.
+fn founder_or_assigned_identity(
+    bootstrap: &Bootstrap,
+    responses: &[ClusterDescription],
+) -> Result<Identity, Error> {
+    // A founder's id follows from its peer URLs and the token. An added member has another one.
+    let was_added = newest_cluster(responses).is_some_and(|cluster| {
+        let founder_id = MemberId::at_bootstrap(local_urls(bootstrap), &cluster.token);
+        find_local_id(bootstrap, cluster).is_ok_and(|id| id != founder_id)
+    });
+    if was_added {
+        return assigned_identity(bootstrap, responses);
+    }
+
+    let identity = bootstrap.founder_identity();
+    check_may_bootstrap(&identity, responses)?;
+    Ok(identity)
+}
+
 /// Checks that this member may bootstrap: no peer belongs to another cluster or has seen this
 /// member start before.
 fn check_may_bootstrap(identity: &Identity, responses: &[ClusterDescription]) -> Result<(), Error> {
@@ -186,11 +210,10 @@ fn check_first_start(
     if has_name || had_other_log { Err(Error::AlreadyBootstrapped(member)) } else { Ok(()) }
 }
 
-/// Returns the identity that a running cluster has assigned to this member. Fails if the flags do
-/// not match the cluster.
+/// Returns the identity that a running cluster has assigned to this member. Fails if the cluster
+/// does not wait for it.
 fn assigned_identity(bootstrap: &Bootstrap, responses: &[ClusterDescription]) -> Result<Identity, Error> {
-    // The member that has applied the most entries has the newest list of members.
-    let Some(cluster) = founded_clusters(responses).max_by_key(|response| response.applied) else {
+    let Some(cluster) = newest_cluster(responses) else {
         let others = bootstrap.members.iter().filter(|(other, _)| **other != bootstrap.name);
         return Err(Error::NoResponse {
             urls: comma_separated(others.flat_map(|(_, urls)| url_strings(urls))),
@@ -223,57 +246,35 @@ fn assigned_identity(bootstrap: &Bootstrap, responses: &[ClusterDescription]) ->
     Ok(identity)
 }
 
-/// Matches the members in `--initial-cluster` to the cluster's members by peer URL, and returns the
-/// id of the local member. Fails unless the lists match one to one.
+/// Returns the id of the cluster's member that has this member's peer URLs. The other entries of
+/// `--initial-cluster` only serve to find the cluster, and may be out of date.
 fn find_local_id(bootstrap: &Bootstrap, cluster: &ClusterDescription) -> Result<MemberId, Error> {
-    let cluster_urls = joined_peer_urls(&cluster.members);
-    let configured = listed_members(bootstrap, cluster);
+    let local_urls = local_urls(bootstrap);
+    if let Some(member) = cluster.members.iter().find(|member| same_addresses(local_urls, &member.peer_urls))
+    {
+        return Ok(MemberId(member.id));
+    }
+
     let found = cluster.members.len();
-    let expected = configured.len();
-    if found != expected {
-        return Err(Error::CountUnequal { found, expected, cluster: cluster_urls });
+    let expected = bootstrap.members.len();
+    let local = url_strings(local_urls).join(",");
+    let cluster = joined_peer_urls(&cluster.members);
+    if found == expected {
+        Err(Error::NoMatch { local, cluster })
+    } else {
+        Err(Error::CountUnequal { found, expected, local, cluster })
     }
-
-    let mut local_id = None;
-    for member in &cluster.members {
-        let matching = configured.iter().find(|(_, urls)| same_addresses(urls, &member.peer_urls));
-        let Some((listed_name, _)) = matching else {
-            let urls = member.peer_urls.join(",");
-            return Err(Error::NoMatch { member: MemberId(member.id), urls, cluster: cluster_urls });
-        };
-        if *listed_name == bootstrap.name {
-            local_id = Some(MemberId(member.id));
-        }
-    }
-
-    // The lists have the same length and no duplicates, so every configured member was matched.
-    Ok(local_id.expect("the member lists match one to one"))
 }
 
-/// Returns the peer URLs in `--initial-cluster` by member name. All unstarted members share the
-/// empty name there, so their URLs are split into one entry per matching member of `cluster`.
-fn listed_members(bootstrap: &Bootstrap, cluster: &ClusterDescription) -> BTreeMap<String, Vec<Url>> {
-    let mut listed = bootstrap.members.clone();
-    let Some(mut unnamed) = listed.remove("") else { return listed };
-
-    for member in &cluster.members {
-        let (matching, others): (Vec<Url>, Vec<Url>) =
-            unnamed.into_iter().partition(|url| is_listed_in(url, &member.peer_urls));
-        unnamed = others;
-        if !matching.is_empty() {
-            // A name with a line break cannot collide with one from the flags.
-            listed.insert(format!("\n{:x}", member.id), matching);
-        }
-    }
-
-    if !unnamed.is_empty() {
-        listed.insert(String::new(), unnamed);
-    }
-    listed
+/// Returns this member's peer URLs.
+fn local_urls(bootstrap: &Bootstrap) -> &[Url] {
+    &bootstrap.members[&bootstrap.name]
 }
 
-fn is_listed_in(url: &Url, peer_urls: &[String]) -> bool {
-    peer_urls.iter().filter_map(|other| Url::parse_peer(other).ok()).any(|other| other.same_address(url))
+/// Returns the response with the newest list of members, from the member that has applied the most
+/// entries.
+fn newest_cluster(responses: &[ClusterDescription]) -> Option<&ClusterDescription> {
+    founded_clusters(responses).max_by_key(|response| response.applied)
 }
 
 /// Returns the responses that describe a cluster that was already founded.
@@ -367,36 +368,57 @@ mod tests {
     }
 
     #[test]
-    fn join_accepts_unnamed_members_that_have_not_started() {
-        let cluster = description(
-            5,
-            vec![member(1, "a", A), member(2, "", B), member(3, "", C), member(4, "", "http://d:4")],
-        );
-        let unnamed = "http://127.0.0.1:2+http://b:2+http://c:3";
-        let flags = |unnamed| bootstrap("d", &[("a", A), ("", unnamed), ("d", "http://d:4")], "t");
+    fn join_takes_the_other_members_from_the_cluster() {
+        let members = vec![
+            member(1, "a", A),
+            member(2, "", B),
+            member(4, "", "http://d:4"),
+            member(6, "e", "http://e:5"),
+        ];
 
-        let identity =
-            assigned_identity(&flags(unnamed), std::slice::from_ref(&cluster)).expect("the member is listed");
-        assert_eq!(identity.member, MemberId(4));
+        let identity = assigned_identity(&flags("b", "t"), &[description(5, members)]).expect("b is listed");
 
-        let refused =
-            assigned_identity(&flags("http://c:3+http://e:5"), &[cluster]).expect_err("b is missing");
-        assert!(refused.to_string().contains("no match found for existing member (2, "), "{refused}");
+        assert_eq!(identity.member, MemberId(2));
+        assert!(identity.first_members.keys().eq(&[1, 2, 4, 6]));
     }
 
     #[test]
-    fn mismatched_member_list_is_refused() {
-        let two = description(5, vec![member(1, "a", A), member(2, "", B)]);
-        let refused = assigned_identity(&flags("b", "t"), &[two]).expect_err("the flags list a third member");
+    fn founder_joins_only_if_it_was_added_again() {
+        let flags = flags("b", "t");
+        let founder = flags.founder_identity();
+        let running = |cluster, id, name| description(cluster, vec![member(1, "a", A), member(id, name, B)]);
+        let resolve = |responses: &[ClusterDescription]| founder_or_assigned_identity(&flags, responses);
+
+        let late = running(founder.cluster.0, founder.member.0, "");
+        assert_eq!(resolve(&[late]), Ok(founder.clone()));
+        let misconfigured = resolve(&[running(5, founder.member.0, "")]);
+        assert!(matches!(misconfigured, Err(Error::AnotherCluster { .. })), "{misconfigured:?}");
+
+        // The flags give another cluster id after a restore, or if they list added members.
+        for cluster in [founder.cluster.0, 5] {
+            let lagging = ClusterDescription { applied: 1, ..running(cluster, founder.member.0, "b") };
+            let joined = resolve(&[running(cluster, 2, ""), lagging]).expect("b was added");
+            assert_eq!((joined.cluster.0, joined.member.0, joined.origin), (cluster, 2, Origin::Joined));
+
+            assert_eq!(resolve(&[running(cluster, 2, "b")]), Err(Error::AlreadyBootstrapped(MemberId(2))));
+        }
+
+        // The replacement registered its log, and lost it before it published its name.
+        let mut registered = running(founder.cluster.0, 2, "");
+        registered.incarnations.insert(2, 77);
+        assert_eq!(resolve(&[registered]), Err(Error::AlreadyBootstrapped(MemberId(2))));
+    }
+
+    #[test]
+    fn member_that_the_cluster_does_not_expect_is_refused() {
+        let two = description(5, vec![member(1, "a", A), member(3, "c", C)]);
+        let refused = assigned_identity(&flags("b", "t"), &[two]).expect_err("b was not added");
         assert!(refused.to_string().contains("member count is unequal"), "{refused}");
 
         let elsewhere =
-            description(5, vec![member(1, "a", A), member(2, "", B), member(3, "c", "http://c:4")]);
-        let refused = assigned_identity(&flags("b", "t"), &[elsewhere]).expect_err("c has another peer URL");
-        assert!(
-            refused.to_string().contains("no match found for existing member (3, http://c:4)"),
-            "{refused}"
-        );
+            description(5, vec![member(1, "a", A), member(2, "b", B), member(3, "", "http://c:4")]);
+        let refused = assigned_identity(&flags("c", "t"), &[elsewhere]).expect_err("c has another peer URL");
+        assert!(refused.to_string().contains("none has the peer URLs http://c:3"), "{refused}");
 
         let refused = assigned_identity(&flags("b", "t"), &[description(5, Vec::new())]);
         assert!(matches!(refused, Err(Error::NoResponse { .. })), "{refused:?}");

@@ -22,6 +22,7 @@
 //! | `members`, promotion | | leadership, timer | new voters | one at a time | waits |
 //! | `members`, removal check | | timer | notice of this member's removal | one call per member | |
 //! | `members/incarnations` | | new incarnations | calls to all members | one call per member | retries |
+//! | `members/priority` | voters' progress | leadership, timer | leadership transfers | one at a time | waits longer |
 //! | `members/clocks` | | timer, members' clocks | a warning per skewed clock | one call per member | |
 //! | `publish` in this file | | leadership | this member's name and URLs | once | retries |
 
@@ -68,6 +69,7 @@ pub use authorizer::Authorizer;
 pub use compactor::Retention;
 pub use error::Error;
 pub use leases::{Leases, Renewed, TimeToLive};
+pub use level::Levels;
 pub use members::{Members, Refused, Rules};
 use primitives::Handles;
 pub use primitives::{LocalStore, LocalWatch as Watched};
@@ -107,6 +109,9 @@ pub struct Settings {
     pub kept_entries: u64,
     pub pre_vote: bool,
     pub membership: Rules,
+    /// Highest feature level that this member lets the cluster reach.
+    pub feature_level_max: u32,
+    pub leader_priority: u32,
     pub sweep: Pace,
     /// Maximum size of the newest values that are kept in memory, in bytes.
     pub record_bytes_max: usize,
@@ -173,6 +178,7 @@ pub struct Node {
     pub clock: Arc<dyn Clock>,
     pub peers: Peers,
     pub members: Members,
+    pub levels: Levels,
     pub meters: Arc<Meters>,
     recovery: tokio::sync::watch::Sender<Option<Recovery>>,
     tasks: JoinSet<()>,
@@ -280,6 +286,7 @@ impl Node {
                 clock.clone(),
                 membership_settings(&settings),
             ),
+            levels: Levels::new(view.clone(), peers.clone(), settings.feature_level_max),
             quota: Quota::new(view.clone(), writer.clone(), member_id.0, settings.quota_bytes_max),
             reader: Reader::new(view.clone(), read_index.clone()),
             meters: settings.meters.clone(),
@@ -323,6 +330,7 @@ impl Node {
         tasks.spawn(leases::run_expiry(leases.clone(), consensus.clone(), peers.clone()));
 
         tasks.spawn(members.clone().promote_pending_voters());
+        tasks.spawn(members.clone().follow_priorities());
         tasks.spawn(members.clone().watch_for_removal());
         tasks.spawn(members.clone().compare_clocks());
         tasks.spawn(members.clone().spread_incarnations());
@@ -345,7 +353,7 @@ impl Node {
         let raiser = level::Raiser {
             view: view.clone(),
             writer: writer.clone(),
-            peers: peers.clone(),
+            levels: self.levels.clone(),
             consensus: consensus.clone(),
             read_index: self.read_index.clone(),
         };
@@ -368,7 +376,7 @@ impl Node {
             ServiceEntry::new(forwarding.server(self.writer.request_bytes_max() + FORWARDED_BYTES_MAX)),
             ServiceEntry::new(self.leases.replica_service()),
             ServiceEntry::new(corruption_check::Service::new(self.view.clone(), self.peers.clone())),
-            ServiceEntry::new(level::Service::new(self.peers.clone())),
+            ServiceEntry::new(self.levels.service()),
             ServiceEntry::new(members::reconfiguration(self.members.clone())),
             ServiceEntry::new(members::joining(self.members.clone())),
         ];
@@ -434,6 +442,7 @@ fn raft_options(settings: &Settings) -> raft::Options {
         snapshot_entries: settings.snapshot_entries,
         kept_entries: settings.kept_entries,
         pre_vote: settings.pre_vote,
+        priority: settings.leader_priority,
         record_bytes_max: settings.record_bytes_max,
         meters: settings.meters.clone(),
     }

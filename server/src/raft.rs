@@ -99,6 +99,8 @@ pub struct Options {
     /// catches up from the log.
     pub kept_entries: u64,
     pub pre_vote: bool,
+    /// Value of `--leader-priority`.
+    pub priority: u32,
     /// Maximum size of the newest records kept in memory, in bytes.
     pub record_bytes_max: usize,
     pub meters: Arc<Meters>,
@@ -191,6 +193,7 @@ impl Consensus {
         guard.set_applied_at_start(*applied.borrow());
 
         let contacts = Contacts::default();
+        contacts.lock().priority = options.priority;
         let acks = FollowerAcks::new(options.member);
         let interval = Duration::from_millis(options.heartbeat_ms);
         let heartbeats = network::Heartbeats { interval, contacts: contacts.clone(), acks: acks.clone() };

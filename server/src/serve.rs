@@ -88,8 +88,8 @@ pub enum Error {
     #[error("cannot wait for signals: {0}")]
     Signals(std::io::Error),
     #[error(
-        "member {0} was removed from the cluster, and its ID cannot be reused; to rejoin, add it again (etcdctl member add) and \
-         start it with an empty --data-dir and --initial-cluster-state=existing"
+        "member {0} was removed from the cluster, and its ID cannot be reused; to rejoin, add it again (tenure member add) unless \
+         it has been replaced, then start it with an empty --data-dir"
     )]
     Removed(MemberId),
     #[error("this member stopped after a fatal error: {0}")]

@@ -449,5 +449,7 @@ fn settings(index: usize, config: &ClusterConfig, first_proposal_number: u64) ->
         corruption_check_interval: Duration::ZERO,
         token: "simulated".into(),
         membership: Rules { strict: true, learners_max: 1 },
+        feature_level_max: tenure_state::level::LATEST,
+        leader_priority: 0,
     }
 }

@@ -6,22 +6,25 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use prost::Message;
+use tenure_data::ids::MemberId;
 use tenure_disk::store::Snapshot;
 use tenure_grpc::etcdserverpb::maintenance_server::Maintenance;
 use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::*;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{Applied, BackupHead, Command};
+use tenure_state::level::LATEST;
 use tenure_state::{Fatal, Response as Outcome, Revision};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 use super::header::Headers;
 use super::{authentication, status};
 use crate::clock::Clock;
 use crate::config::ETCD_COMPATIBILITY_VERSION;
-use crate::node::{Authorizer, DatabaseSize, Error, Members, Quota, Sweeper, View, Writer, hash};
+use crate::node::{Authorizer, DatabaseSize, Error, Levels, Members, Quota, Sweeper, View, Writer, hash};
 use crate::raft::Consensus;
 use crate::simulation;
 
@@ -39,6 +42,7 @@ pub struct MaintenanceService {
     pub quota: Quota,
     pub clock: Arc<dyn Clock>,
     pub members: Members,
+    pub levels: Levels,
     pub sweeper: Sweeper,
     /// Limits concurrent reads of the whole store; further ones wait.
     pub full_scans: Arc<Semaphore>,
@@ -77,6 +81,7 @@ impl Maintenance for MaintenanceService {
 
     async fn status(&self, _request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let progress = self.consensus.progress();
+        let priority = self.consensus.priority();
         let leadership = self.headers.leadership();
         let machine = self.view.machine();
         let size = DatabaseSize::of(&machine);
@@ -88,7 +93,7 @@ impl Maintenance for MaintenanceService {
             errors.push("etcdserver: no leader".into());
         }
 
-        Ok(Response::new(StatusResponse {
+        let mut response = Response::new(StatusResponse {
             header: Some(self.headers.at(machine.revision())),
             version: ETCD_COMPATIBILITY_VERSION.into(),
             db_size: saturating_i64(size.total),
@@ -105,7 +110,16 @@ impl Maintenance for MaintenanceService {
                 .is_some_and(|member| member.is_learner),
             storage_version: "3.6.0".into(),
             downgrade_info: Some(DowngradeInfo::default()),
-        }))
+        });
+
+        // Tenure's own facts are metadata, so that the message stays etcd's.
+        let metadata = response.metadata_mut();
+        metadata.insert("tenure-version", MetadataValue::from_static(env!("CARGO_PKG_VERSION")));
+        metadata.insert("tenure-feature-level", machine.level().into());
+        metadata.insert("tenure-feature-level-limit", self.levels.limit().into());
+        metadata.insert("tenure-feature-level-supported", LATEST.into());
+        metadata.insert("tenure-leader-priority", priority.into());
+        Ok(response)
     }
 
     /// Starts compacting the store on disk in the background and returns at once. Other requests
@@ -199,15 +213,27 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
-        self.members.transfer_leadership(request.into_inner().target_id).await.map_err(status::from_error)?;
-        Ok(Response::new(MoveLeaderResponse { header: None }))
+        let target = request.into_inner().target_id;
+        self.members.transfer_leadership(target).await.map_err(status::from_error)?;
+
+        let mut response = Response::new(MoveLeaderResponse { header: None });
+        if let Some(preferred) = self.members.preferred_over(target) {
+            tracing::warn!(
+                to = %MemberId(target), preferred = %MemberId(preferred),
+                "the requested leadership transfer will be reversed, because another voter has a higher \
+                 --leader-priority"
+            );
+            response.metadata_mut().insert("tenure-preferred-leader", preferred.into());
+        }
+        Ok(response)
     }
 
     async fn downgrade(
         &self,
         _request: Request<DowngradeRequest>,
     ) -> Result<Response<DowngradeResponse>, Status> {
-        let text = "tenure: downgrade is not supported; to return to an earlier version, restore a backup";
+        let text = "tenure: downgrade is not supported; to return to an earlier version, upgrade with \
+                    --max-feature-level or restore a backup";
         Err(Status::new(Code::Unimplemented, text))
     }
 }

@@ -122,7 +122,8 @@ pub fn from_refusal(refusal: &Refusal) -> Status {
         ),
         Refusal::UnknownCommand => (
             Code::FailedPrecondition,
-            "tenure: not all members are known to support this request; start and upgrade all of them",
+            "tenure: not all members are known to support this request; start and upgrade all of them, and remove \
+             --max-feature-level",
         ),
     };
     Status::new(code, text)

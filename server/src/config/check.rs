@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tenure_data::urls::{Scheme, Url};
+use tenure_state::level;
 use tracing::level_filters::LevelFilter;
 
 use super::bootstrap::InitialFlags;
@@ -45,6 +46,7 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
     let raft = errors.record(parse_raft_flags(&member, &clustering, limits.max_request_bytes));
     let compaction = errors.record(parse_compaction_flags(&history));
     let auth = errors.record(parse_auth_flags(&flags.security));
+    let membership = collect_membership_flags(&clustering, &flags.security, &mut errors);
     errors.record(check_logger(&observability));
     let log = errors.record(parse_log_flags(&observability));
 
@@ -62,10 +64,7 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
         },
         wal_dir: member.wal_dir.as_deref().filter(|directory| !directory.is_empty()).map(PathBuf::from),
         raft,
-        membership: Membership {
-            strict_reconfig_check: clustering.strict_reconfig_check,
-            learners_max: usize::from(clustering.max_learners),
-        },
+        membership,
         compaction,
         auth,
         watch_progress_notify_interval: match history.watch_progress_notify_interval {
@@ -116,6 +115,30 @@ impl ErrorCollector {
     /// Returns the value, or stores the error and returns `None`.
     fn record<T>(&mut self, outcome: Result<T, Error>) -> Option<T> {
         outcome.map_err(|error| self.0.push(error)).ok()
+    }
+}
+
+/// Returns the settings for this member's role in its cluster.
+fn collect_membership_flags(
+    clustering: &ClusteringFlags,
+    security: &SecurityFlags,
+    errors: &mut ErrorCollector,
+) -> Membership {
+    let feature_level_max = clustering.max_feature_level.unwrap_or(level::LATEST);
+    errors.require(
+        security.initial_auth.is_none() || feature_level_max >= level::AUTH,
+        &format!(
+            "--initial-auth needs feature level {}, but --max-feature-level is {feature_level_max}; raise the \
+             limit or remove it",
+            level::AUTH
+        ),
+    );
+
+    Membership {
+        strict_reconfig_check: clustering.strict_reconfig_check,
+        learners_max: usize::from(clustering.max_learners),
+        feature_level_max,
+        leader_priority: clustering.leader_priority,
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory, Parser};
 use tenure_data::urls::Url;
+use tenure_state::level;
 use tenure_units::{parse_boolean, parse_bytes, parse_duration, parse_milliseconds, parse_signed_bytes};
 
 use super::checks::{CheckNetworks, parse_networks};
@@ -165,6 +166,15 @@ pub(super) struct ClusteringFlags {
     /// Maximum number of learners (non-voting members).
     #[arg(long, default_value = "1", value_name = "COUNT")]
     pub max_learners: u16,
+    /// Highest feature level that this member lets the cluster reach. Set it to the current level
+    /// before an upgrade, so that the upgrade can be rolled back. Not in etcd [default: the highest
+    /// level of this version]
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(..=i64::from(level::LATEST)))]
+    pub max_feature_level: Option<u32>,
+    /// The leader hands over to a voter with a higher priority once that voter has kept up for ten
+    /// election timeouts. Not in etcd.
+    #[arg(long, default_value = "0", value_name = "NUMBER")]
+    pub leader_priority: u32,
 }
 
 #[derive(Debug, clap::Args)]
@@ -461,7 +471,7 @@ pub(super) fn defaults() -> Vec<(String, String)> {
 const LISTS: &[&str] = &["ADDRESSES", "URLS", "NAME=URL,...", "ORIGINS", "HOSTS", "NAMES", "OUTPUTS"];
 
 /// Value names of flags that take a whole number, for some with a unit.
-const NUMBERS: &[&str] = &["AMOUNT", "COST", "COUNT", "MS", "SECONDS", "SIZE"];
+const NUMBERS: &[&str] = &["AMOUNT", "COST", "COUNT", "MS", "NUMBER", "SECONDS", "SIZE"];
 
 /// Returns every flag's name and kind.
 pub(super) fn names() -> Vec<(String, Kind)> {

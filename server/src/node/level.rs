@@ -1,5 +1,8 @@
 //! Raises the cluster's feature level once every started member knows the next one, and keeps
 //! commands above that level out of the log. The state crate's `level` module describes the levels.
+//!
+//! `--max-feature-level` lowers the level that a member reports. The cluster then behaves as if the
+//! member still ran the earlier version, so that version can return.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,6 +26,80 @@ use crate::raft::{Consensus, View};
 /// The delay between two rounds of requests doubles from the first value to the second.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// Response metadata with the highest level of a member's version, regardless of its limit.
+const SUPPORTED_LEVEL: &str = "tenure-supported-level";
+
+/// The cluster's feature level and this member's limit for it.
+#[derive(Clone)]
+pub struct Levels {
+    view: Arc<View>,
+    peers: Peers,
+    limit: u32,
+}
+
+/// The feature levels that a member reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Support {
+    /// Highest level that the member lets the cluster reach.
+    pub allowed: u32,
+    /// Highest level that the member's version can apply.
+    pub supported: u32,
+}
+
+impl Levels {
+    pub fn new(view: Arc<View>, peers: Peers, limit: u32) -> Levels {
+        Levels { view, peers, limit }
+    }
+
+    /// Returns the cluster's level, as far as this member has applied the log.
+    pub fn current(&self) -> u32 {
+        self.view.machine().level()
+    }
+
+    /// Returns the value of `--max-feature-level`, or [`LATEST`] if that flag is not set.
+    pub fn limit(&self) -> u32 {
+        self.limit
+    }
+
+    /// Returns the gRPC service that reports this member's levels to the others.
+    pub fn service(&self) -> FeatureLevelServer<Levels> {
+        FeatureLevelServer::new(self.clone())
+    }
+
+    /// Logs the effect of `--max-feature-level`. Call it once this member has caught up.
+    pub(super) fn log_limit(&self) {
+        let current = self.current();
+        let limit = self.limit;
+        if limit < current {
+            tracing::warn!(
+                current,
+                limit,
+                "the cluster's feature level is above --max-feature-level and is never lowered, so a rollback \
+                 needs a backup; remove the flag"
+            );
+        } else if limit < LATEST {
+            tracing::info!(
+                limit,
+                supported = LATEST,
+                "--max-feature-level holds back new features; remove it from all members to complete the upgrade"
+            );
+        }
+    }
+
+    /// Returns the levels of `member`, which may be this one, or `None` if it does not respond.
+    pub(super) async fn fetch(&self, member: u64) -> Option<Support> {
+        if member == self.peers.local_id().0 {
+            return Some(self.local_support());
+        }
+        fetch_support(&self.peers, member).await
+    }
+
+    /// Returns this member's levels. A limit below the cluster's level only prevents further raises.
+    fn local_support(&self) -> Support {
+        Support { allowed: self.limit.max(self.current()), supported: LATEST }
+    }
+}
 
 /// The writer's check of commands against the cluster's level.
 pub struct Gate {
@@ -54,13 +131,13 @@ impl Gate {
 pub struct Raiser {
     pub view: Arc<View>,
     pub writer: Writer,
-    pub peers: Peers,
+    pub levels: Levels,
     pub consensus: Consensus,
     pub read_index: ReadIndex,
 }
 
-/// A member and the highest level that it knows, if it responded.
-type Reported = (Member, Option<u32>);
+/// A member and its levels, if it responded.
+type Reported = (Member, Option<Support>);
 
 impl Raiser {
     /// While this member is the leader, polls the members' feature levels to raise the cluster's.
@@ -86,41 +163,46 @@ impl Raiser {
     }
 
     /// Fetches the members' supported feature levels, and raises the cluster level if possible.
-    /// Once the cluster is at the latest level, only non-voters and unstarted members are polled.
+    /// Once this member allows no higher level, only non-voters and unstarted members are polled.
     async fn poll_members(&self) -> Vec<Reported> {
-        let is_latest = self.view.machine().level() >= LATEST;
+        let is_final = self.levels.current() >= self.levels.limit();
         // A new leader may not have applied the entries that tell which members have started.
-        if !is_latest && self.read_index.confirm_as_leader().await.is_err() {
+        if !is_final && self.read_index.confirm_as_leader().await.is_err() {
             return Vec::new();
         }
 
         let voters = self.consensus.voters();
         let mut members: Vec<Member> = self.view.machine().members().iter().cloned().collect();
         // A member has no name until it has started.
-        members.retain(|member| !is_latest || member.name.is_empty() || !voters.contains(&member.id));
+        members.retain(|member| !is_final || member.name.is_empty() || !voters.contains(&member.id));
         let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
-        let levels = join_all(ids.iter().map(|id| fetch_supported_level(&self.peers, *id))).await;
+        let levels = join_all(ids.iter().map(|id| self.levels.fetch(*id))).await;
 
         let reported: Vec<Reported> = members.into_iter().zip(levels).collect();
         if let Some(level) = common_level(&reported, &voters) {
-            self.raise(level, ids).await;
+            // A leader that was just removed is not among the members that reported.
+            self.raise(level.min(self.levels.limit()), ids).await;
         }
         reported
     }
 
-    /// Logs that `member` runs an older version, or is unreachable and blocks a level upgrade.
-    fn log_member_level(&self, member: &Member, known: Option<u32>) {
+    /// Logs that `member` runs an earlier version, has a limit, or is unreachable and blocks a raise.
+    fn log_member_level(&self, member: &Member, support: Option<Support>) {
         let current = self.view.machine().level();
         let has_started = !member.name.is_empty();
         let member = MemberId(member.id);
 
-        match known {
-            Some(known) if known < current => tracing::warn!(
-                %member, known, required = current,
+        match support {
+            Some(Support { supported, .. }) if supported < current => tracing::warn!(
+                %member, known = supported, required = current,
                 "a member's version is below the cluster's feature level; it cannot join until it is upgraded"
             ),
-            Some(known) if known < LATEST => tracing::info!(
+            Some(Support { supported, .. }) if supported < LATEST => tracing::info!(
                 %member, "a member runs an earlier version; new behaviour waits until all members are upgraded"
+            ),
+            Some(Support { allowed, .. }) if allowed < LATEST && current < LATEST => tracing::info!(
+                %member, limit = allowed,
+                "a member holds the feature level with --max-feature-level; new behaviour waits until that is removed"
             ),
             None if has_started && current < LATEST => tracing::info!(
                 %member, "a member is unreachable; new features stay disabled until it returns or is removed"
@@ -158,44 +240,41 @@ fn common_level(reported: &[Reported], voters: &[u64]) -> Option<u32> {
 
     let responding = reported.iter().filter(|(member, level)| level.is_some() && voters.contains(&member.id));
     let has_quorum = 2 * responding.count() > voters.len();
-    reported.iter().filter_map(|(_, level)| *level).min().filter(|_| has_quorum)
+    let lowest = reported.iter().filter_map(|(_, support)| Some(support.as_ref()?.allowed)).min();
+    lowest.filter(|_| has_quorum)
 }
 
-/// Fetches the highest feature level that `member` supports, capped at [`LATEST`]. Returns `None`
-/// if the member does not respond.
-pub async fn fetch_supported_level(peers: &Peers, member: u64) -> Option<u32> {
-    if member == peers.local_id().0 {
-        return Some(LATEST);
-    }
-
+/// Fetches the levels of another member. Returns `None` if it does not respond.
+pub async fn fetch_support(peers: &Peers, member: u64) -> Option<Support> {
     let mut client = FeatureLevelClient::new(peers.channel(member, Lane::Forwarding)?);
     let call = client.known_level(peers.request_to(member, KnownLevelRequest {}));
+
     match tokio::time::timeout(peers.response_timeout(), call).await.ok()? {
-        Ok(response) => Some(response.into_inner().level.min(LATEST)),
+        Ok(response) => {
+            let allowed = response.get_ref().level;
+            // Versions without a limit send no metadata.
+            let metadata = response.metadata().get(SUPPORTED_LEVEL);
+            let supported = metadata.and_then(|value| value.to_str().ok()?.parse().ok());
+            Some(Support { allowed, supported: supported.unwrap_or(allowed) })
+        }
         // Versions from before feature levels lack this service.
-        Err(status) => (status.code() == Code::Unimplemented).then_some(0),
-    }
-}
-
-/// gRPC service that reports the highest level known to this member.
-pub struct Service {
-    peers: Peers,
-}
-
-impl Service {
-    pub fn new(peers: Peers) -> FeatureLevelServer<Service> {
-        FeatureLevelServer::new(Service { peers })
+        Err(status) => (status.code() == Code::Unimplemented).then_some(Support { allowed: 0, supported: 0 }),
     }
 }
 
 #[tonic::async_trait]
-impl FeatureLevel for Service {
+impl FeatureLevel for Levels {
     async fn known_level(
         &self,
         request: Request<KnownLevelRequest>,
     ) -> Result<Response<KnownLevelResponse>, Status> {
         self.peers.caller(request.metadata())?;
-        Ok(Response::new(KnownLevelResponse { level: LATEST }))
+
+        // Leaders of all versions raise the cluster to `level`, so that field carries the limit.
+        let Support { allowed, supported } = self.local_support();
+        let mut response = Response::new(KnownLevelResponse { level: allowed });
+        response.metadata_mut().insert(SUPPORTED_LEVEL, supported.into());
+        Ok(response)
     }
 }
 
@@ -208,7 +287,8 @@ mod tests {
         // Each member is a name, empty if it never started, and the level that it reported.
         let level = |second: (&str, Option<u32>), third| {
             let member = |(id, (name, level)): (u64, (&str, _))| {
-                (Member { id, name: name.to_owned(), ..Member::default() }, level)
+                let support = Option::map(level, |allowed| Support { allowed, supported: LATEST });
+                (Member { id, name: name.to_owned(), ..Member::default() }, support)
             };
             common_level(&[(1, ("a", Some(5))), (2, second), (3, third)].map(member), &[1, 2, 3])
         };

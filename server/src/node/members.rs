@@ -4,9 +4,11 @@
 
 mod clocks;
 mod incarnations;
+mod priority;
 mod rules;
 mod service;
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -43,6 +45,8 @@ const TRANSFER_LAG: u64 = 100;
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time that a leader waits to hand over before it stops, after its removal or on request.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Part of that time in which only the voters with the highest priority are considered.
+const PREFERRED_VOTER_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]
 pub struct Members {
@@ -164,9 +168,10 @@ impl Members {
         }
     }
 
-    /// Returns a voter that has responded since this call and is nearly up to date. Older responses
-    /// do not count, because a member that has just stopped still appears connected. Returns `None`
-    /// if this member does not lead or there is no other voter.
+    /// Returns a voter that has responded since this call and is nearly up to date, preferably one
+    /// with the highest priority. Older responses do not count, because a member that has just
+    /// stopped still appears connected. Returns `None` if this member does not lead or there is no
+    /// other voter.
     async fn transfer_target(&self) -> Option<u64> {
         let Members { membership, consensus, clock, .. } = self;
         let started_ms = clock.now_ms();
@@ -184,7 +189,16 @@ impl Members {
             let is_caught_up = |follower: &Follower| {
                 is_connected(follower, waited) && follower.matched + TRANSFER_LAG >= last_index
             };
-            if let Some((id, _)) = followers.iter().find(|(_, follower)| is_caught_up(follower)) {
+
+            // A preferred voter may be further away than the one that responds first.
+            if waited < PREFERRED_VOTER_TIMEOUT {
+                followers.retain(|_, follower| is_connected(follower, self.settings.election_timeout));
+                let highest = followers.values().map(|follower| follower.priority).max();
+                followers.retain(|_, follower| Some(follower.priority) == highest);
+            }
+
+            let ready = followers.iter().filter(|(_, follower)| is_caught_up(follower));
+            if let Some((id, _)) = ready.min_by_key(|(_, follower)| Reverse(follower.priority)) {
                 return Some(*id);
             }
 
@@ -220,8 +234,8 @@ impl Members {
     /// Returns whether `member` supports the cluster's feature level. Replication progress does not
     /// show this, because an older version can store entries that it cannot apply.
     async fn supports_level(&self, member: u64) -> bool {
-        let supported = level::fetch_supported_level(&self.membership.peers, member).await;
-        supported.is_some_and(|supported| supported >= self.membership.view.machine().level())
+        let support = level::fetch_support(&self.membership.peers, member).await;
+        support.is_some_and(|support| support.supported >= self.membership.view.machine().level())
     }
 
     /// Periodically asks the peers whether this member has been removed. Only non-voters need to

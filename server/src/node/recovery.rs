@@ -11,7 +11,7 @@ use tenure_state::level::REVISION_RAISE;
 use tenure_state::raise::{self, Target};
 
 use super::leases::command;
-use super::{Error, Node, level};
+use super::{Error, Node};
 use crate::raft::Unavailable;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -50,8 +50,9 @@ impl Node {
         }
         if !self.reach_level(members).await? {
             tracing::warn!(
-                "cannot raise the revision to the wall clock, because a member runs an earlier version; fencing \
-                 tokens may repeat if this is not the first recovery since the backup"
+                "cannot raise the revision to the wall clock, because a member runs an earlier version or \
+                 has --max-feature-level; fencing tokens may repeat. Complete the upgrade, then POST the highest \
+                 token in use as `above` to /v1/raise-revision"
             );
             return Ok(());
         }
@@ -73,7 +74,7 @@ impl Node {
     }
 
     /// Raises the feature level to [`REVISION_RAISE`] if the recovered data predates that level.
-    /// Returns false if a reachable member is too old to support it.
+    /// Returns false if a reachable member does not allow it.
     ///
     /// Unlike in an upgrade, only a majority has to respond, because a restored cluster must be
     /// able to serve before all of its members have started.
@@ -82,11 +83,10 @@ impl Node {
             return Ok(true);
         }
 
-        // The count starts with this member.
-        let mut supporting = 1;
-        for member in members.iter().filter(|member| **member != self.peers.local_id().0) {
-            match level::fetch_supported_level(&self.peers, *member).await {
-                Some(level) if level >= REVISION_RAISE => supporting += 1,
+        let mut supporting = 0;
+        for member in &members {
+            match self.levels.fetch(*member).await {
+                Some(support) if support.allowed >= REVISION_RAISE => supporting += 1,
                 Some(_) => return Ok(false),
                 None => {}
             }

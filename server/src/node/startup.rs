@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use tenure_data::data_dir::{Identity, Origin};
 use tenure_data::ids::MemberId;
-use tenure_state::level::LATEST;
 
 use super::{Node, StartError};
 use crate::joining::{self, Admission};
@@ -49,8 +48,8 @@ impl Node {
     ///   state than before.
     /// - If this member leads, it tracks lease deadlines.
     /// - The log contains this member's name and addresses.
-    /// - The cluster is at the latest feature level. This condition is dropped after a short
-    ///   timeout, because another member may run an older version.
+    /// - The cluster is at the highest feature level that this member allows. This condition is
+    ///   dropped after a short timeout, because another member may run an older version.
     pub async fn ready(&self, member: MemberId) -> Result<(), StartError> {
         let leadership = self.consensus.leadership();
         let mut waited_ms = 0;
@@ -67,8 +66,9 @@ impl Node {
                 self.view.machine().members().get(member.0).is_some_and(|local| !local.name.is_empty());
             let leases_ready = !state.is_leader || self.leases.wait_until_promoted().await.is_ok();
             let level_ready =
-                self.view.machine().level() >= LATEST || waited_ms >= self.level_timeout().as_millis();
+                self.levels.current() >= self.levels.limit() || waited_ms >= self.level_timeout().as_millis();
             if state.leader.is_some() && published && leases_ready && level_ready {
+                self.levels.log_limit();
                 return Ok(());
             }
             if let Some(failure) = self.consensus.failure() {

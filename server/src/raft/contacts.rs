@@ -18,6 +18,8 @@ pub struct Contacts(Arc<Mutex<ContactTable>>);
 pub struct ContactTable {
     /// This member's disks.
     pub disks: DiskReport,
+    /// This member's `--leader-priority`.
+    pub priority: u32,
     /// The latest leader from which a message has arrived.
     pub leader: LeaderTerm,
     pub leader_committed: u64,
@@ -41,6 +43,8 @@ pub struct Contact {
     pub link_error: String,
     /// Its last response to a heartbeat of this member.
     pub response: Option<HeartbeatResponse>,
+    /// The leader priority that it reported when this member last opened a heartbeat stream to it.
+    pub priority: u32,
     /// The term, and the highest index that it has acknowledged to this member as that term's
     /// leader.
     pub acknowledged: (u64, u64),

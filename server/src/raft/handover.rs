@@ -20,6 +20,7 @@ pub struct Voter {
     pub disks: Option<DiskReport>,
     /// It cannot connect to the leader.
     pub disconnected: bool,
+    pub priority: u32,
 }
 
 /// The cluster as its leader sees it.
@@ -69,11 +70,12 @@ impl Cluster {
         self.writing_within(Disk::Log.limit_ms(self.election_ms))
     }
 
-    /// Returns the best voter without a stalled disk: connected ones first, then the longest log.
+    /// Returns the best voter without a stalled disk: connected ones first, then the longest log,
+    /// which is sure to win the election, then the highest priority.
     fn best_successor<'a>(&self, voters: impl Iterator<Item = &'a Voter>) -> Option<u64> {
         voters
             .filter(|voter| voter.disks.is_none_or(|disks| Disk::stalled(&disks, self.election_ms).is_none()))
-            .max_by_key(|voter| (!voter.disconnected, voter.matched))
+            .max_by_key(|voter| (!voter.disconnected, voter.matched, voter.priority))
             .map(|voter| voter.id)
     }
 }
@@ -83,7 +85,8 @@ mod tests {
     use super::*;
 
     fn cluster(disks: DiskReport, followers: Option<DiskReport>) -> Cluster {
-        let voters = [2, 3].map(|id| Voter { id, matched: id, disks: followers, disconnected: false });
+        let voters =
+            [2, 3].map(|id| Voter { id, matched: id, disks: followers, disconnected: false, priority: 0 });
         Cluster { election_ms: 1_000, quorum: 2, storing: 50, disks, voters: voters.into() }
     }
 
@@ -102,6 +105,16 @@ mod tests {
             let follower = DiskReport { stored, store_peak_ms, ..DiskReport::default() };
             assert_eq!(cluster(leader, Some(follower)).successor_for_disk(Disk::Store), successor);
         }
+    }
+
+    #[test]
+    fn priority_decides_between_equally_long_logs() {
+        let mut cluster = cluster(DiskReport { log_wait_ms: 9_000, ..DiskReport::default() }, None);
+        cluster.voters[0].priority = 1;
+        assert_eq!(cluster.successor_for_disk(Disk::Log), Some(3));
+
+        cluster.voters[0].matched = cluster.voters[1].matched;
+        assert_eq!(cluster.successor_for_disk(Disk::Log), Some(2));
     }
 
     #[test]

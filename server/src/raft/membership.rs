@@ -54,6 +54,12 @@ pub struct Follower {
     /// responded to this leader. A member whose disk is stalled counts as silent since the stall
     /// began.
     pub last_contact: Option<Duration>,
+    /// Index up to which the member has applied and stored the log; 0 if its version does not say.
+    pub stored: u64,
+    /// The member has a connection to the leader, besides the leader's connections to it.
+    pub is_linked: bool,
+    /// The member's `--leader-priority`.
+    pub priority: u32,
 }
 
 /// A change to the roster with which it is passed.
@@ -112,22 +118,38 @@ impl Consensus {
         let election_ms = self.peers.response_timeout().as_millis() as u64;
 
         let follower = |(id, matched): (u64, Option<LogId>)| {
-            let disks = self
-                .contacts
-                .lock()
-                .member(id)
-                .response
-                .and_then(|response| response.disks)
-                .unwrap_or_default();
+            let mut table = self.contacts.lock();
+            let contact = table.member(id);
+            let disks = contact.response.and_then(|response| response.disks).unwrap_or_default();
 
             // A stalled member still responds to heartbeats, but must not count as connected.
             let stalled_ms = Disk::stalled(&disks, election_ms).map_or(0, |disk| disk.wait_ms(&disks));
             let last_contact = heartbeats.get(&id).copied().flatten();
             let last_contact =
                 last_contact.map(|sent_at| sent_at.elapsed().max(Duration::from_millis(stalled_ms)));
-            (id, Follower { matched: matched.map_or(0, |id| id.index), last_contact })
+            let follower = Follower {
+                matched: matched.map_or(0, |id| id.index),
+                last_contact,
+                stored: disks.stored,
+                is_linked: contact.links > 0,
+                priority: contact.priority,
+            };
+            (id, follower)
         };
         Some(matched.into_iter().filter(|(id, _)| *id != metrics.id).map(follower).collect())
+    }
+
+    /// Returns this member's `--leader-priority`.
+    pub fn priority(&self) -> u32 {
+        self.contacts.lock().priority
+    }
+
+    /// Returns the priority that `member` reported when this member last led, or 0 if there is none.
+    pub fn priority_of(&self, member: u64) -> u32 {
+        if member == self.peers.local_id().0 {
+            return self.priority();
+        }
+        self.contacts.lock().members.get(&member).map_or(0, |contact| contact.priority)
     }
 
     /// Commits a membership change, and returns its log index once it is applied. Fails if this

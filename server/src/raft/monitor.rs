@@ -318,7 +318,7 @@ impl Monitor {
         }
 
         let matched = metrics.replication.as_ref()?.get(&id)?.map_or(0, |entry| entry.index);
-        Some(Voter { id, matched, disks: response.disks, disconnected })
+        Some(Voter { id, matched, disks: response.disks, disconnected, priority: contact.priority })
     }
 }
 

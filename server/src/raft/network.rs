@@ -57,6 +57,8 @@ use heartbeat_stream::HeartbeatStream;
 
 /// Metadata that marks a stream of heartbeats.
 const HEARTBEATS: &str = "tenure-heartbeats";
+/// Metadata of the response to such a stream, with the follower's leader priority.
+const PRIORITY: &str = "tenure-leader-priority";
 /// First pause after a peer could not be reached. Each further pause is twice as long, up to one
 /// election timeout.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);

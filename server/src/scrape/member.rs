@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tenure_data::ids::{ClusterId, MemberId};
+use tenure_state::level::LATEST;
 use tokio::sync::watch::Receiver;
 
 use crate::config::ETCD_COMPATIBILITY_VERSION;
 use crate::metrics::{Counter, Gauge, Registry};
-use crate::node::{Leases, Node, Writer};
+use crate::node::{Leases, Levels, Node, Writer};
 use crate::raft::{Consensus, Leadership};
 
 pub struct MemberMetrics {
@@ -18,6 +19,8 @@ pub struct MemberMetrics {
     consensus: Consensus,
     writer: Writer,
     leases: Leases,
+    levels: Levels,
+    feature_level: Gauge,
     lease_time_known: Gauge,
     has_leader: Gauge,
     is_leader: Gauge,
@@ -38,12 +41,21 @@ impl MemberMetrics {
         register_info_metrics(cluster, member, registry);
 
         let gauge = |name, help| registry.gauge((name, help), &[]);
+        gauge("tenure_feature_level_supported", "Highest feature level that this binary supports.")
+            .set(f64::from(LATEST));
+        gauge("tenure_feature_level_limit", "Highest feature level that --max-feature-level allows.")
+            .set(f64::from(node.levels.limit()));
+        gauge("tenure_leader_priority", "Value of --leader-priority.")
+            .set(f64::from(node.consensus.priority()));
+
         MemberMetrics {
             leadership: node.consensus.leadership(),
             learner_flag: node.members.learner_flag(),
             consensus: node.consensus.clone(),
             writer: node.writer.clone(),
             leases: node.leases.clone(),
+            levels: node.levels.clone(),
+            feature_level: gauge("tenure_feature_level", "Feature level of the cluster."),
             lease_time_known: gauge(
                 "tenure_lease_time_known",
                 "Whether this member's record of lease deadlines is complete. If a majority's records are \
@@ -80,6 +92,7 @@ impl MemberMetrics {
         self.has_leader.set(f64::from(!leadership.lost));
         self.is_leader.set(f64::from(leadership.is_leader));
         self.is_learner.set(f64::from(self.learner_flag.load(Ordering::Relaxed)));
+        self.feature_level.set(f64::from(self.levels.current()));
         self.term.set(leadership.term as f64);
         self.last.set(progress.last as f64);
 

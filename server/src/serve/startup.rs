@@ -54,6 +54,11 @@ pub async fn start(
             "discarded an incomplete, unacknowledged write at the end of the log");
     }
 
+    // A separate --wal-dir can outlive the data directory of a member that was replaced.
+    if identity.origin == Origin::Joined && !data_dir.was_claimed() && wal.state().last.is_some() {
+        return Err(joining::Error::ForeignLog { member: identity.member, dir: log_dir }.into());
+    }
+
     let store_options = StoreOptions {
         cache_bytes: caches.blocks,
         read_cache_bytes: caches.records,
@@ -158,6 +163,8 @@ fn node_settings(
             strict: config.membership.strict_reconfig_check,
             learners_max: config.membership.learners_max,
         },
+        feature_level_max: config.membership.feature_level_max,
+        leader_priority: config.membership.leader_priority,
         sweep: Pace {
             keys_per_step: config.compaction.batch_limit as usize,
             step_delay: config.compaction.sleep_interval,

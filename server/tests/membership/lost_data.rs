@@ -20,7 +20,7 @@ fn begin_waiting(member: &mut Server) {
 fn assert_refused(member: &mut Server) {
     assert_eq!(member.wait_for_exit(), Some(1));
     let log = member.latest_log();
-    assert!(log.contains("has already been bootstrapped") && log.contains("member remove"), "{log}");
+    assert!(log.contains("has already been bootstrapped") && log.contains("member replace"), "{log}");
 }
 
 #[test]
@@ -45,9 +45,19 @@ fn wiped_member_is_refused_and_can_be_replaced() {
     let urls = [cluster.members[1].launch.peer_url()];
     call(&cluster.members[0], "/v3/cluster/member/remove", &json!({"ID": id}));
     call(&cluster.members[0], "/v3/cluster/member/add", &json!({"peerURLs": urls}));
-    cluster.members[1].launch.extra_flags.push("--initial-cluster-state=existing".to_owned());
     cluster.members[1].restart();
     assert!(has_key(&cluster.members[1]));
+}
+
+#[test]
+fn added_member_joins_without_initial_cluster_state() {
+    let mut cluster = Cluster::start(1);
+    write_key(&cluster.members[0]);
+    let added = add_member(&mut cluster);
+
+    cluster.members[added].launch.extra_flags.clear();
+    cluster.members[added].restart();
+    assert!(has_key(&cluster.members[added]));
 }
 
 #[test]

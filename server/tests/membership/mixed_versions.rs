@@ -55,7 +55,7 @@ fn cluster_at_level(size: usize, level: u32) -> (Cluster, Arc<AtomicU32>) {
 }
 
 /// Compares history, leases, alarms and members.
-fn assert_same_data(members: &[Server]) {
+pub fn assert_same_data(members: &[Server]) {
     let revision = call(&members[0], "/v3/kv/put", &json!({"key": "a2V5"}))["header"]["revision"].take();
     let data = |member: &Server| {
         let all = json!({"key": "AA==", "range_end": "AA==", "revision": revision});
@@ -79,7 +79,7 @@ fn assert_same_data(members: &[Server]) {
 }
 
 /// Stops a member and returns the highest level that a command in its log requires.
-fn level_of_log(member: &mut Server) -> u32 {
+pub fn level_of_log(member: &mut Server) -> u32 {
     member.stop();
     let wal = Wal::open(Arc::new(Files), &member.launch.data_dir.join("wal"), WalOptions::default()).unwrap();
     let entries = wal.read(0..u64::MAX, u64::MAX).unwrap().into_iter();
@@ -143,12 +143,12 @@ async fn lagging_follower_accepts_commands_of_raised_level() {
     client.role_add(role).await.unwrap();
 }
 
-fn earlier_release() -> PathBuf {
+pub fn earlier_release() -> PathBuf {
     std::env::var_os("TENURE_EARLIER").expect("TENURE_EARLIER must name an earlier tenured").into()
 }
 
 /// Returns the highest level that member 0 knows.
-async fn known_level(cluster: &Cluster) -> u32 {
+pub async fn known_level(cluster: &Cluster) -> u32 {
     let header = cluster.status(0).await.unwrap().header.unwrap();
     let mut request = Request::new(KnownLevelRequest {});
     for (name, id) in [

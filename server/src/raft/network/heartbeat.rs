@@ -109,6 +109,8 @@ impl Connection {
         let client = self.client(Lane::Control)?;
         let opened = HeartbeatStream::open(client, &self.peers, self.target, request.clone(), acks).await;
         let stream = self.heartbeat_stream.insert(opened.map_err(|status| self.status_error(&status))?);
+        contacts.lock().member(self.target).priority = stream.priority;
+
         let response = stream.wait_for_response(request, interval, is_still_leader).await;
         response.map_err(|status| {
             self.heartbeat_stream = None;

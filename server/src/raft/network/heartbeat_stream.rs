@@ -29,6 +29,8 @@ pub struct HeartbeatStream {
     unacked: VecDeque<Sent>,
     target: u64,
     acks: FollowerAcks,
+    /// The peer's leader priority; 0 if its version has none.
+    pub priority: u32,
 }
 
 impl HeartbeatStream {
@@ -49,8 +51,10 @@ impl HeartbeatStream {
 
         let mut request = peers.request_to(target, ReceiverStream::new(receiver));
         request.metadata_mut().insert(super::HEARTBEATS, MetadataValue::from_static("1"));
-        let responses = client.append(request).await?.into_inner();
-        Ok(HeartbeatStream { requests, responses, unacked, target, acks })
+        let (metadata, responses, _) = client.append(request).await?.into_parts();
+
+        let priority = metadata.get(super::PRIORITY).and_then(|value| value.to_str().ok()?.parse().ok());
+        Ok(HeartbeatStream { requests, responses, unacked, target, acks, priority: priority.unwrap_or(0) })
     }
 
     /// Sends a heartbeat and waits for its response, skipping responses to earlier heartbeats.

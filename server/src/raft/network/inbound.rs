@@ -31,7 +31,7 @@ const RELAYED_MAX: usize = 4_096;
 pub struct Inbound {
     raft: Raft,
     pub(super) guard: LogGuard,
-    contacts: Contacts,
+    pub(super) contacts: Contacts,
     election_timeout: Duration,
     /// The latest heartbeat for openraft.
     latest: watch::Sender<Option<Request>>,

@@ -22,7 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::chunks::{Assembled, SnapshotAssembler, malformed};
-use super::{HEARTBEATS, Inbound, message};
+use super::{HEARTBEATS, Inbound, PRIORITY, message};
 use crate::background::Background;
 use crate::peers::Peers;
 use crate::raft::failure_detector::FailureDetector;
@@ -99,7 +99,9 @@ impl Replication for Service {
     ) -> Result<Response<Self::AppendStream>, Status> {
         let caller = self.peers.caller(request.metadata())?;
         if request.metadata().contains_key(HEARTBEATS) {
-            return Ok(Response::new(self.serve_heartbeats(request.into_inner(), caller).boxed()));
+            let mut response = Response::new(self.serve_heartbeats(request.into_inner(), caller).boxed());
+            response.metadata_mut().insert(PRIORITY, self.inbound.contacts.lock().priority.into());
+            return Ok(response);
         }
 
         let window = Arc::new(AppendWindow::default());

@@ -245,6 +245,7 @@ fn options() -> Options {
         snapshot_entries: 1_000,
         kept_entries: 100,
         pre_vote: true,
+        priority: 0,
         record_bytes_max: 1 << 20,
         meters: crate::metrics::Meters::unregistered(),
     }

@@ -102,6 +102,7 @@ async fn start(disk: &FakeDisk, state: &Path) -> Consensus {
         snapshot_entries: 1_000,
         kept_entries: 10,
         pre_vote: true,
+        priority: 0,
         record_bytes_max: RECORD_BYTES_MAX,
         meters: Meters::unregistered(),
     };

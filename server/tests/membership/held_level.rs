@@ -1,0 +1,249 @@
+//! `--max-feature-level` holds the cluster's level, and with it everything that an earlier release
+//! could not read.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde_json::json;
+use tenure_grpc::etcdserverpb::kv_client::KvClient;
+use tenure_harness::{Cluster, Launch, Server, eventually, get};
+use tenure_proto::etcdserverpb::{PutRequest, RangeRequest};
+use tenure_state::level::LATEST;
+use tokio::sync::watch;
+use tonic::transport::{Channel, Endpoint};
+
+use super::mixed_versions::{assert_same_data, earlier_release, known_level, level_of_log};
+use super::rpcs::call_all;
+use super::support::{
+    TIMEOUT, add_member, call, has_key, start, wait_for_any_log, wait_for_level, wait_for_log, write_key,
+};
+
+const HELD: u32 = LATEST - 1;
+
+fn limit_flag(level: u32) -> String {
+    format!("--max-feature-level={level}")
+}
+
+/// Returns the cluster's level, the member's limit and the highest level of its version.
+fn level_gauges(member: &Server) -> [u32; 3] {
+    let (_, metrics) = get(member.launch.client_port, "/metrics");
+    ["tenure_feature_level ", "tenure_feature_level_limit ", "tenure_feature_level_supported "]
+        .map(|name| metrics.lines().find_map(|line| line.strip_prefix(name)).unwrap().parse().unwrap())
+}
+
+/// Makes `member` the leader.
+async fn move_leader(cluster: &Cluster, member: usize) {
+    let id =
+        call(&cluster.members[member], "/v3/maintenance/status", &json!({}))["header"]["member_id"].take();
+    let request = json!({"targetID": id}).to_string();
+    for _ in 0..20 {
+        let leader = cluster.leader().await;
+        if leader == member {
+            return;
+        }
+        tenure_harness::post(
+            cluster.members[leader].launch.client_port,
+            "/v3/maintenance/transfer-leadership",
+            &request,
+        );
+    }
+    panic!("member {member} does not become the leader");
+}
+
+#[tokio::test]
+async fn one_member_holds_the_level_until_its_limit_is_removed() {
+    let mut cluster = Cluster::prepared(2, &[]);
+    cluster.members[0].launch.extra_flags.push(limit_flag(HELD));
+    start(&mut cluster, &[0, 1]);
+    wait_for_level(&cluster, HELD);
+
+    move_leader(&cluster, 1).await;
+    wait_for_log(&cluster.members[1], "a member holds the feature level");
+    cluster.members.iter().for_each(write_key);
+    assert_eq!(level_gauges(&cluster.members[0]), [HELD, HELD, LATEST]);
+    assert_eq!(level_gauges(&cluster.members[1]), [HELD, LATEST, LATEST]);
+
+    cluster.members[0].stop();
+    cluster.members[0].launch.extra_flags.clear();
+    cluster.members[0].restart();
+    wait_for_level(&cluster, LATEST);
+}
+
+#[test]
+fn limit_below_the_level_neither_lowers_it_nor_keeps_a_member_out() {
+    let mut cluster = Cluster::start(1);
+    wait_for_level(&cluster, LATEST);
+    let added = add_member(&mut cluster);
+    cluster.members[added].launch.extra_flags.push(limit_flag(HELD));
+
+    cluster.members[added].restart();
+
+    wait_for_any_log(&cluster, "promoted a new member to voter");
+    assert!(cluster.members[added].log().contains("is above --max-feature-level"));
+    assert!(!cluster.members[0].log().contains("it cannot join"));
+    assert_eq!(level_gauges(&cluster.members[added]), [LATEST, HELD, LATEST]);
+}
+
+#[test]
+fn forced_new_cluster_keeps_a_held_level() {
+    let mut cluster = Cluster::start_with(1, &[&limit_flag(4)]);
+    wait_for_level(&cluster, 4);
+    let member = &mut cluster.members[0];
+    write_key(member);
+
+    member.stop();
+    member.launch.extra_flags.push("--force-new-cluster".to_owned());
+    member.restart();
+
+    assert!(has_key(member) && member.log().contains("fencing tokens may repeat"));
+    assert_eq!(level_gauges(member), [4, 4, LATEST]);
+}
+
+/// Flags that make the members purge their logs, send snapshots and compare their data.
+const BUSY_FLAGS: [&str; 6] = [
+    "--snapshot-count=100",
+    "--snapshot-catchup-entries=10",
+    "--corrupt-check-time=1s",
+    "--election-timeout=2000",
+    "--strict-reconfig-check=false",
+    "--bcrypt-cost=4",
+];
+
+/// Clients that write new keys through every member until they are dropped.
+struct Load {
+    acknowledged: watch::Receiver<BTreeSet<String>>,
+    _writers: tokio::task::JoinSet<()>,
+}
+
+fn kv_client(member: &Server) -> KvClient<Channel> {
+    KvClient::new(
+        Endpoint::from_shared(member.endpoint()).unwrap().timeout(Duration::from_secs(10)).connect_lazy(),
+    )
+}
+
+impl Load {
+    fn start(cluster: &Cluster) -> Load {
+        let (sender, acknowledged) = watch::channel(BTreeSet::new());
+        let mut writers = tokio::task::JoinSet::new();
+        for (writer, member) in cluster.members.iter().cycle().take(12).enumerate() {
+            let mut client = kv_client(member);
+            let sender = sender.clone();
+            writers.spawn(async move {
+                // The pace bounds the load, also while the member is down.
+                let mut pace = tokio::time::interval(Duration::from_millis(50));
+                pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+                for number in 0.. {
+                    pace.tick().await;
+                    let key = format!("load/{writer}/{number}");
+                    let put = PutRequest {
+                        key: key.clone().into(),
+                        value: vec![7; 200].into(),
+                        ..Default::default()
+                    };
+                    if client.put(put).await.is_ok() {
+                        sender.send_modify(|keys| _ = keys.insert(key));
+                    }
+                }
+            });
+        }
+        Load { acknowledged, _writers: writers }
+    }
+
+    fn wait_for_writes(&self, count: usize) {
+        let target = self.acknowledged.borrow().len() + count;
+        eventually("more writes", 3 * TIMEOUT, || (self.acknowledged.borrow().len() >= target).then_some(()));
+    }
+
+    /// Checks that `member` has every write that was acknowledged so far.
+    async fn assert_kept(&self, member: &Server) {
+        let mut missing = self.acknowledged.borrow().clone();
+        let range = RangeRequest {
+            key: "load/".into(),
+            range_end: "load0".into(),
+            keys_only: true,
+            ..Default::default()
+        };
+        for pair in kv_client(member).range(range).await.unwrap().into_inner().kvs {
+            missing.remove(str::from_utf8(&pair.key).unwrap());
+        }
+        assert!(missing.is_empty(), "{} lost {missing:?}", member.launch.name);
+    }
+}
+
+/// Starts a stopped member with another binary, and with `limit` if that is set.
+fn start_version(member: &mut Server, program: PathBuf, limit: Option<u32>) {
+    member.launch.program = program;
+    member.launch.extra_flags =
+        BUSY_FLAGS.map(String::from).into_iter().chain(limit.map(limit_flag)).collect();
+    member.restart();
+}
+
+/// Replaces member 2, so that its identity, log and store are all created by this version.
+fn replace_last_member(cluster: &mut Cluster) {
+    let member = &mut cluster.members[2];
+    let id = call(member, "/v3/maintenance/status", &json!({}))["header"]["member_id"].take();
+    let peer_urls = [member.launch.peer_url()];
+    member.stop();
+    fs::remove_dir_all(&member.launch.data_dir).unwrap();
+
+    call(&cluster.members[0], "/v3/cluster/member/remove", &json!({"ID": id}));
+    call(&cluster.members[0], "/v3/cluster/member/add", &json!({"peerURLs": peer_urls}));
+    cluster.members[2].restart();
+    wait_for_any_log(cluster, "promoted a new member to voter");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
+async fn held_upgrade_rolls_back_to_earlier_release_under_load() {
+    let mut cluster = Cluster::prepared(3, &BUSY_FLAGS);
+    cluster.members.iter_mut().for_each(|member| member.launch.program = earlier_release());
+    start(&mut cluster, &[0, 1, 2]);
+    let level = known_level(&cluster).await;
+    if level > 0 {
+        wait_for_level(&cluster, level);
+    }
+
+    // Upgrade, then use every RPC and let this version write all kinds of files.
+    let load = Load::start(&cluster);
+    for member in &mut cluster.members {
+        load.wait_for_writes(100);
+        member.stop();
+        start_version(member, Launch::program_under_test(), Some(level));
+    }
+    call_all(&cluster.members[0], level, "held").await;
+    load.wait_for_writes(1_200);
+    replace_last_member(&mut cluster);
+    assert_eq!(level_gauges(&cluster.members[2]), [level, level, LATEST]);
+
+    // The earlier release opens the files of a killed member, and receives a snapshot from this one.
+    cluster.members[0].kill();
+    load.wait_for_writes(1_200);
+    start_version(&mut cluster.members[0], earlier_release(), None);
+    wait_for_log(&cluster.members[0], "a snapshot is coming");
+
+    // It leads members of this version, and must not raise the level either.
+    move_leader(&cluster, 0).await;
+    call_all(&cluster.members[1], level, "mixed").await;
+    for member in &mut cluster.members[1..] {
+        assert!(level_of_log(member) <= level);
+        start_version(member, earlier_release(), None);
+        load.wait_for_writes(100);
+    }
+
+    assert_same_data(&cluster.members);
+    assert!(call(&cluster.members[0], "/v3/maintenance/alarm", &json!({}))["alarms"].is_null());
+    for member in &cluster.members {
+        load.assert_kept(member).await;
+    }
+
+    // The files that this version left behind do not get in the way of a second upgrade.
+    for member in &mut cluster.members {
+        member.stop();
+        start_version(member, Launch::program_under_test(), None);
+        load.assert_kept(member).await;
+    }
+    wait_for_level(&cluster, LATEST);
+    assert_same_data(&cluster.members);
+}
