@@ -1,10 +1,14 @@
 //! The `endpoint` subcommands, which query the state of individual members.
 
+use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tenure_client::{Client, Error, MemberStatus, Options};
+use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use tenure_proto::etcdserverpb::StatusRequest;
+use tonic::metadata::MetadataMap;
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
@@ -20,12 +24,21 @@ Examples:
   tenure endpoint health
   tenure endpoint health --cluster -o json";
 
+const STATUS: &str = "\
+VERSION is the etcd version that the member is compatible with, TENURE its own version, and LEVEL the
+cluster's feature level. The last two are `-` if the member's version does not report them.
+
+Examples:
+  tenure endpoint status --cluster
+  tenure endpoint status -o json";
+
 /// Time limit for a member's health check.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Subcommand)]
 pub enum Endpoint {
     /// Show the status of each member; exits with 3 if one is unreachable
+    #[command(after_help = STATUS)]
     Status(EndpointArgs),
     /// Check whether each member can serve requests
     #[command(after_help = HEALTH)]
@@ -67,10 +80,31 @@ impl EndpointArgs {
         let unreachable = statuses.iter().filter(|member| member.status.is_err());
         let unreachable: Vec<&str> = unreachable.map(|member| member.address.as_str()).collect();
 
-        let header = &["ENDPOINT", "ID", "ROLE", "VERSION", "REVISION", "SIZE", "TERM", "APPLIED", "ERRORS"];
-        let (rows, json) = statuses.iter().map(describe_status).unzip();
+        let metadata = statuses.iter().map(|member| self.status_metadata(member));
+        let metadata = futures::future::join_all(metadata).await;
+
+        let header = &[
+            "ENDPOINT", "ID", "ROLE", "VERSION", "REVISION", "SIZE", "TERM", "APPLIED", "TENURE", "LEVEL",
+            "ERRORS",
+        ];
+        let describe =
+            |(member, metadata): (_, Option<_>)| describe_status(member, &metadata.unwrap_or_default());
+        let (rows, json) = statuses.iter().zip(metadata).map(describe).unzip();
         output::print_all(self.output, header, rows, Value::Array(json))?;
         require_reachable(&unreachable)
+    }
+
+    /// Fetches the metadata of a member's status, in which Tenure reports what etcd's message has no
+    /// field for. Returns `None` if the member does not respond.
+    async fn status_metadata(&self, member: &MemberStatus) -> Option<MetadataMap> {
+        member.status.as_ref().ok()?;
+
+        let call = async {
+            let channel = self.endpoints.connect_to(&member.address).await.ok()?;
+            MaintenanceClient::new(channel).status(StatusRequest {}).await.ok()
+        };
+        let (metadata, ..) = tokio::time::timeout(HEALTH_TIMEOUT, call).await.ok()??.into_parts();
+        Some(metadata)
     }
 
     /// Checks all members concurrently and prints the results. Fails if any member is unreachable
@@ -133,8 +167,13 @@ pub async fn cluster_client(client: &Client, endpoints: &Endpoints) -> Result<Cl
     endpoints.client_for(&urls.join(","))
 }
 
+/// Returns a value from the metadata of a response, or `None` if it is missing or malformed.
+pub fn metadata_value<T: FromStr>(metadata: &MetadataMap, key: &str) -> Option<T> {
+    metadata.get(key)?.to_str().ok()?.parse().ok()
+}
+
 /// Returns a member's table row and its JSON.
-fn describe_status(member: &MemberStatus) -> (Vec<String>, Value) {
+fn describe_status(member: &MemberStatus, metadata: &MetadataMap) -> (Vec<String>, Value) {
     let Ok(status) = &member.status else {
         let row = vec![member.address.clone(), "unreachable".into()];
         return (row, json!({ "endpoint": member.address, "answers": false }));
@@ -149,6 +188,8 @@ fn describe_status(member: &MemberStatus) -> (Vec<String>, Value) {
     };
     let revision = status.header.as_ref().map_or(0, |header| header.revision);
     let size = u64::try_from(status.db_size).unwrap_or_default();
+    let text = |key| metadata_value::<String>(metadata, key);
+    let number = |key| metadata_value::<u32>(metadata, key);
 
     let row = vec![
         member.address.clone(),
@@ -159,6 +200,8 @@ fn describe_status(member: &MemberStatus) -> (Vec<String>, Value) {
         output::format_bytes(size),
         status.raft_term.to_string(),
         status.raft_applied_index.to_string(),
+        text("tenure-version").unwrap_or_else(|| "-".into()),
+        text("tenure-feature-level").unwrap_or_else(|| "-".into()),
         status.errors.join("; "),
     ];
 
@@ -173,6 +216,11 @@ fn describe_status(member: &MemberStatus) -> (Vec<String>, Value) {
         "raftTerm": status.raft_term,
         "raftApplied": status.raft_applied_index,
         "errors": status.errors,
+        "tenureVersion": text("tenure-version"),
+        "featureLevel": number("tenure-feature-level"),
+        "featureLevelLimit": number("tenure-feature-level-limit"),
+        "featureLevelSupported": number("tenure-feature-level-supported"),
+        "leaderPriority": number("tenure-leader-priority"),
     });
     (row, json)
 }

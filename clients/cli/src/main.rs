@@ -163,7 +163,7 @@ enum PublicCommand {
     /// Grant, renew, show and revoke leases
     #[command(subcommand)]
     Lease(lease::Lease),
-    /// List, add, remove and promote cluster members
+    /// List, add, remove, replace and promote cluster members
     #[command(subcommand)]
     Member(member::Member),
     /// Show the status or health of individual members

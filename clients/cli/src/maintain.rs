@@ -10,14 +10,16 @@ use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tenure_proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, Member, MoveLeaderRequest,
+    AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, MoveLeaderRequest,
 };
 use tonic::{Code, Status};
 
-use crate::endpoint::cluster_client;
+use crate::endpoint::{cluster_client, metadata_value};
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
+use crate::member::{display_name, find_member};
 use crate::output::{self, Format, print_line};
+use crate::running::warn;
 
 const COMPACT: &str = "\
 Reads and watches at earlier revisions fail afterwards. The latest value of every key is kept.
@@ -40,6 +42,9 @@ Examples:
   tenure defrag --cluster";
 
 const MOVE_LEADER: &str = "\
+If another voter has a higher --leader-priority, the leadership soon moves on to that voter. The
+command then prints a warning.
+
 Examples:
   tenure move-leader m2";
 
@@ -184,7 +189,7 @@ impl MoveLeader {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         let members = client.members().list().await?;
-        let target = find_member(&members, &self.member)?;
+        let target = find_member(&members, &self.member)?.id;
 
         // The request must go to the leader, which may not be among --endpoints.
         let found = match find_leader(&client).await {
@@ -202,23 +207,17 @@ impl MoveLeader {
         let channel = self.endpoints.connect_to(&address).await?;
         let response =
             MaintenanceClient::new(channel).move_leader(MoveLeaderRequest { target_id: target }).await;
-        response.map_err(|status| status_failure(&status))?;
-        print_line(&format!("{} leads", output::escape(&self.member)))
-    }
-}
+        let response = response.map_err(|status| status_failure(&status))?;
 
-/// Returns the ID of the member whose ID or name is `id_or_name`.
-fn find_member(members: &[Member], id_or_name: &str) -> Result<u64, Failure> {
-    let id = u64::from_str_radix(id_or_name, 16).ok();
-    let is_match = |member: &&Member| member.name == id_or_name || Some(member.id) == id;
-    let mut found = members.iter().filter(is_match);
-
-    match (found.next(), found.next()) {
-        (Some(member), None) => Ok(member.id),
-        (Some(_), Some(_)) => {
-            Err(Failure::failed(format!("member name {id_or_name} is ambiguous; use the member ID")))
+        let preferred_id = metadata_value(response.metadata(), "tenure-preferred-leader");
+        if let Some(preferred) = members.iter().find(|member| Some(member.id) == preferred_id) {
+            warn(&format!(
+                "this transfer will be reversed: {} has a higher --leader-priority, and takes over once it has kept \
+                 up for a while; restart it with a lower priority to prevent that",
+                display_name(preferred)
+            ));
         }
-        (None, _) => Err(Failure::failed(format!("member {id_or_name} not found; see `tenure member ls`"))),
+        print_line(&format!("{} leads", output::escape(&self.member)))
     }
 }
 

@@ -1,7 +1,10 @@
 //! The `member` subcommands, which manage the cluster membership.
 
+mod replace;
+
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use tenure_client::Client;
 use tenure_client::proto::etcdserverpb::Member as MemberInfo;
 
 use crate::endpoints::Endpoints;
@@ -17,6 +20,8 @@ pub enum Member {
     Add(Add),
     /// Remove a member
     Remove(MemberArgs),
+    /// Replace a member that has lost its data: remove it and add it again
+    Replace(replace::Replace),
     /// Change a member's peer URLs
     Update(Update),
     /// Promote a learner to a voting member
@@ -48,9 +53,8 @@ pub struct Add {
 
 #[derive(Args)]
 pub struct Update {
-    /// Member ID in hexadecimal, as shown by `tenure member ls`
-    #[arg(value_parser = parse_id)]
-    id: u64,
+    /// Name or ID of the member, as shown by `tenure member ls`
+    member: String,
     /// New peer URLs, separated by commas
     #[arg(long, value_name = "URL,...", value_delimiter = ',', required = true)]
     peer_urls: Vec<String>,
@@ -60,15 +64,10 @@ pub struct Update {
 
 #[derive(Args)]
 pub struct MemberArgs {
-    /// Member ID in hexadecimal, as shown by `tenure member ls`
-    #[arg(value_parser = parse_id)]
-    id: u64,
+    /// Name or ID of the member, as shown by `tenure member ls`
+    member: String,
     #[command(flatten)]
     endpoints: Endpoints,
-}
-
-fn parse_id(text: &str) -> Result<u64, String> {
-    u64::from_str_radix(text, 16).map_err(|_| "expected a hexadecimal ID".into())
 }
 
 impl Member {
@@ -95,19 +94,60 @@ impl Member {
                 ))
             }
             Member::Remove(args) => {
-                args.endpoints.client()?.members().remove(args.id).await?;
+                let client = args.endpoints.client()?;
+                client.members().remove(resolve_id(&client, &args.member).await?).await?;
                 print_line("removed")
             }
+            Member::Replace(replace) => replace.run().await,
             Member::Update(update) => {
-                update.endpoints.client()?.members().update(update.id, update.peer_urls).await?;
+                let client = update.endpoints.client()?;
+                client.members().update(resolve_id(&client, &update.member).await?, update.peer_urls).await?;
                 print_line("updated")
             }
             Member::Promote(args) => {
-                args.endpoints.client()?.members().promote(args.id).await?;
+                let client = args.endpoints.client()?;
+                client.members().promote(resolve_id(&client, &args.member).await?).await?;
                 print_line("promoted")
             }
         }
     }
+}
+
+/// Asks the cluster for the ID of the member with this name or ID.
+async fn resolve_id(client: &Client, name_or_id: &str) -> Result<u64, Failure> {
+    Ok(find_member(&client.members().list().await?, name_or_id)?.id)
+}
+
+/// Returns the member with this name or hexadecimal ID. An ID takes precedence, so that every member
+/// can be selected.
+pub fn find_member<'a>(members: &'a [MemberInfo], name_or_id: &str) -> Result<&'a MemberInfo, Failure> {
+    let id = u64::from_str_radix(name_or_id, 16).ok();
+    if let Some(member) = members.iter().find(|member| Some(member.id) == id) {
+        return Ok(member);
+    }
+
+    // Members that have not started have the empty name, which an unset shell variable must not match.
+    let mut named = members.iter().filter(|member| !member.name.is_empty() && member.name == name_or_id);
+    match (named.next(), named.next()) {
+        (Some(member), None) => Ok(member),
+        (Some(_), Some(_)) => {
+            Err(Failure::failed(format!("member name {name_or_id} is ambiguous; use the member ID")))
+        }
+        (None, _) => {
+            let mut text =
+                format!("member not found: none has the name or ID {name_or_id:?}; see `tenure member ls`");
+            for member in members.iter().filter(|member| member.name.is_empty()) {
+                let urls = member.peer_urls.join(",");
+                text += &format!("; {:x} at {urls} has no name until it has started", member.id);
+            }
+            Err(Failure::failed(text))
+        }
+    }
+}
+
+/// Returns a member's name, or its ID if it has not started. The result is safe to print.
+pub fn display_name(member: &MemberInfo) -> String {
+    if member.name.is_empty() { format!("{:x}", member.id) } else { output::escape(&member.name) }
 }
 
 /// Returns the `--initial-cluster` value for the new member `added`. Other members that have not
@@ -154,6 +194,19 @@ fn member_json(member: &MemberInfo) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn member_is_found_by_id_before_name() {
+        let member =
+            |(id, name): (u64, &str)| MemberInfo { id, name: name.to_owned(), ..MemberInfo::default() };
+        let members = [(0xa, "db1"), (0xb, "a"), (0xc, ""), (0xd, "twin"), (0xe, "twin")].map(member);
+        let find =
+            |text| find_member(&members, text).map(|member| member.id).map_err(|error| error.to_string());
+
+        assert_eq!(["db1", "a", "B", "c"].map(find), [Ok(0xa), Ok(0xa), Ok(0xb), Ok(0xc)]);
+        assert!(find("twin").unwrap_err().contains("ambiguous"));
+        assert!(find("").unwrap_err().contains("member not found"));
+    }
 
     /// The printed list must be valid as a flag, even if two members were added before either was
     /// started.
