@@ -224,6 +224,7 @@ fn maintenance_service(headers: Headers, node: &Node) -> maintenance::Maintenanc
         members: node.members.clone(),
         levels: node.levels.clone(),
         sweeper: node.sweeper.clone(),
+        backups: node.meters.backups.clone(),
         full_scans: Arc::new(tokio::sync::Semaphore::new(FULL_SCANS_MAX)),
     }
 }
