@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod cluster;
+mod day_two;
 mod descendants;
 mod etcd_client;
 mod exit_codes;
