@@ -5,6 +5,7 @@
 mod backups;
 mod cluster;
 mod cutover;
+mod day_two;
 mod descendants;
 mod doctor;
 mod etcd_client;
@@ -12,6 +13,7 @@ mod exit_codes;
 mod fixture;
 mod holding;
 mod log_dump;
+mod members;
 mod migrate;
 mod operating;
 mod own_ca;
