@@ -17,6 +17,7 @@
 //! This module accesses no network, and reads files only through a function that its caller passes
 //! in. It may import `ids` and `logging`, and no higher module.
 
+mod auth;
 mod bootstrap;
 mod check;
 mod checks;

@@ -10,5 +10,5 @@ mod jwt;
 mod passwords;
 mod tokens;
 
-pub use passwords::{PasswordError, Passwords};
-pub use tokens::{SignError, Token, Tokens};
+pub use passwords::{PASSWORD_BYTES_MAX, PasswordError, Passwords};
+pub use tokens::{LastUse, SignError, Token, TokenLease, Tokens};

@@ -12,6 +12,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -56,6 +57,8 @@ pub enum Output {
 pub enum Error {
     #[error("cannot open the log file {path}: {source}; set --log-outputs to a writable path or to stderr")]
     Open { path: PathBuf, source: io::Error },
+    #[error("cannot open {path}: {source}; choose a file that this user can write")]
+    OpenAudit { path: PathBuf, source: io::Error },
     #[error("logging is already initialized in this process")]
     AlreadyStarted,
     #[error("cannot start the logging thread: {0}; raise the task limit")]
@@ -170,15 +173,16 @@ pub fn read_secret(path: &Path) -> io::Result<String> {
 }
 
 /// The audit log, one JSON object per line. Lines are appended whole, so a file can be rotated by
-/// copying and truncating it.
-#[derive(Debug)]
+/// copying and truncating it, or by renaming it before [`reopen_files`].
+#[derive(Clone, Debug)]
 pub struct AuditLog {
     queue: Arc<Queue>,
 }
 
 impl AuditLog {
     pub fn open(path: &Path) -> Result<AuditLog, Error> {
-        let mut file = append_to(path)?;
+        let mut file =
+            LogFile::open(path).map_err(|source| Error::OpenAudit { path: path.into(), source })?;
         let queue = Queue::start(move |line| {
             if let Err(error) = file.write_all(line) {
                 AuditLog::report_failure(&error, &String::from_utf8_lossy(line));
@@ -187,11 +191,11 @@ impl AuditLog {
         Ok(AuditLog { queue: queue.map_err(Error::Thread)? })
     }
 
-    /// Writes an entry with the current time.
-    pub fn write(&self, entry: serde_json::Map<String, serde_json::Value>) {
+    /// Writes an entry, which must be an object with fields, and adds the current time.
+    pub fn write(&self, entry: serde_json::Value) {
         let mut timestamp = String::new();
         let _ = SystemTime.format_time(&mut Writer::new(&mut timestamp));
-        let entry = serde_json::Value::Object(entry).to_string();
+        let entry = entry.to_string();
         // The timestamp must come first, so it is inserted after the entry's opening brace.
         let line = format!(r#"{{"ts":"{timestamp}",{}"#, &entry[1..]) + "\n";
 
@@ -240,13 +244,64 @@ fn open(output: &Output) -> Result<Box<dyn Write + Send>, Error> {
     Ok(match output {
         Output::Stderr => Box::new(io::stderr()),
         Output::Stdout => Box::new(io::stdout()),
-        Output::File(path) => Box::new(append_to(path)?),
+        Output::File(path) => {
+            Box::new(LogFile::open(path).map_err(|source| Error::Open { path: path.clone(), source })?)
+        }
     })
 }
 
-fn append_to(path: &Path) -> Result<File, Error> {
-    let opened = OpenOptions::new().create(true).append(true).open(path);
-    opened.map_err(|source| Error::Open { path: path.to_path_buf(), source })
+/// Number of calls of [`reopen_files`].
+static REOPENINGS: AtomicU64 = AtomicU64::new(0);
+
+/// Makes the server log and the audit log reopen their files, which may have been renamed.
+pub fn reopen_files() {
+    REOPENINGS.fetch_add(1, Ordering::Relaxed);
+    queue::wake_all();
+}
+
+/// A file to append to. It is reopened before the first write after [`reopen_files`].
+struct LogFile {
+    path: PathBuf,
+    file: File,
+    reopenings: u64,
+}
+
+impl LogFile {
+    fn open(path: &Path) -> io::Result<LogFile> {
+        let reopenings = REOPENINGS.load(Ordering::Relaxed);
+        let file = OpenOptions::new().create(true).append(true).open(path)?;
+        Ok(LogFile { path: path.into(), file, reopenings })
+    }
+
+    /// Reopens the file if that was requested. Keeps the old one on failure, so that no line is lost.
+    fn reopen_if_requested(&mut self) {
+        let requested = REOPENINGS.load(Ordering::Relaxed);
+        if std::mem::replace(&mut self.reopenings, requested) == requested {
+            return;
+        }
+
+        match LogFile::open(&self.path) {
+            Ok(reopened) => self.file = reopened.file,
+            Err(error) => tracing::error!(%error, file = %self.path.display(),
+                "cannot reopen a log file, so lines still go to the old one; fix the cause and send SIGHUP again"),
+        }
+    }
+}
+
+impl Write for LogFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write(bytes)
+    }
+
+    /// Writes a whole line, which is never split between two files.
+    fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
+        self.reopen_if_requested();
+        self.file.write_all(line)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
 }
 
 /// Formats an event as one JSON object with the keys in etcd's order. Fields of the surrounding

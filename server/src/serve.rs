@@ -7,6 +7,7 @@ mod dns;
 mod listeners;
 mod memory;
 mod new_cluster;
+mod security;
 mod startup;
 mod tls;
 
@@ -27,7 +28,6 @@ use crate::api;
 use crate::checks::Checks;
 use crate::clock::{Clock, SystemClock};
 use crate::config::{Config, ListenAddress, ListenUrl, Trust};
-use crate::credentials::Tokens;
 use crate::gateway::Pages;
 use crate::joining;
 use crate::metrics::{Grpc, Meters, Registry};
@@ -41,6 +41,8 @@ use crate::transport::traffic::Traffic;
 
 use addresses::addresses;
 use listeners::{Frontend, Servers, listen, serve_clients, serve_pages};
+use security::Security;
+pub use security::check_security_files;
 use startup::start;
 use tls::TlsContexts;
 
@@ -123,9 +125,12 @@ fn default_thread_count() -> usize {
 /// Binds the listeners, starts the node, and serves peers. Serves clients once the member is ready,
 /// until a signal or a fatal error stops it.
 async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThreads>) -> Result<(), Error> {
+    reopen_logs_on_hangup()?;
     lock_memory(&config)?;
+    let clock: Arc<dyn Clock> = Arc::new(SystemClock::start());
     let disk = Arc::new(Files);
     let data_dir = DataDir::open(&*disk, &config.data_dir)?;
+    let security = Security::load(&config.auth, clock.clone())?;
     let tls = TlsContexts::load(&config)?;
     let net: Arc<dyn Net> = Arc::new(Tcp { ports_shared: config.listen.reuse_port, tls: tls.peers });
 
@@ -146,8 +151,6 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
 
     let registry = Arc::new(Registry::default());
     let meters = Arc::new(Meters::new(&registry, config.warning_apply_duration));
-    let clock: Arc<dyn Clock> = Arc::new(SystemClock::start());
-    let tokens = Tokens::new(&config.auth.tokens, clock.clone()).map_err(Error::Tokens)?;
     let node = start(&config, clock, disk, &data_dir, &identity, net.clone(), meters).await?;
     peer_sockets.extend(bind_peer_listeners(&*net, late_urls).await?);
 
@@ -167,7 +170,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     let early_exit = tokio::select! {
         biased;
         error = wait_for_fatal_error(&node) => Some(Err(error)),
-        ready = startup::wait_until_ready(&config, &node, &data_dir, &identity, &net) => ready.err().map(Err),
+        ready = startup::wait_until_ready(&config, &security, &node, &data_dir, &identity, &net) => ready.err().map(Err),
         signal = &mut signal => Some(log_early_stop(signal)),
     };
     if let Some(early_exit) = early_exit {
@@ -177,7 +180,8 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     }
 
     pages.set_serving(true);
-    let audit = api::AuditLayer::new(&config)?;
+    let Security { tokens, audit_log, .. } = security;
+    let audit = api::AuditLayer::new(&config, audit_log, &node);
     let grpc = Arc::new(Grpc::new(&registry, config.warning_unary_request_duration));
     let frontend = Frontend { pages, grpc, clients, tokens, audit, checks: checks.results(), threads };
     serve_clients(&config, &node, &identity, frontend, listeners, &stopping, &mut servers);
@@ -332,6 +336,20 @@ async fn wait_for_fatal_error(node: &Node) -> Error {
         () = node.members.removed() => Error::Removed(node.peers.local_id()),
         failure = wait_for_consensus_failure(node) => Error::Failed(failure),
     }
+}
+
+/// Reopens the log files at each SIGHUP, which logrotate sends after it has renamed them.
+fn reopen_logs_on_hangup() -> Result<(), Error> {
+    use tokio::signal::unix::{SignalKind, signal};
+    let mut hangups = signal(SignalKind::hangup()).map_err(Error::Signals)?;
+
+    tokio::spawn(async move {
+        while hangups.recv().await.is_some() {
+            crate::logging::reopen_files();
+            tracing::info!("received SIGHUP: reopening the log files");
+        }
+    });
+    Ok(())
 }
 
 /// Waits for SIGTERM or SIGINT, and returns its name.

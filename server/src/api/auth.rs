@@ -23,6 +23,9 @@ use crate::raft::Unavailable;
 
 /// Metadata of the status response with the caller's name.
 const USER_METADATA: &str = "tenure-user-bin";
+/// Metadata of a password change that is to apply even to a user without a password. Otherwise, as
+/// in etcd, the call succeeds and such a user still has none.
+const ADD_PASSWORD_METADATA: &str = "tenure-add-password";
 
 pub struct AuthService {
     pub headers: Headers,
@@ -209,7 +212,8 @@ impl Auth for AuthService {
         let AuthUserChangePasswordRequest { name, password, hashed_password } = request.get_ref().clone();
         let password_hash = self.hash_password(password, &hashed_password).await?;
 
-        let change = PasswordChange { name, password_hash, recovery: false };
+        let recovery = request.metadata().contains_key(ADD_PASSWORD_METADATA);
+        let change = PasswordChange { name, password_hash, recovery };
         let header = self.write_as_caller(request, |_| Change::PasswordChange(change)).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
     }

@@ -3,6 +3,7 @@
 //! extensions. While authentication is disabled, requests pass unchanged.
 
 pub mod login;
+mod token_leases;
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -20,19 +21,24 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
-use tonic::{Extensions, Status};
+use tonic::{Code, Extensions, Status};
 use tower_layer::Layer;
 
 pub use self::login::Credentials;
+use self::token_leases::TokenLeases;
+use super::audit::AuditedCall;
 use super::authorization::{self, Requirement};
 use super::status;
-use crate::credentials::Token;
+use crate::credentials::{LastUse, Token};
 use crate::node::{Authorizer, Error, Node};
 use crate::raft::Unavailable;
 use crate::transport::{CachedToken, Caller, ConnectionInfo, RequestOrigin};
 
 /// Name of the metadata in which etcd's clients send their token.
 static TOKEN: HeaderName = HeaderName::from_static("token");
+/// Name of the metadata with which a client says that it has a password but no token, because
+/// authentication was disabled at its login. Its certificate must then not be taken for its user.
+static HAS_PASSWORD: HeaderName = HeaderName::from_static("tenure-has-password");
 const BEARER: &[u8] = b"Bearer ";
 const BASIC: &[u8] = b"Basic ";
 /// Maximum time to wait until this member has applied the log index in a token.
@@ -58,6 +64,7 @@ impl Caller {
 struct Authenticator {
     authorizer: Authorizer,
     credentials: Credentials,
+    token_leases: TokenLeases,
     applied: watch::Receiver<u64>,
 }
 
@@ -77,7 +84,7 @@ impl Authenticator {
         }
 
         let Some(token) = token_header(request.headers()) else {
-            return Some(caller_from_certificate(connection));
+            return Some(caller_without_token(request.headers(), connection));
         };
 
         let now_ms = self.credentials.tokens.coarse_ms();
@@ -86,10 +93,18 @@ impl Authenticator {
 
     /// Identifies the caller by password or token, or by certificate if the request has neither.
     /// Caches a valid token on the connection.
-    async fn identify(&self, headers: &HeaderMap, connection: &ConnectionInfo) -> Result<Caller, Status> {
-        let Some(token) = token_header(headers) else { return Ok(caller_from_certificate(connection)) };
+    async fn identify(
+        &self,
+        headers: &HeaderMap,
+        connection: &ConnectionInfo,
+        audit: Option<&AuditedCall>,
+    ) -> Result<Caller, Status> {
+        let Some(token) = token_header(headers) else { return Ok(caller_without_token(headers, connection)) };
 
         if let Some((name, password)) = parse_basic_auth(token.as_bytes()) {
+            if let Some(audit) = audit {
+                audit.set_password_user(&name);
+            }
             let token = self.credentials.verify(name, password).await?;
             return Ok(Caller::User(Arc::new(token.author)));
         }
@@ -119,7 +134,18 @@ impl Authenticator {
                 key
             }
         };
-        let Some(token) = self.credentials.tokens.validate(text, &key.0) else { return Ok(None) };
+        let tokens = &self.credentials.tokens;
+        let Some((token, last_use)) = tokens.validate(text, &key.0) else { return Ok(None) };
+
+        match last_use {
+            LastUse::Recorded => {}
+            LastUse::Unrecorded(lease) => self.token_leases.record_use(lease),
+            LastUse::Unknown(lease) if self.token_leases.exists(lease).await? => {
+                tokens.remember(text, token.clone());
+                self.token_leases.record_use(lease);
+            }
+            LastUse::Unknown(_) => return Ok(None),
+        }
 
         // The token may come from a member that is ahead of this one.
         if *self.applied.borrow() < token.index {
@@ -134,8 +160,10 @@ impl Authenticator {
     }
 }
 
-fn caller_from_certificate(connection: &ConnectionInfo) -> Caller {
-    connection.common_name().map_or(Caller::Anonymous, |name| {
+/// Returns the user that the connection's certificate names, unless the client has a password.
+fn caller_without_token(headers: &HeaderMap, connection: &ConnectionInfo) -> Caller {
+    let name = connection.common_name().filter(|_| !headers.contains_key(&HAS_PASSWORD));
+    name.map_or(Caller::Anonymous, |name| {
         Caller::User(Arc::new(Author { user: name.to_owned(), auth_revision: BY_CERTIFICATE }))
     })
 }
@@ -150,7 +178,9 @@ impl AuthenticationLayer {
     pub fn new(node: &Node, credentials: Credentials) -> AuthenticationLayer {
         let authorizer = node.authorizer();
         let applied = node.consensus.applied();
-        AuthenticationLayer { authenticator: Arc::new(Authenticator { authorizer, credentials, applied }) }
+        let token_leases = TokenLeases::new(node);
+        let authenticator = Authenticator { authorizer, credentials, token_leases, applied };
+        AuthenticationLayer { authenticator: Arc::new(authenticator) }
     }
 }
 
@@ -197,8 +227,7 @@ where
     }
 }
 
-/// Identifies the caller, checks the method's requirement and calls the service. The response
-/// carries the caller in an extension for the audit log.
+/// Identifies the caller, checks the method's requirement and calls the service.
 async fn authenticate_and_call<S>(
     mut service: S,
     authenticator: Arc<Authenticator>,
@@ -208,30 +237,44 @@ where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
 {
     let (mut head, body) = request.into_parts();
-    let RequestOrigin { connection, is_audited, .. } =
-        head.extensions.get_or_insert_default::<RequestOrigin>().clone();
+    let connection = head.extensions.get_or_insert_default::<RequestOrigin>().connection.clone();
+    let audit = head.extensions.get::<Arc<AuditedCall>>().cloned();
 
-    let caller = match authenticator.identify(&head.headers, &connection).await {
+    let admitted = async {
+        let caller = authenticator.identify(&head.headers, &connection, audit.as_deref()).await?;
+        if let Some(audit) = &audit {
+            audit.set_caller(&caller);
+        }
+
+        let checked = authorization::check_method(&authenticator.authorizer, head.uri.path(), &caller).await;
+        checked.map(|()| caller).map_err(status::from_error)
+    };
+    let caller = match admitted.await {
         Ok(caller) => caller,
-        Err(status) => return Ok(status.into_http()),
+        Err(denial) => {
+            if let Some(audit) = &audit {
+                audit.read_refused_request(body).await;
+            }
+            return Ok(denial.into_http());
+        }
     };
 
-    if let Err(error) = authorization::check_method(&authenticator.authorizer, head.uri.path(), &caller).await
-    {
-        let mut denial = status::from_error(error).into_http();
-        denial.extensions_mut().insert(caller);
-        return Ok(denial);
-    }
-
-    let audited_caller = is_audited.then(|| caller.clone());
     head.extensions.get_or_insert_default::<RequestOrigin>().caller = caller;
     std::future::poll_fn(|context| service.poll_ready(context)).await?;
-    let mut response = service.call(Request::from_parts(head, body)).await?;
+    service.call(Request::from_parts(head, body)).await
+}
 
-    if let Some(caller) = audited_caller {
-        response.extensions_mut().insert(caller);
+/// Returns whether a call failed because its credentials are missing or wrong.
+pub fn lacks_credentials(status: &Status) -> bool {
+    let text = status.message();
+    match status.code() {
+        Code::Unauthenticated => true,
+        // etcd uses these codes for missing credentials and for a wrong password.
+        Code::InvalidArgument | Code::Unknown => {
+            text.ends_with("user name is empty") || text.contains(": authentication failed, ")
+        }
+        _ => false,
     }
-    Ok(response)
 }
 
 /// Parses HTTP's `Basic` scheme, which `curl --user` and Prometheus use.

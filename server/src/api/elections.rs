@@ -77,7 +77,7 @@ impl ElectionsService {
         token: i64,
     ) -> Result<Cow<'_, Elections>, Status> {
         if !self.store.authorizer().is_enabled() {
-            return Ok(Cow::Borrowed(&self.elections));
+            return self.for_session(author, name, 0).await;
         }
 
         // Look up the session that holds the token. A stale token maps to session 0 (none), and is

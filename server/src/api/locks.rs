@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status};
 use super::authorization::claims::{self, LOCK};
 use super::header::Headers;
 use super::streams::ResponseStream;
-use super::{authentication, reason, reply};
+use super::{authentication, reason, reply, status};
 use crate::budget::Budget;
 use crate::node::LocalStore;
 use pending::{Outcome, PendingAcquire};
@@ -72,7 +72,8 @@ impl Locks for LocksService {
         let outcome = claims::while_permitted(&self.store, &author, &claims, acquire).await;
 
         // After an error, such as a revoked permission, leave the queue regardless of `keep_place`.
-        if outcome.is_err() {
+        // A client that only has to log in again keeps its place for the retry.
+        if outcome.as_ref().is_err_and(|error| status::needed_login(error.message()).is_none()) {
             pending.keep_place = false;
         }
         Ok(Response::new(self.respond(&names, outcome?, pending).await?))

@@ -41,7 +41,10 @@ pub fn from_failure(failure: Failure) -> Status {
         Failure::Exhausted(_) => {
             with_reason(Code::ResourceExhausted, Reason::Quota.name(), text, HashMap::new())
         }
-        Failure::Denied(_) => with_reason(Code::PermissionDenied, "PERMISSION_DENIED", text, HashMap::new()),
+        Failure::Denied(message) => match super::status::needed_login(&message) {
+            Some(refusal) => super::status::denied(refusal),
+            None => with_reason(Code::PermissionDenied, "PERMISSION_DENIED", text, HashMap::new()),
+        },
         Failure::Forbidden(_) => with_reason(Code::PermissionDenied, "FORBIDDEN", text, HashMap::new()),
         Failure::Invalid(_) => {
             with_reason(Code::InvalidArgument, Reason::Invalid.name(), text, HashMap::new())

@@ -166,6 +166,9 @@ impl Sessions for SessionService {
     ) -> Result<Response<CloseSessionResponse>, Status> {
         let author = authentication::author(&request)?;
         let id = request.into_inner().session;
+
+        // The writes below have no author, so the check must not rely on an outdated state.
+        self.store.authorizer().catch_up().await.map_err(status::from_error)?;
         self.check_may_acknowledge(&author, id).await?;
 
         // Resign and acknowledge revocations first, so that successors need not wait.

@@ -61,7 +61,7 @@ pub fn from_failure(failure: Failure) -> Status {
         Failure::Compacted { .. } => {
             Status::unknown("etcdserver: mvcc: required revision has been compacted")
         }
-        Failure::Denied(text) => Status::permission_denied(text),
+        Failure::Denied(text) => needed_login(&text).map_or_else(|| Status::permission_denied(text), denied),
         Failure::Forbidden(text) | Failure::Invalid(text) => Status::unknown(text),
     }
 }
@@ -85,6 +85,13 @@ pub fn denied(refusal: AuthRefusal) -> Status {
         | AuthRefusal::PermissionNotGranted => Code::FailedPrecondition,
     };
     Status::new(code, format!("etcdserver: {}", refusal.text()))
+}
+
+/// Returns the refusal with this message if a new login can cure it. Clients recognize these by
+/// their status codes, so the codes must be the same in all services.
+pub fn needed_login(message: &str) -> Option<AuthRefusal> {
+    let text = message.strip_prefix("etcdserver: ")?;
+    [AuthRefusal::UserEmpty, AuthRefusal::InvalidToken].into_iter().find(|refusal| refusal.text() == text)
 }
 
 /// Formats a status as Go prints it. etcd gives the reasons of cancelled watches in this form.

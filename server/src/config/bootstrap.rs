@@ -50,6 +50,8 @@ impl Config {
     /// Returns the cluster that the `--initial-*` flags describe, or an error if they contradict
     /// each other.
     pub fn initial_members(&self) -> Result<Bootstrap, Error> {
+        self.check_initial_auth()?;
+
         let InitialFlags { advertise_peer_urls, cluster, state, token } = &self.initial;
         let names = match state {
             ClusterState::New => Names::Required,

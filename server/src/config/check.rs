@@ -10,13 +10,11 @@ use tracing::level_filters::LevelFilter;
 
 use super::bootstrap::InitialFlags;
 use super::flags::{
-    ClusteringFlags, Flags, HistoryFlags, LimitFlags, MemberFlags, ObservabilityFlags, SecurityFlags,
-    TlsFlags, UnsafeFlags,
+    ClusteringFlags, Flags, HistoryFlags, LimitFlags, MemberFlags, ObservabilityFlags, TlsFlags, UnsafeFlags,
 };
 use super::urls::{ListenUrl, UrlList};
 use super::{
-    Auth, AutoCompaction, Compaction, Config, Dns, Error, Http, JwtSettings, Keepalive, Limits, Listen,
-    Membership, Raft, TokenKind,
+    AutoCompaction, Compaction, Config, Dns, Error, Http, Keepalive, Limits, Listen, Membership, Raft,
 };
 use crate::logging::{self, Output};
 
@@ -44,7 +42,7 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
     let request_limits = errors.record(parse_limit_flags(&limits));
     let raft = errors.record(parse_raft_flags(&member, &clustering, limits.max_request_bytes));
     let compaction = errors.record(parse_compaction_flags(&history));
-    let auth = errors.record(parse_auth_flags(&flags.security));
+    let auth = errors.record(super::auth::parse_auth_flags(&flags.security, warnings));
     errors.record(check_logger(&observability));
     let log = errors.record(parse_log_flags(&observability));
 
@@ -341,63 +339,6 @@ fn parse_revision_retention(retention: &str) -> Result<AutoCompaction, String> {
         Ok(retained) if retained > 0 => Ok(AutoCompaction::Revision(retained)),
         Ok(_) | Err(_) => Err("revision mode expects a number of revisions, for example 1000".to_owned()),
     }
-}
-
-/// Builds the authentication and audit settings. `--auth-token` has the form `TYPE[,OPTIONS]`.
-fn parse_auth_flags(flags: &SecurityFlags) -> Result<Auth, Error> {
-    let lifetime = Duration::from_secs(u64::from(flags.auth_token_ttl));
-    let (kind, options) = flags.auth_token.split_once(',').unwrap_or((&flags.auth_token, ""));
-    let tokens = match kind {
-        "" => TokenKind::None,
-        "simple" => TokenKind::Simple { lifetime },
-        "jwt" => TokenKind::Jwt(
-            parse_jwt_options(options).map_err(|reason| Error::check(format!("--auth-token: {reason}")))?,
-        ),
-        other => {
-            return Err(Error::check(format!("unknown --auth-token {other:?}; expected simple or jwt")));
-        }
-    };
-
-    let path = |value: &Option<String>| value.as_deref().filter(|path| !path.is_empty()).map(PathBuf::from);
-    Ok(Auth {
-        tokens,
-        bcrypt_cost: flags.bcrypt_cost,
-        initial: flags.initial_auth,
-        recover_root: path(&flags.recover_root),
-        audit_log: path(&flags.audit_log),
-        audited: flags.audit_log_calls,
-    })
-}
-
-/// etcd's lifetime of a JSON Web Token.
-const JWT_LIFETIME: Duration = Duration::from_secs(300);
-
-/// Parses the options of JSON Web Tokens, `NAME=VALUE` separated by commas.
-fn parse_jwt_options(options: &str) -> Result<JwtSettings, String> {
-    let mut jwt =
-        JwtSettings { method: String::new(), private_key: None, public_key: None, lifetime: JWT_LIFETIME };
-
-    for option in options.split(',').filter(|option| !option.is_empty()) {
-        match option
-            .split_once('=')
-            .ok_or_else(|| format!("invalid option {option:?}; expected NAME=VALUE"))?
-        {
-            ("sign-method", method) => method.clone_into(&mut jwt.method),
-            ("priv-key", path) => jwt.private_key = Some(path.into()),
-            ("pub-key", path) => jwt.public_key = Some(path.into()),
-            ("ttl", ttl) => jwt.lifetime = tenure_units::parse_duration(ttl)?,
-            (name, _) => {
-                return Err(format!(
-                    "unknown option {name:?}; valid options are sign-method, priv-key, pub-key and ttl"
-                ));
-            }
-        }
-    }
-
-    if jwt.method.is_empty() {
-        return Err("jwt needs sign-method=..., such as sign-method=RS256,priv-key=FILE".to_owned());
-    }
-    Ok(jwt)
 }
 
 /// Validates `--logger`, which exists only for compatibility with etcd.

@@ -80,7 +80,8 @@ pub(super) struct Flags {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Member")]
 pub(super) struct MemberFlags {
-    /// YAML file to read all settings from. Other flags and environment variables are then ignored.
+    /// YAML file to read all settings from. Other flags and environment variables are then ignored,
+    /// except --recover-root.
     #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub config_file: Option<String>,
     /// This member's name, unique in the cluster.
@@ -367,7 +368,7 @@ pub(super) struct SecurityFlags {
     #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub recover_root: Option<String>,
     /// Audit log file. Records denied requests, authentication attempts, and administrative changes
-    /// to users, members and locks. Not in etcd.
+    /// to users, members and locks. SIGHUP reopens it. Not in etcd.
     #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub audit_log: Option<String>,
     /// Additional requests to record in the audit log: none, writes or all.
@@ -458,7 +459,8 @@ pub(super) fn defaults() -> Vec<(String, String)> {
 }
 
 /// Value names of flags that take a list.
-const LISTS: &[&str] = &["ADDRESSES", "URLS", "NAME=URL,...", "ORIGINS", "HOSTS", "NAMES", "OUTPUTS"];
+const LISTS: &[&str] =
+    &["ADDRESSES", "URLS", "NAME=URL,...", "ORIGINS", "HOSTS", "NAMES", "NETWORKS", "OUTPUTS"];
 
 /// Value names of flags that take a whole number, for some with a unit.
 const NUMBERS: &[&str] = &["AMOUNT", "COST", "COUNT", "MS", "SECONDS", "SIZE"];

@@ -17,6 +17,8 @@ const ETCD_PREFIX: &str = "ETCD_";
 /// The flag that names the configuration file. It cannot be set in the file, and is not ignored
 /// beside one.
 const CONFIG_FILE: &str = "config-file";
+/// The only other flag that applies beside a configuration file, because it is meant for one start.
+const RECOVER_ROOT: &str = "recover-root";
 
 /// Flags that request a text instead of starting the server, wherever they stand on the command
 /// line.
@@ -98,13 +100,14 @@ pub(super) fn gather(
 
     let file_to_check = check.as_ref().and_then(|check| check.file.clone());
     match file_to_check.or_else(|| config_file_path(&pairs, &variables)) {
-        Some(path) => sources.read_file(&known, &path, files, overridden_by_file(&known, &pairs, &variables)),
+        Some(path) => {
+            sources.read_file(&known, &path, files, overridden_by_file(&known, &pairs, &variables));
+            sources.add_flags(pairs.into_iter().filter(|(name, _)| name == RECOVER_ROOT));
+            variables.retain(|(variable, _)| setting_name(variable).is_some_and(|name| name == RECOVER_ROOT));
+            sources.add_environment(&known, variables);
+        }
         None => {
-            for (name, value) in pairs {
-                // If a flag is repeated, the last value counts, as in Go.
-                let origin = format!("--{name}");
-                sources.settings.insert(name, RawSetting { value, origin, location: None });
-            }
+            sources.add_flags(pairs);
             sources.add_environment(&known, variables);
         }
     }
@@ -213,6 +216,14 @@ impl Sources {
             let origin = "advertise-client-urls".to_owned();
             self.settings
                 .insert(origin.clone(), RawSetting { value: DEFAULT.to_owned(), origin, location: None });
+        }
+    }
+
+    /// Adds settings from the command line. If a flag is repeated, the last value counts, as in Go.
+    fn add_flags(&mut self, pairs: impl IntoIterator<Item = Pair>) {
+        for (name, value) in pairs {
+            let origin = format!("--{name}");
+            self.settings.insert(name, RawSetting { value, origin, location: None });
         }
     }
 
@@ -337,7 +348,7 @@ fn overridden_by_file(
     pairs: &[Pair],
     variables: &[(String, OsString)],
 ) -> Vec<String> {
-    let is_setting = |name: &str| name != CONFIG_FILE && !INFO_FLAGS.contains(&name);
+    let is_setting = |name: &str| ![CONFIG_FILE, RECOVER_ROOT].contains(&name) && !INFO_FLAGS.contains(&name);
     let flags = pairs.iter().filter(|(name, _)| is_setting(name)).map(|(name, _)| format!("--{name}"));
     let is_relevant = |(variable, value): &&(String, OsString)| {
         let name = setting_name(variable);

@@ -1,5 +1,5 @@
-//! JSON Web Tokens with etcd's claims: `username`, `revision` and `exp`. Other services may sign
-//! them too, if they know the revision of users and roles.
+//! JSON Web Tokens with etcd's claims: `username`, `revision`, `exp` and optionally `nbf`. Other
+//! services may sign them too, if they know the revision of users and roles.
 //!
 //! Only the configured algorithm is accepted, so a token cannot select a weaker one.
 //!
@@ -64,8 +64,8 @@ impl Jwt {
     /// Loads the signing and verification keys for the configured algorithm.
     ///
     /// # Errors
-    /// Fails if the algorithm is unsupported, or if a key is missing, unreadable or of the wrong
-    /// type.
+    /// Fails if the algorithm is unsupported, or if a key is missing, unreadable, of the wrong
+    /// type or not the counterpart of the other key.
     pub fn new(settings: &JwtSettings) -> Result<Jwt, String> {
         let JwtSettings { method, private_key, public_key, lifetime } = settings;
         let lifetime_s = lifetime.as_secs();
@@ -75,7 +75,15 @@ impl Jwt {
                 .as_deref()
                 .ok_or("sign-method HS256, HS384 or HS512 requires priv-key=FILE with the secret")?;
             // As in etcd, the whole file is the secret, including any trailing newline.
-            let key = hmac::Key::new(*hash, &read_file(path)?);
+            let secret = read_file(path)?;
+            if secret.trim_ascii().is_empty() {
+                return Err(format!(
+                    "the secret in {} is empty, so anyone could sign tokens; write 32 random bytes into it",
+                    path.display()
+                ));
+            }
+
+            let key = hmac::Key::new(*hash, &secret);
             return Ok(Jwt { algorithm, lifetime_s, keys: Keys::Shared(key) });
         }
 
@@ -92,7 +100,7 @@ impl Jwt {
 
         let private = private_key.as_deref().map(|path| read_signing_key(path, scheme)).transpose()?;
         let public = match (public_key, &private) {
-            (Some(path), _) => read_public_key(path)?,
+            (Some(path), _) => read_public_key(path, scheme)?,
             (None, Some(key)) => {
                 let public = key.public_key().ok_or("this key type also requires pub-key=FILE")?;
                 extract_raw_public_key(&public)?
@@ -101,7 +109,19 @@ impl Jwt {
         };
 
         let private = private.map(|key| (key, scheme));
-        Ok(Jwt { algorithm, lifetime_s, keys: Keys::Pair { private, public, verification } })
+        let jwt = Jwt { algorithm, lifetime_s, keys: Keys::Pair { private, public, verification } };
+
+        // With keys of two pairs, every login would succeed and every token would be refused.
+        if let (Some(private_key), Some(public_key)) = (private_key, public_key)
+            && !jwt.sign(b"probe").is_some_and(|signature| jwt.is_valid_signature(b"probe", &signature))
+        {
+            return Err(format!(
+                "pub-key={} does not belong to priv-key={}; replace it, or omit pub-key",
+                public_key.display(),
+                private_key.display()
+            ));
+        }
+        Ok(jwt)
     }
 
     /// Returns a signed JWT whose lifetime starts at `unix_s`. Fails without a private key.
@@ -136,6 +156,10 @@ impl Jwt {
         // Accept floating-point numbers, as etcd does, because some issuers write them.
         let number = |name: &str| claims.get(name)?.as_f64().map(|number| number as u64);
         let expires_s = number("exp")?;
+        if claims.get("nbf").is_some() && unix_s < number("nbf")? {
+            return None;
+        }
+
         let author =
             Author { user: claims.get("username")?.as_str()?.to_owned(), auth_revision: number("revision")? };
         // A JWT carries no log index to wait for.
@@ -209,15 +233,31 @@ fn read_signing_key(path: &Path, scheme: SignatureScheme) -> Result<Arc<dyn Sign
     }
 }
 
-/// Reads a public key, which may also be given as a certificate.
-fn read_public_key(path: &Path) -> Result<Vec<u8>, String> {
-    let pem = read_file(path)?;
-    if let Ok(key) = SubjectPublicKeyInfoDer::from_pem_slice(&pem) {
+/// Reads a public key and checks that it suits `scheme`.
+fn read_public_key(path: &Path, scheme: SignatureScheme) -> Result<Vec<u8>, String> {
+    let key = parse_public_key(path, &read_file(path)?)?;
+
+    // The length of a raw key tells its type.
+    let (lengths, expected) = match scheme {
+        SignatureScheme::ED25519 => (32..=32, "an Ed25519 key"),
+        SignatureScheme::ECDSA_NISTP256_SHA256 => (65..=65, "a P-256 key"),
+        SignatureScheme::ECDSA_NISTP384_SHA384 => (97..=97, "a P-384 key"),
+        _ => (256..=1_050, "an RSA key of 2048 to 8192 bits"),
+    };
+    if !lengths.contains(&key.len()) {
+        return Err(format!("{} does not suit this sign-method, which requires {expected}", path.display()));
+    }
+    Ok(key)
+}
+
+/// Parses a PEM public key, which may also be given as a certificate.
+fn parse_public_key(path: &Path, pem: &[u8]) -> Result<Vec<u8>, String> {
+    if let Ok(key) = SubjectPublicKeyInfoDer::from_pem_slice(pem) {
         return extract_raw_public_key(&key);
     }
 
     let invalid = |cause: String| format!("{} is not a valid public key: {cause}", path.display());
-    let certificate = CertificateDer::from_pem_slice(&pem).map_err(|error| invalid(error.to_string()))?;
+    let certificate = CertificateDer::from_pem_slice(pem).map_err(|error| invalid(error.to_string()))?;
     let (_, parsed) =
         x509_parser::parse_x509_certificate(&certificate).map_err(|error| invalid(error.to_string()))?;
     Ok(parsed.public_key().subject_public_key.data.to_vec())

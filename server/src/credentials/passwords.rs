@@ -15,7 +15,7 @@ use crate::background::Background;
 use crate::ids::Rng;
 
 /// Maximum length of a password in bytes. bcrypt ignores the rest of a longer one.
-const PASSWORD_BYTES_MAX: usize = 72;
+pub const PASSWORD_BYTES_MAX: usize = 72;
 /// Maximum number of passwords that wait to be hashed or compared.
 const WAITING_MAX: usize = 4_000;
 /// Number of pairs that are remembered as matching.

@@ -5,10 +5,12 @@
 //!  version u8 │ issued u64 (Unix ms) │ revision u64 │ index u64 │ user's name │ HMAC-SHA-256     in base64
 //! ```
 //!
-//! A token expires when it was not used for the configured time. Each member tracks when
-//! a token was last used; one that it does not remember counts from when it was issued.
+//! A token expires when it was not used for the configured time. Each member tracks when it last
+//! saw a token. For other members and for restarts, uses are also recorded in a lease, at most ten
+//! times per lifetime. A token that is used only briefly needs no lease: it is valid by its age.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -25,6 +27,8 @@ const HEADER_BYTES: usize = 25;
 const SIGNATURE_BYTES: usize = 32;
 /// Number of tokens whose last use is remembered.
 const CACHED_TOKENS_MAX: u64 = 100_000;
+/// Maximum number of times that a member records the use of a token within one lifetime.
+const RECORDS_PER_LIFETIME: u64 = 10;
 
 /// The content of a token.
 #[derive(Clone, Debug, PartialEq)]
@@ -33,6 +37,32 @@ pub struct Token {
     pub author: Author,
     /// A member must have applied the log up to this index to know the user.
     pub index: u64,
+}
+
+/// The lease that exists while a long-lived token is in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TokenLease {
+    pub id: i64,
+    pub ttl_s: i64,
+}
+
+/// A member's knowledge of the last use of a correctly signed token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LastUse {
+    /// The token is valid, and the other members know that.
+    Recorded,
+    /// The token is valid, and this use has to be recorded in the lease.
+    Unrecorded(TokenLease),
+    /// The token is older than its lifetime, and this member has not seen it in that time. It is
+    /// valid only if the lease exists.
+    Unknown(TokenLease),
+}
+
+/// A valid token that this member has seen within its lifetime.
+struct UsedToken {
+    token: Arc<Token>,
+    /// Unix time at which the token was issued, or at which this member last recorded its use.
+    recorded_ms: AtomicU64,
 }
 
 /// This member has no key to sign tokens with.
@@ -47,7 +77,7 @@ pub struct Tokens {
 enum Kind {
     Native {
         lifetime_ms: u64,
-        used: Cache<Box<[u8]>, Arc<Token>>,
+        used: Cache<Box<[u8]>, Arc<UsedToken>>,
     },
     Jwt {
         jwt: Box<Jwt>,
@@ -91,31 +121,58 @@ impl Tokens {
         self.clock.coarse_ms()
     }
 
-    /// Returns the content of a token, or `None` if it is invalid or has expired.
-    pub fn validate(&self, text: &[u8], key: &[u8]) -> Option<Arc<Token>> {
+    /// Returns the content of a token and what is known of its last use. Returns `None` if the token
+    /// is invalid, or is an expired JWT.
+    pub fn validate(&self, text: &[u8], key: &[u8]) -> Option<(Arc<Token>, LastUse)> {
         match &self.kind {
             Kind::Native { lifetime_ms, used } => {
-                // A cache hit resets the idle timer, so a token that is in use does not expire.
-                if let Some(token) = used.get(text) {
-                    return Some(token);
-                }
+                let unix_ms = self.clock.unix_ms();
+                let lease = || token_lease(text, key, *lifetime_ms);
 
-                let token = Arc::new(self.verify(text, key, *lifetime_ms)?);
-                used.insert(text.into(), token.clone());
-                Some(token)
+                // A cache hit resets the idle timer, so a token that is in use does not expire.
+                let entry = match used.get(text) {
+                    Some(entry) => entry,
+                    None => {
+                        let (token, issued_ms) = decode(text, key)?;
+                        let token = Arc::new(token);
+                        // Saturate, because clock skew can put the issue time in the future.
+                        if unix_ms.saturating_sub(issued_ms) >= *lifetime_ms {
+                            return Some((token, LastUse::Unknown(lease())));
+                        }
+
+                        let entry = Arc::new(UsedToken { token, recorded_ms: issued_ms.into() });
+                        used.insert(text.into(), entry.clone());
+                        entry
+                    }
+                };
+
+                let unrecorded_ms = unix_ms.abs_diff(entry.recorded_ms.load(Ordering::Relaxed));
+                if unrecorded_ms < lifetime_ms / RECORDS_PER_LIFETIME {
+                    return Some((entry.token.clone(), LastUse::Recorded));
+                }
+                entry.recorded_ms.store(unix_ms, Ordering::Relaxed);
+                Some((entry.token.clone(), LastUse::Unrecorded(lease())))
             }
             Kind::Jwt { jwt, verified } => {
                 let unix_s = self.clock.unix_ms() / 1000;
                 if let Some((token, expires_s)) = verified.get(text) {
-                    return (unix_s < expires_s).then_some(token);
+                    return (unix_s < expires_s).then_some((token, LastUse::Recorded));
                 }
 
                 let (token, expires_s) = jwt.verify(text, unix_s)?;
                 let token = Arc::new(token);
                 verified.insert(text.into(), (token.clone(), expires_s));
-                Some(token)
+                Some((token, LastUse::Recorded))
             }
             Kind::None => None,
+        }
+    }
+
+    /// Remembers a token whose last use was [`LastUse::Unknown`], and whose lease exists.
+    pub fn remember(&self, text: &[u8], token: Arc<Token>) {
+        if let Kind::Native { used, .. } = &self.kind {
+            let recorded_ms = AtomicU64::new(self.clock.unix_ms());
+            used.insert(text.into(), Arc::new(UsedToken { token, recorded_ms }));
         }
     }
 
@@ -131,30 +188,34 @@ impl Tokens {
         bytes.extend(signature.as_ref());
         URL_SAFE_NO_PAD.encode(bytes)
     }
+}
 
-    /// Decodes a token. Returns `None` if it is invalid or is at least `lifetime_ms` old.
-    fn verify(&self, text: &[u8], key: &[u8], lifetime_ms: u64) -> Option<Token> {
-        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
-        let (signed, signature) = bytes.split_at_checked(bytes.len().checked_sub(SIGNATURE_BYTES)?)?;
-        hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), signed, signature).ok()?;
+/// Returns a token's content and the Unix time of its issue, or `None` if it is invalid.
+fn decode(text: &[u8], key: &[u8]) -> Option<(Token, u64)> {
+    let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+    let (signed, signature) = bytes.split_at_checked(bytes.len().checked_sub(SIGNATURE_BYTES)?)?;
+    hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), signed, signature).ok()?;
 
-        let (header, user) = signed.split_at_checked(HEADER_BYTES)?;
-        if header[0] != VERSION {
-            return None;
-        }
-        let read_u64 = |offset: usize| header[offset..offset + 8].try_into().map(u64::from_be_bytes).ok();
-        let issued_ms = read_u64(1)?;
-        let auth_revision = read_u64(9)?;
-        let index = read_u64(17)?;
-
-        // Saturate, because clock skew between members can put the issue time in the future.
-        if self.clock.unix_ms().saturating_sub(issued_ms) >= lifetime_ms {
-            return None;
-        }
-
-        let author = Author { user: String::from_utf8(user.to_vec()).ok()?, auth_revision };
-        Some(Token { author, index })
+    let (header, user) = signed.split_at_checked(HEADER_BYTES)?;
+    if header[0] != VERSION {
+        return None;
     }
+    let read_u64 = |offset: usize| header[offset..offset + 8].try_into().map(u64::from_be_bytes).ok();
+    let issued_ms = read_u64(1)?;
+    let auth_revision = read_u64(9)?;
+    let index = read_u64(17)?;
+
+    let author = Author { user: String::from_utf8(user.to_vec()).ok()?, auth_revision };
+    Some((Token { author, index }, issued_ms))
+}
+
+/// Returns a token's lease. All members derive the same ID, which reveals nothing about the token.
+fn token_lease(text: &[u8], key: &[u8], lifetime_ms: u64) -> TokenLease {
+    let digest = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text);
+    let bits = digest.as_ref().iter().take(8).fold(0, |bits, byte| bits << 8 | i64::from(*byte));
+
+    // Lease IDs are positive.
+    TokenLease { id: (bits & i64::MAX).max(1), ttl_s: (lifetime_ms / 1000) as i64 }
 }
 
 #[cfg(test)]
@@ -181,13 +242,15 @@ mod tests {
         let other = tokens(&clock);
 
         let text = issuer.issue(&token(), b"key").unwrap();
-        assert_eq!(other.validate(text.as_bytes(), b"key").as_deref(), Some(&token()));
+        assert_eq!(other.validate(text.as_bytes(), b"key"), Some((Arc::new(token()), LastUse::Recorded)));
         assert!(text.bytes().all(|byte| byte.is_ascii_graphic()), "the token must be a valid header value");
 
-        let issued = issuer.issue(&token(), b"key").unwrap();
         clock.advance(HOUR.as_millis() as u64);
-        assert!(other.validate(text.as_bytes(), b"key").is_some(), "a recently used token stays valid");
-        assert!(issuer.validate(issued.as_bytes(), b"key").is_none(), "an unused token expires");
+        let last_use = |member: &Tokens| member.validate(text.as_bytes(), b"key").unwrap().1;
+        let LastUse::Unrecorded(lease) = last_use(&other) else { panic!("the use must be recorded") };
+        assert_eq!(lease.ttl_s, 3600);
+        assert_eq!(last_use(&other), LastUse::Recorded, "one record covers a tenth of the lifetime");
+        assert_eq!(last_use(&issuer), LastUse::Unknown(lease), "only the lease vouches for an old token");
     }
 
     #[test]

@@ -298,6 +298,9 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
                 let update =
                     WatchResponse::decode(message).map_err(|error| Status::internal(error.to_string()))?;
                 if update.canceled {
+                    // A read fails with the proper status if the caller has lost its permission.
+                    self.unary::<RangeResponse>(RANGE, &RangeRequest { count_only: true, ..request.range() })
+                        .await?;
                     return Err(Status::unavailable(update.cancel_reason));
                 }
                 if !update.events.is_empty() {
@@ -356,10 +359,15 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
         request: &KeyRequest,
         operation: Operation,
     ) -> Result<TxnResponse, Status> {
-        let read_revision = Operation::RequestRange(RangeRequest { keys_only: true, ..request.range() });
         let success = vec![RequestOp { request: Some(operation) }];
-        let failure = vec![RequestOp { request: Some(read_revision) }];
-        self.unary(TXN, &TxnRequest { compare: request.compares(), success, failure }).await
+        let mut txn = TxnRequest { compare: request.compares(), success, failure: Vec::new() };
+
+        // Both branches need permission, and an unconditional write must not need that to read.
+        if !txn.compare.is_empty() {
+            let read_revision = Operation::RequestRange(RangeRequest { keys_only: true, ..request.range() });
+            txn.failure.push(RequestOp { request: Some(read_revision) });
+        }
+        self.unary(TXN, &txn).await
     }
 }
 
@@ -424,10 +432,7 @@ fn condition_failed(txn: &TxnResponse) -> Response<Body> {
 /// Returns an error as plain text, with a Basic challenge if the caller is not authenticated.
 fn error_response(status: &Status) -> Response<Body> {
     let text = format!("{}\n", status.message());
-    // etcd reports missing credentials with this code.
-    let lacks_credentials =
-        status.code() == Code::InvalidArgument && status.message().ends_with("user name is empty");
-    if status.code() != Code::Unauthenticated && !lacks_credentials {
+    if !api::lacks_credentials(status) {
         return text_response(errors::http_status(status.code()), text);
     }
 

@@ -104,6 +104,17 @@ pub fn flush() {
     }
 }
 
+/// Passes an empty line to each idle output, so that it acts on a request to reopen its file.
+pub(super) fn wake_all() {
+    for queue in QUEUES.lock().iter() {
+        let mut state = queue.state.lock();
+        if state.lines.is_empty() {
+            state.lines.push_back(Vec::new());
+            queue.changed.notify_all();
+        }
+    }
+}
+
 /// Returns the number of lines that were dropped because an output was blocked.
 pub fn dropped_lines() -> u64 {
     DROPPED.load(Ordering::Relaxed)

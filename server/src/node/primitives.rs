@@ -178,19 +178,26 @@ impl LocalStore {
         self.with_caller(author, Claims::default(), owns_leases).await
     }
 
-    /// Checks the claims and returns a store that writes as `author`. Returns this store unchanged
-    /// while authentication is disabled.
+    /// Checks the claims and returns a store that writes as `author`. Writes name their author even
+    /// while authentication is disabled, because it may be enabled before they are applied.
     async fn with_caller(
         &self,
         author: &Author,
         claims: Claims,
         owns_leases: bool,
     ) -> Result<Cow<'_, LocalStore>, Error> {
-        if !self.node.authorizer.is_enabled() {
+        let claims = if self.node.authorizer.is_enabled() {
+            self.node.authorizer.check_claims(author, &claims).await?;
+            claims
+        } else if self.node.view.machine().level() < level::AUTH {
             return Ok(Cow::Borrowed(self));
-        }
+        } else if author.user.is_empty() {
+            // Apply refuses an anonymous author whatever it claims, so the entry can stay small.
+            Claims::default()
+        } else {
+            claims
+        };
 
-        self.node.authorizer.check_claims(author, &claims).await?;
         let caller = Some(Arc::new(CallerContext { author: author.clone(), claims, owns_leases }));
         Ok(Cow::Owned(LocalStore { caller, ..self.as_system() }))
     }

@@ -1,11 +1,9 @@
 //! Creates the user `root` when a cluster is bootstrapped with authentication enabled, and again if
 //! its password was lost. Both run before this member serves clients.
 
-use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rustix::fs::{Mode, stat};
 use tenure_data::data_dir::{Identity, Origin};
 use tenure_proto::etcdserverpb::AuthUserGrantRoleRequest;
 use tenure_proto::internal::auth_change::Change;
@@ -15,7 +13,9 @@ use tenure_state::auth::ROOT;
 use tenure_state::{AuthRefusal, Refusal, Revision};
 
 use super::Error;
-use crate::config::{Auth, InitialAuth};
+use super::security::Security;
+use crate::api::log_startup_change;
+use crate::config::{Config, InitialAuth};
 use crate::credentials::Passwords;
 use crate::ids::Rng;
 use crate::node::{self, Node};
@@ -28,9 +28,20 @@ const REVISION_ENABLED: u64 = 4;
 const ATTEMPTS_PER_WARNING: u32 = 50;
 
 /// Waits until the node is ready. Then enables authentication on a new cluster or resets the root
-/// password, if `auth` asks for it.
-pub async fn set_up_root(auth: &Auth, node: &Node, identity: &Identity) -> Result<(), Error> {
+/// password, if `config` asks for it.
+pub async fn set_up_root(
+    config: &Config,
+    security: &Security,
+    node: &Node,
+    identity: &Identity,
+) -> Result<(), Error> {
     node.ready(identity.member).await?;
+    let auth = &config.auth;
+    let audit = |flag: &str, method: &str| {
+        if let Some(log) = &security.audit_log {
+            log_startup_change(log, &config.name, flag, method);
+        }
+    };
 
     // A cluster still counts as new if a restart interrupted the setup below. A cluster with data
     // does not, because enabling authentication would lock out its clients.
@@ -44,47 +55,41 @@ pub async fn set_up_root(auth: &Auth, node: &Node, identity: &Identity) -> Resul
         for change in [Change::UserAdd(root), grant_root_role(), Change::Enable(AuthEnable { signing_key })] {
             propose(node, change).await?;
         }
+        audit("--initial-auth", "AuthEnable");
         tracing::info!(
             "authentication is enabled; administer the cluster with the client certificate of root"
         );
+    } else if auth.initial.is_some() && !node.view.auth_enabled() {
+        tracing::warn!(
+            "authentication is disabled, because --initial-auth applies only to a new cluster without data: \
+             every client that can connect can read and write all data; to enable it, run \
+             `tenure user add root --no-password --role root` and `tenure auth enable`"
+        );
     }
 
-    match &auth.recover_root {
-        Some(path) => reset_root_password(path, auth.bcrypt_cost, node).await,
-        None => Ok(()),
+    if let (Some(path), Some(password)) = (&auth.recover_root, &security.root_password) {
+        reset_root_password(password, auth.bcrypt_cost, node).await?;
+        audit("--recover-root", "UserChangePassword");
+        tracing::warn!("reset the password of the user root from --recover-root");
+
+        let removed = rustix::fs::unlink(path);
+        removed.map_err(|error| Error::Recovery(format!("cannot remove {}: {error}", path.display())))?;
     }
+    Ok(())
 }
 
-/// Resets the password of `root` to the contents of the file at `path`, then deletes the file.
-async fn reset_root_password(path: &Path, bcrypt_cost: u32, node: &Node) -> Result<(), Error> {
-    let file_error = |reason: String| Error::Recovery(format!("{}: {reason}", path.display()));
-    if !path.exists() {
-        tracing::warn!(file = %path.display(), "the password file does not exist; remove --recover-root");
-        return Ok(());
-    }
-    let mode = stat(path).map_err(|error| file_error(error.to_string()))?.st_mode;
-    if Mode::from_raw_mode(mode).intersects(Mode::RWXG | Mode::RWXO) {
-        return Err(file_error("the file is accessible to other users; run chmod 600 on it".to_owned()));
-    }
-
-    let text = crate::logging::read_secret(path).map_err(|error| file_error(error.to_string()))?;
-    let password = text.trim_end_matches(['\r', '\n']).to_owned();
-    if password.is_empty() {
-        return Err(file_error("the file is empty; write the new root password into it".to_owned()));
-    }
-
+/// Sets the password of `root`, and adds the user and its role if they are missing.
+async fn reset_root_password(password: &str, bcrypt_cost: u32, node: &Node) -> Result<(), Error> {
     let passwords = Passwords::new(bcrypt_cost, &mut Rng::from_system());
-    let hash = passwords.hash(password).await;
-    let password_hash = hash.map_err(|_| file_error("the password is longer than 72 bytes".to_owned()))?;
+    let hash = passwords.hash(password.to_owned()).await;
+    let password_hash =
+        hash.map_err(|error| Error::Recovery(format!("cannot hash the password: {error:?}")))?;
 
     let root = UserAdd { name: ROOT.to_owned(), no_password: true, ..UserAdd::default() };
     let change = PasswordChange { name: ROOT.to_owned(), password_hash, recovery: true };
     for change in [Change::UserAdd(root), grant_root_role(), Change::PasswordChange(change)] {
         propose(node, change).await?;
     }
-
-    rustix::fs::unlink(path).map_err(|error| file_error(format!("cannot remove the file: {error}")))?;
-    tracing::warn!("reset the password of the user root from --recover-root");
     Ok(())
 }
 

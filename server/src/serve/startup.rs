@@ -11,6 +11,7 @@ use tenure_disk::store::{OpenError, Store, StoreEvent, StoreOptions};
 use tenure_disk::wal::{self, Wal, WalOptions};
 
 use super::memory::CacheSizes;
+use super::security::Security;
 use super::{Error, administrator, new_cluster};
 use crate::clock::Clock;
 use crate::config::{AutoCompaction, Config};
@@ -103,6 +104,7 @@ fn claim(data_dir: &DataDir, identity: &Identity) -> Result<(), Error> {
 /// Completes startup: joins the cluster, finishes any disaster recovery and sets up the root user.
 pub async fn wait_until_ready(
     config: &Config,
+    security: &Security,
     node: &Node,
     data_dir: &DataDir,
     identity: &Identity,
@@ -114,7 +116,7 @@ pub async fn wait_until_ready(
         node.complete_recovery().await;
         Ok(recovery::finish(&Files, data_dir)?)
     };
-    tokio::try_join!(recovered, administrator::set_up_root(&config.auth, node, identity)).map(drop)
+    tokio::try_join!(recovered, administrator::set_up_root(config, security, node, identity)).map(drop)
 }
 
 /// Opens the store. A damaged store is replaced by an empty one if the log still has all entries

@@ -14,7 +14,7 @@ pub struct RequestOrigin {
     pub connection: Arc<ConnectionInfo>,
     /// Anonymous until the API has authenticated the caller.
     pub caller: Caller,
-    /// The response has to name the caller, for the audit log.
+    /// The audit log has to be told who the caller is.
     pub is_audited: bool,
 }
 

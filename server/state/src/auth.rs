@@ -135,11 +135,12 @@ impl Auth {
         self.roles.keys().map(String::as_str)
     }
 
-    /// Returns the access rights of a command's author. `None` means an internal command.
+    /// Returns the access rights of a command's author at the feature level `level`. `None` means
+    /// an internal command.
     ///
     /// # Errors
     /// The author's token or certificate is invalid.
-    pub fn access(&self, author: Option<&Author>) -> Result<Access<'_>, AuthRefusal> {
+    pub fn access(&self, author: Option<&Author>, level: u32) -> Result<Access<'_>, AuthRefusal> {
         // The cluster itself is never restricted, nor is any caller while authentication is off.
         let Some(author) = author.filter(|_| self.enabled) else { return Ok(Access::Full) };
         if author.user.is_empty() && author.auth_revision != BY_CERTIFICATE {
@@ -159,7 +160,10 @@ impl Auth {
             return Err(AuthRefusal::InvalidToken);
         }
 
-        Ok(if user.roles.contains(ROOT) { Access::Full } else { Access::Limited(name, &user.rights) })
+        if user.roles.contains(ROOT) {
+            return Ok(Access::Full);
+        }
+        Ok(Access::Limited { name, rights: &user.rights, level })
     }
 
     /// Computes a user's rights again after its roles or their permissions changed.

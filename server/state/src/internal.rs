@@ -42,7 +42,9 @@ pub fn is_internal(key: &[u8]) -> bool {
 }
 
 /// Prefixes of the records of sessions, which belong to the session's owner alone.
-const SESSIONS: [&[u8]; 4] = [b"/_tenure/session/", b"/_tenure/opened/", b"/_tenure/slot/", NOTICES];
+const SESSIONS: [&[u8]; 4] = [SESSION_KEYS, b"/_tenure/opened/", b"/_tenure/slot/", NOTICES];
+/// Prefix of the key that describes a session. It is attached to the session's lease.
+pub(crate) const SESSION_KEYS: &[u8] = b"/_tenure/session/";
 /// Prefix of the keys that are written, with a session's lease, when its owner must learn of a
 /// change.
 pub const NOTICES: &[u8] = b"/_tenure/notice/";

@@ -184,7 +184,7 @@ impl Machine {
     /// # Errors
     /// The author's token or certificate is invalid.
     pub fn access(&self, author: Option<&Author>) -> Result<Access<'_>, AuthRefusal> {
-        self.auth.access(author)
+        self.auth.access(author, self.level)
     }
 
     /// Returns the current feature level. `apply` uses it to choose between old and new behavior:

@@ -1,10 +1,13 @@
 //! Tests RBAC on real servers: the permissions that each method needs, and the effect of changes on
 //! open calls and streams. `server/tests/gateway/users.rs` compares the responses with etcd's.
 
+mod audit;
 mod callers;
+mod enabling;
 mod etcd_regressions;
 mod records;
 mod revocations;
+mod settings;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -33,7 +36,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use callers::{Change, User, enable_auth, start_server};
+use callers::{Change, User, basic_auth, enable_auth, start_server};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Time after which a stream without a message counts as silent.
@@ -230,6 +233,76 @@ async fn token_is_valid_on_every_member_and_across_restarts() {
     }
 }
 
+#[tokio::test]
+async fn token_in_use_outlives_its_lifetime_across_a_restart() {
+    const LIFETIME: Duration = Duration::from_secs(6);
+    let mut server = start_server(&["--auth-token-ttl=6"]);
+    enable_auth(&server).await;
+    let unused = User::login(&server, "root").await;
+    let app = User::login(&server, "app").await;
+
+    let logged_in = std::time::Instant::now();
+    let mut uses = tokio::time::interval(LIFETIME / 20);
+    while logged_in.elapsed() <= LIFETIME {
+        uses.tick().await;
+        app.put("/app/a").await.unwrap();
+    }
+    server.stop();
+    server.restart();
+
+    app.connect_to(&server).await.put("/app/a").await.unwrap();
+    assert_eq!(unused.connect_to(&server).await.put("a").await.unwrap_err().code(), Code::Unauthenticated);
+}
+
+#[tokio::test]
+async fn lease_without_keys_belongs_to_the_user_who_granted_it() {
+    let server = start_server(&[]);
+    enable_auth(&server).await;
+    let app = User::login(&server, "app").await;
+    let other = User::login(&server, "nobody").await;
+    let mut leases = LeaseClient::new(app.channel.clone());
+    leases.lease_grant(app.request(LeaseGrantRequest { id: 7, ttl: 600 })).await.unwrap();
+    // The rule needs the latest feature level, as do acquisition IDs.
+    let mut sessions = SessionsClient::new(app.channel.clone());
+    let deadline = tenure_harness::Deadline::after(TIMEOUT);
+    let beat = tenure_proto::tenure::v1::BeatRequest::default;
+    while !sessions.beat(app.request(beat())).await.unwrap().into_inner().tracks_acquisitions {
+        assert!(deadline.pause(), "the feature level was not raised");
+    }
+
+    let renewals = other.request(stream::iter([LeaseKeepAliveRequest { id: 7 }]));
+    let renewal = leases.lease_keep_alive(renewals).await.unwrap().into_inner().message().await;
+    assert_eq!(renewal.unwrap_err().code(), Code::PermissionDenied);
+    let closed = sessions.close(other.request(CloseSessionRequest { session: 7 })).await;
+    assert_eq!(closed.unwrap_err().code(), Code::PermissionDenied);
+    let revoked = leases.lease_revoke(other.request(LeaseRevokeRequest { id: 7 })).await;
+    assert_eq!(revoked.unwrap_err().code(), Code::PermissionDenied);
+
+    leases.lease_revoke(app.request(LeaseRevokeRequest { id: 7 })).await.unwrap();
+}
+
+#[tokio::test]
+async fn http_keys_need_read_permission_only_for_reads_and_conditions() {
+    let server = start_server(&[]);
+    enable_auth(&server).await;
+    let root = User::login(&server, "root").await;
+    for change in [Change::Role("drop"), Change::AllowWrite("drop", "in"), Change::Grant("nobody", "drop")] {
+        root.change(change).await;
+    }
+
+    let status = |password, method, path, condition: &str| {
+        let headers = &format!("{}{condition}", basic_auth("nobody", password));
+        let request = tenure_harness::http::Request { method, path, host: "127.0.0.1", headers, body: "" };
+        request.send(server.launch.client_port).status
+    };
+    assert_eq!(status("nobody", "PUT", "/v1/keys/in", ""), 204);
+    assert_eq!(status("nobody", "PUT", "/v1/keys/in?ttl=10m", ""), 204);
+    assert_eq!(status("nobody", "GET", "/v1/keys/in", ""), 403);
+    assert_eq!(status("nobody", "PUT", "/v1/keys/in", "If-Match: *\r\n"), 403);
+    assert_eq!(status("mistyped", "DELETE", "/v1/keys/in", ""), 401);
+    assert_eq!(status("nobody", "DELETE", "/v1/keys/in", ""), 204);
+}
+
 /// Returns whether a file below the directory contains the text.
 fn dir_contains(dir: &Path, text: &str) -> bool {
     std::fs::read_dir(dir).unwrap().any(|entry| {
@@ -374,6 +447,7 @@ async fn initial_auth_is_ignored_by_existing_cluster() {
     server.launch.extra_flags.push("--initial-auth=root-certificate".to_owned());
     server.restart();
     User::anonymous(&server).await.put("a").await.unwrap();
+    assert!(server.latest_log().contains("authentication is disabled, because --initial-auth"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,36 +10,23 @@ use serde_json::Value as Json;
 use tonic::body::Body;
 use tonic::{Request, Status};
 
-use super::{Origin, is_auth_failure};
-use crate::transport::{Caller, RequestOrigin};
+use super::AuditedCall;
+use super::call::is_denial;
 
 /// Logs denied requests in an open stream. Does nothing without an audit log.
 #[derive(Clone, Default)]
-pub struct StreamAudit(Option<Arc<(Arc<Origin>, Option<Caller>)>>);
+pub struct StreamAudit(Option<Arc<AuditedCall>>);
 
 impl StreamAudit {
-    pub(super) fn new(origin: Arc<Origin>, caller: Option<Caller>) -> StreamAudit {
-        StreamAudit(Some(Arc::new((origin, caller))))
-    }
-
     /// Creates the audit handle for a streaming call. The handle does nothing if auditing is off.
     pub fn for_request<T>(request: &Request<T>) -> StreamAudit {
-        let extensions = request.extensions();
-        match extensions.get::<Arc<Origin>>() {
-            Some(origin) => {
-                let caller = extensions.get::<RequestOrigin>().map(|origin| origin.caller.clone());
-                StreamAudit::new(origin.clone(), caller)
-            }
-            None => StreamAudit::default(),
-        }
+        StreamAudit(request.extensions().get().cloned())
     }
 
     /// Logs one request of the stream, if `status` is an authentication or authorization failure.
     pub fn log_denial(&self, request: impl FnOnce() -> Json, status: &Status) {
-        if let Some((origin, caller)) = self.0.as_deref()
-            && is_auth_failure(status)
-        {
-            origin.audit.write(origin, caller.as_ref(), request(), status);
+        if let Some(call) = self.0.as_ref().filter(|_| is_denial(status)) {
+            call.log_stream_denial(Some(request()), status);
         }
     }
 }
@@ -47,7 +34,7 @@ impl StreamAudit {
 /// A response body whose final status is logged if it is a denial.
 pub(super) struct AuditedBody {
     pub body: Body,
-    pub audit: StreamAudit,
+    pub call: Arc<AuditedCall>,
 }
 
 impl http_body::Body for AuditedBody {
@@ -61,8 +48,8 @@ impl http_body::Body for AuditedBody {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
 
         let trailers = frame.as_ref().and_then(|frame| frame.as_ref().ok()).and_then(Frame::trailers_ref);
-        if let Some(status) = trailers.and_then(Status::from_header_map) {
-            self.audit.log_denial(|| Json::Null, &status);
+        if let Some(status) = trailers.and_then(Status::from_header_map).filter(is_denial) {
+            self.call.log_stream_denial(None, &status);
         }
 
         Poll::Ready(frame)

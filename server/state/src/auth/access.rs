@@ -13,6 +13,7 @@ use crate::change::LeaseId;
 use crate::internal::{self, is_internal, is_session_record};
 use crate::interval::Interval;
 use crate::lease::{Lease, LeaseOwner, Leases};
+use crate::level;
 
 type AuthResult = Result<(), AuthRefusal>;
 
@@ -23,8 +24,8 @@ pub enum Access<'a> {
     Full,
     /// The caller is not authenticated. It may do only what needs no permission at all.
     Anonymous,
-    /// A user's name and rights.
-    Limited(&'a str, &'a Rights),
+    /// A user's name and rights, and the feature level whose rules apply.
+    Limited { name: &'a str, rights: &'a Rights, level: u32 },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +45,7 @@ impl Access<'_> {
         match self {
             Access::Full => Ok(()),
             Access::Anonymous => Err(AuthRefusal::UserEmpty),
-            Access::Limited(..) => Err(AuthRefusal::PermissionDenied),
+            Access::Limited { .. } => Err(AuthRefusal::PermissionDenied),
         }
     }
 
@@ -80,9 +81,9 @@ impl Access<'_> {
         Ok(())
     }
 
-    /// Requires that the caller may renew or revoke the lease, or attach keys to it: it must be
-    /// allowed to write all attached keys.
-    pub fn check_lease(self, lease: &Lease) -> AuthResult {
+    /// Requires that the caller may write all keys of the lease. As in etcd, that is enough to attach
+    /// further keys.
+    fn check_lease(self, lease: &Lease) -> AuthResult {
         self.check_lease_keys(lease, AccessMode::Write)
     }
 
@@ -96,14 +97,19 @@ impl Access<'_> {
         }
     }
 
-    /// Checks the renewal or revocation of a lease. An unknown lease needs no permission.
+    /// Checks the renewal or revocation of a lease. The caller must be allowed to write all its keys,
+    /// or own it if it has none. An unknown lease needs no permission.
     pub fn check_lease_id(self, id: LeaseId, leases: &Leases) -> AuthResult {
         if self == Access::Full {
             return Ok(());
         }
 
         self.require_user()?;
-        leases.get(id).map_or(Ok(()), |lease| self.check_lease(lease))
+        match leases.get(id) {
+            Some(lease) if lease.keys.is_empty() => self.require_owner(lease),
+            Some(lease) => self.check_lease(lease),
+            None => Ok(()),
+        }
     }
 
     /// Checks a request to list all leases. The caller must be allowed to read their keys.
@@ -129,8 +135,16 @@ impl Access<'_> {
             self.check_keys(mode, &claim.key, &claim.range_end)?;
         }
 
-        let mut claimed = claims.leases.iter().filter_map(|id| leases.get(LeaseId(*id)));
-        claimed.try_for_each(|lease| self.check_lease(lease))
+        // etcd's Lock and Election services attach clients' keys, under the rules of a put. The
+        // server's own services need a session of the caller.
+        let needs_owner = claims.keys.iter().all(|claim| is_internal(&claim.key));
+        for lease in claims.leases.iter().filter_map(|id| leases.get(LeaseId(*id))) {
+            if needs_owner {
+                self.require_owner(lease)?;
+            }
+            self.check_lease(lease)?;
+        }
+        Ok(())
     }
 
     /// Checks the caller's permissions for a command's guards and operation.
@@ -193,17 +207,23 @@ impl Access<'_> {
         if may_write { Ok(()) } else { self.check_keys(AccessMode::Read, &guard.key, &guard.range_end) }
     }
 
+    /// Requires that the caller owns the lease. Requires nothing below [`level::LEASE_OWNERS`].
+    fn require_owner(self, lease: &Lease) -> AuthResult {
+        match self {
+            Access::Limited { name, level, .. }
+                if level >= level::LEASE_OWNERS && !owns(name, lease, level) =>
+            {
+                Err(AuthRefusal::PermissionDenied)
+            }
+            _ => self.require_user(),
+        }
+    }
+
     /// Checks that the caller has `mode` access to every key attached to the lease. A lease with
     /// internal keys may be modified only by its owner.
     fn check_lease_keys(self, lease: &Lease, mode: AccessMode) -> AuthResult {
-        let Access::Limited(name, _) = self else { return self.require_user() };
-        let is_owner = match &lease.owner {
-            LeaseOwner::User(owner) => **owner == *name,
-            // The lease was granted before authentication was enabled. Treat any user as the owner,
-            // so that the holder can still renew it.
-            LeaseOwner::Unknown => true,
-            LeaseOwner::Internal => false,
-        };
+        let Access::Limited { name, level, .. } = self else { return self.require_user() };
+        let is_owner = owns(name, lease, level);
 
         // A lease may have millions of keys. Usually one permission covers all that are not
         // internal.
@@ -234,7 +254,7 @@ impl Access<'_> {
         start: &[u8],
         end: Bound<&[u8]>,
     ) -> AuthResult {
-        let Access::Limited(_, rights) = self else { return self.require_user() };
+        let Access::Limited { rights, .. } = self else { return self.require_user() };
         let first_from = |start: &[u8]| {
             let key = lease.keys.range::<[u8], _>((Included(start), Unbounded)).next();
             key.filter(|key| match end {
@@ -256,9 +276,25 @@ impl Access<'_> {
         let allowed = match (self, mode) {
             (Access::Full, _) => true,
             (Access::Anonymous, _) => return Err(AuthRefusal::UserEmpty),
-            (Access::Limited(_, rights), AccessMode::Read) => rights.may_read(key, range_end),
-            (Access::Limited(_, rights), AccessMode::Write) => rights.may_write(key, range_end),
+            (Access::Limited { rights, .. }, AccessMode::Read) => rights.may_read(key, range_end),
+            (Access::Limited { rights, .. }, AccessMode::Write) => rights.may_write(key, range_end),
         };
         if allowed { Ok(()) } else { Err(AuthRefusal::PermissionDenied) }
     }
+}
+
+/// Returns whether `user` counts as the owner of the lease. Every user does if the lease was
+/// granted before authentication was enabled, so that its holder can still renew it.
+fn owns(user: &str, lease: &Lease, level: u32) -> bool {
+    match &lease.owner {
+        LeaseOwner::User(owner) => **owner == *user,
+        LeaseOwner::Unknown => true,
+        // Earlier versions marked a session as internal if authentication was off.
+        LeaseOwner::Internal => level >= level::LEASE_OWNERS && is_session(lease),
+    }
+}
+
+fn is_session(lease: &Lease) -> bool {
+    let mut keys = lease.keys.range::<[u8], _>((Included(internal::SESSION_KEYS), Unbounded));
+    keys.next().is_some_and(|key| key.starts_with(internal::SESSION_KEYS))
 }

@@ -75,8 +75,12 @@ fn grant_permission(role: &str, perm: Permission) -> Change {
 /// Starts a server that has every feature, with the users `root` and `app`. The latter may read
 /// and write `/app/` and read `shared`.
 fn server_with_auth() -> Solo {
+    server_at_level(level::LATEST)
+}
+
+fn server_at_level(level: u32) -> Solo {
     let mut solo = Solo::default();
-    let raise = LevelRaise { level: level::LATEST, members: Vec::new() };
+    let raise = LevelRaise { level, members: Vec::new() };
     apply_as(&mut solo, None, Operation::LevelRaise(raise)).unwrap();
 
     for setup in [
@@ -183,11 +187,13 @@ fn lease_change_requires_write_access_to_its_keys() {
     assert_eq!(run(&mut solo, "app", revoke(9)), Err(Refusal::LeaseNotFound));
 
     // Keys of the server's own services belong to the lease's owner.
-    for (id, granted_by) in
-        [(2, Some(author("app", u64::MAX))), (3, Some(author("root", u64::MAX))), (4, None)]
-    {
+    for (id, granted_by, key) in [
+        (2, Some(author("app", u64::MAX)), "/_tenure/session/2"),
+        (3, Some(author("root", u64::MAX)), "/_tenure/session/3"),
+        (4, None, "/_tenure/notice/4"),
+    ] {
         apply_as(&mut solo, granted_by, grant(id)).unwrap();
-        apply_as(&mut solo, None, attach(&format!("/_tenure/session/{id}"), id)).unwrap();
+        apply_as(&mut solo, None, attach(key, id)).unwrap();
     }
     assert_eq!(run(&mut solo, "app", revoke(3)), denied(AuthRefusal::PermissionDenied));
     assert_eq!(run(&mut solo, "app", revoke(4)), denied(AuthRefusal::PermissionDenied));
@@ -204,6 +210,24 @@ fn lease_change_requires_write_access_to_its_keys() {
     )
     .unwrap();
     assert_eq!(run(&mut solo, "app", revoke(5)), Ok(()));
+}
+
+#[test]
+fn rules_for_lease_owners_wait_for_their_feature_level() {
+    let grant = |id| Operation::LeaseGrant(LeaseGrant { id, ttl: 60 });
+    let revoke = |id| Operation::LeaseRevoke(LeaseRevoke { id });
+
+    for (level, is_active) in [(level::LEASE_OWNERS - 1, false), (level::LEASE_OWNERS, true)] {
+        let mut solo = server_at_level(level);
+        run(&mut solo, "root", grant(1)).unwrap();
+        assert_eq!(run(&mut solo, "app", revoke(1)).is_err(), is_active, "another user's empty lease");
+
+        // A session as earlier versions opened it while authentication was off.
+        let record = PutRequest { key: "/_tenure/session/2".into(), lease: 2, ..PutRequest::default() };
+        apply_as(&mut solo, None, grant(2)).unwrap();
+        apply_as(&mut solo, None, Operation::Put(record)).unwrap();
+        assert_eq!(run(&mut solo, "app", revoke(2)).is_ok(), is_active, "a session without an owner");
+    }
 }
 
 #[test]
@@ -390,7 +414,7 @@ proptest! {
     #[test]
     fn txn_is_allowed_if_every_operation_is(permissions in any_permissions(), op in any_operation(3)) {
         let rights = Rights::of(permissions.into_iter());
-        let access = Access::Limited("app", &rights);
+        let access = Access::Limited { name: "app", rights: &rights, level: level::LATEST };
         let leases = crate::lease::Leases::default();
         let authorize = |op: RequestOp| {
             access.check_txn(&TxnRequest { success: vec![op], ..TxnRequest::default() }, &leases)

@@ -1,11 +1,16 @@
 //! Calls as a certain user, and the users and roles of these tests.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use tenure_grpc::etcdserverpb::auth_client::AuthClient;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
+use tenure_grpc::tenure_v1::locks_client::LocksClient;
+use tenure_grpc::tenure_v1::sessions_client::SessionsClient;
 use tenure_harness::{Launch, Server};
 use tenure_proto::authpb::Permission;
 use tenure_proto::authpb::permission::Type;
 use tenure_proto::etcdserverpb::*;
+use tenure_proto::tenure::v1::{AcquireLockRequest, LockSpec, OpenSessionRequest};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
@@ -53,6 +58,26 @@ impl User {
         KvClient::new(self.channel.clone()).put(self.request(put)).await.map(drop)
     }
 
+    pub async fn open_session(&self) -> i64 {
+        let open = self.request(OpenSessionRequest { ttl: 600, ..OpenSessionRequest::default() });
+        let opened = SessionsClient::new(self.channel.clone()).open(open).await.unwrap();
+        opened.into_inner().session.unwrap().id
+    }
+
+    /// Acquires a lock, waiting for it if necessary, and returns the fencing token.
+    pub async fn acquire(&self, name: &str, session_id: i64) -> Result<i64, Status> {
+        let locks = vec![LockSpec { name: name.into(), ..LockSpec::default() }];
+        let request = AcquireLockRequest {
+            locks,
+            session_id,
+            owner_id: "me".into(),
+            keep_place: true,
+            ..Default::default()
+        };
+        let acquired = LocksClient::new(self.channel.clone()).acquire(self.request(request)).await?;
+        Ok(acquired.into_inner().grants[0].token)
+    }
+
     pub async fn change(&self, change: Change) {
         let mut auth = AuthClient::new(self.channel.clone());
         let result = match change {
@@ -85,6 +110,12 @@ impl User {
                 let grant = AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(perm) };
                 auth.role_grant_permission(self.request(grant)).await.map(drop)
             }
+            Change::AllowWrite(role, key) => {
+                let perm =
+                    Permission { perm_type: Type::Write.into(), key: key.into(), ..Default::default() };
+                let grant = AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(perm) };
+                auth.role_grant_permission(self.request(grant)).await.map(drop)
+            }
             Change::Forbid(role, key, range_end) => {
                 let revoke = AuthRoleRevokePermissionRequest {
                     role: role.into(),
@@ -105,6 +136,7 @@ pub enum Change {
     Role(&'static str),
     Grant(&'static str, &'static str),
     Allow(&'static str, &'static str, &'static str),
+    AllowWrite(&'static str, &'static str),
     Forbid(&'static str, &'static str, &'static str),
     Enable,
 }
@@ -126,6 +158,11 @@ pub async fn enable_auth(server: &Server) {
     for change in SETUP {
         anonymous.change(change).await;
     }
+}
+
+/// Returns the header line for HTTP Basic authentication.
+pub fn basic_auth(name: &str, password: &str) -> String {
+    format!("Authorization: Basic {}\r\n", STANDARD.encode(format!("{name}:{password}")))
 }
 
 pub fn start_server(extra: &[&str]) -> Server {

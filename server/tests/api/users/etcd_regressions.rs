@@ -37,7 +37,11 @@ fn wait_for_key_count(server: &Server, count: usize) {
 async fn leases_expire_with_verify_only_jwt_key() {
     let keys = tempfile::tempdir().unwrap();
     let public = keys.path().join("public.pem");
-    std::fs::write(&public, rcgen::KeyPair::generate().unwrap().public_key_pem()).unwrap();
+    std::fs::write(
+        &public,
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().public_key_pem(),
+    )
+    .unwrap();
     let server = start_server(&[&format!("--auth-token=jwt,sign-method=ES256,pub-key={}", public.display())]);
 
     let anonymous = User::anonymous(&server).await;

@@ -228,7 +228,8 @@ impl Server {
         self.signal(Signal::CONT);
     }
 
-    fn signal(&self, signal: Signal) {
+    /// Sends a signal to the running server.
+    pub fn signal(&self, signal: Signal) {
         let child = self.child.as_ref().expect("the server is not running");
         kill_process(Pid::from_child(child), signal).expect("cannot signal the server");
     }

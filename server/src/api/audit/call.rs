@@ -1,0 +1,204 @@
+//! Collects the facts about one call, decides whether it is logged, and writes its entries.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::BodyExt;
+use parking_lot::Mutex;
+use serde_json::{Value as Json, json};
+use tenure_proto::internal::Author;
+use tenure_state::auth::BY_CERTIFICATE;
+use tenure_state::{Access, LeaseId, LeaseOwner};
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use super::Audit;
+use super::methods::{self, AUTHENTICATE, Class};
+use super::request::{LOGGED_BYTES_MAX, Recording, Rendered};
+use crate::api::authentication::lacks_credentials;
+use crate::config::AuditedCalls;
+use crate::logging::AuditLog;
+use crate::transport::Caller;
+
+/// Maximum time for which a refusal waits for its request, which the audit log is to show.
+const REFUSED_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum length of a method's path or a claimed user name in an entry, in characters.
+const NAME_LENGTH_MAX: usize = 256;
+
+/// One call on a member with an audit log. It travels in the request's extensions.
+pub struct AuditedCall {
+    audit: Arc<Audit>,
+    path: String,
+    class: Class,
+    address: Option<SocketAddr>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    caller: Caller,
+    /// The user whose password came with the call, until that password is accepted.
+    claimed_user: Option<String>,
+    request: Recording,
+    concerns_other_user: bool,
+}
+
+/// Returns whether a call failed authentication or authorization.
+pub(super) fn is_denial(status: &Status) -> bool {
+    status.code() == Code::PermissionDenied || lacks_credentials(status)
+}
+
+/// Logs a change of users that a member makes at its start because of `flag`. `method` is the
+/// method of the Auth service that has the same effect.
+pub fn log_startup_change(log: &AuditLog, member: &str, flag: &str, method: &str) {
+    log.write(json!({
+        "member": member,
+        "user": null,
+        "known_by": flag,
+        "address": null,
+        "method": format!("etcdserverpb.Auth/{method}"),
+        "request": { "name": tenure_state::auth::ROOT },
+        "code": "Ok",
+    }));
+}
+
+impl AuditedCall {
+    pub(super) fn new(audit: Arc<Audit>, path: &str, address: Option<SocketAddr>) -> AuditedCall {
+        // Reflection is the only served method without a descriptor.
+        let class = audit.methods.get(path).map_or(Class::Read, |method| method.class);
+        let path = path.chars().take(NAME_LENGTH_MAX).collect();
+        AuditedCall { audit, path, class, address, state: Mutex::default() }
+    }
+
+    /// Notes that the call carries a password for this user, which is not verified yet.
+    pub fn set_password_user(&self, name: &str) {
+        self.state.lock().claimed_user = Some(name.chars().take(NAME_LENGTH_MAX).collect());
+    }
+
+    /// Notes the authenticated caller. Logs a login if the call carried a password.
+    pub fn set_caller(&self, caller: &Caller) {
+        let mut state = self.state.lock();
+        state.caller = caller.clone();
+        let Some(name) = state.claimed_user.take() else { return };
+        drop(state);
+
+        // Such a client logs in with every request, so repetitions are left out for a while.
+        let login = (name.clone(), self.address.map(|address| address.ip()));
+        if self.audit.recent_logins.entry(login).or_insert(()).is_fresh() {
+            let request = Rendered { json: json!({ "name": name }), is_truncated: false };
+            self.write(AUTHENTICATE, request, &Status::ok(""));
+        }
+    }
+
+    /// Reads the start of a request that was refused before its handler could read it.
+    pub async fn read_refused_request(&self, mut body: Body) {
+        let is_enough = || {
+            let state = self.state.lock();
+            state.request.is_complete() || state.request.received() >= LOGGED_BYTES_MAX
+        };
+        let read = async { while !is_enough() && matches!(body.frame().await, Some(Ok(_))) {} };
+
+        // After a timeout, the entry has the part that has arrived.
+        let _ = tokio::time::timeout(REFUSED_REQUEST_TIMEOUT, read).await;
+    }
+
+    /// Records the next bytes of the request body, before the handler sees them.
+    pub(super) fn record(&self, data: &[u8]) {
+        let mut state = self.state.lock();
+        let was_complete = state.request.is_complete();
+        state.request.push(data);
+
+        // The owner must be looked up now, because the call may remove the session.
+        if self.class == Class::Session
+            && !was_complete
+            && state.request.is_complete()
+            && let Caller::User(author) = &state.caller
+        {
+            let lease = methods::named_lease(&self.render(&state.request).json);
+            state.concerns_other_user = self.may_belong_to_other_user(author, lease);
+        }
+    }
+
+    /// Returns false if the session that a call acts on is certainly that of its author.
+    fn may_belong_to_other_user(&self, author: &Author, lease: Option<i64>) -> bool {
+        let machine = self.audit.view.machine();
+        match lease {
+            Some(id) => {
+                let owner = machine.leases().get(LeaseId(id)).map(|lease| &lease.owner);
+                !matches!(owner, Some(LeaseOwner::User(name)) if **name == *author.user)
+            }
+            // Only the role `root` may use the fencing token of another user.
+            None => machine.access(Some(author)) == Ok(Access::Full),
+        }
+    }
+
+    /// Returns whether the call is logged whatever its result and `--audit-log-calls` are.
+    pub(super) fn is_administrative(&self) -> bool {
+        self.class == Class::Administrative || self.state.lock().concerns_other_user
+    }
+
+    /// Logs the call if it is audited.
+    pub(super) fn log_result(&self, status: &Status) {
+        let is_selected = match self.audit.calls {
+            AuditedCalls::None => false,
+            AuditedCalls::Writes => self.class != Class::Read,
+            AuditedCalls::All => true,
+        };
+        let is_failed_login = self.state.lock().claimed_user.is_some();
+
+        if is_selected || is_failed_login || is_denial(status) || self.is_administrative() {
+            let request = self.render(&self.state.lock().request);
+            self.write(&self.path, request, status);
+        }
+    }
+
+    /// Logs a denial within a stream. Without `request`, uses the stream's only message, if so.
+    pub(super) fn log_stream_denial(&self, request: Option<Json>, status: &Status) {
+        let request = match (request, &self.state.lock().request) {
+            (Some(json), _) => Rendered { json, is_truncated: false },
+            (None, recording) if recording.has_more() => Rendered::default(),
+            (None, recording) => self.render(recording),
+        };
+        self.write(&self.path, request, status);
+    }
+
+    fn render(&self, recording: &Recording) -> Rendered {
+        let method = self.audit.methods.get(&self.path);
+        method.map(|method| recording.render(&method.request)).unwrap_or_default()
+    }
+
+    /// Appends one entry to the audit log.
+    fn write(&self, path: &str, request: Rendered, status: &Status) {
+        let state = self.state.lock();
+        let (user, known_by) = match &state.caller {
+            Caller::User(author) if author.auth_revision == BY_CERTIFICATE => {
+                (Some(&author.user), "certificate")
+            }
+            Caller::User(author) => (Some(&author.user), "login"),
+            Caller::InvalidToken => (None, "invalid token"),
+            Caller::Anonymous => (None, "nothing"),
+        };
+
+        let mut entry = json!({
+            "member": self.audit.member,
+            "user": user,
+            "known_by": known_by,
+            "address": self.address.map(|address| address.to_string()),
+            "method": path.trim_start_matches('/'),
+            "request": request.json,
+            "code": format!("{:?}", status.code()),
+        });
+        if let Some(name) = &state.claimed_user {
+            entry["claimed_user"] = json!(name);
+        }
+        if request.is_truncated {
+            entry["request_truncated"] = json!(true);
+        }
+        if !status.message().is_empty() {
+            entry["message"] = json!(status.message());
+        }
+
+        self.audit.log.write(entry);
+    }
+}
