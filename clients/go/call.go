@@ -30,6 +30,9 @@ const (
 
 var errSilent = &fault{"no response in time", true}
 
+// authDisabled stands for the token of a client that logged in while authentication was disabled.
+var authDisabled = new(string)
+
 // call describes a request.
 type call struct {
 	method string
@@ -209,7 +212,11 @@ func (c *Client) authenticated(ctx context.Context, route *route, connection *gr
 		}
 
 		authorized := ctx
-		if *token != "" {
+		if token == authDisabled {
+			// Once authentication is enabled, the server asks for a login instead of taking the
+			// client's certificate for its user.
+			authorized = metadata.AppendToOutgoingContext(ctx, "tenure-has-password", "true")
+		} else if *token != "" {
 			authorized = metadata.AppendToOutgoingContext(ctx, "authorization", *token)
 		}
 		if err = run(authorized, connection); !needsLogin(err) {
@@ -239,9 +246,13 @@ func (c *Client) logIn(ctx context.Context, route *route, connection *grpc.Clien
 	in := &etcd.AuthenticateRequest{Name: c.name, Password: c.password}
 	out := &etcd.AuthenticateResponse{}
 	err := connection.Invoke(ctx, "/etcdserverpb.Auth/Authenticate", in, out)
-	if err != nil && !strings.Contains(err.Error(), "authentication is not enabled") {
-		return nil, errorOf(err)
+	token := &out.Token
+	if err != nil {
+		if !strings.Contains(err.Error(), "authentication is not enabled") {
+			return nil, errorOf(err)
+		}
+		token = authDisabled
 	}
-	c.token.Store(&out.Token)
-	return &out.Token, nil
+	c.token.Store(token)
+	return token, nil
 }

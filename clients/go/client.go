@@ -29,7 +29,7 @@ import (
 type Client struct {
 	settings
 	pool *pool
-	// token is nil until the first login, and empty if the cluster has no authentication.
+	// token is nil until the first login, and authDisabled if the cluster has no authentication.
 	token atomic.Pointer[string]
 	// life ends when Close is called.
 	life    context.Context

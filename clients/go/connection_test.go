@@ -241,6 +241,32 @@ func TestLimitedUserReauthenticatesAfterTokenExpiry(t *testing.T) {
 	acquire(t, writer.Lock("jobs/b", tenure.Wait(0)))
 }
 
+func TestHolderWithPasswordAndCertificateOutlastsEnablingAuthentication(t *testing.T) {
+	server := newServer(t)
+	files := filepath.Join(server.directory, "tenure-secure")
+	server.cli("secure", "--hosts", "m=127.0.0.1", "--users", "machine")
+	server.run("https", "--bcrypt-cost=4", "--client-cert-auth", "--trusted-ca-file="+files+"/ca.crt",
+		"--cert-file="+files+"/m/server.crt", "--key-file="+files+"/m/server.key")
+	t.Setenv("TENURE_CACERT", files+"/ca.crt")
+	t.Setenv("TENURE_CERT", files+"/machine.crt")
+	t.Setenv("TENURE_KEY", files+"/machine.key")
+	administer := func(line string) {
+		access := []string{"--cacert=" + files + "/ca.crt", "--cert=" + files + "/root.crt", "--key=" + files + "/root.key"}
+		server.cli(append(access, strings.Fields(line)...)...)
+	}
+	administer("user add root:example --role root")
+	administer("user add app:example")
+	administer("grant app lock job")
+	db := connect(t, server.endpoint, tenure.User("app", "example"))
+	held := acquire(t, db.Lock("job"))
+
+	administer("auth enable")
+
+	equal(t, len(inspect(t, db.Lock("job")).Holders), 1)
+	must(t, held.Release())
+	acquire(t, db.Lock("job", tenure.Wait(0)))
+}
+
 func TestCAImpliesTLSAndCertificatesAreReloaded(t *testing.T) {
 	server := newServer(t)
 	files := filepath.Join(server.directory, "tenure-secure")

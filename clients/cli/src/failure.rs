@@ -13,6 +13,8 @@ pub struct Failure {
     text: String,
     /// A request failed without a response from any member.
     no_response: bool,
+    /// The user lacks the permission for a request.
+    is_denied: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +44,9 @@ impl From<tenure_client::Error> for Failure {
                      or a client certificate with --cert and --key",
                 )
             }
+            tenure_client::Error::Refused { code: tonic::Code::PermissionDenied, .. } => {
+                Failure { is_denied: true, ..Failure::failed(error) }
+            }
             error => Failure::failed(error),
         }
     }
@@ -49,7 +54,12 @@ impl From<tenure_client::Error> for Failure {
 
 impl Failure {
     fn new(kind: Kind, text: impl fmt::Display) -> Failure {
-        Failure { kind, text: text.to_string(), no_response: false }
+        Failure { kind, text: text.to_string(), no_response: false, is_denied: false }
+    }
+
+    /// Returns whether a request was refused for lack of permission.
+    pub fn is_denied(&self) -> bool {
+        self.is_denied
     }
 
     /// Returns whether the failed request received no response, so that the cause is unknown.

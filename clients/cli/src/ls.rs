@@ -6,9 +6,11 @@ use tenure_client::Client;
 use tenure_client::proto::tenure::v1::list_elections_response::Election;
 use tenure_client::proto::tenure::v1::*;
 
+use crate::denials::Denials;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::output::{self, Format, print_json, print_line};
+use crate::running::warn;
 use crate::{duration, whoami};
 
 const EXAMPLES: &str = "\
@@ -16,6 +18,10 @@ Examples:
   tenure ls
   tenure ls locks --prefix jobs/
   tenure ls sessions -o json";
+
+/// Advice for a user who may not read all names.
+const PREFIX_HINT: &str =
+    "a listing needs permission for all names that it covers, so narrow it with --prefix";
 
 /// Number of items per request.
 const PAGE_SIZE: i64 = 1_000;
@@ -58,14 +64,23 @@ impl Ls {
         let all = [Kind::Locks, Kind::Elections, Kind::Services];
         let kinds = self.kind.map_or(all.to_vec(), |kind| vec![kind]);
 
+        let mut denials = Denials::default();
         let mut listings = Vec::new();
         for kind in kinds {
-            listings.push(match kind {
-                Kind::Locks => list_locks(&client, &self.prefix).await?,
-                Kind::Elections => list_elections(&client, &self.prefix).await?,
-                Kind::Services => list_services(&client, &self.prefix).await?,
-                Kind::Sessions => list_sessions(&client).await?,
+            listings.extend(match kind {
+                Kind::Locks => denials.permit("locks", list_locks(&client, &self.prefix).await)?,
+                Kind::Elections => {
+                    denials.permit("elections", list_elections(&client, &self.prefix).await)?
+                }
+                Kind::Services => denials.permit("services", list_services(&client, &self.prefix).await)?,
+                Kind::Sessions => Some(list_sessions(&client).await?),
             });
+        }
+
+        let denied =
+            denials.finish().map_err(|failure| Failure::failed(format!("{PREFIX_HINT}: {failure}")))?;
+        if let Some(kinds) = denied {
+            warn(&format!("this user may not list these {kinds}; {PREFIX_HINT}"));
         }
 
         if self.output == Format::Json {

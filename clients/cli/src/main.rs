@@ -20,6 +20,7 @@ mod authors;
 mod certificates;
 mod check;
 mod cluster;
+mod denials;
 mod duration;
 mod elect;
 mod endpoint;

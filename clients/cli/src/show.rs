@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use tenure_client::Client;
 use tenure_client::proto::tenure::v1::*;
 
+use crate::denials::Denials;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::ls::{holder_json, leader_id, leader_value, lock_json, term_json};
@@ -69,15 +70,21 @@ pub struct History {
 impl Show {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
-        let sections = [
-            ("lock", describe_lock(&client, &self.name).await?),
-            ("election", describe_election(&client, &self.name).await?),
-            ("service", instances::describe(&client, &self.name).await?),
+        let mut denials = Denials::default();
+        let reads = [
+            ("lock", denials.permit("lock", describe_lock(&client, &self.name).await)?),
+            ("election", denials.permit("election", describe_election(&client, &self.name).await)?),
+            ("service", denials.permit("service", instances::describe(&client, &self.name).await)?),
         ];
         let sections: Vec<_> =
-            sections.into_iter().filter_map(|(kind, section)| Some((kind, section?))).collect();
+            reads.into_iter().filter_map(|(kind, section)| Some((kind, section.flatten()?))).collect();
+
+        let denied = denials.finish()?;
         if sections.is_empty() {
-            return Err(Failure::failed(format!("no lock, election or service named {}", self.name)));
+            let note =
+                denied.map(|kinds| format!(" is visible; this user may not read the {kinds} of that name"));
+            let note = note.unwrap_or_default();
+            return Err(Failure::failed(format!("no lock, election or service named {}{note}", self.name)));
         }
 
         match self.output {

@@ -65,7 +65,7 @@ pub enum User {
     /// Remove a user and invalidate its tokens
     #[command(visible_alias = "rm")]
     Remove(RemoveArgs),
-    /// Change a user's password and invalidate its tokens
+    /// Set a user's password and invalidate its tokens
     #[command(alias = "passwd")]
     Password(Password),
     /// Grant a role to a user
@@ -211,12 +211,7 @@ impl User {
             }
             User::Password(Password { name, password, endpoints }) => {
                 let (password, is_generated) = password.resolve()?;
-                let change = AuthUserChangePasswordRequest {
-                    name,
-                    password: password.clone(),
-                    ..AuthUserChangePasswordRequest::default()
-                };
-                endpoints.client()?.users().change_password(change).await?;
+                endpoints.client()?.users().set_password(name, &password).await?;
                 if is_generated { print_line(&password) } else { print_line("changed") }
             }
             User::Grant(UserRoleArgs { name, role, endpoints }) => {

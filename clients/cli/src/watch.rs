@@ -20,6 +20,8 @@ use crate::instances;
 use crate::keys::{key_bytes, pair_json};
 use crate::ls::{LOCK_HEADER, leader_id, leader_value, lock_json, lock_row, term_json};
 use crate::output::{self, Format, print_json, print_line};
+use crate::running::warn;
+use crate::show::inspect_lock;
 
 const EXAMPLES: &str = "\
 Runs until Ctrl-C or until standard output is closed, as by `| head -n 1`. No events are lost when
@@ -75,7 +77,17 @@ impl Watch {
 
     async fn follow(&self, client: &Client) -> Result<(), Failure> {
         if let Some(prefix) = &self.locks {
-            return self.locks(client, prefix).await;
+            let is_prefix = true;
+            return match self.locks(client, prefix, is_prefix).await {
+                // The user may have been granted this one lock, and not all names that start with it.
+                Err(failure) if failure.is_denied() && inspect_lock(client, prefix).await.is_ok() => {
+                    warn(&format!(
+                        "this user may not read all locks with this prefix; watching only {prefix}"
+                    ));
+                    self.locks(client, prefix, !is_prefix).await
+                }
+                result => result,
+            };
         }
         if let Some(name) = &self.election {
             return self.election(client, name).await;
@@ -121,10 +133,10 @@ impl Watch {
         self.output == Format::Table && std::io::stdout().is_terminal()
     }
 
-    /// Watches the locks whose names start with `prefix`, and prints each change or redraws the
+    /// Watches one lock or all whose names start with `name`, and prints each change or redraws the
     /// table.
-    async fn locks(&self, client: &Client, prefix: &str) -> Result<(), Failure> {
-        let request = WatchLocksRequest { name: prefix.to_owned(), prefix: true };
+    async fn locks(&self, client: &Client, name: &str, is_prefix: bool) -> Result<(), Failure> {
+        let request = WatchLocksRequest { name: name.to_owned(), prefix: is_prefix };
         let mut watch = client.admin().watch_locks(request);
         let mut locks: BTreeMap<String, LockSummary> = BTreeMap::new();
         let mut synced = false;

@@ -5,6 +5,7 @@ use clap::Args;
 use tenure_client::proto::tenure::v1::election_leader_response::Pause;
 use tenure_client::proto::tenure::v1::{ElectionLeaderResponse, InspectLockResponse, LockHolder, LockMode};
 
+use crate::denials::Denials;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::ls::{leader_id, leader_value};
@@ -31,24 +32,30 @@ pub struct Why {
 impl Why {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
-        let lock = inspect_lock(&client, &self.name).await?;
-        let election = inspect_election(&client, &self.name).await?;
+        let mut denials = Denials::default();
+        let lock = denials.permit("lock", inspect_lock(&client, &self.name).await)?;
+        let election = denials.permit("election", inspect_election(&client, &self.name).await)?;
+        denials.finish()?;
 
         let mut paragraphs = Vec::new();
-        if election.term.is_some() || !election.candidates.is_empty() {
+        if let Some(election) = election
+            && (election.term.is_some() || !election.candidates.is_empty() || lock.is_none())
+        {
             paragraphs.push(explain_election(&self.name, &election));
         }
         // If the name is that of an election, a free lock of the same name is not mentioned.
-        let is_blocked =
-            lock.lock.as_ref().is_some_and(|lock| lock.delay.is_some() || !lock.revoked.is_empty());
-        let is_in_use = !lock.holders.is_empty() || !lock.waiters.is_empty() || is_blocked;
-        if paragraphs.is_empty() || is_in_use {
+        if let Some(lock) = lock.filter(|lock| paragraphs.is_empty() || is_in_use(lock)) {
             paragraphs.push(explain_lock(&self.name, &lock));
         }
 
         let paragraphs: Vec<String> = paragraphs.iter().map(|text| escape(text)).collect();
         print_line(&paragraphs.join("\n"))
     }
+}
+
+fn is_in_use(state: &InspectLockResponse) -> bool {
+    let is_blocked = state.lock.as_ref().is_some_and(|lock| lock.delay.is_some() || !lock.revoked.is_empty());
+    !state.holders.is_empty() || !state.waiters.is_empty() || is_blocked
 }
 
 fn explain_lock(name: &str, state: &InspectLockResponse) -> String {

@@ -8,7 +8,7 @@ from base64 import b64encode
 from pathlib import Path
 
 import pytest
-from support import PATIENCE, background, eventually, post, require
+from support import PATIENCE, Member, background, eventually, is_free, post, require
 
 from tenure import (
     Client,
@@ -139,6 +139,31 @@ def test_the_watch_of_a_limited_user_survives_an_invalid_auth_token(member):
         assert take(changes).pair.text == "after"
         with pytest.raises(Refused, match="permission denied"):
             take(db.kv.watch("secret"))
+
+
+def test_a_holder_with_password_and_certificate_outlasts_enabling_authentication(
+    member: Member, tmp_path: Path
+) -> None:
+    command = Path(member.program).with_name("tenure")
+    require(command.exists(), "the binary tenure beside tenured")
+    out = tmp_path / "secure"
+    subprocess.run([command, "secure", "--hosts=m=127.0.0.1", "--users=machine", f"--out={out}"], check=True)
+    flags = [f"--cert-file={out}/m/server.crt", f"--key-file={out}/m/server.key", "--bcrypt-cost=4"]
+    member.start(*flags, f"--trusted-ca-file={out}/ca.crt", "--client-cert-auth", scheme="https")
+    ca, cert, key = out / "ca.crt", out / "machine.crt", out / "machine.key"
+
+    def administer(line: str) -> None:
+        access = [f"--endpoints={member.endpoint}", f"--cacert={ca}", f"--cert={cert}", f"--key={key}"]
+        subprocess.run([command, *access, *line.split()], check=True)
+
+    for line in ("user add root:example --role root", "user add app:example", "grant app lock job"):
+        administer(line)
+
+    with Client(member.endpoint, user="app:example", ca=ca, cert=cert, key=key) as db:
+        with db.lock("job"):
+            administer("auth enable")
+            assert not is_free(db, "job")
+        assert is_free(db, "job")
 
 
 def test_a_ca_means_tls_and_renewed_certificates_are_used(member, tmp_path):

@@ -257,6 +257,8 @@ impl Client {
     /// Converts a status to a [`Fault`]. An auth error is retryable if the client has credentials.
     fn classify(&self, status: &Status) -> Fault {
         if self.shared.login.is_needed_after(status) {
+            // A stream can open and fail only afterwards, so reopening it alone would never log in.
+            self.shared.login.expire();
             Fault::NotExecuted(status.message().to_owned())
         } else {
             Fault::from_status(status)

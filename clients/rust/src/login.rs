@@ -18,6 +18,9 @@ use crate::error::translate_error_page;
 /// Metadata with the token, as etcd's clients name it. HTTP/2 sends a repeated value in one byte, but
 /// not that of `authorization`.
 const TOKEN: &str = "token";
+/// Metadata of a client that has a password but no token, because authentication was disabled at its
+/// login. Once it is enabled, the server asks for a login instead of using the client's certificate.
+const HAS_PASSWORD: &str = "tenure-has-password";
 /// Error messages that call for a login although their code is not `Unauthenticated`.
 const LOGIN_NEEDED: [&str; 2] =
     ["etcdserver: user name is empty", "etcdserver: revision of auth store is old"];
@@ -44,6 +47,11 @@ impl Login {
 
     fn token(&self) -> Option<HeaderValue> {
         self.token.read().clone()
+    }
+
+    /// Makes the next call log in first.
+    pub fn expire(&self) {
+        self.is_initialized.store(false, Ordering::Relaxed);
     }
 
     /// Returns whether `status` is an auth error and the client has credentials to log in with.
@@ -78,13 +86,13 @@ impl Channel {
         Channel { inner, login, logging_in: Arc::default() }
     }
 
-    /// Logs in if the client has credentials and has not used them yet. Without an auth token, the
+    /// Logs in if the client has credentials but no usable login. Without an auth token, the
     /// server could authenticate calls as the user named in the client certificate instead.
     pub(crate) async fn ensure_logged_in(&self) -> Result<(), Status> {
         if self.login.is_initialized.load(Ordering::Relaxed) || !self.login.has_user() {
             return Ok(());
         }
-        self.log_in(None).await
+        self.log_in(self.token()).await
     }
 
     /// Logs in to replace the auth token `rejected`, which is `None` for the first login. Does
@@ -134,6 +142,8 @@ impl Service<Request<Body>> for Channel {
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if let Some(token) = self.login.token() {
             request.headers_mut().insert(TOKEN, token);
+        } else if self.login.has_user() {
+            request.headers_mut().insert(HAS_PASSWORD, HeaderValue::from_static("true"));
         }
         self.inner.call(request).map_ok(translate_error_page)
     }

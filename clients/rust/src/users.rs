@@ -4,7 +4,8 @@ use tenure_grpc::etcdserverpb::auth_client::AuthClient;
 use tenure_grpc::tenure_v1::keys_client::KeysClient;
 use tenure_proto::etcdserverpb::*;
 use tenure_proto::tenure::v1::{LastChangesRequest, LastChangesResponse};
-use tonic::Response;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Response};
 
 use crate::client::{Client, Retry};
 use crate::error::Error;
@@ -41,6 +42,7 @@ calls! {
     Idempotent get(user_get: AuthUserGetRequest) -> AuthUserGetResponse;
     Idempotent list(user_list: AuthUserListRequest) -> AuthUserListResponse;
     IfNotExecuted remove(user_delete: AuthUserDeleteRequest) -> AuthUserDeleteResponse;
+    /// Changes a password. As in etcd, a user without one still has none: see [`Users::set_password`].
     Idempotent change_password(user_change_password: AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse;
     Idempotent grant_role(user_grant_role: AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse;
     IfNotExecuted revoke_role(user_revoke_role: AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse;
@@ -57,6 +59,25 @@ calls! {
 impl Users {
     pub(crate) fn new(client: Client) -> Users {
         Users { client }
+    }
+
+    /// Sets a user's password, even if the user had none and was known only by its certificate. Only
+    /// a Tenure server supports the latter.
+    pub async fn set_password(
+        &self,
+        name: impl Into<String>,
+        password: impl Into<String>,
+    ) -> Result<(), Error> {
+        let change = AuthUserChangePasswordRequest {
+            name: name.into(),
+            password: password.into(),
+            ..Default::default()
+        };
+        let send = |channel, mut request: Request<_>| async move {
+            request.metadata_mut().insert("tenure-add-password", MetadataValue::from_static("true"));
+            AuthClient::new(channel).user_change_password(request).await
+        };
+        self.client.call(Retry::Idempotent, change, send).await.map(drop)
     }
 
     /// Returns the newest change of each key in a range and the user who made it. Only a Tenure

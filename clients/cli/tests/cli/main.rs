@@ -8,6 +8,7 @@ mod etcd_client;
 mod exit_codes;
 mod fixture;
 mod holding;
+mod limited_user;
 mod migrate;
 mod operating;
 mod recovery;

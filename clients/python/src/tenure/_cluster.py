@@ -28,6 +28,8 @@ _CALLS_MAX = 32
 _SILENCE_MAX = 13.0
 #: Ask the member to end a stream when it has no Raft leader, and to send heartbeats on a watch.
 _STREAM_HEADERS = "Grpc-Metadata-Hasleader: true\r\nGrpc-Metadata-Tenure-Heartbeat: true\r\n"
+#: Stands for the token of a client that logged in while authentication was disabled.
+_AUTH_DISABLED = "authentication disabled"
 _JSON = json.JSONEncoder(separators=(",", ":"))
 
 
@@ -42,7 +44,7 @@ class Cluster:
         self._members = [Pool(address, options) for address in options.addresses]
         self._current = self._members[0]
         self._slots = asyncio.Semaphore(_CALLS_MAX)
-        #: `None` until authenticated; empty if the cluster needs no authentication.
+        #: `None` until authenticated; `_AUTH_DISABLED` if the cluster needs no authentication.
         self._token: str | None = None
         self._logins: dict[Pool, asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -274,13 +276,16 @@ class Cluster:
         except Refused as error:
             if "authentication is not enabled" not in str(error):
                 raise
-            response = {}
+            response = {"token": _AUTH_DISABLED}
         self._token = response.get("token", "")
 
 
 def _request(member: Pool, path: str, message: Message, token: str, headers: str = "") -> bytes:
     body = _JSON.encode(message).encode()
     head = f"POST {path} HTTP/1.1\r\nHost: {member.address.host_header}\r\nContent-Length: {len(body)}\r\n"
-    if token:
+    if token == _AUTH_DISABLED:
+        # Once it is enabled, the server asks for a login instead of using the client's certificate.
+        head += "Grpc-Metadata-Tenure-Has-Password: true\r\n"
+    elif token:
         head += f"Authorization: {token}\r\n"
     return f"{head}{headers}\r\n".encode() + body
