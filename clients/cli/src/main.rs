@@ -22,6 +22,7 @@ mod certificates;
 mod check;
 mod cluster;
 mod doctor;
+mod denials;
 mod duration;
 mod elect;
 mod endpoint;

@@ -14,6 +14,7 @@ mod fixture;
 mod holding;
 mod log_dump;
 mod members;
+mod limited_user;
 mod migrate;
 mod operating;
 mod own_ca;
