@@ -3,6 +3,7 @@ package tenure
 import (
 	"context"
 	"math/rand/v2"
+	"sync"
 	"time"
 
 	"example.org/tenure.git/clients/go/internal/skip"
@@ -11,9 +12,40 @@ import (
 // moment is a time of this machine's clock, in nanoseconds. It means nothing on other machines.
 type moment int64
 
-var start = time.Now()
+// suspendMin is the least lead of the wall clock that counts as a suspend. Less can be rounding.
+const suspendMin = 100 * time.Millisecond
 
-func sinceStart() moment { return moment(time.Since(start) + skip.Total()) }
+// combinedClock is Go's monotonic clock, which may stop during suspend, plus the jumps by which the
+// wall clock has run ahead of it. A wall clock that is set forward looks like a suspend, which only
+// ends grants early.
+type combinedClock struct{ offset, suspended time.Duration }
+
+// advance returns the time, given how far both clocks have moved since a common start.
+func (c *combinedClock) advance(monotonic, wall time.Duration) time.Duration {
+	offset := wall - monotonic
+	if jump := offset - c.offset; jump >= suspendMin {
+		c.suspended += jump
+	}
+	c.offset = offset
+	return monotonic + c.suspended
+}
+
+var (
+	start        = time.Now()
+	combined     combinedClock
+	combinedLock sync.Mutex
+)
+
+// sinceStart returns the time since this program's start, on systems that have no clock that is
+// known to run during suspend.
+func sinceStart() moment {
+	combinedLock.Lock()
+	defer combinedLock.Unlock()
+
+	// Round(0) drops the monotonic reading, so that Sub compares wall clock times.
+	current := time.Now()
+	return moment(combined.advance(current.Sub(start), current.Round(0).Sub(start)) + skip.Total())
+}
 
 // forever stands for no time limit. Unlike the greatest Duration, it can be added to without overflow.
 const forever = 100 * 365 * 24 * time.Hour

@@ -3,22 +3,53 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import math
+import sys
 import time
+from collections.abc import Callable
 
 #: Longest sleep before the clock is read again. Timers stop during suspend, the clock does not.
 TICK = 0.5
 #: Time that tests have skipped.
 _skipped = 0.0
+#: Least lead of the wall clock, in seconds, that counts as a suspend. Less can be rounding.
+_SUSPEND_MIN = 0.1
 
-if hasattr(time, "CLOCK_BOOTTIME"):
 
-    def _read() -> float:
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
+class _CombinedClock:
+    """The monotonic clock, plus the jumps by which the wall clock has run ahead of it.
 
-else:
-    # Outside Linux, this clock runs during suspend.
-    _read = time.monotonic
+    A wall clock that is set forward looks like a suspend, which only ends grants early.
+    """
+
+    def __init__(self, monotonic: Callable[[], float], wall: Callable[[], float]) -> None:
+        self._monotonic = monotonic
+        self._wall = wall
+        # The wall clock's last offset and the time suspended. They are replaced together instead
+        # of being locked, because a lock could hang a signal handler or a forked child.
+        self._state = (wall() - monotonic(), 0.0)
+
+    def __call__(self) -> float:
+        last_offset, suspended = self._state
+        monotonic = self._monotonic()
+        offset = self._wall() - monotonic
+
+        if offset - last_offset >= _SUSPEND_MIN:
+            suspended += offset - last_offset
+        self._state = (offset, suspended)
+        return monotonic + suspended
+
+
+def _choose_clock(platform: str) -> Callable[[], float]:
+    """Return a clock that runs during suspend. `time.monotonic` stops on Linux and macOS."""
+    name = {"linux": "CLOCK_BOOTTIME", "darwin": "CLOCK_MONOTONIC"}.get(platform)
+    if name and hasattr(time, name):
+        return functools.partial(time.clock_gettime, getattr(time, name))
+    return _CombinedClock(time.monotonic, time.time)
+
+
+_read = _choose_clock(sys.platform)
 
 
 def now() -> float:
