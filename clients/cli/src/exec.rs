@@ -1,14 +1,14 @@
 //! The last step before a command runs. This process starts itself again, asks the kernel to kill
 //! it when its parent dies, and then replaces itself with the command. That way no code has to run
 //! between fork and exec. The supervisor ends the command's descendants; this mechanism ends the
-//! command itself even if the supervisor and `tenure` are killed together.
+//! command itself even if the supervisor and `tenure` are killed together. Only Linux has it.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 
 use clap::Args;
-use rustix::process::{Pid, Signal, getppid};
+use rustix::process::{Pid, Signal, getppid, setsid};
 
 use crate::failure::Failure;
 
@@ -22,6 +22,9 @@ const SELF_EXE: &str = "/proc/self/exe";
 pub struct Exec {
     /// PID of the parent process
     parent: i32,
+    /// Start a new session, and with it a new process group
+    #[arg(long)]
+    new_session: bool,
     /// Command to execute
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
@@ -32,6 +35,11 @@ impl Exec {
     pub fn run(self) -> Failure {
         if let Err(failure) = bind(self.parent) {
             return failure;
+        }
+        if self.new_session
+            && let Err(error) = setsid()
+        {
+            return Failure::not_runnable(format!("cannot start a session for the command: {error}"));
         }
 
         let (program, arguments) = self.command.split_first().expect("clap requires at least one argument");

@@ -5,7 +5,8 @@
 //!
 //! If standard input is not a terminal, the command gets its own process group, and signals go to
 //! the whole group. At a terminal it stays in this process's group, so that it can read from the
-//! terminal and receives Ctrl-C and Ctrl-Z as usual.
+//! terminal and receives Ctrl-C and Ctrl-Z as usual. Where descendants cannot be listed, it always
+//! gets its own group, because that is the only way to reach them.
 
 pub mod control;
 pub mod descendants;
@@ -23,7 +24,9 @@ use rustix::process::{Pid, Signal, getpgrp, kill_process};
 use tenure_client::{Held, Loss, State};
 
 use self::control::{Control, Instruction, Report, now, send_fd};
-use self::descendants::{Children, ExitedProcess, descendants, signal_all};
+use self::descendants::{
+    Children, ExitedProcess, ProcessGroup, can_list_descendants, descendants, signal_all,
+};
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::output::escape;
@@ -80,6 +83,8 @@ pub struct Running {
     held: Option<Held>,
     /// The command has its own process group.
     grouped: bool,
+    /// That group, if descendants cannot be listed and the supervisor has reported it.
+    group: Option<ProcessGroup>,
     /// Time at which the supervisor kills the command, unless the grant is extended.
     kill_at: Duration,
     /// The supervisor has ended.
@@ -120,7 +125,7 @@ impl Running {
 
         let children = Children::adopt().map_err(Failure::before_command)?;
         let signals = Signals::all().map_err(Failure::before_command)?;
-        let grouped = !std::io::stdin().is_terminal();
+        let grouped = !std::io::stdin().is_terminal() || !can_list_descendants();
         let group = if grouped { 0 } else { getpgrp().as_raw_nonzero().get() };
 
         let mut command = Command::new(exec::current_executable()?);
@@ -152,7 +157,17 @@ impl Running {
         let held = job.held;
         // If a lock or leadership is held, `extend_deadline` replaces this initial deadline.
         let kill_at = if held.is_some() { Duration::ZERO } else { Duration::MAX };
-        Ok(Running { children, signals, supervisor, control, held, grouped, kill_at, finished: false })
+        Ok(Running {
+            children,
+            signals,
+            supervisor,
+            control,
+            held,
+            grouped,
+            group: None,
+            kill_at,
+            finished: false,
+        })
     }
 
     /// Waits for the command and its descendants to exit, and returns the command's exit code.
@@ -180,6 +195,7 @@ impl Running {
             tokio::select! {
                 biased;
                 report = self.control.next(), if connected => match report {
+                    Some(Report::Started(command)) => self.record_start(command),
                     Some(Report::Warning(text)) => warn(&text),
                     Some(Report::Expired) => drop(lost.get_or_insert_with(expiry_reason)),
                     None => connected = false,
@@ -216,6 +232,11 @@ impl Running {
         }
     }
 
+    /// Remembers the command's process group if there is no other way to find its processes.
+    fn record_start(&mut self, command: Pid) {
+        self.group = (!can_list_descendants()).then_some(ProcessGroup(command));
+    }
+
     /// Kills the command at its deadline, in case the supervisor is paused.
     fn enforce_deadline(&self) {
         let Some(overdue) = now().checked_sub(self.kill_at) else { return };
@@ -228,6 +249,10 @@ impl Running {
     /// Kills all descendants except the supervisor. The supervisor must survive to kill any
     /// processes that are forked during this call.
     fn kill_command(&self) {
+        if let Some(group) = self.group {
+            group.signal(Signal::KILL);
+        }
+
         for process in descendants().iter().filter(|process| process.pid != self.supervisor) {
             // The supervisor reports processes that cannot be killed.
             let _ = kill_process(process.pid, Signal::KILL);
@@ -240,6 +265,7 @@ impl Running {
         let mut expired = false;
         while let Some(report) = self.control.next().await {
             match report {
+                Report::Started(command) => self.record_start(command),
                 Report::Warning(text) => warn(&text),
                 Report::Expired => expired = true,
             }
@@ -247,12 +273,14 @@ impl Running {
         expired
     }
 
-    /// If a signal killed the supervisor, kills and reaps its orphans, which this process has
+    /// If a signal killed the supervisor, kills its orphans, and reaps those that this process has
     /// adopted.
     async fn kill_orphans(&mut self, supervisor: &ExitedProcess) {
         if !supervisor.status.signaled() {
             return;
         }
+
+        self.kill_command();
 
         // Repeat, because a process may fork before the signal reaches it.
         loop {

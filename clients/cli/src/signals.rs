@@ -1,5 +1,6 @@
 //! Signals from a terminal or a service manager.
 
+use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 
@@ -111,12 +112,16 @@ pub fn from_name(text: &str) -> Option<Number> {
     TERMINATION.iter().chain(&USER_DEFINED).copied().find(|number| name(*number) == text)
 }
 
-/// Returns whether SIGHUP was ignored when this process started. Always false on systems other than
-/// Linux.
+/// Returns whether SIGHUP was ignored when this process started.
 fn ignores_hangup() -> bool {
     static IGNORED: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
     *IGNORED.get_or_init(|| {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let Ok(status) = std::fs::read_to_string("/proc/self/status") else {
+            // A child inherits an ignored signal, and then survives it.
+            let probe = Command::new("/bin/sh").args(["-c", "kill -HUP $$"]).output();
+            return probe.is_ok_and(|probe| probe.status.success());
+        };
+
         let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
         let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
         // Signal N is bit N - 1 of the mask.

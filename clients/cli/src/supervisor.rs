@@ -10,6 +10,9 @@
 //! ```
 //!
 //! If this process is killed, `tenure` adopts its descendants and ends them.
+//!
+//! Where descendants cannot be listed, as on macOS, the command runs in a session of its own, and
+//! its process group stands in for the tree. A process that leaves that group escapes.
 
 use std::ffi::OsString;
 use std::os::fd::AsFd;
@@ -18,12 +21,14 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
-use rustix::process::{Pid, Signal, getpid, kill_process, kill_process_group};
+use rustix::process::{Pid, Signal, getpid, kill_process};
 
 use crate::exec;
 use crate::failure::Failure;
 use crate::running::control::{Control, Instruction, Report, now, receive_fd};
-use crate::running::descendants::{Children, Process, descendants, signal_all};
+use crate::running::descendants::{
+    Children, ExitedProcess, Process, ProcessGroup, can_list_descendants, descendants, signal_all,
+};
 use crate::signals::Signals;
 
 /// Hidden subcommand by which `tenure` starts itself as the supervisor.
@@ -41,6 +46,9 @@ const BACKGROUND_STOP: Duration = Duration::from_secs(5);
 /// Interval between two rounds of killing. Each round also reaches processes that were started or
 /// orphaned since the last one.
 const KILL_INTERVAL: Duration = Duration::from_millis(20);
+/// Longest wait for a killed process group to become empty. Its members run no more code, but stay
+/// in it as zombies if the system's init process does not reap them.
+const KILLED_GROUP_WAIT: Duration = Duration::from_secs(1);
 /// Longest sleep before the clock is read again, because timers do not advance while the machine is
 /// suspended.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
@@ -64,6 +72,7 @@ impl Supervise {
     /// Runs the command. Returns its exit code once no descendant is left.
     pub async fn run(self) -> Result<u8, Failure> {
         // This name is only for process lists, so a failure does not matter.
+        #[cfg(target_os = "linux")]
         let _ = rustix::thread::set_name(NAME);
         // Ignore signals in the supervisor. The parent process forwards them to the command.
         let _signals = Signals::all()?;
@@ -94,20 +103,24 @@ impl Supervise {
         }
 
         let mut command = Command::new(exec::current_executable()?);
-        command
-            .arg(exec::SUBCOMMAND)
-            .arg(getpid().as_raw_nonzero().to_string())
-            .arg("--")
-            .args(&self.command);
-        std::os::unix::process::CommandExt::process_group(&mut command, self.group);
-        let child = command.stdin(Stdio::from(stdin)).spawn().map_err(exec::spawn_failure)?;
+        command.arg(exec::SUBCOMMAND).arg(getpid().as_raw_nonzero().to_string());
+        if can_list_descendants() {
+            std::os::unix::process::CommandExt::process_group(&mut command, self.group);
+        } else {
+            // Unlike a background group of the same session, a new session may read the terminal.
+            command.arg("--new-session");
+        }
+        command.arg("--").args(&self.command).stdin(Stdio::from(stdin));
+
+        let pid = Pid::from_child(&command.spawn().map_err(exec::spawn_failure)?);
+        control.send(&Report::Started(pid));
 
         let supervisor = Supervisor {
             control,
             connected: true,
             children,
-            command: Pid::from_child(&child),
-            grouped: self.group == 0,
+            command: pid,
+            group: (self.group == 0).then_some(ProcessGroup(pid)),
             keep_background: self.keep_background,
             code: None,
             grant,
@@ -148,8 +161,8 @@ struct Supervisor {
     connected: bool,
     children: Children,
     command: Pid,
-    /// The command leads its own process group.
-    grouped: bool,
+    /// The command's own process group, while its ID cannot have been reused.
+    group: Option<ProcessGroup>,
     keep_background: bool,
     /// The command's exit code, or `None` while it runs.
     code: Option<u8>,
@@ -182,9 +195,11 @@ impl Supervisor {
                         self.kill();
                     }
                 },
-                exited = self.children.next() => match exited {
+                exited = next_exit(&mut self.children, self.group, self.killing_since) => match exited {
                     Some(exited) if exited.pid == self.command => {
                         self.code = Some(exited.code());
+                        // The group is needed from here on only if it stands in for the tree.
+                        self.group = self.group.filter(|_| !can_list_descendants());
                         // Background processes are not kept after a kill or a lost grant.
                         if self.keep_background && self.killing_since.is_none() && !self.grant.stopped {
                             return exited.code();
@@ -214,16 +229,36 @@ impl Supervisor {
     /// Signals the command, or its process group if it has its own. Once the command has ended,
     /// signals the remaining descendants.
     fn forward_signal(&self, signal: Signal) {
-        // The PID cannot be reused before the command is reaped, which sets `self.code`. Errors are
-        // ignored, because the command may have just exited.
-        let _ = match self.code {
-            None if self.grouped => kill_process_group(self.command, signal),
-            None => kill_process(self.command, signal),
-            Some(_) => {
+        // A new session's group does not exist until the command has created it.
+        if self.group.is_some_and(|group| group.signal(signal)) {
+            return;
+        }
+
+        if self.code.is_none() {
+            self.signal_command(signal);
+        } else {
+            signal_all(signal);
+        }
+    }
+
+    /// Signals the command's own process, unless it was reaped and its PID may have been reused.
+    fn signal_command(&self, signal: Signal) {
+        if self.code.is_none() {
+            // It may have just exited.
+            let _ = kill_process(self.command, signal);
+        }
+    }
+
+    /// Sends SIGTERM to all descendants, then SIGCONT so that suspended processes can handle it.
+    fn stop_all(&self) {
+        for signal in [Signal::TERM, Signal::CONT] {
+            // Never both, because many commands take a second SIGTERM as an order to abort.
+            if can_list_descendants() {
                 signal_all(signal);
-                Ok(())
+            } else {
+                self.forward_signal(signal);
             }
-        };
+        }
     }
 
     /// Returns the time at which [`Self::enforce_deadlines`] must run next.
@@ -246,19 +281,28 @@ impl Supervisor {
             return self.kill();
         }
         if grant_expired {
-            stop_all();
+            self.stop_all();
         }
         if self.background.take_stop_due(now) {
-            let remaining = format_processes(&descendants());
+            let remaining = match self.group {
+                Some(group) => format!("process group {}", group.0.as_raw_nonzero()),
+                None => format_processes(&descendants()),
+            };
             let text = format!("the command has exited; stopping its background processes: {remaining}");
             self.control.send(&Report::Warning(text));
-            stop_all();
+            self.stop_all();
         }
     }
 
     /// Kills all descendants, and reports those that cannot be killed. Called repeatedly until none
     /// is left.
     fn kill(&mut self) {
+        // These two need no list, which can also fail for lack of memory or file descriptors.
+        self.signal_command(Signal::KILL);
+        if let Some(group) = self.group {
+            group.signal(Signal::KILL);
+        }
+
         let denied = signal_all(Signal::KILL);
         if self.killing_since.is_none() && !denied.is_empty() {
             let text = format!("cannot kill processes of another user: {}", format_processes(&denied));
@@ -268,10 +312,23 @@ impl Supervisor {
     }
 }
 
-/// Sends SIGTERM to all descendants, then SIGCONT so that suspended processes can handle it.
-fn stop_all() {
-    signal_all(Signal::TERM);
-    signal_all(Signal::CONT);
+/// Reaps the next child that ends. Returns `None` once no child is left and `group` is empty.
+/// Cancel-safe.
+async fn next_exit(
+    children: &mut Children,
+    group: Option<ProcessGroup>,
+    killing_since: Option<Duration>,
+) -> Option<ExitedProcess> {
+    if let Some(exited) = children.next().await {
+        return Some(exited);
+    }
+
+    // Orphans that were not adopted give no notice of their end.
+    let is_overdue = || killing_since.is_some_and(|since| now() >= since + KILLED_GROUP_WAIT);
+    while group.is_some_and(|group| !group.is_empty()) && !is_overdue() {
+        tokio::time::sleep(KILL_INTERVAL).await;
+    }
+    None
 }
 
 /// Formats the names and IDs of the first five processes.

@@ -9,11 +9,12 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use rustix::cmsg_space;
+use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags, recvmsg, sendmsg,
 };
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 
@@ -47,6 +48,8 @@ pub enum Instruction {
 /// A message from the supervisor to `tenure`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Report {
+    /// The command was started as this process.
+    Started(Pid),
     /// The `stop` time of the last [`Instruction::Deadline`] passed without a newer one, so the command was
     /// asked to stop.
     Expired,
@@ -92,6 +95,7 @@ impl Message for Instruction {
 impl Message for Report {
     fn encode(&self) -> String {
         match self {
+            Report::Started(pid) => format!("started {}", pid.as_raw_nonzero()),
             Report::Expired => "expired".into(),
             Report::Warning(text) => format!("warning {}", text.replace('\n', " ")),
         }
@@ -100,6 +104,10 @@ impl Message for Report {
     fn decode(line: &str) -> Option<Report> {
         match line.split_once(' ') {
             None if line == "expired" => Some(Report::Expired),
+            // As a process group, 1 would stand for all processes.
+            Some(("started", pid)) => {
+                pid.parse().ok().filter(|pid| *pid > 1).and_then(Pid::from_raw).map(Report::Started)
+            }
             Some(("warning", text)) => Some(Report::Warning(text.to_owned())),
             _ => None,
         }
@@ -155,14 +163,18 @@ pub fn send_fd(mut socket: &UnixStream, file: impl AsFd) -> std::io::Result<()> 
 pub fn receive_fd(socket: &UnixStream) -> std::io::Result<OwnedFd> {
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-    recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
+    recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut ancillary, RecvFlags::empty())?;
 
     let mut files = ancillary.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(files) => Some(files),
         _ => None,
     });
     let file = files.next().and_then(|mut files| files.next());
-    file.ok_or_else(|| std::io::Error::other("no file descriptor was received"))
+    let file = file.ok_or_else(|| std::io::Error::other("no file descriptor was received"))?;
+
+    // macOS cannot set this flag while receiving. No process is spawned in between.
+    fcntl_setfd(&file, FdFlags::CLOEXEC)?;
+    Ok(file)
 }
 
 #[cfg(test)]
@@ -180,7 +192,8 @@ mod tests {
         {
             assert_eq!(Instruction::decode(&instruction.encode()), Some(instruction));
         }
-        for report in [Report::Expired, Report::Warning("two words".into())] {
+        let started = Report::Started(Pid::from_raw(7).unwrap());
+        for report in [started, Report::Expired, Report::Warning("two words".into())] {
             assert_eq!(Report::decode(&report.encode()), Some(report));
         }
         for line in ["", "kill all", "signal", "signal 9", "until 1", "until x 2"] {

@@ -1,9 +1,17 @@
 //! The descendants of this process. It adopts orphans, reaps children, and can signal the whole
 //! tree. On Linux no descendant can escape by `setsid` or a second fork, because an orphan's new
 //! parent is the nearest ancestor that adopts.
+//!
+//! Listing descendants needs Linux's `/proc`. Without it, as on macOS, only the command's
+//! [`ProcessGroup`] can be reached.
+
+use std::sync::LazyLock;
 
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, wait};
+use rustix::process::{
+    Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, kill_process_group, test_kill_process_group,
+    wait,
+};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::failure::Failure;
@@ -30,13 +38,16 @@ impl ExitedProcess {
 }
 
 impl Children {
-    /// Makes this process a subreaper, so that it adopts orphaned descendants. Afterwards, children
-    /// must be reaped only through [`Children::next`].
+    /// Makes this process a subreaper, so that it adopts orphaned descendants, provided that it can
+    /// list and therefore kill them. Afterwards, children must be reaped only through
+    /// [`Children::next`].
     pub fn adopt() -> Result<Children, Failure> {
         #[cfg(target_os = "linux")]
-        rustix::process::set_child_subreaper(Some(rustix::process::getpid())).map_err(|error| {
-            Failure::failed(format!("cannot become a subreaper for orphaned processes: {error}"))
-        })?;
+        if can_list_descendants() {
+            rustix::process::set_child_subreaper(Some(getpid())).map_err(|error| {
+                Failure::failed(format!("cannot become a subreaper for orphaned processes: {error}"))
+            })?;
+        }
 
         let sigchld = signal(SignalKind::child());
         let sigchld = sigchld
@@ -59,6 +70,34 @@ impl Children {
     }
 }
 
+/// The process group that a command leads. Its ID can be reused once the command has been reaped
+/// and the group is empty, so it must not be kept beyond that.
+#[derive(Clone, Copy)]
+pub struct ProcessGroup(pub Pid);
+
+impl ProcessGroup {
+    /// Sends a signal to all members. Returns false if none has received it.
+    pub fn signal(self, signal: Signal) -> bool {
+        kill_process_group(self.0, signal).is_ok()
+    }
+
+    /// Returns whether no member is left. Zombies count as members.
+    pub fn is_empty(self) -> bool {
+        test_kill_process_group(self.0) == Err(Errno::SRCH)
+    }
+}
+
+/// Returns whether [`descendants`] works here. It does not if `/proc` is missing, or belongs to
+/// another PID namespace, whose IDs would name unrelated processes in this one.
+pub fn can_list_descendants() -> bool {
+    static CAN_LIST: LazyLock<bool> = LazyLock::new(|| {
+        let own_pid = getpid().as_raw_nonzero().to_string();
+        let link = std::fs::read_link("/proc/self");
+        cfg!(target_os = "linux") && link.is_ok_and(|pid| pid.as_os_str() == own_pid.as_str())
+    });
+    *CAN_LIST
+}
+
 /// A running process.
 pub struct Process {
     pub pid: Pid,
@@ -72,12 +111,16 @@ pub fn signal_all(signal: Signal) -> Vec<Process> {
     descendants().into_iter().filter(is_denied).collect()
 }
 
-/// Returns all running descendants, parents before their children. The list is empty on systems
-/// without `/proc`.
+/// Returns all running descendants, parents before their children. The list is empty unless
+/// [`can_list_descendants`] is true.
 pub fn descendants() -> Vec<Process> {
+    if !can_list_descendants() {
+        return Vec::new();
+    }
+
     let mut remaining = list_processes();
     let mut found: Vec<Process> = Vec::new();
-    let mut parent = rustix::process::getpid().as_raw_nonzero().get();
+    let mut parent = getpid().as_raw_nonzero().get();
 
     // Search breadth-first, with `found` as the queue.
     for next in 0.. {

@@ -206,6 +206,111 @@ fn background_processes_stop_after_a_grace_period() {
     job.cluster.stop();
 }
 
+/// Runs its arguments with a `/proc` that lists no process, as on macOS. Only the link by which
+/// `tenure` finds its own binary remains.
+const WITHOUT_PROC: &str = r#"
+mount -t tmpfs none /proc && mkdir /proc/self && ln -s "$1" /proc/self/exe && exec "$@"
+"#;
+
+/// Starts two workers that ignore SIGTERM, from a shell that does not.
+const GROUP_JOB: &str = r#"
+worker='trap "" TERM; echo $$ >> "$0"; while :; do sleep 0.1; done'
+sh -c "$worker" "$1" &
+sh -c "$worker" "$1" &
+wait
+"#;
+
+impl Job {
+    /// Returns the words of a command that runs `tenure lock NAME` without a list of processes.
+    fn lock_without_proc(&self, name: &str) -> Vec<String> {
+        let wrapper = self.path("without-proc.sh");
+        std::fs::write(&wrapper, WITHOUT_PROC).unwrap();
+
+        let unshare = ["unshare", "--mount", "sh", wrapper.to_str().unwrap()];
+        let lock = [env!("CARGO_BIN_EXE_tenure"), "lock", name, "--endpoints", &self.endpoint, "--"];
+        unshare.into_iter().chain(lock).map(str::to_owned).collect()
+    }
+
+    /// Runs [`GROUP_JOB`] under `nohup`, and returns once its workers run.
+    fn start_without_proc(&self, name: &str) -> Running {
+        let mut command = Command::new("nohup");
+        command.args(self.lock_without_proc(name)).args(["sh", "-c", GROUP_JOB, "job"]).arg(self.path(name));
+
+        let running = Running::spawn(command.stdout(Stdio::null()));
+        until("both workers run", || workers(&self.path(name)).len() == 2);
+        running
+    }
+
+    fn break_lock(&self, name: &str) {
+        let token = self.show(name)["lock"]["holders"][0]["token"].to_string();
+        run_ok(&["break", name, "--token", &token, "--endpoints", &self.endpoint]);
+    }
+}
+
+fn supervisor_of(running: &Running) -> Pid {
+    let parent = running.pid().as_raw_nonzero().to_string();
+    let listed = Command::new("pgrep").args(["-P", &parent]).output().unwrap();
+    Pid::from_raw(String::from_utf8(listed.stdout).unwrap().trim().parse().unwrap()).unwrap()
+}
+
+#[test]
+#[ignore = "needs root, to hide /proc"]
+fn process_group_is_killed_when_descendants_cannot_be_listed() {
+    let job = Job::new();
+
+    let running = job.start_without_proc("broken");
+    let status = std::fs::read_to_string(format!("/proc/{}/status", running.pid().as_raw_nonzero())).unwrap();
+    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
+    assert_eq!(u64::from_str_radix(ignored.trim(), 16).unwrap() & 1, 1, "SIGHUP must stay ignored");
+
+    job.break_lock("broken");
+    assert_eq!(running.wait_exit_code(), 76);
+    until("the workers of a lost lock have exited", || job.workers_exited("broken"));
+
+    // The command ends and leaves its workers behind.
+    let running = job.start_without_proc("ended");
+    running.signal(Signal::TERM);
+    assert_eq!(running.wait_exit_code(), 128 + 15);
+    assert!(job.workers_exited("ended"));
+
+    let running = job.start_without_proc("killed");
+    running.signal(Signal::KILL);
+    until("the workers of a killed tenure have exited", || job.workers_exited("killed"));
+
+    let running = job.start_without_proc("orphaned");
+    kill_process(supervisor_of(&running), Signal::KILL).unwrap();
+    assert_eq!(running.wait_exit_code(), 128 + 9);
+    until("the workers of a killed supervisor have exited", || job.workers_exited("orphaned"));
+
+    let running = job.start_without_proc("paused");
+    kill_process(supervisor_of(&running), Signal::STOP).unwrap();
+    job.break_lock("paused");
+    assert_eq!(running.wait_exit_code(), 76);
+    until("the workers of a paused supervisor have exited", || job.workers_exited("paused"));
+    job.cluster.stop();
+}
+
+#[test]
+#[ignore = "needs root, to hide /proc"]
+fn terminal_command_is_supervised_when_descendants_cannot_be_listed() {
+    let job = Job::new();
+    let script = job.path("ask.sh");
+    std::fs::write(&script, format!("echo ask; read word; echo got:$word{GROUP_JOB}")).unwrap();
+    let lock = job.lock_without_proc("t").join(" ");
+
+    let mut terminal = Terminal::open();
+    terminal.type_in(&format!("{lock} sh {} {}; echo code:$?\n", script.display(), job.path("t").display()));
+    terminal.wait_for("ask\r\n");
+    terminal.type_in("blue\n");
+    terminal.wait_for("got:blue");
+    until("both workers run", || workers(&job.path("t")).len() == 2);
+
+    terminal.type_in("\x03");
+    terminal.wait_for("code:130");
+    assert!(job.workers_exited("t"));
+    job.cluster.stop();
+}
+
 /// A shell in its own terminal.
 struct Terminal {
     script: std::process::Child,
