@@ -7,14 +7,21 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// snapshot is installed), the segments of a long log, and the connections of the other members.
 const RESERVE_MAX: u64 = 4096;
 
+/// `OPEN_MAX` of macOS, which may refuse a higher soft limit even if there is no hard limit.
+const MACOS_LIMIT_MAX: u64 = 10_240;
+
 /// Raises the soft limit of open files, often only 1024, to the hard limit.
 pub fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
-    if limit.current == limit.maximum {
+    let target = match limit.maximum {
+        None if cfg!(target_os = "macos") => Some(self::limit().max(MACOS_LIMIT_MAX)),
+        maximum => maximum,
+    };
+    if limit.current == target {
         return;
     }
 
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: target, ..limit }) {
         tracing::warn!("cannot raise the limit of open files above {}: {error}", self::limit());
     }
 }

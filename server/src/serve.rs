@@ -16,6 +16,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[cfg(target_os = "linux")]
 use rustix::mm::{MlockAllFlags, mlockall};
 use tenure_data::data_dir::{self, DataDir, Identity};
 use tenure_data::ids::MemberId;
@@ -83,6 +84,9 @@ pub enum Error {
         "cannot lock memory for --memory-mlock: {0}; raise the limit (LimitMEMLOCK=infinity in the unit, or ulimit -l), or remove the flag"
     )]
     MemoryLock(rustix::io::Errno),
+    #[cfg(not(target_os = "linux"))]
+    #[error("--memory-mlock is supported only on Linux; remove the flag")]
+    MemoryLockUnsupported,
     #[error("cannot start the runtime: {0}")]
     Runtime(std::io::Error),
     #[error("cannot wait for signals: {0}")]
@@ -210,11 +214,17 @@ fn serve_peers(node: &Node, checks: &Checks, listeners: Vec<Box<dyn PeerListener
     servers
 }
 
+#[cfg(target_os = "linux")]
 fn lock_memory(config: &Config) -> Result<(), Error> {
     if !config.memory_locked {
         return Ok(());
     }
     mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE).map_err(Error::MemoryLock)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn lock_memory(config: &Config) -> Result<(), Error> {
+    if config.memory_locked { Err(Error::MemoryLockUnsupported) } else { Ok(()) }
 }
 
 /// Drains client requests, then stops the peer servers and the node. Raft must keep running during

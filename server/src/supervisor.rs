@@ -3,6 +3,7 @@
 //! socket, which some container managers give.
 
 use std::ffi::OsString;
+#[cfg(target_os = "linux")]
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -17,6 +18,11 @@ impl Supervisor {
     /// Creates a notifier from `NOTIFY_SOCKET`, which is a path or `@` and an abstract socket name.
     pub fn new(socket: Option<OsString>) -> Supervisor {
         Supervisor { socket: socket.filter(|socket| !socket.is_empty()) }
+    }
+
+    /// Returns whether a supervisor asked for notifications.
+    pub fn is_present(&self) -> bool {
+        self.socket.is_some()
     }
 
     /// Notifies systemd that this member is ready to serve clients.
@@ -45,7 +51,10 @@ impl Supervisor {
 
 fn parse_socket_address(socket: &OsString) -> std::io::Result<SocketAddr> {
     match socket.as_bytes().strip_prefix(b"@") {
+        #[cfg(target_os = "linux")]
         Some(name) => SocketAddr::from_abstract_name(name),
+        #[cfg(not(target_os = "linux"))]
+        Some(_) => Err(std::io::Error::other("abstract sockets exist only on Linux")),
         None => SocketAddr::from_pathname(socket),
     }
 }
@@ -74,6 +83,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn at_sign_selects_an_abstract_socket() {
         let address = parse_socket_address(&"@tenure".into()).unwrap();
         assert_eq!(address.as_abstract_name(), Some(&b"tenure"[..]));

@@ -4,29 +4,42 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+#[cfg(unix)]
 use rustix::time::{ClockId, clock_gettime};
 
 /// Longest sleep before the clock is read again. The runtime's timers stop during suspend, but this
 /// clock does not.
 const MAX_SLEEP: Duration = Duration::from_millis(500);
 
-/// On Linux, CLOCK_MONOTONIC stops during suspend. On other systems it does not.
+/// On Linux, CLOCK_MONOTONIC stops during suspend. On macOS it does not.
 #[cfg(target_os = "linux")]
 const CLOCK: ClockId = ClockId::Boottime;
-#[cfg(not(target_os = "linux"))]
+#[cfg(all(unix, not(target_os = "linux")))]
 const CLOCK: ClockId = ClockId::Monotonic;
 
-/// A point in time, counted from this machine's start. It has no meaning on other machines.
+/// A point in time, counted from this machine's start (on Windows, from the first reading). It has
+/// no meaning on other machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Moment(pub Duration);
 
 impl Moment {
+    #[cfg(unix)]
     pub fn now() -> Moment {
         let now = clock_gettime(CLOCK);
         // Never negative, as it counts from the machine's start.
         let seconds = u64::try_from(now.tv_sec).unwrap_or_default();
         let nanoseconds = u32::try_from(now.tv_nsec).unwrap_or_default();
         Moment(Duration::new(seconds, nanoseconds))
+    }
+
+    #[cfg(windows)]
+    pub fn now() -> Moment {
+        use std::sync::LazyLock;
+        use std::time::Instant;
+
+        // `Instant` reads the performance counter, which includes standby and hibernation.
+        static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+        Moment(START.elapsed())
     }
 
     pub fn after(self, duration: Duration) -> Moment {

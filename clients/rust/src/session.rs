@@ -360,7 +360,11 @@ impl Resource for SessionCore {
 
 /// Adds the `host` and `pid` labels, without overwriting a label or exceeding [`LABELS_MAX`].
 pub(crate) fn with_process_labels(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    #[cfg(unix)]
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    #[cfg(windows)]
+    let host = std::env::var("COMPUTERNAME").unwrap_or_default();
+
     for (key, value) in [("host", host), ("pid", std::process::id().to_string())] {
         if labels.len() < LABELS_MAX {
             labels.entry(key.to_owned()).or_insert(value);

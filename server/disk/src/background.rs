@@ -35,7 +35,11 @@ pub fn check() -> io::Result<()> {
     probe.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Lowers the priority of the calling thread and of all threads that it will start.
+/// Lowers the priority of the calling thread and of all threads that it will start. Does
+/// nothing outside Linux, where the call would affect the whole process.
 fn lower_priority() -> io::Result<()> {
-    Ok(rustix::process::setpriority_process(None, NICENESS)?)
+    if cfg!(target_os = "linux") {
+        rustix::process::setpriority_process(None, NICENESS)?;
+    }
+    Ok(())
 }

@@ -49,6 +49,7 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+#[cfg(target_os = "linux")]
 use rustix::fs::{Advice, fadvise};
 
 use super::directory::sync_directory;
@@ -91,6 +92,7 @@ pub(super) fn record_synced(dir: &Path, seqno: Option<u64>) {
 }
 
 /// Asks the kernel to begin writing the newest journal. Returns at once, and makes nothing durable.
+#[cfg(target_os = "linux")]
 pub(super) fn write_back(dir: &Path) {
     // Errors are ignored: they only leave more data for the next sync to write.
     if let Ok(Some(path)) = newest_journal(dir)
@@ -100,6 +102,10 @@ pub(super) fn write_back(dir: &Path) {
         let _ = fadvise(&file, 0, None, Advice::DontNeed);
     }
 }
+
+/// Does nothing: without `fadvise`, the next sync writes all data.
+#[cfg(not(target_os = "linux"))]
+pub(super) fn write_back(_dir: &Path) {}
 
 /// Truncates the active journal in `dir` after its last complete batch, and syncs it.
 ///
