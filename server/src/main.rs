@@ -10,10 +10,18 @@ use tenured::serve;
 use tenured::supervisor::Supervisor;
 use tenured::{background, open_files};
 
+/// Exit code of a removed member under systemd, on which the unit does not restart it. It is
+/// `EX_CONFIG` of sysexits.h. Without a supervisor the code is 1, as for other failures.
+const EXIT_REMOVED: u8 = 78;
+
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    if cfg!(target_feature = "crt-static") {
+        tenure_nss::use_builtin_sources();
+    }
+
     let read = |path: &Path| std::fs::read(path);
     match config::read_with_files(std::env::args_os().skip(1), std::env::vars_os(), &read) {
         Ok(Invocation::Print(text)) => {
@@ -58,6 +66,10 @@ fn run(config: Config, warnings: &[String]) -> ExitCode {
         Ok(()) => {
             logging::flush();
             ExitCode::SUCCESS
+        }
+        Err(error @ serve::Error::Removed(_)) if supervisor.is_present() => {
+            fatal_logger.log(&error.to_string());
+            ExitCode::from(EXIT_REMOVED)
         }
         Err(error) => fail(&error),
     }

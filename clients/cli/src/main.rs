@@ -232,6 +232,10 @@ fn command() -> Command {
 }
 
 fn main() -> ExitCode {
+    if cfg!(target_feature = "crt-static") {
+        tenure_nss::use_builtin_sources();
+    }
+
     let args: Vec<OsString> = std::env::args_os().collect();
     let is_internal = args.get(1).and_then(|arg| arg.to_str()).is_some_and(InternalCommand::has_subcommand);
 

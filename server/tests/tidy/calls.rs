@@ -81,7 +81,7 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
     },
     RestrictedCall {
         patterns: &["unsafe_code"],
-        allowed: &["server/sim/src/time.rs"],
+        allowed: &["server/sim/src/time.rs", "server/nss/src/lib.rs"],
         advice: "use safe code",
     },
     RestrictedCall {
@@ -100,6 +100,8 @@ pub const RESTRICTED_CALLS: &[RestrictedCall] = &[
         allowed: &[
             "server/src/main.rs",
             "server/src/planted.rs",
+            // Reads the host name on Windows.
+            "clients/rust/src/session.rs",
             "clients/cli/",
             "examples/",
             "bench/",

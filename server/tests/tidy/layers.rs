@@ -5,6 +5,7 @@
 pub const CRATES: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("server/units", &[]),
+    ("server/nss", &[]),
     ("server/patches/base2histogram", &[]),
     ("server/health", &["tenure-proto", "tenure-grpc", "tonic", "tokio"]),
     ("proto/grpc", &["tenure-proto", "tonic", "tokio"]),
@@ -23,6 +24,7 @@ pub const CRATES: &[(&str, &[&str])] = &[
             "tenure-disk",
             "tenure-data",
             "tenure-health",
+            "tenure-nss",
             "openraft",
             "tonic",
             "tokio",
@@ -41,6 +43,7 @@ pub const CRATES: &[(&str, &[&str])] = &[
             "tenure-disk",
             "tenure-data",
             "tenure-health",
+            "tenure-nss",
             "tenure-client",
             "tonic",
             "tokio",
