@@ -9,8 +9,11 @@ install --directory --owner=tenure --group=tenure --mode=0700 /var/lib/tenure
 
 if [ -d /run/systemd/system ]; then
   systemctl daemon-reload
-  # Only if it runs.
-  systemctl try-restart tenured.service
+  # Restarts the server only if it runs, and waits until it serves clients. That needs a quorum, so
+  # the wait has a limit; the server keeps starting after it.
+  if ! timeout 120 systemctl try-restart tenured.service; then
+    echo "tenured does not serve clients yet. Check 'systemctl status tenured' before you upgrade the next member." >&2
+  fi
 fi
 # Debian gives the former version after "configure", RPM the number of installed versions.
 if [ "$1" = configure ] && [ -z "$2" ] || [ "$1" = 1 ]; then

@@ -3,5 +3,5 @@
 set -e
 
 if [ -d /run/systemd/system ] && { [ "$1" = remove ] || [ "$1" = 0 ]; }; then
-  systemctl disable --now tenured.service
+  systemctl disable --now tenure-backup.timer tenured.service
 fi

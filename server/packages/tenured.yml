@@ -6,6 +6,7 @@
 name: default
 data-dir: /var/lib/tenure/data
 
-# Otherwise the history grows until the quota is used up.
+# `tenure undo` and watches reach back this far. The history must fit into the quota (2 GiB by
+# default): shorten it, or raise quota-backend-bytes, if clients write more than about 10 kB/s.
 auto-compaction-mode: periodic
-auto-compaction-retention: 1h
+auto-compaction-retention: 24h

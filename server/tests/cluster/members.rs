@@ -449,4 +449,13 @@ async fn removed_learner_stops() {
     remove(&cluster, 0, id).await;
     assert_eq!(cluster.members[number].wait_for_exit(), Some(1));
     assert!(cluster.members[number].latest_log().contains("was removed from the cluster"));
+
+    // Under systemd, it exits with the code on which the unit does not restart it.
+    let launch = &cluster.members[number].launch;
+    let mut command = std::process::Command::new("timeout");
+    command.arg("120").arg(&launch.program).args(launch.arguments());
+    let output = command.env("NOTIFY_SOCKET", launch.data_dir.join("notify")).output().unwrap();
+    let setting = format!("RestartPreventExitStatus={}", output.status.code().unwrap());
+    let unit = include_str!("../../../examples/deploy/tenured.service");
+    assert!(unit.lines().any(|line| line == setting), "{output:?}");
 }
