@@ -11,6 +11,7 @@ import yaml
 KINDS = {
     ("v1", "Service"): "V1Service",
     ("apps/v1", "StatefulSet"): "V1StatefulSet",
+    ("batch/v1", "CronJob"): "V1CronJob",
     ("policy/v1", "PodDisruptionBudget"): "V1PodDisruptionBudget",
 }
 faults = []
@@ -22,6 +23,18 @@ def check_object(item, kind):
         getattr(kubernetes.client, kind).model_validate(item, strict=True)
     except ValueError as error:
         faults.append(f"{item['kind']}: {error}")
+
+
+def check_backup(job: dict, services: dict) -> None:
+    """Check that no service sends clients to a backup pod, and that its volumes exist."""
+    template = job["spec"]["jobTemplate"]["spec"]["template"]
+    for name, service in services.items():
+        if service["spec"]["selector"].items() <= template["metadata"]["labels"].items():
+            faults.append(f"the service {name} selects backup pods")
+
+    volumes = {volume["name"] for volume in template["spec"]["volumes"]}
+    if not {mount["name"] for mount in template["spec"]["containers"][0]["volumeMounts"]} <= volumes:
+        faults.append("a volume that the backup mounts does not exist")
 
 
 def check_agreement(objects):
@@ -44,7 +57,12 @@ def check_agreement(objects):
             for port in service["spec"]["ports"]:
                 if port["targetPort"] not in ports:
                     faults.append(f"the service {name} leads to the port {port['targetPort']}, which there is not")
+        if template["spec"].get("enableServiceLinks", True):
+            faults.append("the server would read the variables of services as settings")
         for other in objects:
+            if other["kind"] == "CronJob":
+                check_backup(other, services)
+                continue
             selector = other["spec"]["selector"].get("matchLabels", labels)
             if not selector.items() <= labels.items():
                 faults.append(f"{other['kind']} selects other pods")

@@ -1,7 +1,8 @@
 # Runs a cluster of three members on Kubernetes, with TLS and logins. Clients connect to
 # https://tenure:2379 with a certificate. Set the image, the size of the volumes and the cluster token
 # before the first start: a member stores its cluster's configuration, and ignores the flags that
-# created the cluster from then on.
+# created the cluster from then on. Never change `replicas` alone; docs/operating.md describes how to
+# add, remove and replace members.
 #
 # Make the certificates first, here for the namespace `default`:
 #
@@ -84,6 +85,8 @@ spec:
       # remaining data.
       terminationGracePeriodSeconds: 60
       automountServiceAccountToken: false
+      # The server would take the variables of a service, such as TENURE_PORT, for settings.
+      enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -118,6 +121,7 @@ spec:
             - --initial-advertise-peer-urls=https://$(POD_NAME).tenure-members.$(POD_NAMESPACE).svc:2380
             - --initial-cluster=tenure-0=https://tenure-0.tenure-members.$(POD_NAMESPACE).svc:2380,tenure-1=https://tenure-1.tenure-members.$(POD_NAMESPACE).svc:2380,tenure-2=https://tenure-2.tenure-members.$(POD_NAMESPACE).svc:2380
             - --initial-cluster-token=$(POD_NAMESPACE)-tenure
+            - --initial-cluster-state=new
             - --initial-auth=root-certificate
             - --cert-file=/etc/tenure/$(POD_NAME).crt
             - --key-file=/etc/tenure/$(POD_NAME).key
@@ -131,6 +135,8 @@ spec:
             - --peer-cert-allowed-cn=tenure-member
             # The addresses of pods change.
             - --peer-skip-client-san-verification=true
+            # Otherwise the history grows until the quota is used up.
+            - --auto-compaction-retention=24h
           env:
             - name: POD_NAME
               valueFrom:

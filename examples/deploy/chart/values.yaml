@@ -1,5 +1,11 @@
-# Number of members: 1, 3 or 5. It cannot be changed later by this value alone.
+# Number of members, normally 1, 3 or 5. To change it later, follow docs/operating.md.
 members: 3
+# With `new`, members without data may found a cluster. With `existing`, they only join one.
+clusterState: new
+
+# History to keep, for `tenure undo` and watches. It must fit into the quota (2 GiB by default).
+# 0 keeps all of it, for clients that compact by themselves.
+history: 24h
 
 image: registry.example.org/tenure
 # The version of the chart if it is empty.
@@ -20,5 +26,18 @@ resources:
   limits:
     memory: 2Gi
 
-# Further flags of tenured, such as --quota-backend-bytes=8GiB.
+# Further flags of tenured, such as --quota-backend-bytes=8GiB or --max-feature-level=4. They
+# override those of the chart, and can refer to `env` as $(NAME).
 flags: []
+# Further environment variables of tenured, in the format of a container's `env`.
+env: []
+
+backup:
+  # Schedule of a CronJob, such as "@hourly". There are no backups if it is empty.
+  schedule: ""
+  # Number of backups to keep.
+  keep: 48
+  # An existing PersistentVolumeClaim for the backups. It outlives the release.
+  claim: ""
+  # Secret with ca.crt, root.crt and root.key of `tenure secure`.
+  certificates: tenure-backup-certificates

@@ -78,6 +78,8 @@ spec:
       # remaining data.
       terminationGracePeriodSeconds: 60
       automountServiceAccountToken: false
+      # The server would take the variables of a service, such as TENURE_PORT, for settings.
+      enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -112,6 +114,7 @@ spec:
             - --initial-advertise-peer-urls=https://$(POD_NAME).{{ .Release.Name }}-members.$(POD_NAMESPACE).svc:2380
             - --initial-cluster={{ include "tenure.members" . }}
             - --initial-cluster-token=$(POD_NAMESPACE)-{{ .Release.Name }}
+            - --initial-cluster-state={{ .Values.clusterState | default "new" }}
             - --initial-auth=root-certificate
             - --cert-file=/etc/tenure/$(POD_NAME).crt
             - --key-file=/etc/tenure/$(POD_NAME).key
@@ -125,8 +128,11 @@ spec:
             - --peer-cert-allowed-cn=tenure-member
             # The addresses of pods change.
             - --peer-skip-client-san-verification=true
+            {{- with .Values.history }}
+            - --auto-compaction-retention={{ . }}
+            {{- end }}
             {{- range .Values.flags }}
-            - {{ . }}
+            - {{ quote . }}
             {{- end }}
           env:
             - name: POD_NAME
@@ -137,6 +143,9 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
+            {{- with .Values.env }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           ports:
             - name: client
               containerPort: 2379
