@@ -18,9 +18,9 @@ const IN: u16 = 1;
 const ANY_CLASS: u16 = 255;
 
 const HEADER_BYTES: usize = 12;
-/// Maximum size of a UDP response without EDNS, and with it. The latter avoids IP fragmentation.
+/// Maximum size of a UDP response without EDNS, and with it. The latter is the largest datagram.
 const UDP_BYTES: usize = 512;
-const UDP_BYTES_MAX: usize = 1_232;
+const UDP_BYTES_MAX: usize = 65_507;
 pub const TCP_BYTES_MAX: usize = u16::MAX as usize;
 const LABEL_BYTES_MAX: usize = 63;
 const NAME_BYTES_MAX: usize = 255;

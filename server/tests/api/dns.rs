@@ -176,7 +176,7 @@ fn long_response_is_complete_over_tcp_and_truncated_over_udp() {
     }
 
     std::thread::scope(|scope| {
-        for (udp_bytes, max_bytes) in [(None, 512), (Some(1_232), 1_232), (Some(65_000), 1_232)] {
+        for (udp_bytes, max_bytes) in [(None, 512), (Some(1_232), 1_232), (Some(4_096), 4_096)] {
             scope.spawn(move || {
                 let query = build_query("web.service.tenure", TYPE::A, udp_bytes);
                 let deadline = Deadline::after(TIMEOUT);
