@@ -216,8 +216,9 @@ fn json_line(level: &str, message: &str, fields: &[(&str, String)]) -> String {
 }
 
 /// Modules that warn about each failed message to a peer that is down. `raft/network.rs` reports
-/// that once.
-const NOISY_TARGETS: [&str; 4] = [
+/// that once. The DNS codec warns about each malformed query.
+const NOISY_TARGETS: [&str; 5] = [
+    "hickory_proto",
     "openraft::core::heartbeat",
     "openraft::core::raft_core",
     "openraft::engine::handler::replication_handler",

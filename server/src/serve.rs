@@ -140,7 +140,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     let listeners = listen(&config.listen, &config.listen.client, &tls.clients, "listen-client-urls")?;
     let metrics_listeners =
         listen(&config.listen, &config.listen.metrics, &tls.clients, "listen-metrics-urls")?;
-    let dns_listeners = dns::open(&config.dns.listen).await?;
+    let dns_listeners = dns::open(&config.dns.listen)?;
     let (early_urls, late_urls) = split_peer_urls(&config.listen.peer, &data_dir);
     let mut peer_sockets = bind_peer_listeners(&*net, early_urls).await?;
 

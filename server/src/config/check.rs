@@ -92,7 +92,9 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
         dns: Dns {
             listen: dns.listen_dns.map_or_else(Vec::new, |addresses| addresses.0),
             domain: dns.dns_domain.0,
+            datacenter: dns.dns_datacenter,
             names: dns.dns_names,
+            patroni: dns.dns_patroni,
         },
         check_networks: flags.checks.check_networks,
         advertise_client_urls,

@@ -13,10 +13,15 @@ pub struct Dns {
     pub listen: Vec<SocketAddr>,
     /// The labels of the domain, in lower case.
     pub domain: Vec<String>,
+    /// The label that may precede the domain, as Consul's datacenter does.
+    pub datacenter: String,
     pub names: Names,
+    /// The key prefix of Patroni's clusters, with a slash at both ends.
+    pub patroni: Option<String>,
 }
 
-/// The services and elections that are exposed over DNS, which has no authentication.
+/// The services, elections and Patroni scopes that are exposed over DNS, which has no
+/// authentication.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Names {
     /// All while authentication is disabled, and none otherwise.
@@ -56,16 +61,45 @@ pub(super) fn parse_addresses(text: &str) -> Result<Addresses, String> {
 /// Parses a domain of at most 128 bytes into lower-case labels.
 pub(super) fn parse_domain(text: &str) -> Result<Domain, String> {
     let labels: Vec<String> = text.trim_matches('.').split('.').map(str::to_ascii_lowercase).collect();
-    let is_valid = |label: &String| {
-        (1..=63).contains(&label.len())
-            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
-    };
-
-    if labels.iter().all(is_valid) && text.len() <= 128 {
+    if labels.iter().all(|label| is_label(label)) && text.len() <= 128 {
         Ok(Domain(labels))
     } else {
         Err(format!("invalid domain {text:?}; expected a DNS name such as tenure or services.example.com"))
     }
+}
+
+/// Parses a datacenter into a lower-case label.
+pub(super) fn parse_datacenter(text: &str) -> Result<String, String> {
+    const RESERVED: [&str; 5] = ["service", "leader", "addr", "ns", "dc"];
+    let label = text.to_ascii_lowercase();
+
+    // Consul allows underscores. A leading one would be ambiguous in SRV names.
+    if !is_label(&label.replace('_', "-")) || label.starts_with('_') {
+        return Err(format!("invalid datacenter {text:?}; expected one DNS label, such as dc1"));
+    }
+    if RESERVED.contains(&label.as_str()) {
+        return Err(format!(
+            "the datacenter cannot be {text:?}, because DNS names use that label; choose another"
+        ));
+    }
+    Ok(label)
+}
+
+fn is_label(text: &str) -> bool {
+    (1..=63).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+}
+
+/// Parses Patroni's `namespace` into a key prefix. Like Patroni, adds and merges slashes.
+pub(super) fn parse_namespace(text: &str) -> Result<String, String> {
+    let segments = text.split('/').filter(|segment| !segment.is_empty());
+    let prefix = segments.fold("/".to_owned(), |prefix, segment| format!("{prefix}{segment}/"));
+
+    if text.is_empty() || prefix.starts_with("/_tenure/") {
+        return Err(format!(
+            "invalid namespace {text:?}; expected `namespace` from patroni.yml, by default /service"
+        ));
+    }
+    Ok(prefix)
 }
 
 /// Parses a comma-separated list of name prefixes, each with an optional trailing `*`.
@@ -89,6 +123,23 @@ mod tests {
 
         assert_eq!(parse_domain("Services.Example.com.").unwrap().0, ["services", "example", "com"]);
         assert!(parse_domain("").is_err() && parse_domain("a..b").is_err() && parse_domain("a b").is_err());
+    }
+
+    #[test]
+    fn datacenter_is_one_unreserved_label() {
+        assert_eq!(parse_datacenter("EU_West-1").unwrap(), "eu_west-1");
+        for invalid in ["", "a.b", "_a", "Service"] {
+            assert!(parse_datacenter(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn patroni_namespace_is_normalized() {
+        for text in ["service", "/service", "//service/"] {
+            assert_eq!(parse_namespace(text).unwrap(), "/service/");
+        }
+        assert_eq!(parse_namespace("/").unwrap(), "/");
+        assert!(parse_namespace("").is_err() && parse_namespace("/_tenure/lock").is_err());
     }
 
     #[test]

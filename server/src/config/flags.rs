@@ -11,7 +11,9 @@ use tenure_data::urls::Url;
 use tenure_units::{parse_boolean, parse_bytes, parse_duration, parse_milliseconds, parse_signed_bytes};
 
 use super::checks::{CheckNetworks, parse_networks};
-use super::dns::{Addresses, Domain, Names, parse_addresses, parse_domain, parse_names};
+use super::dns::{
+    Addresses, Domain, Names, parse_addresses, parse_datacenter, parse_domain, parse_names, parse_namespace,
+};
 use super::go_syntax::Kind;
 use super::http::{Hosts, Origins, parse_hosts, parse_origins};
 use super::urls::{
@@ -231,8 +233,15 @@ pub(super) struct DnsFlags {
     /// DNS domain to serve, such as `tenure` in web.service.tenure.
     #[arg(long, default_value = "tenure", value_name = "DOMAIN", value_parser = parse_domain)]
     pub dns_domain: Domain,
-    /// Name prefixes of the services and elections to expose (`*`: all) [default: all, or none if
-    /// authentication is enabled]
+    /// Datacenter that names may contain, such as `dc1` in web.service.dc1.tenure.
+    #[arg(long, default_value = "dc1", value_name = "NAME", value_parser = parse_datacenter)]
+    pub dns_datacenter: String,
+    /// Patroni's namespace, such as /service; serves primary.SCOPE.service.tenure and
+    /// replica.SCOPE.service.tenure from its keys [default: none]
+    #[arg(long, value_name = "NAMESPACE", value_parser = parse_namespace)]
+    pub dns_patroni: Option<String>,
+    /// Name prefixes of the services, elections and Patroni scopes to expose (`*`: all) [default:
+    /// all, or none if authentication is enabled]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = parse_names)]
     pub dns_names: Names,
 }

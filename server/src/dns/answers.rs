@@ -1,156 +1,269 @@
 //! Chooses the records that answer a query, and their order.
+//!
+//! If not all records fit, a client gets the same subset with every query and from every member,
+//! because proxies such as HAProxy use a truncated response and drop the servers that it omits.
+//! The subset depends on the client's address, so that all instances receive traffic. Only the
+//! order within a response is random.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 
-use super::directory::{Host, Target};
-use super::message::{
-    A, AAAA, ANY, CNAME, HINFO, Owner, Query, Response, SRV, Section, TXT, encode_name, encode_txt,
-};
+use hickory_proto::rr::rdata::{CNAME, HINFO, SRV, TXT};
+use hickory_proto::rr::{Name, RData, RecordType};
+
+use super::message::{Request, Response};
 use super::names;
+use super::target::{Host, Target, Targets};
 use crate::ids::Rng;
 
-/// Shuffles the targets so that the probability of coming first is proportional to the weight. This
-/// balances the load from clients that use only the first record.
-pub fn shuffle(targets: &mut [Target], rng: &mut Rng) {
+/// Maximum size of one string in a TXT record.
+const TXT_STRING_BYTES_MAX: usize = 255;
+
+/// A record that may become part of the answer section.
+struct Candidate {
+    data: RData,
+    weight: u64,
+    /// For an SRV record, the addresses of its target.
+    addresses: Vec<IpAddr>,
+}
+
+impl Candidate {
+    fn new(data: RData, weight: u64) -> Candidate {
+        Candidate { data, weight, addresses: Vec::new() }
+    }
+}
+
+/// Returns the response that describes these targets.
+pub fn choose(
+    request: &Request,
+    targets: Targets,
+    domain: &[String],
+    client: IpAddr,
+    rng: &mut Rng,
+) -> Response {
+    let Targets { list: mut targets, ttl_s } = targets;
+
+    // This hasher has fixed keys, so all members agree on the order.
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    targets.sort_by_cached_key(|target| hasher.hash_one((client, &target.host, target.port)));
+
+    let has_addresses = targets.iter().any(|target| !target.addresses.is_empty());
+    match request.kind() {
+        RecordType::A | RecordType::AAAA | RecordType::CNAME if !has_addresses => {
+            alias(request, &targets, rng)
+        }
+        kind @ (RecordType::A | RecordType::AAAA) => {
+            fill(request, address_records(&targets, kind), ttl_s, rng)
+        }
+        RecordType::SRV => fill(request, service_records(&targets, domain), ttl_s, rng),
+        RecordType::TXT => fill(request, text_records(&targets), ttl_s, rng),
+        // RFC 8482: one small record instead of all.
+        RecordType::ANY if !targets.is_empty() => {
+            Response::with_answers(vec![RData::HINFO(HINFO::new("RFC8482".to_owned(), String::new()))], ttl_s)
+        }
+        _ => Response::default(),
+    }
+}
+
+/// Returns a response with the first candidates that fit, in an order drawn by weight.
+fn fill(
+    request: &Request,
+    candidates: impl Iterator<Item = Candidate>,
+    ttl_s: u32,
+    rng: &mut Rng,
+) -> Response {
+    let (mut chosen, is_truncated) = request.take_fitting(candidates, |candidate| &candidate.data);
+    let additional = target_addresses(&chosen);
+
+    shuffle(&mut chosen, rng);
+    let answers = chosen.into_iter().map(|candidate| candidate.data).collect();
+    Response { is_truncated, additional, ..Response::with_answers(answers, ttl_s) }
+}
+
+/// Shuffles the candidates so that the probability of coming first is proportional to the weight.
+/// This balances the load from clients that use only the first record.
+fn shuffle(candidates: &mut [Candidate], rng: &mut Rng) {
     // Sort by exponential variates whose rate is the weight (Efraimidis-Spirakis). The uniform
     // variate is in (0, 1], so that its logarithm is finite.
-    let mut draw = |target: &Target| {
+    candidates.sort_by_cached_key(|candidate| {
         let uniform = (rng.below(1 << 52) + 1) as f64 / (1_u64 << 52) as f64;
-        -uniform.ln() / f64::from(target.weight).max(f64::MIN_POSITIVE)
-    };
+        let variate = uniform.ln().abs() / candidate.weight.max(1) as f64;
 
-    let mut drawn: Vec<(f64, Target)> = targets.iter().map(|target| (draw(target), target.clone())).collect();
-    drawn.sort_by(|(left, _), (right, _)| left.total_cmp(right));
-
-    for (target, (_, next)) in targets.iter_mut().zip(drawn) {
-        *target = next;
-    }
-}
-
-/// Writes the records for these targets. Returns whether the response was truncated.
-pub fn write(
-    response: &mut Response,
-    query: &Query,
-    targets: &[Target],
-    domain: &[String],
-    ttl_s: u32,
-) -> bool {
-    match query.kind {
-        A | AAAA | CNAME => write_addresses(response, query.kind, targets, ttl_s),
-        SRV => write_services(response, targets, domain, ttl_s),
-        TXT => {
-            let data = targets.iter().map(|target| encode_txt(target.texts.iter().map(String::as_str)));
-            write_all(response, data.map(|data| (TXT, data)), ttl_s)
-        }
-        // RFC 8482: one small record instead of all.
-        ANY => write_all(response, [(HINFO, encode_txt(["RFC8482", ""]))].into_iter(), ttl_s),
-        _ => false,
-    }
-}
-
-/// Writes answer records while they fit. Returns whether the response was truncated.
-fn write_all(response: &mut Response, records: impl Iterator<Item = (u16, Vec<u8>)>, ttl_s: u32) -> bool {
-    for (kind, data) in records {
-        if response.push(Section::Answers, Owner::Query, kind, ttl_s, &data).is_none() {
-            return true;
-        }
-    }
-    false
-}
-
-/// Writes the targets' distinct addresses of `record_type`, or a CNAME if all targets are host
-/// names. Returns whether the response was truncated.
-fn write_addresses(response: &mut Response, record_type: u16, targets: &[Target], ttl_s: u32) -> bool {
-    let address = |target: &Target| match target.host {
-        Host::Address(address) => Some(address),
-        Host::Name(_) => None,
-    };
-    let mut seen = BTreeSet::new();
-    let mut addresses = targets.iter().filter_map(address).filter(|address| seen.insert(*address)).peekable();
-    if addresses.peek().is_some() {
-        let records = addresses.map(address_record).filter(|(kind, _)| *kind == record_type);
-        return write_all(response, records, ttl_s);
-    }
-
-    // A name can have only one CNAME record.
-    let alias = targets.iter().find_map(|target| match &target.host {
-        Host::Name(host) => encode_name(host.trim_end_matches('.').split('.')),
-        Host::Address(_) => None,
+        // The bits of non-negative floats are ordered like their values.
+        (candidate.weight == 0, variate.to_bits())
     });
-    write_all(response, alias.into_iter().map(|data| (CNAME, data)), ttl_s)
 }
 
-/// Returns the type and data of an address record.
-pub fn address_record(address: IpAddr) -> (u16, Vec<u8>) {
-    match address {
-        IpAddr::V4(address) => (A, address.octets().to_vec()),
-        IpAddr::V6(address) => (AAAA, address.octets().to_vec()),
+/// Returns the targets' distinct addresses of one type. An address record cannot carry a weight, so
+/// targets with weight 0 are omitted unless all have it.
+fn address_records(targets: &[Target], kind: RecordType) -> impl Iterator<Item = Candidate> {
+    let mut weights = BTreeMap::<IpAddr, u64>::new();
+    for target in targets {
+        for address in &target.addresses {
+            *weights.entry(*address).or_default() += u64::from(target.weight);
+        }
     }
+    if weights.values().any(|weight| *weight > 0) {
+        weights.retain(|_, weight| *weight > 0);
+    }
+
+    let addresses = targets.iter().flat_map(|target| &target.addresses);
+    addresses
+        .filter(move |address| address.is_ipv4() == (kind == RecordType::A))
+        .filter_map(move |address| Some(Candidate::new(RData::from(*address), weights.remove(address)?)))
 }
 
-/// Writes SRV records, and as many of their targets' addresses as fit. Returns whether an SRV
-/// record was left out.
-fn write_services(response: &mut Response, targets: &[Target], domain: &[String], ttl_s: u32) -> bool {
+/// Returns a CNAME record for one of the host names that this member cannot resolve, in case the
+/// client can. Its TTL is 0, because a resolver would apply a cached CNAME to SRV queries too
+/// (RFC 1034, section 3.6.2).
+fn alias(request: &Request, targets: &[Target], rng: &mut Rng) -> Response {
+    let to_alias = |target: &Target| match &target.host {
+        Host::Name(host) if target.port.is_some() => {
+            Some(Candidate::new(RData::CNAME(CNAME(to_name(host.split('.'))?)), target.weight.into()))
+        }
+        _ => None,
+    };
+    let mut aliases: Vec<Candidate> = targets.iter().filter_map(to_alias).collect();
+
+    shuffle(&mut aliases, rng);
+    fill(request, aliases.into_iter().take(1), 0, rng)
+}
+
+/// Returns an SRV record for each distinct host and port.
+fn service_records(targets: &[Target], domain: &[String]) -> impl Iterator<Item = Candidate> {
     const PRIORITY: u16 = 1;
-    let domain = domain.iter().map(String::as_str);
-    let mut name_offsets = Vec::new();
-    for Target { host, port, weight, .. } in targets {
-        let target_name = match host {
-            Host::Name(host) => encode_name(host.trim_end_matches('.').split('.')),
-            Host::Address(address) => encode_name(
-                [names::encode_address_label(*address).as_str(), "addr"].into_iter().chain(domain.clone()),
-            ),
-        };
-        let Some(target_name) = target_name else { continue };
+    let mut seen = BTreeSet::new();
 
-        let mut data: Vec<u8> =
-            [PRIORITY, *weight, *port].iter().flat_map(|number| number.to_be_bytes()).collect();
-        let prefix_bytes = data.len();
-        data.extend(target_name);
-        match response.push(Section::Answers, Owner::Query, SRV, ttl_s, &data) {
-            Some(start) => name_offsets.push((start + prefix_bytes, host)),
-            None => return true,
+    targets.iter().filter_map(move |target| {
+        let port = target.port?;
+        let (name, addresses) = service_target(target, domain)?;
+        let is_new = seen.insert((name.clone(), port));
+
+        let data = RData::SRV(SRV::new(PRIORITY, target.weight, port, name));
+        is_new.then(|| Candidate { data, weight: target.weight.into(), addresses: addresses.to_vec() })
+    })
+}
+
+/// Returns the name that an SRV record points to, and its addresses. A qualified host name is kept,
+/// because clients check certificates against it. A short one would not resolve as an absolute
+/// name, so it is replaced by its first address.
+fn service_target<'a>(target: &'a Target, domain: &[String]) -> Option<(Name, &'a [IpAddr])> {
+    match &target.host {
+        Host::Name(host) if host.contains('.') || target.addresses.is_empty() => {
+            Some((to_name(host.split('.'))?, &target.addresses))
+        }
+        _ => {
+            let label = names::encode_address_label(*target.addresses.first()?);
+            let labels = [label.as_str(), "addr"].into_iter().chain(domain.iter().map(String::as_str));
+            Some((to_name(labels)?, &target.addresses[..1]))
         }
     }
+}
 
-    // Add glue records. Each owner name is a pointer to the target name in the SRV record.
-    for (offset, host) in name_offsets {
-        if let Host::Address(address) = host {
-            let (kind, data) = address_record(*address);
-            // Glue is optional: if it does not fit, the client sends a separate query.
-            let _ = response.push(Section::Additional, Owner::At(offset), kind, ttl_s, &data);
+/// Returns the address sets for the additional section, those of IPv4 first.
+///
+/// A target with several ports is repeated. HAProxy assigns each address record to one SRV record,
+/// and cannot query this server for a host name outside its domain.
+fn target_addresses(candidates: &[Candidate]) -> Vec<(Name, Vec<IpAddr>)> {
+    let mut sets = Vec::new();
+    for is_in_set in [IpAddr::is_ipv4, IpAddr::is_ipv6] {
+        for candidate in candidates {
+            let addresses: Vec<IpAddr> = candidate.addresses.iter().copied().filter(is_in_set).collect();
+            if let RData::SRV(srv) = &candidate.data
+                && !addresses.is_empty()
+            {
+                sets.push((srv.target.clone(), addresses));
+            }
         }
     }
-    false
+    sets
+}
+
+/// Returns a TXT record for each distinct list of strings. Strings that are too long are omitted.
+fn text_records(targets: &[Target]) -> impl Iterator<Item = Candidate> {
+    let mut seen = BTreeSet::new();
+    targets.iter().filter_map(move |target| {
+        let texts = target.texts.iter().map(String::as_bytes);
+        let texts: Vec<&[u8]> = texts.filter(|text| text.len() <= TXT_STRING_BYTES_MAX).collect();
+        if texts.is_empty() || !seen.insert(texts.clone()) {
+            return None;
+        }
+
+        let data = RData::TXT(TXT::try_new(texts.into_iter()).ok()?);
+        Some(Candidate::new(data, target.weight.into()))
+    })
+}
+
+/// Returns the absolute name with these labels, or `None` if they exceed the limits of the DNS.
+fn to_name<'a>(labels: impl Iterator<Item = &'a str>) -> Option<Name> {
+    Name::from_labels(labels.map(str::as_bytes)).ok()
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use simple_dns::{Packet, PacketFlag, TYPE};
+
     use super::*;
+    use crate::dns::message::Transport;
+    use crate::dns::message::tests::encode_query;
+
+    fn target(number: u16, weight: u16) -> Target {
+        let [high, low] = number.to_be_bytes();
+        Target::new(Host::Address([10, 0, high, low].into()), 80, weight, Vec::new())
+    }
+
+    fn respond(kind: TYPE, transport: Transport, targets: Vec<Target>, rng: &mut Rng) -> (Request, Response) {
+        let request =
+            Request::parse(&encode_query("web.service.tenure", kind, Some(1_232)), transport).unwrap();
+        let client = IpAddr::from([10, 1, 1, 1]);
+        let response = choose(&request, Targets::new(targets, 5), &["tenure".to_owned()], client, rng);
+        (request, response)
+    }
 
     #[test]
-    fn first_target_is_chosen_by_weight() {
-        let target = |last_octet: u8, weight| Target {
-            host: Host::Address([10, 0, 0, last_octet].into()),
-            port: 80,
-            weight,
-            texts: Vec::new(),
-        };
-
+    fn first_record_is_chosen_by_weight() {
         let mut rng = Rng::seeded(1);
-        let mut times_first = [0; 3];
-        for _ in 0..10_000 {
-            let mut targets = [target(0, 300), target(1, 100), target(2, 0)];
-            shuffle(&mut targets, &mut rng);
-            let Host::Address(IpAddr::V4(address)) = targets[0].host else {
-                panic!("expected an IPv4 address")
-            };
-            times_first[usize::from(address.octets()[3])] += 1;
+        let mut times_first = BTreeMap::new();
+        for _ in 0..2_000 {
+            let targets = vec![target(0, 300), target(1, 100), target(2, 0)];
+            let (_, response) = respond(TYPE::SRV, Transport::Udp, targets, &mut rng);
+            let RData::SRV(first) = &response.answers[0] else { panic!("expected an SRV record") };
+            *times_first.entry(first.weight).or_insert(0) += 1;
         }
 
-        assert!((7_300..7_700).contains(&times_first[0]) && times_first[2] == 0, "{times_first:?}");
+        assert!(
+            (1_400..1_600).contains(&times_first[&300]) && !times_first.contains_key(&0),
+            "{times_first:?}"
+        );
+    }
+
+    #[test]
+    fn largest_responses_are_full_and_decodable() {
+        for (kind, count, answers, additional) in
+            [(TYPE::A, 5_000, 4_093, 0), (TYPE::SRV, 5_000, 1_637, 0), (TYPE::SRV, 800, 800, 800)]
+        {
+            let targets = (0..count).map(|number| target(number, 1)).collect();
+            let (request, response) = respond(kind, Transport::Tcp, targets, &mut Rng::seeded(1));
+            let bytes = request.encode(&response).unwrap();
+
+            let packet = Packet::parse(&bytes).unwrap();
+            assert_eq!((packet.answers.len(), packet.additional_records.len()), (answers, additional));
+            assert_eq!(packet.has_flags(PacketFlag::TRUNCATION), answers < usize::from(count));
+        }
+    }
+
+    #[test]
+    fn unresolved_host_name_is_an_uncached_alias_only_without_addresses() {
+        let named = Target::new(Host::parse("db.example.com."), 80, 1, Vec::new());
+        let mut rng = Rng::seeded(1);
+
+        let (_, alone) = respond(TYPE::A, Transport::Udp, vec![named.clone()], &mut rng);
+        assert_eq!((alone.answers[0].to_string(), alone.ttl_s), ("db.example.com.".to_owned(), 0));
+
+        let (_, mixed) = respond(TYPE::A, Transport::Udp, vec![named, target(1, 1)], &mut rng);
+        assert_eq!(mixed.answers, [RData::from(IpAddr::from([10, 0, 0, 1]))]);
     }
 }

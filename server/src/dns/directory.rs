@@ -1,249 +1,283 @@
-//! Finds instances and leaders in this member's own state, so that a member without a quorum
-//! answers as well.
+//! Finds instances, leaders and Patroni nodes in this member's own state, so that a member without
+//! a quorum answers as well. Names that `--dns-names` hides are treated as if they did not exist.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use prost::Message;
-use tenure_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use tenure_proto::etcdserverpb::RangeRequest;
+use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::{Candidate, ElectionTerm, Instance};
 use tenure_recipes::registry::Registry;
-use tenure_recipes::{Error, Failure, Primitives, Root};
-use tokio::sync::OnceCell;
+use tenure_recipes::{Failure, Primitives, Root};
 
-use super::names::Selection;
-use crate::clock::Clock;
-use crate::node::{LocalStore, Node, registry};
-use crate::{bulk, offload};
+use super::cache::Cache;
+use super::catalog::{Catalog, to_path};
+use super::patroni::{self, Role};
+use super::target::{Target, Targets, has_tag};
+use super::{LEADER_TTL_S, SERVICE_TTL_S};
+use crate::config::{self, Names};
+use crate::node::{LocalStore, Node, View, registry};
+use crate::offload;
 
-/// Time for which instances are cached. Clients cache responses for longer.
-const CACHE_TTL_MS: u64 = 1_000;
-/// Maximum number of services whose instances are kept for that time.
-const CACHED_SERVICES_MAX: usize = 1_000;
+/// Maximum number of keys that are read for one catalog.
+const CATALOG_KEYS_MAX: i64 = 100_000;
+/// Maximum number of nodes that are read for one Patroni cluster.
+const PATRONI_NODES_MAX: i64 = 256;
 
-/// The address of an instance or a leader.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Target {
-    pub host: Host,
-    pub port: u16,
-    pub weight: u16,
-    /// Strings for TXT records.
-    pub texts: Vec<String>,
+/// The kinds of things that have names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Service,
+    Election,
+    PatroniScope,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Host {
-    Address(IpAddr),
-    Name(String),
+/// A name that was found at the end of a query's labels.
+struct Match {
+    name: String,
+    /// The labels before the name, joined with dots.
+    tag: Option<String>,
 }
 
 pub struct Directory {
+    exposed: Names,
+    /// The key prefix of Patroni's clusters.
+    namespace: Option<String>,
+    view: Arc<View>,
     store: LocalStore,
     registry: Registry<LocalStore>,
-    clock: Arc<dyn Clock>,
-    /// Concurrent queries for a service share one lookup.
-    cache: Mutex<BTreeMap<String, Arc<OnceCell<CachedInstances>>>>,
-}
-
-/// The instances of a service that were found last.
-struct CachedInstances {
-    at_ms: u64,
-    instances: Arc<[Instance]>,
+    /// The routable instances of each service.
+    instances: Cache<String, Vec<Instance>>,
+    catalogs: Cache<Kind, Catalog>,
 }
 
 impl Directory {
-    pub fn new(node: &Node) -> Directory {
+    pub fn new(settings: &config::Dns, node: &Node) -> Directory {
         Directory {
+            exposed: settings.names.clone(),
+            namespace: settings.patroni.clone(),
+            view: node.view.clone(),
             store: node.local_store(),
             registry: registry::open(node.local_store()),
-            clock: node.clock.clone(),
-            cache: Mutex::default(),
+            instances: Cache::new(node.clock.clone()),
+            catalogs: Cache::new(node.clock.clone()),
         }
     }
 
-    /// Returns the targets of the selected instances, or `None` if the service does not exist.
-    pub async fn service(&self, selection: &Selection) -> Result<Option<Vec<Target>>, Error> {
-        let instances = self.instances(&selection.service).await?;
-        offload::charge(instances.len()).await;
-        // A service without routable instances still exists if it has a policy record.
-        if instances.is_empty() && !self.exists(&["services", &selection.service]).await? {
+    /// Returns the targets of the name `LABELS.service`, or `None` if it does not exist. `endpoint`
+    /// is the second label of an SRV name.
+    pub async fn service(
+        &self,
+        labels: &[String],
+        endpoint: Option<&str>,
+    ) -> Result<Option<Targets>, Failure> {
+        // Patroni's roles come first, so that a registration cannot take over a primary's name.
+        let (role, scope_start) = endpoint.map_or((labels[0].as_str(), 1), |endpoint| (endpoint, 0));
+        if let Some(role) = Role::parse(role)
+            && let Some(scope) = self.find(Kind::PatroniScope, &labels[scope_start..], 0..1).await?
+        {
+            return self.patroni_nodes(&scope.name, Some(role)).await.map(Some);
+        }
+
+        if let Some(service) = self.find(Kind::Service, labels, 0..labels.len()).await? {
+            return self.instances(&service, endpoint).await.map(Some);
+        }
+
+        if let Some(scope) = self.find(Kind::PatroniScope, labels, 0..1).await? {
+            return match endpoint {
+                None | Some("tcp") => self.patroni_nodes(&scope.name, None).await.map(Some),
+                Some(_) => Ok(Some(Targets::none())),
+            };
+        }
+
+        // A name such as `_tcp.service` is the parent of SRV names.
+        let has_names_below = (endpoint.is_none() && matches!(labels, [label] if label.starts_with('_')))
+            || self.catalog(Kind::Service).await?.has_names_below(labels)
+            || self.catalog(Kind::PatroniScope).await?.has_names_below(labels);
+        Ok(has_names_below.then(Targets::none))
+    }
+
+    /// Returns the target of the name `LABELS.leader`, or `None` if it does not exist.
+    pub async fn leader(&self, labels: &[String]) -> Result<Option<Targets>, Failure> {
+        let Some(election) = self.find(Kind::Election, labels, 0..1).await? else {
+            return Ok(self.catalog(Kind::Election).await?.has_names_below(labels).then(Targets::none));
+        };
+
+        let value = self.leader_value(&election.name).await?;
+        let target = value.as_deref().and_then(Target::of_address);
+        Ok(Some(Targets::new(target.into_iter().collect(), LEADER_TTL_S)))
+    }
+
+    /// Finds the longest name at the end of `labels`, trying each start in `starts`. For example,
+    /// `a.b` may mean the service `a.b`, the service `b/a`, or the service `b` with the tag `a`.
+    /// Names in lower case take precedence, and need no catalog.
+    async fn find(
+        &self,
+        kind: Kind,
+        labels: &[String],
+        starts: Range<usize>,
+    ) -> Result<Option<Match>, Failure> {
+        let to_match =
+            |name: String, start: usize| Match { name, tag: (start > 0).then(|| labels[..start].join(".")) };
+        if labels.is_empty() {
             return Ok(None);
         }
 
-        let is_selected =
-            |instance: &&Instance| selection.tag.as_ref().is_none_or(|tag| has_tag(instance, tag));
+        for start in starts.clone() {
+            let mut names = vec![labels[start..].join("."), to_path(&labels[start..])];
+            names.dedup();
+            if kind == Kind::Election {
+                names.reverse();
+            }
+
+            for name in names {
+                if self.exists(kind, &name).await? {
+                    return Ok(Some(to_match(name, start)));
+                }
+            }
+        }
+
+        let catalog = self.catalog(kind).await?;
+        for start in starts {
+            if let Some(name) = catalog.get(&labels[start..])
+                && self.exists(kind, name).await?
+            {
+                return Ok(Some(to_match(name.to_owned(), start)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether a name exists and is exposed.
+    async fn exists(&self, kind: Kind, name: &str) -> Result<bool, Failure> {
+        if !self.exposed.exposes(name, self.view.auth_enabled()) {
+            return Ok(false);
+        }
+
+        let keys = match (kind, &self.namespace) {
+            (Kind::Service, _) => vec![Root::server().key(&["services", name])],
+            (Kind::Election, _) => vec![Root::server().key(&["elections", name])],
+            (Kind::PatroniScope, Some(namespace)) => {
+                patroni::SCOPE_KEYS.map(|key| format!("{namespace}{name}/{key}").into_bytes()).into()
+            }
+            (Kind::PatroniScope, None) => Vec::new(),
+        };
+        for key in keys {
+            if self.get(key).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns the cached catalog of the exposed names of one kind.
+    async fn catalog(&self, kind: Kind) -> Result<Arc<Catalog>, Failure> {
+        let load = async {
+            let auth_enabled = self.view.auth_enabled();
+            let mut names = self.list(kind).await?;
+            names.retain(|name| self.exposed.exposes(name, auth_enabled));
+
+            let mut catalog = Catalog::default();
+            for name in &names {
+                catalog.insert(name, name);
+            }
+
+            // Patroni registers the scope `pg_main` in Consul as `pg-main`.
+            if kind == Kind::PatroniScope {
+                for name in &names {
+                    catalog.insert(&name.replace(['_', ' '], "-"), name);
+                }
+            }
+            Ok(catalog)
+        };
+        self.catalogs.get(kind, load).await
+    }
+
+    /// Lists the names of one kind, including hidden ones.
+    async fn list(&self, kind: Kind) -> Result<Vec<String>, Failure> {
+        let root = match (kind, &self.namespace) {
+            (Kind::Service, _) => Root::at(Root::server().below(&["services"]).0),
+            (Kind::Election, _) => Root::at(Root::server().below(&["elections"]).0),
+            (Kind::PatroniScope, Some(namespace)) => Root::at(namespace.as_str()),
+            (Kind::PatroniScope, None) => return Ok(Vec::new()),
+        };
+        let request =
+            RangeRequest { limit: CATALOG_KEYS_MAX, keys_only: true, ..local_range(root.below(&[])) };
+        let records = self.store.range(request).await?.kvs;
+
+        let to_name = |record: &KeyValue| match kind {
+            Kind::Service | Kind::Election => root.segments(&record.key)?.pop(),
+            Kind::PatroniScope => {
+                let (scope, key) =
+                    str::from_utf8(record.key.strip_prefix(root.as_bytes())?).ok()?.rsplit_once('/')?;
+                patroni::SCOPE_KEYS.contains(&key).then(|| scope.to_owned())
+            }
+        };
+        Ok(records.iter().filter_map(to_name).collect())
+    }
+
+    /// Returns the targets of a service's routable instances that have the tag and the endpoint.
+    async fn instances(&self, service: &Match, endpoint: Option<&str>) -> Result<Targets, Failure> {
+        let instances =
+            self.instances.get(service.name.clone(), self.registry.routable(&service.name)).await?;
+        offload::charge(instances.len()).await;
+
         let targets = instances
             .iter()
-            .filter(is_selected)
-            .filter_map(|instance| instance_target(instance, selection.endpoint.as_deref()));
-        Ok(Some(targets.collect()))
+            .filter(|instance| service.tag.as_ref().is_none_or(|tag| has_tag(instance, tag)))
+            .filter_map(|instance| Target::of_instance(instance, endpoint));
+        Ok(Targets::new(targets.collect(), SERVICE_TTL_S))
     }
 
-    /// Returns a service's routable instances, cached for [`CACHE_TTL_MS`].
-    async fn instances(&self, service: &str) -> Result<Arc<[Instance]>, Error> {
-        let entry = self.entry(service);
-        let cached = entry.get_or_try_init(|| async {
-            let instances = self.registry.routable(service).await?.into();
-            Ok::<_, Failure>(CachedInstances { at_ms: self.clock.now_ms(), instances })
-        });
-        Ok(cached.await?.instances.clone())
-    }
-
-    /// Returns the cache entry of a service. Replaces a missing or expired entry with an empty one.
-    fn entry(&self, service: &str) -> Arc<OnceCell<CachedInstances>> {
-        let mut cache = self.cache.lock();
-        // Clients choose the names, so bound the cache by clearing it when it is full.
-        if cache.len() >= CACHED_SERVICES_MAX {
-            bulk::discard(std::mem::take(&mut *cache));
-        }
-
-        let entry = cache.entry(service.to_owned()).or_default();
-        let is_expired =
-            |cached: &CachedInstances| self.clock.now_ms().saturating_sub(cached.at_ms) >= CACHE_TTL_MS;
-        if entry.get().is_some_and(is_expired) {
-            bulk::discard(std::mem::take(entry));
-        }
-        entry.clone()
-    }
-
-    /// Returns the address that an election's leader publishes as its value. Returns `None` if the
-    /// election does not exist, and `Some(None)` if it has no leader with a valid address.
-    pub async fn leader(&self, election: &str) -> Result<Option<Option<Target>>, Failure> {
+    /// Returns the value that an election's leader publishes, or `None` if there is no leader.
+    async fn leader_value(&self, election: &str) -> Result<Option<String>, Failure> {
         let root = Root::server();
-        let (key, range_end) = root.below(&["election", election, "term", "leader"]);
-        let Some(holder) = self.read(key, range_end).await?.kvs.pop() else {
-            return Ok(self.exists(&["elections", election]).await?.then_some(None));
-        };
+        let holders = local_range(root.below(&["election", election, "term", "leader"]));
+        let Some(holder) = self.store.range(holders).await?.kvs.pop() else { return Ok(None) };
 
         // Once the leader has proclaimed (`seq > 0`), the term's value replaces the candidate's.
-        let term = self.read(root.key(&["election", election, "term", "now"]), Vec::new()).await?;
-        let term = term.kvs.first().and_then(|record| ElectionTerm::decode(&record.value[..]).ok());
-        let value = match term.filter(|term| term.seq > 0) {
+        let term = self.get(root.key(&["election", election, "term", "now"])).await?;
+        let term = term.and_then(|record| ElectionTerm::decode(&record.value[..]).ok());
+        Ok(Some(match term.filter(|term| term.seq > 0) {
             Some(term) => term.value,
             None => Candidate::decode(&holder.value[..]).unwrap_or_default().value,
+        }))
+    }
+
+    /// Returns the available nodes of a Patroni cluster that have this role, or any role. They are
+    /// not cached, so that a failover is visible at once.
+    async fn patroni_nodes(&self, scope: &str, role: Option<Role>) -> Result<Targets, Failure> {
+        let prefix = format!("{}{scope}/", self.namespace.as_deref().unwrap_or_default());
+        let leader = self.get(format!("{prefix}leader").into_bytes()).await?;
+        let members = Root::at(format!("{prefix}members/"));
+        let request = RangeRequest { limit: PATRONI_NODES_MAX, ..local_range(members.below(&[])) };
+        let records = self.store.range(request).await?.kvs;
+
+        // Parsing 128 bytes of JSON takes about as long as reading one key.
+        offload::charge(records.iter().map(|record| record.value.len() / 128).sum()).await;
+
+        let to_target = |record: &KeyValue| {
+            let name = record.key.strip_prefix(members.as_bytes())?;
+            let holds_lock = leader.as_ref().is_some_and(|leader| leader.value[..] == *name);
+            let (actual_role, target) =
+                patroni::parse_node(str::from_utf8(name).ok()?, &record.value, holds_lock)?;
+            role.is_none_or(|role| role == actual_role).then_some(target)
         };
-        Ok(Some(parse_leader_value(&value)))
+        Ok(Targets::new(records.iter().filter_map(to_target).collect(), LEADER_TTL_S))
     }
 
-    async fn exists(&self, segments: &[&str]) -> Result<bool, Failure> {
-        Ok(!self.read(Root::server().key(segments), Vec::new()).await?.kvs.is_empty())
-    }
-
-    /// Reads a range from local state, which needs no quorum.
-    async fn read(&self, key: Vec<u8>, range_end: Vec<u8>) -> Result<RangeResponse, Failure> {
-        let key = key.into();
-        let range_end = range_end.into();
-        self.store.range(RangeRequest { key, range_end, serializable: true, ..RangeRequest::default() }).await
+    async fn get(&self, key: Vec<u8>) -> Result<Option<KeyValue>, Failure> {
+        Ok(self.store.range(local_range((key, Vec::new()))).await?.kvs.pop())
     }
 }
 
-/// Returns whether `tag` matches one of an instance's label keys, its version or its zone, ignoring
-/// case.
-fn has_tag(instance: &Instance, tag: &str) -> bool {
-    let Some(registration) = &instance.registration else { return false };
-    let mut tags = registration.labels.keys().chain([&registration.version, &registration.zone]);
-    tags.any(|candidate| candidate.eq_ignore_ascii_case(tag))
-}
-
-/// Builds the DNS target for the endpoint whose name or protocol is `selector`. Falls back to the
-/// first endpoint if `selector` is absent, is `tcp` or `udp`, or is one of the instance's tags.
-fn instance_target(instance: &Instance, selector: Option<&str>) -> Option<Target> {
-    let registration = instance.registration.as_ref()?;
-    let first = registration.endpoints.first();
-    let endpoint = match selector {
-        None => first?,
-        Some(selector) => {
-            let named = registration.endpoints.iter().find(|endpoint| {
-                [&endpoint.name, &endpoint.protocol].iter().any(|label| label.eq_ignore_ascii_case(selector))
-            });
-            let accepts_first = matches!(selector, "tcp" | "udp") || has_tag(instance, selector);
-            named.or(first.filter(|_| accepts_first))?
-        }
-    };
-
-    // The TXT record lists the non-empty attributes, then the labels.
-    let attributes =
-        [("id", &registration.id), ("version", &registration.version), ("zone", &registration.zone)];
-    let labels = registration.labels.iter().map(|(name, value)| (name.as_str(), value));
-    let attributes = attributes.into_iter().filter(|(_, value)| !value.is_empty()).chain(labels);
-    Some(Target {
-        host: parse_host(&endpoint.host),
-        port: u16::try_from(endpoint.port).unwrap_or_default(),
-        weight: u16::try_from(instance.weight).unwrap_or(u16::MAX),
-        texts: attributes.map(|(name, value)| format!("{name}={value}")).collect(),
-    })
-}
-
-fn parse_host(text: &str) -> Host {
-    let address = text.trim_matches(['[', ']']).parse();
-    address.map_or_else(|_| Host::Name(text.to_ascii_lowercase()), Host::Address)
-}
-
-/// Parses a leader's value: `10.0.0.1:5432`, a host alone, or a URL.
-fn parse_leader_value(value: &str) -> Option<Target> {
-    // Strip a URL's scheme, path, query and user information.
-    let address = value.split_once("://").map_or(value, |(_, rest)| rest);
-    let address = address.split(['/', '?']).next().unwrap_or_default();
-    let address = address.rsplit_once('@').map_or(address, |(_, host)| host);
-
-    let (name, port) = match address.rsplit_once(':') {
-        // An IPv6 address without a port has colons, too.
-        Some((name, port)) if !name.contains(':') || name.ends_with(']') => (name, port.parse().ok()?),
-        _ => (address, 0),
-    };
-
-    let is_host = |name: &str| {
-        !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-:[]".contains(&byte))
-    };
-    is_host(name).then(|| Target { host: parse_host(name), port, weight: 1, texts: vec![value.to_owned()] })
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-
-    use tenure_proto::tenure::v1::{Endpoint, Registration};
-
-    use super::*;
-
-    #[test]
-    fn leader_value_parses_as_address_host_or_url() {
-        let parse = |value: &str| parse_leader_value(value).map(|target| (target.host, target.port));
-        let ipv4 = Host::Address("10.0.0.1".parse().unwrap());
-
-        for value in ["10.0.0.1:5432", "postgres://me:secret@10.0.0.1:5432/db?x=y"] {
-            assert_eq!(parse(value), Some((ipv4.clone(), 5432)), "{value}");
-        }
-        assert_eq!(parse("10.0.0.1"), Some((ipv4, 0)));
-        assert_eq!(parse("[::1]:80"), Some((Host::Address("::1".parse().unwrap()), 80)));
-        assert_eq!(parse("2001:db8::7"), Some((Host::Address("2001:db8::7".parse().unwrap()), 0)));
-        assert_eq!(parse("Node-1.example.com:80"), Some((Host::Name("node-1.example.com".to_owned()), 80)));
-
-        for invalid in ["", "{\"a\": 1}", "a b", "a:b"] {
-            assert_eq!(parse(invalid), None, "{invalid}");
-        }
-    }
-
-    #[test]
-    fn endpoints_are_chosen_by_name_protocol_or_tag() {
-        let endpoint = |name: &str, protocol: &str, port| Endpoint {
-            name: name.to_owned(),
-            protocol: protocol.to_owned(),
-            host: "10.0.0.1".to_owned(),
-            port,
-        };
-        let registration = Registration {
-            endpoints: vec![endpoint("web", "http", 80), endpoint("Metrics", "http", 9100)],
-            labels: [("canary".to_owned(), "true".to_owned())].into(),
-            ..Registration::default()
-        };
-        let instance = Instance { registration: Some(registration), ..Instance::default() };
-        let port = |selector| instance_target(&instance, selector).map(|target| target.port);
-
-        assert_eq!([None, Some("tcp"), Some("http"), Some("canary")].map(port), [Some(80); 4]);
-        assert_eq!(port(Some("metrics")), Some(9100));
-        assert_eq!(port(Some("grpc")), None);
+/// Returns a request that reads a range from local state, which needs no quorum.
+fn local_range((key, range_end): (Vec<u8>, Vec<u8>)) -> RangeRequest {
+    RangeRequest {
+        key: key.into(),
+        range_end: range_end.into(),
+        serializable: true,
+        ..RangeRequest::default()
     }
 }

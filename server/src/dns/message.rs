@@ -1,405 +1,294 @@
-//! The DNS wire format (RFC 1035, and RFC 6891 for EDNS sizes). Implements only what an
-//! authoritative server for one zone needs, so all untrusted input is parsed in this file. Tests
-//! decode the responses with a DNS library.
+//! Decodes queries and encodes responses with hickory-proto, and applies the rules for EDNS
+//! (RFC 6891) and for truncation (RFC 2181, section 9).
+//!
+//! Responses are written record by record instead of with `Message::to_vec`. That function reports
+//! truncation when only additional records are left out, and compresses only the first 120 names,
+//! which would halve the number of addresses in a large response.
 
-pub const A: u16 = 1;
-pub const NS: u16 = 2;
-pub const CNAME: u16 = 5;
-pub const SOA: u16 = 6;
-pub const HINFO: u16 = 13;
-pub const TXT: u16 = 16;
-pub const AAAA: u16 = 28;
-pub const SRV: u16 = 33;
-const OPT: u16 = 41;
-pub const ANY: u16 = 255;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
-/// The Internet class and the wildcard class.
-const IN: u16 = 1;
-const ANY_CLASS: u16 = 255;
+use hickory_proto::ProtoError;
+use hickory_proto::op::{
+    Edns, Header, HeaderCounts, Message, MessageType, Metadata, OpCode, Query, ResponseCode,
+};
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use hickory_proto::serialize::binary::{BinDecodable, BinDecoder, BinEncodable, BinEncoder};
+
+/// Maximum payload of a UDP datagram.
+const UDP_BYTES_MAX: u16 = 65_507;
+/// Size of the UDP queries that this server offers to receive.
+const ADVERTISED_BYTES: u16 = 1_232;
 
 const HEADER_BYTES: usize = 12;
-/// Maximum size of a UDP response without EDNS, and with it. The latter is the largest datagram.
-const UDP_BYTES: usize = 512;
-const UDP_BYTES_MAX: usize = 65_507;
-pub const TCP_BYTES_MAX: usize = u16::MAX as usize;
-const LABEL_BYTES_MAX: usize = 63;
-const NAME_BYTES_MAX: usize = 255;
-const OPT_BYTES: usize = 11;
+/// Size of an OPT record without options.
+const OPT_BYTES: u16 = 11;
 /// Size of a record before its data: name pointer, type, class, TTL and length.
 const RECORD_HEADER_BYTES: usize = 12;
-/// The two bits that mark a name as a compression pointer.
+/// Size of the priority, weight and port that precede the target of an SRV record.
+const SRV_NUMBERS_BYTES: usize = 6;
+/// The two bits that mark a name as a compression pointer. The other 14 are an offset.
 const POINTER: u16 = 0xc000;
 
-/// Flags of the header.
-const RESPONSE: u16 = 1 << 15;
-const OPCODE: u16 = 0xf << 11;
-const AUTHORITATIVE: u16 = 1 << 10;
-const TRUNCATED: u16 = 1 << 9;
-const RECURSION_DESIRED: u16 = 1 << 8;
-
-/// Result codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Code {
-    NoError = 0,
-    FormatError = 1,
-    ServerFailure = 2,
-    /// There is no such name.
-    NameError = 3,
-    NotImplemented = 4,
-    /// The name is not in this server's domain.
-    Refused = 5,
+pub enum Transport {
+    Udp,
+    Tcp,
 }
 
-/// A DNS query.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Query {
-    id: u16,
-    /// Flags that the response repeats.
-    flags: u16,
-    /// Name, type and class as they were sent. Some clients check the case of the letters.
-    raw_question: Vec<u8>,
-    /// The name in lower case.
-    pub labels: Vec<String>,
-    pub kind: u16,
-    /// The client's EDNS payload size, if it sent one.
-    udp_bytes: Option<u16>,
+/// A query with exactly one question.
+pub struct Request {
+    metadata: Metadata,
+    question: Query,
+    /// The OPT record for the response, if the query has one.
+    edns: Option<Edns>,
+    /// Maximum size of the response without its OPT record.
+    bytes_max: u16,
 }
 
-impl Query {
-    /// Returns a compression pointer to the query name with its first `labels` labels removed.
-    pub fn parent(&self, labels: usize) -> Owner {
-        let mut offset = 0;
-        for _ in 0..labels {
-            // Each label is preceded by its length.
-            offset += 1 + usize::from(self.raw_question[offset]);
-        }
-        Owner::At(HEADER_BYTES + offset)
-    }
-}
-
-/// Parses a query packet.
-///
-/// # Errors
-/// Returns the error response to an invalid query, or `None` if the packet is ignored.
-pub fn parse_query(packet: &[u8]) -> Result<Query, Option<Vec<u8>>> {
-    let Some((header, rest)) = packet.split_at_checked(HEADER_BYTES) else { return Err(None) };
-    let field = |offset: usize| u16::from_be_bytes([header[offset], header[offset + 1]]);
-    let id = field(0);
-    let flags = field(2);
-
-    // Ignore responses, or two servers could keep each other busy forever.
-    if flags & RESPONSE != 0 {
-        return Err(None);
-    }
-
-    let reject = |code: Code| Err(Some(error_response(id, flags, code)));
-    if flags & OPCODE != 0 {
-        return reject(Code::NotImplemented);
-    }
-    let [question_count, answer_count, authority_count, additional_count] = [4, 6, 8, 10].map(field);
-    if question_count != 1 || answer_count != 0 || authority_count != 0 {
-        return reject(Code::FormatError);
-    }
-
-    let mut reader = Reader(rest);
-    let question =
-        reader.read_name().and_then(|labels| Some((labels, reader.read_u16()?, reader.read_u16()?)));
-    let Some((labels, kind, class)) = question else { return reject(Code::FormatError) };
-    if class != IN && class != ANY_CLASS {
-        return reject(Code::NotImplemented);
-    }
-
-    let raw_question = rest[..rest.len() - reader.0.len()].to_vec();
-    let Some(udp_bytes) = reader.read_edns_size(additional_count) else { return reject(Code::FormatError) };
-    Ok(Query { id, flags: flags & RECURSION_DESIRED, raw_question, labels, kind, udp_bytes })
-}
-
-/// Returns a response that consists only of a header.
-fn error_response(id: u16, flags: u16, code: Code) -> Vec<u8> {
-    let flags = RESPONSE | (flags & (OPCODE | RECURSION_DESIRED)) | code as u16;
-    // The four section counts are 0.
-    [id, flags, 0, 0, 0, 0].iter().flat_map(|number| number.to_be_bytes()).collect()
-}
-
-/// The rest of a packet.
-struct Reader<'a>(&'a [u8]);
-
-impl<'a> Reader<'a> {
-    fn take(&mut self, count: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(count)?;
-        self.0 = rest;
-        Some(taken)
-    }
-
-    fn read_u16(&mut self) -> Option<u16> {
-        let bytes = self.take(2)?;
-        Some(u16::from_be_bytes([bytes[0], bytes[1]]))
-    }
-
-    /// Reads a name without compression pointers, which queries do not use.
-    fn read_name(&mut self) -> Option<Vec<String>> {
-        let mut labels = Vec::new();
-        let mut name_bytes = 1; // The terminating empty label.
-        loop {
-            let label_bytes = usize::from(self.take(1)?[0]);
-            if label_bytes == 0 {
-                return Some(labels);
-            }
-
-            name_bytes += label_bytes + 1;
-            if label_bytes > LABEL_BYTES_MAX || name_bytes > NAME_BYTES_MAX {
-                return None;
-            }
-            labels.push(String::from_utf8_lossy(self.take(label_bytes)?).to_ascii_lowercase());
-        }
-    }
-
-    /// Reads the additional records and returns the EDNS payload size, if any. The outer `None`
-    /// means that the records are malformed.
-    fn read_edns_size(&mut self, records: u16) -> Option<Option<u16>> {
-        let mut size = None;
-        for _ in 0..records {
-            self.read_name()?;
-            let kind = self.read_u16()?;
-            let class = self.read_u16()?;
-            let _ttl = self.take(4)?;
-            let length = usize::from(self.read_u16()?);
-            let _data = self.take(length)?;
-
-            // An OPT record stores the payload size in its class field.
-            if kind == OPT {
-                size = Some(class);
-            }
-        }
-        Some(size)
-    }
-}
-
-/// The owner of a record.
-#[derive(Clone, Copy, Debug)]
-pub enum Owner {
-    /// The name in the question.
-    Query,
-    /// The name at this offset of the response.
-    At(usize),
-}
-
-/// A response that is being written. It contains only whole records.
+/// The content of a response.
+#[derive(Default)]
 pub struct Response {
-    bytes: Vec<u8>,
-    bytes_max: usize,
-    /// Numbers of answers, authorities and additional records.
-    counts: [u16; 3],
-    has_edns: bool,
-}
-
-/// Sections of a response, in their order.
-#[derive(Clone, Copy, Debug)]
-pub enum Section {
-    Answers = 0,
-    Authorities = 1,
-    Additional = 2,
+    pub code: ResponseCode,
+    /// Records of the queried name. They must fit; see [`Request::take_fitting`].
+    pub answers: Vec<RData>,
+    /// TTL of the answers and the additional records.
+    pub ttl_s: u32,
+    /// Some answers did not fit, so the client should retry over TCP.
+    pub is_truncated: bool,
+    pub authority: Option<Record>,
+    /// Addresses of SRV targets. Each set is sent whole, or omitted if it does not fit.
+    pub additional: Vec<(Name, Vec<IpAddr>)>,
 }
 
 impl Response {
-    /// Starts a response that is limited to the UDP payload size that the client accepts.
-    pub fn over_udp(query: &Query) -> Response {
-        let accepted = query.udp_bytes.map_or(UDP_BYTES, usize::from);
-        Response::new(query, accepted.clamp(UDP_BYTES, UDP_BYTES_MAX))
+    pub fn empty(code: ResponseCode) -> Response {
+        Response { code, ..Response::default() }
     }
 
-    pub fn over_tcp(query: &Query) -> Response {
-        Response::new(query, TCP_BYTES_MAX)
+    pub fn with_answers(answers: Vec<RData>, ttl_s: u32) -> Response {
+        Response { answers, ttl_s, ..Response::default() }
     }
+}
 
-    fn new(query: &Query, bytes_max: usize) -> Response {
-        let has_edns = query.udp_bytes.is_some();
-        let flags = RESPONSE | AUTHORITATIVE | query.flags;
-        // One question. `finish` fills in the other three counts.
-        let header = [query.id, flags, 1, 0, 0, 0];
-        let mut bytes: Vec<u8> = header.iter().flat_map(|number| number.to_be_bytes()).collect();
-        bytes.extend_from_slice(&query.raw_question);
+impl Request {
+    /// Parses a query packet.
+    ///
+    /// # Errors
+    /// Returns the response to an invalid or unsupported query, or `None` if the packet is ignored.
+    pub fn parse(packet: &[u8], transport: Transport) -> Result<Request, Option<Vec<u8>>> {
+        let mut decoder = BinDecoder::new(packet);
+        let Header { metadata, counts } = Header::read(&mut decoder).map_err(|_| None)?;
 
-        // Reserve space for the OPT record that `finish` appends.
-        let bytes_max = if has_edns { bytes_max - OPT_BYTES } else { bytes_max };
-        Response { bytes, bytes_max, counts: [0; 3], has_edns }
-    }
+        // Ignore responses, or two servers could keep each other busy forever.
+        if metadata.message_type == MessageType::Response {
+            return Err(None);
+        }
 
-    /// Returns whether the answer section is empty.
-    pub fn is_empty(&self) -> bool {
-        self.counts[Section::Answers as usize] == 0
-    }
+        // Check the counts before decoding records, to bound the work for one packet.
+        let is_plain =
+            counts.queries == 1 && counts.answers == 0 && counts.authorities <= 1 && counts.additionals <= 4;
+        let message = is_plain.then(|| Message::from_vec(packet).ok()).flatten();
+        let Some(mut message) = message else {
+            let is_query = metadata.op_code == OpCode::Query;
+            let code = if is_query { ResponseCode::FormErr } else { ResponseCode::NotImp };
 
-    pub fn is_over_tcp(&self) -> bool {
-        // Only TCP allows a size above the UDP limit.
-        self.bytes_max > UDP_BYTES_MAX
-    }
-
-    /// Appends a record. Returns the offset of its data, or `None` if it does not fit.
-    pub fn push(
-        &mut self,
-        section: Section,
-        owner: Owner,
-        kind: u16,
-        ttl_s: u32,
-        data: &[u8],
-    ) -> Option<usize> {
-        let offset = match owner {
-            Owner::Query => HEADER_BYTES,
-            Owner::At(offset) => offset,
+            // Without an OPT record, the client would conclude that EDNS is not supported.
+            let mut response = Message::error_msg(metadata.id, metadata.op_code, code);
+            response.queries.extend(Query::read(&mut decoder).ok().filter(|_| counts.queries == 1));
+            response.edns = (counts.additionals > 0).then(|| response_edns(&Edns::new()));
+            return Err(response.to_vec().ok());
         };
-        // A compression pointer has 14 bits.
-        let offset = u16::try_from(offset).ok().filter(|offset| *offset < 1 << 14)?;
 
-        let start = self.bytes.len() + RECORD_HEADER_BYTES;
-        let length = u16::try_from(data.len()).ok()?;
-        if start + data.len() > self.bytes_max {
-            return None;
+        let bytes_max = match transport {
+            Transport::Udp => message.max_payload().min(UDP_BYTES_MAX),
+            Transport::Tcp => u16::MAX,
+        };
+        let request = Request {
+            metadata,
+            question: message.queries.pop().ok_or(None)?,
+            edns: message.edns.as_ref().map(response_edns),
+            bytes_max: if message.edns.is_some() { bytes_max - OPT_BYTES } else { bytes_max },
+        };
+
+        if message.version() > 0 {
+            return Err(request.encode(&Response::empty(ResponseCode::BADVERS)));
         }
-
-        self.bytes.extend_from_slice(&(POINTER | offset).to_be_bytes());
-        self.bytes.extend_from_slice(&kind.to_be_bytes());
-        self.bytes.extend_from_slice(&IN.to_be_bytes());
-        self.bytes.extend_from_slice(&ttl_s.to_be_bytes());
-        self.bytes.extend_from_slice(&length.to_be_bytes());
-        self.bytes.extend_from_slice(data);
-
-        self.counts[section as usize] += 1;
-        Some(start)
+        if !request.is_supported() {
+            return Err(request.encode(&Response::empty(ResponseCode::NotImp)));
+        }
+        Ok(request)
     }
 
-    /// Finishes an empty response with the given error code.
-    pub fn fail(self, code: Code) -> Vec<u8> {
-        let is_truncated = false;
-        self.finish(code, is_truncated)
+    fn is_supported(&self) -> bool {
+        self.metadata.op_code == OpCode::Query
+            && matches!(self.question.query_class(), DNSClass::IN | DNSClass::ANY)
+            && !matches!(self.kind(), RecordType::AXFR | RecordType::IXFR)
     }
 
-    /// Completes the response. `is_truncated` tells the client to retry over TCP.
-    pub fn finish(mut self, code: Code, is_truncated: bool) -> Vec<u8> {
-        // The flags follow the ID. Their lowest four bits are the result code.
-        let mut flags = u16::from_be_bytes([self.bytes[2], self.bytes[3]]) | code as u16;
-        if is_truncated {
-            flags |= TRUNCATED;
-        }
-        if code == Code::Refused || code == Code::ServerFailure {
-            flags &= !AUTHORITATIVE;
-        }
-        self.bytes[2..4].copy_from_slice(&flags.to_be_bytes());
+    /// Returns the queried name as it was sent. Some clients check the case of its letters.
+    pub fn name(&self) -> &Name {
+        self.question.name()
+    }
 
-        // Append the OPT record of EDNS: root name, type, payload size, and no flags or options.
-        if self.has_edns {
-            self.bytes.push(0);
-            self.bytes.extend_from_slice(&OPT.to_be_bytes());
-            self.bytes.extend_from_slice(&(UDP_BYTES_MAX as u16).to_be_bytes());
-            self.bytes.extend_from_slice(&[0; 6]);
-            self.counts[Section::Additional as usize] += 1;
+    /// Returns the labels of the queried name in lower case.
+    pub fn labels(&self) -> Vec<String> {
+        self.name().iter().map(|label| String::from_utf8_lossy(label).to_ascii_lowercase()).collect()
+    }
+
+    pub fn kind(&self) -> RecordType {
+        self.question.query_type()
+    }
+
+    /// Returns the first items whose records fit into the answer section, and whether any were left
+    /// out. The size of a record does not depend on its position, so they fit in any order.
+    pub fn take_fitting<T>(
+        &self,
+        items: impl Iterator<Item = T>,
+        data: impl Fn(&T) -> &RData,
+    ) -> (Vec<T>, bool) {
+        let mut bytes = HEADER_BYTES + encoded_len(&self.question);
+        let mut fitting = Vec::new();
+        for item in items {
+            bytes += RECORD_HEADER_BYTES + encoded_len(data(&item));
+            if bytes > usize::from(self.bytes_max) {
+                return (fitting, true);
+            }
+            fitting.push(item);
+        }
+        (fitting, false)
+    }
+
+    /// Encodes a response. Returns `None` if its answers or its authority do not fit.
+    pub fn encode(&self, response: &Response) -> Option<Vec<u8>> {
+        let mut bytes = Vec::new();
+        let emitted = self.emit(response, &mut BinEncoder::new(&mut bytes));
+        emitted.inspect_err(|error| tracing::debug!("cannot encode a DNS response: {error}")).ok()?;
+        Some(bytes)
+    }
+
+    fn emit(&self, response: &Response, encoder: &mut BinEncoder<'_>) -> Result<(), ProtoError> {
+        encoder.set_max_size(self.bytes_max);
+        let header = encoder.place::<Header>()?;
+        self.question.emit(encoder)?;
+
+        let mut target_offsets = BTreeMap::new();
+        for data in &response.answers {
+            if let RData::SRV(srv) = data {
+                let offset = encoder.offset() + RECORD_HEADER_BYTES + SRV_NUMBERS_BYTES;
+                target_offsets.entry(&srv.target).or_insert(offset);
+            }
+            emit_record(encoder, self.name(), Some(HEADER_BYTES), response.ttl_s, data)?;
+        }
+        let authorities = encoder.emit_all(response.authority.iter())?;
+
+        let mut additionals = 0;
+        for (owner, addresses) in &response.additional {
+            let start = encoder.offset();
+            let offset = target_offsets.get(owner).copied();
+            let emit = |address: &IpAddr| {
+                emit_record(encoder, owner, offset, response.ttl_s, &RData::from(*address))
+            };
+            if addresses.iter().try_for_each(emit).is_err() {
+                encoder.set_offset(start);
+                encoder.trim();
+                break;
+            }
+            additionals += addresses.len();
         }
 
-        // Fill in the record counts of the header.
-        for (section, count) in self.counts.iter().enumerate() {
-            let offset = 6 + 2 * section;
-            self.bytes[offset..offset + 2].copy_from_slice(&count.to_be_bytes());
+        if let Some(mut edns) = self.edns.clone() {
+            edns.set_rcode_high(response.code.high());
+            encoder.set_max_size(self.bytes_max + OPT_BYTES);
+            Record::from(&edns).emit(encoder)?;
+            additionals += 1;
         }
-        self.bytes
+
+        let mut metadata = Metadata::response_from_request(&self.metadata);
+        metadata.response_code = response.code;
+        metadata.authoritative = matches!(response.code, ResponseCode::NoError | ResponseCode::NXDomain);
+        metadata.truncation = response.is_truncated;
+
+        // The counts fit into 16 bits, because the size in bytes does.
+        let counts = HeaderCounts {
+            queries: 1,
+            answers: response.answers.len() as u16,
+            authorities: authorities as u16,
+            additionals: additionals as u16,
+        };
+        header.replace(encoder, Header { metadata, counts })
     }
 }
 
-/// Encodes a domain name. Returns `None` if it is invalid.
-pub fn encode_name<'a>(labels: impl IntoIterator<Item = &'a str>) -> Option<Vec<u8>> {
-    let mut bytes = Vec::new();
-    for label in labels {
-        if !(1..=LABEL_BYTES_MAX).contains(&label.len()) {
-            return None;
-        }
-        bytes.push(label.len() as u8);
-        bytes.extend_from_slice(label.as_bytes());
-    }
-
-    bytes.push(0);
-    (bytes.len() <= NAME_BYTES_MAX).then_some(bytes)
+/// Returns the OPT record that responds to a client's. Unknown options and flags are ignored.
+fn response_edns(received: &Edns) -> Edns {
+    let mut edns = Edns::new();
+    edns.set_max_payload(ADVERTISED_BYTES).set_dnssec_ok(received.flags().dnssec_ok);
+    edns
 }
 
-/// Encodes the data of a TXT record. Strings longer than 255 bytes are omitted.
-pub fn encode_txt<'a>(texts: impl IntoIterator<Item = &'a str>) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    for text in texts {
-        if let Ok(length) = u8::try_from(text.len()) {
-            bytes.push(length);
-            bytes.extend_from_slice(text.as_bytes());
-        }
-    }
+/// Returns the size without compression. A value that cannot be encoded is too large for any message.
+fn encoded_len(value: &impl BinEncodable) -> usize {
+    value.to_bytes().map_or(usize::from(u16::MAX), |bytes| bytes.len())
+}
 
-    // A TXT record must contain at least one string, so fall back to an empty one.
-    if bytes.is_empty() { vec![0] } else { bytes }
+/// Writes a record. `owner_offset` is where the message already contains the owner's name.
+fn emit_record(
+    encoder: &mut BinEncoder<'_>,
+    owner: &Name,
+    owner_offset: Option<usize>,
+    ttl_s: u32,
+    data: &RData,
+) -> Result<(), ProtoError> {
+    match owner_offset.and_then(|offset| u16::try_from(offset).ok()) {
+        Some(offset) if offset & POINTER == 0 => encoder.emit_u16(POINTER | offset)?,
+        _ => owner.emit(encoder)?,
+    }
+    data.record_type().emit(encoder)?;
+    DNSClass::IN.emit(encoder)?;
+    encoder.emit_u32(ttl_s)?;
+
+    let length = encoder.place::<u16>()?;
+    data.emit(encoder)?;
+    let data_bytes = encoder.len_since_place(&length) as u16;
+    length.replace(encoder, data_bytes)
 }
 
 #[cfg(test)]
-mod tests {
+pub mod tests {
     #![allow(clippy::unwrap_used)]
 
     use proptest::prelude::*;
-    use simple_dns::rdata::{OPT, RData};
-    use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question as LibraryQuestion, RCODE, TYPE};
+    use simple_dns::rdata::OPT;
+    use simple_dns::{CLASS, Packet, QTYPE, Question, TYPE};
 
     use super::*;
 
-    fn encode_query(name: &str, udp_bytes: Option<u16>) -> Vec<u8> {
+    /// Encodes a query with an independent library.
+    pub fn encode_query(name: &str, kind: TYPE, udp_bytes: Option<u16>) -> Vec<u8> {
+        let name = simple_dns::Name::new(name).unwrap();
         let mut packet = Packet::new_query(7);
-        packet.set_flags(PacketFlag::RECURSION_DESIRED);
-        let question =
-            LibraryQuestion::new(Name::new(name).unwrap(), QTYPE::TYPE(TYPE::A), CLASS::IN.into(), false);
-        packet.questions.push(question);
+        packet.questions.push(Question::new(name, QTYPE::TYPE(kind), CLASS::IN.into(), false));
         *packet.opt_mut() =
             udp_bytes.map(|udp_packet_size| OPT { opt_codes: Vec::new(), udp_packet_size, version: 0 });
         packet.build_bytes_vec().unwrap()
     }
 
-    #[test]
-    fn response_echoes_question_and_respects_size_limit() {
-        for (udp_bytes, records, is_truncated) in
-            [(None, 29, true), (Some(100), 29, true), (Some(4_096), 40, false)]
-        {
-            let query = parse_query(&encode_query("WeB.service.tenure", udp_bytes)).unwrap();
-            assert_eq!(query.labels, ["web", "service", "tenure"]);
-
-            let mut response = Response::over_udp(&query);
-            let written =
-                (0..40).map_while(|_| response.push(Section::Answers, Owner::Query, A, 5, &[10, 0, 0, 1]));
-            assert_eq!(written.count(), records);
-
-            let bytes = response.finish(Code::NoError, is_truncated);
-            let decoded = Packet::parse(&bytes).unwrap();
-            assert_eq!((decoded.id(), decoded.rcode(), decoded.answers.len()), (7, RCODE::NoError, records));
-            assert_eq!(decoded.has_flags(PacketFlag::TRUNCATION), is_truncated);
-            assert!(decoded.has_flags(PacketFlag::RESPONSE | PacketFlag::RECURSION_DESIRED));
-            assert_eq!(decoded.questions[0].qname.to_string(), "WeB.service.tenure");
-            assert_eq!(decoded.answers[0].name.to_string(), "WeB.service.tenure");
-            assert!(matches!(&decoded.answers[0].rdata, RData::A(a) if a.address == 0x0a00_0001));
-            assert_eq!(decoded.opt().is_some(), udp_bytes.is_some());
-        }
-    }
-
-    #[test]
-    fn name_and_text_lengths_are_limited() {
-        let long = "a".repeat(63);
-        assert!(encode_name([long.as_str(), "tenure"]).is_some());
-        assert!(encode_name([format!("{long}a").as_str()]).is_none() && encode_name([""]).is_none());
-        assert!(encode_name(std::iter::repeat_n(long.as_str(), 4)).is_none());
-        assert_eq!(encode_txt(["a=b", &"x".repeat(256)]), b"\x03a=b");
-    }
-
     proptest! {
         #[test]
-        fn arbitrary_packets_do_not_panic(mut packet in prop::collection::vec(any::<u8>(), 0..600), start in 0usize..40) {
-            let _ = parse_query(&packet);
+        fn damaged_queries_do_not_panic(
+            changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),
+            tail in prop::collection::vec(any::<u8>(), 0..100),
+        ) {
+            let mut packet = encode_query("web.service.tenure", TYPE::A, Some(1_232));
+            packet.extend(tail);
+            for (index, byte) in changes {
+                *index.get_mut(&mut packet) = byte;
+            }
 
-            // Repeat with the prefix of a valid query.
-            let valid = encode_query("web.service.tenure", Some(1_232));
-            packet.splice(..0, valid[..start.min(valid.len())].iter().copied());
-            if let Ok(query) = parse_query(&packet) {
-                let mut response = Response::over_udp(&query);
-                response.push(Section::Answers, Owner::Query, A, 5, &[10, 0, 0, 1]);
-                prop_assert!(response.finish(Code::NoError, false).len() <= UDP_BYTES_MAX);
+            match Request::parse(&packet, Transport::Udp) {
+                Ok(request) => prop_assert!(request.encode(&Response::default()).is_some()),
+                Err(response) => prop_assert!(response.is_none_or(|response| response.len() <= 512)),
             }
         }
     }

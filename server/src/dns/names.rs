@@ -8,8 +8,12 @@
 //! | `main.db.leader.DOMAIN`    | the leader of the election `db/main`                             |
 //! | `0a000007.addr.DOMAIN`     | an address, as the target of SRV records                         |
 //! | `ns.DOMAIN`                | the members                                                      |
+//!
+//! The datacenter may precede the domain, as `dc1.DOMAIN` or `dc1.dc.DOMAIN`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use crate::config;
 
 /// The object that a name stands for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,62 +21,50 @@ pub enum Subject {
     /// The domain itself.
     Domain,
     Members,
-    /// The first of these services that exists.
-    Service(Vec<Selection>),
-    /// The leader of this election.
-    Leader(String),
+    Service {
+        /// The labels of the service, possibly after those of a tag. Never empty.
+        labels: Vec<String>,
+        /// Name or protocol of an endpoint, or else a tag.
+        endpoint: Option<String>,
+    },
+    /// The leader of the election with these labels.
+    Leader(Vec<String>),
     Address(IpAddr),
+    /// A name without records that has names below it. NXDOMAIN would deny those too (RFC 8020).
+    Intermediate,
     Unknown,
 }
 
-/// Instances of a service.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Selection {
-    pub service: String,
-    /// A label, version or zone.
-    pub tag: Option<String>,
-    /// Name or protocol of an endpoint, or else a tag.
-    pub endpoint: Option<String>,
-}
-
-/// Parses a query name. Returns `None` if it is outside `domain`. Both arguments must be lowercase.
-pub fn parse(labels: &[String], domain: &[String]) -> Option<Subject> {
-    let labels: Vec<&str> = labels.strip_suffix(domain)?.iter().map(String::as_str).collect();
+/// Parses the lower-case labels of a query name. Returns `None` if it is outside the domain.
+pub fn parse(labels: &[String], settings: &config::Dns) -> Option<Subject> {
+    let labels: Vec<&str> = labels.strip_suffix(&settings.domain[..])?.iter().map(String::as_str).collect();
     Some(match &labels[..] {
         [] => Subject::Domain,
         ["ns"] => Subject::Members,
-        [digits, "addr"] => parse_address(digits).map_or(Subject::Unknown, Subject::Address),
-        [name @ .., "leader"] if !name.is_empty() => Subject::Leader(to_path(name)),
-        [service, endpoint, "service"] | [service, endpoint]
-            if service.starts_with('_') && endpoint.starts_with('_') =>
-        {
-            let endpoint = Some(endpoint[1..].to_owned());
-            Subject::Service(vec![Selection { service: service[1..].to_owned(), tag: None, endpoint }])
+        ["dc"] => Subject::Intermediate,
+        [rest @ .., datacenter, "dc"] | [rest @ .., datacenter] if *datacenter == settings.datacenter => {
+            parse_relative(rest)
         }
-        [name @ .., "service"] if !name.is_empty() => Subject::Service(parse_selections(name)),
-        _ => Subject::Unknown,
+        rest => parse_relative(rest),
     })
 }
 
-/// Lists the possible interpretations of a service name, in lookup order. For example, `a.b` may
-/// mean the service `a.b`, the service `b/a`, or the instances of `b` that have the tag `a`.
-fn parse_selections(labels: &[&str]) -> Vec<Selection> {
-    let mut candidates = Vec::new();
-    for (tag, name) in [(None, labels), (Some(labels[0]), &labels[1..])] {
-        let tag = tag.map(str::to_owned);
-        if !name.is_empty() {
-            candidates.push(Selection { service: name.join("."), tag: tag.clone(), endpoint: None });
+/// Parses the labels that precede the datacenter or the domain.
+fn parse_relative(labels: &[&str]) -> Subject {
+    let to_owned = |labels: &[&str]| labels.iter().map(|label| (*label).to_owned()).collect();
+    match labels {
+        [] | ["service" | "leader" | "addr"] => Subject::Intermediate,
+        [endpoint] if endpoint.starts_with('_') => Subject::Intermediate,
+        [digits, "addr"] => parse_address(digits).map_or(Subject::Unknown, Subject::Address),
+        [name @ .., "leader"] => Subject::Leader(to_owned(name)),
+        [service, endpoint, "service"] | [service, endpoint]
+            if service.starts_with('_') && endpoint.starts_with('_') =>
+        {
+            Subject::Service { labels: to_owned(&[&service[1..]]), endpoint: Some(endpoint[1..].to_owned()) }
         }
-        if name.len() > 1 {
-            candidates.push(Selection { service: to_path(name), tag, endpoint: None });
-        }
+        [name @ .., "service"] => Subject::Service { labels: to_owned(name), endpoint: None },
+        _ => Subject::Unknown,
     }
-    candidates
-}
-
-/// Joins labels with `/` in reverse order: `main.db` becomes `db/main`.
-fn to_path(labels: &[&str]) -> String {
-    labels.iter().rev().copied().collect::<Vec<_>>().join("/")
 }
 
 /// Encodes an IP address as a hexadecimal label.
@@ -85,6 +77,11 @@ pub fn encode_address_label(address: IpAddr) -> String {
 
 /// Parses the hexadecimal label that [`encode_address_label`] returns.
 fn parse_address(digits: &str) -> Option<IpAddr> {
+    // `from_str_radix` would accept a sign.
+    if digits.starts_with('+') {
+        return None;
+    }
+
     match digits.len() {
         8 => u32::from_str_radix(digits, 16).ok().map(|bits| Ipv4Addr::from(bits).into()),
         32 => u128::from_str_radix(digits, 16).ok().map(|bits| Ipv6Addr::from(bits).into()),
@@ -98,40 +95,40 @@ mod tests {
 
     use super::*;
 
-    fn parse_name(name: &str) -> Option<Subject> {
-        let labels =
-            |name: &str| name.split('.').filter(|label| !label.is_empty()).map(str::to_owned).collect();
-        let name: Vec<String> = labels(name);
-        let domain: Vec<String> = labels("tenure");
-        parse(&name, &domain)
+    fn labels(name: &str) -> Vec<String> {
+        name.split('.').filter(|label| !label.is_empty()).map(str::to_owned).collect()
     }
 
-    /// Returns the selections that a name parses to, each as `service|tag|endpoint`.
-    fn services(name: &str) -> Vec<String> {
-        let Some(Subject::Service(candidates)) = parse_name(name) else {
-            panic!("{name} is not a service name")
+    fn parse_name(name: &str) -> Option<Subject> {
+        let settings = config::Dns {
+            listen: Vec::new(),
+            domain: labels("tenure"),
+            datacenter: "dc1".to_owned(),
+            names: config::Names::AllUnlessAuthEnabled,
+            patroni: None,
         };
-        let text = |selection: &Selection| {
-            [Some(selection.service.as_str()), selection.tag.as_deref(), selection.endpoint.as_deref()]
-                .map(Option::unwrap_or_default)
-                .join("|")
-        };
-        candidates.iter().map(text).collect()
+        parse(&labels(name), &settings)
     }
 
     #[test]
     fn names_follow_consul_conventions() {
-        assert_eq!(services("web.service.tenure"), ["web||"]);
-        assert_eq!(services("canary.web.service.tenure"), ["canary.web||", "web/canary||", "web|canary|"]);
-        assert_eq!(services("_web._metrics.service.tenure"), ["web||metrics"]);
-        assert_eq!(services("_web._tcp.tenure"), ["web||tcp"]);
-        assert_eq!(parse_name("main.db.leader.tenure"), Some(Subject::Leader("db/main".to_owned())));
-        assert_eq!(parse_name("tenure"), Some(Subject::Domain));
-        assert_eq!(parse_name("ns.tenure"), Some(Subject::Members));
+        let service = |name, endpoint: Option<&str>| Subject::Service {
+            labels: labels(name),
+            endpoint: endpoint.map(str::to_owned),
+        };
+        for (name, subject) in [
+            ("web.service.tenure", service("web", None)),
+            ("canary.web.service.dc1.tenure", service("canary.web", None)),
+            ("_web._metrics.service.dc1.dc.tenure", service("web", Some("metrics"))),
+            ("_web._tcp.tenure", service("web", Some("tcp"))),
+            ("main.db.leader.tenure", Subject::Leader(labels("main.db"))),
+            ("tenure", Subject::Domain),
+            ("ns.tenure", Subject::Members),
+        ] {
+            assert_eq!(parse_name(name), Some(subject), "{name}");
+        }
 
-        for unknown in
-            ["web.tenure", "service.tenure", "leader.tenure", "zz.addr.tenure", "0a0000zz.addr.tenure"]
-        {
+        for unknown in ["web.tenure", "web.service.dc2.tenure", "zz.addr.tenure", "+a000001.addr.tenure"] {
             assert_eq!(parse_name(unknown), Some(Subject::Unknown), "{unknown}");
         }
 

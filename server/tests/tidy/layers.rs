@@ -112,6 +112,7 @@ pub const CONFINED_LIBRARIES: &[(&str, &[&str])] = &[
             "bench/",
         ],
     ),
+    ("hickory_proto", &["server/src/dns"]),
     ("metrics_exporter_prometheus", &["server/src/metrics/"]),
     ("rand", &["server/src/ids.rs", "clients/", "bench/"]),
 ];

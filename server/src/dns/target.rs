@@ -1,0 +1,220 @@
+//! Turns instances and leaders into what DNS records say about them. DNS has no authentication, so
+//! this is also where credentials are left out.
+
+use std::net::IpAddr;
+
+use tenure_proto::tenure::v1::Instance;
+
+use super::LEADER_TTL_S;
+
+/// The targets of a name that exists.
+pub struct Targets {
+    pub list: Vec<Target>,
+    pub ttl_s: u32,
+}
+
+impl Targets {
+    pub fn new(list: Vec<Target>, ttl_s: u32) -> Targets {
+        Targets { list, ttl_s }
+    }
+
+    /// Returns the targets of a name without records.
+    pub fn none() -> Targets {
+        Targets::new(Vec::new(), LEADER_TTL_S)
+    }
+}
+
+/// The address of an instance, a leader or a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    pub host: Host,
+    /// Empty for a host name until it is resolved.
+    pub addresses: Vec<IpAddr>,
+    /// `None` if the target has only address records.
+    pub port: Option<u16>,
+    pub weight: u16,
+    /// Strings for the TXT record.
+    pub texts: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Host {
+    Address(IpAddr),
+    /// In lower case, without a trailing dot.
+    Name(String),
+}
+
+impl Host {
+    pub fn parse(text: &str) -> Host {
+        match text.trim_matches(['[', ']']).parse() {
+            Ok(address) => Host::Address(address),
+            Err(_) => Host::Name(text.trim_end_matches('.').to_ascii_lowercase()),
+        }
+    }
+}
+
+impl Target {
+    pub fn new(host: Host, port: u16, weight: u16, texts: Vec<String>) -> Target {
+        Target { port: Some(port), weight, texts, ..Target::host_only(host) }
+    }
+
+    /// Returns a target that has only address records.
+    pub fn host_only(host: Host) -> Target {
+        let addresses = match host {
+            Host::Address(address) => vec![address],
+            Host::Name(_) => Vec::new(),
+        };
+        Target { host, addresses, port: None, weight: 1, texts: Vec::new() }
+    }
+
+    /// Returns the target for the endpoint whose name or protocol is `selector`. Falls back to the
+    /// first endpoint if `selector` is absent, is `tcp` or `udp`, or is one of the instance's tags.
+    pub fn of_instance(instance: &Instance, selector: Option<&str>) -> Option<Target> {
+        let registration = instance.registration.as_ref()?;
+        let first = registration.endpoints.first();
+        let endpoint = match selector {
+            None => first?,
+            Some(selector) => {
+                let named = registration.endpoints.iter().find(|endpoint| {
+                    [&endpoint.name, &endpoint.protocol]
+                        .iter()
+                        .any(|label| label.eq_ignore_ascii_case(selector))
+                });
+                let accepts_first = matches!(selector, "tcp" | "udp") || has_tag(instance, selector);
+                named.or(first.filter(|_| accepts_first))?
+            }
+        };
+
+        // The TXT record lists the non-empty attributes, then the labels.
+        let attributes =
+            [("id", &registration.id), ("version", &registration.version), ("zone", &registration.zone)];
+        let labels = registration.labels.iter().map(|(name, value)| (name.as_str(), value));
+        let attributes = attributes.into_iter().filter(|(_, value)| !value.is_empty());
+        let labels = labels.filter(|(name, value)| !may_be_secret(name, value));
+        let texts = attributes.chain(labels).map(|(name, value)| format!("{name}={value}")).collect();
+
+        let port = u16::try_from(endpoint.port).unwrap_or_default();
+        let weight = u16::try_from(instance.weight).unwrap_or(u16::MAX);
+        Some(Target::new(Host::parse(&endpoint.host), port, weight, texts))
+    }
+
+    /// Parses `10.0.0.1:5432`, a host alone, or a URL. Keeps nothing but the host and the port.
+    pub fn of_address(value: &str) -> Option<Target> {
+        let rest = value.split_once("://").map_or(value, |(_, rest)| rest);
+        let (authority, path) = rest.split_once(['/', '?', '#']).unwrap_or((rest, ""));
+        let address = authority.rsplit_once('@').map_or(authority, |(_, address)| address);
+
+        let (name, port) = match address.rsplit_once(':') {
+            // An IPv6 address without a port has colons, too.
+            Some((name, port)) if !name.contains(':') || name.ends_with(']') => (name, port.parse().ok()?),
+            _ => (address, 0),
+        };
+
+        let host = Host::parse(name);
+        if let Host::Name(name) = &host {
+            let is_valid = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+
+            // If an `@` follows, the supposed host may be part of a password with an unescaped `/`.
+            if name.is_empty() || !is_valid || path.contains('@') {
+                return None;
+            }
+        }
+        Some(Target::new(host, port, 1, vec![address.to_owned()]))
+    }
+}
+
+/// Returns whether `tag` is an instance's version, its zone, or the name of a label that is not
+/// switched off. Ignores case.
+pub fn has_tag(instance: &Instance, tag: &str) -> bool {
+    let Some(registration) = &instance.registration else { return false };
+    let is_off = |value: &str| ["false", "no", "off", "0"].iter().any(|off| value.eq_ignore_ascii_case(off));
+
+    let labels = registration.labels.iter().filter(|(_, value)| !is_off(value)).map(|(name, _)| name);
+    labels
+        .chain([&registration.version, &registration.zone])
+        .any(|candidate| candidate.eq_ignore_ascii_case(tag))
+}
+
+/// Returns whether a label looks like a credential, or like a connection string that contains one.
+fn may_be_secret(name: &str, value: &str) -> bool {
+    const WORDS: [&str; 9] =
+        ["passw", "passphrase", "pwd", "secret", "token", "credential", "apikey", "accesskey", "privatekey"];
+
+    // A value such as `host=db password=x` contains further names, before its last `=`.
+    let inner_names = value.rsplit_once('=').map_or("", |(names, _)| names);
+    let names = format!("{name} {inner_names}").to_ascii_lowercase().replace(['-', '_', '.'], "");
+
+    let has_user_info = value.rsplit_once('@').is_some_and(|(before, _)| before.contains(':'));
+    let has_url_query = value.contains("://") && value.contains('?');
+    has_user_info || has_url_query || WORDS.iter().any(|word| names.contains(word))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use tenure_proto::tenure::v1::{Endpoint, Registration};
+
+    use super::*;
+
+    #[test]
+    fn leader_value_is_reduced_to_host_and_port() {
+        for (value, host, port, text) in [
+            ("10.0.0.1:5432", "10.0.0.1", 5432, "10.0.0.1:5432"),
+            ("postgres://me:s@cret@10.0.0.1:5432/db?password=x@y", "10.0.0.1", 5432, "10.0.0.1:5432"),
+            ("https://db#token", "db", 0, "db"),
+            ("[::1]:80", "::1", 80, "[::1]:80"),
+            ("2001:db8::7", "2001:db8::7", 0, "2001:db8::7"),
+            ("Node-1.example.com:80", "node-1.example.com", 80, "Node-1.example.com:80"),
+        ] {
+            let expected = Target::new(Host::parse(host), port, 1, vec![text.to_owned()]);
+            assert_eq!(Target::of_address(value), Some(expected), "{value}");
+        }
+
+        for invalid in
+            ["", "{\"a\": 1}", "a b", "a:b", "me:pass:word", "pg://me:12/34@db", "pg://me:a@b/c@db"]
+        {
+            assert_eq!(Target::of_address(invalid), None, "{invalid}");
+        }
+    }
+
+    #[test]
+    fn labels_that_look_like_credentials_are_secret() {
+        for (name, value) in [
+            ("DB_PASSWORD", "x"),
+            ("api-key", "x"),
+            ("db", "postgres://me:x@db/shop"),
+            ("db", "host=db password=x"),
+            ("hook", "https://example.com/?sig=x"),
+        ] {
+            assert!(may_be_secret(name, value), "{name}={value}");
+        }
+
+        for (name, value) in
+            [("role", "token-service"), ("owner", "ops@example.com"), ("docs", "http://wiki/a")]
+        {
+            assert!(!may_be_secret(name, value), "{name}={value}");
+        }
+    }
+
+    #[test]
+    fn endpoints_are_chosen_by_name_protocol_or_tag() {
+        let endpoint = |name: &str, protocol: &str, port| Endpoint {
+            name: name.to_owned(),
+            protocol: protocol.to_owned(),
+            host: "10.0.0.1".to_owned(),
+            port,
+        };
+        let registration = Registration {
+            endpoints: vec![endpoint("web", "http", 80), endpoint("Metrics", "http", 9100)],
+            labels: [("canary".to_owned(), "true".to_owned())].into(),
+            ..Registration::default()
+        };
+        let instance = Instance { registration: Some(registration), ..Instance::default() };
+        let port = |selector| Target::of_instance(&instance, selector).and_then(|target| target.port);
+
+        assert_eq!([None, Some("tcp"), Some("http"), Some("canary")].map(port), [Some(80); 4]);
+        assert_eq!(port(Some("metrics")), Some(9100));
+        assert_eq!(port(Some("grpc")), None);
+    }
+}
