@@ -117,9 +117,14 @@ class Member(Program):
         self.cluster = cluster
         # The other members connect to the next port.
         self.address = f"127.0.0.1:{cluster.port + 2 * number - 1}"
+        self.dns_host = f"127.0.0.{number}"
 
     def command(self):
-        return [self.cluster.server, "--config-file", "tenured.yml"]
+        # Authentication is enabled, so DNS exposes only the scopes in dns-names.
+        dns = f"listen-dns: {self.dns_host}:{self.cluster.dns_port}\ndns-patroni: /service\ndns-names: demo\n"
+        secured = (self.directory / "tenured.yml").read_text(encoding="utf-8")
+        (self.directory / "with-dns.yml").write_text(f"{secured}\n{dns}", encoding="utf-8")
+        return [self.cluster.server, "--config-file", "with-dns.yml"]
 
     def call(self, path: str, body: dict | None = None, timeout: float = 3.0) -> tuple[int, dict | None]:
         """Asks this member as root."""
@@ -141,7 +146,9 @@ class Node(Program):
         self.cluster = cluster
         self.data = self.directory / "data"
         self.configuration = self.directory / "patroni.yml"
-        self.postgres_port = cluster.port + 20 + number
+        # As on separate machines, the nodes differ in their address and not in their port.
+        self.postgres_host = f"127.0.0.{10 + number}"
+        self.postgres_port = cluster.port + 21
         self.rest_port = cluster.port + 30 + number
         self.rest = f"http://127.0.0.1:{self.rest_port}"
 
@@ -150,8 +157,8 @@ class Node(Program):
         text = template.substitute(
             name=self.name, members=json.dumps([member.address for member in self.cluster.members]),
             certificates=self.certificates(),
-            rest_port=self.rest_port, postgres_port=self.postgres_port, bin_dir=POSTGRES, data_dir=self.data,
-            directory=self.directory)
+            rest_port=self.rest_port, postgres_host=self.postgres_host, postgres_port=self.postgres_port,
+            bin_dir=POSTGRES, data_dir=self.data, directory=self.directory)
         if self.cluster.password:
             login = f"  username: deploy\n  password: {self.cluster.password}\n"
             text = text.replace("etcd3:\n", "etcd3:\n" + login)
@@ -212,6 +219,7 @@ class Cluster:
         self.directory = directory
         self.server = server
         self.port = port
+        self.dns_port = port + 11
         self.user = user
         self.members = []
         self.members += [Member(number, self) for number in (1, 2, 3)]
@@ -308,7 +316,7 @@ class Cluster:
 
 def add_arguments(parser):
     parser.add_argument("--port", type=int, default=24000,
-                        help="ports from here on: members at +1 to +6, PostgreSQL at +21, Patroni at +31 (default: %(default)s)")
+                        help="ports from here on: members at +1 to +6, DNS at +11, PostgreSQL at +21, Patroni at +31 (default: %(default)s)")
     parser.add_argument("--password", action="store_true", help="let Patroni log in with a password, not by its certificate")
     parser.add_argument("--user", default="postgres" if os.getuid() == 0 else None,
                         help="who Patroni and PostgreSQL run as when this is run by root (default: %(default)s)")
@@ -317,7 +325,7 @@ def add_arguments(parser):
 def explain(cluster):
     listing = cluster.patronictl("list").stdout
     members = ",".join(f"https://{member.address}" for member in cluster.members)
-    ports = ",".join(str(node.postgres_port) for node in cluster.nodes)
+    dig = f"dig @{cluster.members[0].dns_host} -p {cluster.dns_port} +short"
     print(f"""
 {listing}
 All is in {cluster.directory}: the members' data and logs in t1, t2 and t3, the nodes' configurations, logs and data in n1, n2 and n3.
@@ -325,7 +333,8 @@ All is in {cluster.directory}: the members' data and logs in t1, t2 and t3, the 
 In another terminal:
   {cluster.directory}/patronictl list
   {cluster.directory}/patronictl switchover --force
-  PGPASSWORD=postgres psql 'host=127.0.0.1,127.0.0.1,127.0.0.1 port={ports} user=postgres target_session_attrs=read-write'
+  {dig} replica.demo.service.tenure
+  PGPASSWORD=postgres psql "host=$({dig} primary.demo.service.tenure) port={cluster.nodes[0].postgres_port} user=postgres target_session_attrs=read-write"
   export TENURE_ENDPOINTS={members} TENURE_CACERT={cluster.directory}/ca.crt
   export TENURE_CERT={cluster.directory}/root.crt TENURE_KEY={cluster.directory}/root.key
   {os.environ["TENURE"]} get --prefix /service/demo/

@@ -45,8 +45,8 @@ bootstrap:
     - data-checksums
 
 postgresql:
-  listen: 127.0.0.1:${postgres_port}
-  connect_address: 127.0.0.1:${postgres_port}
+  listen: ${postgres_host}:${postgres_port}
+  connect_address: ${postgres_host}:${postgres_port}
   bin_dir: ${bin_dir}
   data_dir: ${data_dir}
   pgpass: ${directory}/pgpass
@@ -58,5 +58,5 @@ postgresql:
   parameters:
     unix_socket_directories: ""
   pg_hba:
-    - host all all 127.0.0.1/32 scram-sha-256
-    - host replication replicator 127.0.0.1/32 scram-sha-256
+    - host all all 127.0.0.0/8 scram-sha-256
+    - host replication replicator 127.0.0.0/8 scram-sha-256

@@ -1,7 +1,8 @@
 """Breaks the parts of the example while clients write to every node, and judges what the clients were told.
 
 In every scenario: never two nodes that acknowledge, no acknowledged row lost (synchronous mode), no demotion but in an
-outage of all members or a switchover that was asked for, and a fail-over within ttl + loop_wait + 5 s.
+outage of all members or a switchover that was asked for, and a fail-over within ttl + loop_wait + 5 s. Afterwards the DNS
+names lead to the primary and the replicas, and the client that uses the primary's name writes again.
 """
 
 import argparse
@@ -66,6 +67,16 @@ class Trial:
             faults.append(f"demoted: {demotions[0]}")
         if faults:
             raise Failure("; ".join(faults))
+
+    def check_names(self) -> None:
+        """Waits until the client that uses DNS writes to the primary, and the replicas' name has the other nodes."""
+        primary = self.cluster.primary()
+        since = time.monotonic()
+        wait_for(f"a row on {primary.name} through its DNS name",
+                 lambda: self.writers.first_since(since, {primary.name}, writers.BY_NAME), 20)
+
+        replicas = [node for node in self.cluster.nodes if node is not primary]
+        wait_for("both replicas in DNS", lambda: writers.resolve(self.cluster, "replica") == replicas, 20)
 
     def pass_time(self, seconds):
         """Lets a fault last; not waiting for anything, for nothing is what should happen."""
@@ -271,6 +282,7 @@ def run_round(options, number, chosen):
             signal.alarm(SCENARIO_SECONDS_MAX)
             trial.begin()
             said = scenario(trial)
+            trial.check_names()
             trial.judge(scenario in MAY_DEMOTE)
             print(f"round {number}  {scenario.__name__:10}  ok  {said}", flush=True)
         signal.alarm(SCENARIO_SECONDS_MAX)

@@ -4,25 +4,43 @@ A client knows nothing of Patroni: it offers its rows to one node and notes whic
 PostgreSQL's timelines. A timeline is a reign, for each promotion begins a new one.
 """
 
+import contextlib
 import threading
 import time
 from collections import namedtuple
 
+import dns.exception
+import dns.resolver
 import psycopg
 
 Row = namedtuple("Row", "identifier node timeline sent acknowledged")
 INSERT = "INSERT INTO acknowledged (identifier) VALUES (%s) RETURNING substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)"
 PAUSE_SECONDS = 0.02
 REFUSED_PAUSE_SECONDS = 0.1
+# Prefix of the rows of the client that finds the primary by its DNS name.
+BY_NAME = "by-name"
 
 
-def connect(node):
-    return psycopg.connect(host="127.0.0.1", port=node.postgres_port, user="postgres", password="postgres", dbname="postgres",
-                           autocommit=True, connect_timeout=2)
+def connect(node, target_session_attrs: str = "any"):
+    return psycopg.connect(host=node.postgres_host, port=node.postgres_port, user="postgres", password="postgres", dbname="postgres",
+                           autocommit=True, connect_timeout=2, target_session_attrs=target_session_attrs)
+
+
+def resolve(cluster, role: str) -> list:
+    """Returns the nodes at the addresses of `ROLE.demo.service.tenure`, or none if no member responds."""
+    resolver = dns.resolver.Resolver(configure=False)
+    resolver.port = cluster.dns_port
+    resolver.nameservers = [member.dns_host for member in cluster.members]
+    resolver.timeout = 0.5
+    try:
+        addresses = {record.address for record in resolver.resolve(f"{role}.demo.service.tenure.", "A", lifetime=2)}
+    except dns.exception.DNSException:
+        return []
+    return [node for node in cluster.nodes if node.postgres_host in addresses]
 
 
 class Writers:
-    """One client for each node."""
+    """One client for each node, and one that connects to the address of the primary's DNS name."""
 
     def __init__(self, nodes):
         self.nodes = nodes
@@ -39,6 +57,9 @@ class Writers:
             thread = threading.Thread(target=self.write_to, args=(node,), daemon=True)
             thread.start()
             self.threads.append(thread)
+        thread = threading.Thread(target=self.write_by_name, args=(primary.cluster,), daemon=True)
+        thread.start()
+        self.threads.append(thread)
 
     def stop(self):
         self.ending.set()
@@ -59,6 +80,18 @@ class Writers:
                         self.write(node, connection, f"{node.name}-{count}", notices)
             except psycopg.Error:
                 self.ending.wait(REFUSED_PAUSE_SECONDS)
+
+    def write_by_name(self, cluster) -> None:
+        """Resolves the primary's name for each new connection, and writes until the connection breaks."""
+        count = 0
+        while not self.ending.wait(REFUSED_PAUSE_SECONDS):
+            for node in resolve(cluster, "primary"):
+                notices = []
+                with contextlib.suppress(psycopg.Error), connect(node, "read-write") as connection:
+                    connection.add_notice_handler(lambda notice: notices.append(notice.message_primary))
+                    while not self.ending.is_set():
+                        count += 1
+                        self.write(node, connection, f"{BY_NAME}-{count}", notices)
 
     def write(self, node, connection, identifier, notices):
         notices.clear()
@@ -81,9 +114,10 @@ class Writers:
     def last(self):
         return self.rows[-1] if self.rows else None
 
-    def first_since(self, when, nodes):
+    def first_since(self, when, nodes, prefix: str = ""):
         """The first row that was sent after `when` and acknowledged by one of these nodes."""
-        return next((row for row in list(self.rows) if row.sent > when and row.node in nodes), None)
+        rows = (row for row in list(self.rows) if row.identifier.startswith(prefix))
+        return next((row for row in rows if row.sent > when and row.node in nodes), None)
 
     def longest_gap(self, begin, end):
         """The longest time in this interval in which nobody was told that a row is safe."""
