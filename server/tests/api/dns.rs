@@ -1,5 +1,8 @@
 //! Tests the DNS server with queries as resolvers send them. A library parses the responses.
 
+mod patroni;
+mod protocol;
+
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::time::Duration;
@@ -25,14 +28,19 @@ fn build_query(name: &str, kind: TYPE, udp_bytes: Option<u16>) -> Vec<u8> {
     packet.build_bytes_vec().unwrap()
 }
 
-fn query_udp(port: u16, query: &[u8]) -> Packet<'static> {
-    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+/// Sends a datagram from the address `client`, and returns the response.
+fn exchange(client: &str, port: u16, query: &[u8]) -> Vec<u8> {
+    let socket = UdpSocket::bind((client, 0)).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.send_to(query, ("127.0.0.1", port)).unwrap();
 
     let mut response = vec![0; 65_536];
     let length = socket.recv(&mut response).unwrap();
-    parse_response(response[..length].to_vec())
+    response[..length].to_vec()
+}
+
+fn query_udp(port: u16, query: &[u8]) -> Packet<'static> {
+    parse_response(exchange("127.0.0.1", port, query))
 }
 
 fn query_tcp(port: u16, query: &[u8]) -> Packet<'static> {
@@ -63,6 +71,7 @@ fn answer_records(packet: &Packet<'_>) -> Vec<String> {
         RData::A(a) => Ipv4Addr::from(a.address).to_string(),
         RData::SRV(srv) => format!("{} {} {}", srv.weight, srv.port, srv.target),
         RData::CNAME(cname) => cname.0.to_string(),
+        RData::TXT(txt) => String::try_from(txt.clone()).unwrap(),
         other => format!("{other:?}"),
     };
 
@@ -71,12 +80,31 @@ fn answer_records(packet: &Packet<'_>) -> Vec<String> {
     texts
 }
 
-/// Starts a member that serves DNS, and returns it with its DNS port.
+/// Waits until a name has exactly these records, because the server caches lookups briefly.
+#[track_caller]
+fn wait_for_records(port: u16, name: &str, kind: TYPE, expected: &[&str]) {
+    let deadline = Deadline::after(TIMEOUT);
+    loop {
+        let response = resolve(port, name, kind);
+        let records = answer_records(&response);
+        if response.rcode() == RCODE::NoError && records == expected {
+            return;
+        }
+        assert!(deadline.pause(), "{name}: {:?} {records:?}", response.rcode());
+    }
+}
+
 fn start() -> (Server, u16) {
+    start_with(&[])
+}
+
+/// Starts a member that serves DNS, and returns it with its DNS port.
+fn start_with(flags: &[&str]) -> (Server, u16) {
     let home = TempDir::new().unwrap();
     let port = free_port();
     let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
     launch.extra_flags.push(format!("--listen-dns=127.0.0.1:{port}"));
+    launch.extra_flags.extend(flags.iter().map(ToString::to_string));
     (Server::start_as(launch, home), port)
 }
 
@@ -94,6 +122,13 @@ fn register(port: u16, id: &str, host: &str, extra_fields: &Value) {
     post(port, "/v1/registry/register", &json!({ "registration": registration }));
 }
 
+/// Makes a new session the leader of an election, and returns its token.
+fn lead(port: u16, election: &str, value: &str) -> Value {
+    let session = post(port, "/v1/sessions/open", &json!({ "ttl": "600" }))["session"]["id"].clone();
+    let stand = json!({ "name": election, "session_id": session, "candidate_id": "n1", "value": value });
+    post(port, "/v1/elections/stand", &stand)["term"]["token"].clone()
+}
+
 #[test]
 fn services_resolve_under_consul_style_names() {
     let (server, dns_port) = start();
@@ -104,11 +139,7 @@ fn services_resolve_under_consul_style_names() {
     register(client_port, "web-2", "10.0.0.2", &json!({ "labels": { "canary": "true" } }));
     post(client_port, "/v1/registry/set-instance", &json!({ "service": "web", "id": "web-2", "weight": 7 }));
 
-    // The server caches lookups for a second.
-    let deadline = Deadline::after(TIMEOUT);
-    while answer_records(&resolve(dns_port, "web.service.tenure", TYPE::A)).len() < 2 {
-        assert!(deadline.pause());
-    }
+    wait_for_records(dns_port, "web.service.dc1.tenure", TYPE::A, &["10.0.0.1", "10.0.0.2"]);
 
     let mixed_case = resolve(dns_port, "WEB.Service.Tenure", TYPE::A);
     assert_eq!(answer_records(&mixed_case), ["10.0.0.1", "10.0.0.2"]);
@@ -141,9 +172,7 @@ fn services_resolve_under_consul_style_names() {
 fn leader_resolves_to_its_published_address() {
     let (server, dns_port) = start();
     let client_port = server.launch.client_port;
-    let session = post(client_port, "/v1/sessions/open", &json!({ "ttl": "600" }))["session"]["id"].clone();
-    let stand = json!({ "name": "db/main", "session_id": session, "candidate_id": "n1", "value": "postgres://10.0.0.5:5432/" });
-    let token = post(client_port, "/v1/elections/stand", &stand)["term"]["token"].clone();
+    let token = lead(client_port, "db/main", "postgres://app:made-up@10.0.0.5:5432/shop");
 
     let response = resolve(dns_port, "main.db.leader.tenure", TYPE::SRV);
     assert_eq!(
@@ -151,12 +180,14 @@ fn leader_resolves_to_its_published_address() {
         (vec!["1 5432 0a000005.addr.tenure".to_owned()], 1)
     );
 
+    wait_for_records(dns_port, "main.db.leader.tenure", TYPE::TXT, &["10.0.0.5:5432"]);
+
     post(
         client_port,
         "/v1/elections/proclaim",
-        &json!({ "name": "db/main", "token": token, "seq": "1", "value": "db-6.example.com:5432" }),
+        &json!({ "name": "db/main", "token": token, "seq": "1", "value": "localhost:5432" }),
     );
-    assert_eq!(answer_records(&resolve(dns_port, "main.db.leader.tenure", TYPE::A)), ["db-6.example.com"]);
+    wait_for_records(dns_port, "main.db.leader.tenure", TYPE::A, &["127.0.0.1"]);
 
     post(client_port, "/v1/elections/resign", &json!({ "name": "db/main", "token": token }));
     let vacant = resolve(dns_port, "main.db.leader.tenure", TYPE::A);
@@ -164,36 +195,86 @@ fn leader_resolves_to_its_published_address() {
 }
 
 #[test]
-fn long_response_is_complete_over_tcp_and_truncated_over_udp() {
+fn tags_select_by_enabled_label_and_dotted_version() {
     let (server, dns_port) = start();
-    for number in 0..300 {
-        register(
-            server.launch.client_port,
-            &format!("web-{number}"),
-            &format!("10.0.{}.{}", number / 100, number % 100),
-            &json!({}),
-        );
-    }
+    let client_port = server.launch.client_port;
+    register(client_port, "a", "10.0.0.1", &json!({ "labels": { "primary": "true" }, "version": "1.4.2" }));
+    register(client_port, "b", "10.0.0.2", &json!({ "labels": { "primary": "false" }, "version": "1.4.1" }));
 
-    std::thread::scope(|scope| {
-        for (udp_bytes, max_bytes) in [(None, 512), (Some(1_232), 1_232), (Some(4_096), 4_096)] {
-            scope.spawn(move || {
-                let query = build_query("web.service.tenure", TYPE::A, udp_bytes);
-                let deadline = Deadline::after(TIMEOUT);
-                while query_tcp(dns_port, &query).answers.len() < 300 {
-                    assert!(deadline.pause());
-                }
-
-                let truncated = query_udp(dns_port, &query);
-                assert!(truncated.has_flags(PacketFlag::TRUNCATION) && !truncated.answers.is_empty());
-                assert!(truncated.build_bytes_vec_compressed().unwrap().len() <= max_bytes);
-            });
-        }
-    });
+    wait_for_records(dns_port, "primary.web.service.tenure", TYPE::A, &["10.0.0.1"]);
+    wait_for_records(dns_port, "1.4.1.web.service.tenure", TYPE::A, &["10.0.0.2"]);
+    wait_for_records(dns_port, "4.1.web.service.tenure", TYPE::A, &[]);
 }
 
 #[test]
-fn member_without_quorum_responds_and_reports_staleness() {
+fn names_with_capitals_resolve_unless_a_lower_case_name_exists() {
+    let (server, dns_port) = start();
+    let client_port = server.launch.client_port;
+    register(client_port, "a", "10.0.0.1", &json!({ "service": "OrderService", "zone": "a" }));
+    lead(client_port, "Shop/Main", "10.0.0.5");
+
+    wait_for_records(dns_port, "a.orderservice.service.tenure", TYPE::A, &["10.0.0.1"]);
+    wait_for_records(dns_port, "main.shop.leader.tenure", TYPE::A, &["10.0.0.5"]);
+
+    register(client_port, "a", "10.0.0.2", &json!({ "service": "orderservice" }));
+    wait_for_records(dns_port, "OrderService.service.tenure", TYPE::A, &["10.0.0.2"]);
+}
+
+#[test]
+fn addresses_omit_weight_zero_unless_all_have_it() {
+    let (server, dns_port) = start();
+    let client_port = server.launch.client_port;
+    register(client_port, "a", "10.0.0.1", &json!({ "weight": 0 }));
+    wait_for_records(dns_port, "web.service.tenure", TYPE::A, &["10.0.0.1"]);
+
+    register(client_port, "b", "10.0.0.2", &json!({}));
+    wait_for_records(dns_port, "web.service.tenure", TYPE::A, &["10.0.0.2"]);
+
+    let services = ["0 8080 0a000001.addr.tenure", "100 8080 0a000002.addr.tenure"];
+    wait_for_records(dns_port, "web.service.tenure", TYPE::SRV, &services);
+}
+
+#[test]
+fn host_name_resolves_beside_addresses() {
+    let (server, dns_port) = start();
+    let client_port = server.launch.client_port;
+    register(client_port, "a", "localhost", &json!({}));
+    register(client_port, "b", "10.0.0.2", &json!({}));
+
+    wait_for_records(dns_port, "web.service.tenure", TYPE::A, &["10.0.0.2", "127.0.0.1"]);
+    wait_for_records(dns_port, "web.service.tenure", TYPE::CNAME, &[]);
+
+    let services = ["100 8080 0a000002.addr.tenure", "100 8080 7f000001.addr.tenure"];
+    wait_for_records(dns_port, "web.service.tenure", TYPE::SRV, &services);
+}
+
+#[test]
+fn txt_omits_labels_with_credentials() {
+    let (server, dns_port) = start();
+    let labels = json!({ "db": "postgres://app:made-up@db/shop", "api_token": "made-up", "team": "shop" });
+    register(server.launch.client_port, "a", "10.0.0.1", &json!({ "labels": labels }));
+
+    // The strings of a record are concatenated here.
+    wait_for_records(dns_port, "web.service.tenure", TYPE::TXT, &["id=ateam=shop"]);
+}
+
+#[test]
+fn hidden_names_and_their_parents_do_not_exist() {
+    let (server, dns_port) = start_with(&["--dns-names=Web"]);
+    let client_port = server.launch.client_port;
+    for service in ["Billing", "billing", "secret/api", "Web"] {
+        register(client_port, "a", "10.0.0.1", &json!({ "service": service }));
+    }
+    lead(client_port, "db/main", "10.0.0.5");
+
+    wait_for_records(dns_port, "web.service.tenure", TYPE::A, &["10.0.0.1"]);
+    for name in ["billing.service", "api.secret.service", "secret.service", "main.db.leader", "db.leader"] {
+        assert_eq!(resolve(dns_port, &format!("{name}.tenure"), TYPE::A).rcode(), RCODE::NameError, "{name}");
+    }
+}
+
+#[test]
+fn member_without_quorum_responds_also_after_a_restart() {
     let mut cluster = Cluster::prepared(3, &[]);
     let dns_port = free_port();
     cluster.members[0].launch.extra_flags.push(format!("--listen-dns=127.0.0.1:{dns_port}"));
@@ -217,23 +298,40 @@ fn member_without_quorum_responds_and_reports_staleness() {
         assert!(deadline.pause());
     }
     assert_eq!(answer_records(&resolve(dns_port, "web.service.tenure", TYPE::A)), ["10.0.0.1"]);
+
+    cluster.members[0].stop();
+    cluster.members[0].spawn();
+    wait_until_listening(dns_port);
+    wait_for_records(dns_port, "web.service.tenure", TYPE::A, &["10.0.0.1"]);
 }
 
 #[test]
-fn server_survives_malformed_queries() {
-    let (_server, dns_port) = start();
-    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    for length in 0..64 {
-        socket.send_to(&vec![0xc0; length], ("127.0.0.1", dns_port)).unwrap();
-        socket
-            .send_to(
-                &build_query("web.service.tenure", TYPE::A, None)[..length.min(30)],
-                ("127.0.0.1", dns_port),
-            )
-            .unwrap();
-    }
+fn member_without_stored_state_fails_queries() {
+    let mut cluster = Cluster::prepared(3, &[]);
+    let dns_port = free_port();
+    let metrics_port = free_port();
+    let member = &mut cluster.members[0];
+    member.launch.extra_flags.push(format!("--listen-dns=127.0.0.1:{dns_port}"));
+    member.launch.extra_flags.push(format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}"));
+    member.spawn();
+    wait_until_listening(dns_port);
 
-    // An idle connection does not block others.
-    let _idle = TcpStream::connect(("127.0.0.1", dns_port)).unwrap();
-    assert_eq!(query_tcp(dns_port, &build_query("tenure", TYPE::SOA, None)).answers.len(), 1);
+    // Wait for longer than a member with stored state waits for a leader.
+    let is_overdue = |line: &str| {
+        line.strip_prefix("tenure_dns_age_seconds ").is_some_and(|age| age.parse::<f64>().unwrap() > 3.0)
+    };
+    let deadline = Deadline::after(TIMEOUT);
+    while !tenure_harness::get(metrics_port, "/metrics").1.lines().any(is_overdue) {
+        assert!(deadline.pause());
+    }
+    assert_eq!(resolve(dns_port, "web.service.tenure", TYPE::A).rcode(), RCODE::ServerFailure);
+}
+
+/// Waits until a starting member responds over TCP.
+fn wait_until_listening(port: u16) {
+    let deadline = Deadline::after(TIMEOUT);
+    while TcpStream::connect(("127.0.0.1", port)).is_err() {
+        assert!(deadline.pause());
+    }
+    query_tcp(port, &build_query("tenure", TYPE::SOA, None));
 }
