@@ -2,6 +2,7 @@
 //! It is meant for experiments and manual tests. Members that die are not restarted, so that the
 //! effect can be observed. The data is kept for the next run.
 
+mod dns;
 mod member;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,7 @@ const EXAMPLES: &str = "\
 Examples:
   tenure cluster
   tenure cluster --members 5 --dir /tmp/five --client-port 12379
+  tenure cluster -- --listen-dns 127.0.0.1:8600
   tenure cluster -- --log-level warn --quota-backend-bytes 8589934592";
 
 /// Difference between the ports of one member and those of the next.
@@ -53,7 +55,7 @@ pub struct Cluster {
     /// Path of the server binary [default: next to this binary, or in PATH]
     #[arg(long, value_name = "PROGRAM")]
     tenured: Option<PathBuf>,
-    /// Additional flags for every member
+    /// Additional flags for every member; each further member adds 10 to the ports of --listen-dns
     #[arg(last = true, value_name = "FLAGS")]
     flags: Vec<String>,
 }
@@ -65,15 +67,14 @@ impl Cluster {
         self.check_data_dir()?;
         self.check_ports_free()?;
 
+        let arguments =
+            (0..self.members).map(|number| self.arguments(number)).collect::<Result<Vec<_>, _>>()?;
+
         let (sender, mut events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let mut members = BTreeMap::new();
-        for number in 0..self.members {
-            let member = Member::start(
-                &self.server_binary(),
-                &member_name(number),
-                self.arguments(number),
-                sender.clone(),
-            )?;
+        for (number, arguments) in (0..).zip(arguments) {
+            let member =
+                Member::start(&self.server_binary(), &member_name(number), arguments, sender.clone())?;
             members.insert(member_name(number), member);
         }
 
@@ -97,6 +98,12 @@ impl Cluster {
             }
             if running.members.is_empty() {
                 return Err(Failure::failed("all members have exited; see their logs above"));
+            }
+
+            // Without a quorum the remaining members would wait forever.
+            if !announced && running.members.len() * 2 <= usize::from(self.members) {
+                running.stop(&mut signals, &mut events).await?;
+                return Err(Failure::failed("too many members exited during startup; see their logs above"));
             }
         }
     }
@@ -168,7 +175,7 @@ impl Cluster {
     }
 
     /// Returns the server's command line for the member with this zero-based number.
-    fn arguments(&self, number: u16) -> Vec<String> {
+    fn arguments(&self, number: u16) -> Result<Vec<String>, Failure> {
         let client = self.client_url(number);
         let peer = self.peer_url(number);
         let members: Vec<String> = (0..self.members)
@@ -188,7 +195,7 @@ impl Cluster {
         ];
 
         let flags = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
-        flags.chain(self.flags.iter().cloned()).collect()
+        Ok(flags.chain(dns::shift_ports(&self.flags, number * PORT_STRIDE)?).collect())
     }
 
     /// Prints that the cluster is ready, with example commands.

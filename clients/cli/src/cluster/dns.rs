@@ -1,0 +1,47 @@
+//! Gives each member of a local cluster its own ports for `--listen-dns`.
+
+use std::net::{IpAddr, SocketAddr};
+
+use crate::failure::Failure;
+
+/// The server's default port for DNS.
+const DEFAULT_PORT: u16 = 8600;
+
+/// Returns the server's flags with `offset` added to the ports of `--listen-dns`.
+pub fn shift_ports(flags: &[String], offset: u16) -> Result<Vec<String>, Failure> {
+    // Like etcd, the server accepts flags with one dash.
+    let is_dns_flag = |name: &str| matches!(name, "--listen-dns" | "-listen-dns");
+
+    let mut shifted = flags.to_vec();
+    for (index, flag) in flags.iter().enumerate() {
+        if index > 0 && is_dns_flag(&flags[index - 1]) {
+            shifted[index] = shift_addresses(flag, offset)?;
+        } else if let Some((name, addresses)) = flag.split_once('=')
+            && is_dns_flag(name)
+        {
+            shifted[index] = format!("{name}={}", shift_addresses(addresses, offset)?);
+        }
+    }
+    Ok(shifted)
+}
+
+/// Adds `offset` to each port in a list of `IP[:PORT]`. Leaves invalid addresses for the server to
+/// report.
+fn shift_addresses(addresses: &str, offset: u16) -> Result<String, Failure> {
+    let shift = |text: &str| {
+        let without_port = text.trim_matches(['[', ']']).parse::<IpAddr>();
+        let Ok(address) = text.parse().or(without_port.map(|ip| SocketAddr::new(ip, DEFAULT_PORT))) else {
+            return Ok(text.to_owned());
+        };
+
+        match address.port().checked_add(offset) {
+            // The kernel chooses a free port.
+            _ if address.port() == 0 => Ok(text.to_owned()),
+            Some(port) => Ok(SocketAddr::new(address.ip(), port).to_string()),
+            None => Err(Failure::failed(format!(
+                "--listen-dns {text} plus {offset} for a further member exceeds port 65535; choose a lower port"
+            ))),
+        }
+    };
+    Ok(addresses.split(',').map(str::trim).map(shift).collect::<Result<Vec<_>, _>>()?.join(","))
+}
