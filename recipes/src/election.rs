@@ -121,6 +121,7 @@ impl<P: Primitives> Elections<P> {
     /// Reads the election's state. Linearizable.
     async fn read(&self, keys: &Keys) -> Result<State, Failure> {
         let mut state = State::from_response(keys, self.primitives.txn(State::read_txn(keys)).await?)?;
+        state.unix_ms = self.primitives.term_unix_ms();
 
         // The way a lost leader's session ended decides whether the lock delay applies.
         if let Some(leader) = state.lost_term().and_then(|term| term.leader.as_ref()) {

@@ -64,6 +64,12 @@ pub trait Primitives: Clone + Send + Sync + 'static {
 
     /// Returns a lease's times, or `None` if it does not exist.
     fn time_to_live(&self, lease: i64) -> impl Future<Output = Result<Option<TimeLeft>, Failure>> + Send;
+
+    /// Returns the wall-clock time to store in an election's terms, in Unix milliseconds, or 0 if
+    /// the store records no times. For display only; no decision may depend on it.
+    fn term_unix_ms(&self) -> i64 {
+        0
+    }
 }
 
 /// The events of a watch, in order and without gaps.

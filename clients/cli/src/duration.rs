@@ -45,6 +45,24 @@ pub fn format_age(unix_ms: i64) -> String {
     format_duration(Duration::from_millis(u64::try_from(now_unix_ms() - unix_ms).unwrap_or_default()))
 }
 
+/// Formats a time as in RFC 3339, such as `2026-03-01T09:05:00Z`. 0 means that it is unknown.
+pub fn format_utc(unix_ms: i64) -> String {
+    match time::OffsetDateTime::from_unix_timestamp(unix_ms / 1_000) {
+        Ok(at) if unix_ms != 0 => {
+            format!(
+                "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}Z",
+                at.year(),
+                u8::from(at.month()),
+                at.day(),
+                at.hour(),
+                at.minute(),
+                at.second()
+            )
+        }
+        _ => "?".into(),
+    }
+}
+
 /// Returns the time of the wall clock in Unix milliseconds.
 pub fn now_unix_ms() -> i64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();

@@ -233,6 +233,8 @@ pub fn term_json(term: &ElectionTerm) -> Value {
         "end": term.end().as_str_name(),
         "endRevision": term.end_revision,
         "note": term.note,
+        "startUnixMs": term.start_unix_ms,
+        "endUnixMs": term.end_unix_ms,
     })
 }
 

@@ -254,6 +254,16 @@ impl Queue {
     }
 }
 
+/// Formats how long a term lasted, or has lasted so far. Returns `?` if a time was not recorded.
+fn term_length(term: &ElectionTerm) -> String {
+    match (term.end(), term.start_unix_ms, term.end_unix_ms) {
+        (election_term::End::Running, start, _) => duration::format_age(start),
+        (_, 0, _) | (_, _, 0) => "?".into(),
+        // The two times may come from the clocks of different members.
+        (_, start, end) => duration::format_seconds(end.saturating_sub(start).max(0) / 1_000),
+    }
+}
+
 impl History {
     pub async fn run(self) -> Result<(), Failure> {
         let terms = self.endpoints.client()?.election(self.name).history(self.limit).await?;
@@ -263,14 +273,22 @@ impl History {
                 election_term::End::Running => "(current)".to_owned(),
                 end => end.as_str_name().to_lowercase().replace('_', " "),
             };
-            vec![term.epoch.to_string(), leader_id(term), term.token.to_string(), end, term.note.clone()]
+            vec![
+                term.epoch.to_string(),
+                leader_id(term),
+                term.token.to_string(),
+                end,
+                term.note.clone(),
+                duration::format_utc(term.start_unix_ms),
+                term_length(term),
+            ]
         };
 
         let rows = terms.iter().map(row).collect();
         let json = terms.iter().map(term_json).collect();
         output::print_all(
             self.output,
-            &["EPOCH", "LEADER", "TOKEN", "ENDED", "NOTE"],
+            &["EPOCH", "LEADER", "TOKEN", "ENDED", "NOTE", "STARTED", "DURATION"],
             rows,
             Value::Array(json),
         )

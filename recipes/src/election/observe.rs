@@ -265,7 +265,8 @@ impl TermTracker {
 
         self.epoch = term.epoch;
         // The record may be of an ended term, so clear the fields that describe its end.
-        let started = ElectionTerm { end: End::Running.into(), end_revision: 0, ..term.clone() };
+        let started =
+            ElectionTerm { end: End::Running.into(), end_revision: 0, end_unix_ms: 0, ..term.clone() };
         let started = ElectionTerm { note: String::new(), transfer_id: String::new(), ..started };
         self.running = Some(started.clone());
         events.push(Event::Started(started));

@@ -39,6 +39,8 @@ pub(super) struct State {
     pub transfers: Vec<StoredValue<EndedTransfer>>,
     /// End of the lost leader's session, if known. Read separately.
     pub session_end: SessionEnd,
+    /// Time of the read, which a transition records in the terms that it starts and ends.
+    pub unix_ms: i64,
 }
 
 /// A key's value and its modification revision.

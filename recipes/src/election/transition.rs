@@ -74,6 +74,7 @@ impl Transition {
             epoch: state.epoch() + 1,
             value,
             leader: Some(leader),
+            start_unix_ms: state.unix_ms,
             ..ElectionTerm::default()
         })
     }
@@ -180,6 +181,7 @@ impl Transition {
 
         let mut record = last.value.clone();
         record.set_end(*end);
+        record.end_unix_ms = state.unix_ms;
         record.note.clone_from(note);
         record.transfer_id.clone_from(transfer_id);
         success.push(ops::put(keys.past_term(record.epoch), &record, NO_LEASE));

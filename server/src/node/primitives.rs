@@ -72,6 +72,10 @@ pub struct CallerContext {
 impl Primitives for LocalStore {
     type Changes = LocalWatch;
 
+    fn term_unix_ms(&self) -> i64 {
+        if self.node.view.machine().level() >= level::TERM_TIMES { self.unix_ms() } else { 0 }
+    }
+
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Failure> {
         let deferrable = false;
         self.transact(request, deferrable).await

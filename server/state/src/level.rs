@@ -61,6 +61,10 @@ pub const TRACKED_ACQUISITIONS: u32 = 5;
 /// Minimum level at which a log entry can raise the revision after a recovery.
 pub const REVISION_RAISE: u32 = 5;
 
+/// Minimum level at which the terms of elections have times. Earlier versions drop them when they
+/// write a term again.
+pub const TERM_TIMES: u32 = 5;
+
 /// Prefixes of the keys of tracked acquisitions. Earlier versions ignore revocations, and decide
 /// differently who may revoke a lease that has the other two.
 const TRACKING_KEYS: [&[u8]; 3] = [b"/_tenure/revoked/", b"/_tenure/slot/", b"/_tenure/notice/"];

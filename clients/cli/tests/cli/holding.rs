@@ -209,6 +209,14 @@ fn transfer_changes_the_leader_and_appears_in_history() {
         (Some("n1"), Some("TRANSFERRED"))
     );
 
+    // A transfer ends one term and starts the next at the same time.
+    assert!(history[0]["startUnixMs"].as_i64().is_some_and(|unix_ms| unix_ms > 0), "{history}");
+    assert_eq!(history[1]["endUnixMs"], history[0]["startUnixMs"]);
+    assert_eq!(history[0]["endUnixMs"], 0);
+    let table = run_ok(&["history", "db/main", "--endpoints", &endpoint]);
+    let current: Vec<&str> = table.lines().nth(1).unwrap().split_whitespace().rev().collect();
+    assert!(current[0].ends_with('s') && current[1].len() == "2026-03-01T09:05:00Z".len(), "{table}");
+
     let (code, stderr) = run_err(&["transfer", "db/main", "--to", "nobody", "--endpoints", &endpoint]);
     assert!(code == 1 && stderr.contains("nobody is not an eligible candidate"), "{code}: {stderr}");
     cluster.stop();
