@@ -3,13 +3,20 @@
 import { Actions } from "./lib/actions.js";
 import { Cluster, Failure } from "./lib/cluster.js";
 import { draw, h } from "./lib/dom.js";
+import { Drafts } from "./lib/drafts.js";
+import { draftReminder } from "./lib/editor.js";
 import { sleep } from "./lib/follow.js";
-import { clock } from "./lib/text.js";
+import { frame } from "./lib/frame.js";
+import { healthOf, outage } from "./lib/health.js";
+import { empty, link, time } from "./lib/parts.js";
+import { Permissions } from "./lib/permissions.js";
+import { messageOf, now, setClock } from "./lib/text.js";
 import { access } from "./pages/access.js";
 import { election, elections } from "./pages/elections.js";
-import { find } from "./pages/find.js";
+import { find, search } from "./pages/find.js";
 import { keys } from "./pages/keys.js";
 import { lock, locks } from "./pages/locks.js";
+import { denied, loginForm } from "./pages/login.js";
 import { members } from "./pages/members.js";
 import { overview } from "./pages/overview.js";
 import { service, services } from "./pages/services.js";
@@ -23,8 +30,13 @@ import { session, sessions } from "./pages/sessions.js";
  * @typedef {object} Context
  * @property {Cluster} cluster
  * @property {Actions} actions
+ * @property {Permissions} permissions
+ * @property {Drafts} drafts
+ * @property {URLSearchParams} query of the address
+ * @property {() => import("./lib/health.js").Health | undefined} health undefined if the member's version does not report it
  * @property {() => void} redraw draws at once, after something that the reader did
  * @property {() => void} changed draws soon, after something that the cluster told
+ * @property {() => void} refresh loads the page's data again at once
  */
 
 /**
@@ -32,246 +44,286 @@ import { session, sessions } from "./pages/sessions.js";
  *
  * @typedef {object} Page
  * @property {string} title
+ * @property {Child} [path] links to the pages above it
+ * @property {boolean} [worksWithoutLeader]
  * @property {(signal: AbortSignal) => Promise<void>} follow
  * @property {() => Child} view
  */
 
-/** @type {Record<string, {title: string, all: (context: Context, name: string) => Page, one?: (context: Context, name: string) => Page}>} */
-const PAGES = {
-  "": { title: "Overview", all: overview },
-  locks: { title: "Locks", all: locks, one: lock },
-  elections: { title: "Elections", all: elections, one: election },
-  services: { title: "Services", all: services, one: service },
-  sessions: { title: "Sessions", all: sessions, one: session },
-  keys: { title: "Keys", all: keys, one: keys },
-  members: { title: "Members", all: members },
-  access: { title: "Access", all: access },
-};
+/** @typedef {(context: Context, name: string) => Page} Opener */
+
+/** @type {Map<string, {title?: string, all: Opener, one?: Opener, stored?: string}>} `stored`: the folder of its internal keys */
+const PAGES = new Map([
+  ["", { title: "Overview", all: overview }],
+  ["services", { title: "Services", all: services, one: service }],
+  ["elections", { title: "Elections", all: elections, one: election, stored: "election" }],
+  ["locks", { title: "Locks", all: locks, one: lock, stored: "lock" }],
+  ["sessions", { title: "Sessions", all: sessions, one: session, stored: "session" }],
+  ["keys", { title: "Keys", all: keys, one: keys }],
+  ["members", { title: "Members", all: members }],
+  ["access", { title: "Access", all: access }],
+  ["search", { all: search }],
+]);
 
 /** The shortest time between two drawings of changes, in milliseconds. */
-const DRAW_PAUSE = 500;
-/** Time until the next member is asked after one has failed, in milliseconds. */
+const DRAW_PAUSE = 300;
+/** Time until a request is repeated after a member did not answer, and after it refused, in milliseconds. */
 const RETRY_PAUSE = 500;
-/** Interval of checks whether the member still answers, in milliseconds. */
-const PROBE_PAUSE = 5_000;
+const REFUSAL_PAUSE = 5_000;
+/** Interval of requests for the member's status, in milliseconds. They also notice a member that hangs. */
+const STATUS_PAUSE = 2_000;
 
 const root = /** @type {HTMLElement} */ (document.getElementById("console"));
-const cluster = new Cluster(location.origin);
+// The API is beside `/ui/`, also below a proxy's path prefix.
+const cluster = new Cluster(new URL("..", location.href).href.replace(/\/$/u, ""));
 const actions = new Actions(redraw);
-/** @type {Context} */
-const context = { cluster, actions, redraw, changed };
+const permissions = new Permissions();
+const drafts = new Drafts(cluster);
 
 /** @type {Page} */
 let page = { title: "", follow: async () => {}, view: () => undefined };
-let isLoaded = false;
-/** Why the page is not up to date; empty if it is. */
+/** @type {"loading" | "loaded" | "denied" | "login"} */
+let phase = "loading";
+/** @type {import("./lib/health.js").Health | undefined} */
+let health;
+/** Whether a member has answered since the tab became visible. */
+let isContacted = false;
+/** Why no member answers, and why the page is not up to date; empty if all is well. */
+let silence = "";
 let trouble = "";
 /** When the page was last up to date. */
 let upToDate = 0;
-let isLoginNeeded = false;
-/** Whether the user may not see the page. */
-let isDenied = false;
 let hint = "";
-let ending = new AbortController();
+let following = new AbortController();
+let monitoring = new AbortController();
 let nextDrawing = 0;
 
 function redraw() {
   clearTimeout(nextDrawing);
   nextDrawing = 0;
-  draw(root, [header(), h("main", { id: "main" }, isLoginNeeded ? loginForm() : content())]);
-  document.title = `${page.title} – Tenure`;
+
+  const pages = [...PAGES].flatMap(([name, { title }]) => (title ? [{ name, title }] : []));
+  const main = [banners(), phase === "login" ? loginForm(cluster, open, redraw) : content()];
+  draw(root, frame({ pages, current: place().kind, health, isSilent: silence !== "", user: cluster.user, logout }, main));
+  document.title = `${cluster.isLeaderless ? "No leader – " : ""}${phase === "login" ? "Log in" : page.title} – Tenure`;
 }
 
 function changed() {
-  const isFirst = !isLoaded;
-  isLoaded = true;
-  isDenied = false;
+  const isFirst = phase !== "loaded";
+  phase = "loaded";
   trouble = "";
-  upToDate = Date.now();
+  upToDate = now();
   if (isFirst) redraw();
   else nextDrawing ||= setTimeout(redraw, DRAW_PAUSE);
 }
 
 /** @returns {Child} */
-function header() {
-  const [kind = ""] = place();
-  const links = Object.entries(PAGES).map(([name, { title }]) =>
-    h("a", { href: `#/${name}`, "aria-current": name === kind && "page" }, title),
-  );
-  return h("header", {}, h("a", { class: "brand", href: "#/" }, "Tenure"), h("nav", { "aria-label": "Pages" }, links), jump());
-}
-
-/**
- * Returns the field that leads to whatever has a name. The key `/` leads to the field.
- *
- * @returns {Child}
- */
-function jump() {
-  /** @param {SubmitEvent} event */
-  const onsubmit = (event) => {
-    event.preventDefault();
-    const form = /** @type {HTMLFormElement} */ (event.currentTarget);
-    const name = String(new FormData(form).get("name"));
-    form.reset();
-    /** @type {HTMLInputElement | null} */ (form.querySelector("input"))?.blur();
-    if (name) location.hash = `#/find/${encodeURIComponent(name)}`;
-  };
-  const label = "Go to a lock, an election, a service or a key";
-  return h("form", { class: "jump", role: "search", onsubmit }, h("input", { name: "name", "aria-label": label, placeholder: "Go to a name  /" }));
+function banners() {
+  const isPaused = cluster.isLeaderless && !page.worksWithoutLeader;
+  const problem = silence || trouble || (isPaused && phase === "loaded" && "This page cannot be updated without a leader.");
+  const age = phase === "loaded" && [" It shows the state of ", time(upToDate), "."];
+  return [
+    !silence && health && !health.isLed && outage(health),
+    // A stalled disk can keep the page itself from loading.
+    health?.isLed && health.status.problem && h("p", { key: "fault", role: "alert", class: "banner bad" }, `${health.asked?.name} reports that ${health.status.problem}.`),
+    problem && h("p", { key: "trouble", role: "alert", class: "banner" }, problem, age),
+  ];
 }
 
 /** @returns {Child} */
 function content() {
-  const banner = trouble && h("p", { role: "alert", class: "banner" }, trouble, upToDate && ` Last updated at ${clock(upToDate)}.`);
-  const waiting = !trouble && h("p", { class: "quiet" }, "Loading…");
-  const view = isDenied ? denied() : isLoaded ? page.view() : waiting;
-  return [banner, h("h1", {}, page.title), actions.outcome(), view, hint && h("footer", {}, hint)];
-}
-
-/**
- * Returns what a user sees instead of a page that needs more permissions. One lock or service may be open to him.
- *
- * @returns {Child}
- */
-function denied() {
-  const [kind = "", name] = place();
-  /** @param {SubmitEvent} event */
-  const onsubmit = (event) => {
-    event.preventDefault();
-    const form = new FormData(/** @type {HTMLFormElement} */ (event.currentTarget));
-    location.hash = `#/${kind}/${encodeURIComponent(String(form.get("name")))}`;
-  };
+  const { kind, name } = place();
+  const { title, one } = PAGES.get(kind) ?? {};
+  const path = page.path ?? (name && one && h("a", { href: `#/${kind}` }, title));
   return [
-    h("p", { class: "summary" }, `${cluster.user} does not have permission to view ${name || "this page"}. `, h("a", { href: "#/access" }, `Permissions of ${cluster.user}`)),
-    PAGES[kind]?.one &&
-      h("form", { class: "login", onsubmit }, h("label", {}, "Name", h("input", { name: "name", required: true })), h("button", {}, "Open")),
+    draftReminder(drafts, kind === "keys" ? name : undefined),
+    path && h("nav", { key: "path", class: "path", "aria-label": "Path" }, path),
+    h("h1", {}, page.title),
+    actions.outcome(),
+    h("div", { key: `page ${location.hash}` }, phase === "loaded" ? page.view() : phase === "denied" ? denied(cluster, kind, name, Boolean(one)) : waiting()),
+    hint && h("footer", {}, hint),
   ];
 }
 
-/** @returns {Child} */
-function loginForm() {
-  /** @param {SubmitEvent} event */
-  const onsubmit = async (event) => {
-    event.preventDefault();
-    const form = new FormData(/** @type {HTMLFormElement} */ (event.currentTarget));
-    try {
-      await cluster.login(String(form.get("name")), String(form.get("password")));
-      open();
-    } catch (error) {
-      trouble = error instanceof Error ? error.message : String(error);
-      redraw();
-    }
-  };
-  return [
-    h("h1", {}, "Log in"),
-    h("p", { role: "alert", class: "failed" }, trouble),
-    h(
-      "form",
-      { class: "login", onsubmit },
-      h("label", {}, "User", h("input", { name: "name", autocomplete: "username", required: true })),
-      h("label", {}, "Password", h("input", { name: "password", type: "password", autocomplete: "current-password" })),
-      h("button", {}, "Log in"),
-    ),
-  ];
+/** @returns {Child} what stands in place of a page that has not been loaded */
+function waiting() {
+  if (!cluster.isLeaderless || page.worksWithoutLeader) return !trouble && !silence && h("p", { class: "quiet" }, "Loading…");
+  const { stored } = PAGES.get(place().kind) ?? {};
+  const keysLink = stored && [" Until then, you can read ", link("keys", `/_tenure/${stored}/`, "its stored keys"), "."];
+  return empty("This page needs a leader, and appears as soon as there is one.", keysLink);
 }
 
-/** Returns the parts of the address: a kind of page, and a name. */
+/** Returns the parts of the address: a kind of page, a name, and a query. */
 function place() {
-  const [kind = "", ...name] = location.hash.replace(/^#\/?/u, "").split("/");
-  const text = name.join("/");
+  const [, kind = "", text = "", query = ""] = /^#?\/?([^/?]*)\/?([^?]*)\??(.*)$/su.exec(location.hash) ?? [];
+  let name = text;
   try {
-    return [kind, decodeURIComponent(text)];
+    name = decodeURIComponent(text);
   } catch {
     // Somebody has typed a `%` into the address.
-    return [kind, text];
   }
+  return { kind, name, query: new URLSearchParams(query) };
 }
 
 /** Opens the page that the address names, and follows it until another one is opened. */
 function open() {
-  ending.abort();
-  ending = new AbortController();
-  const [kind = "", name = ""] = place();
-  const { all, one } = PAGES[kind] ?? { all: find };
-  page = name && one ? one(context, name) : all(context, name);
-  isLoaded = false;
-  isLoginNeeded = false;
-  isDenied = false;
-  trouble = "";
+  const { kind, name, query } = place();
+  const { all, one } = PAGES.get(kind) ?? { all: find };
+  /** @type {Context} */
+  const context = {
+    ...{ cluster, actions, permissions, drafts, query, redraw, refresh },
+    health: () => health,
+    changed: () => {
+      if (page === opened && phase !== "login") changed();
+    },
+  };
+  const opened = name && one ? one(context, name) : all(context, name);
+
+  page = opened;
+  phase = "loading";
+  refresh();
   actions.close();
-  if (!document.hidden) void follow(page, ending.signal);
+}
+
+/** Follows the page from the start, if that is possible now. */
+function refresh() {
+  following.abort();
+  following = new AbortController();
+  trouble = "";
+  if (isContacted && phase !== "login") void follow(following.signal);
+}
+
+function logout() {
+  if (drafts.hasUnsaved && !confirm("Log out and discard your unsaved changes?")) return;
+  drafts.discard(() => true);
+  cluster.logout();
+  permissions.forget();
+  open();
 }
 
 /**
- * Keeps a page up to date, with another member if one fails.
+ * Keeps the page up to date, with another member if one fails.
  *
- * @param {Page} followed
  * @param {AbortSignal} end
  */
-async function follow(followed, end) {
+async function follow(end) {
   while (!end.aborted) {
-    let pause = RETRY_PAUSE;
     const attempt = new AbortController();
-    const stop = () => attempt.abort();
-    end.addEventListener("abort", stop);
+    const signal = AbortSignal.any([end, attempt.signal]);
+    const address = cluster.address;
+    let pause = REFUSAL_PAUSE;
     try {
-      await prepare(attempt.signal);
-      await Promise.race([followed.follow(attempt.signal), probe(attempt.signal)]);
-      throw new Failure("the member is shutting down", "away");
+      await prepare(signal);
+      if (cluster.isLeaderless && !page.worksWithoutLeader) return redraw();
+      await page.follow(signal);
     } catch (error) {
       if (end.aborted) return;
-      const isAway = error instanceof Failure && error.kind === "away";
-      isLoginNeeded = error instanceof Failure && error.kind === "login";
-      isDenied = error instanceof Failure && error.kind === "denied";
-      const text = error instanceof Error ? error.message : String(error);
-      trouble = isLoginNeeded || isDenied ? "" : isAway ? `${cluster.address} is unavailable (${text}); trying the next member.` : `${text}.`;
-      if (isAway) cluster.moveOn();
-      else pause = PROBE_PAUSE;
+      const kind = error instanceof Failure ? error.kind : "refused";
+      trouble = kind === "refused" ? `Cannot load this page: ${messageOf(error).replace(/\.$/u, "")}.` : "";
+      if (kind === "away") {
+        trouble = `${address} is unavailable (${messageOf(error)}); retrying.`;
+        cluster.moveOn(address);
+        pause = RETRY_PAUSE;
+      }
+      if (kind === "denied" || kind === "login") phase = kind;
+      if (kind === "login") {
+        cluster.logout();
+        permissions.forget();
+        return redraw();
+      }
       redraw();
-      if (isLoginNeeded) return;
     } finally {
-      stop();
-      end.removeEventListener("abort", stop);
+      attempt.abort();
     }
     await sleep(pause, end);
   }
 }
 
 /**
- * Learns what this console may do, and the other members' addresses.
+ * Learns what this console and its user may do, and the other members' addresses.
  *
  * @param {AbortSignal} signal
  */
 async function prepare(signal) {
-  const response = await cluster.page("/ui/settings", AbortSignal.any([signal, AbortSignal.timeout(PROBE_PAUSE)]));
-  const { actions: isAllowed, hint: text, members: addresses } = await response.json();
-  actions.isAllowed = isAllowed;
-  hint = text;
-  cluster.know(addresses);
+  const settings = await cluster.document("settings", signal);
+  if (!settings) throw new Failure("it serves no console", "away");
+  actions.isAllowed = settings.actions;
+  hint = settings.hint;
+  cluster.know(settings.members);
+
+  if (settings.auth === false) {
+    cluster.logout();
+    permissions.forget();
+  } else {
+    await permissions.load(cluster, signal);
+  }
 }
 
 /**
- * Fails once the member does not answer any more, which an open stream alone would not tell.
+ * Follows the state of the cluster, and restarts the page when the member or its leader comes or goes.
  *
  * @param {AbortSignal} signal
  */
-async function probe(signal) {
+async function monitor(signal) {
   while (!signal.aborted) {
-    await sleep(PROBE_PAUSE, signal);
-    await cluster.page("/version", AbortSignal.any([signal, AbortSignal.timeout(PROBE_PAUSE)]));
+    const address = cluster.address;
+    try {
+      const status = await cluster.document("status", signal);
+      if (status?.leader === null && (await moveToLedMember(signal))) {
+        refresh();
+        continue;
+      }
+      health = status && healthOf(status);
+      if (status) setClock(status.unix_ms);
+
+      const isLeaderless = health?.isLed === false;
+      const needsRestart = !isContacted || silence !== "" || isLeaderless !== cluster.isLeaderless;
+      cluster.isLeaderless = isLeaderless;
+      isContacted = true;
+      silence = "";
+      if (needsRestart) refresh();
+    } catch (error) {
+      if (signal.aborted) return;
+      silence = `${address} is unavailable (${messageOf(error)}); ${cluster.others.length > 0 ? "trying the next member" : "retrying"}.`;
+      cluster.moveOn(address);
+    }
+    redraw();
+    await sleep(silence ? RETRY_PAUSE : STATUS_PAUSE, signal);
   }
+}
+
+/**
+ * Looks for a member that has a leader, because the asked one may only be cut off from the others.
+ *
+ * @param {AbortSignal} signal
+ * @returns {Promise<boolean>} whether one is asked from now on
+ */
+async function moveToLedMember(signal) {
+  const limit = AbortSignal.any([signal, AbortSignal.timeout(STATUS_PAUSE)]);
+  const others = cluster.others;
+  const statuses = await Promise.all(others.map((address) => cluster.document("status", limit, address).catch(() => undefined)));
+  const led = others.find((_, index) => statuses[index]?.leader);
+  if (led) cluster.moveTo(led);
+  return led !== undefined;
+}
+
+/** Sends requests only while the tab is visible. */
+function followVisibility() {
+  monitoring.abort();
+  following.abort();
+  monitoring = new AbortController();
+  isContacted = false;
+  if (!document.hidden) void monitor(monitoring.signal);
 }
 
 addEventListener("hashchange", () => {
   open();
-  redraw();
   scrollTo(0, 0);
 });
-document.addEventListener("visibilitychange", () => {
-  ending.abort();
-  ending = new AbortController();
-  if (!document.hidden && !isLoginNeeded) void follow(page, ending.signal);
+addEventListener("beforeunload", (event) => {
+  if (drafts.hasUnsaved) event.preventDefault();
 });
+document.addEventListener("visibilitychange", followVisibility);
 document.addEventListener("keydown", (event) => {
   const isTyping = event.target instanceof HTMLInputElement || event.target instanceof HTMLTextAreaElement;
   if (event.key !== "/" || isTyping || event.ctrlKey || event.altKey || event.metaKey) return;
@@ -280,7 +332,7 @@ document.addEventListener("keydown", (event) => {
 });
 // Times that pass by themselves.
 setInterval(() => {
-  if (!document.hidden && isLoaded) redraw();
+  if (!document.hidden && phase === "loaded") redraw();
 }, 1_000);
 open();
-redraw();
+followVisibility();

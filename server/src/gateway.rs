@@ -57,8 +57,9 @@ use tonic::codegen::http::{Method, Request, Response, StatusCode};
 use tower_layer::Layer;
 
 use crate::budget::Budget;
-use crate::config::{Console, Http, Origins};
+use crate::config::{Http, Origins};
 use crate::on_demand::OnDemand;
+pub use console::Monitor;
 pub use monitoring::MonitoringLayer;
 pub use pages::Pages;
 use routes::Routes;
@@ -73,6 +74,7 @@ struct Shared {
     http: Http,
     routes: OnDemand<Arc<Routes>>,
     pages: Arc<Pages>,
+    monitor: Arc<Monitor>,
     budget: Budget,
     /// Maximum size in bytes of the body of a unary request, and of each request of a stream.
     body_bytes_max: usize,
@@ -82,12 +84,26 @@ struct Shared {
 
 impl GatewayLayer {
     /// Creates the layer. `message_bytes_max` is the gRPC services' message size limit.
-    pub fn new(http: Http, pages: Arc<Pages>, budget: Budget, message_bytes_max: usize) -> GatewayLayer {
+    pub fn new(
+        http: Http,
+        pages: Arc<Pages>,
+        monitor: Arc<Monitor>,
+        budget: Budget,
+        message_bytes_max: usize,
+    ) -> GatewayLayer {
         // Base64 turns three bytes into four. The constant leaves room for field names and numbers.
         let body_bytes_max = message_bytes_max / 3 * 4 + (64 << 10);
         let routes = OnDemand::new(|| Arc::new(Routes::new()));
         GatewayLayer {
-            shared: Arc::new(Shared { http, routes, pages, budget, body_bytes_max, message_bytes_max }),
+            shared: Arc::new(Shared {
+                http,
+                routes,
+                pages,
+                monitor,
+                budget,
+                body_bytes_max,
+                message_bytes_max,
+            }),
         }
     }
 }
@@ -193,7 +209,7 @@ async fn dispatch<S: GrpcRoutes>(shared: &Arc<Shared>, service: S, request: Requ
         keys::handle(service, request, &shared.budget, shared.message_bytes_max).await
     } else if shared.is_console_request(&request) {
         console::handle(shared, request).await
-    } else if shared.has_console() && console::is_browser_at_root(&request) {
+    } else if shared.http.has_console() && console::needs_redirect(&request) {
         console::redirect()
     } else if let Some(route) = shared.route(uri.path()).await {
         if request.method() == Method::GET && websocket::is_upgrade(request.headers()) {
@@ -237,18 +253,13 @@ async fn serve_page<S: GrpcRoutes>(pages: &Pages, service: S, head: &Parts) -> R
 }
 
 impl Shared {
-    /// Returns whether the web console is served. It needs the JSON API.
-    fn has_console(&self) -> bool {
-        self.http.gateway && self.http.console != Some(Console::Off)
-    }
-
     /// Returns whether a request is for the single-key HTTP API. POST is left to the JSON RPCs.
     fn is_key_request(&self, request: &Request<Body>) -> bool {
         self.http.gateway && request.uri().path().starts_with(keys::PATH) && request.method() != Method::POST
     }
 
     fn is_console_request(&self, request: &Request<Body>) -> bool {
-        self.has_console() && request.uri().path().starts_with(console::PATH)
+        self.http.has_console() && request.uri().path().starts_with(console::PATH)
     }
 
     /// Returns the RPC at `path`. The prefix check avoids loading the routes for other requests.

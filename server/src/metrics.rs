@@ -35,6 +35,7 @@ use std::time::{Duration, Instant};
 
 pub use ::metrics::{Counter, Gauge, Histogram};
 
+pub use buckets::Snapshot;
 pub use changes::Changes;
 pub use consensus::{Apply, Leaders, Peer, PeerFamily};
 pub use disk::Disk;

@@ -3,7 +3,9 @@
  * saw, such as a token, when the form was opened. If that has changed meanwhile, the server refuses it.
  */
 
+import { Failure } from "./cluster.js";
 import { h } from "./dom.js";
+import { messageOf } from "./text.js";
 
 /** @typedef {import("./dom.js").Child} Child */
 
@@ -11,9 +13,7 @@ import { h } from "./dom.js";
  * @typedef {object} Field
  * @property {string} name
  * @property {string} label
- * @property {string} [value]
  * @property {string} [must] the action needs exactly this text, so that nobody acts on the wrong thing
- * @property {boolean} [lines] the field has several lines
  * @property {boolean} [optional]
  */
 
@@ -21,8 +21,10 @@ import { h } from "./dom.js";
  * @typedef {object} Action
  * @property {string} label
  * @property {Child} says what will happen
+ * @property {boolean} isPermitted whether the user has the permission; otherwise the action is not offered
+ * @property {boolean} [isDestructive]
  * @property {Field[]} [fields]
- * @property {(values: Record<string, string>) => Promise<string>} run returns the outcome in words
+ * @property {(values: Record<string, string>) => Promise<string>} run returns the outcome in words; throws if nothing was changed
  */
 
 /** @type {Field} */
@@ -31,7 +33,7 @@ export const REASON = { name: "reason", label: "Reason", optional: true };
 export class Actions {
   /** Whether this console may change anything. */
   isAllowed = false;
-  /** @type {{place: string, action: Action, isBusy: boolean} | undefined} */
+  /** @type {{place: string, action: Action, isBusy: boolean, failure?: string} | undefined} */
   #open;
   /** @type {{text: string, isFailure: boolean} | undefined} */
   #outcome;
@@ -50,7 +52,7 @@ export class Actions {
    * @returns {Child}
    */
   button(place, action) {
-    if (!this.isAllowed) return undefined;
+    if (!this.isAllowed || !action.isPermitted) return undefined;
     const isOpen = this.#open?.place === place && this.#open.action.label === action.label;
     const onclick = () => {
       this.#open = isOpen ? undefined : { place, action, isBusy: false };
@@ -60,7 +62,7 @@ export class Actions {
       const first = document.querySelector(".action :is(input, textarea, button)");
       first?.focus();
     };
-    return h("button", { type: "button", "aria-expanded": String(isOpen), onclick }, action.label);
+    return h("button", { type: "button", class: action.isDestructive && "destructive", "aria-expanded": String(isOpen), onclick }, action.label);
   }
 
   /**
@@ -81,20 +83,20 @@ export class Actions {
     const fields = (action.fields ?? []).map((field) => {
       const attributes = {
         name: field.name,
-        value: field.value ?? "",
         required: !field.optional,
         pattern: field.must && escaped(field.must),
         title: field.must && `Type ${field.must}`,
         autocomplete: "off",
       };
-      return h("label", {}, field.label, field.lines ? h("textarea", { ...attributes, rows: 8 }) : h("input", attributes));
+      return h("label", {}, field.label, h("input", attributes));
     });
     return h(
       "form",
       { class: "action", key: `${place} ${action.label}`, onsubmit },
       h("p", {}, action.says),
       fields,
-      h("button", { class: "danger", disabled: isBusy }, isBusy ? "Working…" : action.label),
+      this.#open.failure && h("p", { role: "alert", class: "failed" }, this.#open.failure),
+      h("button", { class: action.isDestructive ? "danger" : "primary", disabled: isBusy }, isBusy ? "Working…" : action.label),
       h("button", { type: "button", onclick: () => this.close() }, "Cancel"),
     );
   }
@@ -108,13 +110,25 @@ export class Actions {
    */
   row(place, columns) {
     const form = this.form(place);
-    return form && h("tr", { key: `action ${place}` }, h("td", { colspan: columns }, form));
+    return form && h("tr", { key: `action ${place}`, class: "expansion" }, h("td", { colspan: columns }, form));
   }
 
   /** Returns what came of the last action. */
   outcome() {
     const { text, isFailure } = this.#outcome ?? {};
-    return h("p", { role: "status", class: isFailure ? "outcome failed" : "outcome" }, text);
+    const dismiss = text && h("button", { type: "button", onclick: () => this.report("") }, "Dismiss");
+    return h("div", { key: "outcome", role: "status", class: isFailure ? "outcome failed" : "outcome" }, text && h("span", {}, text), dismiss);
+  }
+
+  /**
+   * Shows the outcome of a change.
+   *
+   * @param {string} text
+   * @param {boolean} [isFailure]
+   */
+  report(text, isFailure = false) {
+    this.#outcome = { text, isFailure };
+    this.#redraw();
   }
 
   /** Closes the open form, and forgets the last outcome. */
@@ -129,18 +143,36 @@ export class Actions {
    * @param {Record<string, string>} values
    */
   async #run(action, values) {
-    if (!this.#open || this.#open.isBusy) return;
-    this.#open.isBusy = true;
+    const open = this.#open;
+    if (!open || open.isBusy) return;
+    open.isBusy = true;
     this.#redraw();
+
     try {
       this.#outcome = { text: await action.run(values), isFailure: false };
-      this.#open = undefined;
     } catch (error) {
-      this.#outcome = { text: error instanceof Error ? error.message : String(error), isFailure: true };
-      if (this.#open) this.#open.isBusy = false;
+      // After a refusal, the form describes a state that is gone. Any other failure can be retried.
+      if (error instanceof Failure && this.#open === open) {
+        Object.assign(open, { isBusy: false, failure: failureOfChange(error) });
+        return this.#redraw();
+      }
+      this.#outcome = { text: failureOfChange(error), isFailure: true };
     }
+    if (this.#open === open) this.#open = undefined;
     this.#redraw();
   }
+}
+
+/**
+ * Words the failure of a change. A change whose response was lost may still have been made.
+ *
+ * @param {unknown} error
+ * @returns {string}
+ */
+export function failureOfChange(error) {
+  if (!(error instanceof Failure)) return messageOf(error);
+  if (error.kind === "away") return `The outcome is unknown (${error.message}). Check the current state before you retry.`;
+  return `The request was refused: ${error.message}.`;
 }
 
 /**

@@ -1,7 +1,10 @@
 /** Calls the cluster's API: JSON over HTTP, at whichever member answers. */
 
-/** How long a member may take to answer, in milliseconds. */
+import { recall, remember } from "./storage.js";
+
+/** How long a member may take to answer a call, and to send a document, in milliseconds. */
 const PATIENCE = 10_000;
+const DOCUMENT_PATIENCE = 6_000;
 
 /** A call that failed. */
 export class Failure extends Error {
@@ -18,17 +21,25 @@ export class Failure extends Error {
 
 /** The members, of which one is asked until it does not answer. */
 export class Cluster {
-  /** The user's name; empty without a login. */
-  user = "";
-  #token = "";
+  /** Whether the asked member has no leader, so that only serializable reads can succeed. */
+  isLeaderless = false;
+  /** Whether the page came from a member's own address, not through a proxy or a tunnel. */
+  isDirect = false;
+  /** @type {{user: string, token: string}} */
+  #login = recall("login") ?? { user: "", token: "" };
   #own;
   /** @type {string[]} */
   #addresses;
 
-  /** @param {string} own the address that this page came from */
+  /** @param {string} own the address that this page came from, with a proxy's path prefix */
   constructor(own) {
     this.#own = own;
     this.#addresses = [own];
+  }
+
+  /** The user's name; empty without a login. */
+  get user() {
+    return this.#login.user;
   }
 
   /** The address of the member that is asked. */
@@ -36,20 +47,38 @@ export class Cluster {
     return this.#addresses[0] ?? this.#own;
   }
 
-  /**
-   * Learns the other members' addresses. Only those with this page's scheme count, as browsers refuse the others.
-   *
-   * @param {string[]} addresses
-   */
-  know(addresses) {
-    const scheme = new URL(this.#own).protocol;
-    const others = addresses.filter((address) => new URL(address).protocol === scheme);
-    this.#addresses = [...new Set([...this.#addresses, ...others.map((address) => new URL(address).origin)])];
+  /** The addresses of the other members that this browser may ask. */
+  get others() {
+    return this.#addresses.slice(1);
   }
 
-  /** Asks the next member from now on. */
-  moveOn() {
-    this.#addresses.push(...this.#addresses.splice(0, 1));
+  /**
+   * Learns the other members' addresses. Behind a proxy or a tunnel they are ignored, because they may lead to
+   * other servers from here. Only those with this page's scheme count, as browsers refuse the others.
+   *
+   * @param {string[]} origins
+   */
+  know(origins) {
+    this.isDirect ||= origins.includes(this.#own);
+    if (!this.isDirect) return;
+
+    const scheme = new URL(this.#own).protocol;
+    const others = origins.filter((origin) => new URL(origin).protocol === scheme);
+    this.#addresses = [...new Set([...this.#addresses, ...others])];
+  }
+
+  /**
+   * Asks the next member from now on, unless that has happened since the failure.
+   *
+   * @param {string} failed the address that did not answer
+   */
+  moveOn(failed) {
+    if (this.address === failed) this.#addresses.push(...this.#addresses.splice(0, 1));
+  }
+
+  /** @param {string} address the member to ask from now on */
+  moveTo(address) {
+    this.#addresses = [...new Set([address, ...this.#addresses])];
   }
 
   /**
@@ -57,10 +86,16 @@ export class Cluster {
    * @param {string} password
    */
   async login(name, password) {
-    this.#token = "";
+    this.logout();
     const { token } = await this.call("/v3/auth/authenticate", { name, password });
-    this.#token = token;
-    this.user = name;
+    this.#login = { user: name, token };
+    remember("login", this.#login);
+  }
+
+  /** Forgets the token. The server stores none, so there is nothing to revoke. */
+  logout() {
+    this.#login = { user: "", token: "" };
+    remember("login", undefined);
   }
 
   /**
@@ -74,10 +109,34 @@ export class Cluster {
    */
   async call(path, body = {}, signal = undefined, address = this.address) {
     const limit = AbortSignal.timeout(PATIENCE);
-    const response = await this.#send(`${address}${path}`, [body], signal ? AbortSignal.any([signal, limit]) : limit);
-    return response.json().catch(() => {
-      throw new Failure("the response was truncated", "away");
-    });
+    return json(await this.#send(`${address}${path}`, [body], signal ? AbortSignal.any([signal, limit]) : limit));
+  }
+
+  /**
+   * Returns one of the console's own documents, such as `status`. They need no login.
+   *
+   * @param {string} name
+   * @param {AbortSignal} signal
+   * @param {string} [address] a member other than the one that is asked
+   * @returns {Promise<any>} undefined if the member's version does not have it
+   */
+  async document(name, signal, address = this.address) {
+    const limit = AbortSignal.any([signal, AbortSignal.timeout(DOCUMENT_PATIENCE)]);
+    const response = await fetch(`${address}/ui/${name}`, { signal: limit }).catch(rethrowAsAway);
+    if (response.status === 404) return undefined;
+    if (!response.ok) throw await failureOf(response);
+    return json(response);
+  }
+
+  /**
+   * Returns when the asked member applied each revision, in Unix milliseconds; 0 where that is unknown.
+   *
+   * @param {(string | number)[]} revisions at most 800
+   * @param {AbortSignal} signal
+   * @returns {Promise<number[]>}
+   */
+  async times(revisions, signal) {
+    return this.call("/ui/times", revisions.map(Number), signal).catch(() => revisions.map(() => 0));
   }
 
   /**
@@ -92,33 +151,21 @@ export class Cluster {
     const response = await this.#send(`${this.address}${path}`, bodies, signal);
     const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
     let rest = "";
-    while (reader) {
-      const { done, value } = await reader.read().catch((error) => {
-        throw away(error);
-      });
-      if (done) break;
-      const lines = (rest + value).split("\n");
-      rest = lines.pop() ?? "";
-      for (const line of lines) {
-        const { result, error } = JSON.parse(line);
-        if (error) throw refusal(error);
-        yield result;
-      }
-    }
-  }
-
-  /**
-   * Returns one of the pages that are not calls, such as `/metrics`.
-   *
-   * @param {string} path
-   * @param {AbortSignal} [signal]
-   * @returns {Promise<Response>}
-   */
-  async page(path, signal = AbortSignal.timeout(PATIENCE)) {
     try {
-      return await fetch(`${this.address}${path}`, { signal });
-    } catch (error) {
-      throw away(error);
+      while (reader) {
+        const { done, value } = await reader.read().catch(rethrowAsAway);
+        if (done) break;
+        const lines = (rest + value).split("\n");
+        rest = lines.pop() ?? "";
+        for (const line of lines) {
+          const { result, error } = JSON.parse(line);
+          if (error) throw refusal(error);
+          yield result;
+        }
+      }
+    } finally {
+      // A browser has only six connections to a member.
+      reader?.cancel().catch(() => {});
     }
   }
 
@@ -131,38 +178,58 @@ export class Cluster {
   async #send(address, bodies, signal) {
     /** @type {Record<string, string>} */
     const headers = { "content-type": "application/json" };
-    if (this.#token) headers["authorization"] = this.#token;
+    // A proxy may use `Authorization` for a login of its own.
+    if (this.#login.token) headers[this.isDirect ? "authorization" : "grpc-metadata-token"] = this.#login.token;
+
     const body = bodies.map((message) => JSON.stringify(message)).join("\n");
-    /** @type {Response} */
-    let response;
-    try {
-      response = await fetch(address, { method: "POST", headers, body, signal });
-    } catch (error) {
-      throw away(error);
-    }
-    if (response.ok) return response;
-    const text = await response.text();
-    let told;
-    try {
-      told = JSON.parse(text);
-    } catch {
-      throw new Failure(text.trim() || `HTTP status ${response.status}`, response.status >= 500 ? "away" : "refused");
-    }
-    throw refusal(typeof told.error === "object" ? told.error : told);
+    const response = await fetch(address, { method: "POST", headers, body, signal }).catch(rethrowAsAway);
+    if (!response.ok) throw await failureOf(response);
+    return response;
   }
 }
 
 /**
- * @param {unknown} error
- * @returns {unknown} a failure, or the error itself if the caller has ended the call
+ * @param {Response} response
+ * @returns {Promise<any>}
  */
-function away(error) {
-  if (error instanceof DOMException && error.name === "AbortError") return error;
-  return new Failure("no response", "away");
+function json(response) {
+  return response.json().catch(() => {
+    throw new Failure("the response is incomplete or not JSON", "away");
+  });
+}
+
+/**
+ * Reads the failure from a response of a member or of a proxy.
+ *
+ * @param {Response} response
+ * @returns {Promise<Failure>}
+ */
+async function failureOf(response) {
+  const text = (await response.text().catch(rethrowAsAway)).trim();
+  try {
+    const told = JSON.parse(text);
+    return refusal(typeof told.error === "object" ? told.error : told);
+  } catch {
+    // Proxies answer with whole pages.
+    const message = text && !text.startsWith("<") ? text : `HTTP status ${response.status}`;
+    return new Failure(message, response.status >= 500 ? "away" : "refused");
+  }
+}
+
+/**
+ * Throws the failure for an error of the network, or the error itself if the caller has ended the call.
+ *
+ * @param {unknown} error
+ * @returns {never}
+ */
+function rethrowAsAway(error) {
+  if (error instanceof DOMException && error.name === "AbortError") throw error;
+  throw new Failure("no response", "away");
 }
 
 /** Codes of gRPC. */
 const INVALID_ARGUMENT = 3;
+const DEADLINE_EXCEEDED = 4;
 const PERMISSION_DENIED = 7;
 const UNAVAILABLE = 14;
 const UNAUTHENTICATED = 16;
@@ -173,8 +240,9 @@ const UNAUTHENTICATED = 16;
  */
 function refusal({ code, grpc_code, message = "the request failed without an error message" }) {
   const number = grpc_code ?? code;
-  if (number === UNAVAILABLE) return new Failure(message, "away");
-  if (number === PERMISSION_DENIED) return new Failure(message, "denied");
-  const lacksLogin = number === INVALID_ARGUMENT && message.endsWith("user name is empty");
-  return new Failure(message, number === UNAUTHENTICATED || lacksLogin ? "login" : "refused");
+  const text = message.replace(/^(etcdserver|tenure): /u, "");
+  if (number === UNAVAILABLE || number === DEADLINE_EXCEEDED || text === "rpc not supported for learner") return new Failure(text, "away");
+  if (number === PERMISSION_DENIED) return new Failure(text, "denied");
+  const lacksLogin = number === INVALID_ARGUMENT && (text === "user name is empty" || text === "revision of auth store is old");
+  return new Failure(text, number === UNAUTHENTICATED || lacksLogin ? "login" : "refused");
 }

@@ -6,6 +6,8 @@
 /** @typedef {string | number | null | undefined | false | Tag | Child[]} Child */
 /** @typedef {Record<string, unknown>} Attributes */
 
+const SVG = "http://www.w3.org/2000/svg";
+
 /** The description of an element. */
 class Tag {
   /**
@@ -47,23 +49,19 @@ const drawn = new WeakMap();
  * @param {Child[]} children
  */
 export function draw(parent, children) {
-  const keyed = new Map();
-  for (const node of parent.childNodes) {
-    const key = drawn.get(node)?.attributes.key;
-    if (key !== undefined) keyed.set(key, node);
-  }
+  // Match the children with the nodes of the last drawing: by key, otherwise by name and order.
+  const unused = Map.groupBy(parent.childNodes, (node) => identity(node instanceof Text ? "" : drawn.get(node)));
+  const wanted = flat(children).map((child) => ({ child, node: unused.get(identity(child))?.shift() ?? created(parent, child) }));
+
+  // Remove first, so that the remaining nodes need not move, which would take their focus.
+  for (const node of [...unused.values()].flat()) node.remove();
+
   let next = parent.firstChild;
-  for (const child of flat(children)) {
-    const node = fitting(next, child, keyed) ?? created(child);
+  for (const { child, node } of wanted) {
     if (node === next) next = next.nextSibling;
     else parent.insertBefore(node, next);
     if (child instanceof Tag) update(/** @type {Element} */ (node), child);
     else if (node.nodeValue !== child) node.nodeValue = child;
-  }
-  while (next) {
-    const rest = next.nextSibling;
-    next.remove();
-    next = rest;
   }
 }
 
@@ -82,27 +80,23 @@ function flat(children) {
 }
 
 /**
- * Returns the node of the last drawing that can become this child.
+ * Returns what a node must share with a child to be reused for it.
  *
- * @param {ChildNode | null} next the node at this place
- * @param {Tag | string} child
- * @param {Map<unknown, ChildNode>} keyed
- * @returns {ChildNode | undefined}
+ * @param {Tag | string | undefined} child undefined for a node that was not drawn here
+ * @returns {string}
  */
-function fitting(next, child, keyed) {
-  if (!(child instanceof Tag)) return next instanceof Text ? next : undefined;
-  const { key } = child.attributes;
-  const node = key === undefined ? next : keyed.get(key);
-  const before = node && drawn.get(node);
-  return before && before.name === child.name && before.attributes.key === key ? node : undefined;
+function identity(child) {
+  return child instanceof Tag ? `${child.name} ${child.attributes.key ?? ""}` : `#${typeof child}`;
 }
 
 /**
+ * @param {Element} parent
  * @param {Tag | string} child
  * @returns {ChildNode}
  */
-function created(child) {
-  return child instanceof Tag ? document.createElement(child.name) : document.createTextNode(child);
+function created(parent, child) {
+  if (!(child instanceof Tag)) return document.createTextNode(child);
+  return document.createElementNS(child.name === "svg" ? SVG : parent.namespaceURI, child.name);
 }
 
 /**
@@ -128,8 +122,15 @@ function update(element, tag) {
  */
 function set(element, name, value) {
   if (name === "key") return;
-  if (name.startsWith("on") || name === "value" || name === "checked") {
-    Object.assign(element, { [name]: value ?? (name.startsWith("on") ? null : "") });
+  if (name === "style") {
+    // The page's security policy forbids the attribute, but not the object.
+    /** @type {HTMLElement} */ (element).style.cssText = String(value ?? "");
+  } else if (name === "value") {
+    // Setting the value that a field already has would move its cursor and clear its undo history.
+    const field = /** @type {HTMLInputElement} */ (element);
+    if (field.value !== (value ?? "")) field.value = String(value ?? "");
+  } else if (name.startsWith("on")) {
+    Object.assign(element, { [name]: value ?? null });
   } else if (value === undefined || value === false || value === null) {
     element.removeAttribute(name);
   } else {

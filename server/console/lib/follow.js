@@ -1,13 +1,13 @@
 /** Keeps what a page shows up to date. */
 
-import { Failure } from "./cluster.js";
-
 /** @typedef {import("./cluster.js").Cluster} Cluster */
 
 /** The shortest time between two loads, in milliseconds. */
 const PAUSE = 500;
 /** A page that takes long to load is loaded less often: a load may take this share of the time. */
 const SHARE = 5;
+/** Time until a watch that has ended is opened again, in milliseconds. */
+export const WATCH_PAUSE = 2_000;
 
 /**
  * Waits, but not beyond the signal.
@@ -32,6 +32,8 @@ export function sleep(ms, signal) {
  * Loads again after each change of these keys, and after some time without one, since remaining times are no keys.
  * Ends with the signal, or with the failure of a load.
  *
+ * The watch only makes changes appear sooner. The page still works if a proxy buffers or cuts the stream.
+ *
  * @param {Cluster} cluster
  * @param {AbortSignal} signal
  * @param {object[]} ranges ranges of keys, as watches take them; may be empty
@@ -40,37 +42,39 @@ export function sleep(ms, signal) {
  */
 export async function reload(cluster, signal, ranges, load, every = 5_000) {
   const end = new AbortController();
-  signal.addEventListener("abort", () => end.abort(), { once: true });
-  let wake = () => {};
-  let isChanged;
-  /** @type {unknown} */
-  let failure;
-  const follow = async () => {
+  const ended = AbortSignal.any([signal, end.signal]);
+  let change = new AbortController();
+  const watch = async () => {
     const requests = ranges.map((range) => ({ create_request: range }));
-    for await (const { events } of cluster.stream("/v3/watch", requests, end.signal)) {
-      if (!events?.length) continue;
-      isChanged = true;
-      wake();
+    for await (const { events } of cluster.stream("/v3/watch", requests, ended)) {
+      if (events?.length) change.abort();
     }
-    throw new Failure("the member is shutting down", "away");
   };
-  const following = ranges.length === 0 ? undefined : follow().catch((error) => {
-    failure = error;
-    wake();
-  });
+  if (ranges.length > 0) void repeat(watch, WATCH_PAUSE, ended);
+
   try {
     while (!signal.aborted) {
-      isChanged = false;
+      change = new AbortController();
       const began = performance.now();
       await load();
       await sleep(Math.max(PAUSE, (performance.now() - began) * SHARE), signal);
-      if (!isChanged && !failure) {
-        await Promise.race([sleep(every, signal), new Promise((resolve) => (wake = () => resolve(undefined)))]);
-      }
-      if (failure) throw failure;
+      await sleep(every, AbortSignal.any([signal, change.signal]));
     }
   } finally {
     end.abort();
-    await following;
+  }
+}
+
+/**
+ * Runs something that a page can do without, again and again until the signal. Failures are ignored.
+ *
+ * @param {() => Promise<void>} work
+ * @param {number} pause milliseconds between two runs
+ * @param {AbortSignal} signal
+ */
+export async function repeat(work, pause, signal) {
+  while (!signal.aborted) {
+    await work().catch(() => {});
+    await sleep(pause, signal);
   }
 }

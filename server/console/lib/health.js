@@ -1,82 +1,165 @@
-/** Loads the state of the members, as the asked member and this browser see them. */
+/** The state of the members as the asked member sees it. It is available without a quorum and without a login. */
 
-import { hex } from "./text.js";
+import { h } from "./dom.js";
+import { state, time } from "./parts.js";
+import { byName, count, hex, size, word } from "./text.js";
 
-/** Time that a member has to tell its state, in milliseconds. */
-const PATIENCE = 2_000;
+/** @typedef {import("./dom.js").Child} Child */
+/** @typedef {{kind: import("./parts.js").Kind, text: Child}} Issue */
+
+/** Entries that a member may lack without being called behind. */
+const BEHIND = 10_000;
+/** Share of the quota from which the size of the data needs attention. */
+const QUOTA_SHARE = 0.8;
 
 /**
  * @typedef {object} Member
  * @property {string} id
  * @property {string} name
  * @property {string[]} addresses for clients
- * @property {string[]} peers addresses for members
  * @property {boolean} isLeader
  * @property {boolean} isLearner
- * @property {boolean} isConnected whether the asked member has a connection with it
- * @property {any} [status] undefined if it does not answer this browser
- * @property {number} behind entries that the leader has and this member has not applied
+ * @property {boolean} isReachable whether it responds to the asked member
+ * @property {number} behind entries that another member has applied and this one has not
  */
 
 /**
  * @typedef {object} Health
  * @property {Member[]} members
+ * @property {Member} [asked]
  * @property {{member: string, id: string, alarm: string}[]} alarms
- * @property {boolean} isLed whether the asked member knows a leader
- * @property {Map<string, number>} totals metrics without labels, by name; labels follow the name
+ * @property {boolean} isLed whether the asked member has a leader
+ * @property {any} status the whole document
  */
 
 /**
- * @param {import("./cluster.js").Cluster} cluster
- * @param {AbortSignal} signal
- * @returns {Promise<Health>}
+ * @param {any} status the document `status`
+ * @returns {Health}
  */
-export async function loadHealth(cluster, signal) {
-  const [list, told, own, page] = await Promise.all([
-    cluster.call("/v3/cluster/member/list", { linearizable: false }, signal),
-    cluster.call("/v3/maintenance/alarm", {}, signal),
-    cluster.call("/v3/maintenance/status", {}, signal),
-    cluster.page("/metrics").then((response) => response.text()),
-  ]);
-  const totals = metrics(page);
-  const members = await Promise.all(
-    list.members.map(async (/** @type {any} */ one) => {
-      const { ID: id, name, clientURLs: addresses = [], peerURLs: peers = [], isLearner = false } = one;
-      const isAsked = id === own.header.member_id;
-      const isConnected = isAsked || [...totals].some(([metric, value]) => value === 1 && metric.startsWith("etcd_network_active_peers{") && metric.includes(`Remote="${hex(id)}"`));
-      const status = isAsked ? own : await asked(cluster, addresses[0], signal);
-      return { id, name: name || hex(id), addresses, peers, isLeader: id === own.leader, isLearner, isConnected, status, behind: 0 };
-    }),
-  );
-  members.sort((one, other) => (one.name < other.name ? -1 : 1));
-  const newest = Math.max(...members.map(({ status }) => Number(status?.raftIndex ?? 0)));
-  for (const member of members) member.behind = member.status ? newest - Number(member.status.raftAppliedIndex ?? 0) : 0;
-  const alarms = (told.alarms ?? []).map((/** @type {any} */ { memberID, alarm }) => {
-    const name = members.find((member) => member.id === memberID)?.name ?? hex(memberID);
-    return { member: name, id: memberID, alarm };
-  });
-  return { members, alarms, isLed: (own.leader ?? "0") !== "0", totals };
+export function healthOf(status) {
+  const newest = Math.max(...status.members.map((/** @type {any} */ { applied }) => applied ?? 0));
+  /** @type {Member[]} */
+  const members = status.members.map((/** @type {any} */ { id, name, client_urls, learner, applied }) => ({
+    id,
+    name: name || hex(id),
+    addresses: client_urls,
+    isLeader: id === status.leader,
+    isLearner: learner,
+    isReachable: applied !== null,
+    behind: applied === null ? 0 : newest - applied,
+  }));
+  members.sort((one, other) => byName(one.name, other.name));
+
+  const alarms = status.alarms.map((/** @type {any} */ { member, alarm }) => ({ member: nameOf(members, member), id: member, alarm }));
+  return { members, asked: members.find(({ id }) => id === status.member), alarms, isLed: status.leader !== null, status };
 }
 
 /**
- * Asks another member for its state. A browser may not reach what the members reach.
+ * Returns a member's name, or its id if it has been removed.
  *
- * @param {import("./cluster.js").Cluster} cluster
- * @param {string | undefined} address
- * @param {AbortSignal} signal
- * @returns {Promise<any>}
+ * @param {Member[]} members
+ * @param {string} id
+ * @returns {string}
  */
-async function asked(cluster, address, signal) {
-  if (!address) return undefined;
-  const limit = AbortSignal.any([signal, AbortSignal.timeout(PATIENCE)]);
-  return cluster.call("/v3/maintenance/status", {}, limit, address).catch(() => undefined);
+export function nameOf(members, id) {
+  return members.find((member) => member.id === id)?.name ?? hex(id);
 }
 
 /**
- * @param {string} page
- * @returns {Map<string, number>}
+ * @param {Member} member
+ * @returns {import("./parts.js").Kind}
  */
-function metrics(page) {
-  const lines = page.split("\n").filter((line) => line && !line.startsWith("#"));
-  return new Map(lines.map((line) => [line.slice(0, line.lastIndexOf(" ")), Number(line.slice(line.lastIndexOf(" ")))]));
+export function memberKind({ isReachable, behind }) {
+  return !isReachable ? "bad" : behind > BEHIND ? "doubtful" : "good";
+}
+
+/**
+ * @param {Member} member
+ * @returns {Child}
+ */
+export function memberState(member) {
+  const { isLeader, isLearner, isReachable, behind } = member;
+  const role = isLeader ? "leader" : isLearner ? "learner" : "follower";
+  const lag = behind > BEHIND ? `, ${count(behind, "entry", "entries")} behind` : "";
+  return state(memberKind(member), isReachable ? role + lag : "unreachable");
+}
+
+/**
+ * Returns a bar that shows how much of the quota is used.
+ *
+ * @param {number} share
+ * @returns {Child}
+ */
+export function quotaBar(share) {
+  const kind = share >= 1 ? "bad" : share > QUOTA_SHARE ? "doubtful" : "good";
+  const fill = h("span", { class: kind, style: `width: ${Math.min(100, share * 100).toFixed(1)}%` });
+  return h("span", { class: "bar", role: "img", "aria-label": `${Math.round(share * 100)}% of the quota` }, fill);
+}
+
+/**
+ * Counts the voting members.
+ *
+ * @param {Health} health
+ */
+export function quorumOf({ members }) {
+  const voters = members.filter(({ isLearner }) => !isLearner);
+  const missing = voters.filter(({ isReachable }) => !isReachable).map(({ name }) => name);
+  return { voters: voters.length, missing, reachable: voters.length - missing.length, needed: Math.floor(voters.length / 2) + 1 };
+}
+
+/**
+ * Explains why the asked member has no leader, what that means, and what to do.
+ *
+ * @param {Health} health
+ * @returns {Child}
+ */
+export function outage(health) {
+  const { voters, missing, reachable, needed } = quorumOf(health);
+  const { leaderless_since_unix_ms: since, problem } = health.status;
+  const asked = health.asked?.name ?? "This member";
+  const lacksQuorum = reachable < needed;
+
+  const cause = lacksQuorum
+    ? `Only ${reachable} of ${voters} voting members can be reached from ${asked}; a quorum needs ${needed}. Unreachable: ${missing.join(", ")}.`
+    : `${reachable} of ${voters} voting members respond to ${asked}, which is a quorum. ${problem ? `However, ${problem}.` : "An election should end within seconds."}`;
+  const advice = lacksQuorum
+    ? `Start or reconnect ${needed - reachable} of the unreachable members. If they still run together, they may have a leader of their own.`
+    : "If this lasts, check the members' logs, disks and network.";
+  return h(
+    "div",
+    { key: "outage", role: "alert", class: "banner bad" },
+    h("p", {}, h("strong", {}, lacksQuorum ? "No quorum: " : "", since ? [`${asked} has had no leader since `, time(since)] : `${asked} has no leader`, ".")),
+    h("p", {}, cause, " ", advice),
+    h("p", {}, "Writes, locks, elections, session renewals and logins fail here. Services and keys are shown as this member last knew them."),
+  );
+}
+
+/**
+ * Returns what is wrong with the members, other than a missing leader.
+ *
+ * @param {Health} health
+ * @returns {Issue[]}
+ */
+export function memberIssues(health) {
+  const { members, alarms, isLed, asked, status } = health;
+  const { reachable, needed } = quorumOf(health);
+  const margin = isLed && reachable === needed ? " One more failure would cost the quorum." : "";
+  const page = (/** @type {string} */ name) => h("a", { href: "#/members" }, name);
+
+  /** @type {Issue[]} */
+  const issues = [];
+  for (const { member, alarm } of alarms) {
+    const effect = alarm === "NOSPACE" ? " Writes that add data are refused." : "";
+    issues.push({ kind: "bad", text: [page(member), ` has raised the alarm ${word(alarm)}.${effect}`] });
+  }
+  if (status.problem) issues.push({ kind: "bad", text: [page(asked?.name ?? "This member"), ` reports that ${status.problem}.`] });
+  for (const { name, isReachable, isLearner, behind } of members) {
+    if (!isReachable) issues.push({ kind: "bad", text: [page(name), ` is unreachable.${isLearner ? "" : margin}`] });
+    if (behind > BEHIND) issues.push({ kind: "doubtful", text: [page(name), ` is ${count(behind, "entry", "entries")} behind.`] });
+  }
+  if (status.quota_bytes && status.data_bytes > status.quota_bytes * QUOTA_SHARE) {
+    const text = `The data takes ${size(status.data_bytes)} of its quota of ${size(status.quota_bytes)}. Compact the history or delete keys.`;
+    issues.push({ kind: "doubtful", text });
+  }
+  return issues;
 }

@@ -1,6 +1,17 @@
 /** Converts keys and values between bytes, base64 as the API has them, and text. */
 
-const fatal = new TextDecoder("utf-8", { fatal: true });
+/**
+ * One name of a lock, election or service, or all names with a prefix.
+ *
+ * @typedef {{name: string, isPrefix?: boolean}} Scope
+ */
+
+/** @type {Scope} */
+export const EVERY_NAME = { name: "", isPrefix: true };
+/** Prefix of the server's own keys, which only its services write. */
+export const INTERNAL = "/_tenure/";
+
+const fatal = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
 /**
  * Returns a text, or bytes, in base64.
@@ -105,11 +116,20 @@ export function after(prefix) {
  * Returns the range of all keys below a name of the server's own, such as a lock.
  *
  * @param {string} kind `lock`, `election`, `registry` or `session`
- * @param {string} [name] none: all names of this kind
+ * @param {Scope} [scope] all names of this kind by default
  * @returns {{key: string, range_end: string}}
  */
-export function below(kind, name) {
-  const segment = name?.replace(/[/%\u0000-\u001f\u007f]/gu, (letter) => escaped(letter.charCodeAt(0)));
-  const prefix = new TextEncoder().encode(`/_tenure/${kind}/${segment === undefined ? "" : `${segment}/`}`);
-  return { key: encode(prefix), range_end: encode(after(prefix)) };
+export function below(kind, { name, isPrefix } = EVERY_NAME) {
+  const segment = name.replace(/[/%\u0000-\u001f\u007f]/gu, (letter) => escaped(letter.charCodeAt(0)));
+  return starting(new TextEncoder().encode(`${INTERNAL}${kind}/${segment}${isPrefix ? "" : "/"}`));
+}
+
+/**
+ * Returns the range of all keys that begin with `prefix`, which may be empty.
+ *
+ * @param {Uint8Array} prefix
+ * @returns {{key: string, range_end: string}}
+ */
+export function starting(prefix) {
+  return { key: encode(prefix.length > 0 ? prefix : "\0"), range_end: encode(after(prefix)) };
 }

@@ -1,86 +1,24 @@
 /** Parts that several pages consist of. */
 
 import { h } from "./dom.js";
+import { ago, byName, clock } from "./text.js";
 
 /** @typedef {import("./dom.js").Child} Child */
+/** @typedef {"good" | "doubtful" | "bad" | "idle"} Kind */
 
-/** Rows that a table shows at first, and more with each request. */
-const ROWS = 200;
+/** The order of states, the most urgent first. */
+export const URGENCY = { bad: 0, doubtful: 1, idle: 2, good: 3 };
 
 /**
- * Returns a table that scrolls sideways where it does not fit. Columns whose heading begins with `+` are left out on
- * narrow screens.
+ * Returns the address of a page within the console.
  *
- * @param {string} name read out by screen readers
- * @param {string[]} head
- * @param {Child[]} rows
- * @returns {Child}
+ * @param {string} page
+ * @param {string} name
+ * @param {Record<string, string>} [query]
+ * @returns {string}
  */
-export function table(name, head, rows) {
-  const cells = head.map((text) => {
-    const isExtra = text.startsWith("+");
-    return h("th", { scope: "col", class: isExtra && "extra" }, isExtra ? text.slice(1) : text);
-  });
-  return h(
-    "div",
-    { class: "table", role: "region", "aria-label": name, tabindex: 0 },
-    h("table", {}, h("thead", {}, h("tr", {}, cells)), h("tbody", {}, rows)),
-  );
-}
-
-/** The part of a long list that is drawn, and the text by which it is searched. */
-export class Excerpt {
-  #limit = ROWS;
-  #wanted = "";
-  #redraw;
-
-  /** @param {() => void} redraw */
-  constructor(redraw) {
-    this.#redraw = redraw;
-  }
-
-  /**
-   * Returns the field for the searched text.
-   *
-   * @param {string} label
-   * @returns {Child}
-   */
-  search(label) {
-    const oninput = (/** @type {Event} */ event) => {
-      this.#wanted = /** @type {HTMLInputElement} */ (event.currentTarget).value;
-      this.#limit = ROWS;
-      this.#redraw();
-    };
-    return h("input", { type: "search", "aria-label": label, placeholder: label, oninput });
-  }
-
-  /**
-   * Returns the first items whose name contains the searched text.
-   *
-   * @template T
-   * @param {T[]} items
-   * @param {(item: T) => string} name
-   * @returns {T[]}
-   */
-  of(items, name) {
-    const found = this.#wanted ? items.filter((item) => name(item).includes(this.#wanted)) : items;
-    this.found = found.length;
-    return found.slice(0, this.#limit);
-  }
-
-  /** The number of items that the last call of `of` found. */
-  found = 0;
-
-  /** Returns the button that shows more, if there are more. */
-  more() {
-    if (this.found <= this.#limit) return undefined;
-    const onclick = () => {
-      this.#limit += ROWS * 5;
-      this.#redraw();
-    };
-    const text = `Showing ${this.#limit.toLocaleString("en")} of ${this.found.toLocaleString("en")}. Show more`;
-    return h("button", { type: "button", onclick }, text);
-  }
+export function address(page, name, query) {
+  return `#/${page}/${encodeURIComponent(name)}${query ? `?${new URLSearchParams(query)}` : ""}`;
 }
 
 /**
@@ -89,16 +27,79 @@ export class Excerpt {
  * @param {string} page
  * @param {string} name
  * @param {Child} [text]
+ * @param {Record<string, string>} [query]
  * @returns {Child}
  */
-export function link(page, name, text = name) {
-  return h("a", { href: `#/${page}/${encodeURIComponent(name)}` }, text);
+export function link(page, name, text = name, query = undefined) {
+  return h("a", { href: address(page, name, query) }, text);
+}
+
+/**
+ * Returns a box with a heading.
+ *
+ * @param {string} title
+ * @param {...Child} content
+ * @returns {Child}
+ */
+export function section(title, ...content) {
+  return h("section", { key: title.split(":")[0] }, h("h2", {}, title), content);
+}
+
+/**
+ * Returns what stands in place of a list without entries.
+ *
+ * @param {...Child} text
+ * @returns {Child}
+ */
+export function empty(...text) {
+  return h("p", { class: "empty" }, text);
+}
+
+/**
+ * Returns a moment as the time of day, with its age and UTC on hover, or `unknown` if it is 0.
+ *
+ * @param {string | number | undefined} unixMs
+ * @param {string} [unknown]
+ * @returns {Child}
+ */
+export function time(unixMs, unknown = "–") {
+  const date = new Date(Number(unixMs ?? 0));
+  if (!date.getTime()) return h("span", { class: "quiet" }, unknown);
+  return h("time", { datetime: date.toISOString(), title: `${ago(unixMs)} ago, ${date.toISOString()}` }, clock(date.getTime()));
+}
+
+/**
+ * Returns labels as `name=value`, in order.
+ *
+ * @param {Record<string, string>} [labels]
+ * @returns {string[]}
+ */
+export function labelTexts(labels = {}) {
+  return Object.entries(labels).map(([name, value]) => (value ? `${name}=${value}` : name)).sort(byName);
+}
+
+/**
+ * Returns short texts as chips, or undefined if there are none.
+ *
+ * @param {string[]} texts
+ * @param {number} [most] the others are counted, and listed on hover
+ * @returns {Child}
+ */
+export function chips(texts, most = Infinity) {
+  if (texts.length === 0) return undefined;
+  const rest = texts.slice(most);
+  return h(
+    "span",
+    { class: "chips" },
+    texts.slice(0, most).map((text) => [h("span", { class: "chip", title: text }, text), " "]),
+    rest.length > 0 && h("span", { class: "chip", title: rest.slice(0, 50).join("\n") }, `+${rest.length}`),
+  );
 }
 
 /**
  * Returns a state in a word, with a shape that tells it without colour.
  *
- * @param {"good" | "doubtful" | "bad" | "idle"} kind
+ * @param {Kind} kind
  * @param {string} text
  * @returns {Child}
  */
@@ -114,24 +115,26 @@ export function state(kind, text) {
  * @returns {Child}
  */
 export function facts(facts) {
-  const known = facts.filter(([, value]) => value !== undefined && value !== "");
-  return h("dl", {}, known.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))));
+  const known = facts.filter(([, value]) => value !== undefined && value !== "" && value !== false);
+  return known.length > 0 && h("dl", {}, known.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))));
 }
 
 /**
  * Returns the commands that do the same as the page.
  *
- * @param {string} address of the member
+ * @param {string} member its address
  * @param {string[]} command words of a `tenure` command
  * @param {string} path
  * @param {object} [body]
  * @returns {Child}
  */
-export function asCommand(address, command, path, body = {}) {
-  const endpoint = address === "http://127.0.0.1:2379" ? [] : ["--endpoints", address];
+export function asCommand(member, command, path, body = {}) {
+  // The command line speaks gRPC, which has no path prefix.
+  const hasPrefix = new URL(member).pathname !== "/";
+  const endpoint = member === "http://127.0.0.1:2379" || hasPrefix ? [] : ["--endpoints", member];
   const lines = [
     ["tenure", ...command, ...endpoint],
-    ["curl", `${address}${path}`, "-d", JSON.stringify(body)],
+    ["curl", `${member}${path}`, "-d", JSON.stringify(body)],
   ];
   const text = lines.map((words) => words.map(quoted).join(" ")).join("\n");
   return h("details", { class: "command" }, h("summary", {}, "Equivalent commands"), h("pre", { tabindex: 0 }, text));

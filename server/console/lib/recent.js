@@ -1,51 +1,64 @@
 /** Follows what happens to elections and services: new leaders, and instances that come, go and fail. */
 
 import { below, bytes, text } from "./keys.js";
-import { word } from "./text.js";
+import { now, word } from "./text.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
+/** @typedef {import("./parts.js").Kind} Kind */
+/** @typedef {{kind: Kind, text: string, at?: string}} Description `at`: the time that the record stores */
 
 /**
  * @typedef {object} Happening
- * @property {string} revision
- * @property {number} at when this page heard of it, in Unix milliseconds; 0: it happened before
+ * @property {string} id
+ * @property {number} revision
+ * @property {number} at Unix milliseconds; 0 if unknown
+ * @property {Kind} kind
  * @property {string} page
  * @property {string} name
  * @property {string} text
  */
 
 /** Happenings that are kept. */
-const KEPT = 20;
+const KEPT = 50;
 /** Revisions of the past that are searched at first. */
 const PAST = 5_000;
+/** Changes of one response that are decoded, the latest ones. */
+const DECODED_MAX = 100;
 
 /**
- * Returns the latest happenings, again after each new one.
+ * Returns the latest happenings that the user may read, again after each new one.
  *
- * @param {Cluster} cluster
+ * @param {import("../main.js").Context} context
  * @param {AbortSignal} signal
  * @returns {AsyncGenerator<Happening[], void, void>}
  */
-export async function* recent(cluster, signal) {
-  const { header } = await cluster.call("/v3/kv/range", { key: "AA==", limit: 1, keys_only: true }, signal);
-  const now = Number(header.revision);
-  let start = Math.max(1, now - PAST);
+export async function* recent({ cluster, permissions }, signal) {
+  const ranges = ["election", "registry"].flatMap((kind) => permissions.scopes(kind).map((scope) => below(kind, scope)));
+  if (ranges.length === 0) return;
+
+  const { header } = await cluster.call("/v3/maintenance/status", {}, signal);
+  const opened = Number(header.revision);
+  let start = Math.max(1, opened - PAST);
   /** @type {Happening[]} */
   let latest = [];
   for (;;) {
-    const ranges = [below("election"), below("registry")];
     const requests = ranges.map((range) => ({ create_request: { ...range, start_revision: start, prev_kv: true } }));
     let isBehind = false;
     for await (const { events = [], compact_revision } of cluster.stream("/v3/watch", requests, signal)) {
-      if (compact_revision) {
+      if (Number(compact_revision ?? 0) > start) {
         start = Number(compact_revision);
         isBehind = true;
         break;
       }
       const found = await told(cluster, events, signal);
       if (found.length === 0) continue;
-      for (const happening of found) happening.at = Number(happening.revision) > now ? Date.now() : 0;
-      latest = [...found, ...latest].sort((one, other) => Number(other.revision) - Number(one.revision)).slice(0, KEPT);
+
+      // Not every record stores a time. The member knows when it applied the others, unless it has restarted since.
+      const applied = await cluster.times(found.map(({ revision }) => revision), signal);
+      for (const [index, happening] of found.entries()) happening.at ||= applied[index] || (happening.revision > opened ? now() : 0);
+
+      const unique = new Map([...found.reverse(), ...latest].map((happening) => [happening.id, happening]));
+      latest = [...unique.values()].sort((one, other) => other.revision - one.revision).slice(0, KEPT);
       yield latest;
     }
     if (!isBehind) return;
@@ -59,17 +72,26 @@ export async function* recent(cluster, signal) {
  * @returns {Promise<Happening[]>}
  */
 async function told(cluster, events, signal) {
-  const wanted = events.flatMap((event) => {
+  const telling = events.flatMap((event) => {
     const [, , kind = "", name = "", ...role] = (text(bytes(event.kv.key)) ?? "").split("/");
     return isTelling(kind, role) ? [{ event, kind, name: decodeURIComponent(name), role }] : [];
   });
+  const wanted = telling.slice(-DECODED_MAX);
   if (wanted.length === 0) return [];
+
   const records = wanted.flatMap(({ event: { kv, prev_kv } }) => [kv, prev_kv ?? { key: kv.key }]);
   const { records: values } = await cluster.call("/ui/decode", { records: records.map(({ key, value }) => ({ key, value })) }, signal);
   return wanted.flatMap(({ event, kind, name, role }, place) => {
-    const [now, before] = [values[place * 2].value ?? {}, event.prev_kv ? values[place * 2 + 1].value : undefined];
-    const said = describe(kind, role, now, before, event.type === "DELETE");
-    return said ? [{ revision: event.kv.mod_revision, at: 0, name, ...said }] : [];
+    const isDeleted = event.type === "DELETE";
+    // If the previous value has been compacted, the change is unknown.
+    if (!isDeleted && !event.prev_kv && event.kv.version !== "1") return [];
+
+    const after = isDeleted ? undefined : values[place * 2].value;
+    const before = event.prev_kv ? values[place * 2 + 1].value : undefined;
+    const said = kind === "registry" ? instance(decodeURIComponent(role[1] ?? ""), after, before) : term(role[1] === "now", after, before);
+    const revision = Number(event.kv.mod_revision);
+    const page = kind === "registry" ? "services" : "elections";
+    return said ? [{ ...said, id: `${revision} ${event.kv.key}`, revision, at: Number(said.at ?? 0), page, name }] : [];
   });
 }
 
@@ -84,37 +106,44 @@ function isTelling(kind, [what, which]) {
 }
 
 /**
- * Returns the page that a change belongs to, and the change in words; undefined if nobody needs to know.
+ * Describes the change of a term; undefined if nobody needs to know.
  *
- * @param {string} kind
- * @param {string[]} role
- * @param {any} now
+ * @param {boolean} isLatest whether the key holds the latest term, not an ended one
+ * @param {any} after undefined if the key was deleted
  * @param {any} before
- * @param {boolean} isDeleted
- * @returns {{page: string, text: string} | undefined}
+ * @returns {Description | undefined}
  */
-function describe(kind, role, now, before, isDeleted) {
-  if (kind === "registry") return instance(decodeURIComponent(role[1] ?? ""), now, before, isDeleted);
-  if (isDeleted) return undefined;
-  const leader = now.leader?.id;
-  if (role[1] === "now") return now.epoch !== before?.epoch ? { page: "elections", text: `elected ${leader}` } : undefined;
-  if (now.end === "SESSION_EXPIRED") return { page: "elections", text: `lost leader ${leader}: its session expired` };
-  return now.end === "DEPOSED" ? { page: "elections", text: `deposed leader ${leader}${now.note ? `: ${now.note}` : ""}` } : undefined;
+function term(isLatest, after, before) {
+  if (!after) return undefined;
+  const leader = after.leader?.id;
+  if (isLatest) return after.epoch === before?.epoch ? undefined : { kind: "good", text: `elected ${leader}`, at: after.start_unix_ms };
+
+  const at = after.end_unix_ms;
+  const note = after.note ? `: ${after.note}` : "";
+  if (after.end === "SESSION_EXPIRED") return { kind: "bad", text: `lost leader ${leader}${note || ": its session expired"}`, at };
+  if (after.end === "DEPOSED") return { kind: "bad", text: `deposed leader ${leader}${note}`, at };
+  return { kind: "idle", text: `ended the term of ${leader}: ${word(after.end)}`, at };
 }
 
 /**
+ * Describes the change of an instance; undefined if nobody needs to know.
+ *
  * @param {string} id
- * @param {any} now
+ * @param {any} after undefined if the key was deleted
  * @param {any} before
- * @param {boolean} isDeleted
- * @returns {{page: string, text: string} | undefined}
+ * @returns {Description | undefined}
  */
-function instance(id, now, before, isDeleted) {
-  const page = "services";
-  if (isDeleted) return { page, text: `deregistered instance ${id}` };
-  if (!before) return { page, text: `registered instance ${id}` };
-  if (now.lost && !before.lost) return { page, text: `lost instance ${id}` };
-  if (now.drain && !before.drain) return { page, text: `is draining instance ${id}` };
-  if (now.health === before.health) return undefined;
-  return { page, text: `marked instance ${id} as ${word(now.health, "HEALTH_")}${now.note ? `: ${now.note}` : ""}` };
+function instance(id, after, before) {
+  if (!after) return { kind: "idle", text: `deregistered instance ${id}` };
+  const at = after.health_since_unix_ms;
+  if (!before) return { kind: "good", text: `registered instance ${id}`, at };
+  if (after.lost !== before.lost) return after.lost ? { kind: "bad", text: `lost instance ${id}`, at } : { kind: "good", text: `regained instance ${id}`, at };
+  if (after.drain && !before.drain) return { kind: "idle", text: `is draining instance ${id}`, at: after.drain.since_unix_ms };
+  if (before.drain && !after.drain) return { kind: "good", text: `ended the drain of instance ${id}` };
+  if (after.maintenance !== before.maintenance) return { kind: "idle", text: `${after.maintenance ? "started" : "ended"} maintenance of instance ${id}` };
+  if (after.health === before.health) return undefined;
+
+  const health = word(after.health, "HEALTH_");
+  const kind = health === "passing" ? "good" : health === "critical" ? "bad" : "doubtful";
+  return { kind, text: `marked instance ${id} as ${health}${after.note ? `: ${after.note}` : ""}`, at };
 }

@@ -1,5 +1,51 @@
 /** Formats numbers, times and names for people, as the command line does. */
 
+const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle: "h23" });
+const DATE_AND_TIME = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
+
+/** Milliseconds by which the member's clock is ahead of this browser's. */
+let clockOffset = 0;
+
+/**
+ * Adopts a member's time, so that ages are right although this browser's clock is wrong.
+ *
+ * @param {number} unixMs
+ */
+export function setClock(unixMs) {
+  // Smaller differences are mostly the network's delay.
+  if (Math.abs(unixMs - now()) > 2_000) clockOffset = unixMs - Date.now();
+}
+
+/** Returns the member's time in Unix milliseconds. */
+export function now() {
+  return Date.now() + clockOffset;
+}
+
+/** Compares names with their numbers by value: `web-2` comes before `web-10`. */
+export const byName = new Intl.Collator("en", { numeric: true }).compare;
+
+/**
+ * Returns whether a text contains every word of a query, in any case.
+ *
+ * @param {string} text
+ * @param {string} query
+ * @returns {boolean}
+ */
+export function matches(text, query) {
+  const lower = text.toLowerCase();
+  return query.toLowerCase().split(/\s+/u).every((part) => lower.includes(part));
+}
+
+/**
+ * Returns the message of an error.
+ *
+ * @param {unknown} error
+ * @returns {string}
+ */
+export function messageOf(error) {
+  return error instanceof Error ? error.message : String(error);
+}
+
 /**
  * Formats a number of seconds in its two largest units, such as `4m12s`. A negative number means that it is unknown.
  *
@@ -23,17 +69,18 @@ export function span(seconds) {
  */
 export function ago(unixMs) {
   const then = Number(unixMs ?? 0);
-  return then === 0 ? "–" : span(Math.max(0, (Date.now() - then) / 1_000));
+  return then === 0 ? "–" : span(Math.max(0, (now() - then) / 1_000));
 }
 
 /**
- * Formats the time of day, for a moment of this browser's clock.
+ * Formats a moment in this browser's time zone, with its date unless that is today.
  *
  * @param {number} unixMs
  * @returns {string}
  */
 export function clock(unixMs) {
-  return new Date(unixMs).toLocaleTimeString();
+  const date = new Date(unixMs);
+  return (date.toDateString() === new Date(now()).toDateString() ? TIME : DATE_AND_TIME).format(date);
 }
 
 /**

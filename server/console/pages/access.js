@@ -3,20 +3,16 @@
 import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
-import { bytes, parsed, shown, text } from "../lib/keys.js";
-import { asCommand, table } from "../lib/parts.js";
+import { after, bytes, encode, legible, parsed } from "../lib/keys.js";
+import { asCommand, chips, section } from "../lib/parts.js";
+import { covers, scopeOf } from "../lib/permissions.js";
+import { Table } from "../lib/table.js";
 import { word } from "../lib/text.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../main.js").Context} Context */
 /** @typedef {import("../main.js").Page} Page */
-
-/**
- * @typedef {object} Permission
- * @property {string} [permType]
- * @property {string} [key]
- * @property {string} [range_end]
- */
+/** @typedef {import("../lib/permissions.js").Permission} Permission */
 
 /**
  * @param {Context} context
@@ -29,6 +25,26 @@ export function access({ cluster, redraw, changed }) {
   let roles = new Map();
   let isOn = false;
   let asked = "";
+  /** @type {Table<[string, string[]]>} */
+  const userTable = new Table(redraw, {
+    name: "Users",
+    key: ([name]) => name,
+    sortBy: "User",
+    columns: [
+      { title: "User", class: "name", cell: ([name]) => name, order: ([name]) => name },
+      { title: "Roles", class: "wide", cell: ([, own]) => chips(own) },
+    ],
+  });
+  /** @type {Table<[string, Permission[]]>} */
+  const roleTable = new Table(redraw, {
+    name: "Roles",
+    key: ([name]) => name,
+    sortBy: "Role",
+    columns: [
+      { title: "Role", class: "name", cell: ([name]) => name, order: ([name]) => name },
+      { title: "Permissions", class: "bare wide", cell: ([name, granted]) => (name === "root" ? "everything" : granted.map((one) => h("div", {}, described(one)))) },
+    ],
+  });
   return {
     title: "Access",
     follow: (signal) =>
@@ -37,7 +53,7 @@ export function access({ cluster, redraw, changed }) {
         const status = await call("status");
         const [userList, roleList] = await Promise.all([call("user/list"), call("role/list")]).catch(async (error) => {
           if (!(error instanceof Failure && error.kind === "denied")) throw error;
-          // Everybody may see his own roles.
+          // Every user may read their own roles.
           return [{ users: [cluster.user] }, await call("user/get", { name: cluster.user })];
         });
         /** @type {(names: string[] | undefined, load: (name: string) => Promise<any>) => Promise<Map<string, any>>} */
@@ -57,28 +73,26 @@ export function access({ cluster, redraw, changed }) {
           command,
         ];
       }
-      const userRows = [...users].map(([name, own]) => h("tr", { key: name }, h("th", { scope: "row" }, name), h("td", {}, own.join(", "))));
-      const roleRows = [...roles].map(([name, permissions]) =>
-        h("tr", { key: name }, h("th", { scope: "row" }, name), h("td", {}, h("ul", {}, permissions.map((one) => h("li", {}, described(one)))))),
-      );
       const oninput = (/** @type {Event} */ event) => {
         asked = /** @type {HTMLInputElement} */ (event.currentTarget).value;
         redraw();
       };
       return [
         h("p", { class: "summary" }, isOn ? "Authentication is enabled." : "Users exist, but authentication is disabled. Every client has full access."),
-        h("h2", {}, "Check access to a key"),
-        h("label", {}, "Key", h("input", { type: "search", oninput, autocomplete: "off" })),
-        asked && h("p", { role: "status" }, ["READ", "WRITE"].map((kind) => `${allowed(users, roles, parsed(asked), kind)} can ${word(kind)} this key. `)),
-        h("h2", {}, "Users"),
-        table("Users", ["User", "Roles"], userRows),
-        h("h2", {}, "Roles"),
-        table("Roles", ["Role", "Permissions"], roleRows),
+        section("Users", userTable.view([...users])),
+        roles.size > 0 && section("Roles", roleTable.view([...roles])),
+        section(
+          "Check access to a key",
+          h("label", { class: "narrow" }, "Key", h("input", { type: "search", oninput, autocomplete: "off" })),
+          asked && h("p", { role: "status" }, ACCESSES.map((kind) => `${allowed(users, roles, parsed(asked), kind)} can ${word(kind)} this key. `)),
+        ),
         command,
       ];
     },
   };
 }
+
+const ACCESSES = /** @type {const} */ (["READ", "WRITE"]);
 
 /** Names for the ranges of the server's own keys. */
 const KINDS = { lock: "locks", election: "elections", registry: "services" };
@@ -90,18 +104,14 @@ const KINDS = { lock: "locks", election: "elections", registry: "services" };
  * @returns {Child}
  */
 function described({ permType = "READ", key, range_end }) {
-  const from = shown(bytes(key));
-  const to = bytes(range_end);
-  const own = /^\/_tenure\/(lock|election|registry)\/([^/]*)(\/?)$/u.exec(text(bytes(key)) ?? "");
   const verb = { READ: "read", WRITE: "write", READWRITE: "read and write" }[permType] ?? word(permType);
-  if (own) {
-    const kind = KINDS[/** @type {keyof typeof KINDS} */ (own[1])];
-    const name = text(parsed(own[2] ?? ""));
-    return `${verb} ${kind} ${name}${own[3] ? "" : "*"}`;
-  }
-  if (to.length === 0) return `${verb} ${from}`;
-  if (to.length === 1 && to[0] === 0) return `${verb} all keys starting at ${from || "the first key"}`;
-  return `${verb} ${from} to ${shown(to)}`;
+  const scope = scopeOf({ key, range_end });
+  if (scope) return `${verb} ${KINDS[/** @type {keyof typeof KINDS} */ (scope.kind)]} ${scope.name}${scope.isPrefix ? "*" : ""}`;
+
+  const from = legible(bytes(key));
+  if (!range_end) return `${verb} ${from}`;
+  if (range_end === "AA==") return key && key !== "AA==" ? `${verb} all keys starting at ${from}` : `${verb} all keys`;
+  return range_end === encode(after(bytes(key))) ? `${verb} ${from}*` : `${verb} ${from} to ${legible(bytes(range_end))}`;
 }
 
 /**
@@ -110,34 +120,12 @@ function described({ permType = "READ", key, range_end }) {
  * @param {Map<string, string[]>} users
  * @param {Map<string, Permission[]>} roles
  * @param {Uint8Array} key
- * @param {string} kind `READ` or `WRITE`
+ * @param {"READ" | "WRITE"} kind
  * @returns {string}
  */
 function allowed(users, roles, key, kind) {
-  const permits = (/** @type {string} */ role) =>
-    role === "root" || (roles.get(role) ?? []).some((one) => (one.permType ?? "READ").includes(kind) && covers(one, key));
-  const names = [...users].filter(([, own]) => own.some(permits)).map(([name]) => name);
+  const isPermitted = (/** @type {string[]} */ own) =>
+    own.includes("root") || covers(own.flatMap((role) => roles.get(role) ?? []), kind, { key: encode(key) });
+  const names = [...users].filter(([, own]) => isPermitted(own)).map(([name]) => name);
   return names.length > 0 ? names.join(", ") : "No user";
-}
-
-/**
- * @param {Permission} permission
- * @param {Uint8Array} key
- * @returns {boolean}
- */
-function covers({ key: from, range_end }, key) {
-  const [first, end] = [bytes(from), bytes(range_end)];
-  if (end.length === 0) return compare(first, key) === 0;
-  return compare(first, key) <= 0 && ((end.length === 1 && end[0] === 0) || compare(key, end) < 0);
-}
-
-/**
- * @param {Uint8Array} one
- * @param {Uint8Array} other
- * @returns {number}
- */
-function compare(one, other) {
-  const at = one.findIndex((byte, place) => byte !== other[place]);
-  if (at < 0) return one.length - other.length;
-  return at >= other.length ? 1 : (one[at] ?? 0) - (other[at] ?? 0);
 }

@@ -1,68 +1,106 @@
 /** The list of elections, and one election with its candidates and terms. */
 
 import { REASON } from "../lib/actions.js";
+import { timeline } from "../lib/charts.js";
+import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
 import { below } from "../lib/keys.js";
-import { Excerpt, asCommand, facts, link, state, table } from "../lib/parts.js";
-import { hex, span, successorWait, word } from "../lib/text.js";
+import { loadElections } from "../lib/lists.js";
+import { URGENCY, asCommand, chips, empty, facts, labelTexts, link, section, state, time } from "../lib/parts.js";
+import { Table } from "../lib/table.js";
+import { ago, clock, hex, now, span, successorWait, word } from "../lib/text.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../lib/actions.js").Action} Action */
+/** @typedef {import("../lib/parts.js").Kind} Kind */
 /** @typedef {import("../main.js").Context} Context */
 /** @typedef {import("../main.js").Page} Page */
 
-/** The cluster lists at most 50 elections in one answer, and this page at most so many answers. */
-const PAGES_MAX = 40;
+/** Terms in the table, and the latest of them that are in the timeline. */
+const TERMS = 100;
+const TIMELINE_TERMS = 12;
+/** Time after which an election that its last leader left on purpose counts as unused, in milliseconds. */
+const UNUSED_AFTER = 86_400_000;
 
 /**
  * @param {Context} context
  * @returns {Page}
  */
-export function elections({ cluster, redraw, changed }) {
-  const excerpt = new Excerpt(redraw);
+export function elections(context) {
+  const { cluster, permissions, redraw, changed } = context;
   /** @type {any[]} */
   let known = [];
   let isCut = false;
+  const since = (/** @type {any} */ { term, vacant }) => Number((vacant ? term?.end_unix_ms : term?.start_unix_ms) ?? 0);
+  /** @type {Table<any>} */
+  const table = new Table(redraw, {
+    name: "Elections",
+    key: ({ name }) => name,
+    sortBy: "Leader",
+    filter: { label: "Filter by name, leader or value", text: ({ name, term, vacant }) => `${name} ${vacant ? "no leader" : `${term.leader?.id} ${published(term)}`}` },
+    columns: [
+      { title: "Election", class: "name", cell: ({ name }) => link("elections", name), order: ({ name }) => name },
+      { title: "Leader", class: "bare", cell: leaderState, order: (one) => URGENCY[electionKind(one)] },
+      { title: "Since", class: "tight", cell: (one) => time(since(one)), order: since },
+      { title: "Value", class: "preview", cell: ({ term, vacant }) => !vacant && published(term) && h("code", {}, published(term)) },
+      { title: "Epoch", class: "number", cell: ({ term }) => term?.epoch ?? "–", order: ({ term }) => Number(term?.epoch ?? 0) },
+      { title: "Candidates", class: "number", cell: ({ candidates = 0 }) => candidates, order: ({ candidates = 0 }) => Number(candidates) },
+    ],
+  });
   return {
     title: "Elections",
     follow: (signal) =>
-      reload(cluster, signal, [below("election")], async () => {
-        /** @type {any[]} */
-        const next = [];
-        isCut = true;
-        for (let page = 0; page < PAGES_MAX && isCut; page++) {
-          const told = await cluster.call("/v1/elections/list", { after: next.at(-1)?.name ?? "" }, signal);
-          next.push(...(told.elections ?? []));
-          isCut = told.more ?? false;
-        }
-        known = next;
+      reload(cluster, signal, permissions.scopes("election").map((scope) => below("election", scope)), async () => {
+        ({ items: known, isCut } = await loadElections(context, signal));
         changed();
       }),
     view() {
-      const rows = excerpt.of(known, (election) => election.name).map((election) => {
-        const { term = {}, vacant } = election;
-        return h(
-          "tr",
-          { key: election.name },
-          h("th", { scope: "row" }, link("elections", election.name)),
-          h("td", {}, vacant ? state("bad", "no leader") : state("good", term.leader?.id ?? "?")),
-          h("td", { class: "extra" }, vacant ? "–" : published(term)),
-          h("td", { class: "number" }, term.epoch ?? "–"),
-          h("td", { class: "number" }, election.candidates ?? 0),
-        );
-      });
-      const none = h("p", {}, "No elections. ", h("code", {}, "tenure elect NAME -- COMMAND"), " starts a campaign.");
+      const none = permissions.isRoot
+        ? empty("No elections. ", h("code", {}, "tenure elect NAME -- COMMAND"), " starts a campaign.")
+        : empty(`No elections that ${cluster.user} may read.`);
       return [
-        known.length > 0
-          ? [excerpt.search("Find an election"), table("Elections", ["Election", "Leader", "+Value", "Epoch", "Waiting"], rows)]
-          : none,
-        excerpt.more(),
+        known.length > 0 ? table.view(known) : none,
         isCut && h("p", { class: "quiet" }, `Showing the first ${known.length}. Run "tenure ls elections" to list all.`),
         asCommand(cluster.address, ["ls", "elections"], "/v1/elections/list"),
       ];
     },
   };
+}
+
+/**
+ * Judges an election of the list. A vacancy is critical unless the last leader left on purpose and nobody waits.
+ *
+ * @param {any} election
+ * @returns {Kind}
+ */
+export function electionKind({ term, vacant, candidates }) {
+  if (!vacant) return "good";
+  if (candidates || (term && isLost(term))) return "bad";
+  return !term || now() - Number(term.end_unix_ms ?? now()) > UNUSED_AFTER ? "idle" : "doubtful";
+}
+
+/**
+ * @param {any} election
+ * @returns {Child}
+ */
+export function leaderState(election) {
+  return state(electionKind(election), election.vacant ? "no leader" : (election.term?.leader?.id ?? "?"));
+}
+
+/** @param {any} term */
+function isLost({ end }) {
+  return end === "SESSION_EXPIRED" || end === "DEPOSED";
+}
+
+/**
+ * Returns how a term ended, in words.
+ *
+ * @param {any} term
+ * @returns {string}
+ */
+export function endOf({ end, note }) {
+  return `${end ? word(end) : "current"}${note ? ` (${note})` : ""}`;
 }
 
 /**
@@ -83,16 +121,6 @@ const PAUSES = {
   NONE: "The next leader is being elected.",
 };
 
-/** How terms end, in words. */
-const ENDS = {
-  RUNNING: "current",
-  RESIGNED: "resigned",
-  TRANSFERRED: "transferred",
-  SESSION_EXPIRED: "session expired",
-  DEPOSED: "deposed",
-  CLOSED: "closed",
-};
-
 /**
  * Returns the text for an enum's value. The API leaves out the first value.
  *
@@ -110,47 +138,48 @@ function said(texts, name) {
  * @returns {Page}
  */
 export function election(context, name) {
-  const { cluster, actions, changed } = context;
+  const { cluster, actions, redraw, changed } = context;
   /** @type {any} */
   let told = {};
-  /** @type {any[]} */
+  /** @type {any[]} the latest first, each with the start of its successor */
   let terms = [];
+  const candidateList = candidateTable(context, name, () => told);
+  const termList = termTable(redraw);
   return {
     title: name,
     follow: (signal) =>
-      reload(cluster, signal, [below("election", name)], async () => {
-        const [now, past] = await Promise.all([
+      reload(cluster, signal, [below("election", { name })], async () => {
+        const [latest, { terms: past = [] }] = await Promise.all([
           cluster.call("/v1/elections/leader", { name, detail: true }, signal),
-          cluster.call("/v1/elections/history", { name, limit: 50 }, signal),
+          cluster.call("/v1/elections/history", { name, limit: TERMS }, signal),
         ]);
-        [told, terms] = [now, past.terms ?? []];
+        told = latest;
+        terms = past.map((/** @type {any} */ term, /** @type {number} */ index) => ({ ...term, next: past[index - 1] }));
         changed();
       }),
     view() {
       const { term, vacant, handover, candidates = [], policy = {} } = told;
       const leader = vacant ? undefined : term?.leader;
+      const kind = electionKind({ term, vacant, candidates: candidates.length });
       return [
-        h("p", { class: "summary" }, leads(name, told)),
-        leader && [
-          facts([
-            ["Value", published(term)],
-            ["Epoch", term.epoch],
-            ["Token", term.token],
-            ["Session", link("sessions", hex(leader.session_id))],
-          ]),
-          actions.button("leader", deposing(context, name, term)),
-          actions.form("leader"),
-        ],
-        handover && h("p", { class: "banner" }, `${leader?.id ?? "The leader"} was asked to transfer leadership to ${handover.to_candidate_id}.`),
-        h("h2", {}, "Candidates in order of succession"),
-        candidates.length > 0 ? candidatesTable(context, name, told) : h("p", {}, "No other candidates."),
-        h("h2", {}, "Terms"),
-        termsTable(terms),
+        h("p", { class: "summary" }, state(kind, vacant ? "vacant" : "elected"), " ", leads(name, told)),
         facts([
-          ["Lock delay", Number(policy.lock_delay_s ?? 0) > 0 ? span(Number(policy.lock_delay_s)) : undefined],
-          ["Settle time", Number(policy.settle_s ?? 0) > 0 ? span(Number(policy.settle_s)) : undefined],
+          ["Leader", leader && link("sessions", hex(leader.session_id), leader.id)],
+          ["Leader since", leader && term.start_unix_ms && [time(term.start_unix_ms), ` (${ago(term.start_unix_ms)})`]],
+          ["Vacant since", vacant && term?.end_unix_ms && [time(term.end_unix_ms), ` (${ago(term.end_unix_ms)})`]],
+          ["Value", leader && published(term) && h("code", {}, published(term))],
+          ["Epoch", term?.epoch],
+          ["Token", leader && term.token],
+          ["Lock delay", policy.lock_delay_s && span(Number(policy.lock_delay_s))],
+          ["Settle time", policy.settle_s && span(Number(policy.settle_s))],
+          ["Labels", chips(labelTexts(leader?.labels))],
         ]),
-        asCommand(cluster.address, ["show", name], "/v1/elections/leader", { name, detail: true }),
+        leader && actions.button("leader", deposing(context, name, term)),
+        actions.form("leader"),
+        handover && h("p", { class: "banner" }, `${leader?.id ?? "The leader"} was asked to transfer leadership to ${handover.to_candidate_id}.`),
+        section("Candidates in order of succession", candidates.length > 0 ? candidateList.view(candidates) : empty("No other candidates.")),
+        terms.length > 0 && section("Terms", failovers(terms), termList.view(terms)),
+        asCommand(cluster.address, ["history", name], "/v1/elections/history", { name }),
       ];
     },
   };
@@ -163,7 +192,7 @@ export function election(context, name) {
  * @param {any} told
  * @returns {string}
  */
-export function leads(name, { term, vacant, pause = "NONE", candidates = [] }) {
+function leads(name, { term, vacant, pause = "NONE", candidates = [] }) {
   const others = candidates.length === 0 ? "No other candidates." : `The next candidate is ${candidates[0].id}.`;
   if (vacant || !term) return `${name} has no leader. ${said(PAUSES, pause)}`;
   return `${term.leader?.id ?? "?"} is the leader of ${name}. ${others}`;
@@ -172,49 +201,94 @@ export function leads(name, { term, vacant, pause = "NONE", candidates = [] }) {
 /**
  * @param {Context} context
  * @param {string} name
- * @param {any} told
- * @returns {Child}
+ * @param {() => any} told
+ * @returns {Table<any>}
  */
-function candidatesTable(context, name, told) {
-  const rows = told.candidates.map((/** @type {any} */ candidate, /** @type {number} */ place) => {
-    const key = `${candidate.session_id} ${candidate.id}`;
-    return [
-      h(
-        "tr",
-        { key },
-        h("td", { class: "number" }, place + 1),
-        h("th", { scope: "row" }, link("sessions", hex(candidate.session_id), candidate.id)),
-        h("td", { class: "number" }, candidate.priority ?? 0),
-        h("td", { class: "number" }, candidate.rank ?? 0),
-        h("td", { class: "extra" }, candidate.ineligible ? state("idle", "ineligible") : state("good", "eligible")),
-        h("td", { class: "extra" }, candidate.value),
-        h("td", { class: "actions" }, !candidate.ineligible && context.actions.button(key, transferring(context, name, candidate, told))),
-      ),
-      context.actions.row(key, 7),
-    ];
+function candidateTable(context, name, told) {
+  const { actions, redraw } = context;
+  const key = (/** @type {any} */ { session_id, id }) => `${session_id} ${id}`;
+  return new Table(redraw, {
+    name: "Candidates",
+    key,
+    hidesEmptyColumns: true,
+    below: (one, columns) => actions.row(key(one), columns),
+    columns: [
+      { title: "Candidate", class: "name", cell: ({ session_id, id }) => link("sessions", hex(session_id), id) },
+      { title: "State", class: "bare", cell: ({ ineligible }) => (ineligible ? state("idle", "ineligible") : state("good", "eligible")) },
+      { title: "Priority", class: "number", cell: ({ priority = 0 }) => String(priority) },
+      { title: "Rank", class: "number", cell: ({ rank = "0" }) => rank },
+      { title: "Value", class: "preview", cell: ({ value }) => value && h("code", {}, value) },
+      { title: "Labels", class: "bare", cell: ({ labels }) => chips(labelTexts(labels), 3) },
+      { title: "Actions", class: "actions", cell: (one) => !one.ineligible && actions.button(key(one), transferring(context, name, one, told())) },
+    ],
   });
-  return table("Candidates", ["Position", "Candidate", "Priority", "Rank", "+State", "+Value", "Actions"], rows);
 }
 
 /**
- * @param {any[]} terms
+ * Returns a term and the vacancy after it in Unix milliseconds. A time that was not recorded is NaN.
+ *
+ * @param {any} term
+ */
+function timesOf({ start_unix_ms, end, end_unix_ms, next }) {
+  return { start: Number(start_unix_ms), end: end ? Number(end_unix_ms) : now(), nextStart: next ? Number(next.start_unix_ms) : now() };
+}
+
+/**
+ * @param {() => void} redraw
+ * @returns {Table<any>}
+ */
+function termTable(redraw) {
+  // The two times may come from the clocks of different members.
+  const length = (/** @type {number} */ ms) => (Number.isNaN(ms) ? "–" : span(Math.max(0, ms) / 1_000));
+  const vacancy = (/** @type {any} */ term) => {
+    const { end, nextStart } = timesOf(term);
+    return term.end && nextStart > end && `${nextStart - end < 1_000 ? "under 1s" : length(nextStart - end)}${term.next ? "" : " so far"}`;
+  };
+  return new Table(redraw, {
+    name: "Terms",
+    key: ({ epoch }) => epoch,
+    columns: [
+      { title: "Leader", class: "name", cell: ({ leader }) => leader?.id },
+      { title: "Epoch", class: "number", cell: ({ epoch }) => epoch },
+      { title: "Started", class: "tight", cell: ({ start_unix_ms, token }) => time(start_unix_ms, `revision ${token}`) },
+      { title: "Ended", class: "tight", cell: ({ end, end_unix_ms, end_revision }) => end && time(end_unix_ms, `revision ${end_revision}`) },
+      { title: "Duration", class: "tight", cell: (term) => length(timesOf(term).end - timesOf(term).start) },
+      { title: "Status", class: "bare", cell: (term) => state(!term.end ? "good" : isLost(term) ? "bad" : "idle", endOf(term)) },
+      { title: "Then vacant for", class: "tight", cell: vacancy },
+      { title: "Token", class: "number", cell: ({ token }) => token },
+    ],
+  });
+}
+
+/**
+ * Returns the timeline of the latest terms and of the vacancies between them.
+ *
+ * @param {any[]} terms the latest first
  * @returns {Child}
  */
-function termsTable(terms) {
-  const rows = terms.map((term) => {
-    const { end = "RUNNING", note } = term;
-    const lost = end === "SESSION_EXPIRED" || end === "DEPOSED";
-    return h(
-      "tr",
-      { key: term.epoch },
-      h("td", { class: "number" }, term.epoch),
-      h("th", { scope: "row" }, term.leader?.id),
-      h("td", {}, state(end === "RUNNING" ? "good" : lost ? "bad" : "idle", `${said(ENDS, end)}${note ? `: ${note}` : ""}`)),
-      h("td", { class: "extra number" }, term.token),
-      h("td", { class: "extra number" }, term.end_revision ?? "–"),
-    );
+function failovers(terms) {
+  const timed = terms.slice(0, TIMELINE_TERMS).filter((term) => timesOf(term).end);
+  const oldest = timed.at(-1);
+  if (!oldest || (!oldest.end && !oldest.start_unix_ms)) return undefined;
+
+  // A long first term would squeeze the changes into a corner, so only its end is shown.
+  const firstChange = timesOf(oldest).end;
+  const earliest = oldest.end ? firstChange - (now() - firstChange) / 3 : 0;
+  const from = Math.max(timesOf(oldest).start || 0, earliest);
+
+  /** @type {Parameters<typeof timeline>[0]} */
+  const led = timed.map((term) => {
+    const { start, end } = timesOf(term);
+    const title = `Epoch ${term.epoch}${start ? ` from ${clock(start)}` : ""}: ${endOf(term)}`;
+    return { lane: term.leader?.id ?? "?", kind: term.end ? "idle" : "good", from: start || from, to: end, title };
   });
-  return table("Terms", ["Epoch", "Leader", "Status", "+From revision", "+To revision"], rows);
+  /** @type {Parameters<typeof timeline>[0]} */
+  const vacant = timed.flatMap((term) => {
+    const { end, nextStart } = timesOf(term);
+    const isShown = term.end && (nextStart > end || isLost(term));
+    return isShown ? [{ lane: "no leader", kind: "bad", from: end, to: nextStart || end, title: `${clock(end)}: ${endOf(term)}` }] : [];
+  });
+  return timeline([...led, ...vacant], from, now());
 }
 
 /**
@@ -223,15 +297,18 @@ function termsTable(terms) {
  * @param {any} term
  * @returns {Action}
  */
-function deposing({ cluster }, name, term) {
+function deposing({ cluster, permissions }, name, term) {
   return {
     label: "Depose",
+    isPermitted: permissions.isRoot,
+    isDestructive: true,
     says: `Removes ${term.leader?.id} as leader of ${name} (epoch ${term.epoch}) without letting it finish its work. For a graceful change, transfer leadership to a candidate below.`,
     fields: [REASON],
     run: async ({ reason }) => {
       const note = [reason, cluster.user && `by ${cluster.user}`].filter(Boolean).join(", ");
       const { outcome, max_wait_s } = await cluster.call("/v1/elections/depose", { name, token: term.token, note });
-      return outcome === "DEPOSED" ? `${term.leader?.id} was deposed.${successorWait(max_wait_s)}` : `Epoch ${term.epoch} has already ended. No changes were made.`;
+      if (outcome !== "DEPOSED") throw new Error(`Epoch ${term.epoch} has already ended. No changes were made.`);
+      return `${term.leader?.id} was deposed.${successorWait(max_wait_s)}`;
     },
   };
 }
@@ -252,10 +329,11 @@ const ABORTS = {
  * @param {any} told
  * @returns {Action}
  */
-function transferring({ cluster }, name, candidate, { term, vacant }) {
+function transferring({ cluster, permissions }, name, candidate, { term, vacant }) {
   const leader = vacant ? "The leader" : term?.leader?.id;
   return {
     label: "Transfer leadership",
+    isPermitted: permissions.allow("WRITE", below("election", { name })),
     says: `${leader} has 30 s to finish its work. Leadership of ${name} then passes directly to ${candidate.id}. On timeout, the leader is unchanged.`,
     run: async () => {
       const request = {
@@ -267,9 +345,9 @@ function transferring({ cluster }, name, candidate, { term, vacant }) {
       };
       for await (const event of cluster.stream("/v1/elections/transfer", [request], AbortSignal.timeout(60_000))) {
         if (event.phase === "COMMITTED" || event.phase === "FORCED") return `${candidate.id} is the leader of ${name}.`;
-        if (event.phase === "ABORTED") return said(ABORTS, event.reason ?? "NONE");
+        if (event.phase === "ABORTED") throw new Error(said(ABORTS, event.reason ?? "NONE"));
       }
-      return "";
+      throw new Failure("the connection ended during the transfer", "away");
     },
   };
 }

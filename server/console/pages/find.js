@@ -1,48 +1,145 @@
-/** Finds what a name stands for. The field at the top and `tenure ui NAME` lead here. */
+/** Searches all names that the user may read. The field at the top and `tenure ui NAME` lead here. */
 
 import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
-import { encode, shown } from "../lib/keys.js";
-import { link } from "../lib/parts.js";
+import { INTERNAL, after, encode, legible, shown } from "../lib/keys.js";
+import { loadElections, loadKeys, loadLocks } from "../lib/lists.js";
+import { address, empty, state } from "../lib/parts.js";
+import { hostAndPort, instanceKind, instanceStates, instanceText, loadServices, serviceCondition } from "../lib/registry.js";
+import { Table } from "../lib/table.js";
+import { count, matches } from "../lib/text.js";
+import { leaderState } from "./elections.js";
+import { lockState } from "./locks.js";
 
+/** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../main.js").Context} Context */
 /** @typedef {import("../main.js").Page} Page */
+/** @typedef {{kind: string, name: string, href: string, detail?: Child, text?: string}} Result `text`: searched instead of the name */
+
+/** All keys except the server's own. */
+const USER_KEYS = [
+  { key: "AA==", range_end: encode(INTERNAL) },
+  { key: encode(after(new TextEncoder().encode(INTERNAL))), range_end: "AA==" },
+];
 
 /**
+ * Opens what has exactly this name. If nothing or several things have it, shows all matches.
+ *
  * @param {Context} context
  * @param {string} name
  * @returns {Page}
  */
-export function find({ cluster, changed }, name) {
-  /** @type {[string, string, string][]} the page, what it shows, and its name there */
-  let found = [];
+export function find(context, name) {
+  return searching(context, name, true);
+}
+
+/**
+ * Shows everything that contains the words, or opens it if it is the only match and has exactly this name.
+ *
+ * @param {Context} context
+ * @param {string} words
+ * @returns {Page}
+ */
+export function search(context, words) {
+  return searching(context, words, false);
+}
+
+/**
+ * @param {Context} context
+ * @param {string} words
+ * @param {boolean} prefersExact whether one exact match is opened although there may be partial ones
+ * @returns {Page}
+ */
+function searching(context, words, prefersExact) {
+  /** @type {Result[]} */
+  let results = [];
+  let isCut = false;
+  /** @type {Table<Result>} */
+  const table = new Table(context.redraw, {
+    name: "Results",
+    key: ({ href }) => href,
+    sortBy: "Kind",
+    columns: [
+      { title: "Name", class: "name", cell: ({ name, href }) => h("a", { href }, name), order: ({ name }) => name },
+      { title: "Kind", cell: ({ kind }) => kind, order: ({ kind }) => ["service", "election", "lock", "instance", "key"].indexOf(kind) },
+      { title: "State", class: "wide", cell: ({ detail }) => detail },
+    ],
+  });
   return {
-    title: name || "Page not found",
+    title: words ? `Search for “${words}”` : "Page not found",
+    worksWithoutLeader: true,
     async follow(signal) {
-      const asked = await Promise.allSettled([
-        cluster.call("/v1/locks/inspect", { name, limit: 1 }, signal),
-        cluster.call("/v1/elections/leader", { name, detail: true }, signal),
-        cluster.call("/v1/registry/services", { prefix: name, limit: 1 }, signal),
-        cluster.call("/v3/kv/range", { key: encode(name), count_only: true }, signal),
-      ]);
-      // The user may lack the permission for some kinds.
-      const failures = asked.flatMap((one) => (one.status === "rejected" ? [one.reason] : []));
-      const failure = failures.find((reason) => !(reason instanceof Failure && reason.kind === "denied"));
-      if (failure || failures.length === asked.length) throw failure ?? failures[0];
-      const [lock, election, services, keys] = asked.map((one) => (one.status === "fulfilled" ? one.value : {}));
-      found = [];
-      if (lock.holders || lock.waiters || lock.lock?.delay) found.push(["locks", "a lock", name]);
-      if (election.term || election.candidates) found.push(["elections", "an election", name]);
-      if (services.services?.[0]?.name === name) found.push(["services", "a service", name]);
-      if (keys.count) found.push(["keys", "a key", shown(new TextEncoder().encode(name))]);
-      changed();
-      const [only] = found;
-      if (only && found.length === 1) location.replace(`#/${only[0]}/${encodeURIComponent(only[2])}`);
+      // The lists are limited and can be slow, so the exact name is looked up first.
+      const exact = words && !context.cluster.isLeaderless ? (await load(context, signal, words)).results : [];
+      results = exact.filter(({ kind }) => kind !== "instance");
+
+      if (words && !(prefersExact && results.length === 1)) {
+        const all = await load(context, signal);
+        const matching = [...results, ...all.results].filter(({ name, text = name }) => matches(text, words));
+        results = [...new Map(matching.map((result) => [result.href, result])).values()];
+        isCut = all.isCut;
+      }
+      context.changed();
+
+      const [only, other] = results;
+      if (only?.name === words && !other && !signal.aborted) location.replace(only.href);
       await new Promise((resolve) => signal.addEventListener("abort", resolve));
     },
-    view() {
-      if (found.length === 0) return h("p", {}, `No lock, election, service or key is named ${name}. Free locks are not listed.`);
-      return h("ul", {}, found.map(([page, kind, place]) => h("li", {}, link(page, place, `${name} is ${kind}`))));
-    },
+    view: () => [
+      results.length > 0
+        ? [h("p", { class: "summary" }, `${count(results.length, "match", "matches")}.`), table.view(results)]
+        : words && empty("No service, instance, election, lock or key matches. Free locks and the values of keys are not searched."),
+      isCut && h("p", { class: "quiet" }, "There are too many names to search all. A complete name is always found."),
+      context.cluster.isLeaderless && h("p", { class: "quiet" }, "Locks and elections cannot be searched without a leader."),
+    ],
   };
+}
+
+/**
+ * Loads everything that can be found, or what has one name.
+ *
+ * @param {Context} context
+ * @param {AbortSignal} signal
+ * @param {string} [name]
+ * @returns {Promise<{results: Result[], isCut: boolean}>}
+ */
+async function load(context, signal, name) {
+  const scopes = name ? [{ name }] : undefined;
+  const none = { items: [], isCut: false };
+  // The user may lack the permission for a kind, and a name may be too long for it.
+  const skipped = (/** @type {unknown} */ error) => {
+    if (error instanceof Failure && (error.kind === "denied" || (name && error.kind === "refused"))) return none;
+    throw error;
+  };
+  const isLed = !context.cluster.isLeaderless;
+  const lists = await Promise.all([
+    loadServices(context, signal, scopes).catch(skipped),
+    isLed ? loadElections(context, signal, scopes).catch(skipped) : none,
+    isLed ? loadLocks(context, signal, scopes).catch(skipped) : none,
+    loadKeys(context, name ? [{ key: encode(name), range_end: encode(`${name}\0`) }] : USER_KEYS, signal).catch(skipped),
+  ]);
+
+  const [services, elections, locks, keys] = lists;
+  const results = [
+    ...services.items.flatMap(serviceResults),
+    ...elections.items.map((one) => ({ kind: "election", name: one.name, href: address("elections", one.name), detail: leaderState(one) })),
+    ...locks.items.map((one) => ({ kind: "lock", name: one.name, href: address("locks", one.name), detail: lockState(one) })),
+    ...keys.items.map((key) => ({ kind: "key", name: legible(key), href: address("keys", shown(key)) })),
+  ];
+  return { results, isCut: lists.some(({ isCut }) => isCut) };
+}
+
+/**
+ * @param {import("../lib/registry.js").Service} service
+ * @returns {Result[]}
+ */
+function serviceResults(service) {
+  const { kind, text } = serviceCondition(service);
+  const instances = service.instances.map((instance) => {
+    const { id, endpoints = [] } = instance.registration;
+    const place = h("span", { class: "quiet" }, ` in ${service.name}`, endpoints[0] && ` at ${hostAndPort(endpoints[0])}`);
+    const detail = [state(instanceKind(instance), instanceStates(instance).join(", ")), place];
+    return { kind: "instance", name: id, href: address("services", service.name, { instance: id }), detail, text: instanceText(instance) };
+  });
+  return [{ kind: "service", name: service.name, href: address("services", service.name), detail: state(kind, text) }, ...instances];
 }

@@ -4,7 +4,9 @@ import { REASON } from "../lib/actions.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
 import { below } from "../lib/keys.js";
-import { Excerpt, asCommand, facts, link, state, table } from "../lib/parts.js";
+import { loadLocks } from "../lib/lists.js";
+import { asCommand, empty, facts, link, section, state } from "../lib/parts.js";
+import { Table } from "../lib/table.js";
 import { ago, count, hex, span, successorWait, who } from "../lib/text.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
@@ -15,35 +17,42 @@ import { ago, count, hex, span, successorWait, who } from "../lib/text.js";
  * @param {Context} context
  * @returns {Page}
  */
-export function locks({ cluster, redraw, changed }) {
-  const excerpt = new Excerpt(redraw);
-  /** @type {Map<string, any>} */
-  let known = new Map();
+export function locks(context) {
+  const { cluster, permissions, redraw, changed } = context;
+  /** @type {any[]} */
+  let known = [];
+  let isCut = false;
+  const holderNames = (/** @type {any} */ { holders = [] }) => holders.map((/** @type {any} */ { labels, owner_id }) => who(labels, owner_id)).join(" ");
+  /** @type {Table<any>} */
+  const table = new Table(redraw, {
+    name: "Locks",
+    key: ({ name }) => name,
+    sortBy: "Waiting",
+    filter: { label: "Filter by name or holder", text: (one) => `${one.name} ${holderNames(one)}` },
+    columns: [
+      { title: "Lock", class: "name", cell: ({ name }) => link("locks", name), order: ({ name }) => name },
+      { title: "State", class: "bare", cell: lockState, order: holderNames },
+      { title: "Waiting", class: "number", cell: ({ waiter_count = 0 }) => Number(waiter_count).toLocaleString("en"), order: ({ waiter_count = 0 }) => Number(waiter_count), isDescending: true },
+      { title: "Held for", class: "tight", cell: ({ holders }) => ago(holders?.[0].since_unix_ms), order: ({ holders }) => -Number(holders?.[0].since_unix_ms ?? Number.MAX_SAFE_INTEGER), isDescending: true },
+      { title: "Token", class: "number", cell: ({ holders }) => holders?.[0].token ?? "–", order: ({ holders }) => Number(holders?.[0].token ?? 0) },
+    ],
+  });
   return {
     title: "Locks",
-    async follow(signal) {
-      /** @type {Map<string, any>} */
-      let next = new Map();
-      for await (const told of cluster.stream("/v1/locks/watch", [{ prefix: true }], signal)) {
-        if (told.reset) next = new Map();
-        for (const lock of told.locks ?? []) {
-          if (lock.holder_count || lock.waiter_count || lock.delay) next.set(lock.name, lock);
-          else next.delete(lock.name);
-        }
-        // Half a list is never shown.
-        if (told.complete) known = next;
-        if (known === next) changed();
-      }
-    },
+    follow: (signal) =>
+      reload(cluster, signal, permissions.scopes("lock").map((scope) => below("lock", scope)), async () => {
+        const list = await loadLocks(context, signal);
+        known = list.items;
+        isCut = list.isCut;
+        changed();
+      }),
     view() {
-      const all = [...known.values()].sort(
-        (one, other) => Number(other.waiter_count ?? 0) - Number(one.waiter_count ?? 0) || (one.name < other.name ? -1 : 1),
-      );
-      const rows = excerpt.of(all, (lock) => lock.name).map(row);
-      const head = ["Lock", "State", "Waiting", "+Held for", "+Token"];
-      const none = h("p", {}, "No locks have holders or waiters. ", h("code", {}, "tenure lock NAME -- COMMAND"), " acquires a lock.");
+      const none = permissions.isRoot
+        ? empty("No locks have holders or waiters. ", h("code", {}, "tenure lock NAME -- COMMAND"), " acquires a lock.")
+        : empty(`No locks that ${cluster.user} may read have holders or waiters.`);
       return [
-        all.length > 0 ? [excerpt.search("Find a lock"), table("Locks", head, rows), excerpt.more()] : none,
+        known.length > 0 ? table.view(known) : none,
+        isCut && h("p", { class: "quiet" }, `Showing the first ${known.length}. Run "tenure ls locks" to list all.`),
         asCommand(cluster.address, ["ls", "locks"], "/v1/locks/list"),
       ];
     },
@@ -54,25 +63,8 @@ export function locks({ cluster, redraw, changed }) {
  * @param {any} lock
  * @returns {Child}
  */
-function row(lock) {
+export function lockState(lock) {
   const first = lock.holders?.[0];
-  return h(
-    "tr",
-    { key: lock.name },
-    h("th", { scope: "row" }, link("locks", lock.name)),
-    h("td", {}, condition(lock, first)),
-    h("td", { class: "number" }, Number(lock.waiter_count ?? 0) > 0 ? Number(lock.waiter_count).toLocaleString("en") : "–"),
-    h("td", { class: "extra" }, first ? ago(first.since_unix_ms) : "–"),
-    h("td", { class: "extra number" }, first?.token ?? "–"),
-  );
-}
-
-/**
- * @param {any} lock
- * @param {any} first
- * @returns {Child}
- */
-function condition(lock, first) {
   if (lock.delay) return state("doubtful", `free in ${span(Number(lock.delay.remaining_s ?? -1))}; holder ${lock.delay.lost_owner_id} was lost`);
   const [revoked] = lock.revoked ?? [];
   if (revoked && !first) return state("doubtful", `revoked, waiting for ${who(revoked.labels, revoked.owner_id)} to stop`);
@@ -95,21 +87,23 @@ export function lock(context, name) {
   let told = {};
   let since = 0;
   const body = { name, limit: 1_000 };
+  const passed = () => (Date.now() - since) / 1_000;
+  const holderList = holderTable(context, name, () => told, passed);
+  const queue = queueTable(context, name, () => told.waiters);
   return {
     title: name,
     follow: (signal) =>
-      reload(cluster, signal, [below("lock", name)], async () => {
+      reload(cluster, signal, [below("lock", { name })], async () => {
         told = await cluster.call("/v1/locks/inspect", body, signal);
         since = Date.now();
         changed();
       }),
     view() {
       const { lock, holders = [], waiters = [], policy = {} } = told;
-      const passed = (Date.now() - since) / 1_000;
       return [
-        h("p", { class: "summary" }, why(name, told, passed)),
-        holders.length > 0 && [h("h2", {}, "Held by"), holdersTable(context, name, told, passed)],
-        waiters.length > 0 && [h("h2", {}, `Queue: ${count(lock?.waiter_count, "waiter")}`), queueTable(waiters, name)],
+        h("p", { class: "summary" }, why(name, told, passed())),
+        holders.length > 0 && section("Held by", holderList.view(holders)),
+        waiters.length > 0 && section(`Queue: ${count(lock?.waiter_count, "waiter")}`, queue.view(waiters)),
         facts([
           ["Lock delay", Number(policy.delay_s ?? 0) > 0 ? span(Number(policy.delay_s)) : undefined],
           ["Permits", policy.capacity],
@@ -124,31 +118,39 @@ export function lock(context, name) {
 /**
  * @param {Context} context
  * @param {string} name
- * @param {any} told
- * @param {number} passed seconds since then
- * @returns {Child}
+ * @param {() => any} told
+ * @param {() => number} passed seconds since then
+ * @returns {Table<any>}
  */
-function holdersTable(context, name, told, passed) {
-  const { actions } = context;
-  const rows = told.holders.map((/** @type {any} */ holder) => {
-    const place = `${holder.session_id} ${holder.owner_id}`;
-    const left = Number(holder.remaining_s ?? 0);
-    return [
-      h(
-        "tr",
-        { key: place },
-        h("th", { scope: "row" }, link("sessions", hex(holder.session_id), who(holder.labels, holder.owner_id))),
-        h("td", { class: "extra" }, h("code", {}, holder.labels?.command)),
-        h("td", { class: "number" }, holder.token),
-        h("td", {}, ago(holder.since_unix_ms)),
-        h("td", { class: "extra" }, left < 0 ? "–" : span(Math.max(0, left - passed))),
-        h("td", { class: "actions" }, [asking, breaking].map((make) => actions.button(place, make(context, name, holder, told)))),
-      ),
-      actions.row(place, 6),
-    ];
+function holderTable(context, name, told, passed) {
+  const { actions, redraw } = context;
+  const expiry = (/** @type {any} */ { remaining_s = 0 }) => (remaining_s < 0 ? "–" : span(Math.max(0, remaining_s - passed())));
+  const buttons = (/** @type {any} */ holder) => {
+    const all = [asking, breaking].map((make) => actions.button(ownerOf(holder), make(context, name, holder, told())));
+    return all.some(Boolean) && all;
+  };
+  return new Table(redraw, {
+    name: "Holders",
+    key: ownerOf,
+    hidesEmptyColumns: true,
+    below: (holder, columns) => actions.row(ownerOf(holder), columns),
+    columns: [
+      { title: "Holder", class: "name", cell: ownerLink },
+      { title: "Command", class: "preview", cell: commandOf },
+      { title: "Token", class: "number", cell: ({ token }) => token },
+      { title: "Held for", class: "tight", cell: ({ since_unix_ms }) => ago(since_unix_ms) },
+      { title: "Session expires in", class: "tight", cell: expiry },
+      { title: "Actions", class: "actions", cell: buttons },
+    ],
   });
-  return table("Holders", ["Holder", "+Command", "Token", "Held for", "+Session expires in", "Actions"], rows);
 }
+
+/** @param {any} owner a holder or a waiter */
+const ownerOf = ({ session_id, owner_id }) => `${session_id} ${owner_id}`;
+/** @param {any} owner */
+const ownerLink = ({ session_id, owner_id, labels }) => link("sessions", hex(session_id), who(labels, owner_id));
+/** @param {any} owner */
+const commandOf = ({ labels }) => labels?.command && h("code", {}, labels.command);
 
 /**
  * Returns the fields that name one grant and no other.
@@ -170,11 +172,13 @@ function grant({ cluster }, name, { token, session_id, owner_id }) {
 function asking(context, name, holder) {
   return {
     label: "Request release",
+    isPermitted: context.permissions.allow("WRITE", below("lock", { name })),
     says: `Asks ${who(holder.labels, holder.owner_id)} to release ${name}. The holder can ignore the request.`,
     fields: [REASON],
     run: async ({ reason }) => {
       const { asked } = await context.cluster.call("/v1/locks/request-release", { ...grant(context, name, holder), reason });
-      return asked ? "The release request was sent." : `Token ${holder.token} is no longer valid. No changes were made.`;
+      if (!asked) throw new Error(`Token ${holder.token} is no longer valid. No changes were made.`);
+      return "The release request was sent.";
     },
   };
 }
@@ -192,6 +196,8 @@ function breaking(context, name, holder, { waiters = [], policy = {} }) {
   const when = delay > 0 ? `after a delay of ${span(delay)}` : "next";
   return {
     label: "Break",
+    isPermitted: context.permissions.isRoot,
+    isDestructive: true,
     says: [
       `Revokes ${name} from ${holderName} (token ${holder.token}). `,
       waiters[0] ? `${who(waiters[0].labels, waiters[0].owner_id)} acquires it ${when}. ` : "There are no waiters. ",
@@ -200,31 +206,35 @@ function breaking(context, name, holder, { waiters = [], policy = {} }) {
     fields: [REASON],
     run: async ({ reason }) => {
       const { broken, max_wait_s } = await context.cluster.call("/v1/locks/break", { ...grant(context, name, holder), reason });
-      return broken ? `${holderName} no longer holds the lock.${successorWait(max_wait_s)}` : `Token ${holder.token} is no longer valid. No changes were made.`;
+      if (!broken) throw new Error(`Token ${holder.token} is no longer valid. No changes were made.`);
+      return `${holderName} no longer holds the lock.${successorWait(max_wait_s)}`;
     },
   };
 }
 
 /**
- * @param {any[]} waiters
+ * @param {Context} context
  * @param {string} name
- * @returns {Child}
+ * @param {() => any[]} waiters
+ * @returns {Table<any>}
  */
-function queueTable(waiters, name) {
-  const rows = waiters.map((waiter, place) => {
-    const others = (waiter.locks ?? []).filter((/** @type {any} */ lock) => lock.name !== name);
-    const with_ = others.map((/** @type {any} */ lock, /** @type {number} */ at) => [at > 0 && ", ", link("locks", lock.name)]);
-    return h(
-      "tr",
-      { key: `${waiter.session_id} ${waiter.owner_id}` },
-      h("td", { class: "number" }, place + 1),
-      h("th", { scope: "row" }, link("sessions", hex(waiter.session_id), who(waiter.labels, waiter.owner_id))),
-      h("td", {}, ago(waiter.since_unix_ms)),
-      h("td", { class: "extra" }, h("code", {}, waiter.labels?.command)),
-      h("td", { class: "extra" }, others.length > 0 ? with_ : "–"),
-    );
+function queueTable({ redraw }, name, waiters) {
+  const otherLocks = (/** @type {any} */ waiter) => {
+    const others = /** @type {any[]} */ (waiter.locks ?? []).filter((other) => other.name !== name);
+    return others.length > 0 && others.map((other, at) => [at > 0 && ", ", link("locks", other.name)]);
+  };
+  return new Table(redraw, {
+    name: "Queue",
+    key: ownerOf,
+    hidesEmptyColumns: true,
+    columns: [
+      { title: "Waiter", class: "name", cell: ownerLink },
+      { title: "Position", class: "number", cell: (waiter) => waiters().indexOf(waiter) + 1 },
+      { title: "Wait time", class: "tight", cell: ({ since_unix_ms }) => ago(since_unix_ms) },
+      { title: "Command", class: "wide preview", cell: commandOf },
+      { title: "Other requested locks", cell: otherLocks },
+    ],
   });
-  return table("Queue", ["Position", "Waiter", "Wait time", "+Command", "+Other requested locks"], rows);
 }
 
 /**
@@ -235,7 +245,7 @@ function queueTable(waiters, name) {
  * @param {number} [passed] seconds since then
  * @returns {string}
  */
-export function why(name, { lock = {}, holders = [], waiters = [] }, passed = 0) {
+function why(name, { lock = {}, holders = [], waiters = [] }, passed = 0) {
   const parts = [];
   const [first] = holders;
   if (first) {

@@ -3,10 +3,11 @@
 import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
-import { loadHealth } from "../lib/health.js";
+import { memberState, quorumOf, quotaBar } from "../lib/health.js";
 import { bytes } from "../lib/keys.js";
-import { asCommand, state, table } from "../lib/parts.js";
-import { count, hex, size, word } from "../lib/text.js";
+import { asCommand, empty, section } from "../lib/parts.js";
+import { Table } from "../lib/table.js";
+import { count, hex, messageOf, size, word } from "../lib/text.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../lib/actions.js").Action} Action */
@@ -16,58 +17,75 @@ import { count, hex, size, word } from "../lib/text.js";
 
 /** Time that a browser has to write a download to the disk, in milliseconds. */
 const DOWNLOAD_MAX = 600_000;
-/** Entries that a member may lack without being called behind. */
-export const BEHIND = 10_000;
+/** Time that another member has to tell its state, in milliseconds. */
+const PATIENCE = 2_000;
 
 /**
  * @param {Context} context
  * @returns {Page}
  */
 export function members(context) {
-  const { cluster, actions, redraw, changed } = context;
-  /** @type {import("../lib/health.js").Health | undefined} */
-  let health;
+  const { cluster, actions, permissions, redraw, changed } = context;
+  /** @type {Map<string, any>} what the members that this browser reaches say about themselves, by id */
+  let statuses = new Map();
   let backup = "";
+
+  const statusOf = (/** @type {Member} */ { id }) => [context.health()?.status, statuses.get(id)].find((status) => status?.member === id);
+  const offered = (/** @type {Member} */ member) => {
+    const all = buttons(context, member, context.health()?.members.find(({ isLeader }) => isLeader)).map((action) => actions.button(member.id, action));
+    return all.some(Boolean) && all;
+  };
+  /** @type {Table<Member>} */
+  const table = new Table(redraw, {
+    name: "Members",
+    key: ({ id }) => id,
+    hidesEmptyColumns: true,
+    below: ({ id }, columns) => actions.row(id, columns),
+    columns: [
+      { title: "Member", class: "name", cell: ({ name, id }) => [name, h("small", {}, hex(id))] },
+      { title: "State", class: "bare", cell: memberState },
+      { title: "Client URLs", class: "bare", cell: ({ addresses }) => addresses.map((url) => h("div", {}, h("code", {}, url))) },
+      { title: "Version", cell: (member) => statusOf(member)?.version },
+      { title: "Data size", class: "bare health", cell: (member) => usage(statusOf(member)) },
+      { title: "Actions", class: "actions", cell: offered },
+    ],
+  });
+
   return {
     title: "Members",
+    worksWithoutLeader: true,
     follow: (signal) =>
       reload(cluster, signal, [], async () => {
-        health = await loadHealth(cluster, signal);
         changed();
+        const limit = AbortSignal.any([signal, AbortSignal.timeout(PATIENCE)]);
+        const answers = await Promise.all(cluster.others.map((address) => cluster.document("status", limit, address).catch(() => undefined)));
+        statuses = new Map(answers.map((status) => [status?.member, status]));
       }, 2_000),
     view() {
-      if (!health) return undefined;
-      const leader = health.members.find((member) => member.isLeader);
-      const rows = health.members.map((member) => [
-        h(
-          "tr",
-          { key: member.id },
-          h("th", { scope: "row" }, member.name),
-          h("td", {}, condition(member)),
-          h("td", { class: "extra" }, member.addresses.join(", ")),
-          h("td", { class: "extra" }, member.status?.version),
-          h("td", { class: "number" }, member.status && size(member.status.dbSize)),
-          h("td", { class: "actions" }, buttons(context, member, leader).map((action) => actions.button(member.id, action))),
-        ),
-        actions.row(member.id, 6),
-      ]);
+      const health = context.health();
+      if (!health) return empty(`${cluster.address} runs an earlier version. Open its own console to see the members.`);
+
+      const { voters, reachable, needed } = quorumOf(health);
+      const margin = reachable >= needed ? ` The cluster can lose ${reachable > needed ? reachable - needed : "no"} more.` : "";
       const alarms = health.alarms.map(({ member, id, alarm }) => [
-        h("p", { class: "banner" }, `${member} has raised the alarm ${word(alarm)}. `, actions.button(`alarm ${id}`, disarming(context, id, alarm))),
-        actions.form(`alarm ${id}`),
+        h("p", { class: "banner bad" }, `${member} has raised the alarm ${word(alarm)}. `, actions.button(`alarm ${id} ${alarm}`, disarming(context, id, alarm))),
+        actions.form(`alarm ${id} ${alarm}`),
       ]);
-      const save = async () => {
-        await saveBackup(cluster, (text) => {
+      const save = () =>
+        saveBackup(cluster, (text) => {
           backup = text;
           redraw();
         });
-      };
       return [
+        h("p", { class: "summary" }, `${reachable} of ${count(voters, "voting member")} up, as seen from ${health.asked?.name}. A quorum needs ${needed}.${margin}`),
         alarms,
-        table("Members", ["Member", "State", "+Client URLs", "+etcd API version", "DB size", "Actions"], rows),
-        h("h2", {}, "Backup"),
-        h("p", {}, "A point-in-time snapshot of all keys, leases, locks and users. ", h("code", {}, "tenure snapshot restore"), " creates a new cluster from it."),
-        h("button", { type: "button", onclick: save }, "Download a backup"),
-        h("p", { role: "status" }, backup),
+        table.view(health.members),
+        permissions.isRoot &&
+          section(
+            "Backup",
+            h("p", {}, "A point-in-time snapshot of all keys, leases, locks and users. ", h("code", {}, "tenure snapshot restore"), " creates a new cluster from it."),
+            h("p", {}, h("button", { type: "button", onclick: save }, "Download a backup"), " ", h("span", { role: "status" }, backup)),
+          ),
         asCommand(cluster.address, ["endpoint", "status", "--cluster"], "/v3/maintenance/status"),
       ];
     },
@@ -75,15 +93,13 @@ export function members(context) {
 }
 
 /**
- * @param {Member} member
+ * @param {any} status undefined if this browser does not reach the member
  * @returns {Child}
  */
-export function condition({ isLeader, isLearner, isConnected, status, behind }) {
-  if (!isConnected && !status) return state("bad", "unreachable");
-  const role = isLeader ? "leader" : isLearner ? "learner" : "follower";
-  if (!status) return state("idle", `${role}; unreachable from this browser`);
-  if (behind > BEHIND) return state("doubtful", `${role}, ${count(behind, "entry", "entries")} behind`);
-  return state("good", role);
+function usage(status) {
+  if (!status) return undefined;
+  const { data_bytes: used, quota_bytes: quota } = status;
+  return quota ? [quotaBar(used / quota), h("small", {}, `${size(used)} of ${size(quota)}`)] : size(used);
 }
 
 /**
@@ -92,16 +108,22 @@ export function condition({ isLeader, isLearner, isConnected, status, behind }) 
  * @param {Member | undefined} leader
  * @returns {Action[]}
  */
-function buttons({ cluster }, member, leader) {
+function buttons({ cluster, permissions, health }, member, leader) {
+  // Every change of the members needs a leader.
+  if (!leader) return [];
+  const isPermitted = permissions.isRoot;
+  // Only the leader itself can hand over. Behind a proxy, the browser cannot choose the member.
+  const leaderAddress = health()?.asked === leader ? cluster.address : leader.addresses.map((url) => new URL(url).origin).find((url) => cluster.others.includes(url));
+
   /** @type {Action[]} */
   const actions = [];
-  if (!member.isLeader && !member.isLearner && leader) {
+  if (!member.isLeader && !member.isLearner && member.isReachable && leaderAddress) {
     actions.push({
       label: "Make leader",
+      isPermitted,
       says: `Transfers leadership from ${leader.name} to ${member.name}. Writes pause briefly.`,
       run: async () => {
-        const address = leader.addresses[0] ?? cluster.address;
-        await cluster.call("/v3/maintenance/transfer-leadership", { targetID: member.id }, undefined, new URL(address).origin);
+        await cluster.call("/v3/maintenance/transfer-leadership", { targetID: member.id }, undefined, leaderAddress);
         return `${member.name} is now the leader.`;
       },
     });
@@ -109,6 +131,7 @@ function buttons({ cluster }, member, leader) {
   if (member.isLearner) {
     actions.push({
       label: "Promote",
+      isPermitted,
       says: `Promotes ${member.name} to a voting member if it has caught up.`,
       run: async () => {
         await cluster.call("/v3/cluster/member/promote", { ID: member.id });
@@ -118,6 +141,8 @@ function buttons({ cluster }, member, leader) {
   }
   actions.push({
     label: "Remove",
+    isPermitted,
+    isDestructive: true,
     says: `Permanently removes ${member.name} from the cluster and stops it. Its ID cannot be reused.`,
     fields: [{ name: "name", label: `Type ${member.name} to confirm`, must: member.name }],
     run: async () => {
@@ -134,9 +159,10 @@ function buttons({ cluster }, member, leader) {
  * @param {string} alarm
  * @returns {Action}
  */
-function disarming({ cluster }, id, alarm) {
+function disarming({ cluster, permissions }, id, alarm) {
   return {
     label: "Disarm",
+    isPermitted: permissions.isRoot,
     says: "The alarm is raised again if its cause persists. Fix the cause first.",
     run: async () => {
       await cluster.call("/v3/maintenance/alarm", { action: "DEACTIVATE", memberID: id, alarm });
@@ -167,7 +193,7 @@ async function saveBackup(cluster, tell) {
     }
     if (rest !== "0") throw new Failure("the backup is incomplete; retry the download", "away");
   } catch (error) {
-    tell(error instanceof Error ? error.message : String(error));
+    tell(messageOf(error));
     return;
   }
   const file = document.createElement("a");

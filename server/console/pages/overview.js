@@ -1,75 +1,105 @@
-/** The first page: whether anything needs attention, the members, and what happened last. */
+/** The first page: what needs attention, the member's load, and what happened last. */
 
+import { bar, lineChart } from "../lib/charts.js";
+import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
-import { reload } from "../lib/follow.js";
-import { loadHealth } from "../lib/health.js";
-import { asCommand, link, table } from "../lib/parts.js";
+import { WATCH_PAUSE, reload, repeat } from "../lib/follow.js";
+import { memberIssues, memberKind, memberState, nameOf, quotaBar } from "../lib/health.js";
+import { loadElections, loadLocks } from "../lib/lists.js";
+import { URGENCY, asCommand, empty, link, section, state, time } from "../lib/parts.js";
 import { recent } from "../lib/recent.js";
-import { ago, clock, count, span, who, word } from "../lib/text.js";
-import { BEHIND, condition } from "./members.js";
-import { loadServices } from "./services.js";
+import { countsOf, loadServices, serviceCondition, shares } from "../lib/registry.js";
+import { ago, byName, count, now, size, who } from "../lib/text.js";
+import { electionKind, endOf } from "./elections.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
 /** @typedef {import("../lib/health.js").Health} Health */
+/** @typedef {import("../lib/health.js").Issue} Issue */
+/** @typedef {import("../lib/parts.js").Kind} Kind */
+/** @typedef {import("../lib/recent.js").Happening} Happening */
+/** @typedef {import("../lib/registry.js").Service} Service */
 /** @typedef {import("../main.js").Context} Context */
 /** @typedef {import("../main.js").Page} Page */
 
 /** A lock that is waited for longer needs attention; in milliseconds. */
 const WAIT_MAX = 600_000;
-/** Locks in one answer, and answers that are searched for long waits. */
-const PAGE = 1_000;
-const PAGES_MAX = 10;
 /** Locks with the longest queues that are looked at. */
 const QUEUES = 10;
+/** Issues and events that are shown until all are requested. */
+const ISSUES = 6;
+const EVENTS = 12;
 
 /**
  * @param {Context} context
  * @returns {Page}
  */
-export function overview({ cluster, changed }) {
-  /** @type {Health | undefined} */
-  let health;
-  /** @type {Child[]} */
-  let needs = [];
-  /** @type {import("../lib/recent.js").Happening[]} */
+export function overview(context) {
+  const { cluster, permissions, redraw, changed } = context;
+  /** @type {{services?: Service[], elections?: any[], locks?: any[], waits?: Issue[]}} undefined: not available now */
+  let known = {};
+  /** @type {{samples: any[], leaders: any[]} | undefined} */
+  let activity;
+  /** @type {Happening[]} */
   let happenings = [];
+  /** @type {Set<string>} */
+  const expanded = new Set();
+
+  /** @param {AbortSignal} signal */
+  const load = async (signal) => {
+    const isLed = !cluster.isLeaderless;
+    const [services, elections, locks, latest] = await Promise.all([
+      loadServices(context, signal).catch(unlessDenied),
+      isLed ? loadElections(context, signal).catch(unlessDenied) : undefined,
+      isLed ? loadLocks(context, signal).catch(unlessDenied) : undefined,
+      cluster.document("activity", signal),
+    ]);
+    const waits = await longWaits(cluster, locks?.items ?? [], signal);
+    known = { services: services?.items, elections: elections?.items, locks: locks?.items, waits };
+    activity = latest;
+    changed();
+  };
+
+  /** @type {(name: string, items: Child[], most: number) => Child} */
+  const shortened = (name, items, most) => {
+    const onclick = () => {
+      expanded.add(name);
+      redraw();
+    };
+    const isWhole = expanded.has(name) || items.length <= most + 1;
+    const more = !isWhole && h("li", { key: "more" }, h("button", { type: "button", class: "plain", onclick }, `Show ${items.length - most} more ${name}`));
+    return h("ul", { key: name, class: `card rows ${name}` }, isWhole ? items : items.slice(0, most), more);
+  };
+
   return {
     title: "Overview",
-    async follow(signal) {
-      const load = async () => {
-        const [now, services, waits] = await Promise.all([
-          loadHealth(cluster, signal),
-          loadServices(cluster, signal),
-          longWaits(cluster, signal),
-        ]);
-        health = now;
-        needs = [...troubles(now), ...services.flatMap(troubleOf), ...waits];
-        changed();
+    worksWithoutLeader: true,
+    follow(signal) {
+      const followEvents = async () => {
+        for await (const latest of recent(context, signal)) happenings = latest;
       };
-      const follow = async () => {
-        for await (const latest of recent(cluster, signal)) {
-          happenings = latest;
-          if (health) changed();
-        }
-      };
-      await Promise.race([reload(cluster, signal, [], load), follow()]);
+      void repeat(followEvents, WATCH_PAUSE, signal);
+      return reload(cluster, signal, [], () => load(signal), 2_500);
     },
     view() {
-      if (!health) return undefined;
-      const rows = health.members.map((member) =>
-        h("tr", { key: member.id }, h("th", { scope: "row" }, member.name), h("td", {}, condition(member))),
-      );
-      const items = happenings.map(({ revision, at, page, name, text }) =>
-        h("li", { key: `${revision} ${page} ${name}` }, h("time", {}, at ? clock(at) : "earlier"), " ", link(page, name), ` ${text}`),
-      );
+      const health = context.health();
+      const { services = [], elections = [], waits = [] } = known;
+      const sorted = (/** @type {any[]} */ items) => items.toSorted((one, other) => byName(one.name, other.name));
+      const issues = [...(health ? memberIssues(health) : []), ...sorted(elections).flatMap(electionIssue), ...sorted(services).flatMap(serviceIssue), ...waits];
+      issues.sort((one, other) => URGENCY[one.kind] - URGENCY[other.kind]);
+      const issueRows = issues.map(({ kind, text }) => h("li", {}, state(kind, kind === "bad" ? "Critical" : "Warning"), " ", h("span", {}, text)));
+      const events = eventRows(happenings, health, activity?.leaders ?? []);
+
       return [
-        h("p", { class: "summary" }, summary(health, needs.length)),
-        needs.length > 0 && h("ul", { class: "needs" }, needs.map((need) => h("li", {}, need))),
-        numbers(health),
-        h("h2", {}, "Members"),
-        table("Members", ["Member", "State"], rows),
-        h("h2", {}, "Recent events"),
-        items.length > 0 ? h("ul", { class: "lately" }, items) : h("p", {}, "No recent changes to elections or services."),
+        h("p", { class: "summary" }, summary(health, issues.length), !permissions.isRoot && ` Only what ${cluster.user} may read is included.`),
+        issues.length > 0 && shortened("issues", issueRows, ISSUES),
+        h("div", { key: "cards", class: "cards" }, cards(known, health)),
+        health && activity && section(`Load of ${health.asked?.name ?? "this member"}`, h("div", { class: "charts" }, charts(activity.samples, health))),
+        h(
+          "div",
+          { key: "columns", class: "columns" },
+          section("Recent events", events.length > 0 ? shortened("events", events, EVENTS) : empty("No recent changes to elections or services.")),
+          health && section("Members", h("ul", { class: "card rows pairs" }, health.members.map((member) => h("li", { key: member.id }, h("span", {}, member.name), " ", memberState(member))))),
+        ),
         asCommand(cluster.address, ["endpoint", "health", "--cluster"], "/v3/maintenance/status"),
       ];
     },
@@ -77,81 +107,161 @@ export function overview({ cluster, changed }) {
 }
 
 /**
- * @param {Health} health
- * @param {number} needs
- * @returns {string}
+ * Ignores a missing permission. The permissions of a user who is identified by a certificate are not known.
+ *
+ * @param {unknown} error
  */
-function summary({ members }, needs) {
-  const all = count(members.length, "member");
-  if (needs === 0) return `${all}, all healthy. No issues found.`;
-  return `${all}. ${count(needs, "issue needs", "issues need")} attention:`;
+function unlessDenied(error) {
+  if (error instanceof Failure && error.kind === "denied") return undefined;
+  throw error;
 }
 
 /**
+ * @param {Health | undefined} health
+ * @param {number} issues
+ * @returns {string}
+ */
+function summary(health, issues) {
+  const found = issues > 0 ? `${count(issues, "issue needs", "issues need")} attention.` : "No issues found.";
+  if (!health) return `This member's version does not report the state of the cluster. ${found}`;
+  if (!health.isLed) return issues > 0 ? found : "Waiting for a leader.";
+  return `${count(health.members.length, "member")}${memberIssues(health).length === 0 ? ", all healthy" : ""}. ${found}`;
+}
+
+/**
+ * @param {{services?: Service[], elections?: any[], locks?: any[]}} known
+ * @param {Health | undefined} health
+ * @returns {Child}
+ */
+function cards({ services, elections, locks }, health) {
+  /** @type {<T>(items: T[], kindOf: (item: T) => Kind, names: Partial<Record<Kind, string>>) => ReturnType<typeof shares>} */
+  const tally = (items, kindOf, names) =>
+    Object.entries(names).map(([kind, name]) => ({ kind: /** @type {Kind} */ (kind), name, count: items.filter((item) => kindOf(item) === kind).length }));
+  const instances = countsOf([]);
+  for (const { kind, count: number } of (services ?? []).flatMap(({ counts }) => shares(counts))) instances[kind] += number;
+  const total = (services ?? []).reduce((sum, service) => sum + service.total, 0);
+
+  return [
+    card("members", "member", health?.members, tally(health?.members ?? [], memberKind, { good: "up", doubtful: "behind", bad: "unreachable" })),
+    card("services", "service", services, shares(instances), count(total, "instance")),
+    card("elections", "election", elections, tally(elections ?? [], electionKind, { good: "with a leader", bad: "leaderless", doubtful: "vacated", idle: "unused" })),
+    card("locks", "lock", locks, tally(locks ?? [], (lock) => (lock.waiter_count ? "idle" : "good"), { good: "without waiters", idle: "with waiters" })),
+  ];
+}
+
+/**
+ * @param {string} page
+ * @param {string} noun
+ * @param {unknown[] | undefined} items
+ * @param {ReturnType<typeof shares>} parts
+ * @param {string} [note]
+ * @returns {Child}
+ */
+function card(page, noun, items, parts, note) {
+  const legend = parts.filter((part) => part.count > 0).map((part) => [state(part.kind, `${part.count.toLocaleString("en")} ${part.name}`), " "]);
+  return h(
+    "a",
+    { key: page, class: "card", href: `#/${page}` },
+    h("strong", {}, items ? count(items.length, noun) : `${noun[0]?.toUpperCase()}${noun.slice(1)}s`),
+    " ",
+    h("span", { class: "quiet" }, items ? note : "not available"),
+    bar(parts),
+    h("span", { class: "legend" }, legend),
+  );
+}
+
+/**
+ * @param {any[]} samples
  * @param {Health} health
  * @returns {Child}
  */
-function numbers({ totals }) {
-  const total = (/** @type {string} */ name) => totals.get(name) ?? 0;
-  const instances = [...totals].filter(([name]) => name.startsWith("tenure_registry_instances{"));
-  /** @type {[string, string, string][]} */
-  const cards = [
-    ["locks", count(total("tenure_locks"), "lock"), `${count(total("tenure_lock_waiters"), "waiter")}`],
-    ["elections", count(total("tenure_elections"), "election"), `${total("tenure_elections_led").toLocaleString("en")} with a leader`],
-    ["services", count(total("tenure_registry_services"), "service"), count(instances.reduce((sum, [, value]) => sum + value, 0), "instance")],
-    ["sessions", count(total("tenure_sessions"), "session"), count(total("tenure_leases"), "lease")],
-  ];
-  return h("ul", { class: "numbers" }, cards.map(([page, text, more]) => h("li", {}, h("a", { href: `#/${page}` }, h("strong", {}, text), " ", more))));
-}
+function charts(samples, { status: { data_bytes: used, quota_bytes: quota } }) {
+  const times = samples.map(({ unix_ms }) => unix_ms);
+  const line = (/** @type {string} */ name) => samples.map((sample) => sample[name]);
+  const digits = (/** @type {number} */ value) => value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
+  const latency = (/** @type {number} */ seconds) => (seconds < 1 ? `${digits(seconds * 1_000)} ms` : `${digits(seconds)} s`);
+  const median = samples.at(-1)?.median_s;
 
-/**
- * Returns what is wrong with the members, each in a sentence.
- *
- * @param {Health} health
- * @returns {Child[]}
- */
-function troubles({ members, alarms, isLed }) {
-  const all = h("a", { href: "#/members" }, "Members");
+  const share = quota ? used / quota : 0;
   return [
-    !isLed && "The cluster has no leader and cannot accept writes. A quorum of members must be running and connected.",
-    ...alarms.map(({ member, alarm }) => [`${member} has raised the alarm ${word(alarm)}. See `, all, "."]),
-    ...members.filter(({ isConnected, status }) => !isConnected && !status).map(({ name }) => `${name} is unreachable.`),
-    ...members.filter(({ behind }) => behind > BEHIND).map(({ name, behind }) => `${name} is ${count(behind, "entry", "entries")} behind.`),
-  ].filter(Boolean);
+    lineChart({ title: "Requests", note: "", format: (value) => `${digits(value)}/s`, times, lines: [line("requests_per_s")] }),
+    lineChart({ title: "Latency, 99th percentile", note: median && `median ${latency(median)}`, format: latency, times, lines: [line("p99_s"), line("median_s")] }),
+    lineChart({
+      title: "Data size",
+      note: quota ? `${digits(share * 100)}% of ${size(quota)}` : "no quota",
+      format: size,
+      times: [...times, now()],
+      lines: [[...line("data_bytes"), used]],
+      footer: quota && quotaBar(share),
+    }),
+  ];
 }
 
 /**
- * @param {any} service
+ * Merges the changes of the cluster's leader into the events, the latest first.
+ *
+ * @param {Happening[]} happenings
+ * @param {Health | undefined} health
+ * @param {any[]} leaders the first is the state at the member's start
  * @returns {Child[]}
  */
-function troubleOf({ name, protection, instances = 0, routable = 0 }) {
-  if (protection) return [[link("services", name), ` is protected because ${count(protection.lost, "instance")} stopped responding at the same time.`]];
-  return instances > 0 && routable === 0 ? [[link("services", name), " has no instance that can receive traffic."]] : [];
+function eventRows(happenings, health, leaders) {
+  const events = happenings.map(({ id, at, kind, page, name, text }) => ({ id, at, kind, text: [link(page, name), ` ${text}`] }));
+  for (const { unix_ms: at, leader } of health ? leaders.slice(1) : []) {
+    const text = leader ? `${nameOf(health?.members ?? [], leader)} became the cluster's leader` : `${health?.asked?.name} lost the cluster's leader`;
+    const later = events.findLastIndex((event) => event.at > at);
+    events.splice(later + 1, 0, { id: `${at} ${leader}`, at, kind: leader ? "good" : "bad", text: [text] });
+  }
+  return events.map(({ id, at, kind, text }) => h("li", { key: id }, time(at, "earlier"), " ", state(kind, ""), h("span", {}, text)));
+}
+
+/**
+ * @param {Service} service
+ * @returns {Issue[]}
+ */
+function serviceIssue(service) {
+  const { name, counts, total, routable, policy, protection } = service;
+  const { kind } = serviceCondition(service);
+  if (kind === "good" || kind === "idle") return [];
+
+  const minimum = routable < (policy?.min_available ?? 0) ? `, below its minimum of ${policy.min_available}` : "";
+  let text = ` is degraded: ${routable} of ${count(total, "instance")} ${routable === 1 ? "receives" : "receive"} traffic${minimum}.`;
+  if (counts.bad === 0 && !minimum) text = ` has a warning on ${counts.doubtful} of ${count(total, "instance")}.`;
+  if (routable === 0) text = " has no instance that can receive traffic.";
+  if (protection) text = ` is protected because ${count(protection.lost, "instance")} stopped responding at the same time.`;
+  return [{ kind, text: [link("services", name), text] }];
+}
+
+/**
+ * @param {any} election
+ * @returns {Issue[]}
+ */
+function electionIssue(election) {
+  const { name, term, candidates } = election;
+  const kind = electionKind(election);
+  if (kind === "good" || kind === "idle") return [];
+
+  const vacancy = term?.end_unix_ms ? [" has had no leader since ", time(term.end_unix_ms)] : " has no leader";
+  const last = term && ` The term of ${term.leader?.id} ended: ${endOf(term)}.`;
+  return [{ kind, text: [link("elections", name), vacancy, `, and has ${candidates ? count(candidates, "candidate") : "no candidates"}.`, last] }];
 }
 
 /**
  * Finds locks that somebody has waited for too long.
  *
  * @param {import("../lib/cluster.js").Cluster} cluster
+ * @param {any[]} locks
  * @param {AbortSignal} signal
- * @returns {Promise<Child[]>}
+ * @returns {Promise<Issue[]>}
  */
-async function longWaits(cluster, signal) {
-  /** @type {any[]} */
-  const awaited = [];
-  let after = "";
-  for (let page = 0; page < PAGES_MAX; page++) {
-    const { locks = [], more } = await cluster.call("/v1/locks/list", { limit: PAGE, after }, signal);
-    awaited.push(...locks.filter((/** @type {any} */ lock) => lock.waiter_count));
-    if (!more) break;
-    after = locks.at(-1).name;
-  }
+async function longWaits(cluster, locks, signal) {
+  const awaited = locks.filter((lock) => lock.waiter_count);
   const longest = awaited.sort((one, other) => Number(other.waiter_count) - Number(one.waiter_count)).slice(0, QUEUES);
   const queues = await Promise.all(longest.map(({ name }) => cluster.call("/v1/locks/inspect", { name, limit: 1 }, signal)));
   return queues.flatMap(({ lock, holders = [], waiters = [] }) => {
     const since = Number(waiters[0]?.since_unix_ms ?? 0);
-    if (!since || Date.now() - since < WAIT_MAX) return [];
+    if (!since || now() - since < WAIT_MAX) return [];
     const holder = holders[0] ? `, held by ${who(holders[0].labels, holders[0].owner_id)}` : "";
-    return [[`${who(waiters[0].labels, waiters[0].owner_id)} has waited ${ago(since)} for `, link("locks", lock.name), `${holder}. Waits of over ${span(WAIT_MAX / 1_000)} are listed here.`]];
+    return [{ kind: "doubtful", text: [`${who(waiters[0].labels, waiters[0].owner_id)} has waited ${ago(since)} for `, link("locks", lock.name), `${holder}.`] }];
   });
 }

@@ -4,7 +4,8 @@ import { REASON } from "../lib/actions.js";
 import { h } from "../lib/dom.js";
 import { reload } from "../lib/follow.js";
 import { below, bytes, legible, shown } from "../lib/keys.js";
-import { Excerpt, asCommand, facts, link, table } from "../lib/parts.js";
+import { asCommand, chips, empty, facts, labelTexts, link, section } from "../lib/parts.js";
+import { Table } from "../lib/table.js";
 import { ago, hex, span, successorWait, who, word } from "../lib/text.js";
 
 /** @typedef {import("../lib/dom.js").Child} Child */
@@ -20,7 +21,23 @@ const PAGES_MAX = 10;
  * @returns {Page}
  */
 export function sessions({ cluster, redraw, changed }) {
-  const excerpt = new Excerpt(redraw);
+  const nameOf = (/** @type {any} */ { id, labels }) => who(labels, hex(id));
+  const otherLabels = (/** @type {any} */ { labels }) => labelTexts(labels).filter((label) => !/^(host|pid|command)=/u.test(label));
+  /** @type {Table<any>} */
+  const table = new Table(redraw, {
+    name: "Sessions",
+    key: ({ id }) => id,
+    sortBy: "Session",
+    hidesEmptyColumns: true,
+    filter: { label: "Filter by id, host, command or label", text: (one) => [hex(one.id), nameOf(one), ...labelTexts(one.labels)].join(" ") },
+    columns: [
+      { title: "Session", class: "name", cell: (one) => link("sessions", hex(one.id), nameOf(one)), order: nameOf },
+      { title: "Command", class: "bare preview", cell: ({ labels }) => labels?.command && h("code", {}, labels.command), order: ({ labels }) => labels?.command ?? "" },
+      { title: "Labels", class: "bare", cell: (one) => chips(otherLabels(one), 3) },
+      { title: "Open for", class: "tight", cell: ({ opened_unix_ms }) => ago(opened_unix_ms), order: ({ opened_unix_ms = 0 }) => -opened_unix_ms },
+      { title: "TTL", class: "tight", cell: ({ ttl }) => span(Number(ttl)), order: ({ ttl }) => Number(ttl) },
+    ],
+  });
   /** @type {any[]} */
   let known = [];
   let isCut = false;
@@ -42,22 +59,8 @@ export function sessions({ cluster, redraw, changed }) {
         changed();
       }),
     view() {
-      const name = (/** @type {any} */ { id, labels }) => `${hex(id)} ${Object.values(labels ?? {}).join(" ")}`;
-      const rows = excerpt.of(known, name).map(({ id, ttl, labels, opened_unix_ms }) =>
-        h(
-          "tr",
-          { key: id },
-          h("th", { scope: "row" }, link("sessions", hex(id), who(labels, hex(id)))),
-          h("td", {}, h("code", {}, labels?.command)),
-          h("td", { class: "extra" }, ago(opened_unix_ms)),
-          h("td", { class: "extra" }, span(Number(ttl))),
-        ),
-      );
       return [
-        known.length > 0
-          ? [excerpt.search("Find a session"), table("Sessions", ["Session", "Command", "+Open for", "+TTL"], rows)]
-          : h("p", {}, "No session is open. Every process that holds a lock, campaigns in an election or registers an instance has one."),
-        excerpt.more(),
+        known.length > 0 ? table.view(known) : empty("No session is open. Every process that holds a lock, campaigns in an election or registers an instance has one."),
         isCut && h("p", { class: "quiet" }, `Showing the first ${known.length}. Run "tenure ls sessions" to list all.`),
         asCommand(cluster.address, ["ls", "sessions"], "/v1/sessions/list"),
       ];
@@ -74,11 +77,21 @@ const PAGES = { lock: "locks", election: "elections", registry: "services" };
  * @returns {Page}
  */
 export function session(context, name) {
-  const { cluster, actions, changed } = context;
+  const { cluster, actions, redraw, changed } = context;
   // No session has the id 0: it stands for a name that is no id.
   const id = /^[0-9a-f]{1,16}$/iu.test(name) ? BigInt.asIntN(64, BigInt(`0x${name}`)).toString() : "0";
   /** @type {any} */
   let told = {};
+  const pageOf = (/** @type {any} */ { kind }) => PAGES[/** @type {keyof typeof PAGES} */ (kind)];
+  /** @type {Table<any>} */
+  const table = new Table(redraw, {
+    name: "Attached resources",
+    key: ({ key }) => key,
+    columns: [
+      { title: "Name", class: "name", cell: (one) => (pageOf(one) ? link(pageOf(one), one.name) : link("keys", shown(bytes(one.key)), legible(bytes(one.key)))) },
+      { title: "Kind", cell: (one) => (pageOf(one) ? `${one.kind === "registry" ? "service" : one.kind}: ${one.role?.[0] ?? ""}` : "key") },
+    ],
+  });
   return {
     title: `Session ${name}`,
     follow: (signal) =>
@@ -91,15 +104,6 @@ export function session(context, name) {
       const command = asCommand(cluster.address, ["ls", "sessions"], "/v1/sessions/get", { session: id });
       if (!session) return [h("p", { class: "summary" }, past(ended)), command];
       const { labels = {}, ttl, opened_unix_ms } = session;
-      const rows = belongings.map((/** @type {any} */ one) => {
-        const page = PAGES[/** @type {keyof typeof PAGES} */ (one.kind)];
-        return h(
-          "tr",
-          { key: one.key },
-          h("th", { scope: "row" }, page ? link(page, one.name) : link("keys", shown(bytes(one.key)), legible(bytes(one.key)))),
-          h("td", {}, page ? `${one.kind === "registry" ? "service" : one.kind}: ${one.role?.[0] ?? ""}` : "key"),
-        );
-      });
       return [
         facts([
           ["Remaining TTL", span(Number(remaining ?? 0))],
@@ -109,8 +113,7 @@ export function session(context, name) {
         ]),
         actions.button("session", killing(context, id, who(labels, name), belongings.length)),
         actions.form("session"),
-        h("h2", {}, "Attached resources"),
-        belongings.length > 0 ? table("Attached resources", ["Name", "Kind"], rows) : h("p", {}, "None."),
+        section("Attached resources", belongings.length > 0 ? table.view(belongings) : empty("None.")),
         command,
       ];
     },
@@ -136,14 +139,17 @@ function past(ended) {
  * @param {number} number
  * @returns {import("../lib/actions.js").Action}
  */
-function killing({ cluster }, id, name, number) {
+function killing({ cluster, permissions }, id, name, number) {
   return {
     label: "Kill",
+    isPermitted: permissions.isRoot,
+    isDestructive: true,
     says: `Ends the session of ${name} and deletes its ${number} keys, including its registrations. Its locks and leaderships pass to their successors.`,
     fields: [REASON],
     run: async ({ reason }) => {
       const { killed, max_wait_s } = await cluster.call("/v1/sessions/kill", { session: id, reason, by: cluster.user || "console" });
-      return killed ? `The session has ended.${successorWait(max_wait_s)}` : "The session has already ended. No changes were made.";
+      if (!killed) throw new Error("The session has already ended. No changes were made.");
+      return `The session has ended.${successorWait(max_wait_s)}`;
     },
   };
 }

@@ -20,6 +20,11 @@ pub struct Http {
 }
 
 impl Http {
+    /// Returns whether the web console is served. It needs the JSON API.
+    pub fn has_console(&self) -> bool {
+        self.gateway && self.console != Some(Console::Off)
+    }
+
     /// Returns whether a request with these `Origin` and `Host` headers is allowed. Either `--cors`
     /// must permit the origin, or it must be a same-origin request to a trusted host name.
     pub fn allows_origin(&self, origin: &str, host: &str) -> bool {

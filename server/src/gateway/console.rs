@@ -6,7 +6,16 @@
 //! |----------------|----------------------------------------------------------------------------|
 //! | `/ui/`         | the console                                                                |
 //! | `/ui/settings` | whether it may change anything, and the members' addresses                 |
+//! | `/ui/status`   | the leader, the members and what is wrong, as this member sees them        |
+//! | `/ui/activity` | recent request rates, latencies, data sizes and changes of the leader      |
+//! | `/ui/times`    | the times at which this member applied the given revisions                 |
 //! | `/ui/decode`   | values of the server's own keys as JSON, given the keys and values         |
+//!
+//! None of them requires a login, because a login needs a quorum. They reveal no keys or values.
+//! All addresses are relative, so that a proxy can serve the console below a path prefix.
+
+mod activity;
+mod monitor;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::LazyLock;
@@ -27,8 +36,11 @@ use super::routes::Routes;
 use super::{Shared, json, stored, text_response, typed_response};
 use crate::bulk;
 use crate::config::Console;
+pub use monitor::Monitor;
 
 pub const PATH: &str = "/ui/";
+/// Maximum size of a `/ui/times` request: enough for 800 revisions.
+const TIMES_BYTES_MAX: usize = 16 << 10;
 
 macro_rules! files {
     ($($name:literal),* $(,)?) => {
@@ -40,21 +52,34 @@ const FILES: &[(&str, &[u8])] = files![
     "icon.svg",
     "index.html",
     "lib/actions.js",
+    "lib/charts.js",
     "lib/cluster.js",
     "lib/difference.js",
     "lib/dom.js",
+    "lib/drafts.js",
+    "lib/editable.js",
+    "lib/editor.js",
     "lib/follow.js",
+    "lib/frame.js",
     "lib/health.js",
     "lib/keys.js",
+    "lib/lists.js",
     "lib/parts.js",
+    "lib/permissions.js",
     "lib/recent.js",
+    "lib/registry.js",
+    "lib/storage.js",
+    "lib/table.js",
     "lib/text.js",
     "main.js",
     "pages/access.js",
     "pages/elections.js",
     "pages/find.js",
+    "pages/instance.js",
+    "pages/key.js",
     "pages/keys.js",
     "pages/locks.js",
+    "pages/login.js",
     "pages/members.js",
     "pages/overview.js",
     "pages/services.js",
@@ -71,16 +96,18 @@ static FILES_ETAG: LazyLock<HeaderValue> = LazyLock::new(|| {
         .expect("a quoted hex number is a valid header value")
 });
 
-/// Returns whether the request is a browser's `GET /`, judging by its `Accept` header.
-pub fn is_browser_at_root(request: &Request<Body>) -> bool {
+/// Returns whether the request is for `/ui`, or a browser's request for `/`.
+pub fn needs_redirect(request: &Request<Body>) -> bool {
     let accepts = request.headers().get(ACCEPT).map(HeaderValue::as_bytes).unwrap_or_default();
     let is_browser = accepts.starts_with(b"text/html");
-    request.method() == Method::GET && request.uri().path() == "/" && is_browser
+    let path = request.uri().path();
+    matches!(*request.method(), Method::GET | Method::HEAD) && (path == "/ui" || (path == "/" && is_browser))
 }
 
+/// Redirects to the console. The location is relative, which keeps a proxy's path prefix.
 pub fn redirect() -> Response<Body> {
     let mut response = text_response(StatusCode::FOUND, "");
-    response.headers_mut().insert(LOCATION, HeaderValue::from_static(PATH));
+    response.headers_mut().insert(LOCATION, HeaderValue::from_static("ui/"));
     response
 }
 
@@ -89,18 +116,37 @@ pub async fn handle(shared: &Shared, request: Request<Body>) -> Response<Body> {
     let (head, body) = request.into_parts();
     let name = head.uri.path().strip_prefix(PATH).unwrap_or_default();
     match (name, &head.method) {
-        ("decode", &Method::POST) => match decode(shared, body).await {
-            Ok(records) => typed_response(StatusCode::OK, "application/json", records),
-            Err(error) => text_response(StatusCode::BAD_REQUEST, format!("{error}\n")),
-        },
+        ("decode", &Method::POST) => json_response(decode(shared, body).await),
+        ("times", &Method::POST) => json_response(times(shared, body).await),
         (_, &Method::GET | &Method::HEAD) => match name {
-            "settings" => {
-                typed_response(StatusCode::OK, "application/json", settings_json(shared).to_string())
-            }
+            "settings" => json_response(Ok(settings_json(shared).to_string())),
+            "status" => json_response(Ok(shared.monitor.status().await.to_string())),
+            "activity" => json_response(Ok(shared.monitor.activity().to_string())),
             _ => serve_file(shared, if name.is_empty() { "index.html" } else { name }, &head.headers),
         },
         _ => text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
     }
+}
+
+/// Returns JSON that no cache may store, or the reason why the request is invalid.
+fn json_response(result: Result<String, String>) -> Response<Body> {
+    let mut response = match result {
+        Ok(text) => typed_response(StatusCode::OK, "application/json", text),
+        Err(error) => text_response(StatusCode::BAD_REQUEST, format!("{error}\n")),
+    };
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+/// Maps a JSON array of revisions to an array of Unix milliseconds, with 0 for an unknown time.
+async fn times(shared: &Shared, body: Body) -> Result<String, String> {
+    let body = Limited::new(body, TIMES_BYTES_MAX).collect().await.map_err(|error| {
+        format!("the request body is unreadable or exceeds the limit of {TIMES_BYTES_MAX} bytes: {error}")
+    })?;
+    let revisions: Vec<i64> = serde_json::from_slice(&body.to_bytes())
+        .map_err(|error| format!("expected an array of revisions: {error}"))?;
+
+    Ok(json!(shared.monitor.times(&revisions)).to_string())
 }
 
 /// Reads the body of a `/ui/decode` request and decodes its records on a blocking thread.
@@ -171,7 +217,7 @@ fn parse_origin(url: &str) -> Option<String> {
 /// Returns whether `page_origin` belongs to a cluster member. A console served by another member
 /// makes cross-origin requests when it fails over to this one. `host` is the request's target host.
 pub fn is_member_origin(shared: &Shared, page_origin: &str, host: &str) -> bool {
-    if !shared.has_console() || !shared.http.is_trusted_host(host) {
+    if !shared.http.has_console() || !shared.http.is_trusted_host(host) {
         return false;
     }
 
@@ -195,7 +241,12 @@ fn settings_json(shared: &Shared) -> Value {
         ),
         Some(Console::Read | Console::Off) => (false, "This console is read-only because of --console=read."),
     };
-    json!({ "actions": allows_changes, "hint": hint, "members": member_origins(shared) })
+    json!({
+        "actions": allows_changes,
+        "hint": hint,
+        "members": member_origins(shared),
+        "auth": shared.pages.auth_enabled(),
+    })
 }
 
 /// Decodes the protobuf values in `{"records": [{"key": ..., "value": ...}]}` to JSON, each with

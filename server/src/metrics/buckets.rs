@@ -30,11 +30,53 @@ pub struct Buckets {
 }
 
 /// Content of a histogram at one moment.
+#[derive(Clone, Default)]
 pub struct Snapshot {
     /// Each bound with the number of values up to it.
     pub cumulative: Vec<(f64, u64)>,
     pub count: u64,
     pub sum: f64,
+}
+
+impl Snapshot {
+    /// Adds the values of a histogram with the same bounds.
+    pub fn plus(mut self, other: Snapshot) -> Snapshot {
+        for ((_, count), (_, other_count)) in self.cumulative.iter_mut().zip(other.cumulative) {
+            *count += other_count;
+        }
+        Snapshot { count: self.count + other.count, sum: self.sum + other.sum, ..self }
+    }
+
+    /// Returns the values that were recorded after an `earlier` snapshot of the same histogram.
+    pub fn since(mut self, earlier: &Snapshot) -> Snapshot {
+        for ((_, count), (_, earlier_count)) in self.cumulative.iter_mut().zip(&earlier.cumulative) {
+            *count = count.saturating_sub(*earlier_count);
+        }
+        Snapshot { count: self.count.saturating_sub(earlier.count), sum: self.sum - earlier.sum, ..self }
+    }
+
+    /// Estimates a quantile by interpolation within its bucket, at most the highest bound. Returns
+    /// `None` if there are no values.
+    pub fn quantile(&self, quantile: f64) -> Option<f64> {
+        if self.count == 0 {
+            return None;
+        }
+
+        let rank = quantile * self.count as f64;
+        let mut lower_bound = 0.0;
+        let mut lower_count = 0.0;
+        for &(bound, count) in &self.cumulative {
+            let count = count as f64;
+            if count >= rank && count > lower_count {
+                return Some(
+                    lower_bound + (bound - lower_bound) * (rank - lower_count) / (count - lower_count),
+                );
+            }
+            lower_bound = bound;
+            lower_count = count;
+        }
+        Some(lower_bound)
+    }
 }
 
 impl Buckets {

@@ -6,11 +6,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ::metrics::HistogramFn;
 use prost::Message;
 use prost_reflect::prost_types::{FileDescriptorSet, MethodDescriptorProto};
 use tenure_proto::GRPC_CODES;
 
-use super::{Counter, Histogram, Registry, SlowLog, Stopwatch};
+use super::buckets::{Buckets, Snapshot};
+use super::{Counter, Registry, SlowLog, Stopwatch};
 
 const OK: usize = 0;
 const CANCELED: usize = 1;
@@ -21,6 +23,9 @@ const INTERNAL_PACKAGE: &str = "tenure.internal";
 /// Package whose unary calls should complete promptly. Others, such as acquiring a lock, may
 /// wait on purpose.
 const ETCD_PACKAGE: &str = "etcdserverpb";
+/// Unary methods whose duration says nothing about the server's speed.
+const WAITING: [&str; 3] =
+    ["/tenure.v1.Locks/Acquire", "/v3electionpb.Election/Campaign", "/v3lockpb.Lock/Lock"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Kind {
@@ -58,7 +63,7 @@ pub struct Method {
     received: Counter,
     sent: Counter,
     handled: [Counter; GRPC_CODES.len()],
-    duration: Histogram,
+    duration: Arc<Buckets>,
     /// etcd's own counter for such calls, if it has one.
     etcd_counter: Counter,
 }
@@ -85,6 +90,14 @@ impl Grpc {
     /// Returns the metrics of the gRPC method at `path`, or `None` if the method is unknown.
     pub fn method(&self, path: &str) -> Option<&Arc<Method>> {
         self.methods.get(path)
+    }
+
+    /// Returns the durations of all completed unary calls, except those that wait on purpose.
+    pub fn prompt_calls(&self) -> Snapshot {
+        let is_prompt =
+            |method: &&Arc<Method>| method.kind.is_unary() && !WAITING.contains(&method.path.as_str());
+        let snapshots = self.methods.values().filter(is_prompt).map(|method| method.duration.read());
+        snapshots.reduce(Snapshot::plus).unwrap_or_default()
     }
 }
 
@@ -116,7 +129,7 @@ impl Method {
             received: counter("grpc_server_msg_received_total", "Messages received."),
             sent: counter("grpc_server_msg_sent_total", "Messages sent."),
             handled: GRPC_CODES.map(handled),
-            duration: registry.histogram(
+            duration: registry.buckets(
                 ("grpc_server_handling_seconds", "Duration of RPCs; for streams, until the stream ends."),
                 &labels,
             ),
@@ -195,7 +208,7 @@ impl Call {
         self.method.handled[code].increment(1);
 
         let elapsed = self.stopwatch.elapsed();
-        self.method.duration.record(elapsed);
+        self.method.duration.record(elapsed.as_secs_f64());
         self.method.warn_if_slow(elapsed, code);
 
         // A single response is counted here. Streamed messages are counted as they are sent.

@@ -72,9 +72,14 @@ impl Registry {
     }
 
     pub fn histogram(&self, descriptor: Descriptor, labels: Labels<'_>) -> Histogram {
+        Histogram::from_arc(self.buckets(descriptor, labels))
+    }
+
+    /// Returns a histogram in a form that can also be read.
+    pub(super) fn buckets(&self, descriptor: Descriptor, labels: Labels<'_>) -> Arc<Buckets> {
         let create = || Value::Histogram(Arc::new(Buckets::for_metric(descriptor.0)));
         match self.get_or_create(descriptor, labels, create) {
-            Value::Histogram(buckets) => Histogram::from_arc(buckets),
+            Value::Histogram(buckets) => buckets,
             other => panic!("{} is a {}, not a histogram", descriptor.0, other.kind()),
         }
     }

@@ -4,6 +4,7 @@
 
 mod clocks;
 mod incarnations;
+mod probe;
 mod rules;
 mod service;
 

@@ -15,7 +15,7 @@ use crate::api;
 use crate::checks::CheckResults;
 use crate::config::{Config, Listen, ListenAddress, ListenUrl};
 use crate::credentials::{Passwords, Tokens};
-use crate::gateway::{GatewayLayer, MonitoringLayer, Pages};
+use crate::gateway::{GatewayLayer, Monitor, MonitoringLayer, Pages};
 use crate::ids::Rng;
 use crate::metrics::Grpc;
 use crate::node::Node;
@@ -93,8 +93,17 @@ pub fn serve_clients(
     let Identity { cluster, member, .. } = *identity;
     let services = api::services(node, cluster, member, &api_limits, credentials, frontend.checks, stopping);
 
-    let gateway =
-        GatewayLayer::new(config.http.clone(), frontend.pages, budget, api_limits.message_bytes_max());
+    let monitor = Arc::new(Monitor::new(node, frontend.grpc.clone()));
+    if config.http.has_console() {
+        servers.spawn(monitor.clone().record_until(stopped(stopping.clone())));
+    }
+    let gateway = GatewayLayer::new(
+        config.http.clone(),
+        frontend.pages,
+        monitor,
+        budget,
+        api_limits.message_bytes_max(),
+    );
     let measured = api::MeasuredLayer::new(frontend.grpc);
 
     // From the innermost layer to the outermost: a request passes them in the reverse order.

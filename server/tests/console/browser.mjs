@@ -16,7 +16,7 @@ export async function newPage(browser, options) {
   page.setDefaultTimeout(PATIENCE);
   if (CONSOLE_FILES) {
     await page.route(/\/ui\/[a-z/]+\.[a-z]+$/u, (route) =>
-      route.fulfill({ path: `${CONSOLE_FILES}/${new URL(route.request().url()).pathname.replace("/ui/", "")}` }),
+      route.fulfill({ path: `${CONSOLE_FILES}/${route.request().url().split("/ui/")[1]}` }),
     );
   }
   return page;

@@ -50,11 +50,19 @@ before(async () => {
   tenure("user", "add", "root:secret-of-root", "--role", "root");
   tenure("user", "add", "app:secret-of-app", "--role", "app:readwrite:/app/");
   tenure("grant", "app", "lock", "jobs/");
+  tenure("grant", "app", "service", "web");
+  tenure("grant", "app", "election", "db/");
   tenure("put", "/app/colour", "blue");
   tenure("put", "/other/colour", "red");
-  tenure("auth", "enable");
+
   browser = await launch();
   page = await newPage(browser, { ignoreHTTPSErrors: true });
+  for (const service of ["web", "web-secret"]) {
+    const registration = { service, id: `${service}-1`, incarnation: 1, ttl_s: 600 };
+    assert.ok((await page.request.post(`${address}/v1/registry/register`, { data: { registration } })).ok());
+  }
+  tenure("auth", "enable");
+  page.on("dialog", (dialog) => void dialog.accept());
   page.on("pageerror", (error) => errors.push(String(error)));
 });
 
@@ -67,33 +75,70 @@ after(async () => {
 const open = (path) => page.evaluate(`location.hash = "#/${path}"`);
 const appears = (text) => page.getByText(text).first().waitFor();
 
-test("a restricted user can access only permitted resources over TLS", async () => {
-  await page.goto(`${address}/ui/#/locks`);
-  await page.getByLabel("User").fill("app");
-  await page.getByLabel("Password").fill("secret-of-app");
-  await page.keyboard.press("Enter");
-  await appears("app does not have permission to view this page.");
-  await page.getByLabel("Name").fill("jobs/nightly");
-  await page.keyboard.press("Enter");
-  await appears("jobs/nightly is free.");
+const button = (name) => page.getByRole("button", { name, exact: true });
 
-  await open("keys/%2Fapp%2Fcolour");
-  await appears("blue");
-  await page.getByRole("button", { name: "Edit" }).click();
-  await page.getByLabel("Value").fill("green");
-  await page.locator("form").getByRole("button", { name: "Edit" }).click();
-  await appears("/app/colour was changed.");
+async function login(password) {
+  await page.getByLabel("User").fill("app");
+  await page.getByLabel("Password").fill(password);
+  await page.keyboard.press("Enter");
+}
+
+test("a restricted user sees and is offered only what is permitted, over TLS", async () => {
+  await page.goto(`${address}/ui/`);
+  await login("secret-of-app");
+  await appears("Only what app may read is included.");
+  await appears("web registered instance web-1");
+
+  await open("services");
+  await page.getByRole("link", { name: "web", exact: true }).waitFor();
+  assert.equal(await page.getByText("web-secret").count(), 0);
+  await open("services/web");
+  await button("Drain").waitFor();
+  await open("locks/jobs%2Fnightly");
+  await appears("jobs/nightly is free.");
+  await open("search/colo");
+  await appears("1 match.");
+
+  await open("keys/%2F");
+  await page.getByRole("link", { name: "app/" }).waitFor();
+  assert.equal(await page.getByText("other/").count(), 0);
   await open("keys/%2Fother%2Fcolour");
   await appears("app does not have permission to view /other/colour.");
-  assert.equal(await page.getByText("red").count(), 0);
+  await open("members");
+  await appears("1 of 1 voting member up");
+  assert.equal(await page.locator("main button").count(), 0);
 
-  for (const path of ["", "elections", "services", "sessions", "keys"]) {
-    await open(path);
-    await appears("app does not have permission to view this page.");
-  }
+  await open("sessions");
+  await appears("app does not have permission to view this page.");
   await page.getByRole("link", { name: "Permissions of app" }).click();
   await appears("read and write locks jobs/*");
-  await appears("read and write /app/");
+  await appears("read and write /app/*");
+  assert.deepEqual(errors, []);
+});
+
+test("a draft outlasts the end of a login", async () => {
+  await open("keys/%2Fapp%2Fcolour");
+  await button("Edit").click();
+  await page.getByLabel("Value").fill("green");
+
+  // A new password invalidates the token.
+  const auth = async (path, data, headers) => (await page.request.post(`${address}/v3/auth/${path}`, { data, headers })).json();
+  const { token } = await auth("authenticate", { name: "root", password: "secret-of-root" });
+  await auth("user/changepw", { name: "app", password: "changed" }, { authorization: token });
+  await login("changed");
+  assert.equal(await page.getByLabel("Value").inputValue(), "green");
+  await button("Save").click();
+  await appears("/app/colour was saved.");
+});
+
+test("a login outlasts a reload, but not a logout", async () => {
+  await page.reload();
+  await appears("green");
+  await button("Log out").click();
+  await button("Log in").waitFor();
+  assert.equal(await page.getByText("green").count(), 0);
+  await page.reload();
+  await button("Log in").waitFor();
   assert.deepEqual(errors, []);
 });
 

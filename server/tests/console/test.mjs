@@ -7,18 +7,16 @@ import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
+import { createServer as createHttpServer, request } from "node:http";
 import { createRequire } from "node:module";
 import { createServer } from "node:net";
 import { after, before, test } from "node:test";
 
 import { launch, newPage } from "./browser.mjs";
+import { base64, call, callAt, fault, members, put, register, stand } from "./cluster.mjs";
 
-const { TENURE_ENDPOINTS = "", TENURE_FAULTS = "", TENURE = "tenure" } = process.env;
-/** Where the libraries are, and where pictures go, which may be absent. */
-const { CONSOLE_TOOLS, CONSOLE_PICTURES } = process.env;
+const { TENURE_ENDPOINTS = "", TENURE = "tenure", CONSOLE_TOOLS } = process.env;
 const axe = readFileSync(createRequire(`${CONSOLE_TOOLS}/`).resolve("axe-core/axe.min.js"), "utf8");
-const members = TENURE_ENDPOINTS.split(",").map((endpoint) => `http://${endpoint}`);
-const fault = (...words) => execFileSync(TENURE_FAULTS, words, { encoding: "utf8" });
 
 const commands = [];
 /** Runs `tenure` until the test ends it. */
@@ -26,14 +24,6 @@ function tenure(...words) {
   const command = spawn(TENURE, words, { stdio: "ignore" });
   commands.push(command);
   return command;
-}
-
-const call = (path, body) => callAt(members[0], path, body);
-
-async function callAt(address, path, body) {
-  const response = await fetch(`${address}${path}`, { method: "POST", body: JSON.stringify(body) });
-  assert.equal(response.status, 200, `${path}: ${await response.clone().text()}`);
-  return response.json();
 }
 
 /** Makes many calls, some at a time. */
@@ -53,10 +43,13 @@ before(async () => {
   browser = await launch();
   page = await newPage(browser, { viewport: { width: 1100, height: 760 } });
   page.on("pageerror", (error) => errors.push(String(error)));
-  page.on("dialog", (dialog) => errors.push(`a dialog: ${dialog.message()}`));
+  page.on("dialog", (dialog) => {
+    if (dialog.type() === "alert") errors.push(`a dialog: ${dialog.message()}`);
+    void dialog.accept();
+  });
   page.on("console", (message) => {
-    // A member that was killed refuses connections, which the browser reports by itself.
-    if (message.type() === "error" && !message.text().includes("net::ERR_")) errors.push(message.text());
+    // The browser itself reports a member that was killed, or that has no leader.
+    if (message.type() === "error" && !/net::ERR_|status of 503/u.test(message.text())) errors.push(message.text());
   });
 });
 
@@ -67,16 +60,20 @@ after(async () => {
 
 const open = (path) => page.goto(`${members[0]}/ui/#/${path}`);
 const appears = (text) => page.getByText(text).first().waitFor();
+const press = (name) => page.getByRole("button", { name, exact: true }).click();
+const rowNames = () => page.locator("tbody th").allTextContents();
+const stored = async (key) => (await call("/v3/kv/range", { key: base64(key) })).kvs?.[0];
 
 /** Checks what is drawn: for people with disabilities, for small screens, and that nothing failed. */
 async function examine(name) {
   const found = await page.evaluate(`(() => { const module = undefined; ${axe}; return axe.run(document) })()`);
   const findings = found.violations.map(({ id, nodes }) => `${id}: ${nodes.map((node) => node.html).join(" ")}`);
   assert.deepEqual(findings, [], name);
-  if (CONSOLE_PICTURES) await page.screenshot({ path: `${CONSOLE_PICTURES}/${name}.png` });
   await page.setViewportSize({ width: 320, height: 640 });
   const width = await page.evaluate("document.scrollingElement.scrollWidth");
   assert.ok(width <= 320, `${name} is ${width} pixels wide on a small screen`);
+  const highest = await page.$$eval("button", (all) => Math.max(0, ...all.map((one) => one.offsetHeight)));
+  assert.ok(highest <= 48, `${name} has a button of ${highest} pixels on a small screen`);
   await page.setViewportSize({ width: 1100, height: 760 });
   assert.deepEqual(errors, [], name);
 }
@@ -115,7 +112,6 @@ test("every page renders without errors", async () => {
     const registration = { service: "web", id, incarnation: 1, ttl_s: 600, endpoints, zone: id === "web-1" ? "a" : "b", version: "1.4" };
     await call("/v1/registry/register", { registration, health, note: health === "HEALTH_CRITICAL" ? "no database" : "" });
   }
-  const put = (key, value) => call("/v3/kv/put", { key: btoa(key), value: btoa(value) });
   await put("config/colour", '{"door":"red"}');
   await put("config/colour", '{"door":"blue"}');
   const pages = {
@@ -124,7 +120,9 @@ test("every page renders without errors", async () => {
     elections: "db/main",
     "elections/db%2Fmain": "n1 is the leader of db/main. The next candidate is n2.",
     services: "2 of 3 receive traffic",
-    "services/web": "2 of 3 instances receive traffic. By zone: a 1 of 1, b 1 of 2.",
+    "services/web": "2 of 3 instances receive traffic.",
+    "services/web?instance=web-3": "no database",
+    "search/web": "4 matches.",
     sessions: "sleep 600",
     keys: "config/",
     "keys/config%2F": "colour",
@@ -154,6 +152,82 @@ test("every page renders without errors", async () => {
   await appears("n1 is the leader of db/main.");
   await open("find/config%2Fcolour");
   await appears('"door": "blue"');
+});
+
+test("the overview lists degraded services and leaderless elections", async () => {
+  for (let number = 1; number <= 10; number++) {
+    const endpoints = [{ host: `10.7.0.${number}`, port: 80 }];
+    await register("orders", `orders-${number}`, { health: number > 1 ? "CRITICAL" : "PASSING", endpoints, labels: { team: "Shop" } });
+  }
+  await register("payments", "payments-1", { health: "WARNING" });
+  await register("accounts", "accounts-1");
+  await register("accounts", "accounts-2");
+  await call("/v1/registry/set-instance", { service: "accounts", id: "accounts-2", maintenance: true });
+  await call("/v3/lease/revoke", { ID: await stand("indexer", "only") });
+
+  await open("");
+  await appears("orders is degraded: 1 of 10 instances receives traffic.");
+  await appears("payments has a warning on 1 of 1 instance.");
+  await appears(/indexer has had no leader since .*, and has no candidates. The term of only ended: session expired/u);
+  assert.doesNotMatch(await page.locator(".issues").innerText(), /accounts/u, "maintenance is no fault");
+
+  // These happened before the page was opened.
+  await page.getByRole("button", { name: /more events/u }).click();
+  for (const event of ["lost leader only", "registered instance orders-10"]) {
+    await page.locator(".events li", { hasText: event }).locator("time").waitFor();
+  }
+  await page.getByRole("img", { name: /^Requests, peak [1-9]|^Requests, peak 0\.[1-9]/u }).waitFor();
+  await appears(/% of 2.0 GiB/u);
+  await examine("overview with issues");
+});
+
+test("tables are sorted and filtered, and the search finds parts of names", async () => {
+  await open("services");
+  await page.getByRole("img", { name: "1 passing, 9 failing" }).waitFor();
+  assert.deepEqual(await rowNames(), ["orders", "payments", "web", "accounts"], "the worst first");
+  await press("Service");
+  await press("Service");
+  assert.deepEqual(await rowNames(), ["web", "payments", "orders", "accounts"]);
+  await page.getByRole("searchbox").fill("team=shop 10.7.0.3");
+  assert.deepEqual(await rowNames(), ["orders"]);
+
+  await page.getByRole("link", { name: "orders" }).click();
+  await appears("1 of 10 instances receive traffic.");
+  await press("Instance");
+  assert.deepEqual((await rowNames()).slice(0, 3), ["orders-1", "orders-2", "orders-3"]);
+
+  for (const [words, name] of [["NIGHT", "jobs/nightly"], ["colo", "config/colour"], ["10.7.0.4:", "orders-4"], ["dexe", "indexer"]]) {
+    await open(`search/${encodeURIComponent(words)}`);
+    await appears(`Search for “${words}”`);
+    await appears("1 match.");
+    assert.deepEqual(await rowNames(), [name]);
+  }
+});
+
+test("a failover has times and a timeline", async () => {
+  await call("/v1/elections/policy", { name: "cache", set: { lock_delay_s: 1 } });
+  const first = await stand("cache", "first");
+  await stand("cache", "second");
+  await open("elections/cache");
+  await appears("first is the leader of cache.");
+  await call("/v3/lease/revoke", { ID: first });
+  await appears("second is the leader of cache.");
+
+  await page.locator(".timeline").getByText("second").waitFor();
+  assert.deepEqual(await page.locator(".lane-name").allTextContents(), ["second", "first", "no leader"]);
+  const { terms } = await call("/v1/elections/history", { name: "cache" });
+  const shown = await page.locator("tbody time").evaluateAll((all) => all.map((one) => String(Date.parse(one.dateTime))));
+  assert.deepEqual(shown, [terms[0].start_unix_ms, terms[1].start_unix_ms, terms[1].end_unix_ms]);
+  assert.match(await page.locator('td[data-title="Then vacant for"]').last().innerText(), /\ds/u);
+  await examine("failover");
+});
+
+test("a refused action is shown as a failure", async () => {
+  await open("services/accounts?instance=accounts-1");
+  await press("Drain");
+  await call("/v1/registry/set-instance", { service: "accounts", id: "accounts-1", weight: 7 });
+  await page.keyboard.press("Enter");
+  await page.locator(".failed", { hasText: "accounts-1 was modified concurrently." }).waitFor();
 });
 
 test("the latest checks of remote instances are shown", async () => {
@@ -187,22 +261,126 @@ test("leadership is transferred, and a backup is downloaded", async () => {
   assert.match(told, /revision/iu);
 });
 
-test("an edit fails after a concurrent modification", async () => {
-  const put = (value) => call("/v3/kv/put", { key: btoa("config/size"), value: btoa(value) });
-  await put("small");
+test("a draft outlasts a conflict, another page, a reload and its key", async () => {
+  const draft = () => page.getByLabel("Value").inputValue();
+  await put("config/size", "small");
   await open("keys/config%2Fsize");
-  await page.getByRole("button", { name: "Edit" }).click();
-  await put("large");
+  await press("Edit");
   await page.getByLabel("Value").fill("tiny");
-  await page.locator("form").getByRole("button", { name: "Edit" }).click();
-  await appears("config/size was modified concurrently. No changes were made; review it and retry.");
-  await page.locator("pre.value", { hasText: "large" }).waitFor();
-  await page.getByRole("button", { name: "Edit" }).first().click();
-  await page.getByLabel("Value").fill("tiny");
-  await page.locator("form").getByRole("button", { name: "Edit" }).click();
-  await appears("config/size was changed.");
-  const { kvs } = await call("/v3/kv/range", { key: btoa("config/size") });
-  assert.equal(atob(kvs[0].value), "tiny");
+  const { header } = await put("config/size", "large");
+  await press("Save");
+  await page.locator(".failed", { hasText: "config/size has changed since you began to edit it" }).waitFor();
+  await appears("+ large");
+  assert.equal(await draft(), "tiny");
+  await examine("conflict");
+
+  await open("members");
+  await page.locator(".banner").getByRole("link", { name: "config/size" }).click();
+  assert.equal(await draft(), "tiny");
+  await page.reload();
+  assert.equal(await draft(), "tiny");
+  await press("Save");
+  await press(`Overwrite revision ${header.revision}`);
+  await appears("config/size was saved.");
+  assert.equal((await stored("config/size")).value, base64("tiny"));
+
+  await page.locator("pre.value", { hasText: "tiny" }).waitFor();
+  await press("Edit");
+  await page.getByLabel("Value").fill("huge");
+  await call("/v3/kv/deleterange", { key: base64("config/size") });
+  await appears("Key not found.");
+  await page.keyboard.type("r");
+  await press("Save");
+  await press("Create it again");
+  await appears("config/size was saved.");
+  assert.equal((await stored("config/size")).value, base64("huger"), "the field has kept its focus");
+
+  await open("keys/config%2F");
+  await press("New key");
+  await page.getByLabel("Key", { exact: true }).fill("config/size");
+  await page.getByLabel("Value").fill("new");
+  await press("Save");
+  await appears("config/size already exists.");
+  await page.getByLabel("Key", { exact: true }).fill("config/other");
+  await press("Save");
+  await appears("config/other was created.");
+  assert.equal((await stored("config/other")).value, base64("new"));
+});
+
+test("an edit changes no other byte and keeps the lease", async () => {
+  const { ID: lease } = await call("/v3/lease/grant", { TTL: 600 });
+  const values = {
+    windows: "\xef\xbb\xbfa=1\r\nold\r\n",
+    mixed: "a\nb\r\nold\rc\r\n\n\td ",
+    latin1: "caf\xe9 C:\\x41\r\nold\n\n",
+    binary: "\x00\xff\r\x1bold\n\r",
+    json: '\n{"id":12345678901234567890,  "old":1.0}',
+  };
+  for (const [name, value] of Object.entries(values)) {
+    await put(`bytes/${name}`, Buffer.from(value, "latin1"), lease);
+    await open(`keys/bytes%2F${name}`);
+    await page.getByRole("heading", { name: `bytes/${name}` }).waitFor();
+    await press("Edit");
+    await page.getByLabel("Value").evaluate((field) => field.setSelectionRange(field.value.indexOf("old"), field.value.indexOf("old") + 3));
+    await page.keyboard.type("new");
+    await press("Save");
+    await appears(`bytes/${name} was saved.`);
+
+    const record = await stored(`bytes/${name}`);
+    assert.deepEqual([atob(record.value), record.lease], [value.replace("old", "new"), lease]);
+  }
+});
+
+test("lines keep their endings when others are added and removed", async () => {
+  const edit = (value, edited) =>
+    page.evaluate(async ([value, edited]) => {
+      const { editable, restored } = await import("./lib/editable.js");
+      return new TextDecoder().decode(restored(editable(new TextEncoder().encode(value)), edited));
+    }, [value, edited]);
+  assert.equal(await edit("a\r\nb", "a\nnew\nb\n"), "a\r\nnew\r\nb\r\n");
+  assert.equal(await edit("a\nb\r\nc\nd\r\n", "new\na\nc\nd\nnew\n"), "new\na\nc\nd\r\nnew\r\n");
+
+  const lines = Array.from({ length: 10_000 }, (_, at) => `${at}${at % 3 ? "\n" : "\r\n"}`);
+  const rest = `${lines.slice(1, -2).join("")}${lines.at(-1)}`;
+  assert.equal(await edit(lines.join(""), rest.replaceAll("\r", "")), rest);
+  await assert.rejects(edit("\0", "\\xg1"), /Invalid escape/u);
+});
+
+test("the console works below the path prefix of a proxy that holds streams back", async () => {
+  const proxy = createHttpServer((incoming, outgoing) => {
+    if (!incoming.url.startsWith("/tenure/")) return outgoing.writeHead(404).end();
+    const { method, headers } = incoming;
+    const forwarded = request(`${members[0]}${incoming.url.replace("/tenure", "")}`, { method, headers }, (response) => {
+      response.toArray().then(
+        (chunks) => outgoing.writeHead(response.statusCode, response.headers).end(Buffer.concat(chunks)),
+        () => outgoing.destroy(),
+      );
+    });
+    forwarded.on("error", () => outgoing.destroy());
+    outgoing.on("close", () => forwarded.destroy());
+    return incoming.pipe(forwarded);
+  }).listen(0, "127.0.0.1");
+  await once(proxy, "listening");
+  const base = `http://127.0.0.1:${proxy.address().port}/tenure/`;
+
+  const other = await newPage(browser);
+  const outside = [];
+  other.on("request", (sent) => sent.url().startsWith(base) || outside.push(sent.url()));
+  try {
+    await other.goto(`${base}ui`);
+    await other.getByText("3 members, all healthy.").waitFor();
+    await other.getByRole("link", { name: "Members", exact: true }).click();
+    await other.getByText("3 of 3 voting members up").waitFor();
+    await other.goto(`${base}ui/#/services/payments`);
+    await other.getByText("payments-1").waitFor();
+    await register("payments", "payments-2");
+    await other.getByText("payments-2").waitFor();
+    assert.deepEqual(outside, []);
+  } finally {
+    await other.close();
+    proxy.close();
+    proxy.closeAllConnections();
+  }
 });
 
 test("untrusted text is not rendered as HTML", async () => {
@@ -216,7 +394,7 @@ test("untrusted text is not rendered as HTML", async () => {
       await appears(text);
     }
   }
-  assert.equal(await page.locator("img").count(), 0);
+  assert.equal(await page.locator("main img").count(), 0);
   assert.deepEqual(errors, []);
 });
 
@@ -253,13 +431,34 @@ test("the page fails over when its member is killed", async () => {
   const { holders } = await callAt(other, "/v1/locks/inspect", { name: "jobs/nightly" });
   await callAt(other, "/v1/locks/break", { name: "jobs/nightly", token: holders[0].token });
   await appears("Queue: 1 waiter");
-  assert.equal(await page.getByRole("alert").count(), 0);
+  await page.getByRole("alert").first().waitFor({ state: "detached" });
   assert.deepEqual(errors, []);
 });
 
+test("without a quorum, the console says why and shows what the member knows", async () => {
+  fault("start", "all");
+  fault("kill", "1");
+  fault("kill", "2");
+  try {
+    await open("");
+    await page.reload();
+    await appears("No quorum: m0 has had no leader since");
+    await appears("Only 1 of 3 voting members can be reached from m0; a quorum needs 2. Unreachable: m1, m2.");
+    await appears("orders is degraded");
+    await examine("no quorum");
+    for (const [path, text] of [["services/orders", "10.7.0.4:80"], ["keys/config%2Fcolour", '"door": "blue"'], ["locks", "This page needs a leader"]]) {
+      await open(path);
+      await appears(text);
+    }
+  } finally {
+    fault("start", "all");
+  }
+  await page.getByRole("link", { name: "many/00000" }).waitFor();
+  await page.getByRole("alert").first().waitFor({ state: "detached" });
+});
+
 test("a login is required when authentication is enabled", async () => {
-  // The test before has killed the member that this page came from.
-  const member = members.find((address) => !page.url().startsWith(address));
+  const [member] = members;
   const auth = (path, body) => callAt(member, `/v3/auth/${path}`, body);
   await auth("user/add", { name: "root", password: "secret" });
   await auth("role/add", { name: "root" });

@@ -1,6 +1,8 @@
 //! Tests what the server does for the web console. `.ci/console.sh` tests the console itself in a
 //! browser.
 
+use std::time::{Duration, Instant};
+
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tenure_harness::http::Request;
@@ -13,6 +15,19 @@ fn send(port: u16, method: &str, path: &str, headers: &str, body: &str) -> (Stri
 
 fn settings(port: u16) -> Value {
     serde_json::from_str(&send(port, "GET", "/ui/settings", "", "").1).unwrap()
+}
+
+/// Repeats a request until its JSON response meets the condition, and returns that response.
+fn poll(port: u16, path: &str, mut condition: impl FnMut(&Value) -> bool) -> Value {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        let response = serde_json::from_str(&send(port, "GET", path, "", "").1).unwrap();
+        if condition(&response) {
+            return response;
+        }
+        assert!(Instant::now() < deadline, "{path}: {response}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
 }
 
 #[test]
@@ -30,8 +45,11 @@ fn console_is_served_with_csp_and_etag() {
     assert!(cached.0.contains(" 304 ") && cached.1.is_empty(), "{cached:?}");
     assert!(send(port, "GET", "/ui/nothing.js", "", "").0.contains(" 404 "));
 
-    let redirect = send(port, "GET", "/", "Accept: text/html,*/*\r\n", "");
-    assert!(redirect.0.contains(" 302 ") && redirect.0.contains("location: /ui/"), "{redirect:?}");
+    // A relative location keeps the path prefix of a proxy.
+    for (path, headers) in [("/", "Accept: text/html,*/*\r\n"), ("/ui", "")] {
+        let redirect = send(port, "GET", path, headers, "");
+        assert!(redirect.0.contains(" 302 ") && redirect.0.contains("location: ui/"), "{redirect:?}");
+    }
     assert!(send(port, "GET", "/", "Accept: */*\r\n", "").0.contains(" 404 "), "as etcd");
     assert_eq!(Request { host: "evil.example", ..Request::get("/ui/") }.send(port).status, 421);
 }
@@ -64,6 +82,47 @@ fn console_actions_require_auth_or_full_mode() {
         assert!(head.contains(" 200 "), "{path}");
     }
     assert_eq!(settings(port)["actions"], json!(true));
+}
+
+#[test]
+fn status_names_the_unreachable_members_without_a_quorum() {
+    let mut cluster = Cluster::start(3);
+    let port = cluster.members[0].launch.client_port;
+    let reachable = |status: &Value| {
+        status["members"].as_array().unwrap().iter().filter(|member| member["applied"].is_u64()).count()
+    };
+    poll(port, "/ui/status", |status| status["leader"].is_string() && reachable(status) == 3);
+
+    cluster.members[1].kill();
+    cluster.members[2].kill();
+    let status = poll(port, "/ui/status", |status| {
+        status["leaderless_since_unix_ms"].is_u64() && reachable(status) == 1
+    });
+    assert_eq!((&status["leader"], status["members"].as_array().unwrap().len()), (&Value::Null, 3));
+}
+
+#[test]
+fn new_revisions_get_times() {
+    let server = Server::start();
+    let port = server.launch.client_port;
+    let put = || {
+        let response = send(port, "POST", "/v3/kv/put", "", r#"{"key":"Zm9v"}"#).1;
+        let response: Value = serde_json::from_str(&response).unwrap();
+        response["header"]["revision"].as_str().unwrap().to_owned()
+    };
+    let time_of = |revision: &str| send(port, "POST", "/ui/times", "", &format!("[{revision}]")).1;
+
+    // A busy machine can delay the observation of one write so much that its time stays unknown.
+    let mut revisions = Vec::new();
+    poll(port, "/ui/activity", |_| {
+        revisions.push(put());
+        revisions.iter().any(|revision| time_of(revision) != "[0]")
+    });
+    assert_eq!(time_of("1, 1000000"), "[0,0]", "before the start, and in the future");
+
+    for malformed in ["", "{}", r#"["x"]"#, &" ".repeat(20_000)] {
+        assert!(send(port, "POST", "/ui/times", "", malformed).0.contains(" 400 "));
+    }
 }
 
 #[test]

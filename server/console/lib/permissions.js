@@ -1,0 +1,162 @@
+/** What the user may do, so that pages list what is readable and offer what can succeed. The server still decides. */
+
+import { EVERY_NAME, after, below, bytes, encode, text } from "./keys.js";
+import { recall, remember } from "./storage.js";
+
+/** @typedef {import("./cluster.js").Cluster} Cluster */
+/** @typedef {import("./keys.js").Scope} Scope */
+/** @typedef {{key?: string, range_end?: string}} Range a key or a range of keys, as the API has it */
+/** @typedef {Range & {permType?: string}} Permission */
+/** @typedef {[string, string]} Interval the first key and the end, with one character per byte */
+
+/** An end that is greater than every key. */
+const ENDLESS = "\u0100";
+/** Time for which loaded permissions are used, in milliseconds. */
+const VALID_FOR = 10_000;
+
+export class Permissions {
+  /** @type {Permission[] | undefined} undefined if there is no known restriction */
+  #granted = recall("permissions");
+  #loadedAt = -Infinity;
+
+  /** Whether the user has the role `root`, or may have it. */
+  get isRoot() {
+    return this.#granted === undefined;
+  }
+
+  /**
+   * Loads the user's permissions unless they are recent. Fails if a login is required.
+   *
+   * @param {Cluster} cluster
+   * @param {AbortSignal} signal
+   */
+  async load(cluster, signal) {
+    if (!cluster.user) {
+      // A client certificate can stand in for a login. A member answers this call without a quorum.
+      await cluster.call("/v3/maintenance/alarm", {}, signal);
+      return;
+    }
+    if (cluster.isLeaderless || performance.now() - this.#loadedAt < VALID_FOR) return;
+
+    /** @type {{roles?: string[]}} */
+    const { roles = [] } = await cluster.call("/v3/auth/user/get", { name: cluster.user }, signal);
+    const load = async (/** @type {string} */ role) => (await cluster.call("/v3/auth/role/get", { role }, signal)).perm ?? [];
+    this.#granted = roles.includes("root") ? undefined : (await Promise.all(roles.map(load))).flat();
+    this.#loadedAt = performance.now();
+    remember("permissions", this.#granted);
+  }
+
+  forget() {
+    this.#granted = undefined;
+    this.#loadedAt = -Infinity;
+    remember("permissions", undefined);
+  }
+
+  /**
+   * @param {"READ" | "WRITE"} access
+   * @param {Range} range
+   * @returns {boolean}
+   */
+  allow(access, range) {
+    return this.#granted === undefined || covers(this.#granted, access, range);
+  }
+
+  /**
+   * Returns the readable parts of a range, in order.
+   *
+   * @param {Range} range
+   * @returns {{key: string, range_end: string}[]}
+   */
+  readable(range) {
+    return this.#parts("READ", range);
+  }
+
+  /**
+   * Returns whether the user may write any key of a range.
+   *
+   * @param {Range} range
+   */
+  writable(range) {
+    return this.#parts("WRITE", range).length > 0;
+  }
+
+  /**
+   * @param {"READ" | "WRITE"} access
+   * @param {Range} range
+   */
+  #parts(access, range) {
+    const [from, to] = interval(range);
+    return merged(this.#granted ?? [{ key: "AA==", range_end: "AA==", permType: access }], access).flatMap(([start, end]) => {
+      const first = start > from ? start : from;
+      const last = end < to ? end : to;
+      return first < last ? [{ key: btoa(first), range_end: btoa(last === ENDLESS ? "\0" : last) }] : [];
+    });
+  }
+
+  /**
+   * Returns the names of a kind that the user may read.
+   *
+   * @param {string} kind `lock`, `election` or `registry`
+   * @returns {Scope[]}
+   */
+  scopes(kind) {
+    if (this.allow("READ", below(kind))) return [EVERY_NAME];
+    const scopes = (this.#granted ?? []).flatMap((permission) => scopeOf(permission) ?? []);
+    return scopes.filter((scope) => scope.kind === kind && this.allow("READ", below(kind, scope)));
+  }
+}
+
+/**
+ * Returns whether permissions give access to a whole range.
+ *
+ * @param {Permission[]} permissions
+ * @param {"READ" | "WRITE"} access
+ * @param {Range} range
+ * @returns {boolean}
+ */
+export function covers(permissions, access, range) {
+  const [from, to] = interval(range);
+  return merged(permissions, access).some(([start, end]) => start <= from && to <= end);
+}
+
+/**
+ * Returns the locks, elections or services that a permission of `tenure grant` is for.
+ *
+ * @param {Permission} permission
+ * @returns {(Scope & {kind: string}) | undefined}
+ */
+export function scopeOf({ key, range_end }) {
+  const [, kind, segment = "", slash] = /^\/_tenure\/(lock|election|registry)\/([^/]*)(\/?)$/u.exec(text(bytes(key)) ?? "") ?? [];
+  if (!kind || range_end !== encode(after(bytes(key)))) return undefined;
+  const name = segment.replace(/%([0-9A-F]{2})/gu, (_, digits) => String.fromCharCode(Number.parseInt(digits, 16)));
+  return { kind, name, isPrefix: !slash };
+}
+
+/**
+ * @param {Range} range
+ * @returns {Interval}
+ */
+function interval({ key = "", range_end = "" }) {
+  const first = atob(key);
+  const end = atob(range_end);
+  return [first, end === "" ? `${first}\0` : end === "\0" ? ENDLESS : end];
+}
+
+/**
+ * Returns the keys that permissions give access to, in order and without overlaps.
+ *
+ * @param {Permission[]} permissions
+ * @param {"READ" | "WRITE"} access
+ * @returns {Interval[]}
+ */
+function merged(permissions, access) {
+  const intervals = permissions.filter(({ permType = "READ" }) => permType.includes(access)).map(interval);
+  /** @type {Interval[]} */
+  const result = [];
+  for (const [start, end] of intervals.sort(([one], [other]) => (one < other ? -1 : 1))) {
+    const last = result.at(-1);
+    if (!last || start > last[1]) result.push([start, end]);
+    else if (end > last[1]) last[1] = end;
+  }
+  return result;
+}

@@ -1,0 +1,162 @@
+/** One instance of a service, and what can be done to it. */
+
+import { REASON } from "../lib/actions.js";
+import { h } from "../lib/dom.js";
+import { reload } from "../lib/follow.js";
+import { below } from "../lib/keys.js";
+import { asCommand, chips, empty, facts, labelTexts, link, section, state, time } from "../lib/parts.js";
+import { hostAndPort, instanceKind, instanceStates, loadServices } from "../lib/registry.js";
+import { Table } from "../lib/table.js";
+import { ago, count, hex, word } from "../lib/text.js";
+
+/** @typedef {import("../lib/dom.js").Child} Child */
+/** @typedef {import("../lib/actions.js").Action} Action */
+/** @typedef {import("../main.js").Context} Context */
+
+/** Instances whose checks are asked for at a time. */
+const CHECKS_MAX = 10_000;
+
+/**
+ * @param {Context} context
+ * @param {string} service
+ * @param {string} id
+ * @returns {import("../main.js").Page}
+ */
+export function instancePage(context, service, id) {
+  const { cluster, actions, redraw, changed } = context;
+  /** @type {any} */
+  let instance;
+  /** @type {any} */
+  let check;
+  /** @type {Table<any>} */
+  const endpointTable = new Table(redraw, {
+    name: "Endpoints",
+    key: (endpoint) => JSON.stringify(endpoint),
+    columns: [
+      { title: "Address", class: "name", cell: (endpoint) => h("code", {}, hostAndPort(endpoint)) },
+      { title: "Name", cell: ({ name }) => name },
+      { title: "Protocol", cell: ({ protocol }) => protocol },
+      { title: "Host", class: "bare", cell: ({ host }) => link("search", `${hostAndPort({ host, port: "" })}`, "All instances on this host") },
+    ],
+  });
+  return {
+    title: id,
+    path: [h("a", { href: "#/services" }, "Services"), " / ", link("services", service)],
+    worksWithoutLeader: true,
+    follow: (signal) =>
+      reload(cluster, signal, [below("registry", { name: service })], async () => {
+        const { items } = await loadServices(context, signal, [{ name: service }]);
+        instance = items[0]?.instances.find(({ registration }) => registration.id === id);
+        check = (await loadChecks(cluster, service, instance ? [instance] : [], signal)).get(id);
+        changed();
+      }),
+    view() {
+      if (!instance) return empty(`${id} is not registered in ${service}.`);
+      const { registration, routable, weight = 0, note, drain, health_since_unix_ms } = instance;
+      const { endpoints = [], zone, version, labels, session, remote } = registration;
+      return [
+        h("p", { class: "summary" }, state(instanceKind(instance), instanceStates(instance).join(", ")), routable ? " Receives traffic." : " Receives no traffic."),
+        facts([
+          ["Health changed", time(health_since_unix_ms)],
+          ["Note", note],
+          ["Latest check", checkState(check)],
+          ["Drain started", drain && [time(drain.since_unix_ms), drain.reason && `: ${drain.reason}`]],
+          ["Zone", zone],
+          ["Version", version],
+          ["Weight", weight],
+          ["Health source", remote ? "checks by the members" : session ? link("sessions", hex(session), `session ${hex(session)}`) : "its own heartbeats"],
+          ["Labels", chips(labelTexts(labels))],
+        ]),
+        h("div", { key: "buttons" }, instanceActions(context, service, instance).map((action) => actions.button(id, action))),
+        actions.form(id),
+        section("Endpoints", endpoints.length > 0 ? endpointTable.view(endpoints) : empty("None.")),
+        asCommand(cluster.address, ["show", service], "/v1/registry/lookup", { services: { service } }),
+      ];
+    },
+  };
+}
+
+/**
+ * Loads the latest checks of the remote instances, by id. If that fails, a page goes on without them.
+ *
+ * @param {import("../lib/cluster.js").Cluster} cluster
+ * @param {string} service
+ * @param {any[]} instances
+ * @param {AbortSignal} signal
+ * @returns {Promise<Map<string, any>>}
+ */
+export async function loadChecks(cluster, service, instances, signal) {
+  const ids = instances.filter(({ registration }) => registration.remote).map(({ registration }) => registration.id);
+  if (ids.length === 0 || cluster.isLeaderless) return new Map();
+
+  const { checks = [] } = await cluster.call("/v1/registry/checks", { service, ids: ids.slice(0, CHECKS_MAX) }, signal).catch(() => ({}));
+  return new Map(checks.map((/** @type {any} */ check) => [check.id, check]));
+}
+
+/**
+ * Returns what the members found at the latest check of a remote instance.
+ *
+ * @param {any} check may be undefined
+ * @returns {Child}
+ */
+export function checkState(check) {
+  if (!check) return undefined;
+  const { health, reason, latency_us = 0, unix_ms } = check;
+  const found = word(health, "HEALTH_");
+  const kind = found === "passing" ? "good" : found === "warning" ? "doubtful" : "bad";
+  return state(kind, `${reason || `${(latency_us / 1_000).toFixed(1)} ms`}, ${ago(unix_ms)} ago`);
+}
+
+/**
+ * @param {any} instance
+ * @returns {Child}
+ */
+export function instanceState(instance) {
+  const { note, drain, health_since_unix_ms } = instance;
+  const [health, ...others] = instanceStates(instance);
+  const age = `for ${ago(health_since_unix_ms)}`;
+  const details = [others.length > 0 && `${health} ${age}`, drain?.reason, note].filter(Boolean).join("; ");
+  return [
+    state(instanceKind(instance), others.join(", ") || (health ?? "")),
+    others.length === 0 && h("span", { class: "quiet" }, ` ${age}`),
+    details && h("small", {}, details),
+  ];
+}
+
+/**
+ * Returns the actions for an instance. Each changes it only if it still is as the reader saw it.
+ *
+ * @param {Context} context
+ * @param {string} service
+ * @param {any} instance
+ * @returns {Action[]}
+ */
+export function instanceActions({ cluster, permissions }, service, { registration: { id }, mod_revision, drain, maintenance }) {
+  const isPermitted = permissions.allow("WRITE", below("registry", { name: service }));
+  /** @type {(change: object, result: string) => Promise<string>} */
+  const set = async (change, result) => {
+    const { outcome, routable } = await cluster.call("/v1/registry/set-instance", { service, id, if_revision: mod_revision, ...change });
+    if (outcome === "SET") return `${id} ${result}.`;
+    if (outcome === "NOT_REGISTERED") throw new Error(`${id} is no longer registered. No changes were made.`);
+    if (outcome === "MIN_AVAILABLE") {
+      throw new Error(`Only ${count(routable, "other instance")} would receive traffic, which is below the service's minimum. No changes were made.`);
+    }
+    throw new Error(`${id} was modified concurrently. No changes were made; review it and retry.`);
+  };
+
+  /** @type {Omit<Action, "isPermitted">} */
+  const draining = drain
+    ? { label: "End drain", says: `${id} will receive traffic again once it is healthy.`, run: () => set({ undrain: true }, "is no longer drained") }
+    : {
+        label: "Drain",
+        says: `${id} will receive no new traffic, and has 5 minutes to finish its in-flight work.`,
+        fields: [REASON],
+        run: ({ reason }) => set({ drain: { deadline_s: 300, reason } }, "is draining"),
+      };
+  const maintaining = {
+    label: maintenance ? "End maintenance" : "Start maintenance",
+    says: maintenance ? `${id} will receive traffic again once it is healthy.` : `${id} will receive no new traffic until maintenance is ended.`,
+    run: () => set({ maintenance: !maintenance }, maintenance ? "is no longer in maintenance" : "is in maintenance"),
+  };
+  return [draining, maintaining].map((action) => ({ ...action, isPermitted }));
+}

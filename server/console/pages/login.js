@@ -1,0 +1,67 @@
+/** What stands in place of a page that needs a login, or more permissions. */
+
+import { h } from "../lib/dom.js";
+import { address } from "../lib/parts.js";
+import { messageOf } from "../lib/text.js";
+
+/** @typedef {import("../lib/dom.js").Child} Child */
+/** @typedef {import("../lib/cluster.js").Cluster} Cluster */
+
+/** Why the last login failed. The next drawing shows it. */
+let failure = "";
+
+/**
+ * @param {Cluster} cluster
+ * @param {() => void} open is called after a successful login
+ * @param {() => void} redraw
+ * @returns {Child}
+ */
+export function loginForm(cluster, open, redraw) {
+  /** @param {SubmitEvent} event */
+  const onsubmit = async (event) => {
+    event.preventDefault();
+    const form = new FormData(/** @type {HTMLFormElement} */ (event.currentTarget));
+    failure = "";
+    try {
+      await cluster.login(String(form.get("name")), String(form.get("password")));
+      open();
+    } catch (error) {
+      failure = `Cannot log in: ${messageOf(error)}.`;
+      redraw();
+    }
+  };
+  return h(
+    "form",
+    { key: "login", class: "card login", onsubmit },
+    h("h1", {}, "Log in"),
+    h("label", {}, "User", h("input", { name: "name", autocomplete: "username", autocapitalize: "off", required: true })),
+    h("label", {}, "Password", h("input", { name: "password", type: "password", autocomplete: "current-password" })),
+    failure && h("p", { role: "alert", class: "failed" }, failure),
+    h("button", { class: "primary" }, "Log in"),
+  );
+}
+
+/**
+ * @param {Cluster} cluster
+ * @param {string} kind of the page
+ * @param {string} name
+ * @param {boolean} opensByName whether one item of this kind may be readable nevertheless
+ * @returns {Child}
+ */
+export function denied({ user }, kind, name, opensByName) {
+  /** @param {SubmitEvent} event */
+  const onsubmit = (event) => {
+    event.preventDefault();
+    const form = new FormData(/** @type {HTMLFormElement} */ (event.currentTarget));
+    location.hash = address(kind, String(form.get("name")));
+  };
+  return [
+    h(
+      "p",
+      { class: "summary" },
+      `${user || "This client"} does not have permission to view ${name || "this page"}. `,
+      user && h("a", { href: "#/access" }, `Permissions of ${user}`),
+    ),
+    opensByName && h("form", { class: "narrow", onsubmit }, h("label", {}, "Name", h("input", { name: "name", required: true })), h("button", {}, "Open")),
+  ];
+}

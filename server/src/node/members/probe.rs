@@ -1,0 +1,36 @@
+//! Checks which members respond to this one, for the web console. A browser often cannot reach
+//! them itself.
+
+use futures::future::join_all;
+use tenure_grpc::internal::joining_client::JoiningClient;
+use tenure_proto::internal::DescribeRequest;
+
+use super::Members;
+use crate::peers::Lane;
+
+impl Members {
+    /// Returns the id and the applied index of each member that responds within an election
+    /// timeout, including this one. Needs no quorum.
+    pub async fn probe(&self) -> Vec<(u64, u64)> {
+        let probes = self
+            .list()
+            .into_iter()
+            .map(|member| async move { Some((member.id, self.applied_index(member.id).await?)) });
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    async fn applied_index(&self, member: u64) -> Option<u64> {
+        if member == self.membership.local_id.0 {
+            return Some(self.consensus.progress().applied);
+        }
+
+        let peers = &self.membership.peers;
+        let mut client = JoiningClient::new(peers.channel(member, Lane::Forwarding)?);
+        let call = client.describe(DescribeRequest::default());
+        let response = tokio::time::timeout(self.settings.election_timeout, call).await;
+
+        // Another cluster may have taken over the address.
+        let description = response.ok()?.ok()?.into_inner();
+        (description.cluster == peers.cluster().0).then_some(description.applied)
+    }
+}

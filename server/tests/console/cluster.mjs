@@ -1,0 +1,39 @@
+/** Talks to the three members that `clients/conformance/cluster.py` runs. */
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+
+const { TENURE_ENDPOINTS = "", TENURE_FAULTS = "" } = process.env;
+
+export const members = TENURE_ENDPOINTS.split(",").map((endpoint) => `http://${endpoint}`);
+
+export const fault = (...words) => execFileSync(TENURE_FAULTS, words, { encoding: "utf8" });
+
+export const call = (path, body) => callAt(members[0], path, body);
+
+export async function callAt(address, path, body) {
+  // A kept connection may have been closed while `fault` blocked this process.
+  const response = await fetch(`${address}${path}`, { method: "POST", body: JSON.stringify(body), headers: { connection: "close" } });
+  assert.equal(response.status, 200, `${path}: ${await response.clone().text()}`);
+  return response.json();
+}
+
+export const base64 = (value) => Buffer.from(value).toString("base64");
+
+export const put = (key, value, lease) => call("/v3/kv/put", { key: base64(key), value: base64(value), lease });
+
+/** Opens a session that outlasts the test, and returns its id. */
+export const openSession = async (labels) => (await call("/v1/sessions/open", { ttl: "3600", labels })).session.id;
+
+/** Registers an instance that outlasts the test. `more` has further fields of the registration. */
+export function register(service, id, { health = "PASSING", note, ...more } = {}) {
+  const registration = { service, id, incarnation: 1, ttl_s: 3600, ...more };
+  return call("/v1/registry/register", { registration, health: `HEALTH_${health}`, note });
+}
+
+/** Makes a candidate with a session of its own, and returns the session's id. */
+export async function stand(name, id, more = {}) {
+  const session = await openSession({ host: id, pid: "4211", command: `elect ${name}` });
+  await call("/v1/elections/stand", { name, candidate_id: id, session_id: session, ...more });
+  return session;
+}
