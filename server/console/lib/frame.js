@@ -61,7 +61,7 @@ function clusterState(health) {
   if (!health.isLed) return state("bad", reachable < needed ? "No quorum" : "No leader");
   if (health.alarms.length > 0) return state("bad", "Alarm");
   if (reachable < voters) return state("doubtful", `${reachable} of ${voters} members up`);
-  return memberIssues(health).length > 0 ? state("doubtful", "Check the members") : state("good", "Cluster healthy");
+  return memberIssues(health).length > 0 ? state("doubtful", "Check the members") : state("good", "Members healthy");
 }
 
 /**
