@@ -38,6 +38,7 @@ use std::time::{Duration, Instant};
 pub use ::metrics::{Counter, Gauge, Histogram};
 
 pub use backups::Backups;
+pub use buckets::Snapshot;
 pub use changes::Changes;
 pub use consensus::{Apply, Leaders, Peer, PeerFamily};
 pub use disk::Disk;

@@ -5,6 +5,7 @@
 mod clocks;
 mod incarnations;
 mod priority;
+mod probe;
 mod rules;
 mod service;
 

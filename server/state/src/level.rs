@@ -65,6 +65,10 @@ pub const REVISION_RAISE: u32 = 5;
 /// sessions that earlier versions opened without authentication remain usable with it.
 pub const LEASE_OWNERS: u32 = 5;
 
+/// Minimum level at which the terms of elections have times. Earlier versions drop them when they
+/// write a term again.
+pub const TERM_TIMES: u32 = 5;
+
 /// Prefixes of the keys of tracked acquisitions. Earlier versions ignore revocations, and decide
 /// differently who may revoke a lease that has the other two.
 const TRACKING_KEYS: [&[u8]; 3] = [b"/_tenure/revoked/", b"/_tenure/slot/", b"/_tenure/notice/"];
