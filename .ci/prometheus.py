@@ -115,7 +115,7 @@ def start_cluster(processes, binaries):
             f"m{at}", binaries / "tenured", "--name", f"m{at}", "--data-dir", processes.home / f"m{at}",
             "--listen-client-urls", f"http://127.0.0.1:{client[at]}",
             "--advertise-client-urls", f"http://127.0.0.1:{client[at]}",
-            "--listen-peer-urls", f"http://127.0.0.1:{peer[at]}",
+            "--listen-peer-urls", f"http://127.0.0.1:{peer[at]},https://127.0.0.1:{peer[at]}", "--peer-auto-tls",
             "--initial-advertise-peer-urls", f"http://127.0.0.1:{peer[at]}",
             "--initial-cluster", founders, "--listen-metrics-urls", f"http://127.0.0.1:{metrics[at]}",
         )  # fmt: skip

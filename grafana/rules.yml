@@ -190,3 +190,17 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} uses {{ $value }} of its file descriptor limit.'
+      - alert: TenureCertificateExpiresSoon
+        expr: '(tenure_certificate_expiry_timestamp_seconds{job=~".*(tenure|etcd).*"} - time()) / 86400 < 21'
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The {{ $labels.usage }} certificate of {{ $labels.instance }} expires in {{ $value | humanize }} days: replace its file.'
+      - alert: TenureCertificateExpiresSoon
+        expr: '(tenure_certificate_expiry_timestamp_seconds{job=~".*(tenure|etcd).*"} - time()) / 86400 < 3'
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'The {{ $labels.usage }} certificate of {{ $labels.instance }} expires in {{ $value | humanize }} days, and new connections will fail: replace its file.'

@@ -262,6 +262,35 @@ func TestCAImpliesTLSAndCertificatesAreReloaded(t *testing.T) {
 	put(t, db, "k", "2")
 }
 
+func TestLockSurvivesTheRenewalOfItsCertificate(t *testing.T) {
+	server := newServer(t)
+	old := filepath.Join(server.directory, "old")
+	renewed := filepath.Join(server.directory, "renewed")
+	for _, files := range []string{old, renewed} {
+		server.cli("secure", "--hosts", "m=127.0.0.1", "--out", files)
+	}
+	start := func(ca string) {
+		server.run("https", "--trusted-ca-file="+ca+"/ca.crt",
+			"--cert-file="+old+"/m/server.crt", "--key-file="+old+"/m/server.key")
+	}
+	start(old)
+	db := connect(t, server.endpoint, tenure.TLSFiles(old+"/ca.crt", old+"/root.crt", old+"/root.key"))
+	held := acquire(t, db.Lock("stock"))
+
+	// After the first step, the key does not match the certificate.
+	for _, step := range []struct{ file, ca string }{{"/root.crt", old}, {"/root.key", renewed}} {
+		must(t, os.Rename(renewed+step.file, old+step.file))
+		server.kill()
+		start(step.ca)
+
+		_, err := db.KV().Get(t.Context(), "k")
+		must(t, err)
+		_, err = held.KV().Put(t.Context(), "k", step.file)
+		must(t, err)
+	}
+	must(t, held.Release())
+}
+
 func TestSocketPathMayContainSpaces(t *testing.T) {
 	connect(t, "unix:"+filepath.Join(t.TempDir(), "Application Support", "socket"))
 }

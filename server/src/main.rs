@@ -20,7 +20,9 @@ fn main() -> ExitCode {
             print(&text);
             ExitCode::SUCCESS
         }
-        Ok(Invocation::Check(Report { settings, diagnostics, exit_code })) => {
+        Ok(Invocation::Check(mut report)) => {
+            serve::check_tls_files(&mut report);
+            let Report { settings, diagnostics, exit_code, .. } = report;
             for diagnostic in diagnostics {
                 let _ = writeln!(std::io::stderr(), "{diagnostic}");
             }

@@ -7,8 +7,10 @@
 //! | `member`   | leadership, position in the log, proposals in progress            |
 //! | `store`    | keys, leases, watches, bytes                                      |
 //! | `network`  | traffic with other members and clients                            |
+//! | `certificates` | expiry of the certificates in use                             |
 //! | `recipes`  | sessions, locks, elections and instances, counted by their keys   |
 
+mod certificates;
 mod member;
 mod network;
 mod recipes;
@@ -23,6 +25,7 @@ use crate::metrics::{Counter, Process, Registry};
 use crate::node::Node;
 use crate::simulation;
 use crate::transport::traffic::Traffic;
+pub use certificates::CertificateMetrics;
 use member::MemberMetrics;
 use network::NetworkMetrics;
 use recipes::RecipeMetrics;
@@ -40,6 +43,7 @@ struct Collectors {
     store: StoreMetrics,
     network: NetworkMetrics,
     recipes: RecipeMetrics,
+    certificates: CertificateMetrics,
     process: Process,
 }
 
@@ -50,6 +54,7 @@ impl Scrape {
         (cluster, member): (ClusterId, MemberId),
         registry: Arc<Registry>,
         clients: Arc<Traffic>,
+        certificates: CertificateMetrics,
     ) -> Scrape {
         let started_unix_ms = node.clock.unix_ms().saturating_sub(node.clock.now_ms());
         let collectors = Collectors {
@@ -57,6 +62,7 @@ impl Scrape {
             store: StoreMetrics::new(node, &registry),
             network: NetworkMetrics::new(node, member, registry.clone(), clients),
             recipes: RecipeMetrics::new(node, &registry),
+            certificates,
             process: Process::new(&registry, started_unix_ms),
         };
 
@@ -79,6 +85,7 @@ impl Scrape {
             collectors.store.update();
             collectors.network.update();
             collectors.recipes.update();
+            collectors.certificates.update();
             collectors.process.update();
             registry.render()
         };

@@ -43,6 +43,7 @@ use addresses::addresses;
 use listeners::{Frontend, Servers, listen, serve_clients, serve_pages};
 use startup::start;
 use tls::TlsContexts;
+pub use tls::check_tls_files;
 
 /// Maximum time for requests in progress to end once the member is stopping.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -127,7 +128,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     let disk = Arc::new(Files);
     let data_dir = DataDir::open(&*disk, &config.data_dir)?;
     let tls = TlsContexts::load(&config)?;
-    let net: Arc<dyn Net> = Arc::new(Tcp { ports_shared: config.listen.reuse_port, tls: tls.peers });
+    let net: Arc<dyn Net> = Arc::new(Tcp { ports_shared: config.listen.reuse_port, tls: tls.peers.clone() });
 
     // One future for the whole run, so that no signal is lost between two phases.
     let mut signal = pin!(signal());
@@ -155,7 +156,13 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     let checks = Checks::new(&config.check_networks, &node, &registry);
     let mut peer_servers = serve_peers(&node, &checks, peer_sockets);
     let clients = Arc::new(Traffic::default());
-    let scrape = Scrape::new(&node, (identity.cluster, identity.member), registry.clone(), clients.clone());
+    let scrape = Scrape::new(
+        &node,
+        (identity.cluster, identity.member),
+        registry.clone(),
+        clients.clone(),
+        tls.metrics(&registry),
+    );
     let pages = Arc::new(Pages::new(&node, scrape, &registry));
 
     let mut servers = Servers::new();

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use tenure_client::{ClientTlsConfig, TlsFiles};
+use tenure_client::{Client, Options, TlsFiles};
 
 use crate::failure::Failure;
 
@@ -32,9 +32,26 @@ impl Certificates {
         self.cacert.is_some() || self.cert.is_some()
     }
 
-    /// Reads the files and returns the settings for TLS.
-    pub fn load_tls_config(&self) -> Result<ClientTlsConfig, Failure> {
-        Ok(self.files().load()?)
+    /// Returns a client that uses TLS if the flags or the addresses ask for it, and that follows
+    /// renewals of the files.
+    pub fn client(&self, addresses: &str, options: Options) -> Result<Client, Failure> {
+        Ok(match self.files_for(addresses)? {
+            Some(files) => Client::with_tls_files(addresses, options, files)?,
+            None => Client::with_options(addresses, options)?,
+        })
+    }
+
+    /// Returns the files if the flags or the addresses require TLS. Fails if they contradict each
+    /// other.
+    pub fn files_for(&self, addresses: &str) -> Result<Option<TlsFiles>, Failure> {
+        if self.is_configured() && addresses.to_ascii_lowercase().contains("http://") {
+            let advice = "use https://, or remove --cacert and --cert";
+            return Err(Failure::failed(format!(
+                "{addresses}: http:// is clear text, but TLS is configured; {advice}"
+            )));
+        }
+
+        Ok((self.is_configured() || addresses.contains("https://")).then(|| self.files()))
     }
 
     pub fn files(&self) -> TlsFiles {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use tenure_client::{Client, Error, MemberStatus, Options};
+use tenure_client::{Client, Error, MemberStatus};
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
@@ -78,14 +78,8 @@ impl EndpointArgs {
     async fn check_health(&self) -> Result<(), Failure> {
         let statuses = self.client().await?.status().await;
         // Each member gets its own client, so that a check cannot fail over to another member.
-        let client_for = |member: &MemberStatus| {
-            let options = self.endpoints.options(&member.address)?;
-            let client = Client::with_options(
-                &member.address,
-                Options { request_timeout: HEALTH_TIMEOUT, ..options },
-            )?;
-            self.endpoints.with_login(client)
-        };
+        let client_for =
+            |member: &MemberStatus| self.endpoints.client_with_timeout(&member.address, HEALTH_TIMEOUT);
         let clients: Vec<Client> = statuses.iter().map(client_for).collect::<Result<_, _>>()?;
 
         let checks =

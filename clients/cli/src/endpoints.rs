@@ -4,12 +4,13 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
-use tenure_client::{Client, Options, endpoint_url};
+use tenure_client::{Client, Options, TlsFiles, endpoint_url};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::certificates::Certificates;
 use crate::failure::Failure;
+use crate::handshake;
 use crate::login::{Login, Token};
 
 /// Time limit for finding a first member that accepts a connection.
@@ -17,6 +18,11 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The first client of this run, for [`add_hint`].
 static CLIENT: OnceLock<Client> = OnceLock::new();
+
+/// The addresses and TLS files from the flags, for [`add_hint`].
+static TARGET: OnceLock<(String, Option<TlsFiles>)> = OnceLock::new();
+
+const UNREACHABLE: &str = "no member is reachable";
 
 /// The end of a server's message, and what to do about it.
 const ADVICE: &[(&str, &str)] = &[
@@ -60,34 +66,21 @@ impl Endpoints {
 
     /// Returns a client for `addresses`, with the TLS settings and credentials from the flags.
     pub fn client_for(&self, addresses: &str) -> Result<Client, Failure> {
-        self.login.apply_to(if self.needs_tls(addresses)? {
-            Client::with_tls_files(addresses, self.timeout_options(), self.certificates.files())?
-        } else {
-            Client::with_options(addresses, self.timeout_options())?
-        })
+        self.client_with_timeout(addresses, Options::default().request_timeout)
     }
 
-    /// Makes `client` authenticate as `--user`, if that flag is set.
-    pub fn with_login(&self, client: Client) -> Result<Client, Failure> {
-        self.login.apply_to(client)
+    /// Returns a client for `addresses` whose calls end after `request_timeout`.
+    pub fn client_with_timeout(&self, addresses: &str, request_timeout: Duration) -> Result<Client, Failure> {
+        self.record_target();
+        let options = Options { request_timeout, ..self.timeout_options() };
+        self.login.apply_to(self.certificates.client(addresses, options)?)
     }
 
-    /// Returns the client options for members with these addresses.
-    pub fn options(&self, addresses: &str) -> Result<Options, Failure> {
-        let tls = self.needs_tls(addresses)?.then(|| self.certificates.load_tls_config()).transpose()?;
-        Ok(Options { tls, ..self.timeout_options() })
-    }
-
-    /// Returns whether the flags or the addresses require TLS. Fails if they contradict each other.
-    fn needs_tls(&self, addresses: &str) -> Result<bool, Failure> {
-        if self.certificates.is_configured() && addresses.to_ascii_lowercase().contains("http://") {
-            let advice = "use https://, or remove --cacert and --cert";
-            return Err(Failure::failed(format!(
-                "{addresses}: http:// is clear text, but TLS is configured; {advice}"
-            )));
+    fn record_target(&self) {
+        let addresses = self.address_list();
+        if let Ok(files) = self.certificates.files_for(&addresses) {
+            let _ = TARGET.set((addresses, files));
         }
-
-        Ok(self.certificates.is_configured() || addresses.contains("https://"))
     }
 
     fn timeout_options(&self) -> Options {
@@ -123,14 +116,13 @@ impl Endpoints {
 
     /// Returns the endpoint for an address in any form that [`endpoint_url`] understands.
     fn endpoint(&self, address: &str) -> Result<Endpoint, Failure> {
-        let options = self.options(address)?;
-        let endpoint = plain_endpoint(&endpoint_url(address, options.tls.is_some())?)?;
-        let endpoint = endpoint.connect_timeout(options.connect_timeout);
+        self.record_target();
+        let files = self.certificates.files_for(address)?;
+        let endpoint = plain_endpoint(&endpoint_url(address, files.is_some())?)?;
+        let endpoint = endpoint.connect_timeout(self.timeout_options().connect_timeout);
 
-        let Some(tls) = options.tls else { return Ok(endpoint) };
-        endpoint
-            .tls_config(tls)
-            .map_err(|error| Failure::failed(format!("cannot use the certificates: {error}")))
+        let Some(files) = files else { return Ok(endpoint) };
+        Ok(files.apply_to(endpoint)?)
     }
 
     /// Connects to the member with this address.
@@ -175,7 +167,7 @@ impl Endpoints {
     }
 }
 
-/// Adds a hint to a failure: how to authenticate, or how many members are reachable.
+/// Adds a hint to a failure: how to authenticate, why TLS failed, or how many members are reachable.
 pub async fn add_hint(result: Result<u8, Failure>) -> Result<u8, Failure> {
     let result = result.map_err(|failure| {
         let text = failure.to_string();
@@ -184,6 +176,19 @@ pub async fn add_hint(result: Result<u8, Failure>) -> Result<u8, Failure> {
             None => failure,
         }
     });
+
+    if let (Err(failure), Some((addresses, files))) = (&result, TARGET.get())
+        && failure.may_be_caused_by_tls()
+        && let Some(problem) = handshake::diagnose(addresses, files.as_ref()).await
+    {
+        // With several members, the command may have failed at another one, or after a write.
+        let text = if addresses.contains(',') && !failure.to_string().starts_with(UNREACHABLE) {
+            format!("{problem} ({failure})")
+        } else {
+            problem
+        };
+        return result.map_err(|failure| failure.with_message(text));
+    }
 
     let (Err(failure), Some(client)) = (&result, CLIENT.get()) else { return result };
     if !failure.had_no_response() {
@@ -216,7 +221,7 @@ fn unreachable_message(errors: &str) -> String {
         return format!("{errors}; pass the cluster's CA certificate with --cacert");
     }
     format!(
-        "no member is reachable: {errors}; start one with `tenured`, or three with `tenure cluster`, \
+        "{UNREACHABLE}: {errors}; start one with `tenured`, or three with `tenure cluster`, \
          or pass their addresses with --endpoints"
     )
 }

@@ -57,6 +57,15 @@ impl Failure {
         self.no_response
     }
 
+    /// Returns whether a connection failed, in a call of the client library or in a direct one.
+    pub fn may_be_caused_by_tls(&self) -> bool {
+        const SYMPTOMS: [&str; 4] =
+            ["transport error", "connection error", "h2 protocol error", "operation was canceled"];
+        self.no_response
+            || matches!(self.kind, Kind::Unreachable)
+            || SYMPTOMS.iter().any(|symptom| self.text.contains(symptom))
+    }
+
     /// Replaces the text and keeps the exit code.
     pub fn with_message(self, text: String) -> Failure {
         Failure { text, no_response: false, ..self }

@@ -10,6 +10,7 @@
 //! snapshot migrate                       backup, restore and migration from etcd
 //! user role secure                       authentication, RBAC and certificates
 //! endpoints certificates login           connection settings
+//! handshake                              the cause of TLS failures
 //! arguments help advice reference        parsing, help, tips and docs/cli.md
 //! output progress duration failure       output formats, errors and exit codes
 //! ```
@@ -27,6 +28,7 @@ mod endpoints;
 mod exec;
 mod failure;
 mod get;
+mod handshake;
 mod help;
 mod instances;
 mod intervene;
@@ -232,6 +234,9 @@ fn command() -> Command {
 }
 
 fn main() -> ExitCode {
+    // With this provider, tonic also presents certificates of X.509 version 1. No other is installed.
+    let _ = tenure_tls::crypto_provider().install_default();
+
     let args: Vec<OsString> = std::env::args_os().collect();
     let is_internal = args.get(1).and_then(|arg| arg.to_str()).is_some_and(InternalCommand::has_subcommand);
 

@@ -338,15 +338,13 @@ async fn interruptible<T>(
 }
 
 fn new_client(addresses: &str, certificates: &Certificates, login: &Login) -> Result<Client, Failure> {
-    let needs_tls = certificates.is_configured() || addresses.contains("https://");
     // A page of large values takes longer than a typical request.
     let options = Options {
         attempt_timeout: Duration::from_secs(20),
         request_timeout: Duration::from_secs(30),
-        tls: needs_tls.then(|| certificates.load_tls_config()).transpose()?,
         ..Options::default()
     };
-    login.apply_to(Client::with_options(addresses, options)?)
+    login.apply_to(certificates.client(addresses, options)?)
 }
 
 /// Checks that a member of the source or target (`side`) responds, without retries.

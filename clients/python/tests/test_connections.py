@@ -159,6 +159,33 @@ def test_a_ca_means_tls_and_renewed_certificates_are_used(member, tmp_path):
         assert db.kv.get("k") is None
 
 
+def test_a_lock_survives_the_renewal_of_its_certificate(member, tmp_path):
+    command = Path(member.program).with_name("tenure")
+    require(command.exists(), "the binary tenure beside tenured")
+    old = tmp_path / "old"
+    new = tmp_path / "new"
+    for folder in (old, new):
+        subprocess.run([command, "secure", "--hosts=127.0.0.1", f"--out={folder}"], check=True)
+    flags = [f"--cert-file={old}/127.0.0.1/server.crt", f"--key-file={old}/127.0.0.1/server.key"]
+    member.start(*flags, f"--trusted-ca-file={old}/ca.crt", scheme="https")
+
+    def reconnect(ca):
+        member.kill()
+        member.start(*flags, f"--trusted-ca-file={ca}/ca.crt", scheme="https")
+        db.kv.get("k")
+
+    files = {"ca": old / "ca.crt", "cert": old / "root.crt", "key": old / "root.key"}
+    with Client(member.endpoint, ttl=60, **files) as db, db.lock("stock") as held:
+        # Halfway through the renewal, the key does not match the certificate.
+        shutil.copy(new / "root.crt", old)
+        reconnect(old)
+        held.kv.put("k", "1")
+
+        shutil.copy(new / "root.key", old)
+        reconnect(new)
+        held.kv.put("k", "2")
+
+
 @pytest.mark.parametrize(
     ("response", "error"),
     [

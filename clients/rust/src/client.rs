@@ -15,7 +15,7 @@ use crate::error::{Error, Fault};
 use crate::lifecycle::Lifecycle;
 use crate::login::{Channel, Login};
 use crate::options::Options;
-use crate::pool::{Pool, Route};
+use crate::pool::{Pool, Route, Secure};
 
 /// A connection to a cluster. Clones share it.
 ///
@@ -65,8 +65,17 @@ impl Client {
 
     /// Creates a client for the comma-separated `endpoints`, with custom timeouts or TLS settings.
     pub fn with_options(endpoints: &str, options: Options) -> Result<Client, Error> {
+        Client::with_transport(endpoints, options, None)
+    }
+
+    /// Creates a client whose TLS settings come from `secure`, if given, instead of `options`.
+    pub(crate) fn with_transport(
+        endpoints: &str,
+        options: Options,
+        secure: Option<Secure>,
+    ) -> Result<Client, Error> {
         let login = Arc::default();
-        let pool = Pool::new(endpoints, &options, &login)?;
+        let pool = Pool::new(endpoints, &options, secure, &login)?;
         Ok(Client { shared: Arc::new(Shared { pool, login, options, lifecycle: Lifecycle::new() }) })
     }
 
@@ -127,7 +136,7 @@ impl Client {
     /// Returns a channel to an address outside the configured endpoints, or `None` if the address
     /// is invalid.
     pub(crate) fn channel_to(&self, address: &str) -> Option<Channel> {
-        let pool = Pool::new(address, self.options(), &self.shared.login).ok()?;
+        let pool = Pool::new(address, self.options(), self.pool().secure(), &self.shared.login).ok()?;
         pool.members().first().map(|member| pool.channel(member))
     }
 

@@ -2,11 +2,13 @@
 //! member until one fails there. Each client starts with a random member, so that the members share
 //! the load.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tenure_grpc::etcdserverpb::auth_client::AuthClient;
+use tenure_proto::etcdserverpb::AuthStatusRequest;
 use tokio::sync::watch;
 use tonic::transport::Endpoint;
 
@@ -19,8 +21,14 @@ use crate::options::Options;
 /// Number of unanswered TCP keepalive probes after which an idle connection counts as broken.
 const TCP_PROBES: u32 = 2;
 
-/// Returns new options if the certificate files have changed.
-type Reload = Box<dyn FnMut() -> Option<Options> + Send>;
+/// Pause between two attempts to use certificates that a member has refused.
+const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Applies TLS settings to an endpoint.
+pub(crate) type Secure = Arc<dyn Fn(Endpoint) -> Result<Endpoint, Error> + Send + Sync>;
+
+/// Returns new TLS settings if the certificate files have changed.
+type Reload = Box<dyn FnMut() -> Option<Result<Secure, Error>> + Send>;
 
 pub(crate) struct Pool {
     members: Vec<Member>,
@@ -30,21 +38,72 @@ pub(crate) struct Pool {
     login: Arc<Login>,
     /// The runtime in which the client was created, which drives its connections.
     runtime: tokio::runtime::Handle,
-    connect_timeout: Duration,
+    options: Options,
+    /// The current TLS settings, if they come from files.
+    secure: Mutex<Option<Secure>>,
     pub reload: Mutex<Option<Reload>>,
 }
 
 pub(crate) struct Member {
     pub address: String,
-    link: Mutex<Link>,
+    link: Arc<Mutex<Link>>,
     /// Number of times that this member was abandoned, which moves its streams to another one.
     evictions: watch::Sender<u64>,
 }
 
 struct Link {
     endpoint: Endpoint,
-    /// The connection for new calls, and the time of its creation.
-    connection: Option<(Channel, Moment)>,
+    /// Number of times that `endpoint` received new certificates.
+    renewals: u64,
+    /// The connection for new calls.
+    connection: Option<Connection>,
+}
+
+/// A connection and the time of its creation.
+type Connection = (Channel, Moment);
+
+/// The change of one link to new certificates. A member may refuse them at first, for example if
+/// its clock is behind or it does not trust their CA yet. That must not cost a holder its lock.
+struct Renewal {
+    link: Weak<Mutex<Link>>,
+    /// The link's number of renewals, including this one.
+    number: u64,
+    endpoint: Endpoint,
+    timeout: Duration,
+}
+
+impl Renewal {
+    /// Uses the `previous` connection for as long as the member refuses the new certificates.
+    async fn confirm(self, previous: Connection, renewed: Connection) {
+        while !self.is_accepted().await {
+            if !self.switch_to(&previous) {
+                return;
+            }
+            tokio::time::sleep(RENEWAL_RETRY_INTERVAL).await;
+        }
+        self.switch_to(&renewed);
+    }
+
+    /// Returns whether the member responds to a call with the new certificates.
+    async fn is_accepted(&self) -> bool {
+        let mut client = AuthClient::new(self.endpoint.connect_lazy());
+        match tokio::time::timeout(self.timeout, client.auth_status(AuthStatusRequest {})).await {
+            // Only errors of the transport have a source.
+            Ok(Err(status)) => std::error::Error::source(&status).is_none(),
+            response => response.is_ok(),
+        }
+    }
+
+    /// Sets the link's connection. Returns false if the link was closed or renewed again.
+    fn switch_to(&self, connection: &Connection) -> bool {
+        let Some(link) = self.link.upgrade() else { return false };
+        let mut link = link.lock();
+        let is_current = link.renewals == self.number && link.connection.is_some();
+        if is_current {
+            link.connection = Some(connection.clone());
+        }
+        is_current
+    }
 }
 
 /// The member that a call was sent to.
@@ -56,7 +115,12 @@ pub(crate) struct Route {
 
 impl Pool {
     /// Validates the addresses and picks a random first member. Opens no connection yet.
-    pub fn new(addresses: &str, options: &Options, login: &Arc<Login>) -> Result<Pool, Error> {
+    pub fn new(
+        addresses: &str,
+        options: &Options,
+        secure: Option<Secure>,
+        login: &Arc<Login>,
+    ) -> Result<Pool, Error> {
         // With TLS configured, http:// is probably a mistake, unless the list also uses https://.
         let has_scheme = |scheme| addresses.to_ascii_lowercase().contains(scheme);
         if options.is_tls() && has_scheme("http://") && !has_scheme("https://") {
@@ -68,7 +132,8 @@ impl Pool {
 
         let mut members = Vec::new();
         for address in address::split(addresses) {
-            let link = Mutex::new(Link { endpoint: build_endpoint(address, options)?, connection: None });
+            let endpoint = build_endpoint(address, options, secure.as_ref())?;
+            let link = Arc::new(Mutex::new(Link { endpoint, renewals: 0, connection: None }));
             members.push(Member { address: address.to_owned(), link, evictions: watch::Sender::new(0) });
         }
         if members.is_empty() {
@@ -84,7 +149,8 @@ impl Pool {
             reached: AtomicBool::new(false),
             login: login.clone(),
             runtime: tokio::runtime::Handle::current(),
-            connect_timeout: options.connect_timeout,
+            options: options.clone(),
+            secure: Mutex::new(secure),
             reload: Mutex::new(None),
         })
     }
@@ -123,24 +189,44 @@ impl Pool {
             tracing::warn!(%error, "cannot use the changed certificate files; keeping the previous ones");
         }
 
-        let Link { endpoint, connection } = &mut *member.link.lock();
-        let connect = || {
-            // The connection's task must run in the client's runtime, not in the caller's.
-            let _runtime = self.runtime.enter();
-            (Channel::new(endpoint.connect_lazy(), self.login.clone()), Moment::now())
-        };
-        connection.get_or_insert_with(connect).0.clone()
+        let Link { endpoint, connection, .. } = &mut *member.link.lock();
+        connection.get_or_insert_with(|| self.connect(endpoint)).0.clone()
     }
 
-    /// Reloads the certificate files if they have changed, and makes later calls reconnect.
+    fn connect(&self, endpoint: &Endpoint) -> Connection {
+        // The connection's task must run in the client's runtime, not in the caller's.
+        let _runtime = self.runtime.enter();
+        (Channel::new(endpoint.connect_lazy(), self.login.clone()), Moment::now())
+    }
+
+    pub fn secure(&self) -> Option<Secure> {
+        self.secure.lock().clone()
+    }
+
+    /// Reloads the certificate files if they have changed, and moves later calls to new connections.
     fn reload_certificates(&self) -> Result<(), Error> {
         let mut reload = self.reload.lock();
-        let Some(options) = reload.as_mut().and_then(|reload| reload()) else { return Ok(()) };
+        let Some(secure) = reload.as_mut().and_then(|reload| reload()).transpose()? else { return Ok(()) };
 
         for member in &self.members {
-            *member.link.lock() =
-                Link { endpoint: build_endpoint(&member.address, &options)?, connection: None };
+            let endpoint = build_endpoint(&member.address, &self.options, Some(&secure))?;
+            let mut link = member.link.lock();
+            link.renewals += 1;
+            link.endpoint = endpoint.clone();
+            let Some(previous) = link.connection.take() else { continue };
+
+            let renewed = self.connect(&endpoint);
+            link.connection = Some(renewed.clone());
+            let renewal = Renewal {
+                link: Arc::downgrade(&member.link),
+                number: link.renewals,
+                endpoint,
+                timeout: self.options.attempt_timeout,
+            };
+            self.runtime.spawn(renewal.confirm(previous, renewed));
         }
+
+        *self.secure.lock() = Some(secure);
         tracing::info!("certificates reloaded");
         Ok(())
     }
@@ -177,7 +263,7 @@ impl Pool {
     /// connect timeout is kept, because it may still be connecting.
     pub fn reconnect(&self, route: Route) {
         let connection = &mut self.member(route).link.lock().connection;
-        connection.take_if(|(_, created)| Moment::now().since(*created) >= self.connect_timeout);
+        connection.take_if(|(_, created)| Moment::now().since(*created) >= self.options.connect_timeout);
     }
 
     /// Drops all cached connections. Each one closes when its in-flight calls have finished.
@@ -189,7 +275,7 @@ impl Pool {
 }
 
 /// Builds the transport settings for one member: its URL, timeouts, keepalive and TLS.
-fn build_endpoint(address: &str, options: &Options) -> Result<Endpoint, Error> {
+fn build_endpoint(address: &str, options: &Options, secure: Option<&Secure>) -> Result<Endpoint, Error> {
     let url = address::url(address, options.is_tls())?;
     if url.starts_with("https://") && !options.is_tls() {
         let text = format!("{address} requires TLS; set `Options::tls`");
@@ -210,5 +296,8 @@ fn build_endpoint(address: &str, options: &Options) -> Result<Endpoint, Error> {
         .http2_keep_alive_interval(options.ping_interval)
         .keep_alive_timeout(options.ping_timeout)
         .keep_alive_while_idle(false);
-    options.apply_tls(endpoint)
+    match secure {
+        Some(secure) => secure(endpoint),
+        None => options.apply_tls(endpoint),
+    }
 }

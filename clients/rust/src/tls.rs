@@ -1,14 +1,17 @@
 //! TLS settings from PEM files, which are read again when they change.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tonic::transport::{Certificate, ClientTlsConfig, Identity};
+use tenure_tls::{TrustStore, Verifier};
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 use crate::client::Client;
 use crate::clock::Moment;
 use crate::error::Error;
 use crate::options::Options;
+use crate::pool::Secure;
 
 /// Minimum time between two reads of the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,9 +32,53 @@ struct Contents {
 }
 
 impl TlsFiles {
-    /// Reads the files once and returns the settings for [`Options::tls`].
+    /// Reads the files once and returns the settings for [`Options::tls`]. Servers are then verified
+    /// by tonic's rules, which refuse some certificates that etcd accepts. Prefer
+    /// [`Client::with_tls_files`].
     pub fn load(&self) -> Result<ClientTlsConfig, Error> {
         Ok(self.contents()?.config())
+    }
+
+    /// Reads the files once and applies them to a tonic endpoint. Servers are verified as by
+    /// [`Client::with_tls_files`].
+    pub fn apply_to(&self, endpoint: Endpoint) -> Result<Endpoint, Error> {
+        self.parse(&self.contents()?)?(endpoint)
+    }
+
+    /// Validates the contents of the files, and returns the function that applies them.
+    fn parse(&self, contents: &Contents) -> Result<Secure, Error> {
+        let invalid = |path: &Path, reason| Error::Setup(format!("cannot use {}: {reason}", path.display()));
+        let trust = match self.ca.as_ref().zip(contents.ca.as_ref()) {
+            Some((path, pem)) => {
+                TrustStore::from_pem(pem.as_bytes()).map_err(|reason| invalid(path, reason))?
+            }
+            None => TrustStore::system().ok_or_else(|| {
+                Error::Setup("no system CA certificates found; specify the cluster's CA file".into())
+            })?,
+        };
+        let verifier = Arc::new(Verifier::new(Arc::new(trust)));
+
+        // Members speak HTTP/2 even if a proxy that terminates TLS does not negotiate it by ALPN.
+        let mut config = ClientTlsConfig::new().assume_http2(true);
+        if let Some(((cert_path, key_path), (cert, key))) =
+            self.identity.as_ref().zip(contents.identity.as_ref())
+        {
+            let chain =
+                tenure_tls::parse_pem_chain(cert.as_bytes()).map_err(|reason| invalid(cert_path, reason))?;
+            tenure_tls::parse_key_pair(chain, key.as_bytes()).map_err(|reason| {
+                let files =
+                    format!("the certificate {} with the key {}", cert_path.display(), key_path.display());
+                Error::Setup(format!("cannot use {files}: {reason}"))
+            })?;
+            config = config.identity(Identity::from_pem(cert, key));
+        }
+
+        Ok(Arc::new(move |endpoint: Endpoint| {
+            endpoint.tls_config_with_verifier(config.clone(), verifier.clone()).map_err(|error| {
+                let cause = std::error::Error::source(&error).map_or(error.to_string(), ToString::to_string);
+                Error::Setup(format!("invalid TLS options: {cause}"))
+            })
+        }))
     }
 
     fn contents(&self) -> Result<Contents, Error> {
@@ -66,11 +113,12 @@ impl Contents {
 impl Client {
     /// Creates a client that reads its TLS settings from `files` instead of [`Options::tls`].
     /// Changed files take effect for new calls within a second. If a file is missing or incomplete,
-    /// the client keeps the previous certificates.
+    /// the client keeps the previous certificates. If a member refuses the new ones, the client keeps
+    /// its previous connection to that member until it accepts them.
     pub fn with_tls_files(endpoints: &str, options: Options, files: TlsFiles) -> Result<Client, Error> {
         let mut contents = files.contents()?;
-        let options = Options { tls: Some(contents.config()), ..options };
-        let client = Client::with_options(endpoints, options.clone())?;
+        let options = Options { tls: Some(ClientTlsConfig::new()), ..options };
+        let client = Client::with_transport(endpoints, options, Some(files.parse(&contents)?))?;
 
         let mut read_at = Moment::now();
         *client.pool().reload.lock() = Some(Box::new(move || {
@@ -84,7 +132,7 @@ impl Client {
                 return None;
             }
             contents = files.contents().ok().filter(|current| *current != contents)?;
-            Some(Options { tls: Some(contents.config()), ..options.clone() })
+            Some(files.parse(&contents))
         }));
         Ok(client)
     }

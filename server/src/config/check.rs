@@ -164,7 +164,9 @@ fn parse_listen_flags(
 
     let peer = urls_or_default(member.listen_peer_urls.clone(), default_listener(2380));
     let metrics = metrics.map(|list| list.0.clone()).unwrap_or_default();
-    let (client_tls, peer_tls) = super::tls::parse_tls_flags(tls, &client, &metrics, &peer, warnings)?;
+    let advertised_peer = clustering.initial_advertise_peer_urls.as_ref().map_or(&[][..], |list| &list.0);
+    let urls = super::tls::Urls { client: &client, metrics: &metrics, peer: &peer, advertised_peer };
+    let (client_tls, peer_tls) = super::tls::parse_tls_flags(tls, &urls, warnings)?;
     Ok(Listen { client, client_tls, peer, peer_tls, metrics, reuse_port: member.socket_reuse_port })
 }
 

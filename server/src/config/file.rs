@@ -43,10 +43,9 @@ const SECTIONS: &[(&str, &str, &str)] = &[
     ("client-transport-security", "trusted-ca-file", "trusted-ca-file"),
     ("client-transport-security", "auto-tls", "auto-tls"),
     ("client-transport-security", "crl-file", "client-crl-file"),
-    // etcd has no flags for the next two keys, so they map to flags with the same effect. It has no
-    // keys for the two `crl-file`.
-    ("client-transport-security", "allowed-cn", "client-cert-allowed-hostname"),
-    ("client-transport-security", "skip-client-san-verification", "peer-skip-client-san-verification"),
+    // etcd has no flags for the next two keys, and no keys for the two `crl-file`.
+    ("client-transport-security", "allowed-cn", "client-cert-allowed-cn"),
+    ("client-transport-security", "skip-client-san-verification", "client-skip-client-san-verification"),
     ("client-transport-security", "allowed-hostname", "client-cert-allowed-hostname"),
     ("peer-transport-security", "cert-file", "peer-cert-file"),
     ("peer-transport-security", "key-file", "peer-key-file"),

@@ -287,9 +287,12 @@ pub(super) struct TlsFlags {
     /// used.
     #[arg(long, default_value = "false", value_name = "BOOL", value_parser = parse_boolean, action = clap::ArgAction::Set)]
     pub client_cert_auth: bool,
-    /// Certificate revocation list (CRL) for clients, in PEM or DER, signed by their CA.
+    /// Certificate revocation list (CRL) for clients, in PEM, DER or base64.
     #[arg(long, value_name = "FILE", value_parser = parse_string)]
     pub client_crl_file: Option<String>,
+    /// Accept only clients whose certificate has one of these common names.
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = parse_string)]
+    pub client_cert_allowed_cn: String,
     /// Accept only clients whose certificate is valid for one of these names.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES", value_parser = parse_string)]
     pub client_cert_allowed_hostname: String,

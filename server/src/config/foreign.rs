@@ -77,6 +77,7 @@ const FOREIGN: &[(&str, Kind, Handling)] = &[
     ("ca-file", Value, Renamed("trusted-ca-file")),
     ("client-cert-file", Value, NO_GATEWAY_CLIENT),
     ("client-key-file", Value, NO_GATEWAY_CLIENT),
+    ("client-skip-client-san-verification", Boolean, Ignored("the addresses of clients are never checked")),
     ("peer-ca-file", Value, Renamed("peer-trusted-ca-file")),
     // Monitoring, logging, tracing.
     ("enable-pprof", Boolean, Ignored("there is no pprof endpoint")),

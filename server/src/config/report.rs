@@ -16,6 +16,8 @@ pub struct Report {
     /// Lines for standard error: `warning: ...`, `error: ...`.
     pub diagnostics: Vec<String>,
     pub exit_code: u8,
+    /// The configuration if its settings are valid, for checks of the files that it names.
+    pub config: Option<Box<Config>>,
 }
 
 impl Report {
@@ -43,7 +45,15 @@ impl Report {
                 (String::new(), errors.first().map_or(1, Error::exit_code))
             }
         };
-        Report { settings, diagnostics, exit_code }
+        let config = result.ok().cloned().map(Box::new);
+        Report { settings, diagnostics, exit_code, config }
+    }
+
+    /// Adds an error that would stop the start.
+    pub fn add_error(&mut self, error: &dyn std::fmt::Display) {
+        self.diagnostics.push(format!("error: {error}"));
+        self.settings.clear();
+        self.exit_code = self.exit_code.max(1);
     }
 }
 

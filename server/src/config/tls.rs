@@ -1,6 +1,7 @@
 //! TLS settings of the client port and of the peer port. The files that they name are read when the
 //! listeners start (`transport/tls`).
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use tenure_data::urls::{Scheme, Url};
@@ -82,45 +83,61 @@ const TLS13_SUITES: &[&str] =
 /// Parts of the names of suites that etcd has and that are no longer safe.
 const INSECURE_SUITE_PATTERNS: &[&str] = &["_CBC_", "_RC4_", "TLS_RSA_WITH_"];
 
-/// Returns the TLS settings of the client port and of the peer port, and checks them against the
-/// schemes of the listen URLs.
+/// The URLs that decide whether TLS settings take effect.
+pub(super) struct Urls<'a> {
+    pub client: &'a [ListenUrl],
+    pub metrics: &'a [ListenUrl],
+    pub peer: &'a [ListenUrl],
+    pub advertised_peer: &'a [Url],
+}
+
+/// Returns the TLS settings of the client port and of the peer port. Fails if a setting cannot
+/// take effect, because the operator would rely on a protection that does not exist.
 pub(super) fn parse_tls_flags(
     flags: &TlsFlags,
-    client_urls: &[ListenUrl],
-    metrics_urls: &[ListenUrl],
-    peer_urls: &[ListenUrl],
+    urls: &Urls<'_>,
     warnings: &mut Vec<String>,
 ) -> Result<(Option<Tls>, Option<Tls>), Error> {
     let protocol = parse_protocol(flags, warnings)?;
-    let clients = client_tls(flags, &protocol, warnings)?;
-    let peers = peer_tls(flags, &protocol, warnings)?;
+    let clients = client_tls(flags, &protocol)?;
+    let peers = peer_tls(flags, &protocol)?;
 
-    let ports =
-        [("client", client_urls, &clients), ("metrics", metrics_urls, &clients), ("peer", peer_urls, &peers)];
-    for (kind, urls, tls) in ports {
-        let urls: Vec<&Url> = urls.iter().map(ListenUrl::url).collect();
-        check_schemes(kind, &urls, tls.as_ref(), warnings)?;
+    require_certificate("client", urls.client, clients.as_ref())?;
+    require_certificate("metrics", urls.metrics, clients.as_ref())?;
+    require_certificate("peer", urls.peer, peers.as_ref())?;
+
+    if let Some(tls) = &clients {
+        let serves_metrics = urls.metrics.iter().any(|url| is_secure(url.url()));
+        check_listeners("client", urls.client, tls, serves_metrics, warnings)?;
+    }
+    if let Some(tls) = &peers {
+        // Behind a proxy that terminates TLS, a member needs its files only to call others.
+        let checks_callers = flags.peer_client_cert_auth
+            || !tls.allowed_names.is_empty()
+            || !tls.allowed_hostnames.is_empty()
+            || tls.crl_file.is_some();
+        let only_calls = urls.advertised_peer.iter().any(is_secure) && !checks_callers;
+        check_listeners("peer", urls.peer, tls, only_calls, warnings)?;
     }
     Ok((clients, peers))
 }
 
 /// Returns the TLS settings of the client port, or `None` if it has no certificate.
-fn client_tls(
-    flags: &TlsFlags,
-    protocol: &Protocol,
-    warnings: &mut Vec<String>,
-) -> Result<Option<Tls>, Error> {
+fn client_tls(flags: &TlsFlags, protocol: &Protocol) -> Result<Option<Tls>, Error> {
     let pair = parse_key_pair("", &flags.cert_file, &flags.key_file)?;
     let identity = select_identity(pair, flags.auto_tls, flags.self_signed_cert_validity);
     let trust = select_trust(&flags.trusted_ca_file, flags.client_cert_auth);
+    let (allowed_names, allowed_hostnames) =
+        parse_allowed_names("client", &flags.client_cert_allowed_cn, &flags.client_cert_allowed_hostname)?;
 
     let checks = [
         ("client-cert-auth", flags.client_cert_auth),
         ("trusted-ca-file", optional_path(&flags.trusted_ca_file).is_some()),
         ("client-crl-file", optional_path(&flags.client_crl_file).is_some()),
-        ("client-cert-allowed-hostname", !flags.client_cert_allowed_hostname.is_empty()),
+        ("client-cert-allowed-cn", !allowed_names.is_empty()),
+        ("client-cert-allowed-hostname", !allowed_hostnames.is_empty()),
     ];
-    warn_unused_checks("", identity.as_ref(), &trust, &checks, warnings);
+    refuse_unused_checks("", identity.as_ref(), &trust, &checks)?;
 
     let Some(identity) = identity else { return Ok(None) };
     Ok(Some(Tls {
@@ -129,8 +146,8 @@ fn client_tls(
         client_key_pair: None,
         trust,
         crl_file: optional_path(&flags.client_crl_file),
-        allowed_hostnames: split_list(&flags.client_cert_allowed_hostname),
-        allowed_names: Vec::new(),
+        allowed_hostnames,
+        allowed_names,
         checks_addresses: false,
         common_name_is_user: flags.client_cert_auth,
         protocol: protocol.clone(),
@@ -138,39 +155,30 @@ fn client_tls(
 }
 
 /// Returns the TLS settings of the peer port, or `None` if it has no certificate.
-fn peer_tls(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -> Result<Option<Tls>, Error> {
+fn peer_tls(flags: &TlsFlags, protocol: &Protocol) -> Result<Option<Tls>, Error> {
     let client_key_pair =
         parse_key_pair("peer-client-", &flags.peer_client_cert_file, &flags.peer_client_key_file)?;
     let key_pair = parse_key_pair("peer-", &flags.peer_cert_file, &flags.peer_key_file)?;
     let identity = select_identity(key_pair, flags.peer_auto_tls, flags.self_signed_cert_validity);
-
-    // Self-signed peer certificates have no CA to verify them against.
-    let verifies_peers = !matches!(identity, Some(Identity::SelfSigned { .. }));
-    let trust = if verifies_peers {
-        select_trust(&flags.peer_trusted_ca_file, flags.peer_client_cert_auth)
-    } else {
-        Trust::Anyone
-    };
+    let trust = select_trust(&flags.peer_trusted_ca_file, flags.peer_client_cert_auth);
+    let (allowed_names, allowed_hostnames) =
+        parse_allowed_names("peer", &flags.peer_cert_allowed_cn, &flags.peer_cert_allowed_hostname)?;
 
     let checks = [
         ("peer-client-cert-auth", flags.peer_client_cert_auth),
         ("peer-trusted-ca-file", optional_path(&flags.peer_trusted_ca_file).is_some()),
         ("peer-crl-file", optional_path(&flags.peer_crl_file).is_some()),
-        ("peer-cert-allowed-cn", !flags.peer_cert_allowed_cn.is_empty()),
-        ("peer-cert-allowed-hostname", !flags.peer_cert_allowed_hostname.is_empty()),
+        ("peer-cert-allowed-cn", !allowed_names.is_empty()),
+        ("peer-cert-allowed-hostname", !allowed_hostnames.is_empty()),
     ];
-    warn_unused_checks("peer-", identity.as_ref().filter(|_| verifies_peers), &trust, &checks, warnings);
+    // Self-signed peer certificates have no CA to verify them against.
+    let verifiable = identity.as_ref().filter(|identity| matches!(identity, Identity::Files(_)));
+    refuse_unused_checks("peer-", verifiable, &trust, &checks)?;
 
-    let Some(identity) = identity else { return Ok(None) };
-    let allowed_hostnames = split_list(&flags.peer_cert_allowed_hostname);
-    let allowed_names = split_list(&flags.peer_cert_allowed_cn);
-    if !allowed_names.is_empty() && !allowed_hostnames.is_empty() {
-        return Err(Error::check(
-            "--peer-cert-allowed-cn and --peer-cert-allowed-hostname cannot both be given; choose one"
-                .to_owned(),
-        ));
-    }
-
+    let Some(identity) = identity else {
+        let text = "--peer-client-cert-file has no effect without --peer-cert-file; set both, or neither";
+        return if client_key_pair.is_some() { Err(Error::check(text.to_owned())) } else { Ok(None) };
+    };
     Ok(Some(Tls {
         prefix: "peer-",
         identity,
@@ -185,54 +193,105 @@ fn peer_tls(flags: &TlsFlags, protocol: &Protocol, warnings: &mut Vec<String>) -
     }))
 }
 
-/// Warns about client certificate checks that cannot take effect: a port without a certificate
-/// has no TLS, and one without a CA requests no client certificates.
-fn warn_unused_checks(
+/// Returns the allowed common names and host names of a port. At most one list has entries.
+fn parse_allowed_names(
+    port: &str,
+    common_names: &str,
+    hostnames: &str,
+) -> Result<(Vec<String>, Vec<String>), Error> {
+    if !common_names.is_empty() && !hostnames.is_empty() {
+        return Err(Error::check(format!(
+            "--{port}-cert-allowed-cn and --{port}-cert-allowed-hostname cannot both be given; choose one"
+        )));
+    }
+
+    // A list such as "," comes from unset variables, and must not allow every name.
+    let parse = |kind: &str, text: &str| match split_list(text) {
+        names if names.is_empty() && !text.is_empty() => {
+            Err(Error::check(format!("--{port}-cert-allowed-{kind} contains no name, got {text:?}")))
+        }
+        names => Ok(names),
+    };
+    Ok((parse("cn", common_names)?, parse("hostname", hostnames)?))
+}
+
+/// Refuses checks of callers that cannot take effect: a port without a certificate has no TLS, and
+/// one without a CA requests no certificates.
+fn refuse_unused_checks(
     prefix: &str,
     identity: Option<&Identity>,
     trust: &Trust,
     checks: &[(&str, bool)],
-    warnings: &mut Vec<String>,
-) {
+) -> Result<(), Error> {
     let missing = match (identity, trust) {
         (None, _) => "cert-file",
         (_, Trust::Anyone) => "trusted-ca-file",
-        _ => return,
+        _ => return Ok(()),
     };
 
-    for (flag, _) in checks.iter().filter(|(_, is_set)| *is_set) {
-        warnings.push(format!(
-            "--{flag} has no effect without --{prefix}{missing}: client certificates are not verified"
-        ));
-    }
+    let Some((flag, _)) = checks.iter().find(|(_, is_set)| *is_set) else { return Ok(()) };
+    Err(Error::check(format!(
+        "--{flag} has no effect without --{prefix}{missing}: client certificates are not verified; set \
+         --{prefix}{missing}, or remove --{flag}"
+    )))
 }
 
-/// Checks that `https` URLs have a certificate, and warns about a certificate that no URL uses.
-fn check_schemes(
-    kind: &str,
-    urls: &[&Url],
-    tls: Option<&Tls>,
-    warnings: &mut Vec<String>,
-) -> Result<(), Error> {
-    let prefix = if kind == "peer" { "peer-" } else { "" };
-    let is_secure = |url: &&&Url| matches!(url.scheme(), Scheme::Https | Scheme::Unixs);
+fn is_secure(url: &Url) -> bool {
+    matches!(url.scheme(), Scheme::Https | Scheme::Unixs)
+}
 
-    match (urls.iter().find(is_secure), tls) {
+/// Checks that `https` URLs have a certificate.
+fn require_certificate(kind: &str, urls: &[ListenUrl], tls: Option<&Tls>) -> Result<(), Error> {
+    let prefix = if kind == "peer" { "peer-" } else { "" };
+    match (urls.iter().map(ListenUrl::url).find(|url| is_secure(url)), tls) {
         (Some(url), None) => Err(Error::check(format!(
             "TLS key/cert (--{prefix}cert-file, --{prefix}key-file) must be provided for {kind} url \
              {url} with HTTPS scheme"
         ))),
-        // The certificate belongs to the client port, so metrics URLs need not use it.
-        (None, Some(_)) if kind != "metrics" => {
-            let url = urls.first().map(ToString::to_string).unwrap_or_default();
-            warnings.push(format!(
-                "--{prefix}cert-file and related flags are not used: --listen-{kind}-urls has no \
-                 https:// URL (found {url})"
-            ));
-            Ok(())
-        }
         _ => Ok(()),
     }
+}
+
+/// Refuses a certificate that no listener uses, unless it `has_other_use`. Warns if callers can
+/// avoid the verification of their certificates.
+fn check_listeners(
+    kind: &str,
+    urls: &[ListenUrl],
+    tls: &Tls,
+    has_other_use: bool,
+    warnings: &mut Vec<String>,
+) -> Result<(), Error> {
+    let prefix = tls.prefix;
+    let mut urls = urls.iter().map(ListenUrl::url);
+
+    if !urls.clone().any(is_secure) {
+        let flag = if matches!(tls.identity, Identity::Files(_)) { "cert-file" } else { "auto-tls" };
+        let url = urls.next().map(ToString::to_string).unwrap_or_default();
+        let text = format!(
+            "--{prefix}{flag} and related flags are not used: --listen-{kind}-urls has no https:// URL \
+             (found {url})"
+        );
+        if !has_other_use {
+            return Err(Error::check(format!("{text}; add one, or remove these flags")));
+        }
+        warnings.push(text);
+        return Ok(());
+    }
+
+    let is_local =
+        |url: &Url| url.host() == "localhost" || url.host().parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    if tls.trust != Trust::Anyone
+        && let Some(url) = urls.find(|url| url.scheme() == Scheme::Http && !is_local(url))
+    {
+        warnings.push(format!("--listen-{kind}-urls contains {url}, where callers need no certificate"));
+    }
+    if tls.trust == Trust::System {
+        warnings.push(format!(
+            "--{prefix}client-cert-auth without --{prefix}trusted-ca-file accepts certificates of every CA \
+             that the system trusts"
+        ));
+    }
+    Ok(())
 }
 
 /// Selects the configured key pair, or else a self-signed certificate if `auto_tls` is set.
@@ -317,7 +376,14 @@ fn parse_protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protoc
             SUITES.join(", ")
         )));
     }
-    Ok(Protocol { tls12: min_version == 12, tls13: max_version == 13, cipher_suites })
+
+    // A list of only TLS 1.3 suites leaves none for TLS 1.2.
+    let has_tls12_suites = requested.is_empty() || !only_tls13;
+    if !has_tls12_suites && max_version == 12 {
+        let text = "--cipher-suites contains only TLS 1.3 suites, but --tls-max-version is TLS1.2";
+        return Err(Error::check(text.to_owned()));
+    }
+    Ok(Protocol { tls12: min_version == 12 && has_tls12_suites, tls13: max_version == 13, cipher_suites })
 }
 
 fn split_list(text: &str) -> Vec<String> {

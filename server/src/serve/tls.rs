@@ -7,9 +7,11 @@ use std::sync::Arc;
 use tenure_data::urls::Url;
 
 use super::Error;
-use crate::config::{Config, ListenUrl};
+use crate::config::{Config, ListenUrl, Report};
+use crate::metrics::Registry;
+use crate::scrape::CertificateMetrics;
 use crate::transport::net::PeerTls;
-use crate::transport::tls::{Acceptor, Connector};
+use crate::transport::tls::{self, Acceptor, Connector};
 
 /// TLS of both ports.
 pub struct TlsContexts {
@@ -32,6 +34,26 @@ impl TlsContexts {
         });
 
         Ok(TlsContexts { clients: clients.transpose()?, peers: peers.transpose()? })
+    }
+
+    pub fn metrics(&self, registry: &Arc<Registry>) -> CertificateMetrics {
+        CertificateMetrics {
+            registry: registry.clone(),
+            clients: self.clients.clone(),
+            peers: self.peers.clone(),
+        }
+    }
+}
+
+/// Adds the errors and warnings about the TLS files to the report of `tenured config check`.
+pub fn check_tls_files(report: &mut Report) {
+    let Some(config) = report.config.clone() else { return };
+
+    for settings in [&config.listen.client_tls, &config.listen.peer_tls].into_iter().flatten() {
+        match tls::inspect(settings) {
+            Ok(warnings) => report.diagnostics.extend(warnings.iter().map(|text| format!("warning: {text}"))),
+            Err(errors) => errors.iter().for_each(|error| report.add_error(error)),
+        }
     }
 }
 

@@ -1,10 +1,12 @@
-//! TLS, by rustls, on connections of clients and of members.
+//! TLS, by rustls, on connections of clients and of members. The crate `tenure-tls` verifies
+//! certificates.
 //!
 //! | file          | what it does                                                                  |
 //! |---------------|-------------------------------------------------------------------------------|
 //! | `files`       | reads certificates, keys and revocation lists                                 |
 //! | `reload`      | makes a value from files, and makes it again when they change                 |
-//! | `callers`     | checks the certificates of callers, and the names in them                     |
+//! | `material`    | the key pair, CAs and CRL of a port, and the configuration built from them    |
+//! | `callers`     | compares a member's address with its certificate                              |
 //! | `acceptor`    | TLS for accepted connections: the settings, and the limit of handshakes       |
 //! | `socket`      | an accepted connection, which begins with a handshake                         |
 //! | `connector`   | TLS for calls to other members                                                |
@@ -14,6 +16,7 @@ mod acceptor;
 mod callers;
 mod connector;
 mod files;
+mod material;
 mod reload;
 mod self_signed;
 mod socket;
@@ -28,6 +31,7 @@ use crate::config::{Identity, KeyPair, Protocol, Tls};
 
 pub use acceptor::{Acceptor, Schemes};
 pub use connector::Connector;
+pub use material::{Expiry, inspect};
 pub use socket::TlsSocket;
 
 /// Reason why TLS cannot be set up: one line that names the flag or the file.

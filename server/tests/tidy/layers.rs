@@ -5,6 +5,7 @@
 pub const CRATES: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("server/units", &[]),
+    ("server/tls", &[]),
     ("server/patches/base2histogram", &[]),
     ("server/health", &["tenure-proto", "tenure-grpc", "tonic", "tokio"]),
     ("proto/grpc", &["tenure-proto", "tonic", "tokio"]),
@@ -23,6 +24,7 @@ pub const CRATES: &[(&str, &[&str])] = &[
             "tenure-disk",
             "tenure-data",
             "tenure-health",
+            "tenure-tls",
             "openraft",
             "tonic",
             "tokio",
@@ -30,7 +32,10 @@ pub const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("server/sim", &["tenured", "tenure-proto", "tenure-state", "tenure-disk", "tenure-data", "tokio"]),
-    ("clients/rust", &["tenure-proto", "tenure-grpc", "tenure-recipes", "tonic", "tokio", "tracing"]),
+    (
+        "clients/rust",
+        &["tenure-proto", "tenure-grpc", "tenure-recipes", "tenure-tls", "tonic", "tokio", "tracing"],
+    ),
     (
         "clients/cli",
         &[
@@ -41,6 +46,7 @@ pub const CRATES: &[(&str, &[&str])] = &[
             "tenure-disk",
             "tenure-data",
             "tenure-health",
+            "tenure-tls",
             "tenure-client",
             "tonic",
             "tokio",

@@ -13,6 +13,8 @@ from ._callbacks import log
 _PORT = 2379
 #: Any other scheme is refused, as a misspelled `https` must not mean clear text.
 _SCHEMES = ("https", "http", "tcp", "grpc", "etcd", "tenure")
+#: `ssl.VERIFY_X509_PARTIAL_CHAIN`, which has that name only since Python 3.10.
+_VERIFY_PARTIAL_CHAIN = 0x80000
 #: Seconds after which a request that may be retried goes to the next member.
 ATTEMPT_TIMEOUT = 3.0
 
@@ -93,6 +95,9 @@ class Options:
             versions = [(file.st_ino, file.st_ctime_ns, file.st_size) for file in files]
             if self._context is None or versions != self._versions:
                 context = ssl.create_default_context(cafile=self._ca or None)
+                # As in etcd, an intermediate may be trusted, and a CA needs no key usage extension.
+                context.verify_flags |= _VERIFY_PARTIAL_CHAIN
+                context.verify_flags &= ~ssl.VERIFY_X509_STRICT
                 if self._cert:
                     context.load_cert_chain(self._cert, self._key or None)
                 self._context = context

@@ -11,21 +11,27 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustls::ServerConfig;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use rustls::pki_types::ServerName;
+use rustls::server::NoServerSessionStorage;
+use tenure_tls::{AllowedNames, Certificate, Usage, Verifier};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::oneshot;
 use tokio_rustls::TlsAcceptor;
 
-use super::reload::Reloadable;
+use super::material::{Expiry, LiveConfig, Material};
 use super::socket::{FirstByte, Opened, TlsSocket};
-use super::{Error, callers, crypto_provider, files, protocol_versions, resolve_key_pair};
+use super::{Error, callers, crypto_provider, protocol_versions, resolve_key_pair};
 use crate::bulk;
-use crate::config::{KeyPair, Tls};
+use crate::config::{Protocol, Tls};
 use crate::metrics::Stopwatch;
 use crate::transport::ConnectionInfo;
 
 const CLIENT_PORT: &str = "client";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDSHAKES_MAX: usize = 500;
+/// Limits on waiting for a refused caller to close its connection.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+const LINGER_BYTES_MAX: u64 = 1 << 17;
 /// Minimum interval between two warnings of refused connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 /// First byte of a TLS connection: the record type of a handshake.
@@ -40,7 +46,7 @@ pub struct Schemes {
 
 /// Settings and state of one port.
 pub struct Acceptor {
-    config: Reloadable<ServerConfig>,
+    config: LiveConfig<ServerConfig>,
     /// Name of the port in log lines: `client` or `peer`.
     port: &'static str,
     checks_addresses: bool,
@@ -80,17 +86,25 @@ impl Acceptor {
     /// Loads a port's TLS configuration. `hosts` are the names for a self-signed certificate.
     pub fn new(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<Acceptor, Error> {
         let pair = resolve_key_pair(tls, data_dir, hosts)?;
-        let watched = files::watched_paths(tls, &pair);
-        let settings = tls.clone();
+        let material = Material::load(tls, &pair, &tls.trust)?;
+        let peer_usage = (!tls.prefix.is_empty()).then_some(Usage::Server);
+        let allowed = allowed_names(tls)?;
+        let protocol = tls.protocol.clone();
+        let build = Box::new(move |material: &Material| config(&protocol, &allowed, material));
 
         Ok(Acceptor {
-            config: Reloadable::new(watched, Box::new(move || config(&settings, &pair)))?,
+            config: LiveConfig::new(material, peer_usage, build)?,
             port: if tls.prefix.is_empty() { CLIENT_PORT } else { "peer" },
             checks_addresses: tls.checks_addresses,
             common_name_is_user: tls.common_name_is_user,
             handshakes: Mutex::default(),
             warnings: Mutex::default(),
         })
+    }
+
+    /// Returns the expiry of the certificates in use. May read files.
+    pub fn expiry(&self) -> Expiry {
+        self.config.expiry()
     }
 
     /// Wraps an accepted socket. The TLS handshake is deferred until the first read or write.
@@ -156,7 +170,13 @@ impl Acceptor {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let stream = TlsAcceptor::from(self.config.get()).accept(socket).await?;
+        let stream = match TlsAcceptor::from(self.config.get()).accept(socket).into_fallible().await {
+            Ok(stream) => stream,
+            Err((error, socket)) => {
+                linger(socket).await;
+                return Err(tenure_tls::explain_io(error));
+            }
+        };
 
         let (_, session) = stream.get_ref();
         let certificate = session.peer_certificates().and_then(|chain| chain.first());
@@ -173,7 +193,8 @@ impl Acceptor {
         if self.common_name_is_user
             && let Some(certificate) = certificate
         {
-            info.set_common_name(callers::common_name(certificate).unwrap_or_default());
+            let certificate = Certificate::parse(certificate).map_err(io::Error::other)?;
+            info.set_common_name(certificate.common_name().unwrap_or_default().to_owned());
         }
         Ok(Opened::Tls(Box::new(stream)))
     }
@@ -218,21 +239,44 @@ impl Acceptor {
     }
 }
 
-/// Builds the rustls server configuration from the certificate, key, CA and CRL files.
-fn config(tls: &Tls, pair: &KeyPair) -> Result<ServerConfig, Error> {
-    let provider = crypto_provider(&tls.protocol);
-    let builder = ServerConfig::builder_with_provider(provider.clone())
-        .with_protocol_versions(&protocol_versions(&tls.protocol))
-        .map_err(Error::new)?;
-    let builder = match callers::verifier(tls, &provider)? {
-        Some(verifier) => builder.with_client_cert_verifier(verifier),
-        None => builder.with_no_client_auth(),
+/// Discards what a refused caller has already sent. Closing a socket with unread data resets the
+/// connection, and the caller would lose the alert that names the reason.
+async fn linger(mut socket: impl AsyncRead + AsyncWrite + Unpin) {
+    let drain = async {
+        socket.shutdown().await?;
+        tokio::io::copy(&mut socket.take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
     };
+    // The connection ends in any case.
+    let _ = tokio::time::timeout(LINGER_TIMEOUT, drain).await;
+}
 
-    let chain = files::read_cert_chain(&pair.certificate)?;
-    let key = files::read_private_key(&pair.key)?;
-    let mut config =
-        builder.with_single_cert(chain, key).map_err(|error| files::key_pair_error(pair, &error))?;
+pub(super) fn allowed_names(tls: &Tls) -> Result<AllowedNames, Error> {
+    let parse_hostname = |name: &String| {
+        ServerName::try_from(name.clone()).map_err(|_| Error::new(format!("invalid host name {name:?}")))
+    };
+    Ok(AllowedNames {
+        hostnames: tls.allowed_hostnames.iter().map(parse_hostname).collect::<Result<_, _>>()?,
+        common_names: tls.allowed_names.clone(),
+    })
+}
+
+fn config(protocol: &Protocol, allowed: &AllowedNames, material: &Material) -> Result<ServerConfig, Error> {
+    let builder = ServerConfig::builder_with_provider(crypto_provider(protocol))
+        .with_protocol_versions(&protocol_versions(protocol))
+        .map_err(Error::new)?;
+
+    let mut config = match material.verifier() {
+        None => builder.with_no_client_auth().with_cert_resolver(material.resolver()),
+        Some(verifier) => {
+            let verifier = Arc::new(Verifier { allowed_clients: allowed.clone(), ..verifier });
+            let mut config =
+                builder.with_client_cert_verifier(verifier).with_cert_resolver(material.resolver());
+            // A resumed session skips the verifier, and would outlive the caller's certificate.
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.send_tls13_tickets = 0;
+            config
+        }
+    };
 
     // ALPN is optional: the server detects the HTTP version from the connection's first bytes.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

@@ -5,33 +5,48 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustls::ClientConfig;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{DigitallySignedStruct, SignatureScheme};
+use rustls::client::Resumption;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::pki_types::ServerName;
+use tenure_tls::{AnyServer, Usage};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::reload::Reloadable;
-use super::{Error, crypto_provider, files, protocol_versions, resolve_key_pair};
-use crate::config::{Identity, KeyPair, Tls, Trust};
+use super::material::{Expiry, LiveConfig, Material};
+use super::{Error, crypto_provider, protocol_versions, resolve_key_pair};
+use crate::config::{Identity, Protocol, Tls, Trust};
 
 pub struct Connector {
-    config: Reloadable<ClientConfig>,
+    config: LiveConfig<ClientConfig>,
 }
 
 impl Connector {
     /// Loads the TLS configuration for outgoing peer connections. Uses the peer port's server
     /// certificate unless a separate client certificate is configured.
     pub fn new(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<Connector, Error> {
-        let identity = match &tls.client_key_pair {
+        let pair = match &tls.client_key_pair {
             Some(pair) => pair.clone(),
             None => resolve_key_pair(tls, data_dir, hosts)?,
         };
-        let watched = files::watched_paths(tls, &identity);
-        let settings = tls.clone();
-        Ok(Connector { config: Reloadable::new(watched, Box::new(move || config(&settings, &identity)))? })
+
+        // Self-signed certificates have no CA. Others are verified, by default with the system's CAs.
+        let trust = match (&tls.identity, &tls.trust) {
+            (Identity::SelfSigned { .. }, _) => &Trust::Anyone,
+            (Identity::Files(_), Trust::Anyone) => &Trust::System,
+            (Identity::Files(_), trust) => trust,
+        };
+
+        let material = Material::load(tls, &pair, trust)?;
+        let peer_usage = (tls.trust != Trust::Anyone).then_some(Usage::Client);
+        let protocol = tls.protocol.clone();
+        let build = Box::new(move |material: &Material| config(&protocol, material));
+        Ok(Connector { config: LiveConfig::new(material, peer_usage, build)? })
+    }
+
+    /// Returns the expiry of the certificates in use. May read files.
+    pub fn expiry(&self) -> Expiry {
+        self.config.expiry()
     }
 
     /// Performs the TLS handshake with the member at `host`.
@@ -40,71 +55,24 @@ impl Connector {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        TlsConnector::from(self.config.get()).connect(name, socket).await
+        TlsConnector::from(self.config.get()).connect(name, socket).await.map_err(tenure_tls::explain_io)
     }
 }
 
-/// Builds a rustls client configuration that presents the certificate `identity`.
-fn config(tls: &Tls, identity: &KeyPair) -> Result<ClientConfig, Error> {
-    let provider = crypto_provider(&tls.protocol);
-    let builder = ClientConfig::builder_with_provider(provider.clone())
-        .with_protocol_versions(&protocol_versions(&tls.protocol))
-        .map_err(Error::new)?;
-
-    // Self-signed certificates have no CA. Others are verified, by default with the system's CAs.
-    let roots = match (&tls.identity, &tls.trust) {
-        (Identity::SelfSigned { .. }, _) => None,
-        (Identity::Files(_), Trust::Anyone) => files::load_root_store(&Trust::System)?,
-        (Identity::Files(_), trust) => files::load_root_store(trust)?,
-    };
-    let builder = match roots {
-        Some(roots) => builder.with_root_certificates(roots),
-        None => builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(provider))),
+fn config(protocol: &Protocol, material: &Material) -> Result<ClientConfig, Error> {
+    let verifier: Arc<dyn ServerCertVerifier> = match material.verifier() {
+        Some(verifier) => Arc::new(verifier),
+        None => Arc::new(AnyServer),
     };
 
-    let chain = files::read_cert_chain(&identity.certificate)?;
-    let key = files::read_private_key(&identity.key)?;
-    let mut config =
-        builder.with_client_auth_cert(chain, key).map_err(|error| files::key_pair_error(identity, &error))?;
+    let mut config = ClientConfig::builder_with_provider(crypto_provider(protocol))
+        .with_protocol_versions(&protocol_versions(protocol))
+        .map_err(Error::new)?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+        .with_client_cert_resolver(material.resolver());
+    // A resumed session would skip the verification of the other member's certificate.
+    config.resumption = Resumption::disabled();
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)
-}
-
-/// Accepts any certificate, because those of `--peer-auto-tls` have no common CA.
-#[derive(Debug)]
-struct AnyCertificate(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.0.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.0.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
 }

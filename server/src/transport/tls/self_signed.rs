@@ -8,8 +8,8 @@ use std::path::Path;
 
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair as Key, KeyUsagePurpose};
 use rustls::pki_types::UnixTime;
+use tenure_tls::Certificate;
 use time::OffsetDateTime;
-use x509_parser::parse_x509_certificate;
 
 use super::{Error, files};
 use crate::config::KeyPair;
@@ -50,8 +50,9 @@ pub fn load_or_create(dir: &Path, hosts: &[String], years: u32) -> Result<KeyPai
 
 fn is_valid(pair: &KeyPair) -> bool {
     let Ok(chain) = files::read_cert_chain(&pair.certificate) else { return false };
-    let parsed = parse_x509_certificate(&chain[0]);
-    pair.key.is_file() && parsed.is_ok_and(|(_, certificate)| certificate.validity().is_valid())
+    pair.key.is_file()
+        && Certificate::parse(&chain[0])
+            .is_ok_and(|certificate| certificate.date_problem(UnixTime::now()).is_none())
 }
 
 fn write(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {

@@ -164,8 +164,11 @@ fn reload_applies_valid_ca_files_and_ignores_invalid_ones() {
     let file = CertificateAuthority::new(dir.path(), "ca").file;
     let path = file.clone();
     let load = move || Ok(files::read_cert_chain(&path)?.len());
-    let loaded = Reloadable::new(vec![file.clone()], Box::new(load)).unwrap();
-    let certificate_count = || *loaded.get_with_interval(Duration::ZERO);
+    let mut loaded = Reloadable::new(vec![file.clone()], Box::new(load)).unwrap();
+    let mut certificate_count = || {
+        loaded.refresh();
+        **loaded.value()
+    };
     assert_eq!(certificate_count(), 1);
 
     let pem = fs::read_to_string(&file).unwrap();

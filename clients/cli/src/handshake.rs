@@ -1,0 +1,124 @@
+//! Finds out whether TLS is the reason that members do not respond. A failed call rarely tells: in
+//! TLS 1.3 a server refuses a client's certificate only after the client's handshake has ended.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tenure_client::{TlsFiles, endpoint_url};
+use tenure_tls::{AnyServer, TrustStore, Verifier};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::client::danger::ServerCertVerifier;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::sign::SingleCertAndKey;
+use tokio_rustls::rustls::{AlertDescription, CertificateError, ClientConfig, Error};
+use tonic::transport::Uri;
+
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// The start of an HTTP/2 connection with an empty SETTINGS frame, to which every server responds.
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+/// Connects to each address, and describes the first TLS problem with advice. `files` is `None` if
+/// the failed command used no TLS.
+pub async fn diagnose(addresses: &str, files: Option<&TlsFiles>) -> Option<String> {
+    let checks = addresses.split(',').map(|address| async move {
+        let problem = tokio::time::timeout(TIMEOUT, find_problem(address, files)).await.ok()??;
+        Some(format!("{address}: {problem}"))
+    });
+    futures::future::join_all(checks).await.into_iter().flatten().next()
+}
+
+async fn find_problem(address: &str, files: Option<&TlsFiles>) -> Option<String> {
+    let url: Uri = endpoint_url(address, files.is_some()).ok()?.parse().ok()?;
+    let host = url.host()?.trim_matches(['[', ']']);
+    let port = url.port_u16()?;
+    let socket = TcpStream::connect((host, port)).await.ok()?;
+
+    let Some(files) = files else {
+        // One address may serve both schemes.
+        if responds(socket).await.is_ok() {
+            return None;
+        }
+
+        let socket = TcpStream::connect((host, port)).await.ok()?;
+        let result =
+            responds_with_tls(socket, host, config(Arc::new(AnyServer), &TlsFiles::default())?).await;
+        let speaks_tls = result
+            .as_ref()
+            .err()
+            .is_none_or(|error| matches!(tls_error(error), Some(Error::AlertReceived(_))));
+        let advice = "the member requires TLS; pass --cacert, and --cert and --key if it requires a client certificate";
+        return speaks_tls.then(|| advice.to_owned());
+    };
+
+    let trust = match &files.ca {
+        Some(path) => TrustStore::from_pem(&read(path)?).ok()?,
+        None => TrustStore::system()?,
+    };
+    let config = config(Arc::new(Verifier::new(Arc::new(trust))), files)?;
+    let error = responds_with_tls(socket, host, config).await.err()?;
+    if let Some(error) = tls_error(&error).filter(|error| !matches!(error, Error::InvalidMessage(_))) {
+        return Some(format!("{}{}", tenure_tls::explain(error), advice(error)));
+    }
+
+    let speaks_plain = responds(TcpStream::connect((host, port)).await.ok()?).await.is_ok();
+    speaks_plain.then(|| "the member does not use TLS; use http://, without --cacert and --cert".to_owned())
+}
+
+fn advice(error: &Error) -> &'static str {
+    match error {
+        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
+            "; pass the cluster's CA certificate with --cacert"
+        }
+        Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. }) => {
+            "; use an address from the member's certificate in --endpoints"
+        }
+        Error::InvalidCertificate(_) => "; replace the member's certificate",
+        Error::AlertReceived(AlertDescription::CertificateRequired) => "; pass --cert and --key",
+        Error::AlertReceived(_) => "; check --cert and --key",
+        _ => "",
+    }
+}
+
+fn tls_error(error: &io::Error) -> Option<&Error> {
+    error.get_ref()?.downcast_ref()
+}
+
+/// Reads a file again, unless it is a pipe.
+fn read(path: &Path) -> Option<Vec<u8>> {
+    let text = path.is_file().then(|| std::fs::read(path).ok())??;
+    Some(text.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(&text).to_vec())
+}
+
+fn config(verifier: Arc<dyn ServerCertVerifier>, files: &TlsFiles) -> Option<ClientConfig> {
+    let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
+    let mut config = match &files.identity {
+        Some((certificate, key)) => {
+            let chain = tenure_tls::parse_pem_chain(&read(certificate)?).ok()?;
+            let pair = tenure_tls::parse_key_pair(chain, &read(key)?).ok()?;
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair)))
+        }
+        None => builder.with_no_client_auth(),
+    };
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Some(config)
+}
+
+async fn responds_with_tls(socket: TcpStream, host: &str, config: ClientConfig) -> io::Result<()> {
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    responds(TlsConnector::from(Arc::new(config)).connect(name, socket).await?).await
+}
+
+/// Succeeds if the server responds in HTTP/2.
+async fn responds(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin) -> io::Result<()> {
+    // If the server has closed the connection, the read returns its reason.
+    let _ = stream.write_all(HTTP2_PREFACE).await;
+
+    let mut header = [0; 9];
+    stream.read_exact(&mut header).await?;
+    let is_settings_frame = header[3] == 4;
+    if is_settings_frame { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
+}

@@ -1,0 +1,85 @@
+//! Explains why a handshake failed, in terms of what an operator can change.
+
+use std::sync::Arc;
+use std::{fmt, io};
+
+use rustls::{AlertDescription, CertificateError, Error, OtherError};
+
+/// A reason for refusing a certificate for which rustls has no variant.
+struct Refusal(String);
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Prints the plain text, because rustls shows foreign errors in their `Debug` form.
+impl fmt::Debug for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Refusal {}
+
+pub(crate) fn refusal(reason: impl Into<String>) -> Error {
+    CertificateError::Other(OtherError(Arc::new(Refusal(reason.into())))).into()
+}
+
+/// Returns the text of a TLS error, with its likely cause.
+pub fn explain(error: &Error) -> String {
+    let cause = match error {
+        Error::InvalidCertificate(CertificateError::Other(reason)) => {
+            return format!("invalid peer certificate: {reason}");
+        }
+        Error::InvalidCertificate(error) => certificate_cause(error),
+        Error::AlertReceived(alert) => alert_cause(*alert),
+        _ => None,
+    };
+    cause.map_or_else(|| error.to_string(), |cause| format!("{error} ({cause})"))
+}
+
+/// Adds the likely cause to the text of an I/O error, if it is a TLS error.
+pub fn explain_io(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(tls_error) => io::Error::new(error.kind(), explain(tls_error)),
+        None => error,
+    }
+}
+
+fn certificate_cause(error: &CertificateError) -> Option<&'static str> {
+    Some(match error {
+        CertificateError::UnknownIssuer => {
+            "no trusted CA signed it, or an intermediate certificate is missing"
+        }
+        CertificateError::BadSignature => {
+            "the trusted CA with its issuer's name has another key, or an RSA key below 2048 bits"
+        }
+        CertificateError::Revoked => "the CRL lists it or one of its CAs",
+        CertificateError::InvalidPurpose => {
+            "its extended key usage must allow clientAuth for a client, and serverAuth for a server"
+        }
+        CertificateError::ApplicationVerificationFailure => "its name is not one of the allowed names",
+        _ => return None,
+    })
+}
+
+fn alert_cause(alert: AlertDescription) -> Option<&'static str> {
+    Some(match alert {
+        AlertDescription::CertificateRequired => "the server requires a client certificate",
+        AlertDescription::UnknownCA | AlertDescription::DecryptError => {
+            "the other side does not trust the CA that signed our certificate"
+        }
+        AlertDescription::CertificateExpired => "our certificate has expired or is not valid yet",
+        AlertDescription::CertificateRevoked => "our certificate is revoked",
+        AlertDescription::UnsupportedCertificate => {
+            "our certificate's extended key usage does not allow this use"
+        }
+        AlertDescription::AccessDenied => "the other side does not allow the name in our certificate",
+        AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
+            "the other side refused our certificate; its log has the reason"
+        }
+        _ => return None,
+    })
+}

@@ -1,0 +1,90 @@
+//! Certificate revocation lists (CRLs). As in etcd, the operator's file is trusted: its signatures
+//! and dates are not checked, so that no flaw in a list lets a revoked certificate in.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rustls::pki_types::CertificateRevocationListDer;
+use rustls::pki_types::pem::PemObject;
+use x509_parser::parse_x509_crl;
+use x509_parser::x509::X509Name;
+
+use crate::certificate::Certificate;
+use crate::trust::TrustStore;
+
+/// The revoked serial numbers of all lists in a file.
+#[derive(Debug, Default)]
+pub struct Revocations {
+    /// The normalized names of the issuers that revoked each serial number.
+    issuers: BTreeMap<Vec<u8>, BTreeSet<String>>,
+}
+
+impl Revocations {
+    /// Parses any number of lists in PEM or DER, or one in base64, as `cfssl gencrl` writes it.
+    pub fn parse(file: &[u8]) -> Result<Revocations, String> {
+        const INVALID: &str = "no complete CRL found; the file must be in PEM, DER or base64 format";
+
+        let sections: Vec<_> = CertificateRevocationListDer::pem_slice_iter(file)
+            .collect::<Result<_, _>>()
+            .map_err(|_| INVALID)?;
+        // The PEM parser would silently skip a list that was appended without a line break.
+        if String::from_utf8_lossy(file).matches("-----BEGIN X509 CRL").count() != sections.len() {
+            return Err("a PEM section does not begin on a line of its own".to_owned());
+        }
+
+        let der = if sections.is_empty() {
+            let text: Vec<u8> = file.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
+            STANDARD.decode(text).unwrap_or_else(|_| file.to_vec())
+        } else if str::from_utf8(file).is_ok() {
+            sections.iter().flat_map(|section| section.iter().copied()).collect()
+        } else {
+            // The PEM parser would silently skip a list in DER.
+            return Err("the file mixes PEM with binary data; convert all CRLs to PEM".to_owned());
+        };
+
+        let mut revocations = Revocations::default();
+        let mut rest = der.as_slice();
+        loop {
+            let (after, list) = parse_x509_crl(rest).map_err(|_| INVALID)?;
+            let issuer = normalize(list.issuer());
+            for entry in list.iter_revoked_certificates() {
+                revocations.issuers.entry(entry.serial().to_bytes_be()).or_default().insert(issuer.clone());
+            }
+
+            if after.trim_ascii().is_empty() {
+                return Ok(revocations);
+            }
+            rest = after;
+        }
+    }
+
+    /// Returns whether a list revokes `certificate`. A listed serial number counts unless the list
+    /// is from another CA that is trusted or among `issuers`, the verified CAs of this connection.
+    pub(crate) fn contains(
+        &self,
+        certificate: &Certificate<'_>,
+        issuers: &[Certificate<'_>],
+        trust: &TrustStore,
+    ) -> bool {
+        let Some(revoked_by) = self.issuers.get(&certificate.0.serial.to_bytes_be()) else { return false };
+        if revoked_by.contains(&normalize(certificate.0.issuer())) {
+            return true;
+        }
+
+        let name = |ca: &Certificate<'_>| normalize(ca.0.subject());
+        let mut known: BTreeSet<String> = issuers.iter().map(name).collect();
+        known.extend(trust.certificates().map(|ca| name(&ca)));
+        !revoked_by.is_subset(&known)
+    }
+}
+
+/// Returns a form of a name that ignores string types, case and the order of attributes. cfssl, for
+/// example, encodes a CA's name anew when it writes a list.
+fn normalize(name: &X509Name<'_>) -> String {
+    let attributes = name.iter_attributes().map(|attribute| {
+        let value = String::from_utf8_lossy(attribute.as_slice());
+        format!("{}={:?}", attribute.attr_type(), value.trim().to_lowercase())
+    });
+    attributes.collect::<BTreeSet<_>>().into_iter().collect()
+}
