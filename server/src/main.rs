@@ -30,6 +30,7 @@ fn main() -> ExitCode {
         }
         Ok(Invocation::Check(mut report)) => {
             serve::check_security_files(&mut report);
+            serve::check_tls_files(&mut report);
             let Report { settings, diagnostics, exit_code, .. } = report;
             for diagnostic in diagnostics {
                 let _ = writeln!(std::io::stderr(), "{diagnostic}");

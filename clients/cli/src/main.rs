@@ -11,6 +11,7 @@
 //! snapshot migrate                       backup, restore and migration from etcd
 //! user role secure                       authentication, RBAC and certificates
 //! endpoints certificates login           connection settings
+//! handshake                              the cause of TLS failures
 //! arguments help advice reference        parsing, help, tips and docs/cli.md
 //! output progress duration failure       output formats, errors and exit codes
 //! ```
@@ -30,6 +31,7 @@ mod endpoints;
 mod exec;
 mod failure;
 mod get;
+mod handshake;
 mod help;
 mod instances;
 mod intervene;
@@ -246,6 +248,9 @@ fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
         tenure_nss::use_builtin_sources();
     }
+
+    // With this provider, tonic also presents certificates of X.509 version 1. No other is installed.
+    let _ = tenure_tls::crypto_provider().install_default();
 
     let args: Vec<OsString> = std::env::args_os().collect();
     let is_internal = args.get(1).and_then(|arg| arg.to_str()).is_some_and(InternalCommand::has_subcommand);

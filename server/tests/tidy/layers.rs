@@ -6,6 +6,7 @@ pub const CRATES: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("server/units", &[]),
     ("server/nss", &[]),
+    ("server/tls", &[]),
     ("server/patches/base2histogram", &[]),
     ("server/health", &["tenure-proto", "tenure-grpc", "tonic", "tokio"]),
     ("proto/grpc", &["tenure-proto", "tonic", "tokio"]),
@@ -25,6 +26,7 @@ pub const CRATES: &[(&str, &[&str])] = &[
             "tenure-data",
             "tenure-health",
             "tenure-nss",
+            "tenure-tls",
             "openraft",
             "tonic",
             "tokio",
@@ -32,7 +34,10 @@ pub const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("server/sim", &["tenured", "tenure-proto", "tenure-state", "tenure-disk", "tenure-data", "tokio"]),
-    ("clients/rust", &["tenure-proto", "tenure-grpc", "tenure-recipes", "tonic", "tokio", "tracing"]),
+    (
+        "clients/rust",
+        &["tenure-proto", "tenure-grpc", "tenure-recipes", "tenure-tls", "tonic", "tokio", "tracing"],
+    ),
     (
         "clients/cli",
         &[
@@ -44,6 +49,7 @@ pub const CRATES: &[(&str, &[&str])] = &[
             "tenure-data",
             "tenure-health",
             "tenure-nss",
+            "tenure-tls",
             "tenure-client",
             "tonic",
             "tokio",
