@@ -1,7 +1,7 @@
 //! Tests `tenure cluster`: it starts the members, prints their output with their names, and stops
 //! them all.
 
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 
 use crate::fixture;
@@ -53,4 +53,30 @@ fn local_cluster_fails_early_on_a_used_port() {
     let cluster = Cluster::start(&home.path().join("data"), 2, port);
     assert_eq!(cluster.wait_for_exit(), 1);
     assert!(!home.path().join("data").exists());
+}
+
+#[test]
+fn local_cluster_gives_each_member_its_own_dns_port() {
+    let home = tempfile::tempdir().unwrap();
+    let port = tenure_harness::free_ports(&[0, 1, 2, 10, 11, 12]);
+    let address = format!("127.0.0.1:{}", port + 2);
+
+    for flags in [&["--listen-dns", &address][..], &[&format!("--listen-dns={address}")]] {
+        let mut cluster = Cluster::start_with(home.path(), 2, port, flags);
+        cluster.wait_for("data is in");
+        for dns_port in [port + 2, port + 12] {
+            TcpStream::connect(("127.0.0.1", dns_port)).unwrap();
+        }
+        cluster.stop();
+    }
+}
+
+#[test]
+fn local_cluster_exits_if_no_quorum_starts() {
+    let home = tempfile::tempdir().unwrap();
+    let port = free_ports(3);
+
+    // Only one member can listen on this port.
+    let flag = format!("--listen-metrics-urls=http://127.0.0.1:{}", tenure_harness::free_port());
+    assert_eq!(Cluster::start_with(home.path(), 3, port, &[&flag]).wait_for_exit(), 1);
 }
