@@ -15,7 +15,7 @@ use super::target::Target;
 /// The keys of which at least one exists in every scope that has a cluster.
 pub const SCOPE_KEYS: [&str; 2] = ["initialize", "leader"];
 
-/// What a node can be asked for. The names are the tags that Patroni registers in Consul.
+/// The role of a node. The names are the tags that Patroni registers in Consul.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Primary,
