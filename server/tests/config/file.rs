@@ -92,6 +92,20 @@ fn check(line: &str, file: &str) -> Report {
 }
 
 #[test]
+fn client_section_does_not_affect_the_peer_port() {
+    let (config, warnings) = run("listen-client-urls: https://127.0.0.1:1\n\
+        advertise-client-urls: https://a:1\n\
+        listen-peer-urls: https://127.0.0.1:2\n\
+        client-transport-security:\n  auto-tls: true\n  trusted-ca-file: ca\n  allowed-cn: [app]\n  \
+        skip-client-san-verification: true\n\
+        peer-transport-security: {cert-file: c, key-file: k, trusted-ca-file: ca}\n");
+
+    assert!(config.listen.peer_tls.unwrap().checks_addresses);
+    assert_eq!(config.listen.client_tls.unwrap().allowed_names, ["app"]);
+    assert!(warnings[0].contains("the addresses of clients are never checked"), "{warnings:?}");
+}
+
+#[test]
 fn etcd_sample_file_is_parsed() {
     let (config, warnings) = run(ETCD_SAMPLE);
 

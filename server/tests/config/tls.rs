@@ -1,5 +1,9 @@
 //! Tests the flags for TLS, which depend on one another and on the URLs.
 
+use std::time::Duration;
+
+use tenure_harness::{CertificateAuthority, Launch, Program};
+
 use crate::{error_of, run_with_env};
 
 #[test]
@@ -35,11 +39,19 @@ fn tls_requires_certificate_key_and_https_url() {
     ] {
         assert_eq!(error_of(line), (1, expected.to_owned()));
     }
+}
 
+#[test]
+fn tls_settings_without_effect_are_errors() {
     for (line, expected) in [
         (
             "--cert-file c --key-file k",
             "--cert-file and related flags are not used: --listen-client-urls has no https:// URL",
+        ),
+        ("--peer-auto-tls", "--peer-auto-tls and related flags are not used"),
+        (
+            "--peer-cert-file c --peer-key-file k --peer-client-cert-auth --initial-advertise-peer-urls https://a:1",
+            "--peer-cert-file and related flags are not used",
         ),
         ("--client-cert-auth", "--client-cert-auth has no effect without --cert-file"),
         ("--peer-trusted-ca-file f", "--peer-trusted-ca-file has no effect without --peer-cert-file"),
@@ -48,12 +60,67 @@ fn tls_requires_certificate_key_and_https_url() {
             "--peer-trusted-ca-file has no effect without --peer-cert-file",
         ),
         ("--auto-tls --client-crl-file f", "--client-crl-file has no effect without --trusted-ca-file"),
+        ("--auto-tls --client-cert-allowed-cn a", "--client-cert-allowed-cn has no effect without --trusted"),
         (
             "--peer-auto-tls --peer-cert-allowed-cn a",
             "--peer-cert-allowed-cn has no effect without --peer-cert-file",
         ),
+        ("--peer-cert-allowed-cn ,", "--peer-cert-allowed-cn contains no name"),
+        ("--peer-client-cert-file c --peer-client-key-file k", "--peer-client-cert-file has no effect"),
+        ("--cipher-suites TLS_AES_128_GCM_SHA256 --tls-max-version TLS1.2", "--cipher-suites contains only"),
     ] {
-        let warnings = run_with_env(line, &[]).1;
-        assert!(warnings.iter().any(|warning| warning.starts_with(expected)), "{line}: {warnings:?}");
+        let (code, error) = error_of(line);
+        assert!(code == 1 && error.starts_with(expected), "{line}: {error}");
+    }
+}
+
+#[test]
+fn partial_protection_causes_a_warning() {
+    const PEER: &str = "--peer-cert-file c --peer-key-file k";
+    for (line, expected) in [
+        ("--initial-advertise-peer-urls https://a:1", "--peer-cert-file and related flags are not used"),
+        ("--listen-peer-urls https://0.0.0.0:1 --peer-client-cert-auth", "every CA that the system trusts"),
+        (
+            "--listen-peer-urls https://0.0.0.0:1,http://0.0.0.0:1 --peer-trusted-ca-file f",
+            "http://0.0.0.0:1, where callers need no certificate",
+        ),
+    ] {
+        let warnings = run_with_env(&format!("{PEER} {line}"), &[]).1;
+        assert!(warnings.iter().any(|warning| warning.contains(expected)), "{line}: {warnings:?}");
+    }
+}
+
+#[test]
+fn config_check_reads_the_tls_files() {
+    let files = tempfile::tempdir().unwrap();
+    let ca = CertificateAuthority::new(files.path(), "ca");
+    let other = CertificateAuthority::new(files.path(), "other");
+    let (certificate, key) = ca.issue("127.0.0.1", 1);
+    let (expired, expired_key) = ca.issue_until("127.0.0.1", 2, 2020);
+    let missing = files.path().join("missing");
+
+    let check = |paths: [&std::path::Path; 3]| {
+        let mut arguments =
+            ["config", "check", "--listen-peer-urls=https://127.0.0.1:1"].map(str::to_owned).to_vec();
+        let flags = ["cert-file", "key-file", "trusted-ca-file"].into_iter().zip(paths);
+        arguments.extend(flags.map(|(flag, path)| format!("--peer-{flag}={}", path.display())));
+        let finished =
+            Program::start(&Launch::program_under_test(), &arguments).finish(Duration::from_secs(60));
+        (finished.code(), finished.stderr)
+    };
+    assert_eq!(check([&certificate, &key, &ca.file]), (0, String::new()));
+
+    for (paths, expected_code, expected) in [
+        ([&expired, &expired_key, &ca.file], 0, &["expired on Jan  1 00:00:00 2020"][..]),
+        ([&certificate, &key, &other.file], 0, &["will refuse this certificate"]),
+        (
+            [&certificate, &expired_key, &missing],
+            1,
+            &["does not match the certificate", "missing: No such file"],
+        ),
+    ] {
+        let (code, stderr) = check(paths.map(|path| path.as_path()));
+        assert_eq!((code, stderr.lines().count()), (expected_code, expected.len()), "{stderr}");
+        assert!(expected.iter().all(|text| stderr.contains(text)), "{stderr}");
     }
 }

@@ -157,9 +157,20 @@ fn probe_flag(flag: &str) -> Outcome {
         _ => &["true", "false", "7", "7s", "http://127.0.0.1:7", "word"],
     };
 
+    // A CA file without TLS on its port would stop the start.
+    let context: &[&str] = match flag {
+        "ca-file" => {
+            &["--auto-tls", "--listen-client-urls=https://0.0.0.0:1", "--advertise-client-urls=https://a:1"]
+        }
+        "peer-ca-file" => {
+            &["--peer-cert-file=c", "--peer-key-file=k", "--listen-peer-urls=https://0.0.0.0:1"]
+        }
+        _ => &[],
+    };
+
     let mut outcome = Outcome::default();
     for value in values {
-        let arguments = [OsString::from(format!("--{flag}={value}"))];
+        let arguments = context.iter().map(OsString::from).chain([format!("--{flag}={value}").into()]);
         match config::read(arguments, []) {
             Ok(Invocation::Run { warnings, .. }) => {
                 for warning in &warnings {

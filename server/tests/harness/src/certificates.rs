@@ -31,7 +31,13 @@ impl CertificateAuthority {
     /// Signs a certificate for a host name or an address, which is also its common name. Returns
     /// the files of the certificate and of its key.
     pub fn issue(&self, host: &str, serial: u64) -> (PathBuf, PathBuf) {
+        self.issue_until(host, serial, 4096)
+    }
+
+    /// Signs a certificate like [`Self::issue`] that expires when `year` begins.
+    pub fn issue_until(&self, host: &str, serial: u64, year: i32) -> (PathBuf, PathBuf) {
         let mut parameters = CertificateParams::new([host.to_owned()]).unwrap();
+        parameters.not_after = date_time_ymd(year, 1, 1);
         parameters.distinguished_name.push(DnType::CommonName, host);
         parameters.serial_number = Some(serial.into());
         let key = KeyPair::generate().unwrap();

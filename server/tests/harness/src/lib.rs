@@ -22,7 +22,7 @@ pub mod script;
 pub use certificates::CertificateAuthority;
 pub use cluster::Cluster;
 pub use http::{get, post};
-pub use peers::{Etcd, NEW, OLD};
+pub use peers::{Etcd, NEW, NEWEST, OLD, cfssl_dir};
 pub use ports::{free_port, free_ports};
 pub use program::{Finished, Program, write_script};
 pub use server::{Launch, Server};

@@ -13,6 +13,8 @@ pub struct Etcd {
 pub const OLD: Etcd = Etcd { version: "3.4.23" };
 /// Server release whose behaviour the tests compare with.
 pub const NEW: Etcd = Etcd { version: "3.5.1" };
+/// Release whose certificate checks the tests compare with, built by `.ci/etcd-newest.sh`.
+pub const NEWEST: Etcd = Etcd { version: "3.7.4" };
 
 impl Etcd {
     pub fn server(self) -> PathBuf {
@@ -26,14 +28,22 @@ impl Etcd {
     /// Returns the path of one of the release's binaries.
     pub fn program(self, name: &str) -> PathBuf {
         let path = cache_dir().join(format!("etcd-{}", self.version)).join(name);
+        let script = if self == NEWEST { "etcd-newest" } else { "peers" };
         assert!(
             path.is_file(),
-            "{} does not exist: run `.ci/peers.sh` once (it fetches the etcd binaries that tests compare with), \
+            "{} does not exist: run `.ci/{script}.sh` once (it fetches the etcd binaries that tests compare with), \
              or point TENURE_PEERS at the directory it filled",
             path.display()
         );
         path
     }
+}
+
+/// Returns the directory with `cfssl` and `cfssljson`.
+pub fn cfssl_dir() -> PathBuf {
+    let dir = cache_dir().join("cfssl");
+    assert!(dir.is_dir(), "{} does not exist: run `.ci/peers.sh` once", dir.display());
+    dir
 }
 
 fn cache_dir() -> PathBuf {
