@@ -62,6 +62,12 @@ spelling:
 release:
     server/packages/release
 
+# Tests the packages in dist/, also those for arm64, and type-checks for macOS. Needs root.
+check-release:
+    .ci/packages.sh dist
+    .ci/arm64.sh
+    .ci/macos.sh
+
 # One member on 127.0.0.1:2379, its data in default.etcd.
 run *flags:
     cargo run --release --bin tenured -- {{ flags }}

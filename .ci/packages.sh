@@ -1,7 +1,11 @@
 #!/usr/bin/env bash
-# Installs the packages as users do: in a fresh Debian, an upgrade from the former version with its data, purge; the image
-# unpacked and run; the chart rendered and judged. Packs the programs that are built already (the given folder, by default
-# target/debug). `server/packages/release && .ci/packages.sh dist` judges the packages for users.
+# Installs the packages as users do: in a fresh Debian, an upgrade from the former version with its
+# data, purge; name lookups with the libraries of another distribution; the image unpacked and run;
+# the chart rendered and checked.
+#
+#   .ci/packages.sh          packs debug binaries, which it links statically like those for users
+#   .ci/packages.sh FOLDER   packs the static binaries in that folder
+#   .ci/packages.sh dist     tests the packages that `just release` has made
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -23,7 +27,8 @@ need debootstrap
 need umoci
 need rpm
 if [ "${1:-}" != dist ]; then
-  server/packages/release "${1:-${CARGO_TARGET_DIR:-target}/debug}" > /dev/null
+  programs="${1:-$(.ci/link-static.sh)}"
+  server/packages/release "$programs" > /dev/null
 fi
 
 home="$(mktemp -d)"
@@ -69,7 +74,7 @@ say "an earlier version, with data"
 mkdir "$home/former"
 dpkg-deb --raw-extract "dist/tenure_${version}_amd64.deb" "$home/former"
 sed -i 's/^Version: .*/Version: 0.0.1/' "$home/former/DEBIAN/control"
-dpkg-deb --root-owner-group --build "$home/former" "$home/former.deb" > /dev/null
+dpkg-deb --root-owner-group -Znone --build "$home/former" "$home/former.deb" > /dev/null
 "${as_root[@]}" cp "$home/former.deb" "$root/former.deb"
 inside dpkg --install /former.deb | grep -q "systemctl enable --now tenured"
 printf 'listen-client-urls: http://127.0.0.1:%s\nadvertise-client-urls: http://127.0.0.1:%s\n' "$port" "$port" |
@@ -87,6 +92,8 @@ start
 [ "$(tenure get colour)" = blue ]
 stop
 inside sh -c 'test -f /usr/share/man/man1/tenure-lock.1.gz && test -f /usr/share/man/man8/tenured.8.gz && test -f /usr/lib/systemd/system/tenured.service'
+inside grep -q '^ExecStart=/usr/bin/tenure ' /usr/lib/systemd/system/tenure-backup.service
+inside test -f /usr/lib/systemd/system/tenure-backup.timer
 inside bash -c 'source /usr/share/bash-completion/completions/tenure && complete -p tenure' > /dev/null
 
 say "removal keeps data, purge does not"
@@ -99,24 +106,25 @@ say "the RPM package has the same files"
 diff <(rpm --query --queryformat '[%{FILEMODES:perms} %{FILENAMES}\n]' --package "dist/tenure-$version-1.x86_64.rpm" | sed -n 's/^-[^ ]* //p' | sort) \
   <(dpkg-deb --fsys-tarfile "dist/tenure_${version}_amd64.deb" | tar --list | sed -n 's|^\.\(/.*[^/]\)$|\1|p' | sort)
 
+say "name lookups on Debian 13"
+"${as_root[@]}" .ci/name-lookups.sh "dist/tenure_${version}_amd64.deb"
+
 say "the image"
 mkdir "$home/image"
 tar --extract --directory="$home/image" --file="dist/tenure-$version-image.tar"
 "${as_root[@]}" umoci unpack --image "$home/image:$version" "$home/bundle" 2> /dev/null
 grep -q '/usr/local/bin/tenured' "$home/bundle/config.json"
-# Programs for tests are not static.
-libraries="$(ldd "$home/bundle/rootfs/usr/local/bin/tenured" 2> /dev/null | grep -o '/[^ ]*' || true)"
-if [ -n "$libraries" ]; then
-  "${as_root[@]}" xargs cp --parents --target-directory="$home/bundle/rootfs" <<< "$libraries"
-fi
 "${as_root[@]}" chroot --userspec=65532:65532 "$home/bundle/rootfs" /usr/local/bin/tenured --version | grep "Tenure Version: $version"
 
 say "the chart"
 # Installs what judges manifests.
-.ci/deploy.sh > /dev/null
+server="$home/former/usr/bin/tenured"
+.ci/deploy.sh "$server" > /dev/null
 helm="$cache/packages-2/bin/helm"
 "$helm" template tenure "dist/tenure-$version.tgz" > "$home/chart.yaml"
-"$cache/deploy/bin/python" .ci/deploy.py "${CARGO_TARGET_DIR:-target}/debug/tenured" "$home/chart.yaml"
+"$cache/deploy/bin/python" .ci/deploy.py "$server" "$home/chart.yaml"
 "$cache/deploy/bin/python" .ci/same.py "$home/chart.yaml" examples/deploy/kubernetes.yaml
-"$helm" template other examples/deploy/chart --set members=5 --set storage.class=fast > "$home/other.yaml"
-"$cache/deploy/bin/python" .ci/deploy.py "${CARGO_TARGET_DIR:-target}/debug/tenured" "$home/other.yaml"
+"$helm" template other examples/deploy/chart --set members=5 --set storage.class=fast \
+  --set backup.schedule=@hourly --set backup.claim=backups > "$home/other.yaml"
+"$cache/deploy/bin/python" .ci/deploy.py "$server" "$home/other.yaml"
+python3 .ci/chart.py "$helm" "dist/tenure-$version.tgz"
