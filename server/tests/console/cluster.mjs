@@ -12,8 +12,7 @@ export const fault = (...words) => execFileSync(TENURE_FAULTS, words, { encoding
 export const call = (path, body) => callAt(members[0], path, body);
 
 export async function callAt(address, path, body) {
-  // A kept connection may have been closed while `fault` blocked this process.
-  const response = await fetch(`${address}${path}`, { method: "POST", body: JSON.stringify(body), headers: { connection: "close" } });
+  const response = await fetch(`${address}${path}`, { method: "POST", body: JSON.stringify(body) });
   assert.equal(response.status, 200, `${path}: ${await response.clone().text()}`);
   return response.json();
 }
