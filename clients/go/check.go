@@ -19,12 +19,13 @@ const (
 )
 
 // check calls a function again and again until the context ends, and reports changes of the
-// instance's health. A call that hangs is not repeated before it has ended.
+// instance's health and of the reason for a failure. A call that hangs is not repeated before it has ended.
 func (r *Registered) check(ctx context.Context, ask func(context.Context) error, every time.Duration) {
 	if every <= 0 {
 		every = checkEvery
 	}
 	reported, failures, isRunning := Starting, 0, false
+	var reportedNote string
 	var ended <-chan error
 	for {
 		next := now().after(every)
@@ -56,8 +57,9 @@ func (r *Registered) check(ctx context.Context, ask func(context.Context) error,
 			failures++
 			health, note = Critical, err.Error()
 		}
-		if health != reported && (failures == 0 || failures >= checkFailures) {
-			reported = health
+		isConfirmed := failures == 0 || failures >= checkFailures
+		if isConfirmed && (health != reported || note != reportedNote) {
+			reported, reportedNote = health, note
 			r.SetHealth(health, string([]rune(note)[:min(noteMax, len([]rune(note)))]))
 		}
 		if !sleep(ctx, next.until()) {

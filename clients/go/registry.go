@@ -35,7 +35,7 @@ type Instance struct {
 	Service string
 	// ID is unique within the service. For a registration, a random one if it is empty.
 	ID string
-	// Host is this machine's name if it is empty.
+	// Host is, if it is empty, the address by which this machine reaches the cluster.
 	Host    string
 	Port    int
 	Labels  map[string]string
@@ -82,6 +82,8 @@ func (c *Client) Register(ctx context.Context, instance Instance) (*Registered, 
 	}
 	if instance.Host != "" {
 		host = instance.Host
+	} else if instance.Port != 0 {
+		host = c.advertisedHost(ctx, host)
 	}
 	registration := &wire.Registration{
 		Service: instance.Service, Id: instance.ID, Incarnation: time.Now().UnixMilli(),

@@ -64,6 +64,12 @@ pub trait Primitives: Clone + Send + Sync + 'static {
 
     /// Returns a lease's times, or `None` if it does not exist.
     fn time_to_live(&self, lease: i64) -> impl Future<Output = Result<Option<TimeLeft>, Failure>> + Send;
+
+    /// Returns whether every process that writes the registry preserves persistent drains and the
+    /// overrides of absent instances. The answer is as recent as the last linearizable read.
+    fn keeps_overrides(&self) -> bool {
+        true
+    }
 }
 
 /// The events of a watch, in order and without gaps.

@@ -23,6 +23,7 @@ mod keys;
 mod lookup;
 mod loss;
 mod mirror;
+mod overrides;
 mod policy;
 mod projecting;
 mod projection;
@@ -47,8 +48,10 @@ pub use checks::{KeyChange, ServiceCheck, affected};
 pub use follow::{Follow, Update};
 pub use instance::StoredInstance;
 pub use mirror::{Delta, InstanceChange, Mirror};
-pub use remote::{CheckedServices, interval_ms, timeout_ms};
+pub use policy::Policy as EffectivePolicy;
+pub use remote::{CheckedServices, interval_ms, timeout_ms, validate as validate_check};
 pub use selector::selects;
+pub use validate::register as validate_registration;
 
 #[deprecated(note = "renamed to `KeyChange`")]
 pub type Deed = KeyChange;

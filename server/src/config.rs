@@ -21,7 +21,6 @@ mod bootstrap;
 mod check;
 mod checks;
 mod dns;
-mod encoding;
 mod environment;
 mod file;
 mod flags;

@@ -1,25 +1,26 @@
-//! Health checks for a command under `tenure register`. They run locally, so the registry needs no
-//! connection to the instance and a check may be a script.
+//! Health check flags, and the checks that `tenure register` runs itself. For those, the registry
+//! needs no connection to the instance, and a check may be a script.
 
 use std::io;
-use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
-use tenure_client::{CheckResult, CheckTimes, Instance};
+use tenure_client::{CheckResult, CheckTimes, Instance, whole_seconds};
 use tenure_health::Verdict;
-use tenure_proto::tenure::v1::Health;
-use tenure_proto::tenure::v1::health_check::Question;
+use tenure_proto::tenure::v1::{Health, HealthCheck};
+use tenure_recipes::registry::validate_check;
 use tokio::io::AsyncReadExt;
-use tokio::net::lookup_host;
 use tokio::net::unix::pipe;
 
-use crate::duration;
+use crate::running::warn;
+use crate::{duration, text_file};
 
 /// Number of bytes kept from the end of a script's output.
 const OUTPUT_MAX: usize = 64 << 10;
@@ -27,77 +28,205 @@ const OUTPUT_MAX: usize = 64 << 10;
 /// itself may be reaped elsewhere, see `running/descendants.rs`.
 const SCRIPT: &str = r#"(eval "$0") 2>&1; printf '\n%s' "$?""#;
 
-/// Health check flags.
+/// Health check flags of `tenure register`.
 #[derive(Args)]
 pub struct Checks {
-    /// Health check to pass before receiving traffic: http:/PATH, tcp, grpc, grpc:SERVICE or
-    /// exec:SCRIPT
-    #[arg(long, value_name = "CHECK")]
+    /// Health check to pass before receiving traffic: a URL, http:/PATH, https:/PATH, tcp, grpc,
+    /// grpc:SERVICE or exec:SCRIPT
+    #[arg(long, value_name = "CHECK", value_parser = parse_check)]
     check: Option<Check>,
-    /// Interval between health checks
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse, requires = "check")]
-    every: Duration,
-    /// Timeout of a health check
-    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration::parse, requires = "check")]
-    check_timeout: Duration,
-    /// Consecutive failed checks after which the instance stops receiving traffic
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..), requires = "check")]
-    check_failures: u32,
+    /// Interval between health checks [default: 5s, with --remote 10s]
+    #[arg(long, visible_alias = "check-every", value_name = "DURATION", value_parser = duration::parse, requires = "check")]
+    every: Option<Duration>,
+    /// Timeout of a health check [default: 2s]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "check")]
+    check_timeout: Option<Duration>,
+    /// Consecutive failed checks after which the instance stops receiving traffic [default: 3]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), requires = "check", conflicts_with = "remote")]
+    check_failures: Option<u32>,
+    #[command(flatten)]
+    request: RequestFlags,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Flags for the request of an HTTP check.
+#[derive(Args)]
+pub struct RequestFlags {
+    /// Header for an HTTP check; repeatable. @FILE reads one header per line, which keeps secrets
+    /// out of the process list
+    #[arg(long, value_name = "NAME: VALUE", requires = "check")]
+    check_header: Vec<String>,
+    /// CA certificates for an HTTPS check [default: those of the system]
+    #[arg(long, value_name = "FILE", requires = "check")]
+    check_cacert: Option<PathBuf>,
+    /// Accept any certificate in an HTTPS check
+    #[arg(long, requires = "check", conflicts_with = "check_cacert")]
+    check_insecure: bool,
+}
+
+#[derive(Clone, Debug, PartialEq)]
 enum Check {
-    /// Probes the command's address.
-    Probe(Question),
+    Probe(Box<HealthCheck>),
     /// Exit code 0 passes, and 1 is a warning, as in Consul.
-    Exec { script: String },
+    Exec {
+        script: String,
+    },
 }
 
-impl FromStr for Check {
-    type Err = String;
+fn parse_check(text: &str) -> Result<Check, String> {
+    match text.strip_prefix("exec:") {
+        Some(script) if script.trim().is_empty() => Err("expected a script after exec:".to_owned()),
+        Some(script) => Ok(Check::Exec { script: script.to_owned() }),
+        None => tenure_health::parse(text).map(|check| Check::Probe(check.into())),
+    }
+}
 
-    fn from_str(text: &str) -> Result<Check, String> {
-        match text.strip_prefix("exec:") {
-            Some(script) if !script.trim().is_empty() => Ok(Check::Exec { script: script.to_owned() }),
-            _ => tenure_health::parse(text)
-                .map(Check::Probe)
-                .ok_or_else(|| "expected http:/healthz, tcp, grpc, grpc:SERVICE or exec:SCRIPT".into()),
+impl RequestFlags {
+    /// Adds the headers and TLS settings to a check, and validates the result.
+    pub fn apply(&self, mut check: HealthCheck) -> Result<HealthCheck, String> {
+        for header in &self.check_header {
+            let lines = match header.strip_prefix('@') {
+                Some(path) => {
+                    text_file::read(Path::new(path))?.lines().map(str::to_owned).collect::<Vec<_>>()
+                }
+                None => vec![header.clone()],
+            };
+            for line in lines.iter().filter(|line| !line.trim().is_empty()) {
+                // The error does not quote the header, which may be a secret.
+                let (name, value) =
+                    line.split_once(':').ok_or("invalid --check-header: expected NAME: VALUE")?;
+                let joined = check.headers.entry(name.trim().to_owned()).or_default();
+                *joined += if joined.is_empty() { "" } else { ", " };
+                *joined += value.trim();
+            }
         }
+
+        if self.check_insecure || self.check_cacert.is_some() {
+            let tls = check.tls.as_mut().ok_or("--check-cacert and --check-insecure need an HTTPS check")?;
+            tls.skip_verify = self.check_insecure;
+            tls.ca_pem = self.check_cacert.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
+        }
+
+        validate_check(&check).map_err(|refusal| refusal.to_string())?;
+        Ok(check)
+    }
+}
+
+/// Reads the certificates of a PEM file. Leaves out everything else, such as a private key.
+fn read_certificates(path: &Path) -> Result<String, String> {
+    let pem = text_file::read(path)?;
+    let certificates = tenure_health::parse_certificates(&pem);
+    let certificates = certificates.map_err(|error| format!("{}: {error}", path.display()))?;
+
+    let encode = |der: &[u8]| base64::Engine::encode(&base64::engine::general_purpose::STANDARD, der);
+    let block = |der| format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", encode(der));
+    Ok(certificates.iter().map(|certificate| block(certificate.as_ref())).collect())
+}
+
+/// Sets the interval and the timeout of a check that the members run.
+pub fn set_times(check: &mut HealthCheck, every: Option<Duration>, timeout: Option<Duration>) {
+    if let Some(interval) = every {
+        check.every_s = u32::try_from(whole_seconds(interval)).unwrap_or(u32::MAX);
+    }
+    if let Some(timeout) = timeout {
+        // Round up, because 0 would select the default.
+        check.timeout_ms = u32::try_from(timeout.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX);
     }
 }
 
 impl Checks {
-    /// Attaches the configured health check, if any, to the instance.
-    pub fn apply(&self, instance: Instance, host: &str, port: u16) -> Instance {
-        let Some(check) = self.check.clone() else { return instance };
-        let times =
-            CheckTimes { every: self.every, timeout: self.check_timeout, failures: self.check_failures };
-        let host = host.to_owned();
-
-        instance.check(times, move || {
-            let check = check.clone();
-            let host = host.clone();
-            async move {
-                let Verdict { health, reason } = check.run(&host, port).await;
-                CheckResult { health, note: reason }
+    /// Returns the check for this process to run, if there is one. `host` and `port` apply unless
+    /// the check is a URL.
+    pub fn local(&self, host: &str, port: u16) -> Result<Option<LocalCheck>, String> {
+        let (check, host) = match self.check.clone() {
+            None => return Ok(None),
+            Some(Check::Probe(probe)) => {
+                let host = if probe.server_name.is_empty() { host } else { &probe.server_name }.to_owned();
+                (Check::Probe(self.request.apply(*probe)?.into()), host)
             }
-        })
+            Some(exec @ Check::Exec { .. }) => {
+                let RequestFlags { check_header, check_cacert, check_insecure } = &self.request;
+                if !check_header.is_empty() || check_cacert.is_some() || *check_insecure {
+                    return Err("only an HTTP health check can have headers or use TLS".to_owned());
+                }
+                (exec, host.to_owned())
+            }
+        };
+
+        let defaults = CheckTimes::default();
+        let times = CheckTimes {
+            every: self.every.unwrap_or(defaults.every),
+            timeout: self.check_timeout.unwrap_or(defaults.timeout),
+            failures: self.check_failures.unwrap_or(defaults.failures),
+        };
+        Ok(Some(LocalCheck { check, host, port, times }))
+    }
+
+    /// Returns the check for the members to run, if there is one. The parts of a URL that equal
+    /// `host` and `port` are left out, so that the check fits the service's other instances too.
+    pub fn remote(&self, host: &str, port: u16) -> Result<Option<HealthCheck>, String> {
+        let mut check = match self.check.clone() {
+            None => return Ok(None),
+            Some(Check::Probe(probe)) => *probe,
+            Some(Check::Exec { .. }) => {
+                return Err("the members run no scripts; use another check, or omit --remote".to_owned());
+            }
+        };
+
+        if check.server_name.eq_ignore_ascii_case(host) {
+            check.server_name.clear();
+        }
+        if check.port == u32::from(port) {
+            check.port = 0;
+        }
+        set_times(&mut check, self.every, self.check_timeout);
+        self.request.apply(check).map(Some)
     }
 }
 
-impl Check {
-    async fn run(&self, host: &str, port: u16) -> Verdict {
-        let result = match self {
-            Check::Probe(probe) => match lookup_host((host, port)).await {
-                Ok(resolved) => {
-                    let addresses: Vec<SocketAddr> = resolved.collect();
-                    Ok(tenure_health::probe(probe, host, &addresses).await)
+/// A health check that this process runs.
+pub struct LocalCheck {
+    check: Check,
+    host: String,
+    port: u16,
+    times: CheckTimes,
+}
+
+impl LocalCheck {
+    /// Attaches the check to an instance. Every change of its result is logged under `name`.
+    pub fn attach(self, instance: Instance, name: String) -> Instance {
+        // `run` applies the timeout itself, so that a timeout is logged like any other failure.
+        let times =
+            CheckTimes { timeout: self.times.timeout.saturating_add(Duration::from_secs(1)), ..self.times };
+        let shared = Arc::new((self, name, Mutex::new(Verdict::PASSING)));
+
+        instance.check(times, move || {
+            let shared = shared.clone();
+            async move {
+                let (check, name, previous) = &*shared;
+                let verdict = check.run().await;
+                if std::mem::replace(&mut *previous.lock(), verdict.clone()) != verdict {
+                    warn(&match verdict.health {
+                        Health::Passing => format!("the health check of {name} passes"),
+                        Health::Warning => format!("the health check of {name} warns: {}", verdict.reason),
+                        _ => format!("the health check of {name} fails: {}", verdict.reason),
+                    });
                 }
-                Err(error) => Err(error),
+                CheckResult { health: verdict.health, note: verdict.reason }
+            }
+        })
+    }
+
+    async fn run(&self) -> Verdict {
+        let timeout = self.times.timeout;
+        match &self.check {
+            Check::Probe(probe) => {
+                tenure_health::probe(probe, &self.host, self.port, timeout, |_| true).await
+            }
+            Check::Exec { script } => match tokio::time::timeout(timeout, run_script(script)).await {
+                Ok(result) => result.unwrap_or_else(Verdict::critical),
+                Err(_) => Verdict::timed_out(timeout),
             },
-            Check::Exec { script } => run_script(script).await,
-        };
-        result.unwrap_or_else(Verdict::critical)
+        }
     }
 }
 
@@ -155,10 +284,10 @@ mod tests {
 
     #[test]
     fn documented_check_syntax_parses() {
-        assert_eq!("tcp".parse(), Ok(Check::Probe(Question::Tcp(true))));
-        assert_eq!("exec:a: b".parse(), Ok(Check::Exec { script: "a: b".into() }));
+        assert!(matches!(parse_check("tcp"), Ok(Check::Probe(_))));
+        assert_eq!(parse_check("exec:a: b"), Ok(Check::Exec { script: "a: b".into() }));
         for invalid in ["", "http", "http:healthz", "tcp:80", "exec:", "exec: ", "ping"] {
-            assert!(invalid.parse::<Check>().is_err(), "{invalid}");
+            assert!(parse_check(invalid).is_err(), "{invalid}");
         }
     }
 

@@ -18,6 +18,7 @@ pub struct Failure {
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     Failed = 1,
+    Usage = 2,
     Unreachable = 3,
     Damaged = 4,
     NotAcquired = 75,
@@ -57,6 +58,11 @@ impl Failure {
         self.no_response
     }
 
+    /// Returns whether the user lacks a permission.
+    pub fn is_denied(&self) -> bool {
+        self.text.contains("etcdserver: permission denied")
+    }
+
     /// Replaces the text and keeps the exit code.
     pub fn with_message(self, text: String) -> Failure {
         Failure { text, no_response: false, ..self }
@@ -64,6 +70,11 @@ impl Failure {
 
     pub fn failed(text: impl fmt::Display) -> Failure {
         Failure::new(Kind::Failed, text)
+    }
+
+    /// Creates a failure with exit code 2: the arguments are invalid, and nothing was run.
+    pub fn usage(text: impl fmt::Display) -> Failure {
+        Failure::new(Kind::Usage, text)
     }
 
     /// Returns the failure for a cluster with no reachable member.
@@ -85,7 +96,7 @@ impl Failure {
     /// command. The exit code tells scripts that the command was not run.
     pub fn before_command(self) -> Failure {
         match self.kind {
-            Kind::NotAcquired | Kind::NotRun | Kind::NotRunnable | Kind::NotFound => self,
+            Kind::Usage | Kind::NotAcquired | Kind::NotRun | Kind::NotRunnable | Kind::NotFound => self,
             Kind::Failed | Kind::Unreachable | Kind::Damaged | Kind::Lost => {
                 Failure { kind: Kind::NotRun, ..self }
             }

@@ -6,7 +6,7 @@ use clap::Command;
 const GROUPS: &[(&str, &[&str])] = &[
     ("Locks and sessions", &["lock", "sem", "queue", "break", "kill"]),
     ("Elections", &["elect", "history", "transfer"]),
-    ("Service registry", &["register", "drain", "undrain", "deregister", "project"]),
+    ("Service registry", &["register", "drain", "undrain", "maintenance", "deregister", "project"]),
     ("Inspection and policies", &["ls", "show", "why", "watch", "policy", "ui"]),
     ("Keys and leases", &["get", "put", "del", "txn", "lease", "render"]),
     ("Cluster", &["cluster", "member", "endpoint", "move-leader", "alarm", "compact", "defrag"]),

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use prost::Message;
 use serde_json::{Value, json};
 use tenure_client::proto::tenure::v1::service_range::Which;
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, Error};
+use tenure_recipes::Root;
 use tonic::Code;
 
 use crate::duration;
@@ -17,9 +19,18 @@ const CHECKS_MAX: usize = 10_000;
 
 pub const HEADER: &[&str] = &["INSTANCE", "ENDPOINTS", "HEALTH", "WEIGHT", "ROUTABLE", "STATE"];
 
-/// Returns the service as text and JSON, or `None` if it has no instances.
-pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
-    let services = Some(ServiceRange { which: Some(Which::Service(name.to_owned())) });
+/// Maximum number of instances that [`explain`] names; there may be more.
+const EXPLAINED_MAX: usize = 5;
+
+/// Returns the cell of an optional column.
+type Cell = fn(&Instance) -> String;
+
+/// Columns that `show` adds if any instance has a value for them.
+const OPTIONAL_COLUMNS: [(&str, Cell); 3] = [("VERSION", version), ("LABELS", labels), ("NOTE", note)];
+
+/// Returns all instances of a service.
+pub async fn list(client: &Client, service: &str) -> Result<Vec<Instance>, Error> {
+    let services = Some(ServiceRange { which: Some(Which::Service(service.to_owned())) });
     let mut request = LookupRequest { services, ..LookupRequest::default() };
     let mut instances = Vec::new();
     loop {
@@ -27,10 +38,50 @@ pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Val
         instances.extend(page.instances);
         match page.next {
             Some(next) => request.after = Some(next),
-            None => break,
+            None => return Ok(instances),
         }
     }
-    if instances.is_empty() {
+}
+
+/// Returns whether an ID is registered or has saved overrides. Returns true if the user may not
+/// read the service.
+pub async fn may_exist(client: &Client, service: &str, id: &str) -> Result<bool, Error> {
+    for kind in ["instance", "overrides"] {
+        match client.kv().get(Root::server().key(&["registry", service, kind, id])).await {
+            Ok(response) if response.pairs.is_empty() => {}
+            Ok(_) | Err(Error::Refused { code: Code::PermissionDenied, .. }) => return Ok(true),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the IDs that are not among `instances` but will be drained or in maintenance when they
+/// return.
+async fn list_absent(
+    client: &Client,
+    service: &str,
+    instances: &[Instance],
+) -> Result<BTreeMap<String, InstanceOverrides>, Error> {
+    let root = Root::server();
+    let response = client.kv().get(root.below(&["registry", service, "overrides"]).0).prefix().await?;
+    let decode = |pair: &tenure_proto::mvccpb::KeyValue| {
+        Some((root.segments(&pair.key)?.pop()?, InstanceOverrides::decode(&pair.value[..]).ok()?))
+    };
+
+    let mut absent: BTreeMap<String, InstanceOverrides> = response.pairs.iter().filter_map(decode).collect();
+    absent.retain(|_, overrides| overrides.drain.is_some() || overrides.maintenance);
+    for registration in instances.iter().filter_map(|instance| instance.registration.as_ref()) {
+        absent.remove(&registration.id);
+    }
+    Ok(absent)
+}
+
+/// Returns the service as text and JSON, or `None` if nothing is known about it.
+pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
+    let instances = list(client, name).await?;
+    let absent = list_absent(client, name, &instances).await?;
+    if instances.is_empty() && absent.is_empty() {
         return Ok(None);
     }
 
@@ -48,8 +99,66 @@ pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Val
         }
     }
 
-    let text = format!("service {}\n{}", escape(name), output::format_table(&header, rows));
-    Ok(Some((text, json!({ "instances": objects }))))
+    for (title, cell) in OPTIONAL_COLUMNS {
+        let cells: Vec<String> = instances.iter().map(cell).collect();
+        if cells.iter().any(|cell| !cell.is_empty()) {
+            header.push(title);
+            for (row, cell) in rows.iter_mut().zip(cells) {
+                row.push(if cell.is_empty() { "-".into() } else { cell });
+            }
+        }
+    }
+
+    let mut text = format!("service {}\n{}", escape(name), output::format_table(&header, rows));
+    let mut absent_objects = Vec::new();
+    for (id, InstanceOverrides { drain, maintenance, .. }) in &absent {
+        let state = if *maintenance { "in maintenance" } else { "drained" };
+        text += &format!("\n{} is not registered, and will be {state} when it returns", escape(id));
+        absent_objects.push(json!({ "id": id, "draining": drain.is_some(), "maintenance": maintenance }));
+    }
+    Ok(Some((text, json!({ "instances": objects, "absent": absent_objects }))))
+}
+
+fn version(instance: &Instance) -> String {
+    instance.registration.as_ref().map(|registration| registration.version.clone()).unwrap_or_default()
+}
+
+/// Formats the labels as `KEY=VALUE`, and tags by their name alone.
+fn labels(instance: &Instance) -> String {
+    let labels = instance.registration.iter().flat_map(|registration| &registration.labels);
+    let labels =
+        labels.map(|(key, value)| if value.is_empty() { key.clone() } else { format!("{key}={value}") });
+    labels.collect::<Vec<_>>().join(",")
+}
+
+/// Returns the reasons for the instance's health and for its drain.
+fn note(instance: &Instance) -> String {
+    let reasons = std::iter::once(&instance.note).chain(instance.drain.as_ref().map(|drain| &drain.reason));
+    reasons.filter(|reason| !reason.is_empty()).cloned().collect::<Vec<_>>().join("; ")
+}
+
+/// Explains in one paragraph how many instances receive traffic, and why the others do not.
+pub fn explain(name: &str, instances: &[Instance]) -> String {
+    let excluded: Vec<&Instance> = instances.iter().filter(|instance| !instance.routable).collect();
+    let routable = instances.len() - excluded.len();
+    let mut text = format!("The service {name} has {routable} of {} instances routable.", instances.len());
+
+    for instance in excluded.iter().take(EXPLAINED_MAX) {
+        let id = instance.registration.as_ref().map_or("", |registration| &registration.id);
+        let state = match (&instance.drain, instance.maintenance) {
+            (_, true) => "in maintenance".to_owned(),
+            (Some(_), false) => "drained".to_owned(),
+            (None, false) => health_name(instance.health()),
+        };
+        text += &match note(instance).as_str() {
+            "" => format!(" {id} is {state}."),
+            note => format!(" {id} is {state} ({note})."),
+        };
+    }
+    if excluded.len() > EXPLAINED_MAX {
+        text += &format!(" `tenure show {name}` lists {} more.", excluded.len() - EXPLAINED_MAX);
+    }
+    text
 }
 
 /// Fetches the latest server-side health check results, keyed by instance ID. The servers check
@@ -100,7 +209,7 @@ pub fn row(instance: &Instance) -> Vec<String> {
     let registration = instance.registration.clone().unwrap_or_default();
     let endpoints = registration.endpoints.iter().map(|endpoint| {
         let name = if endpoint.name.is_empty() { String::new() } else { format!("{}=", endpoint.name) };
-        format!("{name}{}:{}", endpoint.host, endpoint.port)
+        name + &tenure_health::format_authority(&endpoint.host, endpoint.port)
     });
     let state = match &instance.drain {
         Some(drain) if drain.over => "drained",
@@ -140,6 +249,7 @@ pub fn to_json(instance: &Instance) -> Value {
         "weight": instance.weight,
         "routable": instance.routable,
         "draining": instance.drain.is_some(),
+        "drainReason": instance.drain.as_ref().map_or("", |drain| &drain.reason),
         "maintenance": instance.maintenance,
         "stale": instance.stale,
     })

@@ -1,8 +1,9 @@
-//! Operator interventions: `break`, `transfer`, `drain`, `undrain`, `deregister` and `kill`.
+//! Operator interventions: `break`, `transfer`, `drain`, `undrain`, `maintenance`, `deregister` and
+//! `kill`.
 
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use tenure_client::proto::tenure::v1::set_instance_request::Change;
 use tenure_client::proto::tenure::v1::set_instance_response::Outcome;
 use tenure_client::proto::tenure::v1::transfer_event::{Phase, Reason};
@@ -13,7 +14,7 @@ use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::output::print_line;
 use crate::running::warn;
-use crate::{duration, show, whoami};
+use crate::{duration, instances, show, whoami};
 
 const BREAK: &str = "\
 Revokes only the grant with this fencing token, so a newer holder is never revoked by accident.
@@ -35,12 +36,21 @@ Examples:
   tenure transfer db/main --to n2 --deadline 60s --force";
 
 const DEREGISTER: &str = "\
-Removes an instance immediately. If it runs under `tenure register`, its command receives SIGTERM.
+Removes an instance immediately, and discards its drain, maintenance and weight. If it runs under `tenure register`, its command receives SIGTERM.
 
 Examples:
   tenure deregister db 10.0.0.9:5432";
 
+const MAINTENANCE: &str = "\
+An instance in maintenance receives no traffic, also after a restart, until the maintenance is ended.
+
+Examples:
+  tenure maintenance web web-7 on
+  tenure maintenance web web-7 off";
+
 const DRAIN: &str = "\
+The instance stays drained after the deadline and after a restart, until `tenure undrain`.
+
 Examples:
   tenure drain web web-7 --deadline 2m --reason 'new kernel'
   tenure undrain web web-7";
@@ -193,15 +203,26 @@ pub struct Deregister {
     service: String,
     /// ID of the instance
     id: String,
+    /// Succeed if the instance does not exist
+    #[arg(long)]
+    if_exists: bool,
     #[command(flatten)]
     endpoints: Endpoints,
 }
 
 impl Deregister {
     pub async fn run(self) -> Result<(), Failure> {
+        let client = self.endpoints.client()?;
+
+        // The call itself succeeds for any ID, so that it can be retried.
+        if !instances::may_exist(&client, &self.service, &self.id).await? {
+            let text = not_found(&self.service, &self.id);
+            return if self.if_exists { print_line(&text) } else { Err(Failure::failed(text)) };
+        }
+
         let text = format!("{} of {} is not registered any more", self.id, self.service);
         let request = DeregisterRequest { service: self.service, id: self.id, incarnation: 0 };
-        self.endpoints.client()?.admin().deregister(request).await?;
+        client.admin().deregister(request).await?;
         print_line(&text)
     }
 }
@@ -236,11 +257,42 @@ pub struct Undrain {
     endpoints: Endpoints,
 }
 
+#[derive(Args)]
+#[command(after_help = MAINTENANCE)]
+pub struct Maintenance {
+    /// Name of the service
+    service: String,
+    /// ID of the instance
+    id: String,
+    /// Start or end the maintenance
+    #[arg(value_enum, default_value_t = Switch::On)]
+    state: Switch,
+    /// Start it even if fewer instances would remain than the service's policy requires
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+enum Switch {
+    On,
+    Off,
+}
+
+impl Maintenance {
+    pub async fn run(self) -> Result<(), Failure> {
+        let change = Change::Maintenance(self.state == Switch::On);
+        update_instance(&self.endpoints, self.service, self.id, change, self.force).await
+    }
+}
+
 impl Drain {
     pub async fn run(self) -> Result<(), Failure> {
         let drain = tenure_client::proto::tenure::v1::Drain {
             deadline_s: whole_seconds(self.deadline).max(1),
             reason: self.reason,
+            persistent: true,
             ..Default::default()
         };
         update_instance(&self.endpoints, self.service, self.id, Change::Drain(drain), self.force).await
@@ -263,22 +315,34 @@ async fn update_instance(
     force: bool,
 ) -> Result<(), Failure> {
     let instance = format!("{id} of {service}");
+    let not_found = not_found(&service, &id);
+    let is_drain = matches!(change, Change::Drain(_));
     let request = SetInstanceRequest { service, id, change: Some(change), force, if_revision: 0 };
     let response = endpoints.client()?.admin().set_instance(request).await?;
 
     match response.outcome() {
-        Outcome::Set | Outcome::Unspecified => print_line("done"),
-        Outcome::NotRegistered => Err(Failure::failed(format!("instance {instance} not found"))),
+        Outcome::Set | Outcome::Unspecified => {
+            let drain = response.instance.and_then(|instance| instance.drain);
+            if is_drain && !drain.is_some_and(|drain| drain.persistent) {
+                warn("a member runs an earlier version, so the drain ends when the instance restarts");
+            }
+            print_line("done")
+        }
+        Outcome::NotRegistered => Err(Failure::failed(not_found)),
         Outcome::MinAvailable => {
             let remaining = response.routable;
             Err(Failure::failed(format!(
-                "only {remaining} routable instances would remain; use --force to drain anyway"
+                "only {remaining} routable instances would remain; use --force to take it out anyway"
             )))
         }
         Outcome::Changed => {
             Err(Failure::failed(format!("instance {instance} was modified concurrently; retry")))
         }
     }
+}
+
+fn not_found(service: &str, id: &str) -> String {
+    format!("instance {id} of {service} not found; `tenure show {service}` lists the instances")
 }
 
 #[derive(Args)]

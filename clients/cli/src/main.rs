@@ -54,6 +54,7 @@ mod signals;
 mod snapshot;
 mod supervisor;
 mod template;
+mod text_file;
 mod txn;
 mod ui;
 mod user;
@@ -114,14 +115,14 @@ enum PublicCommand {
     Sem(lock::Sem),
     /// Campaign in an election and run a command as the leader
     Elect(elect::Elect),
-    /// Run a command and register it as a service instance
+    /// Register a service instance, and optionally run its command
     Register(register::Register),
     /// List locks, elections, services or sessions
     #[command(alias = "list")]
     Ls(ls::Ls),
     /// Show the details of a lock, election or service
     Show(show::Show),
-    /// Explain the current state of a lock or election
+    /// Explain the current state of a lock, election or service
     Why(why::Why),
     /// List the waiters of a lock
     Queue(show::Queue),
@@ -135,6 +136,8 @@ enum PublicCommand {
     Drain(intervene::Drain),
     /// Resume routing traffic to an instance
     Undrain(intervene::Undrain),
+    /// Start or end the maintenance of an instance
+    Maintenance(intervene::Maintenance),
     /// Remove an instance from the registry
     Deregister(intervene::Deregister),
     /// Show or change the policy of a lock, election or service
@@ -283,6 +286,7 @@ async fn run(subcommand: PublicCommand) -> Result<u8, Failure> {
         PublicCommand::Transfer(transfer) => transfer.run().await,
         PublicCommand::Drain(drain) => drain.run().await,
         PublicCommand::Undrain(undrain) => undrain.run().await,
+        PublicCommand::Maintenance(maintenance) => maintenance.run().await,
         PublicCommand::Deregister(deregister) => deregister.run().await,
         PublicCommand::Policy(policy) => policy.run().await,
         PublicCommand::Project(project) => project.run().await,

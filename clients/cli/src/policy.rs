@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use tenure_client::proto::tenure::v1::election_policy::Preemption;
-use tenure_client::proto::tenure::v1::health_check::Question;
 use tenure_client::proto::tenure::v1::set_service_policy_response::Outcome;
 use tenure_client::proto::tenure::v1::*;
 use tenure_client::{Client, whole_seconds};
+use tenure_recipes::registry::{EffectivePolicy, interval_ms, timeout_ms};
 
+use crate::check::{self, RequestFlags};
 use crate::duration;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
@@ -35,10 +36,14 @@ Examples:
 const SERVICE: &str = "\
 Without flags, prints the current policy. `tenure project` sets the keys under which other systems find the instances.
 
+The members connect to each remote instance's own host. Of a URL, they use the port and the path, and
+send the host as the server name. --check replaces the previous check's headers and certificates.
+
 Examples:
   tenure policy service web
   tenure policy service web --min-available 2 --down 3
-  tenure policy service db --check tcp --check-every 5s";
+  tenure policy service db --check tcp --check-every 5s
+  tenure policy service api --check https:/healthz --check-header @headers.txt";
 
 #[derive(Subcommand)]
 pub enum Policy {
@@ -148,14 +153,17 @@ pub struct Service {
     /// Maximum duration of mass-loss protection; 0 means 10m
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     max_protect: Option<Duration>,
-    /// Health check that members run for remote instances: http:/PATH, tcp, grpc or grpc:SERVICE
-    #[arg(long, value_name = "CHECK", value_parser = parse_check)]
-    check: Option<Question>,
+    /// Health check that members run for remote instances: a URL, http:/PATH, https:/PATH, tcp, grpc
+    /// or grpc:SERVICE
+    #[arg(long, value_name = "CHECK", value_parser = |text: &str| tenure_health::parse(text).map(Box::new))]
+    check: Option<Box<HealthCheck>>,
+    #[command(flatten)]
+    request: RequestFlags,
     /// Name of the endpoint to check; empty means the first
     #[arg(long, value_name = "NAME")]
     check_endpoint: Option<String>,
     /// Interval between health checks; 0 means 10s
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    #[arg(long, visible_alias = "every", value_name = "DURATION", value_parser = duration::parse)]
     check_every: Option<Duration>,
     /// Timeout of a health check; 0 means 2s
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
@@ -198,7 +206,7 @@ impl Lock {
         let fields = vec![
             Field::new("capacity", "capacity", policy.capacity),
             Field::new("delaySeconds", "lock delay in seconds", policy.delay_s),
-            Field::new("queueMax", "maximum queue length", policy.queue_max),
+            setting(Field::new("queueMax", "maximum queue length", policy.queue_max), 100_000, self.output),
         ];
         output::print(self.output, fields)
     }
@@ -238,8 +246,20 @@ impl Election {
             Field::new("lockDelaySeconds", "lock delay in seconds", policy.lock_delay_s),
             Field::new("minTenureSeconds", "minimum term in seconds", policy.min_tenure_s),
             Field::new("preemption", "preemption", preemption),
-            Field::new("preemptionGraceSeconds", "preemption grace in seconds", policy.preemption_grace_s),
-            Field::new("historyTerms", "terms kept in history", policy.history_terms),
+            setting(
+                Field::new(
+                    "preemptionGraceSeconds",
+                    "preemption grace in seconds",
+                    policy.preemption_grace_s,
+                ),
+                30,
+                self.output,
+            ),
+            setting(
+                Field::new("historyTerms", "terms kept in history", policy.history_terms),
+                1_000,
+                self.output,
+            ),
             Field::new("requiredLabels", "required labels", labels.join(",")),
         ];
         output::print(self.output, fields)
@@ -267,27 +287,8 @@ impl Service {
             set_service(&client, &self.name, policy.clone(), revision).await?;
         }
 
-        let check = policy.check.as_ref().and_then(|check| check.question.as_ref());
-        let fields = vec![
-            Field::new("ttlSeconds", "TTL in seconds", policy.ttl_s),
-            Field::new("up", "reports to upgrade health", policy.up),
-            Field::new("down", "reports to downgrade health", policy.down),
-            Field::new(
-                "deregisterAfterSeconds",
-                "deregistration delay in seconds",
-                policy.deregister_after_s,
-            ),
-            Field::new("minAvailable", "minimum available instances", policy.min_available),
-            Field::new("maxLossPercent", "mass-loss threshold in percent", policy.max_loss_percent),
-            Field::new("protectMin", "mass-loss threshold in instances", policy.protect_min),
-            Field::new("windowSeconds", "mass-loss window in seconds", policy.window_s),
-            Field::new("maxProtectSeconds", "maximum protection in seconds", policy.max_protect_s),
-            Field::new(
-                "check",
-                "remote health check",
-                check.map_or_else(String::new, tenure_health::format_probe),
-            ),
-        ];
+        let mut fields = service_fields(&policy, self.output);
+        fields.extend(check_fields(policy.check.as_ref()));
         output::print(self.output, fields)
     }
 
@@ -309,23 +310,95 @@ impl Service {
         }
 
         let check = policy.check.get_or_insert_default();
-        set_if_some(&mut check.question, self.check.clone().map(Some));
+        if let Some(requested) = self.check.clone() {
+            let requested = self.request.apply(*requested).map_err(Failure::usage)?;
+            let HealthCheck { endpoint, every_s, timeout_ms, .. } = std::mem::take(check);
+            *check = HealthCheck { endpoint, every_s, timeout_ms, ..requested };
+        }
         set_if_some(&mut check.endpoint, self.check_endpoint.clone());
-
-        let saturate = |number: u128| u32::try_from(number).unwrap_or(u32::MAX);
-        if let Some(interval) = self.check_every {
-            check.every_s = saturate(whole_seconds(interval).unsigned_abs().into());
-        }
-        if let Some(timeout) = self.check_timeout {
-            // Round up, because 0 would select the default.
-            check.timeout_ms = saturate(timeout.as_nanos().div_ceil(1_000_000));
-        }
+        check::set_times(check, self.check_every, self.check_timeout);
         Ok(())
     }
 }
 
-fn parse_check(text: &str) -> Result<Question, String> {
-    tenure_health::parse(text).ok_or_else(|| "expected http:/healthz, tcp, grpc or grpc:SERVICE".to_owned())
+/// Returns the settings of a service. The table shows the values in force. JSON has the values as
+/// they were set, with 0 for a default, and those in force under `effective`.
+fn service_fields(policy: &ServicePolicy, format: Format) -> Vec<Field> {
+    let effective = EffectivePolicy::from_message(policy);
+    let settings: [(&str, &str, i64, i64); 9] = [
+        ("ttlSeconds", "TTL in seconds", policy.ttl_s, effective.ttl_s),
+        ("up", "reports to upgrade health", policy.up.into(), effective.up.into()),
+        ("down", "reports to downgrade health", policy.down.into(), effective.down.into()),
+        (
+            "deregisterAfterSeconds",
+            "deregistration delay in seconds",
+            policy.deregister_after_s,
+            effective.deregister_after_s,
+        ),
+        (
+            "minAvailable",
+            "minimum available instances",
+            policy.min_available.into(),
+            effective.min_available.into(),
+        ),
+        (
+            "maxLossPercent",
+            "mass-loss threshold in percent",
+            policy.max_loss_percent.into(),
+            effective.max_loss_percent.into(),
+        ),
+        (
+            "protectMin",
+            "mass-loss threshold in instances",
+            policy.protect_min.into(),
+            effective.protect_min.into(),
+        ),
+        ("windowSeconds", "mass-loss window in seconds", policy.window_s, effective.window_s),
+        ("maxProtectSeconds", "maximum protection in seconds", policy.max_protect_s, effective.max_protect_s),
+    ];
+
+    let mut fields: Vec<Field> = settings
+        .iter()
+        .map(|&(key, label, set, in_force)| setting(Field::new(key, label, set), in_force, format))
+        .collect();
+    if format == Format::Json {
+        let in_force = settings.iter().map(|&(key, _, _, in_force)| (key.to_owned(), in_force.into()));
+        fields.push(Field::new("effective", "", serde_json::Map::from_iter(in_force)));
+    }
+    fields
+}
+
+/// Replaces an unset value by its default in the table.
+fn setting(field: Field, default: i64, format: Format) -> Field {
+    if format == Format::Table && field.value == 0 {
+        return Field { value: default.into(), ..field }.note("(default)");
+    }
+    field
+}
+
+/// Returns the settings of the remote health check. Shows only the names of headers, because their
+/// values may be secrets.
+fn check_fields(check: Option<&HealthCheck>) -> Vec<Field> {
+    let summary = check.map(tenure_health::format_probe).unwrap_or_default();
+    let mut fields = vec![Field::new("check", "remote health check", summary)];
+    let Some(check) = check else { return fields };
+
+    let headers: Vec<&str> = check.headers.keys().map(String::as_str).collect();
+    fields.extend([
+        Field::new("checkEndpoint", "checked endpoint", check.endpoint.as_str()),
+        Field::new("checkEverySeconds", "check interval in seconds", interval_ms(check) / 1_000),
+        Field::new("checkTimeoutMs", "check timeout in milliseconds", timeout_ms(check)),
+        Field::new("checkHeaders", "check headers", headers.join(",")),
+    ]);
+    if let Some(tls) = &check.tls {
+        let trust = match (tls.skip_verify, tls.ca_pem.is_empty()) {
+            (true, _) => "any",
+            (false, true) => "system",
+            (false, false) => "listed",
+        };
+        fields.push(Field::new("checkTrust", "trusted certificates", trust));
+    }
+    fields
 }
 
 /// Returns a service's policy and its revision. A service without a policy has the default one, at

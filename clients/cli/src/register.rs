@@ -1,174 +1,240 @@
-//! The subcommand `register`, which registers a service instance while a command runs.
+//! The subcommand `register`, which keeps instances registered while a command or `tenure` itself
+//! runs, or hands them over to the members' health checks.
 
+mod address;
+mod description;
+mod file;
+mod remote;
+
+use std::cell::Cell;
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use tenure_client::{Client, Registered};
-use tenure_proto::tenure::v1::register_response::Outcome;
-use tenure_proto::tenure::v1::{Endpoint, RegisterRequest, Registration};
+use futures::future::join_all;
+use tenure_client::{Client, Error, Registered};
 
-use crate::check::Checks;
+use self::description::{Description, Planned};
+use crate::duration;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::lock::release_or_warn;
-use crate::output::print_line;
 use crate::running::{Job, Lost, Running, warn};
-use crate::{duration, signals, whoami};
+use crate::signals::{self, Signals};
+
+/// Time to wait for the deregistration before the command is stopped regardless.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time that the command has to stop after its instance was removed or taken over.
+const REPLACED_GRACE: Duration = Duration::from_secs(10);
 
 const EXAMPLES: &str = "\
-The instance is registered when the command starts and deregistered when it exits. If the registry
-is unreachable, the command keeps running and is registered again later. If another process takes
-over the ID, the command receives SIGTERM.
+The instance is registered when the command starts. On SIGTERM it is deregistered first, and the
+command receives the signal after --shutdown-delay; a second signal kills the command. If the
+registry is unreachable, the command keeps running and is registered again later. If another process
+takes over the ID, the command receives SIGTERM.
+
+Without a command, keeps a service that already runs registered until tenure is stopped.
 
 With --check, the instance receives traffic after the first passing check, until three consecutive
 checks fail. For HTTP, status 2xx passes and 429 is a warning. For a script, exit code 0 passes and
 1 is a warning.
 
 With --remote, registers an external instance, such as a managed database, until `tenure
-deregister`. The members run the health check that is set by `tenure policy service`.
+deregister`, and exits. The members run the health check, which is the same for all remote instances
+of a service. Repeating the command changes nothing.
 
-Exit codes: that of the command; 75 the ID is in use by a live process; 76 the ID was taken over
-while the command ran; 77 the cluster is unreachable, has no leader or rejected the request; 126 the
-command is not executable; 127 it was not found. With 75, 77, 126 and 127 the command was not run.
+With --file, registers every instance in a YAML or JSON list. The keys are `service` and the names of
+the flags from --id to --remote.
+
+Exit codes: that of the command; 75 the ID is in use by a live process; 76 the ID was taken over or
+deregistered; 77 the cluster is unreachable, has no leader or rejected the request; 126 the command
+is not executable; 127 it was not found. With 75, 77, 126 and 127 the command was not run.
 
 Examples:
   tenure register web --port 8080 -- ./server --listen 8080
   tenure register web --port 8080 --check http:/healthz --every 5s -- ./server
-  tenure register db --host 10.0.0.9 --port 5432 --remote
-  tenure register web --id web-7 --host 10.0.0.7 --port 8080 --label canary=true --zone a -- ./server";
+  tenure register web --port http=8080 --port metrics=9100 --tag canary --version 2.1 -- ./server
+  tenure register cache --port 6379 --check tcp
+  tenure register db --host 10.0.0.9 --port 5432 --remote --check tcp
+  tenure register --file services.yaml";
 
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Register {
-    /// Name of the service
-    service: String,
-    /// Instance ID, unique within the service [default: HOST:PORT]
-    #[arg(long, value_name = "ID")]
-    id: Option<String>,
-    /// Host to advertise [default: hostname]
-    #[arg(long, value_name = "HOST")]
-    host: Option<String>,
-    /// Port to advertise
-    #[arg(long, value_name = "PORT")]
-    port: u16,
-    /// Label for filtering lookups; repeatable
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
-    label: Vec<(String, String)>,
-    /// Zone of the instance, for filtering lookups
-    #[arg(long, value_name = "ZONE", default_value = "", hide_default_value = true)]
-    zone: String,
-    /// Relative load-balancing weight
-    #[arg(long, value_name = "N", default_value_t = 100)]
-    weight: u16,
-    /// Time without a heartbeat after which the instance is marked as lost
-    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration::parse_ttl)]
-    ttl: Duration,
     #[command(flatten)]
-    checks: Checks,
+    description: Description,
+    /// YAML or JSON file with a list of instances to register
+    #[arg(long, value_name = "FILE", conflicts_with_all = description::argument_ids())]
+    file: Option<PathBuf>,
     /// Replace a live instance with the same ID
-    #[arg(long)]
+    #[arg(long, conflicts_with = "remote")]
     takeover: bool,
-    /// Register an external instance that the members health-check, without running a command
-    #[arg(long, requires = "host", conflicts_with_all = ["command", "check", "takeover", "keep_background"])]
-    remote: bool,
+    /// Time between the deregistration and the signal to CMD, for clients to notice
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration::parse, requires = "command")]
+    shutdown_delay: Duration,
     /// Do not stop the background processes of CMD, such as daemons, when it exits
-    #[arg(long)]
+    #[arg(long, requires = "command")]
     keep_background: bool,
     #[command(flatten)]
     endpoints: Endpoints,
     /// Command to run while registered
-    #[arg(last = true, required_unless_present = "remote", value_name = "CMD")]
+    #[arg(last = true, value_name = "CMD", conflicts_with = "remote")]
     command: Vec<OsString>,
 }
 
-fn parse_label(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
-    Ok((key.to_owned(), value.to_owned()))
-}
-
 impl Register {
-    /// Registers the instance for as long as the command runs, and returns the command's exit code.
+    /// Registers the instances. Returns the command's exit code, or 0 without a command.
     pub async fn run(self) -> Result<u8, Failure> {
+        let planned = match &self.file {
+            Some(path) => file::read(path).map_err(Failure::usage)?,
+            None => vec![self.description.plan().map_err(Failure::usage)?],
+        };
+        let (remote, local): (Vec<_>, Vec<_>) =
+            planned.into_iter().partition(|plan| plan.registration.remote);
+        if local.is_empty() && !self.command.is_empty() {
+            return Err(Failure::usage("the file lists only remote instances, which have no command"));
+        }
+
         let client = self.endpoints.client().map_err(Failure::before_command)?;
-        let host = self.host.clone().unwrap_or_else(whoami::hostname);
-        let id = self.id.clone().unwrap_or_else(|| format!("{host}:{}", self.port));
-        if self.remote {
-            return self.register_remote(&client, host, id).await;
+        if local.is_empty() {
+            return remote::register(&client, remote).await.map(|()| 0);
         }
+        remote::register(&client, remote).await.map_err(Failure::before_command)?;
 
-        let mut instance = client.registry().instance(&self.service, &id).endpoint("", &host, self.port);
-        instance = instance.zone(&self.zone).weight(self.weight).ttl(self.ttl);
-        for (key, value) in &self.label {
-            instance = instance.label(key, value);
-        }
-        // Without --host, check loopback, as the command might listen only there.
-        let check_host = self.host.as_deref().unwrap_or("127.0.0.1");
-        instance = self.checks.apply(instance, check_host, self.port);
-        if self.takeover {
-            instance = instance.takeover();
-        }
-
-        let registered =
-            signals::unless_signalled(instance.register()).await.map_err(Failure::before_command)?;
-        let registered = registered.map_err(|signal| {
-            let name = signals::name(signal);
-            Failure::not_acquired(format!("received {name} before {id} of {} was registered", self.service))
-        })?;
-        let registered = registered.map_err(|error| match error.reason() {
-            tenure_client::ALREADY_REGISTERED => Failure::not_acquired(error),
-            _ => Failure::from(error).before_command(),
-        })?;
-        warn(&format!("registered as {id} of {}", self.service));
-
-        let variables = [("TENURE_SERVICE", self.service.clone()), ("TENURE_INSTANCE", id)];
-        let environment = variables.into_iter().chain(self.endpoints.environment()).collect();
-        let job =
-            Job { command: self.command, environment, held: None, keep_background: self.keep_background };
-        let result = match Running::start(job) {
-            Ok(running) => running.wait(wait_for_takeover(&registered), std::future::pending()).await,
-            Err(failure) => Err(failure),
+        // Listen from now on, so that no signal is lost between registering and waiting.
+        let mut signals = Signals::listen().map_err(Failure::before_command)?;
+        let mut instances = Instances::default();
+        let registered = tokio::select! {
+            biased;
+            result = instances.register(&client, local, self.takeover) => result,
+            signal = signals.next() => {
+                Err(Failure::not_acquired(format!("received {} before the registration", signals::name(signal))))
+            }
         };
 
-        release_or_warn(registered.deregister(), "the instance will be marked as lost after its TTL").await;
+        let result = match registered {
+            Err(failure) => Err(failure),
+            Ok(()) if self.command.is_empty() => {
+                warn("no command was given; the registration lasts until tenure is stopped");
+                tokio::select! {
+                    _ = signals.next() => Ok(0),
+                    lost = instances.wait_for_loss() => Err(Failure::lost(lost.reason)),
+                }
+            }
+            Ok(()) => self.run_command(&instances).await,
+        };
+
+        release_or_warn(instances.withdraw(), "the instance will be marked as lost after its TTL").await;
         result
     }
 
-    /// Registers an external instance that the servers health-check. Runs no command.
-    async fn register_remote(self, client: &Client, host: String, id: String) -> Result<u8, Failure> {
-        let name = format!("{id} of {}", self.service);
-        let registration = Registration {
-            service: self.service,
-            id,
-            incarnation: duration::now_unix_ms(),
-            endpoints: vec![Endpoint { host, port: self.port.into(), ..Endpoint::default() }],
-            labels: self.label.into_iter().collect(),
-            zone: self.zone,
-            weight: Some(self.weight.into()),
-            ttl_s: i64::try_from(self.ttl.as_secs()).unwrap_or(i64::MAX),
-            remote: true,
-            ..Registration::default()
-        };
+    /// Runs the command. A termination signal takes the instances out of rotation first.
+    async fn run_command(self, instances: &Instances) -> Result<u8, Failure> {
+        let variables = instances.all.iter().take(1).flat_map(|first| {
+            [("TENURE_SERVICE", first.service.clone()), ("TENURE_INSTANCE", first.id.clone())]
+        });
+        let environment = variables.chain(self.endpoints.environment()).collect();
+        let job =
+            Job { command: self.command, environment, held: None, keep_background: self.keep_background };
 
-        // Replace any earlier registration with this ID, because it describes the same instance.
-        let request = RegisterRequest {
-            registration: Some(registration),
-            takeover: true,
-            ..RegisterRequest::default()
-        };
-        match client.admin().register(request).await?.outcome() {
-            Outcome::Registered => {
-                print_line(&format!("registered {name}; `tenure show` displays its health"))?;
-                Ok(0)
+        // Deregister instead of draining: unlike a drain, that cannot hit a successor with this ID.
+        let leave = async {
+            match tokio::time::timeout(WITHDRAW_TIMEOUT, instances.withdraw()).await {
+                Ok(Ok(())) => {
+                    warn(&format!("deregistered; stopping the command in {:?}", self.shutdown_delay))
+                }
+                Ok(Err(error)) => warn(&format!("cannot deregister before stopping the command: {error}")),
+                Err(_) => warn("cannot deregister before stopping the command: no response"),
             }
-            _ => Err(Failure::failed(format!("{name} was registered or removed concurrently; retry"))),
-        }
+            tokio::time::sleep(self.shutdown_delay).await;
+        };
+        Running::start(job)?
+            .wait_delaying_stop(instances.wait_for_loss(), std::future::pending(), leave)
+            .await
     }
 }
 
-/// Waits until another process takes over the instance's ID.
-async fn wait_for_takeover(registered: &Registered) -> Lost {
-    registered.replaced().await;
-    let reason = "another process was registered under this ID".to_owned();
-    Lost { reason, grace: Duration::from_secs(10) }
+/// The instances whose heartbeats this process sends.
+#[derive(Default)]
+struct Instances {
+    all: Vec<LocalInstance>,
+    /// The heartbeats have been stopped on purpose.
+    leaving: Cell<bool>,
+    /// The registry has confirmed the removal of all instances.
+    withdrawn: Cell<bool>,
+}
+
+struct LocalInstance {
+    service: String,
+    id: String,
+    registered: Registered,
+}
+
+impl Instances {
+    /// Registers the instances in order. After a failure, the caller must withdraw the earlier ones.
+    async fn register(
+        &mut self,
+        client: &Client,
+        planned: Vec<Planned>,
+        takeover: bool,
+    ) -> Result<(), Failure> {
+        let needs_host = planned.iter().any(Planned::needs_host);
+        let default_host = if needs_host { address::detect(client).await } else { String::new() };
+
+        for plan in planned {
+            let service = plan.registration.service.clone();
+            let id = plan.registration.id.clone();
+            let instance = plan.into_instance(client, &default_host);
+            let instance = if takeover { instance.takeover() } else { instance };
+
+            let registered = instance.register().await.map_err(|error| match error.reason() {
+                tenure_client::ALREADY_REGISTERED => Failure::not_acquired(format!(
+                    "instance {id} of {service} is already registered by another process; \
+                     if this is a restart, pass --takeover or wait for the TTL"
+                )),
+                _ => Failure::from(error).before_command(),
+            })?;
+            warn(&format!("registered as {id} of {service}"));
+            self.all.push(LocalInstance { service, id, registered });
+        }
+        Ok(())
+    }
+
+    /// Deregisters all instances, unless that has succeeded before.
+    async fn withdraw(&self) -> Result<(), Error> {
+        self.leaving.set(true);
+        if !self.withdrawn.get() {
+            let results = join_all(self.all.iter().map(|instance| instance.registered.withdraw())).await;
+            results.into_iter().collect::<Result<(), Error>>()?;
+            self.withdrawn.set(true);
+        }
+        Ok(())
+    }
+
+    /// Waits until others have deregistered or taken over every instance.
+    async fn wait_for_loss(&self) -> Lost {
+        let wait = async |LocalInstance { service, id, registered }: &LocalInstance| {
+            registered.replaced().await;
+            if self.leaving.get() {
+                std::future::pending::<()>().await;
+            }
+
+            let reason = if registered.was_removed() {
+                "the instance was deregistered"
+            } else {
+                "another process was registered under this ID"
+            };
+            if self.all.len() > 1 {
+                warn(&format!("{id} of {service}: {reason}"));
+            }
+            reason
+        };
+
+        let reason = match join_all(self.all.iter().map(wait)).await[..] {
+            [reason] => reason,
+            _ => "all instances were deregistered or taken over",
+        };
+        Lost { reason: reason.to_owned(), grace: REPLACED_GRACE }
+    }
 }

@@ -160,14 +160,26 @@ impl Running {
     /// When `request` completes, the command receives SIGTERM. When `loss` completes, it is also
     /// killed after a grace period, and an error is returned. Signals are forwarded to the command.
     pub async fn wait(
-        mut self,
+        self,
         loss: impl Future<Output = Lost>,
         request: impl Future<Output = String>,
     ) -> Result<u8, Failure> {
+        self.wait_delaying_stop(loss, request, async {}).await
+    }
+
+    /// Waits like [`Running::wait`], but runs `before_stop` between receiving the first termination
+    /// signal and forwarding it.
+    pub async fn wait_delaying_stop(
+        mut self,
+        loss: impl Future<Output = Lost>,
+        request: impl Future<Output = String>,
+        before_stop: impl Future<Output = ()>,
+    ) -> Result<u8, Failure> {
+        let mut before_stop = std::pin::pin!(before_stop.fuse());
         let mut loss = std::pin::pin!(loss.fuse());
         let mut request = std::pin::pin!(request.fuse());
         let mut lost = None;
-        let mut stop_requested = false;
+        let mut stop_signal = None;
         let mut connected = true;
         loop {
             if lost.is_some() {
@@ -210,7 +222,10 @@ impl Running {
                     self.control.send(&Instruction::Signal(Signal::TERM));
                     warn(&format!("{reason}: stopping the command"));
                 }
-                signal = self.signals.next() => self.forward_signal(signal, &mut stop_requested),
+                signal = self.signals.next() => self.forward_signal(signal, &mut stop_signal),
+                () = &mut before_stop, if stop_signal.is_some() => {
+                    self.control.send(&Instruction::Signal(stop_signal.unwrap_or(Signal::TERM)));
+                }
                 () = tokio::time::sleep(interval) => {}
             }
         }
@@ -290,22 +305,26 @@ impl Running {
         self.control.send(&Instruction::Deadline { stop: self.kill_at - margin / 2, kill: self.kill_at });
     }
 
-    /// Passes a signal on to the command. A second termination signal kills it. At a terminal, the
-    /// command has already received Ctrl-C and Ctrl-\ itself.
-    fn forward_signal(&self, signal: Signal, stop_requested: &mut bool) {
+    /// Passes a signal on to the command. The first termination signal is left in `stop_signal` for
+    /// the caller to send, and a second one kills the command. At a terminal, the command has
+    /// already received Ctrl-C and Ctrl-\ itself.
+    fn forward_signal(&self, signal: Signal, stop_signal: &mut Option<Signal>) {
         let from_keyboard = matches!(signal, Signal::INT | Signal::QUIT);
         if !self.grouped && from_keyboard {
             return;
         }
 
         let is_stop_signal = from_keyboard || signal == Signal::TERM;
-        if is_stop_signal && *stop_requested {
+        if is_stop_signal && stop_signal.is_some() {
             warn(&format!("received {} again: killing the command", signals::name(signal)));
             return self.control.send(&Instruction::Kill);
         }
 
-        *stop_requested |= is_stop_signal;
-        self.control.send(&Instruction::Signal(signal));
+        if is_stop_signal {
+            *stop_signal = Some(signal);
+        } else {
+            self.control.send(&Instruction::Signal(signal));
+        }
     }
 }
 

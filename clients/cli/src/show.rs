@@ -69,15 +69,24 @@ pub struct History {
 impl Show {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
-        let sections = [
-            ("lock", describe_lock(&client, &self.name).await?),
-            ("election", describe_election(&client, &self.name).await?),
-            ("service", instances::describe(&client, &self.name).await?),
-        ];
-        let sections: Vec<_> =
-            sections.into_iter().filter_map(|(kind, section)| Some((kind, section?))).collect();
+
+        // A user may be allowed to read only one of the kinds.
+        let mut sections = Vec::new();
+        let mut denial = None;
+        let mut add = |kind, section: Result<Option<(String, Value)>, Failure>| {
+            match section {
+                Ok(section) => sections.extend(section.map(|section| (kind, section))),
+                Err(failure) if failure.is_denied() => denial = Some(failure),
+                Err(failure) => return Err(failure),
+            }
+            Ok(())
+        };
+        add("lock", describe_lock(&client, &self.name).await)?;
+        add("election", describe_election(&client, &self.name).await)?;
+        add("service", instances::describe(&client, &self.name).await)?;
         if sections.is_empty() {
-            return Err(Failure::failed(format!("no lock, election or service named {}", self.name)));
+            let unknown = || Failure::failed(format!("no lock, election or service named {}", self.name));
+            return Err(denial.unwrap_or_else(unknown));
         }
 
         match self.output {

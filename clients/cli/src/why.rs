@@ -1,5 +1,5 @@
-//! The subcommand `why`, which explains in one paragraph why a lock is not free, or who leads an
-//! election.
+//! The subcommand `why`, which explains in one paragraph why a lock is not free, who leads an
+//! election, or why instances of a service receive no traffic.
 
 use clap::Args;
 use tenure_client::proto::tenure::v1::election_leader_response::Pause;
@@ -10,7 +10,7 @@ use crate::failure::Failure;
 use crate::ls::{leader_id, leader_value};
 use crate::output::{escape, print_line};
 use crate::show::{inspect_election, inspect_lock, leader_process};
-use crate::{duration, whoami};
+use crate::{duration, instances, whoami};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -22,7 +22,7 @@ const LISTED_HOLDERS_MAX: usize = 3;
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Why {
-    /// Name of a lock or an election
+    /// Name of a lock, an election or a service
     name: String,
     #[command(flatten)]
     endpoints: Endpoints,
@@ -38,7 +38,12 @@ impl Why {
         if election.term.is_some() || !election.candidates.is_empty() {
             paragraphs.push(explain_election(&self.name, &election));
         }
-        // If the name is that of an election, a free lock of the same name is not mentioned.
+        match instances::list(&client, &self.name).await {
+            Ok(found) if !found.is_empty() => paragraphs.push(instances::explain(&self.name, &found)),
+            Ok(_) | Err(tenure_client::Error::Refused { code: tonic::Code::PermissionDenied, .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+        // If the name is that of an election or a service, a free lock is not mentioned.
         let is_blocked =
             lock.lock.as_ref().is_some_and(|lock| lock.delay.is_some() || !lock.revoked.is_empty());
         let is_in_use = !lock.holders.is_empty() || !lock.waiters.is_empty() || is_blocked;

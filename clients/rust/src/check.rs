@@ -63,7 +63,8 @@ impl Check {
         Check { times, probe: Arc::new(move || probe().map(Into::into).boxed()) }
     }
 
-    /// Runs the probe periodically, and calls `report` whenever the health changes. Never returns.
+    /// Runs the probe periodically, and calls `report` whenever the health or the reason for a
+    /// failure changes. Never returns.
     pub async fn run(self, report: impl Fn(CheckResult)) {
         let mut tracker = HealthTracker::new(self.times.failures);
         // `interval` panics if the period is zero.
@@ -91,25 +92,37 @@ impl Check {
 struct HealthTracker {
     failures_max: u32,
     failures: u32,
-    health: Health,
+    reported: CheckResult,
 }
 
 impl HealthTracker {
     fn new(failures_max: u32) -> HealthTracker {
-        HealthTracker { failures_max, failures: 0, health: Health::Starting }
+        HealthTracker {
+            failures_max,
+            failures: 0,
+            reported: CheckResult { health: Health::Starting, note: String::new() },
+        }
     }
 
-    /// Records a check result. If the health has changed, returns the result to report, with the
-    /// note truncated to [`NOTE_MAX`] characters.
+    /// Records a check result. If the health or its reason has changed, returns the result to
+    /// report, with the note truncated to [`NOTE_MAX`] characters.
     fn record(&mut self, mut result: CheckResult) -> Option<CheckResult> {
         self.failures = if result.health == Health::Passing { 0 } else { self.failures.saturating_add(1) };
         let is_confirmed = self.failures == 0 || self.failures >= self.failures_max;
-        if !is_confirmed || result.health == self.health {
+        match (is_confirmed, self.reported.health) {
+            (true, _) => {}
+            // An instance that has never passed shows what it is waiting for.
+            (false, Health::Starting) => result.health = Health::Starting,
+            (false, _) => return None,
+        }
+
+        result.note = result.note.chars().take(NOTE_MAX).collect();
+        let keeps_passing = result.health == Health::Passing && self.reported.health == Health::Passing;
+        if keeps_passing || result == self.reported {
             return None;
         }
 
-        self.health = result.health;
-        result.note = result.note.chars().take(NOTE_MAX).collect();
+        self.reported = result.clone();
         Some(result)
     }
 }
@@ -144,6 +157,7 @@ mod tests {
             results.map(|result| tracker.record(result).map(|reported| reported.health)).into();
 
         let mut expected = vec![None; 9];
+        expected[0] = Some(Health::Starting);
         expected[1] = Some(Health::Passing);
         expected[7] = Some(Health::Critical);
         assert_eq!(reported, expected);
@@ -155,6 +169,9 @@ mod tests {
             .flatten()
             .next();
         assert_eq!(note.unwrap().note.len(), NOTE_MAX);
+
+        let other_reason = CheckResult::from(Err("404"));
+        assert_eq!(tracker.record(other_reason.clone()), Some(other_reason));
     }
 
     #[tokio::test(start_paused = true)]
@@ -175,6 +192,7 @@ mod tests {
         let (sender, mut results) = tokio::sync::mpsc::channel(10);
         let task = tokio::spawn(check.run(move |result| sender.try_send(result).unwrap()));
 
+        assert_eq!(results.recv().await.unwrap().health, Health::Starting);
         assert_eq!(results.recv().await.unwrap(), Err("timed out after 2s").into());
         assert_eq!(results.recv().await.unwrap(), passing());
         assert_eq!(calls.load(std::sync::atomic::Ordering::Relaxed), 4);

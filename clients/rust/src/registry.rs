@@ -2,6 +2,7 @@
 //! `resolver` finds the instances of others.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -68,7 +69,7 @@ impl Registry {
     }
 
     /// Stops routing new traffic to an instance. The instance has until the deadline in `drain` to
-    /// finish its in-flight work.
+    /// finish its in-flight work. Set `persistent` for a drain that survives its restart.
     pub async fn drain(&self, service: &str, id: &str, drain: Drain) -> Result<(), Error> {
         let request = SetInstanceRequest {
             service: service.to_owned(),
@@ -229,6 +230,7 @@ impl Instance {
             drain: Mutex::default(),
             changed: Notify::new(),
             stopped: watch::Sender::new(false),
+            was_removed: AtomicBool::new(false),
             client: self.client.clone(),
         });
         self.client.lifecycle().adopt(shared.clone()).await?;
@@ -264,6 +266,8 @@ struct Shared {
     changed: Notify,
     /// Ends the heartbeats and checks.
     stopped: watch::Sender<bool>,
+    /// Someone else has deregistered the instance.
+    was_removed: AtomicBool,
     client: Client,
 }
 
@@ -310,9 +314,24 @@ impl Registered {
     }
 
     /// Drains this instance: it receives no new work from now on. Finish the remaining work, then
-    /// call [`Registered::deregister`].
+    /// call [`Registered::deregister`]. Fails if another process has taken the id.
     pub async fn drain(&self, deadline: Duration) -> Result<(), Error> {
         let (service, id) = self.shared.desired.lock().identity();
+
+        // A drain names no incarnation, and must not hit a process that has taken the id over. The
+        // heartbeat leaves the health alone.
+        let incarnation = self.shared.desired.lock().registration.incarnation;
+        let heartbeat =
+            Heartbeat { service: service.clone(), id: id.clone(), incarnation, ..Heartbeat::default() };
+        let request = HeartbeatRequest { heartbeats: vec![heartbeat] };
+        let send = |channel, request| async move { registry(channel).beat(request).await };
+        let response = self.client.call(Retry::Idempotent, request, send).await?;
+        if response.results.iter().any(|result| result.outcome() == HeartbeatOutcome::Superseded) {
+            return Err(Error::refused(format!(
+                "instance {id} of {service} was taken over by another process"
+            )));
+        }
+
         let deadline_s = whole_seconds(deadline).max(1);
         let drain = Drain { deadline_s, ..Drain::default() };
         Registry::new(self.client.clone()).drain(&service, &id, drain.clone()).await?;
@@ -330,8 +349,19 @@ impl Registered {
         let _ = stopped.wait_for(|stopped| *stopped).await;
     }
 
+    /// Returns whether [`Registered::replaced`] has completed because someone else deregistered the
+    /// instance.
+    pub fn was_removed(&self) -> bool {
+        self.shared.was_removed.load(Ordering::Relaxed)
+    }
+
     /// Removes the instance from the registry at once.
     pub async fn deregister(self) -> Result<(), Error> {
+        self.withdraw().await
+    }
+
+    /// Removes the instance like [`Registered::deregister`], but can be repeated after a failure.
+    pub async fn withdraw(&self) -> Result<(), Error> {
         self.shared.clone().close().await
     }
 }
@@ -416,15 +446,16 @@ async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration,
         let result = match attempt {
             Ok((_, response)) => response.results.into_iter().next().unwrap_or_default(),
             Err(_) => {
-                // `sent` is unchanged, so a heartbeat that was due is retried after this pause.
+                // Retry after this pause even if no heartbeat is due: it may carry a new health.
                 tokio::time::sleep(backoff.next_delay().min(ttl / 6)).await;
+                shared.changed.notify_one();
                 continue;
             }
         };
 
-        backoff = Backoff::default();
         match result.outcome() {
             HeartbeatOutcome::Alive => {
+                backoff = Backoff::default();
                 ttl = renewed_ttl(&result, ttl);
                 sent = now;
             }
@@ -437,8 +468,15 @@ async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration,
                 let response = client.admin().register(desired.register_request()).await;
                 match response {
                     Ok(response) if is_registered(&response, &desired.registration) => sent = now,
-                    Ok(_) => return shared.mark_replaced(),
-                    Err(_) => tokio::time::sleep(backoff.next_delay()).await,
+                    Ok(response) => {
+                        let was_removed = response.outcome() == RegisterOutcome::Deregistered;
+                        shared.was_removed.store(was_removed, Ordering::Relaxed);
+                        return shared.mark_replaced();
+                    }
+                    Err(_) => {
+                        tokio::time::sleep(backoff.next_delay().min(ttl / 6)).await;
+                        shared.changed.notify_one();
+                    }
                 }
             }
             HeartbeatOutcome::Superseded => return shared.mark_replaced(),

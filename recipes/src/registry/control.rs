@@ -5,7 +5,7 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::set_instance_response::Outcome;
 use tenure_proto::tenure::v1::{
-    EndProtectionRequest, EndProtectionResponse, InstanceRecord, ServicePolicy, SetInstanceRequest,
+    Drain, EndProtectionRequest, EndProtectionResponse, InstanceRecord, ServicePolicy, SetInstanceRequest,
     SetInstanceResponse, SetServicePolicyRequest, SetServicePolicyResponse, set_service_policy_response,
 };
 
@@ -14,7 +14,7 @@ use super::keys::{InstanceKey, ServiceKey};
 use super::policy::{self, Policy};
 use super::transition::{Freshness, Transition, read_keys};
 use super::validate::{self, WEIGHT_MAX};
-use super::{Attempts, Registry, drain, projection, response_header};
+use super::{Attempts, Registry, drain, overrides, projection, response_header};
 use crate::attempt::Attempt;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::refusal::Error;
@@ -57,14 +57,12 @@ impl<P: Primitives> Registry<P> {
         change: &Change,
     ) -> Result<Attempt<SetInstanceResponse>, Failure> {
         let (revision, found) = self.read_control_state(&request.service, &request.id).await?;
-        let Some(state) = found else {
-            return Ok(Attempt::Done(set_instance_response(revision, Outcome::NotRegistered)));
-        };
+        let Some(state) = found else { return self.try_lift_override(request, change).await };
         let InstanceState { stored, alive, .. } = &state;
         let current = stored.instance(*alive);
 
         let mut record = stored.record.clone();
-        apply_change(&mut record, change, self.now_unix_ms());
+        self.apply_change(&mut record, change);
         // Checked before `if_revision`, so that the retry of a committed request succeeds.
         if record == stored.record {
             return Ok(Attempt::Done(SetInstanceResponse {
@@ -111,8 +109,12 @@ impl<P: Primitives> Registry<P> {
             Change::Maintenance(_) | Change::Weight(_) => (transition, None),
         };
 
+        let (transition, overrides_lease) =
+            if record.lost { self.save_overrides(transition, &record).await? } else { (transition, None) };
+
         let Some(revision) = transition.commit(&self.primitives).await? else {
             self.discard_lease(timer).await;
+            self.discard_lease(overrides_lease).await;
             return Ok(Attempt::Retry);
         };
         let instance = instance::from_record(&record, *alive, stored.kv.create_revision, revision);
@@ -120,6 +122,54 @@ impl<P: Primitives> Registry<P> {
             instance: Some(instance),
             ..set_instance_response(revision, Outcome::Set)
         }))
+    }
+
+    /// Makes one attempt to end a saved override of an instance that has no record.
+    async fn try_lift_override(
+        &self,
+        request: &SetInstanceRequest,
+        change: &Change,
+    ) -> Result<Attempt<SetInstanceResponse>, Failure> {
+        let instance_key = self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id);
+        let key = self.keys.instance_key(InstanceKey::Overrides, &request.service, &request.id);
+        let (revision, [stored, saved]) = read_keys(&self.primitives, [&instance_key, &key]).await?;
+        if stored.clone().and_then(StoredInstance::decode).is_some() {
+            return Ok(Attempt::Retry);
+        }
+
+        // A caller that names a revision means a record, which is gone.
+        let saved = saved.filter(|_| request.if_revision == 0);
+        let lifted = saved.and_then(|saved| Some((overrides::lift(&saved, change)?, saved)));
+        let Some((remaining, saved)) = lifted else {
+            return Ok(Attempt::Done(set_instance_response(revision, Outcome::NotRegistered)));
+        };
+
+        // The key stays even if it is empty now, so that a retry has the same outcome.
+        let transition = Transition::default()
+            .if_unchanged(&instance_key, stored.as_ref())
+            .if_unchanged(&key, Some(&saved))
+            .put(&key, &remaining, saved.lease);
+        let Some(revision) = transition.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
+        Ok(Attempt::Done(set_instance_response(revision, Outcome::Set)))
+    }
+
+    /// Applies the requested change to the record. A drain that is already in progress keeps its
+    /// deadline.
+    fn apply_change(&self, record: &mut InstanceRecord, change: &Change) {
+        match change {
+            Change::Drain(requested) => {
+                let persistent = requested.persistent && self.primitives.keeps_overrides();
+                drain::begin(
+                    &mut record.drain,
+                    &Drain { persistent, ..requested.clone() },
+                    self.now_unix_ms(),
+                );
+            }
+            Change::Undrain(_) => record.drain = None,
+            Change::Maintenance(enabled) => record.maintenance = *enabled,
+            // A weight above the maximum removes the override.
+            Change::Weight(weight) => record.weight = Some(*weight).filter(|weight| *weight <= WEIGHT_MAX),
+        }
     }
 
     /// Adds the drain marker and the deadline timer to the transition. Also returns the timer's
@@ -267,18 +317,6 @@ impl<P: Primitives> Registry<P> {
         // An empty read yields the current revision for the header.
         let (revision, []) = read_keys(&self.primitives, []).await?;
         Ok(EndProtectionResponse { header: response_header(revision), ended: was_active })
-    }
-}
-
-/// Applies the requested change to the record. A drain that is already in progress keeps its
-/// deadline.
-fn apply_change(record: &mut InstanceRecord, change: &Change, unix_ms: i64) {
-    match change {
-        Change::Drain(requested) => drain::begin(&mut record.drain, requested, unix_ms),
-        Change::Undrain(_) => record.drain = None,
-        Change::Maintenance(enabled) => record.maintenance = *enabled,
-        // A weight above the maximum removes the override.
-        Change::Weight(weight) => record.weight = Some(*weight).filter(|weight| *weight <= WEIGHT_MAX),
     }
 }
 

@@ -12,8 +12,14 @@ use super::policy::Policy;
 /// Maximum number of counted instances. Beyond it, some counts start again.
 const STREAKS_MAX: usize = 100_000;
 
+/// Minimum time between two writes of an instance's note while its health is unchanged. Every write
+/// wakes the service's watchers, and the output of some checks differs each time.
+const NOTE_INTERVAL_MS: u64 = 30_000;
+
 #[derive(Debug, Default)]
 pub struct Damping {
+    /// Time of the last such write. The note is for display only, so the wall clock may decide.
+    notes_unix_ms: BTreeMap<(String, String), i64>,
     streaks: BTreeMap<(String, String), Streak>,
 }
 
@@ -64,6 +70,25 @@ impl Damping {
         }
         self.reset(service, id);
         true
+    }
+
+    /// Returns whether a changed note may be stored now.
+    pub fn is_note_due(&self, service: &str, id: &str, unix_ms: i64) -> bool {
+        let written = self.notes_unix_ms.get(&(service.to_owned(), id.to_owned()));
+        written.is_none_or(|written_ms| written_ms.abs_diff(unix_ms) >= NOTE_INTERVAL_MS)
+    }
+
+    /// Records that a changed note was stored.
+    pub fn record_note(&mut self, service: &str, id: &str, unix_ms: i64) {
+        if self.notes_unix_ms.len() >= STREAKS_MAX {
+            self.notes_unix_ms.pop_first();
+        }
+        self.notes_unix_ms.insert((service.to_owned(), id.to_owned()), unix_ms);
+    }
+
+    /// Lets the first changed note after a change of health be stored immediately.
+    pub fn reset_note(&mut self, service: &str, id: &str) {
+        self.notes_unix_ms.remove(&(service.to_owned(), id.to_owned()));
     }
 
     /// Resets the instance's count of consecutive health reports.

@@ -16,6 +16,11 @@ const DEFAULT_DEADLINE_S: i64 = 300;
 
 /// Starts a drain, unless the same one is in progress.
 pub fn begin(drain: &mut Option<Drain>, request: &Drain, unix_ms: i64) {
+    // A process that drains itself before it exits must not cut an operator's drain short.
+    if drain.as_ref().is_some_and(|active| active.persistent && !request.persistent) {
+        return;
+    }
+
     let deadline_s = if request.deadline_s > 0 { request.deadline_s } else { DEFAULT_DEADLINE_S };
     // Compare without the start time, so that a retry does not restart the drain.
     let requested = Drain { deadline_s, over: false, since_unix_ms: 0, ..request.clone() };
@@ -60,7 +65,7 @@ impl<P: Primitives> Registry<P> {
             End::Deregister => {
                 let lease = self.lease_for_tombstone(&stored, alive.is_some()).await?;
                 let tombstone = Tombstone { incarnation: stored.incarnation() };
-                if_expired(self.remove_transition(&stored, &tombstone, lease))
+                if_expired(self.forget(self.remove_transition(&stored, &tombstone, lease), service, id))
             }
             end @ (End::StayOut | End::Return) => {
                 record.drain = (end == End::StayOut).then_some(Drain { over: true, ..drain });

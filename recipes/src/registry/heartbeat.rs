@@ -1,6 +1,6 @@
 //! Heartbeats. Normally each one costs a read of this member's copy of the record and a share in
 //! one renewal of all leases of the message, and nothing is written. Only instances that were
-//! silent, are unknown or report another health are handled one by one.
+//! silent, are unknown or report another health or note are handled one by one.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ const SLOW_PATH_CONCURRENCY: usize = 32;
 /// This member's knowledge of an instance that sent a heartbeat.
 enum LocalInstance {
     /// There is a record of this incarnation.
-    Known { lease: i64, health: Health, lost: bool },
+    Known { lease: i64, health: Health, lost: bool, has_new_note: bool },
     /// There is none, or one of another incarnation. This member may be behind.
     Unknown,
 }
@@ -46,7 +46,7 @@ impl<P: Primitives> Registry<P> {
         let mut results = vec![HeartbeatResult::default(); beats.len()];
         let mut slow_path = Vec::new();
         for (index, (beat, instance)) in beats.iter().zip(&instances).enumerate() {
-            let LocalInstance::Known { lease, health, lost: false } = instance else {
+            let LocalInstance::Known { lease, health, lost: false, has_new_note: false } = instance else {
                 slow_path.push(index);
                 continue;
             };
@@ -80,7 +80,8 @@ impl<P: Primitives> Registry<P> {
             let Some(stored) = kv.and_then(StoredInstance::decode) else { return LocalInstance::Unknown };
             let InstanceRecord { lease, lost, .. } = stored.record;
             if stored.incarnation() == beat.incarnation {
-                LocalInstance::Known { lease, lost, health: stored.record.health() }
+                let has_new_note = self.has_new_note(beat, &stored.record);
+                LocalInstance::Known { lease, lost, health: stored.record.health(), has_new_note }
             } else {
                 LocalInstance::Unknown
             }
@@ -118,6 +119,16 @@ impl<P: Primitives> Registry<P> {
             self.damping().reset(&beat.service, &beat.id);
         }
         false
+    }
+
+    /// Returns whether a heartbeat gives a new reason for an unchanged failure, and that reason may
+    /// be stored now.
+    fn has_new_note(&self, beat: &Heartbeat, record: &InstanceRecord) -> bool {
+        let is_same_failure = beat.health == record.health && record.health() != Health::Passing;
+        is_same_failure
+            && !beat.note.is_empty()
+            && beat.note != record.note
+            && self.damping().is_note_due(&beat.service, &beat.id, self.now_unix_ms())
     }
 
     fn damping(&self) -> std::sync::MutexGuard<'_, super::Damping> {
@@ -174,6 +185,10 @@ impl<P: Primitives> Registry<P> {
             record.health = beat.health;
             record.note.clone_from(&beat.note);
             record.health_since_unix_ms = self.now_unix_ms();
+            self.damping().reset_note(&beat.service, &beat.id);
+        } else if self.has_new_note(beat, &record) {
+            record.note.clone_from(&beat.note);
+            self.damping().record_note(&beat.service, &beat.id, self.now_unix_ms());
         }
 
         // Renew the lease, or grant it again if the instance has been silent.

@@ -8,6 +8,7 @@
 //! registry/<service>/loss/<id>             empty, on a lease of one window: recently lost
 //! registry/<service>/draining/<id>         empty; without the timer, the deadline has passed
 //! registry/<service>/drain-timer/<id>      empty, on a lease until the deadline
+//! registry/<service>/overrides/<id>        InstanceOverrides, on a lease: for an instance that returns
 //! registry/<service>/protection            Protection; without the timer, it has to end
 //! registry/<service>/protection-timer      empty, on a lease until the protection must end
 //! registry/<service>/withdrawals           empty, written with each withdrawal that must leave a minimum
@@ -31,16 +32,18 @@ pub enum InstanceKey {
     Loss,
     Draining,
     DrainTimer,
+    Overrides,
 }
 
 impl InstanceKey {
-    const ALL: [InstanceKey; 6] = [
+    const ALL: [InstanceKey; 7] = [
         InstanceKey::Instance,
         InstanceKey::Alive,
         InstanceKey::Tombstone,
         InstanceKey::Loss,
         InstanceKey::Draining,
         InstanceKey::DrainTimer,
+        InstanceKey::Overrides,
     ];
 
     fn segment(self) -> &'static str {
@@ -51,6 +54,7 @@ impl InstanceKey {
             InstanceKey::Loss => "loss",
             InstanceKey::Draining => "draining",
             InstanceKey::DrainTimer => "drain-timer",
+            InstanceKey::Overrides => "overrides",
         }
     }
 }

@@ -15,9 +15,9 @@ use super::transition::{Freshness, Read, Transition, read, read_keys};
 use super::{ATTEMPTS_MAX, Registry};
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 
-/// Number of instances per transaction: each needs two compares, two writes and one write per
+/// Number of instances per transaction: each needs two compares, three writes and one write per
 /// projection, and etcd allows 128 operations.
-const INSTANCES_PER_TXN: usize = 120 / (2 + PROJECTIONS_MAX);
+const INSTANCES_PER_TXN: usize = 120 / (3 + PROJECTIONS_MAX);
 
 /// Number of instances per lease that removes them, to limit the size of one revision.
 const INSTANCES_PER_LEASE: usize = 15 * INSTANCES_PER_TXN;
@@ -214,15 +214,25 @@ impl<P: Primitives> Registry<P> {
 
         // The action is valid only if the protection has not started or ended since the decision.
         let protection = self.keys.service_key(ServiceKey::Protection, service);
-        let base = match action {
+        let mut transition = match action {
             Rewrite::Lost => Transition::default().if_absent(&protection),
             Rewrite::LostAfterProtection | Rewrite::Restore => Transition::default().if_present(&protection),
         };
-        let stored = kvs.into_iter().flatten().filter_map(StoredInstance::decode);
-        let transition =
-            stored.fold(base, |transition, stored| self.add_rewrite(transition, &stored, action, leases));
+        let mut granted = Vec::new();
+        for stored in kvs.into_iter().flatten().filter_map(StoredInstance::decode) {
+            transition = self.add_rewrite(transition, &stored, action, leases);
+            if action != Rewrite::Restore {
+                let (extended, lease) = self.save_overrides(transition, &stored.record).await?;
+                transition = extended;
+                granted.push(lease);
+            }
+        }
 
-        transition.commit(&self.primitives).await?;
+        if transition.commit(&self.primitives).await?.is_none() {
+            for lease in granted {
+                self.discard_lease(lease).await;
+            }
+        }
         Ok(())
     }
 

@@ -4,17 +4,17 @@
 use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::register_response::Outcome;
 use tenure_proto::tenure::v1::{
-    DeregisterRequest, DeregisterResponse, Health, Instance, InstanceRecord, RegisterRequest,
-    RegisterResponse, Registration, ServicePolicy, Tombstone, deregister_response,
+    DeregisterRequest, DeregisterResponse, Health, Instance, InstanceOverrides, InstanceRecord,
+    RegisterRequest, RegisterResponse, Registration, ServicePolicy, Tombstone, deregister_response,
 };
 
 use super::instance::{self, StoredInstance};
 use super::keys::InstanceKey;
 use super::policy::{self, Policy};
-use super::remote;
 use super::transition::{Transition, read_keys};
 use super::validate;
 use super::{Attempts, Registry, response_header};
+use super::{overrides, remote};
 use crate::attempt::Attempt;
 use crate::primitives::{Failure, NO_LEASE, Primitives};
 use crate::refusal::{Error, Reason, Refusal};
@@ -26,6 +26,19 @@ struct InstanceState {
     alive: Option<KeyValue>,
     tombstone: Option<KeyValue>,
     policy: Option<KeyValue>,
+    saved_overrides: Option<KeyValue>,
+    drain_timer: Option<KeyValue>,
+}
+
+impl InstanceState {
+    /// Returns the operator's settings, from the record or else from before the instance left.
+    fn overrides(&self) -> InstanceOverrides {
+        match (&self.stored, &self.saved_overrides) {
+            (Some(stored), _) => overrides::from_record(&stored.record),
+            (None, Some(saved)) => overrides::restore(saved, self.drain_timer.is_some()),
+            (None, None) => InstanceOverrides::default(),
+        }
+    }
 }
 
 /// Decision about a registration.
@@ -78,7 +91,7 @@ impl<P: Primitives> Registry<P> {
         let check = policy::decode(state.policy.as_ref()).check;
         if registration.remote && check.is_none() {
             let text = format!(
-                "service {0} has no health check for remote instances; configure one, for example with \
+                "service {0} has no health check for remote instances; pass --check, or configure one with \
                  `tenure policy service {0} --check tcp`",
                 registration.service
             );
@@ -122,6 +135,7 @@ impl<P: Primitives> Registry<P> {
         let replaced =
             state.stored.as_ref().filter(|stored| stored.has_own_lease() && stored.record.lease != lease);
         self.discard_lease(replaced.map(|stored| stored.record.lease)).await;
+        self.discard_lease(state.saved_overrides.as_ref().map(|saved| saved.lease)).await;
 
         let created = state.stored.as_ref().map_or(revision, |stored| stored.kv.create_revision);
         let alive = true;
@@ -158,29 +172,29 @@ impl<P: Primitives> Registry<P> {
         lease: i64,
         ttl_s: i64,
     ) -> InstanceRecord {
-        let previous = state.stored.as_ref();
-        let same_incarnation = previous.filter(|stored| stored.incarnation() == registration.incarnation);
-        let health = match (request.health(), same_incarnation) {
+        let continued = state.stored.as_ref().filter(|stored| continues(stored, registration));
+        let health = match (request.health(), continued) {
             (Health::Unspecified, Some(stored)) => stored.record.health(),
             // A remote instance receives no traffic before its first health check.
             (Health::Unspecified, None) if registration.remote => Health::Starting,
             (Health::Unspecified, None) => Health::Passing,
             (health, _) => health,
         };
-        let unchanged =
-            same_incarnation.filter(|stored| stored.record.health() == health && !stored.record.lost);
+        let unchanged = continued.filter(|stored| stored.record.health() == health && !stored.record.lost);
         let since = unchanged.map_or_else(|| self.now_unix_ms(), |stored| stored.record.health_since_unix_ms);
+        let keeps_note = request.health() == Health::Unspecified && request.note.is_empty();
+        let note = continued.filter(|_| keeps_note).map_or(&request.note, |stored| &stored.record.note);
 
+        let InstanceOverrides { drain, maintenance, weight } = state.overrides();
         InstanceRecord {
             registration: Some(registration.clone()),
             health: health.into(),
-            note: request.note.clone(),
+            note: note.clone(),
             lost: false,
-            // A drain belongs to the process; maintenance and weight belong to the id and survive a
-            // restart.
-            drain: same_incarnation.and_then(|stored| stored.record.drain.clone()),
-            maintenance: previous.is_some_and(|stored| stored.record.maintenance),
-            weight: previous.and_then(|stored| stored.record.weight),
+            // A drain that is not persistent ends with the process.
+            drain: continued.map_or(drain, |stored| stored.record.drain.clone()),
+            maintenance,
+            weight,
             lease,
             ttl_s,
             health_since_unix_ms: since,
@@ -203,7 +217,18 @@ impl<P: Primitives> Registry<P> {
             .if_unchanged(&key(InstanceKey::Instance), state.stored.as_ref().map(|stored| &stored.kv))
             .if_unchanged(&key(InstanceKey::Alive), state.alive.as_ref())
             .if_unchanged(&key(InstanceKey::Tombstone), state.tombstone.as_ref())
+            .if_unchanged(&key(InstanceKey::Overrides), state.saved_overrides.as_ref())
             .put(&key(InstanceKey::Instance), record, NO_LEASE);
+
+        if state.saved_overrides.is_some() {
+            transition = transition.delete(&key(InstanceKey::Overrides));
+        }
+        // A restored drain continues on its timer, which must not have expired since the read.
+        if state.stored.is_none() && record.drain.as_ref().is_some_and(|drain| !drain.over) {
+            transition = transition
+                .if_present(&key(InstanceKey::DrainTimer))
+                .put_empty(&key(InstanceKey::Draining), NO_LEASE);
+        }
 
         // A service is listed through its policy's key, which is removed with the last instance.
         if state.policy.is_none() {
@@ -259,6 +284,17 @@ impl<P: Primitives> Registry<P> {
         let state = self.read_instance_state(&request.service, &request.id).await?;
         let tombstone_incarnation = incarnation_of(state.tombstone.as_ref());
         let Some(stored) = &state.stored else {
+            if let Some(saved) = state.saved_overrides.as_ref().filter(|_| request.incarnation == 0) {
+                let instance_key =
+                    self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id);
+                let transition = Transition::default().if_absent(&instance_key);
+                let transition = self.forget(transition, &request.service, &request.id);
+                let Some(revision) = transition.commit(&self.primitives).await? else {
+                    return Ok(Attempt::Retry);
+                };
+                self.discard_lease(Some(saved.lease)).await;
+                return Ok(Attempt::Done(respond(revision, Outcome::Deregistered)));
+            }
             if tombstone_incarnation >= request.incarnation {
                 return Ok(Attempt::Done(respond(state.revision, Outcome::Deregistered)));
             }
@@ -285,8 +321,24 @@ impl<P: Primitives> Registry<P> {
         let incarnation = stored.incarnation().max(request.incarnation).max(tombstone_incarnation);
         let lease = self.lease_for_tombstone(stored, state.alive.is_some()).await?;
         let transition = self.remove_transition(stored, &Tombstone { incarnation }, lease);
-        let Some(revision) = transition.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
+
+        // An operator removes the id with its settings. A process that leaves may return.
+        let (transition, overrides_lease) = match request.incarnation {
+            0 => (self.forget(transition, &request.service, &request.id), None),
+            _ => self.save_overrides(transition, &stored.record).await?,
+        };
+        let Some(revision) = transition.commit(&self.primitives).await? else {
+            self.discard_lease(overrides_lease).await;
+            return Ok(Attempt::Retry);
+        };
         Ok(Attempt::Done(respond(revision, Outcome::Deregistered)))
+    }
+
+    /// Adds the deletion of the keys that would outlast an instance's record.
+    pub(super) fn forget(&self, transition: Transition, service: &str, id: &str) -> Transition {
+        transition
+            .delete(&self.keys.instance_key(InstanceKey::Overrides, service, id))
+            .delete(&self.keys.instance_key(InstanceKey::DrainTimer, service, id))
     }
 
     /// Returns a lease for the tombstone. The instance's own lease can be reused, as no one renews
@@ -304,7 +356,8 @@ impl<P: Primitives> Registry<P> {
         Ok(lease)
     }
 
-    /// Builds the transition that deletes all keys of an instance and leaves a tombstone.
+    /// Builds the transition that deletes an instance and leaves a tombstone. The timer of a
+    /// persistent drain keeps running.
     pub(super) fn remove_transition(
         &self,
         stored: &StoredInstance,
@@ -318,33 +371,34 @@ impl<P: Primitives> Registry<P> {
             .put(&key(InstanceKey::Tombstone), tombstone, lease)
             .project(Some(&stored.record), None);
 
-        [
-            InstanceKey::Instance,
-            InstanceKey::Alive,
-            InstanceKey::Loss,
-            InstanceKey::Draining,
-            InstanceKey::DrainTimer,
-        ]
-        .into_iter()
-        .fold(transition, |transition, kind| transition.delete(&key(kind)))
+        let keeps_timer = stored.record.drain.as_ref().is_some_and(|drain| drain.persistent);
+        [InstanceKey::Instance, InstanceKey::Alive, InstanceKey::Loss, InstanceKey::Draining]
+            .into_iter()
+            .chain((!keeps_timer).then_some(InstanceKey::DrainTimer))
+            .fold(transition, |transition, kind| transition.delete(&key(kind)))
     }
 
     async fn read_instance_state(&self, service: &str, id: &str) -> Result<InstanceState, Failure> {
         let key = |kind| self.keys.instance_key(kind, service, id);
-        let keys: [&[u8]; 4] = [
+        let keys: [&[u8]; 6] = [
             &key(InstanceKey::Instance),
             &key(InstanceKey::Alive),
             &key(InstanceKey::Tombstone),
             &self.keys.policy(service),
+            &key(InstanceKey::Overrides),
+            &key(InstanceKey::DrainTimer),
         ];
 
-        let (revision, [instance, alive, tombstone, policy]) = read_keys(&self.primitives, keys).await?;
+        let (revision, [instance, alive, tombstone, policy, saved_overrides, drain_timer]) =
+            read_keys(&self.primitives, keys).await?;
         Ok(InstanceState {
             revision,
             stored: instance.and_then(StoredInstance::decode),
             alive,
             tombstone,
             policy,
+            saved_overrides,
+            drain_timer,
         })
     }
 }
@@ -362,7 +416,16 @@ fn decide(
     }
     let Some(stored) = &state.stored else { return Verdict::Write { keeps_lease: false } };
 
+    // A remote instance has no process that a new incarnation could stand for.
     let alive = state.alive.is_some();
+    let is_repeated = registration.remote
+        && request.health() == Health::Unspecified
+        && ttl_s == stored.record.ttl_s
+        && is_same_description(registration, stored.registration());
+    if alive && is_repeated {
+        return Verdict::Respond(Outcome::Registered);
+    }
+
     let version = |registration: &Registration| (registration.incarnation, registration.sequence);
     if version(registration) < version(stored.registration()) {
         return Verdict::Respond(Outcome::Superseded);
@@ -381,6 +444,20 @@ fn decide(
 
     let same_lease = registration.session == stored.registration().session && ttl_s == stored.record.ttl_s;
     Verdict::Write { keeps_lease: alive && same_lease }
+}
+
+/// Returns whether two registrations differ at most in their incarnation.
+fn is_same_description(registration: &Registration, stored: &Registration) -> bool {
+    Registration { incarnation: stored.incarnation, ..registration.clone() } == *stored
+}
+
+/// Returns whether a registration describes the process or the remote target of the stored one, so
+/// that its health and drain still apply.
+fn continues(stored: &StoredInstance, registration: &Registration) -> bool {
+    let previous = stored.registration();
+    let is_same_target =
+        previous.remote && registration.remote && previous.endpoints == registration.endpoints;
+    previous.incarnation == registration.incarnation || is_same_target && !stored.record.lost
 }
 
 /// Returns a tombstone's incarnation, or 0 without one.

@@ -21,6 +21,10 @@ const INTERVAL_S_MAX: u32 = 3_600;
 const DEFAULT_TIMEOUT_MS: u32 = 2_000;
 const TIMEOUT_MS_MAX: u32 = 60_000;
 const TEXT_BYTES_MAX: usize = 256;
+const HEADER_BYTES_MAX: usize = 4_096;
+const CA_BYTES_MAX: usize = 8_192;
+/// Headers that decide where a request ends. The check sets them itself.
+const RESERVED_HEADERS: [&str; 3] = ["connection", "content-length", "transfer-encoding"];
 
 /// Returns the time between two checks, in milliseconds.
 pub fn interval_ms(check: &HealthCheck) -> u64 {
@@ -39,7 +43,8 @@ pub fn timeout_ms(check: &HealthCheck) -> u64 {
     u64::from(if check.timeout_ms == 0 { DEFAULT_TIMEOUT_MS } else { check.timeout_ms.min(TIMEOUT_MS_MAX) })
 }
 
-pub(super) fn validate(check: &HealthCheck) -> Result<(), Refusal> {
+/// Validates a health check. Errors never contain the value of a header.
+pub fn validate(check: &HealthCheck) -> Result<(), Refusal> {
     let invalid = |text: String| Err(Refusal::new(Reason::Invalid, text));
     match &check.question {
         Some(Question::Http(path)) if !is_path(path) => {
@@ -60,12 +65,56 @@ pub(super) fn validate(check: &HealthCheck) -> Result<(), Refusal> {
         return invalid(format!("the health check's endpoint name exceeds {TEXT_BYTES_MAX} bytes"));
     }
 
-    for (name, value, max) in
-        [("every_s", check.every_s, INTERVAL_S_MAX), ("timeout_ms", check.timeout_ms, TIMEOUT_MS_MAX)]
-    {
+    for (name, value, max) in [
+        ("every_s", check.every_s, INTERVAL_S_MAX),
+        ("timeout_ms", check.timeout_ms, TIMEOUT_MS_MAX),
+        ("port", check.port, u16::MAX.into()),
+    ] {
         if value > max {
             return invalid(format!("health check field {name} must be between 0 and {max}, got {value}"));
         }
+    }
+    validate_request(check).or_else(invalid)
+}
+
+/// Validates the settings that become part of the request.
+fn validate_request(check: &HealthCheck) -> Result<(), String> {
+    let is_http = matches!(check.question, Some(Question::Http(_)));
+    if !is_http && (check.tls.is_some() || !check.headers.is_empty()) {
+        return Err("only an HTTP health check can have headers or use TLS".to_owned());
+    }
+
+    let name = &check.server_name;
+    if name.len() > TEXT_BYTES_MAX || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(format!("invalid health check server name {name:?}: expected a host name or an address"));
+    }
+
+    let ca_bytes = check.tls.as_ref().map_or(0, |tls| tls.ca_pem.len());
+    if ca_bytes > CA_BYTES_MAX {
+        return Err(format!(
+            "the health check's CA certificates must be at most {CA_BYTES_MAX} bytes long, got {ca_bytes}"
+        ));
+    }
+
+    let header_bytes: usize = check.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+    if header_bytes > HEADER_BYTES_MAX {
+        return Err(format!(
+            "the health check's headers must be at most {HEADER_BYTES_MAX} bytes long, got {header_bytes}"
+        ));
+    }
+    check.headers.iter().try_for_each(|(name, value)| validate_header(name, value))
+}
+
+fn validate_header(name: &str, value: &str) -> Result<(), String> {
+    let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
+    if name.is_empty() || !name.bytes().all(is_token) {
+        return Err("invalid name of a health check header: expected letters, digits and `-`".to_owned());
+    }
+    if RESERVED_HEADERS.iter().any(|reserved| name.eq_ignore_ascii_case(reserved)) {
+        return Err(format!("a health check cannot set the header {name}; remove it"));
+    }
+    if value.chars().any(|character| character.is_control() && character != '\t') {
+        return Err(format!("the value of the health check header {name} contains a control character"));
     }
     Ok(())
 }

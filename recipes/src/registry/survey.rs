@@ -80,7 +80,7 @@ impl Survey {
             ParsedKey::Service { kind: ServiceKey::Protection, .. } => self.protection = Some(kv),
             ParsedKey::Service { kind: ServiceKey::ProtectionTimer, .. } => self.protection_timer = true,
             ParsedKey::Service { kind: ServiceKey::Projecting, .. } => self.projecting = Some(kv),
-            ParsedKey::Instance { kind: InstanceKey::Tombstone, .. }
+            ParsedKey::Instance { kind: InstanceKey::Tombstone | InstanceKey::Overrides, .. }
             | ParsedKey::Service { kind: ServiceKey::Withdrawals, .. } => {}
         }
     }

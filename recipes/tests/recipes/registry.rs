@@ -4,6 +4,7 @@ mod failures;
 mod fixture;
 mod invariants;
 mod model;
+mod overrides;
 mod projections;
 mod races;
 mod reference;

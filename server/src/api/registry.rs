@@ -12,7 +12,7 @@ use tenure_proto::internal::{Author, Claims};
 use tenure_proto::tenure::v1::watch_instances_response::{Bookmark, Event, Reset, SnapshotEnd, SnapshotPart};
 use tenure_proto::tenure::v1::*;
 use tenure_recipes::registry::{Delta, Follow, Registry as Recipe, Update};
-use tenure_state::Revision;
+use tenure_state::{Revision, level};
 use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
 use tonic::{Request, Response, Status, Streaming};
@@ -62,7 +62,9 @@ impl Registry for RegistryService {
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
         let registration = request.get_ref().registration.clone().unwrap_or_default();
-        self.check_remote_support(registration.remote).await?;
+        if registration.remote {
+            self.require_level(level::REMOTE_INSTANCES, "health checks").await?;
+        }
         self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
 
         let claims =
@@ -158,15 +160,29 @@ impl Registry for RegistryService {
         request: Request<ListServicesRequest>,
     ) -> Result<Response<ListServicesResponse>, Status> {
         let claims = claims::to_list(SERVICE, &request.get_ref().prefix);
-        Ok(reply::charged(call_recipe!(self, list_services, request, claims), &self.budget))
+        let author = authentication::author(&request)?;
+        let mut response = call_recipe!(self, list_services, request, claims);
+
+        // Headers may hold credentials, so only users who may set a policy can read them.
+        let checks =
+            response.services.iter_mut().filter_map(|service| service.policy.as_mut()?.check.as_mut());
+        let values: Vec<&mut String> = checks.flat_map(|check| check.headers.values_mut()).collect();
+        if !values.is_empty() && self.authorize(&author, &claims::to_administer()).await.is_err() {
+            values.into_iter().for_each(String::clear);
+        }
+        Ok(reply::charged(response, &self.budget))
     }
 
     async fn set_service_policy(
         &self,
         request: Request<SetServicePolicyRequest>,
     ) -> Result<Response<SetServicePolicyResponse>, Status> {
-        let has_check = request.get_ref().policy.as_ref().is_some_and(|policy| policy.check.is_some());
-        self.check_remote_support(has_check).await?;
+        if let Some(check) = request.get_ref().policy.as_ref().and_then(|policy| policy.check.as_ref()) {
+            self.require_level(level::REMOTE_INSTANCES, "health checks").await?;
+            if has_options(check) {
+                self.require_level(level::CHECK_OPTIONS, "URLs, HTTPS and headers in health checks").await?;
+            }
+        }
         self.store.check_quota(request.get_ref()).await.map_err(reason::from_failure)?;
 
         let claims = claims::to_administer();
@@ -218,21 +234,20 @@ impl RegistryService {
         self.store.authorizer().check_claims(author, claims).await.map_err(status::from_error)
     }
 
-    /// If `concerns_remote` is set, checks that all members support remote instances: those that
-    /// the cluster health-checks because they send no heartbeats.
-    async fn check_remote_support(&self, concerns_remote: bool) -> Result<(), Status> {
-        if !concerns_remote || self.store.has_remote_instances() {
+    /// Checks that all members support the feature level that `feature` needs.
+    async fn require_level(&self, level: u32, feature: &str) -> Result<(), Status> {
+        if self.store.has_level(level) {
             return Ok(());
         }
 
         // This member may not have applied the new feature level yet, so catch up and check again.
         self.store.authorizer().catch_up().await.map_err(status::from_error)?;
-        if self.store.has_remote_instances() {
+        if self.store.has_level(level) {
             return Ok(());
         }
 
         let text =
-            "tenure: a member runs an earlier version without health checks; upgrade all members first";
+            format!("tenure: a member runs an earlier version without {feature}; upgrade all members first");
         Err(Status::failed_precondition(text))
     }
 
@@ -273,6 +288,14 @@ impl RegistryService {
         let results = self.registry.heartbeat(&request.heartbeats).await.map_err(to_status)?;
         Ok(HeartbeatResponse { header, results })
     }
+}
+
+/// Returns whether a check uses settings that need [`level::CHECK_OPTIONS`].
+fn has_options(check: &HealthCheck) -> bool {
+    // The pattern names every field, so that a new one fails to compile until it has a level.
+    let HealthCheck { question: _, endpoint: _, every_s: _, timeout_ms: _, port, server_name, headers, tls } =
+        check;
+    *port != 0 || !server_name.is_empty() || !headers.is_empty() || tls.is_some()
 }
 
 /// Returns the permission to read these services.

@@ -138,6 +138,12 @@ impl Schedule {
     pub fn update(&mut self, instance: &Instance, now_ms: u64) {
         let Some(registration) = &instance.registration else { return };
         let key = (registration.service.clone(), registration.id.clone());
+
+        // Results and times of an earlier incarnation no longer apply.
+        if self.instances.get(&key).is_some_and(|entry| entry.incarnation != registration.incarnation) {
+            self.remove(&key);
+        }
+
         let check = self.policies.get(&registration.service).and_then(|policy| policy.check.as_ref());
         let Some(check) = check.filter(|_| registration.remote) else { return self.remove(&key) };
 
@@ -155,7 +161,7 @@ impl Schedule {
             self.checks.insert((first_ms, key.clone()));
             self.heartbeats.insert((now_ms + FIRST_HEARTBEAT_MS, key));
             RemoteInstance {
-                incarnation: 0,
+                incarnation: registration.incarnation,
                 target: CheckTarget::default(),
                 health: Health::Unspecified,
                 reported: None,
@@ -167,12 +173,6 @@ impl Schedule {
             }
         });
 
-        // Results of an earlier incarnation no longer apply.
-        if entry.incarnation != registration.incarnation {
-            entry.latest = None;
-            entry.reported = None;
-        }
-        entry.incarnation = registration.incarnation;
         entry.target = target;
         entry.health = instance.health();
         let is_critical = entry.health == Health::Critical;
@@ -258,7 +258,9 @@ impl Schedule {
         members: &[u64],
         now_ms: u64,
     ) -> Next {
-        let Some(instance) = self.instances.get_mut(&check.key) else { return Next::Nothing };
+        let instance =
+            self.instances.get_mut(&check.key).filter(|entry| entry.incarnation == check.incarnation);
+        let Some(instance) = instance else { return Next::Nothing };
         let member = check.tried.last().copied().unwrap_or_default();
         let passed = response.as_ref().is_some_and(|result| result.health() == Health::Passing);
 
@@ -311,6 +313,8 @@ impl Schedule {
         else {
             return Next::Nothing;
         };
+        let is_same_reason =
+            instance.latest.as_ref().is_some_and(|latest| latest.result.reason == result.reason);
         instance.latest = Some(Latest { member, result: result.clone(), at_ms: now_ms });
 
         // Remove an instance that has been critical for too long. A limit of 0 disables this.
@@ -323,7 +327,8 @@ impl Schedule {
         }
 
         let new_health = result.health();
-        let is_unchanged = instance.health == new_health && instance.reported == Some(new_health);
+        let is_unchanged =
+            is_same_reason && instance.health == new_health && instance.reported == Some(new_health);
         let interval_ms = instance.target.check.as_ref().map_or(0, interval_ms);
         if is_unchanged && instance.heartbeat_ms > instance.check_ms + interval_ms / 2 {
             // Nothing changed, and the next check can still serve as the next heartbeat.

@@ -1,6 +1,5 @@
 //! Runs health checks against instances.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +9,6 @@ use tenure_health::Verdict;
 use tenure_proto::internal::{CheckRequest, CheckResponse, CheckResult, CheckTarget};
 use tenure_proto::tenure::v1::{Health, InspectChecksRequest, InspectChecksResponse};
 use tenure_recipes::registry::timeout_ms;
-use tokio::net::lookup_host;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
@@ -22,6 +20,8 @@ use crate::peers::Peers;
 
 /// Maximum number of targets per request.
 pub const TARGETS_MAX: usize = 1_000;
+/// Maximum size of a request. Every target repeats the check's headers and certificates.
+const REQUEST_BYTES_MAX: usize = TARGETS_MAX * (32 << 10);
 /// Maximum number of checks at the same time. Each one has a connection.
 const CONCURRENT_CHECKS_MAX: usize = 256;
 /// Maximum length of a reason in characters.
@@ -60,18 +60,15 @@ impl Checker {
     /// check's timeout, skips the check and returns `Health::Unspecified`, so that checks cannot
     /// pile up.
     async fn check(&self, target: &CheckTarget) -> CheckResult {
-        let limit_ms = target.check.as_ref().map_or(0, timeout_ms);
-        let timeout = Duration::from_millis(limit_ms);
+        let timeout = Duration::from_millis(target.check.as_ref().map_or(0, timeout_ms));
         let Ok(_permit) = tokio::time::timeout(timeout, self.semaphore.acquire()).await else {
             self.skipped.increment(1);
             return CheckResult::default();
         };
 
         let stopwatch = Stopwatch::start();
-        let result = tokio::time::timeout(timeout, self.probe(target)).await;
+        let verdict = self.probe(target, timeout).await;
         let latency_us = u32::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u32::MAX);
-        let verdict =
-            result.unwrap_or_else(|_| Verdict::critical(format!("no response within {limit_ms} ms")));
 
         let counter = if verdict.health == Health::Passing { &self.passed } else { &self.failed };
         counter.increment(1);
@@ -80,28 +77,17 @@ impl Checker {
         CheckResult { health: verdict.health.into(), reason, latency_us }
     }
 
-    /// Resolves the target's host and probes the addresses that `--check-networks` allows.
-    async fn probe(&self, target: &CheckTarget) -> Verdict {
-        let Some(kind) = target.check.as_ref().and_then(|check| check.question.as_ref()) else {
+    /// Probes the target at those of its addresses that `--check-networks` allows.
+    async fn probe(&self, target: &CheckTarget, timeout: Duration) -> Verdict {
+        let Some(check) = target.check.as_ref().filter(|check| check.question.is_some()) else {
             return Verdict::critical("this member's version does not support the check type");
         };
+        if target.host.is_empty() {
+            return Verdict::critical(format!("the instance has no endpoint named {:?}", check.endpoint));
+        }
 
         let port = u16::try_from(target.port).unwrap_or_default();
-        let resolved: Vec<SocketAddr> = match lookup_host((target.host.as_str(), port)).await {
-            Ok(resolved) => resolved.collect(),
-            Err(error) => return Verdict::critical(error),
-        };
-
-        let allowed: Vec<SocketAddr> =
-            resolved.iter().filter(|address| self.networks.allows(address.ip())).copied().collect();
-        match resolved.first() {
-            Some(first) if allowed.is_empty() => {
-                let ip = first.ip();
-                Verdict::critical(format!("health checks of {ip} are not allowed; see --check-networks"))
-            }
-            Some(_) => tenure_health::probe(kind, &target.host, &allowed).await,
-            None => Verdict::critical("the host has no IP address"),
-        }
+        tenure_health::probe(check, &target.host, port, timeout, |ip| self.networks.allows(ip)).await
     }
 }
 
@@ -115,6 +101,7 @@ pub struct Service {
 impl Service {
     pub fn server(peers: Peers, checker: Arc<Checker>, results: CheckResults) -> HealthChecksServer<Service> {
         HealthChecksServer::new(Service { peers, checker, results })
+            .max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 }
 

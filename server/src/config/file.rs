@@ -1,11 +1,10 @@
 //! Reads a configuration file: YAML (and therefore JSON) whose keys are the flags' names, plus
 //! etcd's few sections. Returns names and values as a command line would have given them, each with
-//! its line, and all errors together. The caller supplies the known keys. The parser is used at the
-//! level of events, because typed deserialization loses the original text and its position.
+//! its line, and all errors together. The caller supplies the known keys.
 
 use std::collections::BTreeMap;
 
-use saphyr_parser::{Event, Parser, ScalarStyle, Span, StrInput};
+use tenure_units::yaml::{Content, Node, Pair, SyntaxError, is_null, parse_document};
 
 use super::go_syntax::Kind;
 
@@ -73,7 +72,7 @@ const SECTIONS: &[(&str, &str, &str)] = &[
 /// Parses the text of a file. `known` contains every flag that a file may set, with its kind.
 pub(super) fn read(text: &str, known: &BTreeMap<String, Kind>) -> (Vec<Entry>, Vec<ConfigError>) {
     let mut reader = Reader { known, entries: Vec::new(), errors: Vec::new() };
-    match parse_document(text) {
+    match parse_document(text, DEPTH_MAX) {
         Ok(None) => {}
         Ok(Some(Node { content: Content::Mapping(pairs), .. })) => reader.read_root(pairs),
         Ok(Some(Node { line, .. })) => {
@@ -83,7 +82,7 @@ pub(super) fn read(text: &str, known: &BTreeMap<String, Kind>) -> (Vec<Entry>, V
             );
             reader.add_error(line, text);
         }
-        Err(ConfigError { line, text: reason }) => reader.add_error(line, reason + &nbsp_hint(text)),
+        Err(SyntaxError { line, text: reason }) => reader.add_error(line, reason + &nbsp_hint(text)),
     }
 
     (reader.entries, reader.errors)
@@ -226,10 +225,6 @@ fn to_flag_value(content: Content, kind: Kind) -> Result<Option<String>, &'stati
     }
 }
 
-fn is_null(text: &str) -> bool {
-    matches!(text, "" | "~" | "null" | "Null" | "NULL")
-}
-
 /// Returns the candidate with the smallest edit distance, unless that exceeds a third of the word's
 /// length.
 pub(super) fn closest_match<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
@@ -255,111 +250,6 @@ fn edit_distance(from: &str, to: &str) -> usize {
         }
     }
     row[to.len()] + from.len().saturating_sub(COMPARED_BYTES_MAX)
-}
-
-#[derive(Debug)]
-struct Node {
-    line: usize,
-    content: Content,
-}
-
-#[derive(Debug)]
-enum Content {
-    /// `plain` means without quotes, so that words such as `null` have their YAML meaning.
-    Scalar {
-        text: String,
-        plain: bool,
-    },
-    List(Vec<Node>),
-    Mapping(Vec<Pair>),
-}
-
-#[derive(Debug)]
-struct Pair {
-    key: String,
-    line: usize,
-    value: Node,
-}
-
-/// Parses `text` as a single YAML document. Returns `None` if the document is empty.
-fn parse_document(text: &str) -> Result<Option<Node>, ConfigError> {
-    let mut events = Events(Parser::new_from_str(text));
-    let mut root = None;
-    loop {
-        let (event, line) = events.next()?;
-        match event {
-            Event::StreamEnd => break,
-            Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing => {}
-            _ if root.is_some() => {
-                return Err(ConfigError {
-                    line,
-                    text: "multiple YAML documents are not supported".to_owned(),
-                });
-            }
-            start_event => root = Some(events.parse_node(start_event, line, 1)?),
-        }
-    }
-
-    // A document that contains only `null` counts as empty.
-    Ok(root.filter(|node| !matches!(&node.content, Content::Scalar { text, plain: true } if is_null(text))))
-}
-
-struct Events<'a>(Parser<'a, StrInput<'a>>);
-
-impl<'a> Events<'a> {
-    /// Returns the next event with its line number.
-    fn next(&mut self) -> Result<(Event<'a>, usize), ConfigError> {
-        match self.0.next_event() {
-            Some(Ok((event, Span { start, .. }))) => Ok((event, start.line())),
-            Some(Err(error)) => {
-                let text = format!("invalid YAML: {}", error.info());
-                Err(ConfigError { line: error.marker().line(), text })
-            }
-            None => Ok((Event::StreamEnd, 0)),
-        }
-    }
-
-    /// Parses the node that begins with `start_event`, including its children.
-    fn parse_node(&mut self, start_event: Event<'a>, line: usize, depth: usize) -> Result<Node, ConfigError> {
-        let reject = |text: &str| Err(ConfigError { line, text: text.to_owned() });
-        if depth > DEPTH_MAX {
-            return reject("the value is nested too deeply");
-        }
-
-        let content = match start_event {
-            Event::Scalar(text, style, ..) => {
-                Content::Scalar { text: text.into_owned(), plain: style == ScalarStyle::Plain }
-            }
-            Event::SequenceStart(..) => {
-                let mut items = Vec::new();
-                loop {
-                    match self.next()? {
-                        (Event::SequenceEnd, _) => break Content::List(items),
-                        (item, line) => items.push(self.parse_node(item, line, depth + 1)?),
-                    }
-                }
-            }
-            Event::MappingStart(..) => {
-                let mut pairs = Vec::new();
-                loop {
-                    match self.next()? {
-                        (Event::MappingEnd, _) => break Content::Mapping(pairs),
-                        (Event::Scalar(key, ..), line) => {
-                            let (value, value_line) = self.next()?;
-                            let value = self.parse_node(value, value_line, depth + 1)?;
-                            pairs.push(Pair { key: key.into_owned(), line, value });
-                        }
-                        (_, line) => {
-                            return Err(ConfigError { line, text: "a key must be a scalar".to_owned() });
-                        }
-                    }
-                }
-            }
-            Event::Alias(_) => return reject("aliases (*) are not supported; repeat the value"),
-            _ => return reject("unexpected end of document; expected a value"),
-        };
-        Ok(Node { line, content })
-    }
 }
 
 #[cfg(test)]

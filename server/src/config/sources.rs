@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::foreign::{self, Handling};
 use super::go_syntax::{self, Kind, Pair, SyntaxError};
-use super::{Error, Files, encoding, environment, file, flags, normalize};
+use super::{Error, Files, environment, file, flags, normalize};
 
 const TENURE_PREFIX: &str = "TENURE_";
 const ETCD_PREFIX: &str = "ETCD_";
@@ -359,7 +359,7 @@ fn read_text(path: &str, files: Files<'_>) -> Result<String, String> {
             file::BYTES_MAX
         ));
     }
-    encoding::decode_text(bytes)
+    tenure_units::encoding::decode_text(bytes)
 }
 
 fn known_flags() -> BTreeMap<String, Kind> {

@@ -1,13 +1,15 @@
-//! Serves the registry in the format of Prometheus' `http_sd`: `GET /v1/prometheus/sd?service=NAME`
-//! returns the instances of a service as targets.
+//! Serves the registry in the format of Prometheus' `http_sd`: `GET /v1/prometheus/sd` returns the
+//! instances of all services as targets, or of those that `service` or `prefix` select.
 //!
 //! Prometheus keeps its targets if the status is not 200, and drops them all if the list is empty.
-//! So `[]` is returned only if the service is known and has no instances at a revision that a
-//! quorum has confirmed.
+//! So `[]` is returned only for a revision that a quorum has confirmed, and not if all services that
+//! the query names are unknown.
 //!
 //! Instances that are drained, in maintenance or unhealthy are included, because they are running
 //! and need monitoring. Lost instances are omitted. `health=passing` returns only instances whose
 //! health is passing.
+
+use std::collections::BTreeSet;
 
 use http_body_util::Full;
 use prost::Message;
@@ -33,6 +35,8 @@ pub const PATH: &str = "/v1/prometheus/sd";
 /// its first endpoint.
 const DEFAULT_ENDPOINT: &str = "metrics";
 const LABEL_PREFIX: &str = "__meta_tenure_";
+/// Maximum number of services that a query names.
+const SERVICES_MAX: usize = 256;
 /// The call that needs the same permission as the page.
 const LOOKUP: &str = "/tenure.v1.Registry/Lookup";
 
@@ -44,7 +48,9 @@ pub struct Discovery {
 /// The parsed query.
 #[derive(Debug, Default, PartialEq)]
 struct Query {
-    service: String,
+    services: BTreeSet<String>,
+    /// Start of the services' names. Used if the query names no service.
+    prefix: String,
     selector: InstanceSelector,
     endpoint: Option<String>,
 }
@@ -78,7 +84,8 @@ impl Discovery {
                 )
             }
             Ok(None) => {
-                let text = format!("service {:?} has no instances and no policy\n", query.service);
+                let line = |service| format!("service {service:?} has no instances and no policy\n");
+                let text: String = query.services.iter().map(line).collect();
                 text_response(StatusCode::NOT_FOUND, text)
             }
             Err(Error::Refused(refusal)) => text_response(StatusCode::BAD_REQUEST, format!("{refusal}\n")),
@@ -89,24 +96,28 @@ impl Discovery {
         }
     }
 
-    /// Returns the selected instances that are not lost, or `None` if the service does not exist.
+    /// Returns the selected instances that are not lost, or `None` if the query names services and
+    /// none of them exists.
     async fn instances(&self, query: &Query) -> Result<Option<Vec<Instance>>, Error> {
-        let services =
-            Some(ServiceRange { which: Some(service_range::Which::Service(query.service.clone())) });
-        let selector = Some(query.selector.clone());
-        let mut request = LookupRequest { services, selector, ..LookupRequest::default() };
-
         let mut instances = Vec::new();
-        loop {
-            let page = self.registry.lookup(request.clone()).await?;
-            instances.extend(page.instances.into_iter().filter(|instance| instance.health() != Health::Lost));
-            request.after = page.next;
-            if request.after.is_none() {
-                break;
+        for range in query.ranges() {
+            let selector = Some(query.selector.clone());
+            let mut request = LookupRequest { services: Some(range), selector, ..LookupRequest::default() };
+            loop {
+                let page = self.registry.lookup(request.clone()).await?;
+                instances
+                    .extend(page.instances.into_iter().filter(|instance| instance.health() != Health::Lost));
+                request.after = page.next;
+                if request.after.is_none() {
+                    break;
+                }
             }
         }
 
-        let exists = !instances.is_empty() || self.service_exists(&query.service).await?;
+        let mut exists = !instances.is_empty() || query.services.is_empty();
+        for service in &query.services {
+            exists = exists || self.service_exists(service).await?;
+        }
         Ok(exists.then_some(instances))
     }
 
@@ -119,21 +130,24 @@ impl Discovery {
     }
 }
 
-/// Checks that the caller may read the requested service, by making a minimal `Lookup` call with
+/// Checks that the caller may read the requested services, by making minimal `Lookup` calls with
 /// the caller's credentials.
 pub async fn authorize<S: GrpcRoutes>(service: S, head: &Parts) -> Result<(), Status> {
     // Let an invalid query through: the handler rejects it without revealing any data.
     let Ok(query) = Query::parse(head.uri.query().unwrap_or_default()) else { return Ok(()) };
 
-    let services = Some(ServiceRange { which: Some(service_range::Which::Service(query.service)) });
-    let lookup = LookupRequest { services, limit: 1, ..LookupRequest::default() };
-    let message = Body::new(Full::from(frame(&lookup.encode_to_vec())));
-    let response = call::send(service, call::grpc_request(LOOKUP, head, message)).await;
+    for range in query.ranges() {
+        let lookup = LookupRequest { services: Some(range), limit: 1, ..LookupRequest::default() };
+        let message = Body::new(Full::from(frame(&lookup.encode_to_vec())));
+        let response = call::send(service.clone(), call::grpc_request(LOOKUP, head, message)).await;
 
-    match Status::from_header_map(response.headers()) {
-        Some(status) if status.code() != Code::Ok => Err(status),
-        _ => Ok(()),
+        if let Some(status) =
+            Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)
+        {
+            return Err(status);
+        }
     }
+    Ok(())
 }
 
 pub fn is_auth_failure(status: &Status) -> bool {
@@ -159,8 +173,17 @@ impl Query {
         for (name, value) in url::form_urlencoded::parse(query.as_bytes()) {
             let selector = &mut parsed.selector;
             match (&*name, &*value) {
-                ("service", service) => parsed.service = service.to_owned(),
-                ("endpoint", endpoint) => parsed.endpoint = Some(endpoint.to_owned()),
+                ("service", "") => {
+                    return Err("the parameter service is empty; omit it to list all services\n".to_owned());
+                }
+                ("service", service) => drop(parsed.services.insert(service.to_owned())),
+                ("prefix", prefix) if parsed.prefix.is_empty() => parsed.prefix = prefix.to_owned(),
+                ("endpoint", endpoint) if parsed.endpoint.is_none() => {
+                    parsed.endpoint = Some(endpoint.to_owned())
+                }
+                ("prefix" | "endpoint", _) => {
+                    return Err(format!("the parameter {name} may be given only once\n"));
+                }
                 ("zone", zone) => selector.zones.push(zone.to_owned()),
                 ("health", "passing") => selector.healths.push(Health::Passing.into()),
                 ("label", label) => {
@@ -169,17 +192,32 @@ impl Query {
                 }
                 (name, value) => {
                     return Err(format!(
-                        "unsupported parameter {name}={value}; use service=NAME, and optionally label=KEY:VALUE, zone=ZONE, \
+                        "unsupported parameter {name}={value}; use service=NAME, prefix=TEXT, label=KEY:VALUE, zone=ZONE, \
                          health=passing, endpoint=NAME\n"
                     ));
                 }
             }
         }
 
-        if parsed.service.is_empty() {
-            return Err("missing parameter service=NAME\n".to_owned());
+        if !parsed.services.is_empty() && !parsed.prefix.is_empty() {
+            return Err("the parameters service and prefix cannot be combined\n".to_owned());
+        }
+        if parsed.services.len() > SERVICES_MAX {
+            let count = parsed.services.len();
+            return Err(format!(
+                "at most {SERVICES_MAX} services are allowed, got {count}; use prefix=TEXT\n"
+            ));
         }
         Ok(parsed)
+    }
+
+    /// Returns the ranges of services to look up.
+    fn ranges(&self) -> Vec<ServiceRange> {
+        let range = |which| ServiceRange { which: Some(which) };
+        if self.services.is_empty() {
+            return vec![range(service_range::Which::Prefix(self.prefix.clone()))];
+        }
+        self.services.iter().cloned().map(service_range::Which::Service).map(range).collect()
     }
 }
 
@@ -240,11 +278,18 @@ mod tests {
     fn query_parser_rejects_any_invalid_parameter() {
         let parsed =
             Query::parse("service=a%20b&label=tier:web:1&zone=x&health=passing&endpoint=admin").unwrap();
-        assert_eq!((parsed.service.as_str(), parsed.endpoint.as_deref()), ("a b", Some("admin")));
+        assert_eq!((parsed.services, parsed.endpoint.as_deref()), (["a b".to_owned()].into(), Some("admin")));
         assert_eq!(parsed.selector.labels.get("tier").map(String::as_str), Some("web:1"));
         assert_eq!(parsed.selector.healths, [i32::from(Health::Passing)]);
 
-        for query in ["", "service=", "service=a&label=x", "service=a&health=lost", "service=a&lable=x:y"] {
+        for query in [
+            "service=a&prefix=b",
+            "endpoint=a&endpoint=b",
+            "service=",
+            "service=a&label=x",
+            "service=a&health=lost",
+            "service=a&lable=x:y",
+        ] {
             assert!(Query::parse(query).is_err(), "{query}");
         }
     }

@@ -28,6 +28,7 @@ pub fn type_of(key: &[u8]) -> Option<&'static str> {
         ["services", _] => "tenure.v1.ServicePolicy",
         ["registry", _, "instance", _] => "tenure.v1.InstanceRecord",
         ["registry", _, "tombstone", _] => "tenure.v1.Tombstone",
+        ["registry", _, "overrides", _] => "tenure.v1.InstanceOverrides",
         ["registry", _, "protection"] => "tenure.v1.Protection",
         _ => return None,
     })

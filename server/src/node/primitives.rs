@@ -156,6 +156,10 @@ impl Primitives for LocalStore {
         let ttl = self.lease(lease, with_keys).await?;
         Ok(ttl.map(|ttl| TimeLeft { remaining_s: ttl.remaining_s, granted_s: ttl.granted_s }))
     }
+
+    fn keeps_overrides(&self) -> bool {
+        self.has_level(level::INSTANCE_OVERRIDES)
+    }
 }
 
 /// Operations that [`Primitives`] does not have.
@@ -232,9 +236,9 @@ impl LocalStore {
         self.node.view.machine().revision()
     }
 
-    /// Returns whether all members support remote instances.
-    pub fn has_remote_instances(&self) -> bool {
-        self.node.view.machine().level() >= level::REMOTE_INSTANCES
+    /// Returns whether the cluster has reached a feature level, as far as this member knows.
+    pub fn has_level(&self, level: u32) -> bool {
+        self.node.view.machine().level() >= level
     }
 
     /// Returns a lease with its remaining time and, if requested, its keys. Returns `None` if it

@@ -61,6 +61,14 @@ pub const TRACKED_ACQUISITIONS: u32 = 5;
 /// Minimum level at which a log entry can raise the revision after a recovery.
 pub const REVISION_RAISE: u32 = 5;
 
+/// Minimum level at which drains can be persistent, and an operator's settings are saved for an
+/// absent instance. Earlier versions drop the flag, and leave the saved settings outdated.
+pub const INSTANCE_OVERRIDES: u32 = 5;
+
+/// Minimum level at which a policy's health check can have a port, a server name, headers or TLS.
+/// Earlier versions would run the check without them.
+pub const CHECK_OPTIONS: u32 = 5;
+
 /// Prefixes of the keys of tracked acquisitions. Earlier versions ignore revocations, and decide
 /// differently who may revoke a lease that has the other two.
 const TRACKING_KEYS: [&[u8]; 3] = [b"/_tenure/revoked/", b"/_tenure/slot/", b"/_tenure/notice/"];

@@ -1,6 +1,9 @@
 //! Parses quantities: durations as in Go (`1h30m`), sizes in bytes (`512MB`, `2GiB`), and booleans
 //! as in Go's flag package. All binaries read them with this crate. An error text is written to
-//! follow the refused value.
+//! follow the refused value. The modules read the files that contain such values.
+
+pub mod encoding;
+pub mod yaml;
 
 use std::time::Duration;
 

@@ -8,6 +8,7 @@ mod etcd_client;
 mod exit_codes;
 mod fixture;
 mod holding;
+mod instances;
 mod migrate;
 mod operating;
 mod recovery;

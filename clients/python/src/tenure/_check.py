@@ -25,16 +25,16 @@ class Check:
         self._deliver = _threads.courier()
 
     async def run(self, report: Callable[[str, str], None]) -> None:
-        """Check for ever, and call `report` with each new health and a note about it."""
+        """Check for ever, and call `report` whenever the health or the reason for a failure changes."""
         self._running = None
-        reported, failed = "", 0
+        reported, failed = ("", ""), 0
         while True:
             began = _clock.now()
             note = await self._ask()
             failed = failed + 1 if note else 0
             health = "critical" if note else "passing"
-            if health != reported and (not failed or failed >= self._failures):
-                reported = health
+            if (health, note) != reported and (not failed or failed >= self._failures):
+                reported = health, note
                 report(health, note[:_NOTE_MAX])
             await asyncio.sleep(max(began + self._every - _clock.now(), 0.001))
 

@@ -54,7 +54,7 @@ async def connect(address: Address, tls: ssl.SSLContext | None, timeout: float) 
         return connection
 
     try:
-        hosts = [""] if address.socket else await unless(_resolve(address.host), timeout=timeout)
+        hosts = [""] if address.socket else await unless(resolve(address.host), timeout=timeout)
         for host in hosts[:-1]:
             with contextlib.suppress(OSError, Interrupted):
                 return await attempt(host, (give_up - _clock.now()) / len(hosts))
@@ -65,7 +65,7 @@ async def connect(address: Address, tls: ssl.SSLContext | None, timeout: float) 
         raise NotConnected(error.strerror or repr(error)) from error
 
 
-async def _resolve(host: str) -> list[str]:
+async def resolve(host: str) -> list[str]:
     """Resolve a name without the loop's executor, which may be busy or, at exit, shut down."""
     with contextlib.suppress(ValueError):
         return [str(ipaddress.ip_address(host))]

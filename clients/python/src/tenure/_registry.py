@@ -12,6 +12,7 @@ from collections.abc import Coroutine, Mapping
 from typing import Any, Callable
 
 from . import _clock
+from ._advertise import default_host
 from ._backoff import Backoff
 from ._callbacks import log, on_loop
 from ._check import Check
@@ -44,6 +45,9 @@ class Registered:
     async def register(self) -> Registered:
         """Register the instance."""
         scope = self._scopes.open()
+        for endpoint in self._registration["endpoints"]:
+            endpoint["host"] = endpoint["host"] or await default_host(self._scopes.options.addresses)
+
         if self._process != os.getpid():
             # A forked process, or a registration after a deregistration, is a new incarnation.
             self._process = os.getpid()
@@ -131,13 +135,26 @@ class Registered:
         """
         seconds = max(_clock.whole_seconds("deadline", deadline), 1)
         change = {"drain": {"deadline_s": seconds, "reason": reason}}
+        await self._check_not_replaced()
         await self._set(change)
         self._drain = change
 
     async def undrain(self) -> None:
         """Let the instance receive traffic again."""
         self._drain = None
+        await self._check_not_replaced()
         await self._set({"undrain": True})
+
+    async def _check_not_replaced(self) -> None:
+        """Raise `Refused` if another process has the ID, because a drain would apply to that one."""
+        if "incarnation" not in self._registration:
+            return
+
+        beat = {name: self._registration[name] for name in ("service", "id", "incarnation")}
+        response = await self._scopes.call("/v1/registry/beat", {"heartbeats": [beat]})
+        if response["results"][0].get("outcome") == "SUPERSEDED":
+            text = f"instance {beat['id']} of {beat['service']} was taken over by another process"
+            raise Refused(text, reason="NOT_REGISTERED")
 
     async def _set(self, change: Message) -> None:
         request = {"service": self._registration["service"], "id": self._registration["id"], **change}
@@ -262,8 +279,7 @@ def registration(
     ttl: float,
 ) -> Message:
     """Return the description of an instance of this process."""
-    name = socket.gethostname()
-    listed = [{"host": host or name, "port": port}] if port else []
+    listed = [{"host": host, "port": port}] if port else []
     listed += [{"name": key, "host": at[0], "port": at[1]} for key, at in (endpoints or {}).items()]
     described = {
         "service": service,

@@ -202,7 +202,7 @@ class Client:
         Args:
             service: Name of the service.
             port: Where it listens.
-            host: Name or address by which others reach it; this machine's name if it is not given.
+            host: Name or address by which others reach it; by default, its address towards the cluster.
             id: Unique within the service; a random one if it is not given.
             endpoints: Further addresses, by purpose.
             labels: For those who select instances.

@@ -31,7 +31,7 @@ pub fn check(store: &Store, seed: u64) {
     let empty = BTreeMap::new();
     let keys = |kind: &str| by_kind.get(kind).unwrap_or(&empty);
     let timers: BTreeSet<&str> =
-        ["alive", "tombstone", "loss", "drain-timer", "protection-timer"].into_iter().collect();
+        ["alive", "tombstone", "loss", "drain-timer", "overrides", "protection-timer"].into_iter().collect();
     for (kind, keys) in &by_kind {
         for (id, kv) in keys {
             assert_eq!(kv.lease != 0, timers.contains(kind.as_str()), "seed {seed}: lease of {kind} {id}");

@@ -97,6 +97,7 @@ impl Call {
                     0..2 => Change::Drain(Drain {
                         deadline_s: 2 + rng.below(2) as i64 * 6,
                         end: end.into(),
+                        persistent: rng.below(2) == 0,
                         ..Drain::default()
                     }),
                     2 => Change::Undrain(true),

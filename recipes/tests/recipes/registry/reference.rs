@@ -25,6 +25,8 @@ pub struct Reference {
     instances: BTreeMap<String, Entry>,
     /// Incarnation of each deregistered instance, and the time at which the tombstone ends.
     tombstones: BTreeMap<String, (i64, u64)>,
+    /// An operator's settings for ids that have left or were lost.
+    saved: BTreeMap<String, Overrides>,
     /// Latest end of the protection, if it is active.
     protected: Option<u64>,
 }
@@ -43,12 +45,32 @@ struct Entry {
     weight: Option<u32>,
 }
 
+#[derive(Default)]
+struct Overrides {
+    drain: Option<Drain>,
+    drain_until: u64,
+    maintenance: bool,
+    weight: Option<u32>,
+}
+
 struct Lost {
     remove_at: u64,
     recent_until: u64,
 }
 
 impl Entry {
+    /// Returns the settings that survive a restart, if there are any.
+    fn overrides(&self) -> Option<Overrides> {
+        let drain = self.drain.clone().filter(|drain| drain.persistent);
+        let Entry { drain_until, maintenance, weight, .. } = *self;
+        (drain.is_some() || maintenance || weight.is_some()).then_some(Overrides {
+            drain,
+            drain_until,
+            maintenance,
+            weight,
+        })
+    }
+
     fn routable(&self) -> bool {
         let healthy = self.lost.is_none() && matches!(self.health, Health::Passing | Health::Warning);
         healthy && self.drain.is_none() && !self.maintenance
@@ -60,8 +82,24 @@ impl Reference {
         self.now_ms += ms;
         let now = self.now_ms;
         self.tombstones.retain(|_, (_, until)| *until > now);
-        self.instances.retain(|_, entry| entry.lost.as_ref().is_none_or(|lost| lost.remove_at > now));
+        let is_expired =
+            |_: &String, entry: &mut Entry| entry.lost.as_ref().is_some_and(|lost| lost.remove_at <= now);
+        let expired: Vec<(String, Entry)> = self.instances.extract_if(.., is_expired).collect();
+        for (id, entry) in expired {
+            self.saved.extend(entry.overrides().map(|overrides| (id, overrides)));
+        }
         self.settle();
+    }
+
+    /// Takes the settings of an id that returns. Of a drain whose deadline has passed, only staying
+    /// out remains.
+    fn take_saved(&mut self, id: &str) -> Option<Overrides> {
+        let mut saved = self.saved.remove(id)?;
+        if saved.drain_until <= self.now_ms {
+            let drain = saved.drain.filter(|drain| drain.end() == End::StayOut);
+            saved.drain = drain.map(|drain| Drain { over: true, ..drain });
+        }
+        Some(saved)
     }
 
     pub fn register(&mut self, request: &RegisterRequest) -> register_response::Outcome {
@@ -77,14 +115,19 @@ impl Reference {
 
         let now = self.now_ms;
         let before = self.instances.remove(&registration.id);
+        let overrides = match &before {
+            Some(before) => before.overrides(),
+            None => self.take_saved(&registration.id),
+        };
+        let Overrides { drain, drain_until, maintenance, weight } = overrides.unwrap_or_default();
         let mut entry = Entry {
             health: Health::Passing,
             alive_until: now + TTL_S * 1_000,
             lost: None,
-            drain: None,
-            drain_until: 0,
-            maintenance: before.as_ref().is_some_and(|before| before.maintenance),
-            weight: before.as_ref().and_then(|before| before.weight),
+            drain,
+            drain_until,
+            maintenance,
+            weight,
             registration: registration.clone(),
         };
         if request.health() != Health::Unspecified {
@@ -144,7 +187,12 @@ impl Reference {
             return deregister_response::Outcome::Superseded;
         }
 
-        self.instances.remove(id);
+        let overrides = self.instances.remove(id).and_then(|entry| entry.overrides());
+        self.saved.extend(overrides.map(|overrides| (id.to_owned(), overrides)));
+        if incarnation == 0 {
+            self.saved.remove(id);
+        }
+
         let deregistered = self.tombstones.get(id).map_or(0, |(incarnation, _)| *incarnation);
         let latest = existing.unwrap_or(0).max(incarnation).max(deregistered);
         if existing.is_some() || incarnation > deregistered {
@@ -159,7 +207,13 @@ impl Reference {
         let others = self.instances.iter().filter(|(other, entry)| *other != id && entry.routable()).count();
         let now = self.now_ms;
         let Some(entry) = self.instances.get_mut(id) else {
-            return set_instance_response::Outcome::NotRegistered;
+            match (self.saved.get_mut(id), change) {
+                (Some(saved), Change::Undrain(_)) => saved.drain = None,
+                (Some(saved), Change::Maintenance(false)) => saved.maintenance = false,
+                (Some(saved), Change::Weight(65_536..)) => saved.weight = None,
+                _ => return set_instance_response::Outcome::NotRegistered,
+            }
+            return set_instance_response::Outcome::Set;
         };
 
         let stops_traffic = matches!(change, Change::Drain(_) | Change::Maintenance(true));
@@ -169,7 +223,9 @@ impl Reference {
 
         match change {
             Change::Drain(wanted) => {
-                if entry.drain.as_ref() != Some(wanted) {
+                let is_outranked =
+                    entry.drain.as_ref().is_some_and(|drain| drain.persistent && !wanted.persistent);
+                if entry.drain.as_ref() != Some(wanted) && !is_outranked {
                     entry.drain = Some(wanted.clone());
                     entry.drain_until = now + wanted.deadline_s as u64 * 1_000;
                 }

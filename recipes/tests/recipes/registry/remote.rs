@@ -37,3 +37,38 @@ fn remote_instance_requires_a_health_check() {
     let error = run(async move { registry.set_policy(request).await }).unwrap_err().to_string();
     assert!(error.contains("has no type"), "{error}");
 }
+
+#[test]
+fn registering_a_remote_instance_again_keeps_its_state() {
+    let check = HealthCheck { question: Some(Question::Tcp(true)), ..HealthCheck::default() };
+    let mut fixture = Fixture::with_policy(ServicePolicy { check: Some(check), ..ServicePolicy::default() });
+    let request = |incarnation, version: &str, port| {
+        let endpoints = vec![endpoint("", "10.0.0.9", port)];
+        let registration =
+            Registration { remote: true, endpoints, version: version.into(), ..instance("db", incarnation) };
+        RegisterRequest { registration: Some(registration), takeover: true, ..Default::default() }
+    };
+    fixture.register_as(request(1, "1", 5432));
+    fixture.heartbeat(["db".to_owned()], Health::Passing);
+
+    let revision = fixture.store.revision();
+    assert!(fixture.register_as(request(2, "1", 5432)).instance.unwrap().routable);
+    assert_eq!(fixture.store.revision(), revision, "nothing is written");
+
+    assert!(fixture.register_as(request(3, "2", 5432)).instance.unwrap().routable, "the target is the same");
+    assert_eq!(fixture.register_as(request(4, "2", 5433)).instance.unwrap().health(), Health::Starting);
+}
+
+#[test]
+fn headers_cannot_break_out_of_the_request() {
+    let question = Some(Question::Http("/".into()));
+    let too_long = "secret".repeat(1_000);
+    for (name, value) in
+        [("a", "secret\r\nb: c"), ("a b", "secret"), ("Content-Length", "5"), ("a", &too_long)]
+    {
+        let headers = [(name.to_owned(), value.to_owned())].into();
+        let check = HealthCheck { question: question.clone(), headers, ..HealthCheck::default() };
+        let error = tenure_recipes::registry::validate_check(&check).unwrap_err().to_string();
+        assert!(error.contains("header") && !error.contains("secret"), "{error}");
+    }
+}

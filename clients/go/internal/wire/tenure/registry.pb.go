@@ -88,7 +88,7 @@ func (Health) EnumDescriptor() ([]byte, []int) {
 type Drain_End int32
 
 const (
-	// Stay drained until an operator ends the drain or the instance deregisters.
+	// Stay drained until the drain is ended.
 	Drain_STAY_OUT   Drain_End = 0
 	Drain_RETURN     Drain_End = 1
 	Drain_DEREGISTER Drain_End = 2
@@ -305,7 +305,8 @@ type SetInstanceResponse_Outcome int32
 
 const (
 	SetInstanceResponse_UNSPECIFIED SetInstanceResponse_Outcome = 0
-	// `instance` is as requested, by this call or an earlier one.
+	// `instance` is as requested, by this call or an earlier one. It is absent if the call ended a
+	// setting of an id that is not registered at the moment.
 	SetInstanceResponse_SET            SetInstanceResponse_Outcome = 1
 	SetInstanceResponse_NOT_REGISTERED SetInstanceResponse_Outcome = 2
 	// Too few instances would stay routable; `routable` is the number of the others.
@@ -835,7 +836,11 @@ type Drain struct {
 	Over bool `protobuf:"varint,4,opt,name=over,proto3" json:"over,omitempty"`
 	// Start of the drain, as Unix milliseconds of a member's clock. Set by the registry, for display
 	// only.
-	SinceUnixMs   int64 `protobuf:"varint,5,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	SinceUnixMs int64 `protobuf:"varint,5,opt,name=since_unix_ms,json=sinceUnixMs,proto3" json:"since_unix_ms,omitempty"`
+	// The drain survives restarts of the instance; for operators. Otherwise it ends with the process,
+	// as one that the process starts before it exits must, and does not replace a persistent drain.
+	// Ignored until all members support it.
+	Persistent    bool `protobuf:"varint,6,opt,name=persistent,proto3" json:"persistent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -905,12 +910,19 @@ func (x *Drain) GetSinceUnixMs() int64 {
 	return 0
 }
 
+func (x *Drain) GetPersistent() bool {
+	if x != nil {
+		return x.Persistent
+	}
+	return false
+}
+
 type RegisterRequest struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Registration *Registration          `protobuf:"bytes,1,opt,name=registration,proto3" json:"registration,omitempty"`
 	// Applied only with a new incarnation or sequence, so that a delayed retry does not undo a
-	// heartbeat. Unspecified: PASSING for a new incarnation, STARTING if it is remote, otherwise
-	// unchanged.
+	// heartbeat. Unspecified: PASSING for a new incarnation, STARTING if it is remote and has new
+	// endpoints, otherwise unchanged.
 	Health Health `protobuf:"varint,2,opt,name=health,proto3,enum=tenure.client.tenure.v1.Health" json:"health,omitempty"`
 	Note   string `protobuf:"bytes,3,opt,name=note,proto3" json:"note,omitempty"`
 	// Replace another incarnation even if it is alive.
@@ -1053,7 +1065,8 @@ type Heartbeat struct {
 	Incarnation int64                  `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// Unspecified: unchanged.
 	Health Health `protobuf:"varint,4,opt,name=health,proto3,enum=tenure.client.tenure.v1.Health" json:"health,omitempty"`
-	// Stored together with a change of health.
+	// Stored together with a change of health. While the health stays other than PASSING, a changed
+	// note is stored at most every 30 seconds.
 	Note          string `protobuf:"bytes,5,opt,name=note,proto3" json:"note,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1289,7 +1302,8 @@ type DeregisterRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Service string                 `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
 	Id      string                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
-	// Remove this incarnation or an earlier one only; 0: any, for operators.
+	// Remove this incarnation or an earlier one only; 0: any, for operators. 0 also discards the id's
+	// drain, maintenance and weight.
 	Incarnation   int64 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2351,7 +2365,17 @@ type HealthCheck struct {
 	// Time between two checks, 1 to 3,600 seconds; 0: 10.
 	EveryS uint32 `protobuf:"varint,5,opt,name=every_s,json=everyS,proto3" json:"every_s,omitempty"`
 	// Time after which a check without an answer has failed, 1 to 60,000 milliseconds; 0: 2,000.
-	TimeoutMs     uint32 `protobuf:"varint,6,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	TimeoutMs uint32 `protobuf:"varint,6,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	// Port to check on the endpoint's host; 0: the endpoint's port.
+	Port uint32 `protobuf:"varint,7,opt,name=port,proto3" json:"port,omitempty"`
+	// Host name for the request and for verifying the certificate; empty: the endpoint's host. The
+	// connection always goes to the endpoint's host.
+	ServerName string `protobuf:"bytes,8,opt,name=server_name,json=serverName,proto3" json:"server_name,omitempty"`
+	// `http` only: request headers, at most 4,096 bytes together. ListServices returns the values to
+	// the role `root` only.
+	Headers map[string]string `protobuf:"bytes,9,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// `http` only: use HTTPS.
+	Tls           *HealthCheck_Tls `protobuf:"bytes,10,opt,name=tls,proto3" json:"tls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2439,6 +2463,34 @@ func (x *HealthCheck) GetTimeoutMs() uint32 {
 		return x.TimeoutMs
 	}
 	return 0
+}
+
+func (x *HealthCheck) GetPort() uint32 {
+	if x != nil {
+		return x.Port
+	}
+	return 0
+}
+
+func (x *HealthCheck) GetServerName() string {
+	if x != nil {
+		return x.ServerName
+	}
+	return ""
+}
+
+func (x *HealthCheck) GetHeaders() map[string]string {
+	if x != nil {
+		return x.Headers
+	}
+	return nil
+}
+
+func (x *HealthCheck) GetTls() *HealthCheck_Tls {
+	if x != nil {
+		return x.Tls
+	}
+	return nil
 }
 
 type isHealthCheck_Question interface {
@@ -3410,6 +3462,67 @@ func (x *InstanceRecord) GetProjections() []*Projection {
 	return nil
 }
 
+// Stored value that keeps an operator's settings while an instance has no record.
+type InstanceOverrides struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Drain         *Drain                 `protobuf:"bytes,1,opt,name=drain,proto3" json:"drain,omitempty"`
+	Maintenance   bool                   `protobuf:"varint,2,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
+	Weight        *uint32                `protobuf:"varint,3,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InstanceOverrides) Reset() {
+	*x = InstanceOverrides{}
+	mi := &file_tenure_v1_registry_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InstanceOverrides) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InstanceOverrides) ProtoMessage() {}
+
+func (x *InstanceOverrides) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_registry_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InstanceOverrides.ProtoReflect.Descriptor instead.
+func (*InstanceOverrides) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *InstanceOverrides) GetDrain() *Drain {
+	if x != nil {
+		return x.Drain
+	}
+	return nil
+}
+
+func (x *InstanceOverrides) GetMaintenance() bool {
+	if x != nil {
+		return x.Maintenance
+	}
+	return false
+}
+
+func (x *InstanceOverrides) GetWeight() uint32 {
+	if x != nil && x.Weight != nil {
+		return *x.Weight
+	}
+	return 0
+}
+
 // Stored value that remains of a deregistered instance.
 type Tombstone struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3420,7 +3533,7 @@ type Tombstone struct {
 
 func (x *Tombstone) Reset() {
 	*x = Tombstone{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[36]
+	mi := &file_tenure_v1_registry_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3432,7 +3545,7 @@ func (x *Tombstone) String() string {
 func (*Tombstone) ProtoMessage() {}
 
 func (x *Tombstone) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[36]
+	mi := &file_tenure_v1_registry_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3445,7 +3558,7 @@ func (x *Tombstone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Tombstone.ProtoReflect.Descriptor instead.
 func (*Tombstone) Descriptor() ([]byte, []int) {
-	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{36}
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Tombstone) GetIncarnation() int64 {
@@ -3464,7 +3577,7 @@ type WatchInstancesResponse_SnapshotPart struct {
 
 func (x *WatchInstancesResponse_SnapshotPart) Reset() {
 	*x = WatchInstancesResponse_SnapshotPart{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[39]
+	mi := &file_tenure_v1_registry_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3476,7 +3589,7 @@ func (x *WatchInstancesResponse_SnapshotPart) String() string {
 func (*WatchInstancesResponse_SnapshotPart) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_SnapshotPart) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[39]
+	mi := &file_tenure_v1_registry_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3509,7 +3622,7 @@ type WatchInstancesResponse_SnapshotEnd struct {
 
 func (x *WatchInstancesResponse_SnapshotEnd) Reset() {
 	*x = WatchInstancesResponse_SnapshotEnd{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[40]
+	mi := &file_tenure_v1_registry_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3521,7 +3634,7 @@ func (x *WatchInstancesResponse_SnapshotEnd) String() string {
 func (*WatchInstancesResponse_SnapshotEnd) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_SnapshotEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[40]
+	mi := &file_tenure_v1_registry_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3557,7 +3670,7 @@ type WatchInstancesResponse_Delta struct {
 
 func (x *WatchInstancesResponse_Delta) Reset() {
 	*x = WatchInstancesResponse_Delta{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[41]
+	mi := &file_tenure_v1_registry_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3569,7 +3682,7 @@ func (x *WatchInstancesResponse_Delta) String() string {
 func (*WatchInstancesResponse_Delta) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Delta) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[41]
+	mi := &file_tenure_v1_registry_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3616,7 +3729,7 @@ type WatchInstancesResponse_Bookmark struct {
 
 func (x *WatchInstancesResponse_Bookmark) Reset() {
 	*x = WatchInstancesResponse_Bookmark{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[42]
+	mi := &file_tenure_v1_registry_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3628,7 +3741,7 @@ func (x *WatchInstancesResponse_Bookmark) String() string {
 func (*WatchInstancesResponse_Bookmark) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Bookmark) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[42]
+	mi := &file_tenure_v1_registry_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3661,7 +3774,7 @@ type WatchInstancesResponse_Reset struct {
 
 func (x *WatchInstancesResponse_Reset) Reset() {
 	*x = WatchInstancesResponse_Reset{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[43]
+	mi := &file_tenure_v1_registry_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3673,7 +3786,7 @@ func (x *WatchInstancesResponse_Reset) String() string {
 func (*WatchInstancesResponse_Reset) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Reset) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[43]
+	mi := &file_tenure_v1_registry_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3707,7 +3820,7 @@ type WatchInstancesResponse_Removal struct {
 
 func (x *WatchInstancesResponse_Removal) Reset() {
 	*x = WatchInstancesResponse_Removal{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[44]
+	mi := &file_tenure_v1_registry_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3719,7 +3832,7 @@ func (x *WatchInstancesResponse_Removal) String() string {
 func (*WatchInstancesResponse_Removal) ProtoMessage() {}
 
 func (x *WatchInstancesResponse_Removal) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[44]
+	mi := &file_tenure_v1_registry_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3756,6 +3869,60 @@ func (x *WatchInstancesResponse_Removal) GetReason() WatchInstancesResponse_Remo
 	return WatchInstancesResponse_Removal_UNSPECIFIED
 }
 
+type HealthCheck_Tls struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Trusted certificates in PEM format, at most 8,192 bytes; empty: those of the member's system.
+	CaPem string `protobuf:"bytes,1,opt,name=ca_pem,json=caPem,proto3" json:"ca_pem,omitempty"`
+	// Accept any certificate.
+	SkipVerify    bool `protobuf:"varint,2,opt,name=skip_verify,json=skipVerify,proto3" json:"skip_verify,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HealthCheck_Tls) Reset() {
+	*x = HealthCheck_Tls{}
+	mi := &file_tenure_v1_registry_proto_msgTypes[47]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HealthCheck_Tls) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HealthCheck_Tls) ProtoMessage() {}
+
+func (x *HealthCheck_Tls) ProtoReflect() protoreflect.Message {
+	mi := &file_tenure_v1_registry_proto_msgTypes[47]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HealthCheck_Tls.ProtoReflect.Descriptor instead.
+func (*HealthCheck_Tls) Descriptor() ([]byte, []int) {
+	return file_tenure_v1_registry_proto_rawDescGZIP(), []int{22, 1}
+}
+
+func (x *HealthCheck_Tls) GetCaPem() string {
+	if x != nil {
+		return x.CaPem
+	}
+	return ""
+}
+
+func (x *HealthCheck_Tls) GetSkipVerify() bool {
+	if x != nil {
+		return x.SkipVerify
+	}
+	return false
+}
+
 // Key: `<target>/<id>`, with `/`, `%` and control characters of the id written as `%XX`. Value:
 // `{"Op":0,"Addr":"<host>:<port>"}`.
 type Projection_Naming struct {
@@ -3768,7 +3935,7 @@ type Projection_Naming struct {
 
 func (x *Projection_Naming) Reset() {
 	*x = Projection_Naming{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[45]
+	mi := &file_tenure_v1_registry_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3780,7 +3947,7 @@ func (x *Projection_Naming) String() string {
 func (*Projection_Naming) ProtoMessage() {}
 
 func (x *Projection_Naming) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[45]
+	mi := &file_tenure_v1_registry_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3821,7 +3988,7 @@ type Projection_SkyDns struct {
 
 func (x *Projection_SkyDns) Reset() {
 	*x = Projection_SkyDns{}
-	mi := &file_tenure_v1_registry_proto_msgTypes[46]
+	mi := &file_tenure_v1_registry_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3833,7 +4000,7 @@ func (x *Projection_SkyDns) String() string {
 func (*Projection_SkyDns) ProtoMessage() {}
 
 func (x *Projection_SkyDns) ProtoReflect() protoreflect.Message {
-	mi := &file_tenure_v1_registry_proto_msgTypes[46]
+	mi := &file_tenure_v1_registry_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3911,14 +4078,17 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\fmod_revision\x18\n" +
 	" \x01(\x03R\vmodRevision\x12\x14\n" +
 	"\x05lease\x18\v \x01(\x03R\x05lease\x12/\n" +
-	"\x14health_since_unix_ms\x18\f \x01(\x03R\x11healthSinceUnixMs\"\xdd\x01\n" +
+	"\x14health_since_unix_ms\x18\f \x01(\x03R\x11healthSinceUnixMs\"\xfd\x01\n" +
 	"\x05Drain\x12\x1d\n" +
 	"\n" +
 	"deadline_s\x18\x01 \x01(\x03R\tdeadlineS\x124\n" +
 	"\x03end\x18\x02 \x01(\x0e2\".tenure.client.tenure.v1.Drain.EndR\x03end\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x12\n" +
 	"\x04over\x18\x04 \x01(\bR\x04over\x12\"\n" +
-	"\rsince_unix_ms\x18\x05 \x01(\x03R\vsinceUnixMs\"/\n" +
+	"\rsince_unix_ms\x18\x05 \x01(\x03R\vsinceUnixMs\x12\x1e\n" +
+	"\n" +
+	"persistent\x18\x06 \x01(\bR\n" +
+	"persistent\"/\n" +
 	"\x03End\x12\f\n" +
 	"\bSTAY_OUT\x10\x00\x12\n" +
 	"\n" +
@@ -4075,7 +4245,7 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\rmax_protect_s\x18\t \x01(\x03R\vmaxProtectS\x12E\n" +
 	"\vprojections\x18\n" +
 	" \x03(\v2#.tenure.client.tenure.v1.ProjectionR\vprojections\x12:\n" +
-	"\x05check\x18\v \x01(\v2$.tenure.client.tenure.v1.HealthCheckR\x05check\"\xad\x01\n" +
+	"\x05check\x18\v \x01(\v2$.tenure.client.tenure.v1.HealthCheckR\x05check\"\xe6\x03\n" +
 	"\vHealthCheck\x12\x14\n" +
 	"\x04http\x18\x01 \x01(\tH\x00R\x04http\x12\x12\n" +
 	"\x03tcp\x18\x02 \x01(\bH\x00R\x03tcp\x12\x14\n" +
@@ -4083,7 +4253,20 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\bendpoint\x18\x04 \x01(\tR\bendpoint\x12\x17\n" +
 	"\aevery_s\x18\x05 \x01(\rR\x06everyS\x12\x1d\n" +
 	"\n" +
-	"timeout_ms\x18\x06 \x01(\rR\ttimeoutMsB\n" +
+	"timeout_ms\x18\x06 \x01(\rR\ttimeoutMs\x12\x12\n" +
+	"\x04port\x18\a \x01(\rR\x04port\x12\x1f\n" +
+	"\vserver_name\x18\b \x01(\tR\n" +
+	"serverName\x12K\n" +
+	"\aheaders\x18\t \x03(\v21.tenure.client.tenure.v1.HealthCheck.HeadersEntryR\aheaders\x12:\n" +
+	"\x03tls\x18\n" +
+	" \x01(\v2(.tenure.client.tenure.v1.HealthCheck.TlsR\x03tls\x1a:\n" +
+	"\fHeadersEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a=\n" +
+	"\x03Tls\x12\x15\n" +
+	"\x06ca_pem\x18\x01 \x01(\tR\x05caPem\x12\x1f\n" +
+	"\vskip_verify\x18\x02 \x01(\bR\n" +
+	"skipVerifyB\n" +
 	"\n" +
 	"\bquestion\"B\n" +
 	"\x14InspectChecksRequest\x12\x18\n" +
@@ -4168,6 +4351,11 @@ const file_tenure_v1_registry_proto_rawDesc = "" +
 	"\x14health_since_unix_ms\x18\n" +
 	" \x01(\x03R\x11healthSinceUnixMs\x12E\n" +
 	"\vprojections\x18\v \x03(\v2#.tenure.client.tenure.v1.ProjectionR\vprojectionsB\t\n" +
+	"\a_weight\"\x93\x01\n" +
+	"\x11InstanceOverrides\x124\n" +
+	"\x05drain\x18\x01 \x01(\v2\x1e.tenure.client.tenure.v1.DrainR\x05drain\x12 \n" +
+	"\vmaintenance\x18\x02 \x01(\bR\vmaintenance\x12\x1b\n" +
+	"\x06weight\x18\x03 \x01(\rH\x00R\x06weight\x88\x01\x01B\t\n" +
 	"\a_weight\"-\n" +
 	"\tTombstone\x12 \n" +
 	"\vincarnation\x18\x01 \x01(\x03R\vincarnation*\x83\x01\n" +
@@ -4192,7 +4380,7 @@ func file_tenure_v1_registry_proto_rawDescGZIP() []byte {
 }
 
 var file_tenure_v1_registry_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_tenure_v1_registry_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_tenure_v1_registry_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_tenure_v1_registry_proto_goTypes = []any{
 	(Health)(0),                                 // 0: tenure.client.tenure.v1.Health
 	(Drain_End)(0),                              // 1: tenure.client.tenure.v1.Drain.End
@@ -4238,88 +4426,94 @@ var file_tenure_v1_registry_proto_goTypes = []any{
 	(*EndProtectionRequest)(nil),                // 41: tenure.client.tenure.v1.EndProtectionRequest
 	(*EndProtectionResponse)(nil),               // 42: tenure.client.tenure.v1.EndProtectionResponse
 	(*InstanceRecord)(nil),                      // 43: tenure.client.tenure.v1.InstanceRecord
-	(*Tombstone)(nil),                           // 44: tenure.client.tenure.v1.Tombstone
-	nil,                                         // 45: tenure.client.tenure.v1.Registration.LabelsEntry
-	nil,                                         // 46: tenure.client.tenure.v1.InstanceSelector.LabelsEntry
-	(*WatchInstancesResponse_SnapshotPart)(nil), // 47: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
-	(*WatchInstancesResponse_SnapshotEnd)(nil),  // 48: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
-	(*WatchInstancesResponse_Delta)(nil),        // 49: tenure.client.tenure.v1.WatchInstancesResponse.Delta
-	(*WatchInstancesResponse_Bookmark)(nil),     // 50: tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
-	(*WatchInstancesResponse_Reset)(nil),        // 51: tenure.client.tenure.v1.WatchInstancesResponse.Reset
-	(*WatchInstancesResponse_Removal)(nil),      // 52: tenure.client.tenure.v1.WatchInstancesResponse.Removal
-	(*Projection_Naming)(nil),                   // 53: tenure.client.tenure.v1.Projection.Naming
-	(*Projection_SkyDns)(nil),                   // 54: tenure.client.tenure.v1.Projection.SkyDns
-	(*etcd.ResponseHeader)(nil),                 // 55: tenure.client.etcdserverpb.ResponseHeader
+	(*InstanceOverrides)(nil),                   // 44: tenure.client.tenure.v1.InstanceOverrides
+	(*Tombstone)(nil),                           // 45: tenure.client.tenure.v1.Tombstone
+	nil,                                         // 46: tenure.client.tenure.v1.Registration.LabelsEntry
+	nil,                                         // 47: tenure.client.tenure.v1.InstanceSelector.LabelsEntry
+	(*WatchInstancesResponse_SnapshotPart)(nil), // 48: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
+	(*WatchInstancesResponse_SnapshotEnd)(nil),  // 49: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
+	(*WatchInstancesResponse_Delta)(nil),        // 50: tenure.client.tenure.v1.WatchInstancesResponse.Delta
+	(*WatchInstancesResponse_Bookmark)(nil),     // 51: tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
+	(*WatchInstancesResponse_Reset)(nil),        // 52: tenure.client.tenure.v1.WatchInstancesResponse.Reset
+	(*WatchInstancesResponse_Removal)(nil),      // 53: tenure.client.tenure.v1.WatchInstancesResponse.Removal
+	nil,                                         // 54: tenure.client.tenure.v1.HealthCheck.HeadersEntry
+	(*HealthCheck_Tls)(nil),                     // 55: tenure.client.tenure.v1.HealthCheck.Tls
+	(*Projection_Naming)(nil),                   // 56: tenure.client.tenure.v1.Projection.Naming
+	(*Projection_SkyDns)(nil),                   // 57: tenure.client.tenure.v1.Projection.SkyDns
+	(*etcd.ResponseHeader)(nil),                 // 58: tenure.client.etcdserverpb.ResponseHeader
 }
 var file_tenure_v1_registry_proto_depIdxs = []int32{
 	8,  // 0: tenure.client.tenure.v1.Registration.endpoints:type_name -> tenure.client.tenure.v1.Endpoint
-	45, // 1: tenure.client.tenure.v1.Registration.labels:type_name -> tenure.client.tenure.v1.Registration.LabelsEntry
+	46, // 1: tenure.client.tenure.v1.Registration.labels:type_name -> tenure.client.tenure.v1.Registration.LabelsEntry
 	9,  // 2: tenure.client.tenure.v1.Instance.registration:type_name -> tenure.client.tenure.v1.Registration
 	0,  // 3: tenure.client.tenure.v1.Instance.health:type_name -> tenure.client.tenure.v1.Health
 	11, // 4: tenure.client.tenure.v1.Instance.drain:type_name -> tenure.client.tenure.v1.Drain
 	1,  // 5: tenure.client.tenure.v1.Drain.end:type_name -> tenure.client.tenure.v1.Drain.End
 	9,  // 6: tenure.client.tenure.v1.RegisterRequest.registration:type_name -> tenure.client.tenure.v1.Registration
 	0,  // 7: tenure.client.tenure.v1.RegisterRequest.health:type_name -> tenure.client.tenure.v1.Health
-	55, // 8: tenure.client.tenure.v1.RegisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	58, // 8: tenure.client.tenure.v1.RegisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	2,  // 9: tenure.client.tenure.v1.RegisterResponse.outcome:type_name -> tenure.client.tenure.v1.RegisterResponse.Outcome
 	10, // 10: tenure.client.tenure.v1.RegisterResponse.instance:type_name -> tenure.client.tenure.v1.Instance
 	0,  // 11: tenure.client.tenure.v1.Heartbeat.health:type_name -> tenure.client.tenure.v1.Health
 	14, // 12: tenure.client.tenure.v1.HeartbeatRequest.heartbeats:type_name -> tenure.client.tenure.v1.Heartbeat
-	55, // 13: tenure.client.tenure.v1.HeartbeatResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	58, // 13: tenure.client.tenure.v1.HeartbeatResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	17, // 14: tenure.client.tenure.v1.HeartbeatResponse.results:type_name -> tenure.client.tenure.v1.HeartbeatResult
 	3,  // 15: tenure.client.tenure.v1.HeartbeatResult.outcome:type_name -> tenure.client.tenure.v1.HeartbeatResult.Outcome
 	0,  // 16: tenure.client.tenure.v1.HeartbeatResult.health:type_name -> tenure.client.tenure.v1.Health
-	55, // 17: tenure.client.tenure.v1.DeregisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	58, // 17: tenure.client.tenure.v1.DeregisterResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	4,  // 18: tenure.client.tenure.v1.DeregisterResponse.outcome:type_name -> tenure.client.tenure.v1.DeregisterResponse.Outcome
 	11, // 19: tenure.client.tenure.v1.SetInstanceRequest.drain:type_name -> tenure.client.tenure.v1.Drain
-	55, // 20: tenure.client.tenure.v1.SetInstanceResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	58, // 20: tenure.client.tenure.v1.SetInstanceResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	5,  // 21: tenure.client.tenure.v1.SetInstanceResponse.outcome:type_name -> tenure.client.tenure.v1.SetInstanceResponse.Outcome
 	10, // 22: tenure.client.tenure.v1.SetInstanceResponse.instance:type_name -> tenure.client.tenure.v1.Instance
-	46, // 23: tenure.client.tenure.v1.InstanceSelector.labels:type_name -> tenure.client.tenure.v1.InstanceSelector.LabelsEntry
+	47, // 23: tenure.client.tenure.v1.InstanceSelector.labels:type_name -> tenure.client.tenure.v1.InstanceSelector.LabelsEntry
 	0,  // 24: tenure.client.tenure.v1.InstanceSelector.healths:type_name -> tenure.client.tenure.v1.Health
 	23, // 25: tenure.client.tenure.v1.LookupRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
 	22, // 26: tenure.client.tenure.v1.LookupRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
 	25, // 27: tenure.client.tenure.v1.LookupRequest.after:type_name -> tenure.client.tenure.v1.InstancePlace
-	55, // 28: tenure.client.tenure.v1.LookupResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	58, // 28: tenure.client.tenure.v1.LookupResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
 	10, // 29: tenure.client.tenure.v1.LookupResponse.instances:type_name -> tenure.client.tenure.v1.Instance
 	25, // 30: tenure.client.tenure.v1.LookupResponse.next:type_name -> tenure.client.tenure.v1.InstancePlace
 	23, // 31: tenure.client.tenure.v1.WatchInstancesRequest.services:type_name -> tenure.client.tenure.v1.ServiceRange
 	22, // 32: tenure.client.tenure.v1.WatchInstancesRequest.selector:type_name -> tenure.client.tenure.v1.InstanceSelector
-	55, // 33: tenure.client.tenure.v1.WatchInstancesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	47, // 34: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_part:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
-	48, // 35: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_end:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
-	49, // 36: tenure.client.tenure.v1.WatchInstancesResponse.delta:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Delta
-	50, // 37: tenure.client.tenure.v1.WatchInstancesResponse.bookmark:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
-	51, // 38: tenure.client.tenure.v1.WatchInstancesResponse.reset:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Reset
+	58, // 33: tenure.client.tenure.v1.WatchInstancesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	48, // 34: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_part:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart
+	49, // 35: tenure.client.tenure.v1.WatchInstancesResponse.snapshot_end:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.SnapshotEnd
+	50, // 36: tenure.client.tenure.v1.WatchInstancesResponse.delta:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Delta
+	51, // 37: tenure.client.tenure.v1.WatchInstancesResponse.bookmark:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Bookmark
+	52, // 38: tenure.client.tenure.v1.WatchInstancesResponse.reset:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Reset
 	34, // 39: tenure.client.tenure.v1.ServicePolicy.projections:type_name -> tenure.client.tenure.v1.Projection
 	30, // 40: tenure.client.tenure.v1.ServicePolicy.check:type_name -> tenure.client.tenure.v1.HealthCheck
-	55, // 41: tenure.client.tenure.v1.InspectChecksResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	33, // 42: tenure.client.tenure.v1.InspectChecksResponse.checks:type_name -> tenure.client.tenure.v1.LatestCheck
-	0,  // 43: tenure.client.tenure.v1.LatestCheck.health:type_name -> tenure.client.tenure.v1.Health
-	53, // 44: tenure.client.tenure.v1.Projection.naming:type_name -> tenure.client.tenure.v1.Projection.Naming
-	54, // 45: tenure.client.tenure.v1.Projection.skydns:type_name -> tenure.client.tenure.v1.Projection.SkyDns
-	29, // 46: tenure.client.tenure.v1.Service.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	35, // 47: tenure.client.tenure.v1.Service.protection:type_name -> tenure.client.tenure.v1.Protection
-	55, // 48: tenure.client.tenure.v1.ListServicesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	36, // 49: tenure.client.tenure.v1.ListServicesResponse.services:type_name -> tenure.client.tenure.v1.Service
-	29, // 50: tenure.client.tenure.v1.SetServicePolicyRequest.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	55, // 51: tenure.client.tenure.v1.SetServicePolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	7,  // 52: tenure.client.tenure.v1.SetServicePolicyResponse.outcome:type_name -> tenure.client.tenure.v1.SetServicePolicyResponse.Outcome
-	29, // 53: tenure.client.tenure.v1.SetServicePolicyResponse.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
-	55, // 54: tenure.client.tenure.v1.EndProtectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
-	9,  // 55: tenure.client.tenure.v1.InstanceRecord.registration:type_name -> tenure.client.tenure.v1.Registration
-	0,  // 56: tenure.client.tenure.v1.InstanceRecord.health:type_name -> tenure.client.tenure.v1.Health
-	11, // 57: tenure.client.tenure.v1.InstanceRecord.drain:type_name -> tenure.client.tenure.v1.Drain
-	34, // 58: tenure.client.tenure.v1.InstanceRecord.projections:type_name -> tenure.client.tenure.v1.Projection
-	10, // 59: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart.instances:type_name -> tenure.client.tenure.v1.Instance
-	10, // 60: tenure.client.tenure.v1.WatchInstancesResponse.Delta.upserts:type_name -> tenure.client.tenure.v1.Instance
-	52, // 61: tenure.client.tenure.v1.WatchInstancesResponse.Delta.removals:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal
-	6,  // 62: tenure.client.tenure.v1.WatchInstancesResponse.Removal.reason:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal.Reason
-	63, // [63:63] is the sub-list for method output_type
-	63, // [63:63] is the sub-list for method input_type
-	63, // [63:63] is the sub-list for extension type_name
-	63, // [63:63] is the sub-list for extension extendee
-	0,  // [0:63] is the sub-list for field type_name
+	54, // 41: tenure.client.tenure.v1.HealthCheck.headers:type_name -> tenure.client.tenure.v1.HealthCheck.HeadersEntry
+	55, // 42: tenure.client.tenure.v1.HealthCheck.tls:type_name -> tenure.client.tenure.v1.HealthCheck.Tls
+	58, // 43: tenure.client.tenure.v1.InspectChecksResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	33, // 44: tenure.client.tenure.v1.InspectChecksResponse.checks:type_name -> tenure.client.tenure.v1.LatestCheck
+	0,  // 45: tenure.client.tenure.v1.LatestCheck.health:type_name -> tenure.client.tenure.v1.Health
+	56, // 46: tenure.client.tenure.v1.Projection.naming:type_name -> tenure.client.tenure.v1.Projection.Naming
+	57, // 47: tenure.client.tenure.v1.Projection.skydns:type_name -> tenure.client.tenure.v1.Projection.SkyDns
+	29, // 48: tenure.client.tenure.v1.Service.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	35, // 49: tenure.client.tenure.v1.Service.protection:type_name -> tenure.client.tenure.v1.Protection
+	58, // 50: tenure.client.tenure.v1.ListServicesResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	36, // 51: tenure.client.tenure.v1.ListServicesResponse.services:type_name -> tenure.client.tenure.v1.Service
+	29, // 52: tenure.client.tenure.v1.SetServicePolicyRequest.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	58, // 53: tenure.client.tenure.v1.SetServicePolicyResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	7,  // 54: tenure.client.tenure.v1.SetServicePolicyResponse.outcome:type_name -> tenure.client.tenure.v1.SetServicePolicyResponse.Outcome
+	29, // 55: tenure.client.tenure.v1.SetServicePolicyResponse.policy:type_name -> tenure.client.tenure.v1.ServicePolicy
+	58, // 56: tenure.client.tenure.v1.EndProtectionResponse.header:type_name -> tenure.client.etcdserverpb.ResponseHeader
+	9,  // 57: tenure.client.tenure.v1.InstanceRecord.registration:type_name -> tenure.client.tenure.v1.Registration
+	0,  // 58: tenure.client.tenure.v1.InstanceRecord.health:type_name -> tenure.client.tenure.v1.Health
+	11, // 59: tenure.client.tenure.v1.InstanceRecord.drain:type_name -> tenure.client.tenure.v1.Drain
+	34, // 60: tenure.client.tenure.v1.InstanceRecord.projections:type_name -> tenure.client.tenure.v1.Projection
+	11, // 61: tenure.client.tenure.v1.InstanceOverrides.drain:type_name -> tenure.client.tenure.v1.Drain
+	10, // 62: tenure.client.tenure.v1.WatchInstancesResponse.SnapshotPart.instances:type_name -> tenure.client.tenure.v1.Instance
+	10, // 63: tenure.client.tenure.v1.WatchInstancesResponse.Delta.upserts:type_name -> tenure.client.tenure.v1.Instance
+	53, // 64: tenure.client.tenure.v1.WatchInstancesResponse.Delta.removals:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal
+	6,  // 65: tenure.client.tenure.v1.WatchInstancesResponse.Removal.reason:type_name -> tenure.client.tenure.v1.WatchInstancesResponse.Removal.Reason
+	66, // [66:66] is the sub-list for method output_type
+	66, // [66:66] is the sub-list for method input_type
+	66, // [66:66] is the sub-list for extension type_name
+	66, // [66:66] is the sub-list for extension extendee
+	0,  // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_tenure_v1_registry_proto_init() }
@@ -4355,13 +4549,14 @@ func file_tenure_v1_registry_proto_init() {
 		(*Projection_Skydns)(nil),
 	}
 	file_tenure_v1_registry_proto_msgTypes[35].OneofWrappers = []any{}
+	file_tenure_v1_registry_proto_msgTypes[36].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tenure_v1_registry_proto_rawDesc), len(file_tenure_v1_registry_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   47,
+			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -35,7 +35,7 @@ class Registry(Keys):
         for beat in request["heartbeats"]:
             instance = self._instances.get((beat["service"], beat["id"]))
             if instance:
-                instance["health"] = beat.get("health")
+                instance["health"] = beat.get("health", instance["health"])
             results.append({"outcome": "ALIVE" if instance else "NOT_REGISTERED"})
         self._notify()
         return {"results": results}

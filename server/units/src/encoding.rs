@@ -4,7 +4,7 @@
 ///
 /// # Errors
 /// The encoding is invalid or unsupported. The message names the detected encoding.
-pub(super) fn decode_text(bytes: Vec<u8>) -> Result<String, String> {
+pub fn decode_text(bytes: Vec<u8>) -> Result<String, String> {
     const ADVICE: &str = "save it as UTF-8";
     let decode_utf16 = |bytes: &[u8], decode_unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| decode_unit([pair[0], pair[1]])).collect();

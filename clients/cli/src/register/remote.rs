@@ -1,0 +1,92 @@
+//! Registers remote instances, and stores their health check in the service's policy.
+
+use std::collections::BTreeMap;
+
+use tenure_client::Client;
+use tenure_health::format_probe;
+use tenure_proto::tenure::v1::register_response::Outcome;
+use tenure_proto::tenure::v1::{HealthCheck, RegisterRequest, ServicePolicy};
+
+use super::description::Planned;
+use crate::failure::Failure;
+use crate::output::{escape, print_line};
+use crate::{instances, policy};
+
+/// Registers the instances. Changes nothing if their checks are missing or conflict.
+pub async fn register(client: &Client, planned: Vec<Planned>) -> Result<(), Failure> {
+    let mut services: BTreeMap<&str, Vec<&Planned>> = BTreeMap::new();
+    for plan in &planned {
+        services.entry(&plan.registration.service).or_default().push(plan);
+    }
+
+    let mut changes = Vec::new();
+    for (service, plans) in &services {
+        changes.extend(plan_policy(client, service, plans).await?.map(|change| (*service, change)));
+    }
+    for (service, (policy, revision)) in changes {
+        policy::set_service(client, service, policy, revision).await?;
+    }
+
+    for Planned { registration, .. } in planned {
+        let name = escape(&format!("{} of {}", registration.id, registration.service));
+        // Replace any earlier registration with this ID, because it describes the same instance.
+        let request =
+            RegisterRequest { registration: Some(registration), takeover: true, ..Default::default() };
+        match client.admin().register(request).await?.outcome() {
+            Outcome::Registered => {
+                print_line(&format!("registered {name}; `tenure show` displays its health"))?
+            }
+            _ => {
+                return Err(Failure::failed(format!("{name} was registered or removed concurrently; retry")));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the policy that gives the instances their check, with the revision that it replaces.
+/// Returns `None` if the policy can stay as it is.
+async fn plan_policy(
+    client: &Client,
+    service: &str,
+    plans: &[&Planned],
+) -> Result<Option<(ServicePolicy, i64)>, Failure> {
+    let mut checks = plans.iter().filter_map(|plan| plan.remote_check.as_ref());
+    let Some(requested) = checks.next() else { return Ok(None) };
+    if checks.any(|other| other != requested) {
+        return Err(Failure::usage(format!(
+            "the remote instances of {service} have different health checks; give them the same one"
+        )));
+    }
+
+    // Settings without a flag keep their values.
+    let (mut policy, revision) = policy::get_service(client, service).await?;
+    let current = policy.check.clone().unwrap_or_default();
+    let or_current = |requested: u32, current: u32| if requested == 0 { current } else { requested };
+    let check = HealthCheck {
+        endpoint: current.endpoint.clone(),
+        every_s: or_current(requested.every_s, current.every_s),
+        timeout_ms: or_current(requested.timeout_ms, current.timeout_ms),
+        ..requested.clone()
+    };
+    if check == current {
+        return Ok(None);
+    }
+
+    // Registering one instance must not change how the others are checked.
+    let existing = instances::list(client, service).await?;
+    let mut others = existing.iter().filter_map(|instance| instance.registration.as_ref());
+    let other =
+        others.find(|other| other.remote && plans.iter().all(|plan| plan.registration.id != other.id));
+    if let Some(other) = other.filter(|_| policy.check.is_some()) {
+        return Err(Failure::failed(format!(
+            "{} of {service} is checked with other settings ({}), which apply to all remote instances; \
+             omit --check, or change them with `tenure policy service {service}`",
+            other.id,
+            format_probe(&current)
+        )));
+    }
+
+    policy.check = Some(check);
+    Ok(Some((policy, revision)))
+}

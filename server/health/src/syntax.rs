@@ -1,0 +1,78 @@
+//! Parses and formats health checks as people write them.
+
+use tenure_proto::tenure::v1::HealthCheck;
+use tenure_proto::tenure::v1::health_check::{Question, Tls};
+use tonic::codegen::http::Uri;
+
+use crate::{format_authority, strip_brackets};
+
+const EXPECTED: &str = "expected a URL, http:/PATH, https:/PATH, tcp, grpc or grpc:SERVICE";
+
+/// Parses `http:/PATH`, `https:/PATH`, `tcp`, `grpc`, `grpc:SERVICE`, or a URL with one of these
+/// schemes. A URL's host and port become the check's `server_name` and `port`.
+pub fn parse(text: &str) -> Result<HealthCheck, String> {
+    let (scheme, rest) = text.split_once(':').unwrap_or((text, ""));
+    let scheme = scheme.to_ascii_lowercase();
+    let mut check = HealthCheck { tls: (scheme == "https").then(Tls::default), ..HealthCheck::default() };
+
+    let mut subject = rest.to_owned();
+    if rest.starts_with("//") {
+        let url: Uri = text.parse().map_err(|error| format!("invalid URL: {error}"))?;
+        check.server_name = strip_brackets(url.host().unwrap_or_default()).to_owned();
+        check.port = port_of(&url, &scheme)?.into();
+
+        let path = url.path().trim_start_matches('/');
+        let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
+        subject = if scheme.starts_with("http") { format!("{}{query}", url.path()) } else { path.to_owned() };
+    }
+
+    check.question = Some(match scheme.as_str() {
+        "http" | "https" if subject.starts_with('/') => Question::Http(subject),
+        "tcp" if subject.is_empty() => Question::Tcp(true),
+        "grpc" => Question::Grpc(subject),
+        _ => return Err(EXPECTED.to_owned()),
+    });
+    Ok(check)
+}
+
+/// Validates a URL's authority, and returns its port or the scheme's default.
+fn port_of(url: &Uri, scheme: &str) -> Result<u16, String> {
+    let authority = url.authority().map_or("", |authority| authority.as_str());
+    let host = url.host().unwrap_or_default();
+    if authority.contains('@') {
+        return Err("a URL must not contain credentials; send them in an Authorization header".to_owned());
+    }
+    if host.is_empty() {
+        return Err("the URL has no host".to_owned());
+    }
+
+    match (authority == host, scheme) {
+        (true, "http") => Ok(80),
+        (true, "https") => Ok(443),
+        _ => url
+            .port_u16()
+            .filter(|port| *port != 0)
+            .ok_or_else(|| "the URL needs a port from 1 to 65535".into()),
+    }
+}
+
+/// Formats a check as [`parse`] accepts it. `HOST` and `PORT` stand for the instance's if the check
+/// sets only one of them. Headers are left out.
+pub fn format_probe(check: &HealthCheck) -> String {
+    let (scheme, subject) = match &check.question {
+        Some(Question::Http(path)) => (if check.tls.is_some() { "https" } else { "http" }, path.as_str()),
+        Some(Question::Tcp(_)) => ("tcp", ""),
+        Some(Question::Grpc(service)) => ("grpc", service.as_str()),
+        None => return String::new(),
+    };
+
+    let authority = match (check.server_name.as_str(), check.port) {
+        ("", 0) if subject.is_empty() => return scheme.to_owned(),
+        ("", 0) => return format!("{scheme}:{subject}"),
+        ("", port) => format!("HOST:{port}"),
+        (host, 0) => format_authority(host, "PORT"),
+        (host, port) => format_authority(host, port),
+    };
+    let separator = if subject.is_empty() || subject.starts_with('/') { "" } else { "/" };
+    format!("{scheme}://{authority}{separator}{subject}")
+}
