@@ -70,6 +70,12 @@ pub trait Primitives: Clone + Send + Sync + 'static {
     fn term_unix_ms(&self) -> i64 {
         0
     }
+
+    /// Returns whether every process that writes the registry preserves persistent drains and the
+    /// overrides of absent instances. The answer is as recent as the last linearizable read.
+    fn keeps_overrides(&self) -> bool {
+        true
+    }
 }
 
 /// The events of a watch, in order and without gaps.

@@ -20,6 +20,7 @@ pub struct Failure {
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     Failed = 1,
+    Usage = 2,
     Unreachable = 3,
     Damaged = 4,
     NotAcquired = 75,
@@ -85,6 +86,11 @@ impl Failure {
         Failure::new(Kind::Failed, text)
     }
 
+    /// Creates a failure with exit code 2: the arguments are invalid, and nothing was run.
+    pub fn usage(text: impl fmt::Display) -> Failure {
+        Failure::new(Kind::Usage, text)
+    }
+
     /// Returns the failure for a cluster with no reachable member.
     pub fn unreachable(text: impl fmt::Display) -> Failure {
         Failure::new(Kind::Unreachable, text)
@@ -104,7 +110,7 @@ impl Failure {
     /// command. The exit code tells scripts that the command was not run.
     pub fn before_command(self) -> Failure {
         match self.kind {
-            Kind::NotAcquired | Kind::NotRun | Kind::NotRunnable | Kind::NotFound => self,
+            Kind::Usage | Kind::NotAcquired | Kind::NotRun | Kind::NotRunnable | Kind::NotFound => self,
             Kind::Failed | Kind::Unreachable | Kind::Damaged | Kind::Lost => {
                 Failure { kind: Kind::NotRun, ..self }
             }

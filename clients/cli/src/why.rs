@@ -1,5 +1,5 @@
-//! The subcommand `why`, which explains in one paragraph why a lock is not free, or who leads an
-//! election.
+//! The subcommand `why`, which explains in one paragraph why a lock is not free, who leads an
+//! election, or why instances of a service receive no traffic.
 
 use clap::Args;
 use tenure_client::proto::tenure::v1::election_leader_response::Pause;
@@ -11,7 +11,7 @@ use crate::failure::Failure;
 use crate::ls::{leader_id, leader_value};
 use crate::output::{escape, print_line};
 use crate::show::{inspect_election, inspect_lock, leader_process};
-use crate::{duration, whoami};
+use crate::{duration, instances, whoami};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -23,7 +23,7 @@ const LISTED_HOLDERS_MAX: usize = 3;
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Why {
-    /// Name of a lock or an election
+    /// Name of a lock, an election or a service
     name: String,
     #[command(flatten)]
     endpoints: Endpoints,
@@ -43,7 +43,12 @@ impl Why {
         {
             paragraphs.push(explain_election(&self.name, &election));
         }
-        // If the name is that of an election, a free lock of the same name is not mentioned.
+        match instances::list(&client, &self.name).await {
+            Ok(found) if !found.is_empty() => paragraphs.push(instances::explain(&self.name, &found)),
+            Ok(_) | Err(tenure_client::Error::Refused { code: tonic::Code::PermissionDenied, .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+        // If the name is that of an election or a service, a free lock is not mentioned.
         if let Some(lock) = lock.filter(|lock| paragraphs.is_empty() || is_in_use(lock)) {
             paragraphs.push(explain_lock(&self.name, &lock));
         }

@@ -15,6 +15,7 @@ mod holding;
 mod log_dump;
 mod members;
 mod limited_user;
+mod instances;
 mod migrate;
 mod operating;
 mod own_ca;
