@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use tenure_client::{Client, Options, TlsFiles, endpoint_url};
+use tenure_grpc::health::health_client::HealthClient;
+use tenure_proto::health::HealthCheckRequest;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
@@ -155,13 +157,31 @@ impl Endpoints {
         Ok(endpoint_url(&address, self.certificates.is_configured())?)
     }
 
+    /// Returns whether a member sends any response within the dial timeout. The port of a paused
+    /// member still accepts connections.
+    async fn responds(&self, channel: Channel) -> bool {
+        let mut client = HealthClient::new(channel);
+        let request = client.check(HealthCheckRequest::default());
+        tokio::time::timeout(self.timeout_options().connect_timeout, request).await.is_ok()
+    }
+
+    /// Connects to the first member that responds, without logging in.
     async fn connect_first(&self) -> Result<(String, Channel), Failure> {
         let mut errors = Vec::new();
+        let mut silent = None;
         for address in self.addresses() {
             match self.endpoint(address)?.connect().await {
-                Ok(channel) => return Ok((address.to_owned(), channel)),
+                Ok(channel) if self.responds(channel.clone()).await => {
+                    return Ok((address.to_owned(), channel));
+                }
+                Ok(channel) => silent = silent.or(Some((address.to_owned(), channel))),
                 Err(error) => errors.push(format!("{address} ({})", root_cause(&error))),
             }
+        }
+
+        // Without a better choice, wait for a member that may only be slow.
+        if let Some(connection) = silent {
+            return Ok(connection);
         }
 
         if errors.is_empty() {

@@ -11,7 +11,8 @@ use tracing::level_filters::LevelFilter;
 
 use super::bootstrap::InitialFlags;
 use super::flags::{
-    ClusteringFlags, Flags, HistoryFlags, LimitFlags, MemberFlags, ObservabilityFlags, SecurityFlags, TlsFlags, UnsafeFlags,
+    ClusteringFlags, Flags, HistoryFlags, LimitFlags, MemberFlags, ObservabilityFlags, SecurityFlags,
+    TlsFlags, UnsafeFlags,
 };
 use super::urls::{ListenUrl, UrlList};
 use super::{

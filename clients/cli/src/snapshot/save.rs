@@ -125,7 +125,9 @@ impl Save {
         let request_failed = |status: tonic::Status| {
             Failure::failed(format!("snapshot request to {endpoint} failed: {}", status.message()))
         };
-        let mut stream = client.snapshot(SnapshotRequest {}).await.map_err(request_failed)?.into_inner();
+        let response = tokio::time::timeout(IDLE_TIMEOUT, client.snapshot(SnapshotRequest {})).await;
+        let response = response.map_err(|_| Failure::unreachable(format!("no response from {endpoint}")))?;
+        let mut stream = response.map_err(request_failed)?.into_inner();
 
         let bar = progress::ByteProgress::start("saving", 0);
         let mut received = 0;

@@ -106,3 +106,15 @@ fn failed_backup_deletes_nothing() {
     assert_eq!(member.err(&format!("snapshot save {directory} --keep 1")).0, 3);
     assert_eq!(file_names(home.path()), before);
 }
+
+#[test]
+fn save_skips_a_paused_member() {
+    let paused = Single::start(&[]);
+    let running = Single::start(&[]);
+    paused.server.freeze();
+    let endpoints = format!("{},{}", paused.server.endpoint(), running.server.endpoint());
+    let home = tempfile::tempdir().unwrap();
+
+    run_ok(&["snapshot", "save", home.path().to_str().unwrap(), "--keep", "1", "--endpoints", &endpoints]);
+    assert!(last_backup(&running) > 0.0);
+}
