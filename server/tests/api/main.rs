@@ -14,6 +14,7 @@ mod locks;
 mod metrics;
 mod primitives;
 mod registry;
+mod renewal;
 mod responses;
 mod sessions;
 mod tls;

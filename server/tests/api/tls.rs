@@ -11,7 +11,7 @@ use std::time::Duration;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned};
 use tenure_grpc::etcdserverpb::cluster_client::ClusterClient;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_harness::http::Request;
@@ -22,12 +22,12 @@ use tenure_proto::etcdserverpb::{MemberListRequest, MemberUpdateRequest, PutRequ
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn path_string(path: &Path) -> String {
+pub fn path_string(path: &Path) -> String {
     path.to_str().unwrap().to_owned()
 }
 
 /// Makes a server require client certificates. Returns its URL.
-fn require_mtls(launch: &mut Launch, [cert, key, ca_file]: [&Path; 3]) -> String {
+pub fn require_mtls(launch: &mut Launch, [cert, key, ca_file]: [&Path; 3]) -> String {
     let url = launch.endpoint().replace("http:", "https:");
     for (flag, value) in [
         ("--listen-client-urls", url.clone()),
@@ -177,24 +177,59 @@ fn connect(
     ca: &CertificateAuthority,
     pair: Option<(PathBuf, PathBuf)>,
 ) -> StreamOwned<ClientConnection, TcpStream> {
+    connect_with(port, client_config(ca, pair))
+}
+
+fn client_config(ca: &CertificateAuthority, pair: Option<(PathBuf, PathBuf)>) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(&ca.file).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots);
-    let config = match pair {
+    Arc::new(match pair {
         Some((cert, key)) => {
             let cert = CertificateDer::from_pem_file(cert);
             let key = PrivateKeyDer::from_pem_file(key);
             config.with_client_auth_cert(vec![cert.unwrap()], key.unwrap()).unwrap()
         }
         None => config.with_no_client_auth(),
-    };
+    })
+}
 
+fn connect_with(port: u16, config: Arc<ClientConfig>) -> StreamOwned<ClientConnection, TcpStream> {
     let name = ServerName::try_from("127.0.0.1").unwrap();
-    let connection = ClientConnection::new(Arc::new(config), name).unwrap();
+    let connection = ClientConnection::new(config, name).unwrap();
     StreamOwned::new(connection, TcpStream::connect(("127.0.0.1", port)).unwrap())
+}
+
+/// A resumed session would let a client in after its certificate has expired.
+#[test]
+fn sessions_resume_only_without_client_certificates() {
+    let files = tempfile::tempdir().unwrap();
+    let ca = CertificateAuthority::new(files.path(), "ca");
+    let (cert, key) = ca.issue("127.0.0.1", 1);
+
+    for (ca_file, version, expected) in [
+        (ca.file.as_path(), "TLS1.3", HandshakeKind::Full),
+        (ca.file.as_path(), "TLS1.2", HandshakeKind::Full),
+        (Path::new(""), "TLS1.3", HandshakeKind::Resumed),
+    ] {
+        let home = tempfile::tempdir().unwrap();
+        let mut launch = Launch::single_member(Launch::program_under_test(), home.path());
+        require_mtls(&mut launch, [&cert, &key, ca_file]);
+        launch.extra_flags.push(format!("--tls-max-version={version}"));
+        let server = Server::start_as(launch, home);
+
+        let config = client_config(&ca, Some(ca.issue("client", 2)));
+        let handshake = || {
+            let mut stream = connect_with(server.launch.client_port, config.clone());
+            stream.write_all(b"GET /version HTTP/1.0\r\n\r\n").unwrap();
+            stream.read_exact(&mut [0]).unwrap();
+            stream.conn.handshake_kind().unwrap()
+        };
+        assert_eq!([handshake(), handshake()], [HandshakeKind::Full, expected], "{version}");
+    }
 }
 
 /// In etcd, a revoked certificate was accepted wherever HTTP had an address of its own.
@@ -237,7 +272,7 @@ fn revoked_certificate_is_rejected_on_every_listener() {
 }
 
 /// Returns whether a server begins to speak HTTP/2 with the owner of a certificate.
-fn accepts_certificate(port: u16, ca: &CertificateAuthority, pair: (PathBuf, PathBuf)) -> bool {
+pub fn accepts_certificate(port: u16, ca: &CertificateAuthority, pair: (PathBuf, PathBuf)) -> bool {
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let preface = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &settings[..]].concat();
     let mut stream = connect(port, ca, Some(pair));
@@ -278,7 +313,7 @@ fn server_certificate_does_not_authenticate_gateway_calls() {
 }
 
 /// Each member writes through the leader, so each has a connection in one direction at least.
-async fn write_through_each_member(cluster: &Cluster) {
+pub async fn write_through_each_member(cluster: &Cluster) {
     for endpoint in cluster.endpoints() {
         let mut client = KvClient::connect(endpoint.clone()).await.unwrap();
         let put = PutRequest { key: "a".into(), value: endpoint.into(), ..PutRequest::default() };

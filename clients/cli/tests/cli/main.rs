@@ -15,3 +15,4 @@ mod secured;
 mod snapshot;
 mod subcommands;
 mod text;
+mod tls;

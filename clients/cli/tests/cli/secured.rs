@@ -120,6 +120,7 @@ fn secure_cluster_starts_with_mtls_and_authentication() {
     assert!(cluster.run_ok("root", &["whoami"]).starts_with("root: root"));
     let stderr = cluster.run_err("stranger", &["get", "first"]);
     assert!(stderr.contains("permission denied; `tenure whoami`"), "{stderr}");
+    assert!(cluster.run_ok("stranger", &["whoami"]).contains("the certificate is not a user"));
 
     cluster.run_ok("root", &["user", "add", "app", "--no-password", "--role", "app:readwrite:/app/"]);
     cluster.run_ok("root", &["grant", "app", "lock", "jobs/"]);
