@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod bulk_work;
+mod certificates;
 mod discovery;
 mod dns;
 mod elections;
