@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod bulk_work;
+mod certificates;
 mod discovery;
 mod dns;
 mod elections;
@@ -14,6 +15,7 @@ mod locks;
 mod metrics;
 mod primitives;
 mod registry;
+mod renewal;
 mod responses;
 mod sessions;
 mod tls;

@@ -17,7 +17,7 @@ fn expect_findings(endpoints: &str, flags: &[&str], codes: &[&str]) -> String {
     eventually(&format!("the findings are {codes:?}"), TIMEOUT, || {
         let output = tenure(&args);
         let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        println!("{} {}", report["findings"], String::from_utf8_lossy(&output.stderr));
+        eprintln!("{} {}", report["findings"], String::from_utf8_lossy(&output.stderr));
 
         let findings = report["findings"].as_array()?;
         assert_eq!(output.status.code(), Some(i32::from(!findings.is_empty())));

@@ -26,3 +26,4 @@ mod snapshot;
 mod subcommands;
 mod text;
 mod undo;
+mod tls;
