@@ -114,14 +114,19 @@ impl Probation {
     fn choose_successor(&mut self, sample: &Sample) -> Option<u64> {
         self.update_streaks(sample);
 
-        // A voter that is still applying a backlog could not serve as the leader.
+        let priority = |id: &u64| sample.preferred[id].priority;
+        let highest = self.streaks.keys().map(priority).max()?;
         let has_passed = |(id, streak): &(&u64, &Streak)| {
-            let probation_ms = (PROBATION_TIMEOUTS * self.election_ms) << self.doublings(**id, streak);
-            sample.now_ms - streak.start_ms >= probation_ms
-                && sample.preferred[*id].stored >= streak.start_index
+            // A better voter may be about to pass. Waiting a little for it saves a second transfer.
+            let periods = (1 << self.doublings(**id, streak)) + u64::from(priority(id) < highest);
+            let has_waited =
+                sample.now_ms - streak.start_ms >= periods * PROBATION_TIMEOUTS * self.election_ms;
+
+            // A voter that is still applying a backlog could not serve as the leader.
+            has_waited && sample.preferred[*id].stored >= streak.start_index
         };
         let passed = self.streaks.iter().filter(has_passed);
-        let (&id, streak) = passed.max_by_key(|(id, _)| sample.preferred[*id].priority)?;
+        let (&id, streak) = passed.max_by_key(|(id, _)| priority(id))?;
 
         let attempt = Attempt { at_ms: sample.now_ms, doublings: self.doublings(id, streak) };
         self.attempts.insert(id, attempt);
@@ -194,7 +199,14 @@ mod tests {
     fn highest_priority_that_keeps_up_is_chosen() {
         assert_eq!(Leader::new().run(99, &[(1, 0, 0), (2, 50, 300)]), Some((2, 10)));
         assert_eq!(Leader::new().run(99, &[(1, 0, 0), (2, 150, 150)]), Some((1, 10)));
-        assert_eq!(Leader::new().run(99, &[(1, 0, 0), (2, 0, 5_000)]), Some((1, 10)));
+        assert_eq!(Leader::new().run(99, &[(1, 0, 0), (2, 0, 5_000)]), Some((1, 20)));
+    }
+
+    #[test]
+    fn better_voter_that_connects_later_is_awaited() {
+        let mut leader = Leader::new();
+        assert_eq!(leader.run(3, &[(1, 0, 0)]), None);
+        assert_eq!(leader.run(99, &[(1, 0, 0), (2, 0, 0)]), Some((2, 10)));
     }
 
     #[test]
@@ -215,8 +227,8 @@ mod tests {
             assert_eq!(leader.run(999, &[(2, 0, 0)]), Some((2, wait)));
         }
 
-        // Another voter is not affected, and the failures are forgotten after ten minutes.
-        assert_eq!(leader.run(999, &[(1, 0, 0), (2, 0, 0)]), Some((1, 10)));
+        // Another voter takes over meanwhile, and the failures are forgotten after ten minutes.
+        assert_eq!(leader.run(999, &[(1, 0, 0), (2, 0, 0)]), Some((1, 20)));
         assert_eq!(leader.run(600, &[]), None);
         assert_eq!(leader.run(999, &[(2, 0, 0)]), Some((2, 10)));
     }
