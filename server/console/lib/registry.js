@@ -22,8 +22,9 @@ import { word } from "./text.js";
  * @property {any} [protection]
  */
 
-/** Responses of 10,000 instances that are loaded at most. */
-const PAGES_MAX = 2;
+/** Instances in one response, few enough for a slow link, and responses that are loaded at most. */
+const PAGE = 2_000;
+const PAGES_MAX = 10;
 
 /** @type {[Kind, string][]} */
 const KIND_NAMES = [["good", "passing"], ["doubtful", "warning"], ["bad", "failing"], ["idle", "out of rotation"]];
@@ -44,7 +45,7 @@ export async function loadServices({ cluster, permissions }, signal, scopes = pe
   let isCut = false;
 
   for (const { name, isPrefix } of scopes) {
-    const request = { services: isPrefix ? { prefix: name } : { service: name }, serializable: cluster.isLeaderless, after: undefined };
+    const request = { services: isPrefix ? { prefix: name } : { service: name }, limit: PAGE, serializable: cluster.isLeaderless, after: undefined };
     let found = /** @type {any[]} */ ([]);
     for (let page = 0; page === 0 || (request.after && page < PAGES_MAX); page++) {
       const told = await cluster.call("/v1/registry/lookup", request, signal);
