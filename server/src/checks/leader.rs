@@ -326,7 +326,7 @@ impl<'a> LeaderState<'a> {
             match next {
                 Next::Recheck(member, check) => {
                     // The check stays in flight.
-                    rechecks.entry(member).or_default().push(check);
+                    rechecks.entry(member).or_default().push(*check);
                     continue;
                 }
                 Next::Report(heartbeat) => self.reports.push(heartbeat),

@@ -107,7 +107,7 @@ pub struct Check {
 #[derive(Debug)]
 pub enum Next {
     /// Repeat the check on this member.
-    Recheck(u64, Check),
+    Recheck(u64, Box<Check>),
     /// The check is complete, and its result is a heartbeat of the instance.
     Report(Heartbeat),
     Remove(DeregisterRequest),
@@ -291,7 +291,7 @@ impl Schedule {
             && check.result_count < CONFIRMATIONS
             && let Some(member) = check.next_member(members)
         {
-            return Next::Recheck(member, check);
+            return Next::Recheck(member, Box::new(check));
         }
 
         self.reschedule(&check, now_ms);

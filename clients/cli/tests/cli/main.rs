@@ -25,5 +25,5 @@ mod secured;
 mod snapshot;
 mod subcommands;
 mod text;
-mod undo;
 mod tls;
+mod undo;

@@ -53,7 +53,7 @@ fn run_interval(
             loop {
                 let outcome = probe(member, &check.target.host);
                 match schedule.record_result(check, outcome, &MEMBERS, now_ms) {
-                    Next::Recheck(other, recheck) => (member, check) = (other, recheck),
+                    Next::Recheck(other, recheck) => (member, check) = (other, *recheck),
                     Next::Report(heartbeat) => {
                         reported.insert(heartbeat.id.clone(), heartbeat.health());
                         break;
