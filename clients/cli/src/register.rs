@@ -141,9 +141,10 @@ impl Register {
         // Deregister instead of draining: unlike a drain, that cannot hit a successor with this ID.
         let leave = async {
             match tokio::time::timeout(WITHDRAW_TIMEOUT, instances.withdraw()).await {
-                Ok(Ok(())) => {
-                    warn(&format!("deregistered; stopping the command in {:?}", self.shutdown_delay))
-                }
+                Ok(Ok(())) => warn(&format!(
+                    "deregistered; stopping the command in {}s",
+                    self.shutdown_delay.as_secs_f64()
+                )),
                 Ok(Err(error)) => warn(&format!("cannot deregister before stopping the command: {error}")),
                 Err(_) => warn("cannot deregister before stopping the command: no response"),
             }

@@ -17,6 +17,7 @@ from tenure import (
     Closed,
     Deadlock,
     Lost,
+    Refused,
     aio,
 )
 from tenure.testing import FakeServer
@@ -221,3 +222,10 @@ def test_a_drained_instance_receives_no_traffic(either, name):
         eventually(lambda: not resolver.all)
         instance.undrain()
         eventually(lambda: resolver.all)
+
+
+def test_a_replaced_instance_cannot_drain_its_successor(db, name):
+    with db.register(name, id="a", port=1) as first, db.register(name, id="a", port=2, takeover=True):
+        with pytest.raises(Refused, match="taken over"):
+            first.drain()
+        assert db.resolve(name).all

@@ -95,3 +95,19 @@ def test_operator_can_request_release_and_depose_leader():
             server.request_release("job")
             assert term.lost.wait(20)
         held.check()
+
+
+def test_a_check_reports_a_changed_reason_once():
+    async def main():
+        reasons, reports = ["refused", "refused", "404"], asyncio.Queue()
+
+        async def ask():
+            raise ValueError(reasons.pop(0))
+
+        check = Check(ask, every=0.001, timeout=20, failures=1)
+        running = asyncio.ensure_future(check.run(lambda *report: reports.put_nowait(report)))
+        found = [await asyncio.wait_for(reports.get(), 20) for _ in range(2)]
+        running.cancel()
+        return found
+
+    assert asyncio.run(main()) == [("critical", "refused"), ("critical", "404")]

@@ -40,7 +40,7 @@ fn discovery_lists_targets_and_returns_404_for_unknown_service() {
     let server = Server::start();
     let port = server.launch.client_port;
     let status = |query: &str| send(port, "GET", &format!("/v1/prometheus/sd{query}"), "").0;
-    assert_eq!((status("?service=web"), status(""), status("?service=web&lable=a:b")), (404, 400, 400));
+    assert_eq!((status("?service=web"), status(""), status("?service=web&lable=a:b")), (404, 200, 400));
 
     register(port, "web-1", "HEALTH_PASSING", &json!({ "tier": "gold", "app.kubernetes.io/name": "shop" }));
     register(port, "web-2", "HEALTH_CRITICAL", &json!({ "tier": "gold" }));
@@ -85,6 +85,25 @@ fn discovery_lists_targets_and_returns_404_for_unknown_service() {
 }
 
 #[test]
+fn one_job_discovers_several_or_all_services() {
+    let server = Server::start();
+    let port = server.launch.client_port;
+    for service in ["api", "web", "web/admin"] {
+        let endpoints = json!([{ "host": service.replace('/', "-"), "port": 80 }]);
+        let registration = json!({ "service": service, "id": "1", "incarnation": "1", "endpoints": endpoints, "ttl_s": "600" });
+        post(port, "/v1/registry/register", &json!({ "registration": registration }));
+    }
+
+    assert_eq!(addresses(&targets(port, "")), ["api:80", "web:80", "web-admin:80"]);
+    assert_eq!(addresses(&targets(port, "prefix=web")), ["web:80", "web-admin:80"]);
+    assert_eq!(
+        addresses(&targets(port, "service=web&service=api&service=web&service=gone")),
+        ["api:80", "web:80"]
+    );
+    assert_eq!(send(port, "GET", "/v1/prometheus/sd?service=gone&service=also-gone", "").0, 404);
+}
+
+#[test]
 fn discovery_returns_503_without_quorum() {
     let mut cluster = Cluster::start(3);
     let port = cluster.members[0].launch.client_port;
@@ -114,7 +133,7 @@ fn learner_serves_targets_only_without_authentication() {
     post(voter_port, "/v3/auth/user/grant", &json!({ "user": "root", "role": "root" }));
     post(voter_port, "/v3/auth/enable", &json!({}));
 
-    for path in ["/v1/prometheus/sd?service=web", "/v1/prometheus/sd?service=unknown"] {
+    for path in ["/v1/prometheus/sd", "/v1/prometheus/sd?service=web", "/v1/prometheus/sd?service=unknown"] {
         assert_eq!(send(voter_port, "GET", path, "").0, 401);
         assert_eq!(send(learner.launch.client_port, "GET", path, "").0, 503);
     }

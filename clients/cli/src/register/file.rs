@@ -115,6 +115,7 @@ fn find_argument<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
 /// Converts a value to command-line words. A null value gives none.
 fn to_words(argument: &Arg, content: Content) -> Result<Vec<String>, &'static str> {
     let scalar = |node: Node| match node.content {
+        Content::Scalar { text, plain: true } if is_null(&text) => Ok(String::new()),
         Content::Scalar { text, .. } => Ok(text),
         Content::List(_) | Content::Mapping(_) => Err("must not contain lists or mappings"),
     };

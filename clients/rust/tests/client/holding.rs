@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tenure_client::proto::etcdserverpb::alarm_request::AlarmAction;
 use tenure_client::proto::etcdserverpb::{AlarmRequest, AlarmType};
-use tenure_client::proto::tenure::v1::BreakLockRequest;
+use tenure_client::proto::tenure::v1::{BreakLockRequest, Health};
 use tenure_client::{Client, Error, ObserverEvent, Options};
 use tenure_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use tonic::transport::Channel;
@@ -240,7 +240,30 @@ async fn registration_update_fails_after_a_takeover() {
     let error = first.update(|registration| registration.version = "3".into()).await.unwrap_err();
 
     assert!(error.to_string().contains("another process"), "{error}");
+    let error = first.drain(TIMEOUT).await.unwrap_err();
+    assert!(error.to_string().contains("another process"), "the successor must not be drained: {error}");
     second.deregister().await.unwrap();
+}
+
+#[tokio::test]
+async fn failed_report_of_a_new_health_is_retried_before_the_next_heartbeat() {
+    let cluster = Cluster::single();
+    let proxy = Proxy::start(cluster.endpoint()).await;
+    let client = client_with_short_timeouts(&proxy.endpoint);
+    let instance = client.registry().instance("web", "w1").health(Health::Starting);
+    let registered = instance.ttl(Duration::from_secs(3_600)).register().await.unwrap();
+
+    // The heartbeat fails alongside this call.
+    proxy.set(Mode::Cut);
+    registered.set_health(Health::Passing, "");
+    assert!(client.kv().get("k").await.is_err());
+
+    proxy.set(Mode::Pass);
+    let admin = cluster.client().admin();
+    wait_until("the instance is routable", || async {
+        admin.lookup(Default::default()).await.unwrap().instances[0].routable
+    })
+    .await;
 }
 
 #[tokio::test]
