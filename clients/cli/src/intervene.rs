@@ -203,9 +203,6 @@ pub struct Deregister {
     service: String,
     /// ID of the instance
     id: String,
-    /// Succeed if the instance does not exist
-    #[arg(long)]
-    if_exists: bool,
     #[command(flatten)]
     endpoints: Endpoints,
 }
@@ -214,10 +211,9 @@ impl Deregister {
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
 
-        // The call itself succeeds for any ID, so that it can be retried.
+        // An unknown ID is not an error, so that scripts can repeat the subcommand.
         if !instances::may_exist(&client, &self.service, &self.id).await? {
-            let text = not_found(&self.service, &self.id);
-            return if self.if_exists { print_line(&text) } else { Err(Failure::failed(text)) };
+            return print_line(&format!("nothing was removed: {}", not_found(&self.service, &self.id)));
         }
 
         let text = format!("{} of {} is not registered any more", self.id, self.service);

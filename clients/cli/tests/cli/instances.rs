@@ -177,8 +177,7 @@ fn deregister_reports_an_unknown_id_and_ends_the_registration() {
     let serving = registry.spawn("register web --id web-1 --port 80 --ttl 3s");
     registry.wait_for("web", "id", "web-1");
 
-    registry.fails("deregister web web1", 1, "not found");
-    registry.ok("deregister web web1 --if-exists");
+    assert!(registry.ok("deregister web web1").starts_with("nothing was removed"));
     registry.ok("deregister web web-1");
     assert_eq!(serving.wait_exit_code(), 76);
 }
