@@ -151,7 +151,7 @@ export function instanceActions({ cluster, permissions }, service, { registratio
         label: "Drain",
         says: `${id} will receive no new traffic, and has 5 minutes to finish its in-flight work.`,
         fields: [REASON],
-        run: ({ reason }) => set({ drain: { deadline_s: 300, reason } }, "is draining"),
+        run: ({ reason }) => set({ drain: { deadline_s: 300, reason, persistent: true } }, "is draining"),
       };
   const maintaining = {
     label: maintenance ? "End maintenance" : "Start maintenance",
