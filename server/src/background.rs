@@ -32,7 +32,7 @@ impl Background {
         };
 
         tenure_disk::background::start(name, run).map_err(|error| {
-            io::Error::other(format!("cannot start thread {name}: {error}; raise the task limit"))
+            io::Error::other(format!("cannot start thread {name}: {error}; raise the thread limit (ulimit -u, or TasksMax in systemd)"))
         })?;
         Ok(Background(Some(jobs)))
     }

@@ -203,13 +203,10 @@ impl Cluster {
         let endpoints: Vec<String> =
             self.endpoints().iter().map(|url| url.trim_start_matches("http://").to_owned()).collect();
         let endpoints = endpoints.join(",");
-        let members = match self.members {
-            1 => "One member serves; its".to_owned(),
-            members => format!("{members} members serve; their"),
-        };
+        let members = self.members;
 
         print_line(&format!(
-            "\n{members} data is in {}. Try, in another terminal:\n\n  \
+            "\nThe {members}-member cluster is ready; its data is in {}. Try, in another terminal:\n\n  \
              export TENURE_ENDPOINTS={endpoints}\n  \
              tenure endpoint status\n  \
              tenure lock jobs/nightly -- sleep 60\n  \

@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_is_the_reference_without_a_majority() {
+    fn leader_checksum_is_the_reference_when_none_has_a_majority() {
         assert_eq!(verdict(&[(1, 7), (2, 8)]), (vec![2], false));
         assert_eq!(verdict(&[(1, 7), (2, 8), (3, 9)]), (vec![2, 3], false));
         assert_eq!(verdict(&[(1, 7), (2, 8), (3, 7), (4, 8)]), (vec![2, 4], false));

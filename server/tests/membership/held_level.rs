@@ -72,7 +72,7 @@ async fn one_member_holds_the_level_until_its_limit_is_removed() {
 }
 
 #[test]
-fn limit_below_the_level_neither_lowers_it_nor_keeps_a_member_out() {
+fn member_with_lower_max_feature_level_joins_without_lowering_the_level() {
     let mut cluster = Cluster::start(1);
     wait_for_level(&cluster, LATEST);
     let added = add_member(&mut cluster);

@@ -21,13 +21,13 @@ pub struct Thresholds {
     /// Number of log entries that a member may be behind the leader
     #[arg(long, value_name = "ENTRIES", default_value_t = 5000)]
     max_lag: u64,
-    /// Average duration of an fsync that is still acceptable
+    /// Maximum average duration of an fsync
     #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = duration::parse)]
     max_fsync: Duration,
-    /// Age of the newest backup that is still acceptable; 0 disables this check
+    /// Maximum age of the latest backup; 0 disables this check
     #[arg(long, value_name = "DURATION", default_value = "26h", value_parser = duration::parse)]
     max_backup_age: Duration,
-    /// Remaining validity that each certificate must have
+    /// Minimum remaining validity of certificates
     #[arg(long, value_name = "DURATION", default_value = "720h", value_parser = duration::parse)]
     min_validity: Duration,
 }

@@ -314,18 +314,20 @@ impl Shared {
             Source::Live(_) | Source::File(_) => None,
         };
 
-        let source_remaining = match &response {
-            // The source rounds the remaining time down.
-            Some(Some(lease)) => clamped_duration(lease.remaining_s.saturating_add(1)),
-            Some(None) => {
+        // Without a response, assume that the lease is alive.
+        let mut source_remaining = FOREVER;
+        if let Some(lease) = &response {
+            let Some(lease) = lease else {
                 // The lease's keys are deleted at the target when their watch events arrive.
                 self.record_expiry(id);
                 return true;
-            }
-            None => FOREVER,
-        };
+            };
+            // The source rounds the remaining time down.
+            source_remaining = clamped_duration(lease.remaining_s.saturating_add(1));
+        }
 
         if copied.remaining() > source_remaining {
+            // The copy already outlasts the original, so only schedule the next check.
             self.reschedule(id, Copied::new(copied.id, copied.ttl, copied.renewed));
         } else {
             // After an error the lease stays due, so the next round retries.

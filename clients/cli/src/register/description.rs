@@ -178,15 +178,16 @@ impl Planned {
     pub fn into_instance(self, client: &Client, default_host: &str) -> Instance {
         let Registration { service, id, endpoints, labels, version, zone, weight, ttl_s, .. } =
             self.registration;
-        let narrow = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
+        // Ports and weights were validated, so this never saturates.
+        let to_u16 = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
 
         let mut instance = client.registry().instance(&service, &id).version(version).zone(zone);
         instance = instance
-            .weight(narrow(weight.unwrap_or_default()))
+            .weight(to_u16(weight.unwrap_or_default()))
             .ttl(Duration::from_secs(ttl_s.unsigned_abs()));
         for Endpoint { name, host, port, .. } in endpoints {
             instance =
-                instance.endpoint(name, if host.is_empty() { default_host } else { &host }, narrow(port));
+                instance.endpoint(name, if host.is_empty() { default_host } else { &host }, to_u16(port));
         }
         for (key, value) in labels {
             instance = instance.label(key, value);

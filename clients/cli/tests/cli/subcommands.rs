@@ -12,7 +12,7 @@ fn json_of(args: &[&str]) -> Value {
 }
 
 #[test]
-fn key_txn_and_lease_subcommands_work() {
+fn get_reflects_changes_by_put_txn_del_and_lease_revoke() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);

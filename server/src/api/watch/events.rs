@@ -130,7 +130,9 @@ impl Encoder {
             count += 1;
         }
 
-        self.head.fragment = self.unmeasured.take_front(count).fragment;
+        // The message is a fragment if more events follow the measured ones.
+        let measured = self.unmeasured.take_front(count);
+        self.head.fragment = measured.fragment;
         Ok(is_full || self.unmeasured.count() == 0)
     }
 

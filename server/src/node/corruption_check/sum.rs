@@ -95,18 +95,19 @@ pub async fn compute(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal>
     let mut sum = Checksum::start();
     sum.add_bytes(&auth.unwrap_or_default());
 
-    // Copy the floor out first, because `pin` must not be called with the machine locked.
+    // The leader may have chosen the window before the history of internal keys was first
+    // compacted. No part of it can then be compared, so all of it counts as compacted.
+    let window_compacted = Outcome::Compacted(window.upto.next());
     let internal_floor = view.machine().floors().internal;
-    let _pin = match (window.internal_values, internal_floor) {
-        (false, Revision(0)) => None,
-        // The request covers the history of internal keys, but that history has been compacted
-        // since the leader chose the window.
-        (false, _) => return Ok(Outcome::Compacted(window.upto.next())),
-        (true, _) => match view.pin(window.upto) {
-            None => return Ok(Outcome::Compacted(window.upto.next())),
-            pinned => pinned,
-        },
-    };
+    if !window.internal_values && internal_floor != Revision(0) {
+        return Ok(window_compacted);
+    }
+
+    // Keep the values that internal keys had at `upto` during the scan.
+    let pin = window.internal_values.then(|| view.pin(window.upto));
+    if let Some(None) = pin {
+        return Ok(window_compacted);
+    }
 
     let selection = Selection {
         floor: window.floor,
