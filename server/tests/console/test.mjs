@@ -312,7 +312,7 @@ test("an edit changes no other byte and keeps the lease", async () => {
   const values = {
     windows: "\xef\xbb\xbfa=1\r\nold\r\n",
     mixed: "a\nb\r\nold\rc\r\n\n\td ",
-    latin1: "caf\xe9 C:\\x41\r\nold\n\n",
+    latin1: "\xe9 C:\\x41\r\nold\n\n",
     binary: "\x00\xff\r\x1bold\n\r",
     json: '\n{"id":12345678901234567890,  "old":1.0}',
   };

@@ -79,11 +79,11 @@ async fn output_keeps_bytes_mode_and_links() {
     let setup = Setup::start();
     let put = PutRequest { key: bytes("city"), value: b"Z\xfcrich".to_vec().into(), ..PutRequest::default() };
     setup.cluster.clients()[0].kv.put(put).await.unwrap();
-    let pair = setup.template("link", b"caf\xe9={{ key('city') }}");
+    let pair = setup.template("link", b"\xe9={{ key('city') }}");
     symlink("real", setup.path("link")).unwrap();
 
     setup.run(&["render", "--once", &pair]);
-    assert_eq!(fs::read(setup.path("real")).unwrap(), b"caf\xe9=Z\xfcrich");
+    assert_eq!(fs::read(setup.path("real")).unwrap(), b"\xe9=Z\xfcrich");
 
     // Only root can give the file away; for other users the owner stays their own.
     let _ = std::os::unix::fs::chown(setup.path("real"), Some(65_534), Some(65_534));
