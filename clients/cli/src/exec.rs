@@ -8,7 +8,9 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 
 use clap::Args;
-use rustix::process::{Pid, Signal, getppid, setsid};
+#[cfg(target_os = "linux")]
+use rustix::process::Signal;
+use rustix::process::{Pid, getppid, setsid};
 
 use crate::failure::Failure;
 
