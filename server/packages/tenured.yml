@@ -6,7 +6,7 @@
 name: default
 data-dir: /var/lib/tenure/data
 
-# `tenure undo` and watches reach back this far. The history must fit into the quota (2 GiB by
-# default): shorten it, or raise quota-backend-bytes, if clients write more than about 10 kB/s.
+# `tenure undo` and watches reach back this far. 24h fits into the default quota of 2 GiB if clients
+# write less than about 10 kB/s.
 auto-compaction-mode: periodic
-auto-compaction-retention: 24h
+auto-compaction-retention: 1h

@@ -50,14 +50,14 @@ pub enum Error {
     NoPeers,
     #[error(
         "member {0} has already been bootstrapped: its data directory lacks the data that it had; restore the directory, or run \
-         `tenure member replace {0}` (or etcdctl member remove and member add), then start it with an empty --data-dir. If a \
-         majority lost its data, first start a member that has it with --force-new-cluster"
+         `tenure member replace {0}` (or etcdctl member remove and member add), then start it with an empty --data-dir and \
+         --initial-cluster-state=existing. If a majority lost its data, first start a member that has it with --force-new-cluster"
     )]
     AlreadyBootstrapped(MemberId),
     #[error(
         "member {0} has already been bootstrapped: its Raft log files are missing; was another --wal-dir given before? Otherwise \
-         run `tenure member replace {0}` (or etcdctl member remove and member add), then start it with an empty --data-dir. If \
-         it is the only member, restore a backup"
+         run `tenure member replace {0}` (or etcdctl member remove and member add), then start it with an empty --data-dir and \
+         --initial-cluster-state=existing. If it is the only member, restore a backup"
     )]
     LogLost(MemberId),
     #[error(
@@ -71,7 +71,7 @@ pub enum Error {
     Founding(String),
     #[error(
         "member {0} was removed from the cluster, and its id cannot be reused; add it again (tenure member add) unless it has \
-         been replaced, then start it with an empty --data-dir"
+         been replaced, then start it with an empty --data-dir and --initial-cluster-state=existing"
     )]
     Removed(MemberId),
     #[error(

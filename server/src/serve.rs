@@ -96,7 +96,7 @@ pub enum Error {
     Signals(std::io::Error),
     #[error(
         "member {0} was removed from the cluster, and its ID cannot be reused; to rejoin, add it again (tenure member add) unless \
-         it has been replaced, then start it with an empty --data-dir"
+         it has been replaced, then start it with an empty --data-dir and --initial-cluster-state=existing"
     )]
     Removed(MemberId),
     #[error("this member stopped after a fatal error: {0}")]

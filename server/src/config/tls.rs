@@ -252,8 +252,8 @@ fn require_certificate(kind: &str, urls: &[ListenUrl], tls: Option<&Tls>) -> Res
     }
 }
 
-/// Refuses a certificate that no listener uses, unless it `has_other_use`. Warns if callers can
-/// avoid the verification of their certificates.
+/// Refuses a certificate that no listener uses, unless it `has_other_use` or would protect nothing.
+/// Warns if callers can avoid the verification of their certificates.
 fn check_listeners(
     kind: &str,
     urls: &[ListenUrl],
@@ -263,23 +263,26 @@ fn check_listeners(
 ) -> Result<(), Error> {
     let prefix = tls.prefix;
     let mut urls = urls.iter().map(ListenUrl::url);
+    let is_local =
+        |url: &Url| url.host() == "localhost" || url.host().parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
 
     if !urls.clone().any(is_secure) {
+        // On loopback, encryption without the verification of callers protects nothing.
+        let is_harmless = tls.trust == Trust::Anyone
+            && urls.clone().all(|url| url.scheme() != Scheme::Http || is_local(url));
         let flag = if matches!(tls.identity, Identity::Files(_)) { "cert-file" } else { "auto-tls" };
         let url = urls.next().map(ToString::to_string).unwrap_or_default();
         let text = format!(
             "--{prefix}{flag} and related flags are not used: --listen-{kind}-urls has no https:// URL \
              (found {url})"
         );
-        if !has_other_use {
+        if !has_other_use && !is_harmless {
             return Err(Error::check(format!("{text}; add one, or remove these flags")));
         }
         warnings.push(text);
         return Ok(());
     }
 
-    let is_local =
-        |url: &Url| url.host() == "localhost" || url.host().parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
     if tls.trust != Trust::Anyone
         && let Some(url) = urls.find(|url| url.scheme() == Scheme::Http && !is_local(url))
     {

@@ -45,10 +45,13 @@ fn tls_requires_certificate_key_and_https_url() {
 fn tls_settings_without_effect_are_errors() {
     for (line, expected) in [
         (
-            "--cert-file c --key-file k",
+            "--cert-file c --key-file k --client-cert-auth",
             "--cert-file and related flags are not used: --listen-client-urls has no https:// URL",
         ),
-        ("--peer-auto-tls", "--peer-auto-tls and related flags are not used"),
+        (
+            "--peer-auto-tls --listen-peer-urls http://0.0.0.0:1",
+            "--peer-auto-tls and related flags are not used",
+        ),
         (
             "--peer-cert-file c --peer-key-file k --peer-client-cert-auth --initial-advertise-peer-urls https://a:1",
             "--peer-cert-file and related flags are not used",
@@ -79,6 +82,7 @@ fn partial_protection_causes_a_warning() {
     const PEER: &str = "--peer-cert-file c --peer-key-file k";
     for (line, expected) in [
         ("--initial-advertise-peer-urls https://a:1", "--peer-cert-file and related flags are not used"),
+        ("--listen-peer-urls http://127.0.0.1:1", "--peer-cert-file and related flags are not used"),
         ("--listen-peer-urls https://0.0.0.0:1 --peer-client-cert-auth", "every CA that the system trusts"),
         (
             "--listen-peer-urls https://0.0.0.0:1,http://0.0.0.0:1 --peer-trusted-ca-file f",

@@ -121,7 +121,9 @@ impl Filter {
         *input = rest;
 
         let Some(field) = descriptor.get_field(number) else { return Some(()) };
-        if SECRET_FIELDS.contains(&field.name()) && !descriptor.is_map_entry() {
+        // The headers of health checks may hold credentials.
+        let is_header = descriptor.full_name() == "tenure.v1.HealthCheck" && field.name() == "headers";
+        if is_header || (SECRET_FIELDS.contains(&field.name()) && !descriptor.is_map_entry()) {
             return Some(());
         }
 
