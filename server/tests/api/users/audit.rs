@@ -10,10 +10,13 @@ use tenure_grpc::etcdserverpb::auth_client::AuthClient;
 use tenure_grpc::etcdserverpb::kv_client::KvClient;
 use tenure_grpc::etcdserverpb::lease_client::LeaseClient;
 use tenure_grpc::tenure_v1::locks_client::LocksClient;
+use tenure_grpc::tenure_v1::registry_client::RegistryClient;
 use tenure_harness::{Cluster, Server, eventually, http};
 use tenure_proto::etcdserverpb::request_op::Request;
 use tenure_proto::etcdserverpb::*;
-use tenure_proto::tenure::v1::{ReleaseLockRequest, WatchLocksRequest};
+use tenure_proto::tenure::v1::{
+    HealthCheck, ReleaseLockRequest, ServicePolicy, SetServicePolicyRequest, WatchLocksRequest,
+};
 
 use super::TIMEOUT;
 use super::callers::{Change, User, basic_auth, enable_auth, start_server};
@@ -186,4 +189,19 @@ fn recovery_of_root_is_logged() {
         "Auth/UserChangePassword",
         json!({ "known_by": "--recover-root", "request": { "name": "root" } }),
     );
+}
+
+#[tokio::test]
+async fn headers_of_health_checks_are_not_logged() {
+    let (server, log) = start_audited().await;
+    let app = User::login(&server, "app").await;
+    let headers = [("Authorization".to_owned(), "Bearer secret".to_owned())].into();
+    let check = HealthCheck { headers, port: 4321, ..Default::default() };
+    let policy = Some(ServicePolicy { check: Some(check), ..Default::default() });
+
+    let request = SetServicePolicyRequest { service: "db".into(), policy, ..Default::default() };
+    RegistryClient::new(app.channel.clone()).set_service_policy(app.request(request)).await.unwrap_err();
+
+    let entry = log.wait_for("Registry/SetServicePolicy", json!({ "user": "app" })).to_string();
+    assert!(entry.contains("4321") && !entry.contains("secret"), "{entry}");
 }
