@@ -24,9 +24,10 @@ use crate::{duration, text_file};
 
 /// Number of bytes kept from the end of a script's output.
 const OUTPUT_MAX: usize = 64 << 10;
-/// Runs the first argument as a script and prints its exit code after its output. The process
-/// itself may be reaped elsewhere, see `running/descendants.rs`.
-const SCRIPT: &str = r#"(eval "$0") 2>&1; printf '\n%s' "$?""#;
+/// Runs the first argument as a script, and then prints its exit code between two [`EXIT_MARKER`]s.
+/// The process itself may be reaped elsewhere, see `running/descendants.rs`.
+const SCRIPT: &str = r#"/bin/sh -c "$0" 2>&1; printf '<tenure-exit>%s<tenure-exit>' "$?""#;
+const EXIT_MARKER: &str = "<tenure-exit>";
 
 /// Health check flags of `tenure register`.
 #[derive(Args)]
@@ -41,7 +42,8 @@ pub struct Checks {
     /// Timeout of a health check [default: 2s]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "check")]
     check_timeout: Option<Duration>,
-    /// Consecutive failed checks after which the instance stops receiving traffic [default: 3]
+    /// Consecutive failed checks after which the instance is reported as critical; the policy's
+    /// `--down` applies to those reports [default: 3]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), requires = "check", conflicts_with = "remote")]
     check_failures: Option<u32>,
     #[command(flatten)]
@@ -230,8 +232,8 @@ impl LocalCheck {
     }
 }
 
-/// Runs a health check script and interprets its exit code. Reads the output until EOF, and so also
-/// waits for child processes that inherited the pipe.
+/// Runs a health check script and interprets its exit code. Processes that it leaves in the
+/// background are killed.
 async fn run_script(script: &str) -> io::Result<Verdict> {
     let (reader, writer) = io::pipe()?;
     let mut command = Command::new("/bin/sh");
@@ -245,9 +247,13 @@ async fn run_script(script: &str) -> io::Result<Verdict> {
     let mut chunk = [0; 4 << 10];
     loop {
         match output.read(&mut chunk).await? {
-            0 => return Ok(script_verdict(&String::from_utf8_lossy(&text))),
+            0 => return Ok(Verdict::critical("the script was killed")),
             count => text.extend_from_slice(&chunk[..count]),
         }
+        if let Some(verdict) = script_verdict(&String::from_utf8_lossy(&text)) {
+            return Ok(verdict);
+        }
+
         // Keep only the tail, which contains the exit code.
         text.drain(..text.len().saturating_sub(OUTPUT_MAX));
     }
@@ -263,17 +269,18 @@ impl Drop for ProcessGroupGuard {
     }
 }
 
-/// Interprets the output of [`SCRIPT`], whose last line is the exit code.
-fn script_verdict(output: &str) -> Verdict {
-    let (printed, code) = output.rsplit_once('\n').unwrap_or_default();
+/// Interprets the output of [`SCRIPT`], or returns `None` if the exit code has not arrived yet.
+fn script_verdict(output: &str) -> Option<Verdict> {
+    let (printed, rest) = output.split_once(EXIT_MARKER)?;
+    let (code, _) = rest.split_once(EXIT_MARKER)?;
     let last_line = printed.trim_end().lines().last().unwrap_or_default();
     let reason = if last_line.is_empty() { format!("exit code {code}") } else { last_line.to_owned() };
 
-    match code {
+    Some(match code {
         "0" => Verdict::PASSING,
         "1" => Verdict { health: Health::Warning, reason },
         _ => Verdict::critical(reason),
-    }
+    })
 }
 
 #[cfg(test)]
@@ -297,6 +304,7 @@ mod tests {
         assert_eq!(verdict("exit 0").await, Verdict::PASSING);
         let warning = Verdict { health: Health::Warning, reason: "disk 91 %".into() };
         assert_eq!(verdict("echo checking; echo 'disk 91 %' >&2; exit 1").await, warning);
+        assert_eq!(verdict("sleep 600 & exit 0").await, Verdict::PASSING);
         assert_eq!(verdict("exit 7").await, Verdict::critical("exit code 7"));
         assert_eq!(verdict("kill -9 $$").await.health, Health::Critical);
         assert_eq!(verdict("yes | head -c 1000000; exit 3").await, Verdict::critical("y"));

@@ -313,14 +313,18 @@ async fn update_instance(
     let instance = format!("{id} of {service}");
     let not_found = not_found(&service, &id);
     let is_drain = matches!(change, Change::Drain(_));
+    let resumes_traffic = matches!(change, Change::Undrain(_) | Change::Maintenance(false));
     let request = SetInstanceRequest { service, id, change: Some(change), force, if_revision: 0 };
     let response = endpoints.client()?.admin().set_instance(request).await?;
 
     match response.outcome() {
         Outcome::Set | Outcome::Unspecified => {
-            let drain = response.instance.and_then(|instance| instance.drain);
-            if is_drain && !drain.is_some_and(|drain| drain.persistent) {
+            let updated = response.instance.unwrap_or_default();
+            if is_drain && !updated.drain.as_ref().is_some_and(|drain| drain.persistent) {
                 warn("a member runs an earlier version, so the drain ends when the instance restarts");
+            }
+            if resumes_traffic && !updated.routable {
+                warn(&format!("{instance} still receives no traffic; `tenure why SERVICE` gives the reason"));
             }
             print_line("done")
         }

@@ -57,10 +57,11 @@ fn parse_relative(labels: &[&str]) -> Subject {
         [endpoint] if endpoint.starts_with('_') => Subject::Intermediate,
         [digits, "addr"] => parse_address(digits).map_or(Subject::Unknown, Subject::Address),
         [name @ .., "leader"] => Subject::Leader(to_owned(name)),
-        [service, endpoint, "service"] | [service, endpoint]
-            if service.starts_with('_') && endpoint.starts_with('_') =>
+        [first, parents @ .., endpoint, "service"] | [first, parents @ .., endpoint]
+            if first.starts_with('_') && endpoint.starts_with('_') =>
         {
-            Subject::Service { labels: to_owned(&[&service[1..]]), endpoint: Some(endpoint[1..].to_owned()) }
+            let labels = to_owned(&[&[&first[1..]], parents].concat());
+            Subject::Service { labels, endpoint: Some(endpoint[1..].to_owned()) }
         }
         [name @ .., "service"] => Subject::Service { labels: to_owned(name), endpoint: None },
         _ => Subject::Unknown,
@@ -120,6 +121,7 @@ mod tests {
             ("web.service.tenure", service("web", None)),
             ("canary.web.service.dc1.tenure", service("canary.web", None)),
             ("_web._metrics.service.dc1.dc.tenure", service("web", Some("metrics"))),
+            ("_api.shop._tcp.service.tenure", service("api.shop", Some("tcp"))),
             ("_web._tcp.tenure", service("web", Some("tcp"))),
             ("main.db.leader.tenure", Subject::Leader(labels("main.db"))),
             ("tenure", Subject::Domain),

@@ -252,7 +252,14 @@ fn to_target_group(instance: &Instance, endpoint: Option<&str>) -> Option<serde_
     let labels = labels.map(|(name, value)| {
         (format!("{LABEL_PREFIX}label_{}", sanitize_label(name)), value.as_str().into())
     });
-    let labels: serde_json::Map<String, serde_json::Value> = attributes.chain(labels).collect();
+    let mut labels: serde_json::Map<String, serde_json::Value> = attributes.chain(labels).collect();
+
+    // Prometheus drops labels with empty values, so list their names as Consul lists tags.
+    let tags = registration.labels.iter().filter(|(_, value)| value.is_empty());
+    let tags: Vec<&str> = tags.map(|(name, _)| name.as_str()).collect();
+    if !tags.is_empty() {
+        labels.insert(format!("{LABEL_PREFIX}tags"), format!(",{},", tags.join(",")).into());
+    }
     Some(serde_json::json!({ "targets": [format_address(endpoint)], "labels": labels }))
 }
 
@@ -273,6 +280,21 @@ fn sanitize_label(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn labels_without_values_are_listed_as_tags() {
+        let labels =
+            [("canary", ""), ("team", "a"), ("v2", "")].map(|(name, value)| (name.into(), value.into()));
+        let registration = tenure_proto::tenure::v1::Registration {
+            labels: labels.into(),
+            endpoints: vec![Endpoint::default()],
+            ..Default::default()
+        };
+        let instance = Instance { registration: Some(registration), ..Instance::default() };
+
+        let group = to_target_group(&instance, None).expect("the instance has an endpoint");
+        assert_eq!(group["labels"]["__meta_tenure_tags"], ",canary,v2,");
+    }
 
     #[test]
     fn query_parser_rejects_any_invalid_parameter() {

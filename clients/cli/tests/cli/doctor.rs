@@ -71,11 +71,11 @@ fn doctor_works_with_a_password_and_without_a_quorum() {
 
 #[tokio::test]
 async fn doctor_finds_a_member_that_is_cut_off_and_behind() {
-    let cluster = Cluster::start(3);
+    let mut cluster = Cluster::start(3);
     let follower = (cluster.leader().await + 1) % 3;
     let endpoint = cluster.members[(follower + 1) % 3].endpoint();
 
-    // A wrong peer URL keeps the leader from reaching the follower.
+    // After their restart, the other members use the wrong peer URL and cannot reach the follower.
     let wrong_url = format!("http://127.0.0.1:{}", free_port());
     run_ok(&[
         "member",
@@ -86,8 +86,17 @@ async fn doctor_finds_a_member_that_is_cut_off_and_behind() {
         "--endpoints",
         &endpoint,
     ]);
+    let others = [(follower + 1) % 3, (follower + 2) % 3];
+    for step in [Server::kill, Server::spawn, Server::wait_until_ready] {
+        others.iter().for_each(|other| step(&mut cluster.members[*other]));
+    }
     for number in 0..10 {
-        run_ok(&["put", "key", &number.to_string(), "--endpoints", &endpoint]);
+        eventually("the other members accept a write", TIMEOUT, || {
+            tenure(&["put", "key", &number.to_string(), "--endpoints", &endpoint])
+                .status
+                .success()
+                .then_some(())
+        });
     }
 
     expect_findings(&endpoint, &["--max-lag", "3"], &["no-leader", "member-lagging"]);
