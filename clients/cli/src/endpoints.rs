@@ -134,8 +134,24 @@ impl Endpoints {
 
     /// Connects to the member with this address, without logging in.
     pub async fn open_channel(&self, address: &str) -> Result<Channel, Failure> {
-        let channel = self.endpoint(address)?.connect().await;
-        channel.map_err(|_| Failure::unreachable(format!("no response from {address}")))
+        let channel = self.dial(self.endpoint(address)?).await;
+        channel.map_err(|cause| Failure::unreachable(format!("no response from {address} ({cause})")))
+    }
+
+    /// Connects, allowing the dial timeout for TCP and again for TLS. The endpoint's own timeout
+    /// does not cover the handshake.
+    async fn dial(&self, endpoint: Endpoint) -> Result<Channel, String> {
+        let connected =
+            tokio::time::timeout(2 * self.timeout_options().connect_timeout, endpoint.connect()).await;
+        let connected = connected.map_err(|_| {
+            "the TLS handshake timed out: the member is paused, or has not found a quorum since its start"
+        })?;
+        connected.map_err(|error| root_cause(&error).to_string())
+    }
+
+    /// Describes why TLS fails at this address, if it does.
+    pub async fn tls_problem(&self, address: &str) -> Option<String> {
+        handshake::diagnose(address, self.certificates.files_for(address).ok()?.as_ref()).await
     }
 
     /// Logs in as `--user`, if that flag is set, and adds the token to all calls.
@@ -170,12 +186,12 @@ impl Endpoints {
         let mut errors = Vec::new();
         let mut silent = None;
         for address in self.addresses() {
-            match self.endpoint(address)?.connect().await {
+            match self.dial(self.endpoint(address)?).await {
                 Ok(channel) if self.responds(channel.clone()).await => {
                     return Ok((address.to_owned(), channel));
                 }
                 Ok(channel) => silent = silent.or(Some((address.to_owned(), channel))),
-                Err(error) => errors.push(format!("{address} ({})", root_cause(&error))),
+                Err(cause) => errors.push(format!("{address} ({cause})")),
             }
         }
 

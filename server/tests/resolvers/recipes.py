@@ -109,6 +109,7 @@ def check_resolver(*command: str) -> None:
 
         # A query for addresses must not hide the SRV records of an instance with a host name.
         assert dig("api.shop", "A") == {"10.2.0.1"}
+        assert dig("_api.shop._tcp", "SRV") == dig("api.shop", "SRV")
         assert dig("api.shop", "SRV") == {"1 100 443 app.example.com."}
     print(f"{command[0]} finds all instances")
 

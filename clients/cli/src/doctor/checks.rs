@@ -135,15 +135,15 @@ fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
     survey.members.iter().filter_map(|member| {
         let reason = member.report.as_ref().err()?;
         let label = member.label();
+        let tolerated = survey.tolerated_failures();
         if member.name.is_empty() {
             return Some(warning(
                 "member-unstarted",
-                format!("member {label} was added but has never started"),
+                format!("member {label} was added but has never started; further failures tolerated: {tolerated}"),
                 format!("start it, or run `tenure member remove {label}`"),
             ));
         }
 
-        let tolerated = survey.tolerated_failures();
         Some(error(
             "member-unreachable",
             format!("member {label} is unreachable: {reason}; further failures tolerated: {tolerated}"),

@@ -130,7 +130,7 @@ impl Member {
             report = match Report::fetch(endpoints, url).await {
                 Ok(found) if (found.cluster_id(), found.member_id()) == (cluster_id, listed.id) => Ok(found),
                 Ok(_) => Err(format!("another member responds at its advertised URL {url}")),
-                Err(failure) => Err(failure.to_string()),
+                Err(failure) => Err(endpoints.tls_problem(url).await.unwrap_or_else(|| failure.to_string())),
             };
         }
         Member { id: listed.id, name: listed.name, is_voter: !listed.is_learner, report }

@@ -5,11 +5,14 @@
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write};
+use std::time::Duration;
 
 use clap::Args;
 use tenure_client::proto::etcdserverpb::Member;
 use tenure_client::{Client, Error};
 use tenure_data::urls::Url;
+use tokio::net::TcpStream;
+use tonic::transport::Uri;
 
 use super::{display_name, find_member, initial_cluster};
 use crate::endpoints::Endpoints;
@@ -25,6 +28,9 @@ Examples:
   tenure member replace m2
   tenure member replace m2 --peer-urls https://10.0.0.7:2380 --dry-run";
 
+/// Time limit for a connection to a port of the member that is replaced.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Replace {
@@ -39,7 +45,7 @@ pub struct Replace {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Continue although this machine cannot reach a quorum at the members' client URLs
+    /// Continue although this machine cannot reach a quorum, or a port of the member is still open
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -110,6 +116,17 @@ impl Replace {
         let peer_urls = self.new_peer_urls(old, &members)?;
         let responding = self.responding_members(client, &members).await?;
         check_quorum(old, &members, &responding, self.force)?;
+
+        // A member whose certificate is refused, or that is only paused, may still vote.
+        if !self.force
+            && let Some(url) = find_open_url(old).await
+        {
+            let name = display_name(old);
+            return Err(Failure::failed(format!(
+                "cannot replace {name}: {url} still accepts connections, so the member may be running; stop \
+                 it, or pass --force if something else listens there"
+            )));
+        }
         Ok((old.clone(), peer_urls))
     }
 
@@ -173,6 +190,16 @@ impl Replace {
              --initial-cluster {cluster}"
         )
     }
+}
+
+/// Returns a client or peer URL of the member that accepts TCP connections.
+async fn find_open_url(member: &Member) -> Option<&String> {
+    let probes = member.client_urls.iter().chain(&member.peer_urls).map(|url| async move {
+        let uri: Uri = url.parse().ok()?;
+        let connect = TcpStream::connect(uri.authority()?.to_string());
+        tokio::time::timeout(PROBE_TIMEOUT, connect).await.ok()?.ok().map(|_| url)
+    });
+    futures::future::join_all(probes).await.into_iter().flatten().next()
 }
 
 /// Checks that `old` is down, and that the other voters are a quorum with and without a replacement.

@@ -89,8 +89,9 @@ impl<'a> Rotation<'a> {
         Ok(self.directory.join(format!("{PARTIAL_PREFIX}{:016x}{PARTIAL_SUFFIX}", rand::random::<u64>())))
     }
 
-    /// Deletes the oldest backups of the cluster, so that `keep` remain. `saved` always remains,
-    /// even if the clock was set back.
+    /// Deletes the oldest backups of the cluster, so that `keep` remain. Only backups older than
+    /// `saved` are deleted, so concurrent runs cannot delete each other's, and neither can a run whose
+    /// clock was set back.
     pub fn prune(&self, saved: &BackupName) -> Result<(), Failure> {
         let file_names = self.file_names()?;
         let names = file_names.iter().filter_map(|name| BackupName::parse(name));
@@ -98,6 +99,7 @@ impl<'a> Rotation<'a> {
             names.filter(|name| name.cluster == saved.cluster && name != saved).collect();
         others.sort();
         others.truncate((others.len() + 1).saturating_sub(self.keep));
+        others.retain(|name| name < saved);
 
         let mut result = Ok(());
         for name in others {

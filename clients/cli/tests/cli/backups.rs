@@ -118,3 +118,22 @@ fn save_skips_a_paused_member() {
     run_ok(&["snapshot", "save", home.path().to_str().unwrap(), "--keep", "1", "--endpoints", &endpoints]);
     assert!(last_backup(&running) > 0.0);
 }
+
+#[test]
+fn keep_spares_the_newer_backup_of_a_concurrent_run() {
+    let member = Single::start(&[]);
+    let home = tempfile::tempdir().unwrap();
+    let save = format!("snapshot save {} --keep 1", home.path().display());
+    member.ok(&save);
+
+    // Date the backup later than the next one, as if its run had overtaken that one.
+    let first = file_names(home.path()).remove(0);
+    let mut parts: Vec<&str> = first.split('-').collect();
+    parts[2] = "29990101T000000.000Z";
+    let newer = parts.join("-");
+    fs::rename(home.path().join(&first), home.path().join(&newer)).unwrap();
+
+    member.ok(&save);
+    let names = file_names(home.path());
+    assert!(names.len() == 2 && names.contains(&newer), "{names:?}");
+}

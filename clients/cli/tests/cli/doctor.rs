@@ -196,3 +196,16 @@ fn doctor_finds_a_member_of_an_earlier_release() {
     cluster.members[0].restart();
     expect_findings(&endpoint, &[], &[]);
 }
+
+#[test]
+fn doctor_gives_up_on_a_tls_handshake_without_a_response() {
+    let dir = tempfile::tempdir().unwrap();
+    let ca = tenure_harness::CertificateAuthority::new(dir.path(), "ca");
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("https://{}", silent.local_addr().unwrap());
+
+    let ca_file = ca.file.to_str().unwrap();
+    let (code, stderr) =
+        run_err(&["doctor", "--endpoints", &endpoint, "--cacert", ca_file, "--dial-timeout", "1"]);
+    assert!(code == 3 && stderr.contains("handshake timed out"), "{stderr}");
+}

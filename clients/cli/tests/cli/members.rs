@@ -203,3 +203,15 @@ fn move_leader_warns_only_if_priorities_will_reverse_it() {
     let table = run(&cluster, "endpoint status");
     assert!(table.split_whitespace().rev().take(2).eq(["4", env!("CARGO_PKG_VERSION")]), "{table}");
 }
+
+#[test]
+fn member_whose_ports_are_open_is_replaced_only_with_force() {
+    let mut cluster = cluster_with_key();
+    cluster.members[2].kill();
+    // Like a member whose certificate is refused, this listener never reports a status.
+    let _listener = std::net::TcpListener::bind(("127.0.0.1", cluster.members[2].launch.peer_port)).unwrap();
+
+    assert_fails(&cluster, "member replace m2", 1, "still accepts connections");
+    assert_eq!(listed(&cluster, 2)["name"], "m2");
+    run(&cluster, "member replace m2 --force --dry-run");
+}
