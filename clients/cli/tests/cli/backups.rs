@@ -61,7 +61,7 @@ fn keep_deletes_only_the_oldest_backups_of_the_same_cluster() {
 }
 
 #[test]
-fn keep_spares_the_new_backup_and_those_with_later_data() {
+fn keep_spares_the_new_backup_and_those_with_later_data_or_times() {
     let member = Single::start(&[]);
     let home = tempfile::tempdir().unwrap();
     let directory = home.path();
@@ -72,15 +72,15 @@ fn keep_spares_the_new_backup_and_those_with_later_data() {
     let cluster = first.split('-').nth(1).unwrap();
     let later_data = format!("tenure-{cluster}-20200101T000000.000Z-999.db");
     fs::write(directory.join(&later_data), "").unwrap();
-    fs::write(directory.join(format!("tenure-{cluster}-29990101T000000.000Z-1.db")), "").unwrap();
+    // A concurrent run may have saved a backup after this run's.
+    let later_time = format!("tenure-{cluster}-29990101T000000.000Z-1.db");
+    fs::write(directory.join(&later_time), "").unwrap();
 
     let text = printed(&member.run(&save));
     let names = file_names(directory);
     assert!(text.contains("higher revision"), "{text}");
-    assert!(
-        names.len() == 2 && names[0] == later_data && text.contains(&format!("{} from", names[1])),
-        "{names:?}"
-    );
+    assert_eq!(names, [later_data, names[1].clone(), later_time]);
+    assert!(text.contains(&format!("{} from", names[1])), "{text}");
 }
 
 #[test]
@@ -117,23 +117,4 @@ fn save_skips_a_paused_member() {
 
     run_ok(&["snapshot", "save", home.path().to_str().unwrap(), "--keep", "1", "--endpoints", &endpoints]);
     assert!(last_backup(&running) > 0.0);
-}
-
-#[test]
-fn keep_spares_the_newer_backup_of_a_concurrent_run() {
-    let member = Single::start(&[]);
-    let home = tempfile::tempdir().unwrap();
-    let save = format!("snapshot save {} --keep 1", home.path().display());
-    member.ok(&save);
-
-    // Date the backup later than the next one, as if its run had overtaken that one.
-    let first = file_names(home.path()).remove(0);
-    let mut parts: Vec<&str> = first.split('-').collect();
-    parts[2] = "29990101T000000.000Z";
-    let newer = parts.join("-");
-    fs::rename(home.path().join(&first), home.path().join(&newer)).unwrap();
-
-    member.ok(&save);
-    let names = file_names(home.path());
-    assert!(names.len() == 2 && names.contains(&newer), "{names:?}");
 }
