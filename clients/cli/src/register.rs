@@ -68,7 +68,7 @@ pub struct Register {
     #[arg(long, value_name = "FILE", conflicts_with_all = description::argument_ids())]
     file: Option<PathBuf>,
     /// Replace a live instance with the same ID
-    #[arg(long, conflicts_with = "remote")]
+    #[arg(long)]
     takeover: bool,
     /// Time between the deregistration and the signal to CMD, for clients to notice
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration::parse, requires = "command")]
@@ -98,9 +98,9 @@ impl Register {
 
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         if local.is_empty() {
-            return remote::register(&client, remote).await.map(|()| 0);
+            return remote::register(&client, remote, self.takeover).await.map(|()| 0);
         }
-        remote::register(&client, remote).await.map_err(Failure::before_command)?;
+        remote::register(&client, remote, self.takeover).await.map_err(Failure::before_command)?;
 
         // Listen from now on, so that no signal is lost between registering and waiting.
         let mut signals = Signals::listen().map_err(Failure::before_command)?;

@@ -5,15 +5,16 @@ use std::collections::BTreeMap;
 use tenure_client::Client;
 use tenure_health::format_probe;
 use tenure_proto::tenure::v1::register_response::Outcome;
-use tenure_proto::tenure::v1::{HealthCheck, RegisterRequest, ServicePolicy};
+use tenure_proto::tenure::v1::{Health, HealthCheck, RegisterRequest, ServicePolicy};
 
 use super::description::Planned;
 use crate::failure::Failure;
 use crate::output::{escape, print_line};
 use crate::{instances, policy};
 
-/// Registers the instances. Changes nothing if their checks are missing or conflict.
-pub async fn register(client: &Client, planned: Vec<Planned>) -> Result<(), Failure> {
+/// Registers the instances. Changes nothing if their checks are missing or conflict, or if a
+/// running process has one of their IDs and `takeover` is not set.
+pub async fn register(client: &Client, planned: Vec<Planned>, takeover: bool) -> Result<(), Failure> {
     let mut services: BTreeMap<&str, Vec<&Planned>> = BTreeMap::new();
     for plan in &planned {
         services.entry(&plan.registration.service).or_default().push(plan);
@@ -21,6 +22,9 @@ pub async fn register(client: &Client, planned: Vec<Planned>) -> Result<(), Fail
 
     let mut changes = Vec::new();
     for (service, plans) in &services {
+        if !takeover {
+            require_unused_ids(client, service, plans).await?;
+        }
         changes.extend(plan_policy(client, service, plans).await?.map(|change| (*service, change)));
     }
     for (service, (policy, revision)) in changes {
@@ -42,6 +46,23 @@ pub async fn register(client: &Client, planned: Vec<Planned>) -> Result<(), Fail
         }
     }
     Ok(())
+}
+
+/// Fails if a process keeps an instance with one of the planned IDs alive. Replacing that instance
+/// would stop the process.
+async fn require_unused_ids(client: &Client, service: &str, plans: &[&Planned]) -> Result<(), Failure> {
+    let existing = instances::list(client, service).await?;
+    let alive = existing.iter().filter(|instance| instance.health() != Health::Lost);
+    let mut processes =
+        alive.filter_map(|instance| instance.registration.as_ref()).filter(|other| !other.remote);
+
+    match processes.find(|other| plans.iter().any(|plan| plan.registration.id == other.id)) {
+        None => Ok(()),
+        Some(other) => Err(Failure::not_acquired(format!(
+            "{} of {service} is registered by a running process; choose another --id, or pass --takeover",
+            other.id
+        ))),
+    }
 }
 
 /// Returns the policy that gives the instances their check, with the revision that it replaces.

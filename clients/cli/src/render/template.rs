@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use minijinja::syntax::SyntaxConfig;
+use minijinja::value::{Rest, ValueKind, ValueOrKwargs};
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, UndefinedBehavior, Value};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -11,6 +12,25 @@ use tokio::runtime::Handle;
 use super::values::{Dependency, Values};
 use super::{line_ends, raw_text};
 use crate::failure::Failure;
+
+/// The built-in filters that write their input as text.
+const TEXT_FILTERS: [&str; 15] = [
+    "capitalize",
+    "e",
+    "escape",
+    "format",
+    "indent",
+    "join",
+    "lower",
+    "pprint",
+    "replace",
+    "safe",
+    "string",
+    "title",
+    "tojson",
+    "trim",
+    "upper",
+];
 
 /// Returns the value of a dependency, or `None` if it cannot be read.
 type Lookup = Arc<dyn Fn(Dependency) -> Option<Value> + Send + Sync>;
@@ -78,7 +98,33 @@ fn environment(lookup: Lookup) -> Environment<'static> {
         None => Value::UNDEFINED,
     });
     environment.add_filter("fromjson", parse_json);
+    propagate_undefined(&mut environment);
     environment
+}
+
+/// Makes the [`TEXT_FILTERS`] return an undefined value if their input contains one. They would
+/// otherwise turn a missing key into empty text or `null`, and the file would be written.
+fn propagate_undefined(environment: &mut Environment<'static>) {
+    let builtins = Arc::new(environment.clone());
+    for name in TEXT_FILTERS {
+        let builtins = builtins.clone();
+        environment.add_filter(name, move |arguments: Rest<ValueOrKwargs>| {
+            let arguments = arguments.into_values();
+            if arguments.iter().any(contains_undefined) {
+                return Ok(Value::UNDEFINED);
+            }
+            builtins.empty_state().apply_filter(name, &arguments)
+        });
+    }
+}
+
+fn contains_undefined(value: &Value) -> bool {
+    let mut items = value.try_iter().into_iter().flatten();
+    match value.kind() {
+        ValueKind::Seq | ValueKind::Iterable => items.any(|item| contains_undefined(&item)),
+        ValueKind::Map => items.any(|key| value.get_item(&key).is_ok_and(|item| contains_undefined(&item))),
+        _ => value.is_undefined(),
+    }
 }
 
 /// Parses JSON text. An undefined value stays undefined, so that `default` can follow.
@@ -161,6 +207,20 @@ mod tests {
 
         let reason = render_text("a\n{{ key('colour') }}").expect_err("the key is missing");
         assert!(reason.starts_with("line 2") && reason.contains("default("), "{reason}");
+    }
+
+    #[test]
+    fn filters_do_not_hide_a_missing_key() {
+        for filter in TEXT_FILTERS.iter().chain(&["int", "float", "length", "split", "lines", "list"]) {
+            assert!(render_text(&format!("{{{{ key('a') | {filter} }}}}")).is_err(), "{filter}");
+        }
+        for expression in ["[key('a'), 1] | join", "{'b': key('a')} | tojson", "'b' ~ key('a')"] {
+            assert!(render_text(&format!("{{{{ {expression} }}}}")).is_err(), "{expression}");
+        }
+
+        assert_eq!(render_text("{{ key('a') | trim | default('b') }}"), Ok("b".to_owned()));
+        assert_eq!(render_text("{{ ['a', 'b'] | map('upper') | join(',') }}"), Ok("A,B".to_owned()));
+        assert_eq!(render_text("{{ [1] | tojson(indent=1) }}"), Ok("[\n 1\n]".to_owned()));
     }
 
     #[test]

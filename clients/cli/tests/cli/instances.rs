@@ -290,3 +290,15 @@ fn invalid_file_names_the_line_and_registers_nothing() {
     }
     assert!(registry.instance("db").is_null());
 }
+
+#[test]
+fn remote_instance_replaces_a_running_process_only_with_takeover() {
+    let registry = Registry::start();
+    let serving = registry.spawn("register web --id web-1 --port 80 --ttl 3s");
+    registry.wait_for("web", "id", "web-1");
+    let remote = "register web --id web-1 --host 127.0.0.1 --port 1 --remote --check tcp";
+
+    registry.fails(remote, 75, "--takeover");
+    registry.ok(&format!("{remote} --takeover"));
+    assert_eq!(serving.wait_exit_code(), 76);
+}
