@@ -34,8 +34,7 @@ impl Hooks {
         let Some(check) = &self.check else { return Ok(()) };
 
         // The path is passed as an argument, so the shell never interprets it.
-        let uses_path = ["$1", "${1", "$@"].iter().any(|parameter| check.contains(parameter));
-        let script = if uses_path { check.clone() } else { format!("{} \"$1\"", check.trim_end()) };
+        let script = if uses_path(check) { check.clone() } else { format!("{} \"$1\"", check.trim_end()) };
         let mut command = Command::new("/bin/sh");
         command.args(["-c", &script, "sh"]).arg(staged).stdin(Stdio::null()).stdout(std::io::stderr());
 
@@ -77,4 +76,22 @@ impl Hooks {
         let status = child.wait().await.map_err(cannot_run)?;
         if status.success() { Ok(()) } else { Err(Failure::failed(format!("{name} failed: {status}"))) }
     }
+}
+
+/// Returns whether a shell command expands its first argument. A `$1` in single quotes or after a
+/// backslash, as in a program for awk, is not expanded.
+fn uses_path(command: &str) -> bool {
+    let mut quote = None;
+    let mut characters = command.char_indices();
+    while let Some((index, character)) = characters.next() {
+        match (quote, character) {
+            (Some(opening), _) if character == opening => quote = None,
+            (Some('\''), _) => {}
+            (None, '\'' | '"') => quote = Some(character),
+            (_, '\\') => drop(characters.next()),
+            _ if ["$1", "${1", "$@"].iter().any(|name| command[index..].starts_with(name)) => return true,
+            _ => {}
+        }
+    }
+    false
 }

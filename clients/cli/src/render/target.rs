@@ -9,7 +9,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{OFlags, XattrFlags};
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempPath};
 
 use crate::failure::Failure;
 use crate::running::warn;
@@ -27,15 +27,16 @@ pub struct Target {
     streamed: Option<Vec<u8>>,
 }
 
-/// New content in a temporary file, which is removed on drop.
+/// New content in a temporary file, which is removed on drop. It is closed, so that a check can
+/// execute it.
 pub struct Staged {
-    file: NamedTempFile,
+    file: TempPath,
     can_rename: bool,
 }
 
 impl Staged {
     pub fn path(&self) -> &Path {
-        self.file.path()
+        &self.file
     }
 }
 
@@ -97,7 +98,7 @@ impl Target {
     pub fn stage_elsewhere(&self, content: &[u8]) -> Result<Staged, Failure> {
         let mut file = NamedTempFile::new().map_err(|error| self.failure(&error))?;
         file.write_all(content).map_err(|error| self.failure(&error))?;
-        Ok(Staged { file, can_rename: false })
+        Ok(Staged { file: file.into_temp_path(), can_rename: false })
     }
 
     /// Makes the staged `content` the content of the target.
@@ -110,7 +111,7 @@ impl Target {
 
         let path = resolve_links(&self.path);
         let result = match staged.can_rename.then(|| staged.file.persist(&path)) {
-            Some(Ok(_)) => Ok(()),
+            Some(Ok(())) => Ok(()),
             // A file that is a mount point, as in containers, cannot be replaced.
             Some(Err(failed)) if failed.error.kind() != ErrorKind::ResourceBusy => Err(failed.error),
             Some(Err(_)) | None => overwrite(&path, &content),
@@ -186,7 +187,7 @@ fn stage_beside(path: &Path, content: &[u8]) -> io::Result<Staged> {
         None => true,
     };
     file.as_file().sync_all()?;
-    Ok(Staged { file, can_rename })
+    Ok(Staged { file: file.into_temp_path(), can_rename })
 }
 
 /// Gives `copy` the owner, mode and extended attributes of the file at `path`. Returns false if

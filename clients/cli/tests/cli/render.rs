@@ -108,6 +108,10 @@ fn failed_check_keeps_the_old_file_until_it_passes() {
 
     let (_, stderr) = run_err(&setup.args(&["render", "--once", &pair, "--check", "grep -q old"]));
     assert!(stderr.contains("was not replaced"), "{stderr}");
+    let awk = r#"awk '$1 == "new" { exit 1 }'"#;
+    assert!(
+        run_err(&setup.args(&["render", "--once", &pair, "--check", awk])).1.contains("was not replaced")
+    );
     let hanging = ["render", "--once", &pair, "--check", "sleep 600; : $1", "--timeout", "100ms"];
     let (_, stderr) = run_err(&setup.args(&hanging));
     assert!(stderr.contains("did not finish"), "{stderr}");
@@ -183,4 +187,15 @@ fn outage_is_reported_and_files_catch_up_afterwards() {
     setup.run(&["put", "a", "new"]);
     setup.wait_for("app", "new");
     until("the recovery is reported", || setup.read("stderr").contains("up to date again"));
+}
+
+#[test]
+fn check_can_execute_a_rendered_script() {
+    let setup = Setup::start();
+    let pair = setup.template("script", "#!/bin/sh\nexit 0\n");
+    fs::write(setup.path("script"), "").unwrap();
+    fs::set_permissions(setup.path("script"), Permissions::from_mode(0o750)).unwrap();
+
+    setup.run(&["render", "--once", &pair, "--check", r#""$1""#]);
+    assert_eq!(setup.read("script"), "#!/bin/sh\nexit 0\n");
 }
