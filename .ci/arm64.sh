@@ -46,6 +46,8 @@ field() { curl --silent --fail --noproxy '*' --max-time 30 --data "$3" "$(client
 # Starts a member and waits until it serves: start ARCH NUMBER FLAG... Its log is kept so short that
 # a member that joins needs a snapshot.
 start() {
+  # The log of an earlier start must not count as readiness.
+  rm -f "$home/m$2.log"
   "$home/$1/run" tenured --name "m$2" --data-dir "$home/m$2" \
     --listen-client-urls "$(client_url "$2")" --advertise-client-urls "$(client_url "$2")" \
     --listen-peer-urls "$(peer_url "$2")" --initial-advertise-peer-urls "$(peer_url "$2")" \
