@@ -163,13 +163,8 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     let checks = Checks::new(&config.check_networks, &node, &registry);
     let mut peer_servers = serve_peers(&node, &checks, peer_sockets);
     let clients = Arc::new(Traffic::default());
-    let scrape = Scrape::new(
-        &node,
-        (identity.cluster, identity.member),
-        registry.clone(),
-        clients.clone(),
-        tls.metrics(&registry),
-    );
+    let ids = (identity.cluster, identity.member);
+    let scrape = Scrape::new(&node, ids, registry.clone(), clients.clone(), tls.metrics(&registry));
     let pages = Arc::new(Pages::new(&node, scrape, &registry));
 
     let mut servers = Servers::new();
