@@ -63,6 +63,8 @@ fn parse_relative(labels: &[&str]) -> Subject {
             let labels = to_owned(&[&[&first[1..]], parents].concat());
             Subject::Service { labels, endpoint: Some(endpoint[1..].to_owned()) }
         }
+        // The parent of a name such as `_api.shop._tcp`.
+        [_, .., "_tcp", "service"] | [_, .., "_tcp"] => Subject::Intermediate,
         [name @ .., "service"] => Subject::Service { labels: to_owned(name), endpoint: None },
         _ => Subject::Unknown,
     }
