@@ -2,8 +2,8 @@
 //! instances of all services as targets, or of those that `service` or `prefix` select.
 //!
 //! Prometheus keeps its targets if the status is not 200, and drops them all if the list is empty.
-//! So `[]` is returned only for a revision that a quorum has confirmed, and not if all services that
-//! the query names are unknown.
+//! This route therefore returns `[]` only for a revision that a quorum has confirmed, and not if all
+//! services that the query names are unknown.
 //!
 //! Instances that are drained, in maintenance or unhealthy are included, because they are running
 //! and need monitoring. Lost instances are omitted. `health=passing` returns only instances whose
