@@ -66,8 +66,9 @@ fn tls_errors_name_their_cause() {
     ];
 
     // A write, a status query, and a call that does not go through the client library.
-    let save = format!("snapshot save {}", files.path().join("backup").display());
     let check = |(flags, cause): &(Vec<String>, &str)| {
+        let backups = TempDir::new().unwrap();
+        let save = format!("snapshot save {}", backups.path().join("backup").display());
         for command in ["put a b", "endpoint status", &save] {
             let (_, stderr) = run_err(&arguments(command, flags));
             assert!(stderr.contains(cause) && !stderr.contains("start one"), "{command} {flags:?}: {stderr}");
