@@ -59,6 +59,8 @@ type settings struct {
 	dialing  []grpc.DialOption
 	logger   *slog.Logger
 	onState  func(State)
+	// unaryCalls turns the multiplexer off.
+	unaryCalls bool
 	// idleInterval is the time between two checks of a stream that delivers nothing.
 	idleInterval time.Duration
 }
@@ -94,6 +96,10 @@ func TTL(ttl time.Duration) Option { return func(s *settings) { s.ttl = ttl } }
 func Dialing(options ...grpc.DialOption) Option {
 	return func(s *settings) { s.dialing = append(s.dialing, options...) }
 }
+
+// UnaryCalls sends each acquisition, release and renewal as a gRPC call of its own instead of over a
+// shared stream. This is slower, but lets proxies and stats handlers see the individual calls.
+func UnaryCalls() Option { return func(s *settings) { s.unaryCalls = true } }
 
 // Open returns a client for the members with these addresses, separated by commas. It does not wait
 // for a connection.

@@ -55,7 +55,9 @@ func (s *settings) members(endpoints string) ([]*member, error) {
 			grpc.WithTransportCredentials(transport), grpc.WithConnectParams(reconnect),
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)),
 		}
-		members = append(members, &member{address: address, target: target, options: append(options, s.dialing...)})
+		members = append(members, &member{
+			address: address, target: target, options: append(options, s.dialing...), multiplexes: !s.unaryCalls,
+		})
 	}
 
 	if len(members) == 0 {

@@ -34,6 +34,7 @@ type member struct {
 	address     string
 	target      string
 	options     []grpc.DialOption
+	multiplexes bool
 	connections []*connection
 }
 
@@ -82,7 +83,11 @@ func (p *pool) routeTo(index int) {
 
 // add creates a connection, which connects when it is first used.
 func (p *pool) add(member *member) error {
-	channel, err := grpc.NewClient(member.target, member.options...)
+	options := member.options
+	if member.multiplexes {
+		options = append(slices.Clip(options), grpc.WithChainUnaryInterceptor(new(multiplexer).intercept))
+	}
+	channel, err := grpc.NewClient(member.target, options...)
 	if err != nil {
 		return fmt.Errorf("%s: %w", member.address, err)
 	}

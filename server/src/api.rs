@@ -72,6 +72,7 @@ use header::Headers;
 pub use measured::MeasuredLayer;
 pub use message_size::MessageSizeLayer;
 use offloaded::Offloaded;
+pub use reason::stopping as stopping_status;
 pub use reply::charged_body;
 
 /// Allowance on top of `--max-request-bytes` before a message is refused unread; etcd's value.

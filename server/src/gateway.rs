@@ -16,6 +16,7 @@
 //! | `errors`     | converts a gRPC status to an HTTP status and a body                        |
 //! | `unknown`    | reports request fields that the message does not have                      |
 //! | `websocket`  | carries a call's messages over a WebSocket                                 |
+//! | `multiplexer` | runs the messages of a gRPC stream as unary calls                         |
 //! | `keys`       | reads and writes single keys with GET and PUT                              |
 //! | `console`    | serves the web console                                                     |
 //! | `stored`     | the types of the values of the server's own keys                           |
@@ -30,6 +31,7 @@ mod frames;
 mod json;
 mod keys;
 mod monitoring;
+mod multiplexer;
 mod pages;
 mod prometheus;
 mod routes;
@@ -61,6 +63,7 @@ use crate::config::{Http, Origins};
 use crate::on_demand::OnDemand;
 pub use console::Monitor;
 pub use monitoring::MonitoringLayer;
+pub use multiplexer::Multiplexed;
 pub use pages::Pages;
 use routes::Routes;
 

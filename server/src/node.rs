@@ -146,7 +146,7 @@ const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(200);
 const RECIPES: Recipes = &[
     Recipe {
         kind: "election",
-        items_for_events: reconciler::names_with_deletions,
+        items_for_events: reconciler::elections_with_deletions,
         item_for_key: reconciler::parse_name,
         reconcile: |store, name| {
             Box::pin(async move { election::reconcile(&store, &Root::server(), &name).await })
@@ -156,7 +156,7 @@ const RECIPES: Recipes = &[
     tracking::RECIPE,
     Recipe {
         kind: "lock",
-        items_for_events: reconciler::names_with_deletions,
+        items_for_events: reconciler::locks_with_deletions,
         item_for_key: reconciler::parse_name,
         reconcile: |store, name| {
             Box::pin(async move { lock::reconcile(&store, &Root::server(), &name, store.unix_ms()).await })

@@ -63,7 +63,7 @@ use requests::RequestExecutor;
 pub use services::{ServiceEntry, Services};
 pub use socket::{ClientListener, ClientSocket, ReleasedSocket};
 pub use threads::ServingThreads;
-pub use turns::Paced;
+pub use turns::{Paced, is_over as is_turn_over};
 use turns::{Remote, in_turns};
 
 /// Number of connections that are accepted before other tasks run.

@@ -25,7 +25,6 @@ pub struct Recipe {
     pub kind: &'static str,
     /// Returns the items to reconcile after a revision with these events, as strings that only
     /// `reconcile` interprets. Runs for every revision on the leader, so it must be fast.
-    /// [`names_with_deletions`] suits most recipes.
     pub items_for_events: fn(&LocalStore, &[&Event]) -> BTreeSet<String>,
     /// Returns the item to reconcile for an existing key when a new leader takes over, or `None` if
     /// the key requires nothing.
@@ -248,24 +247,34 @@ impl Reconciler {
     }
 }
 
-/// Returns the names of the locks or elections from which `events` deleted a key.
-///
-/// Skips a name if the same revision also put one of its keys, since the recipe has then handled
-/// the deletion itself. Also skips a name with no keys left, since it has no waiters.
-pub fn names_with_deletions(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
-    let mut deleted = BTreeSet::new();
-    let mut put = BTreeSet::new();
-    for event in events {
-        let Some(prefix) = name_prefix(&event.key) else { continue };
-        if event.record_id.tombstone {
-            deleted.insert(prefix);
-        } else {
-            put.insert(prefix);
-        }
-    }
+/// Returns the elections that may need a transition after `events`. Skips an election with no keys
+/// left, since it has no candidates.
+pub fn elections_with_deletions(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
+    let prefixes = prefixes_with_only_deletions(events).into_iter();
+    prefixes.filter(|prefix| store.may_have_keys_below(prefix)).filter_map(parse_name).collect()
+}
 
-    let non_empty = deleted.difference(&put).filter(|prefix| store.may_have_keys_below(prefix));
-    non_empty.filter_map(|prefix| parse_name(prefix)).collect()
+/// Returns the locks that may need a transition after `events`. Skips a lock whose record was
+/// deleted, since it has neither holders nor waiters.
+pub fn locks_with_deletions(_: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
+    let mut prefixes = prefixes_with_only_deletions(events);
+    for lock_prefix in events.iter().filter_map(|event| event.key.strip_suffix(b"state")) {
+        prefixes.remove(lock_prefix);
+    }
+    prefixes.into_iter().filter_map(parse_name).collect()
+}
+
+/// Returns the prefixes of the names from which `events` deleted a key. Skips a name if the same
+/// revision also put one of its keys, since the recipe has then handled the deletion itself.
+fn prefixes_with_only_deletions<'a>(events: &[&'a Event]) -> BTreeSet<&'a [u8]> {
+    let prefix = |event: &&'a Event| name_prefix(&event.key);
+    let mut prefixes: BTreeSet<_> =
+        events.iter().filter(|event| event.record_id.tombstone).filter_map(prefix).collect();
+
+    for written in events.iter().filter(|event| !event.record_id.tombstone).filter_map(prefix) {
+        prefixes.remove(written);
+    }
+    prefixes
 }
 
 /// Extracts the decoded `<name>` from a key of the form `/_tenure/<kind>/<name>/...`.

@@ -15,7 +15,7 @@ use crate::api;
 use crate::checks::CheckResults;
 use crate::config::{Config, Listen, ListenAddress, ListenUrl};
 use crate::credentials::{Passwords, Tokens};
-use crate::gateway::{GatewayLayer, Monitor, MonitoringLayer, Pages};
+use crate::gateway::{GatewayLayer, Monitor, MonitoringLayer, Multiplexed, Pages};
 use crate::ids::Rng;
 use crate::metrics::Grpc;
 use crate::node::Node;
@@ -109,7 +109,8 @@ pub fn serve_clients(
     // From the innermost layer to the outermost: a request passes them in the reverse order.
     let service = authentication.layer(api_limits.message_size().layer(services));
     let service = DeadlineLayer.layer(frontend.audit.layer(service));
-    let service = gateway.layer(measured.layer(service));
+    let service = Multiplexed::new(measured.layer(service), api_limits.message_bytes_max(), stopping.clone());
+    let service = gateway.layer(service);
 
     for bound in listeners {
         let connections = incoming(bound, frontend.clients.clone());

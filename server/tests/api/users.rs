@@ -5,6 +5,7 @@ mod audit;
 mod callers;
 mod enabling;
 mod etcd_regressions;
+mod multiplexer;
 mod records;
 mod revocations;
 mod settings;
@@ -52,7 +53,8 @@ fn methods() -> Vec<String> {
             .map(|method| format!("/{}/{}", service.full_name(), method.name()))
             .collect::<Vec<_>>()
     });
-    methods.collect()
+    // The multiplexer admits everyone to its stream, and has each call checked.
+    methods.filter(|method| method != "/tenure.v1.Multiplexer/Run").collect()
 }
 
 /// Calls a method with an empty message. Returns true if it answers with a message in time.

@@ -22,7 +22,7 @@ use super::TIMEOUT;
 use super::callers::{Change, User, basic_auth, enable_auth, start_server};
 
 /// An audit log in a temporary directory.
-struct Log {
+pub struct Log {
     path: PathBuf,
     _dir: TempDir,
 }
@@ -38,7 +38,7 @@ impl Log {
     }
 
     /// Waits for an entry of the method that has all fields of `fields`.
-    fn wait_for(&self, method: &str, fields: Value) -> Value {
+    pub fn wait_for(&self, method: &str, fields: Value) -> Value {
         let has_fields =
             |entry: &Value| fields.as_object().unwrap().iter().all(|(name, value)| entry[name] == *value);
         eventually(&format!("{method} is logged with {fields}"), TIMEOUT, || {
@@ -54,7 +54,7 @@ fn entries(path: &Path, method: &str) -> Vec<Value> {
     entries.filter(|entry| entry["method"].as_str().unwrap().ends_with(method)).collect()
 }
 
-async fn start_audited() -> (Server, Log) {
+pub async fn start_audited() -> (Server, Log) {
     let log = Log::new();
     let server = start_server(&[&log.flag()]);
     enable_auth(&server).await;

@@ -1,0 +1,327 @@
+// Sends a connection's acquisitions, releases and renewals over one stream, which costs far less than
+// a unary call for each.
+
+package tenure
+
+import (
+	"context"
+	"strings"
+	"sync"
+	"time"
+
+	statuspb "google.golang.org/genproto/googleapis/rpc/status"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
+)
+
+const (
+	// streamCallsMax limits the unanswered calls of a stream. Further ones are sent as unary calls.
+	streamCallsMax = 256
+	// streamBytesMax is the number of bytes after which a stream is replaced. Proxies limit the body
+	// of a request, nginx to 1 MiB by default.
+	streamBytesMax = 512 << 10
+	// streamMessageMax is the size above which a request is sent as a unary call.
+	streamMessageMax = 16 << 10
+	// streamMetadataMax is the server's limit for the metadata entries of a call.
+	streamMetadataMax = 32
+	// reopenAfter is the time for which unary calls are used after a stream has failed.
+	reopenAfter = 5 * time.Second
+)
+
+var multiplexedMethods = map[string]wire.MultiplexedRequest_Method{
+	"/tenure.v1.Locks/Acquire":            wire.MultiplexedRequest_ACQUIRE,
+	"/tenure.v1.Locks/Release":            wire.MultiplexedRequest_RELEASE,
+	"/tenure.v1.Sessions/Beat":            wire.MultiplexedRequest_BEAT,
+	"/tenure.v1.Sessions/EndAcquisitions": wire.MultiplexedRequest_END_ACQUISITIONS,
+}
+
+// multiplexer is the innermost interceptor of a connection, so the application's interceptors still
+// see every call. No call waits for the stream: until that is known to work, calls are unary.
+type multiplexer struct {
+	lock sync.Mutex
+	// stream accepts calls, or is nil.
+	stream  *callStream
+	opening bool
+	retryAt moment
+}
+
+// intercept sends a call over the stream if possible, and otherwise as a unary call.
+func (m *multiplexer) intercept(
+	ctx context.Context, method string, in, out any,
+	connection *grpc.ClientConn, unary grpc.UnaryInvoker, options ...grpc.CallOption,
+) error {
+	if kind, found := multiplexedMethods[method]; found && ctx.Err() == nil && !needsOwnCall(options) {
+		// Only servers that track acquisitions have the service.
+		acquire, _ := in.(*wire.AcquireLockRequest)
+		mayOpen := acquire.GetAcquisitionId() != 0
+
+		if stream := m.current(connection, mayOpen); stream != nil {
+			if pending := stream.start(ctx, kind, in); pending != nil {
+				return stream.await(ctx, pending, out.(proto.Message))
+			}
+		}
+	}
+	return unary(ctx, method, in, out, connection, options...)
+}
+
+// needsOwnCall reports whether the application has set an option, such as credentials or a receiver of
+// trailers, that only a unary call can honour.
+func needsOwnCall(options []grpc.CallOption) bool {
+	for _, option := range options {
+		if _, isOurs := option.(grpc.MaxRecvMsgSizeCallOption); !isOurs {
+			return true
+		}
+	}
+	return false
+}
+
+// current returns the stream that accepts calls. If there is none, it may open one in the background.
+func (m *multiplexer) current(connection *grpc.ClientConn, mayOpen bool) *callStream {
+	m.lock.Lock()
+	defer m.lock.Unlock()
+
+	if m.stream != nil && m.stream.isRetired() {
+		m.stream = nil
+	}
+	if m.stream == nil && mayOpen && !m.opening && m.retryAt.until() == 0 {
+		m.opening = true
+		go m.serve(connection)
+	}
+	return m.stream
+}
+
+// serve opens a stream, and delivers its responses until it ends.
+func (m *multiplexer) serve(connection *grpc.ClientConn) {
+	stream, err := openCallStream(connection)
+
+	m.lock.Lock()
+	m.stream, m.opening = stream, false
+	if err != nil {
+		m.retryAt = now().after(reopenAfter)
+	}
+	m.lock.Unlock()
+
+	if err == nil && stream.receive() {
+		m.lock.Lock()
+		m.retryAt = now().after(reopenAfter)
+		m.lock.Unlock()
+	}
+}
+
+// callStream is one stream of the Multiplexer service.
+type callStream struct {
+	grpc grpc.ClientStream
+	// close cancels the stream.
+	close context.CancelFunc
+	// outgoing keeps flow control from blocking callers beyond their deadlines.
+	outgoing chan *wire.MultiplexedRequest
+
+	lock   sync.Mutex
+	lastID uint64
+	// unanswered includes cancelled calls, since they count against the server's limit.
+	unanswered map[uint64]*pendingCall
+	callers    int
+	sentBytes  int
+	// retired makes the stream refuse calls. Its last caller closes it.
+	retired bool
+}
+
+type pendingCall struct {
+	id       uint64
+	response chan *wire.MultiplexedResponse
+}
+
+// openCallStream returns a stream once the server's first message has passed any proxies.
+func openCallStream(connection *grpc.ClientConn) (*callStream, error) {
+	ctx, cancel := context.WithCancel(context.Background())
+	timeout := time.AfterFunc(attemptTimeout, cancel)
+
+	description := &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}
+	opened, err := connection.NewStream(ctx, description, "/tenure.v1.Multiplexer/Run")
+	if err == nil {
+		err = opened.RecvMsg(&wire.MultiplexedResponse{})
+	}
+	if !timeout.Stop() {
+		err = errSilent
+	}
+	if err != nil {
+		cancel()
+		return nil, err
+	}
+
+	stream := &callStream{
+		grpc: opened, close: cancel,
+		outgoing:   make(chan *wire.MultiplexedRequest, streamCallsMax),
+		unanswered: map[uint64]*pendingCall{},
+	}
+	go stream.send(ctx)
+	return stream, nil
+}
+
+func (s *callStream) isRetired() bool {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	return s.retired
+}
+
+// start queues a call, whose caller must then await it. It returns nil if the stream cannot take it.
+func (s *callStream) start(ctx context.Context, method wire.MultiplexedRequest_Method, in any) *pendingCall {
+	request, size := encodeCall(ctx, method, in)
+	if request == nil {
+		return nil
+	}
+
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	if s.retired || len(s.unanswered) >= streamCallsMax {
+		return nil
+	}
+
+	s.lastID++
+	request.Id = s.lastID
+	select {
+	case s.outgoing <- request:
+	default:
+		return nil
+	}
+
+	pending := &pendingCall{id: request.GetId(), response: make(chan *wire.MultiplexedResponse, 1)}
+	s.unanswered[pending.id] = pending
+	s.callers++
+	s.sentBytes += size
+	s.retired = s.sentBytes >= streamBytesMax
+	return pending
+}
+
+// encodeCall returns the message for a call, and an upper bound of its size together with that of its
+// cancellation. It returns nil if only a unary call can carry the request or its metadata.
+func encodeCall(ctx context.Context, method wire.MultiplexedRequest_Method, in any) (*wire.MultiplexedRequest, int) {
+	const framingBytes = 40
+
+	message, err := proto.Marshal(in.(proto.Message))
+	entries, _ := metadata.FromOutgoingContext(ctx)
+	if err != nil || len(entries) > streamMetadataMax {
+		return nil, 0
+	}
+
+	request := &wire.MultiplexedRequest{Method: method, Message: message}
+	if len(entries) > 0 {
+		request.Metadata = make(map[string]string, len(entries))
+	}
+	for name, values := range entries {
+		if len(values) != 1 || !isPrintable(name) || !isPrintable(values[0]) || strings.HasSuffix(name, "-bin") {
+			return nil, 0
+		}
+		request.Metadata[name] = values[0]
+	}
+
+	size := proto.Size(request) + framingBytes
+	if size > streamMessageMax {
+		return nil, 0
+	}
+	return request, size
+}
+
+// isPrintable reports whether text consists of printable ASCII characters, as gRPC's metadata must.
+func isPrintable(text string) bool {
+	return !strings.ContainsFunc(text, func(character rune) bool { return character < ' ' || character > '~' })
+}
+
+// await waits for a call's result, and returns the error that the unary call would have returned.
+func (s *callStream) await(ctx context.Context, pending *pendingCall, out proto.Message) error {
+	defer s.leave()
+
+	select {
+	case response := <-pending.response:
+		return decodeResult(response, out)
+	case <-ctx.Done():
+		// If the queue is full, the call runs to its end, as after a cancellation that comes too late.
+		offer(s.outgoing, &wire.MultiplexedRequest{Id: pending.id, Method: wire.MultiplexedRequest_CANCEL})
+		return status.FromContextError(ctx.Err()).Err()
+	}
+}
+
+// leave closes a retired stream after its last caller.
+func (s *callStream) leave() {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+
+	s.callers--
+	if s.retired && s.callers == 0 {
+		s.close()
+	}
+}
+
+func decodeResult(response *wire.MultiplexedResponse, out proto.Message) error {
+	if response.GetCode() == int32(codes.OK) {
+		if err := proto.Unmarshal(response.GetMessage(), out); err != nil {
+			return status.Errorf(codes.Internal, "cannot decode the response: %v", err)
+		}
+		return nil
+	}
+
+	// The details are optional, so the status stands even if they cannot be decoded.
+	failure := &statuspb.Status{}
+	_ = proto.Unmarshal(response.GetDetails(), failure)
+	failure.Code, failure.Message = response.GetCode(), response.GetError()
+	return status.ErrorProto(failure)
+}
+
+// send writes the queued requests until the stream ends.
+func (s *callStream) send(ctx context.Context) {
+	for {
+		select {
+		case request := <-s.outgoing:
+			if s.grpc.SendMsg(request) != nil {
+				// Receiving returns the actual error.
+				return
+			}
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// receive delivers responses until the stream ends. It returns true if that end was a failure.
+func (s *callStream) receive() bool {
+	defer s.close()
+
+	for {
+		response := &wire.MultiplexedResponse{}
+		if err := s.grpc.RecvMsg(response); err != nil {
+			return s.fail(err)
+		}
+
+		s.lock.Lock()
+		pending := s.unanswered[response.GetId()]
+		delete(s.unanswered, response.GetId())
+		s.lock.Unlock()
+
+		if pending != nil {
+			pending.response <- response
+		}
+	}
+}
+
+// fail ends the unanswered calls with an unknown outcome. It returns false if the stream was no longer
+// in use.
+func (s *callStream) fail(cause error) bool {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+
+	// The stream's own status code says nothing about its calls, and could pass for a refusal.
+	text := "the stream has ended: " + status.Convert(cause).Message()
+	for _, pending := range s.unanswered {
+		pending.response <- &wire.MultiplexedResponse{Code: int32(codes.Unavailable), Error: text}
+	}
+	clear(s.unanswered)
+
+	wasInUse := !s.retired || s.callers > 0
+	s.retired = true
+	return wasInUse
+}

@@ -1,0 +1,153 @@
+// The stream that carries acquisitions, releases and renewals.
+
+package tenure_test
+
+import (
+	"context"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	tenure "example.org/tenure.git/clients/go"
+	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
+)
+
+// streamSpy counts a client's multiplexer streams and their responses.
+type streamSpy struct {
+	opened, responses atomic.Int64
+	// cutNext makes the stream fail in place of its next response.
+	cutNext atomic.Bool
+}
+
+type spiedStream struct {
+	grpc.ClientStream
+	spy *streamSpy
+}
+
+func (s spiedStream) RecvMsg(message any) error {
+	if err := s.ClientStream.RecvMsg(message); err != nil || message.(*wire.MultiplexedResponse).GetId() == 0 {
+		return err
+	}
+	if s.spy.cutNext.Swap(false) {
+		return errCut
+	}
+	s.spy.responses.Add(1)
+	return nil
+}
+
+func (s *streamSpy) option() tenure.Option {
+	return tenure.Dialing(grpc.WithChainStreamInterceptor(func(
+		ctx context.Context, description *grpc.StreamDesc, connection *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption,
+	) (grpc.ClientStream, error) {
+		stream, err := open(ctx, description, connection, method, options...)
+		if err != nil || !strings.Contains(method, "Multiplexer") {
+			return stream, err
+		}
+		s.opened.Add(1)
+		return spiedStream{stream, s}, nil
+	}))
+}
+
+// connectMultiplexed returns a client whose stream is in use.
+func connectMultiplexed(t *testing.T, endpoint string, options ...tenure.Option) (*tenure.Client, *streamSpy) {
+	t.Helper()
+	spy := &streamSpy{}
+	db := connect(t, endpoint, append(options, spy.option())...)
+	eventually(t, "the stream carries calls", func() bool {
+		must(t, db.Lock("warm-up").Do(t.Context(), nothing))
+		return spy.responses.Load() > 0
+	})
+	return db, spy
+}
+
+func TestGrantsShareOneStreamAndPassUnaryInterceptors(t *testing.T) {
+	var intercepted atomic.Int64
+	db, spy := connectMultiplexed(t, start(t).endpoint, intercept("/Acquire", func(call exchange) error {
+		intercepted.Add(1)
+		return call.pass()
+	}))
+	streams := spy.opened.Load()
+	spy.responses.Store(0)
+	intercepted.Store(0)
+
+	for range 20 {
+		must(t, db.Lock("job").Do(t.Context(), nothing))
+	}
+
+	equal(t, spy.opened.Load(), streams)
+	equal(t, spy.responses.Load(), 40)
+	equal(t, intercepted.Load(), 20)
+}
+
+func TestNoStreamIsOpenedOnRequestOrForOlderClusters(t *testing.T) {
+	server := start(t)
+	for _, option := range []tenure.Option{tenure.UnaryCalls(), untracked} {
+		spy := &streamSpy{}
+		db := connect(t, server.endpoint, option, spy.option())
+		for range 20 {
+			must(t, db.Lock("job").Do(t.Context(), nothing))
+		}
+		equal(t, spy.opened.Load(), 0)
+	}
+}
+
+func TestStreamIsReplacedBeforeTheBodyLimitOfAProxy(t *testing.T) {
+	var failures atomic.Int64
+	db, spy := connectMultiplexed(t, start(t).behind("nginx"), intercept("", func(call exchange) error {
+		err := call.pass()
+		if err != nil {
+			failures.Add(1)
+		}
+		return err
+	}))
+	held := acquire(t, db.Lock("contended"))
+	waiter := background(func() error { return db.Lock("contended").Do(t.Context(), nothing) })
+	awaitWaiters(t, db.Lock("contended"), 1)
+
+	// About 7 kB per request, and 2 MB in all.
+	var labels []tenure.LockOption
+	for index := range 28 {
+		labels = append(labels, tenure.Label(string(rune('A'+index)), strings.Repeat("x", 250)))
+	}
+	for range 300 {
+		must(t, db.Lock("job", labels...).Do(t.Context(), nothing))
+	}
+
+	must(t, held.Release())
+	must(t, next(t, waiter))
+	equal(t, failures.Load(), 0)
+	equal(t, spy.opened.Load() >= 3, true)
+}
+
+func TestGrantWhoseResponseIsLostWithTheStreamIsRecovered(t *testing.T) {
+	db, spy := connectMultiplexed(t, start(t).endpoint)
+	lock := db.Lock("job", tenure.Wait(0))
+
+	spy.cutNext.Store(true)
+	held := acquire(t, lock)
+
+	equal(t, spy.cutNext.Load(), false)
+	equal(t, inspect(t, lock).Holders[0].Token, held.Token())
+	must(t, held.Release())
+	equal(t, len(inspect(t, lock).Holders), 0)
+}
+
+func TestCancelledWaiterAndRefusalLeaveTheStreamOpen(t *testing.T) {
+	db, spy := connectMultiplexed(t, start(t).endpoint)
+	streams := spy.opened.Load()
+	lock := db.Lock("job")
+	acquire(t, lock)
+
+	ctx, cancel := context.WithCancel(t.Context())
+	waiter := background(func() error { return lock.Do(ctx, nothing) })
+	awaitWaiters(t, lock, 1)
+	cancel()
+	is(t, next(t, waiter), context.Canceled)
+	awaitWaiters(t, lock, 0)
+
+	refused, isRefused := db.Lock(strings.Repeat("x", 300)).Do(t.Context(), nothing).(*tenure.RefusedError)
+	equal(t, isRefused && refused.Reason == "NAME_INVALID", true)
+	equal(t, spy.opened.Load(), streams)
+}

@@ -1,0 +1,265 @@
+//! The `tenure.v1.Multiplexer` service. It converts each message of a stream to the unary call that
+//! it stands for. The call passes all layers, so that it cannot be treated differently.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures::future::{AbortHandle, Abortable, BoxFuture};
+use futures::stream::{self, BoxStream, FuturesUnordered};
+use futures::{FutureExt, Stream, StreamExt};
+use http_body_util::Full;
+use tenure_grpc::tenure_v1::multiplexer_server::{Multiplexer, MultiplexerServer};
+use tenure_proto::tenure::v1::multiplexed_request::Method;
+use tenure_proto::tenure::v1::{MultiplexedRequest, MultiplexedResponse};
+use tokio::sync::watch;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::{self, HeaderMap, HeaderName, HeaderValue, Request, Response, Uri};
+use tonic::{Status, Streaming};
+
+use super::frames::frame;
+use super::{GrpcRoutes, call};
+use crate::api;
+use crate::transport::{self, RequestOrigin};
+
+const PATH: &str = "/tenure.v1.Multiplexer/Run";
+/// Maximum number of calls in progress on one stream.
+const CALLS_MAX: usize = 1_024;
+/// Maximum number of metadata entries of a call, and of the stream.
+const METADATA_MAX: usize = 32;
+const STREAM_METADATA_MAX: usize = 1_024;
+
+/// Serves the multiplexer's streams, and passes all other requests to `S`.
+#[derive(Clone)]
+pub struct Multiplexed<S> {
+    service: S,
+    server: MultiplexerServer<Handler>,
+}
+
+impl<S: GrpcRoutes> Multiplexed<S> {
+    /// Wraps `service`. Streams end when `stopping` becomes true, once their calls have finished.
+    pub fn new(service: S, message_bytes_max: usize, stopping: watch::Receiver<bool>) -> Multiplexed<S> {
+        let routes = service.clone();
+        let dispatch = Arc::new(move |request| call::send(routes.clone(), request).boxed());
+        let server = MultiplexerServer::new(Handler { dispatch, stopping })
+            .max_decoding_message_size(message_bytes_max)
+            .max_encoding_message_size(usize::MAX);
+        Multiplexed { service, server }
+    }
+}
+
+impl<S: GrpcRoutes> Service<Request<Body>> for Multiplexed<S> {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = futures::future::Either<S::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.service.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        if request.uri().path() == PATH {
+            return self.server.call(request).right_future();
+        }
+        self.service.call(request).left_future()
+    }
+}
+
+/// Sends a gRPC request to the services.
+type Dispatch = Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
+
+struct Handler {
+    dispatch: Dispatch,
+    stopping: watch::Receiver<bool>,
+}
+
+#[tonic::async_trait]
+impl Multiplexer for Handler {
+    type RunStream = BoxStream<'static, Result<MultiplexedResponse, Status>>;
+
+    async fn run(
+        &self,
+        request: tonic::Request<Streaming<MultiplexedRequest>>,
+    ) -> Result<tonic::Response<Self::RunStream>, Status> {
+        let (metadata, extensions, requests) = request.into_parts();
+        let mut headers = metadata.into_headers();
+        check_metadata_count(headers.len(), STREAM_METADATA_MAX)?;
+        // The stream's timeout would start anew for each call.
+        headers.remove("grpc-timeout");
+
+        let mut stopping = self.stopping.clone();
+        // Ignore the error: a dropped sender also means shutdown.
+        let stopped = async move { drop(stopping.wait_for(|stop| *stop).await) };
+        let calls = Calls {
+            dispatch: self.dispatch.clone(),
+            headers,
+            origin: extensions.get().cloned().unwrap_or_default(),
+            input: Input::Open { requests: Box::new(requests), stopped: stopped.boxed() },
+            running: FuturesUnordered::new(),
+            aborts: HashMap::new(),
+        };
+
+        let ready = stream::iter([Ok(MultiplexedResponse::default())]);
+        Ok(tonic::Response::new(ready.chain(calls).boxed()))
+    }
+}
+
+/// The calls of one stream. They run while the stream's responses are polled.
+struct Calls {
+    dispatch: Dispatch,
+    /// The stream's metadata, which each call inherits.
+    headers: HeaderMap,
+    origin: RequestOrigin,
+    input: Input,
+    running: FuturesUnordered<BoxFuture<'static, MultiplexedResponse>>,
+    /// Cancels the running calls, by id.
+    aborts: HashMap<u64, AbortHandle>,
+}
+
+enum Input {
+    Open {
+        requests: Box<Streaming<MultiplexedRequest>>,
+        stopped: BoxFuture<'static, ()>,
+    },
+    /// No further call starts. Holds the error with which the stream ends after its last call.
+    Closed(Option<Status>),
+}
+
+impl Stream for Calls {
+    type Item = Result<MultiplexedResponse, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Poll::Ready(Some(response)) = self.running.poll_next_unpin(context) {
+                self.aborts.remove(&response.id);
+                return Poll::Ready(Some(Ok(response)));
+            }
+
+            let is_idle = self.running.is_empty();
+            if let Input::Closed(error) = &mut self.input {
+                return if is_idle { Poll::Ready(error.take().map(Err)) } else { Poll::Pending };
+            }
+
+            let Some(request) = std::task::ready!(self.poll_request(context))? else { continue };
+            if let Some(refusal) = self.accept(request)? {
+                return Poll::Ready(Some(Ok(refusal)));
+            }
+
+            if transport::is_turn_over() {
+                context.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+        }
+    }
+}
+
+impl Calls {
+    /// Returns the next request. Closes the input and returns `None` if there will be no more.
+    fn poll_request(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<Option<MultiplexedRequest>, Status>> {
+        let Input::Open { requests, stopped } = &mut self.input else { return Poll::Ready(Ok(None)) };
+        if stopped.poll_unpin(context).is_ready() {
+            self.input = Input::Closed(Some(api::stopping_status()));
+            return Poll::Ready(Ok(None));
+        }
+
+        let request = std::task::ready!(requests.poll_next_unpin(context)).transpose()?;
+        if request.is_none() {
+            self.input = Input::Closed(None);
+        }
+        Poll::Ready(Ok(request))
+    }
+
+    /// Starts or cancels a call. Returns the response if the call is refused, and an error if the
+    /// stream must end.
+    fn accept(&mut self, request: MultiplexedRequest) -> Result<Option<MultiplexedResponse>, Status> {
+        let id = request.id;
+        if request.method() == Method::Cancel {
+            if let Some(abort) = self.aborts.get(&id) {
+                abort.abort();
+            }
+            return Ok(None);
+        }
+
+        let unary = self.unary_request(request);
+        let entry = match self.aborts.entry(id) {
+            Entry::Vacant(entry) if id != 0 => entry,
+            _ => return Err(Status::invalid_argument(format!("call id {id} is 0 or already in use"))),
+        };
+        let unary = match unary {
+            Ok(unary) => unary,
+            Err(status) => return Ok(Some(response(id, Err(status)))),
+        };
+
+        let (abort, registration) = AbortHandle::new_pair();
+        entry.insert(abort);
+        let call = Abortable::new((self.dispatch)(unary).then(call::read_message), registration);
+        let call = call.map(move |result| {
+            response(id, result.unwrap_or_else(|_| Err(Status::cancelled("the client cancelled the call"))))
+        });
+        self.running.push(call.boxed());
+        Ok(None)
+    }
+
+    /// Builds the gRPC request for a new call. Fails if the call is invalid or exceeds a limit.
+    fn unary_request(&self, request: MultiplexedRequest) -> Result<Request<Body>, Status> {
+        let path = match request.method() {
+            Method::Acquire => "/tenure.v1.Locks/Acquire",
+            Method::Release => "/tenure.v1.Locks/Release",
+            Method::Beat => "/tenure.v1.Sessions/Beat",
+            Method::EndAcquisitions => "/tenure.v1.Sessions/EndAcquisitions",
+            Method::Cancel | Method::Unspecified => {
+                return Err(Status::unimplemented(format!("unknown multiplexed method {}", request.method)));
+            }
+        };
+        if self.running.len() >= CALLS_MAX {
+            let text = format!("the stream has {CALLS_MAX} calls in progress, the limit; use another stream");
+            return Err(Status::resource_exhausted(text));
+        }
+
+        let mut headers = self.headers.clone();
+        check_metadata_count(request.metadata.len(), METADATA_MAX)?;
+        for (name, value) in request.metadata {
+            let invalid = || Status::invalid_argument("a call's metadata has an invalid name or value");
+            let name = HeaderName::try_from(name).map_err(|_| invalid())?;
+            let value = HeaderValue::try_from(value).map_err(|_| invalid())?;
+            headers.insert(name, value);
+        }
+
+        let mut unary = Request::new(Body::new(Full::new(frame(&request.message))));
+        *unary.method_mut() = http::Method::POST;
+        *unary.uri_mut() = Uri::from_static(path);
+        *unary.headers_mut() = headers;
+        unary.extensions_mut().insert(self.origin.clone());
+        Ok(unary)
+    }
+}
+
+fn check_metadata_count(count: usize, limit: usize) -> Result<(), Status> {
+    if count > limit {
+        return Err(Status::invalid_argument(format!(
+            "too many metadata entries ({count}); the limit is {limit}"
+        )));
+    }
+    Ok(())
+}
+
+fn response(id: u64, result: Result<Bytes, Status>) -> MultiplexedResponse {
+    match result {
+        Ok(message) => MultiplexedResponse { id, message, ..MultiplexedResponse::default() },
+        Err(status) => MultiplexedResponse {
+            id,
+            message: Bytes::new(),
+            code: status.code().into(),
+            error: status.message().to_owned(),
+            details: Bytes::copy_from_slice(status.details()),
+        },
+    }
+}

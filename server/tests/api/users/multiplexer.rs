@@ -1,0 +1,213 @@
+//! Tests that calls on a multiplexer stream behave like unary ones, and the stream's own limits.
+
+use prost::Message;
+use serde_json::json;
+use tenure_grpc::tenure_v1::locks_client::LocksClient;
+use tenure_grpc::tenure_v1::multiplexer_client::MultiplexerClient;
+use tenure_harness::Deadline;
+use tenure_proto::tenure::v1::multiplexed_request::Method;
+use tenure_proto::tenure::v1::*;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Code, Status, Streaming};
+use tonic_types::StatusExt;
+
+use super::TIMEOUT;
+use super::audit::start_audited;
+use super::callers::{Change, User, start_server};
+
+struct Calls {
+    requests: mpsc::UnboundedSender<MultiplexedRequest>,
+    responses: Streaming<MultiplexedResponse>,
+}
+
+impl Calls {
+    async fn open(user: &User) -> Calls {
+        let (requests, receiver) = mpsc::unbounded_channel();
+        let request = user.request(UnboundedReceiverStream::new(receiver));
+        let responses = MultiplexerClient::new(user.channel.clone()).run(request).await.unwrap().into_inner();
+
+        let mut calls = Calls { requests, responses };
+        assert_eq!(calls.next().await.unwrap(), MultiplexedResponse::default());
+        calls
+    }
+
+    fn send(&self, request: MultiplexedRequest) {
+        self.requests.send(request).unwrap();
+    }
+
+    async fn next(&mut self) -> Result<MultiplexedResponse, Status> {
+        Ok(tokio::time::timeout(TIMEOUT, self.responses.message()).await.unwrap()?.unwrap())
+    }
+
+    /// Sends a call, and returns its result as a unary client would see it.
+    async fn call<T: Message + Default>(&mut self, request: MultiplexedRequest) -> Result<T, Status> {
+        let id = request.id;
+        self.send(request);
+
+        let response = self.next().await.unwrap();
+        assert_eq!(response.id, id);
+        match Code::from(response.code) {
+            Code::Ok => Ok(T::decode(response.message).unwrap()),
+            code => Err(Status::with_details(code, response.error, response.details)),
+        }
+    }
+}
+
+fn request(id: u64, method: Method, message: impl Message) -> MultiplexedRequest {
+    MultiplexedRequest {
+        id,
+        method: method.into(),
+        message: message.encode_to_vec().into(),
+        ..Default::default()
+    }
+}
+
+fn acquire(id: u64, name: &str, session_id: i64) -> MultiplexedRequest {
+    let locks = vec![LockSpec { name: name.into(), ..LockSpec::default() }];
+    let owner_id = id.to_string();
+    request(id, Method::Acquire, AcquireLockRequest { locks, session_id, owner_id, ..Default::default() })
+}
+
+fn beat(id: u64, session: i64) -> MultiplexedRequest {
+    request(id, Method::Beat, BeatRequest { sessions: vec![session], ..Default::default() })
+}
+
+async fn wait_for_waiters(user: &User, count: i64) {
+    let deadline = Deadline::after(TIMEOUT);
+    loop {
+        let inspect = InspectLockRequest { name: "job".into(), limit: 1 };
+        let inspected = LocksClient::new(user.channel.clone()).inspect(inspect).await.unwrap().into_inner();
+        if inspected.lock.unwrap().waiter_count == count {
+            return;
+        }
+        assert!(deadline.pause(), "the lock never had {count} waiters");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_call_delays_no_other_call_of_its_stream() {
+    let server = start_server(&[]);
+    let user = User::anonymous(&server).await;
+    let session = user.open_session().await;
+    let mut calls = Calls::open(&user).await;
+
+    let first: AcquireLockResponse = calls.call(acquire(1, "job", session)).await.unwrap();
+    let token = first.grants[0].token;
+    calls.send(acquire(2, "job", session));
+    wait_for_waiters(&user, 1).await;
+    let renewed: BeatResponse = calls.call(beat(3, session)).await.unwrap();
+    assert_eq!(renewed.beats[0].ttl, 600);
+
+    let release = ReleaseLockRequest { name: "job".into(), token, ..Default::default() };
+    calls.send(request(4, Method::Release, release));
+    let responses = [calls.next().await.unwrap(), calls.next().await.unwrap()];
+    let granted = responses.into_iter().find(|response| response.id == 2).unwrap();
+    assert!(AcquireLockResponse::decode(granted.message).unwrap().grants[0].token > token);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiter_leaves_the_queue_when_its_call_or_stream_is_cancelled() {
+    let server = start_server(&[]);
+    let user = User::anonymous(&server).await;
+    let session = user.open_session().await;
+    user.acquire("job", session).await.unwrap();
+    let mut calls = Calls::open(&user).await;
+    calls.send(acquire(1, "job", session));
+    calls.send(acquire(2, "job", session));
+    wait_for_waiters(&user, 2).await;
+
+    let cancelled = calls.call::<()>(request(1, Method::Cancel, ())).await.unwrap_err();
+    assert_eq!(cancelled.code(), Code::Cancelled);
+    wait_for_waiters(&user, 1).await;
+
+    // A second use of a running call's id ends the stream.
+    calls.send(beat(2, session));
+    assert_eq!(calls.next().await.unwrap_err().code(), Code::InvalidArgument);
+    wait_for_waiters(&user, 0).await;
+}
+
+#[tokio::test]
+async fn invalid_call_fails_alone() {
+    let server = start_server(&[]);
+    let user = User::anonymous(&server).await;
+    let session = user.open_session().await;
+    let mut calls = Calls::open(&user).await;
+
+    let many_entries = (0..33).map(|index| (format!("name{index}"), String::new())).collect();
+    for (invalid, code) in [
+        (MultiplexedRequest { method: 99, ..beat(1, session) }, Code::Unimplemented),
+        (MultiplexedRequest { message: vec![0xff; 3].into(), ..beat(1, session) }, Code::Internal),
+        (MultiplexedRequest { metadata: many_entries, ..beat(1, session) }, Code::InvalidArgument),
+        (
+            MultiplexedRequest { metadata: [("a b".into(), "\n".into())].into(), ..beat(1, session) },
+            Code::InvalidArgument,
+        ),
+    ] {
+        assert_eq!(calls.call::<()>(invalid.clone()).await.unwrap_err().code(), code, "{invalid:?}");
+    }
+
+    let refused = calls.call::<()>(acquire(1, "job", session + 1)).await.unwrap_err();
+    assert_eq!(refused.get_details_error_info().unwrap().reason, "SESSION_GONE");
+
+    calls.send(request(7, Method::Cancel, ()));
+    calls.call::<BeatResponse>(beat(1, session)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_refuses_calls_beyond_its_limit_and_ends_at_shutdown() {
+    const CALLS_MAX: u64 = 1_024;
+    let mut server = start_server(&[]);
+    let user = User::anonymous(&server).await;
+    let session = user.open_session().await;
+    user.acquire("job", session).await.unwrap();
+    let mut calls = Calls::open(&user).await;
+
+    // Repetitions of one request, which all wait for the same grant.
+    let waiting = acquire(1, "job", session);
+    calls.send(waiting.clone());
+    wait_for_waiters(&user, 1).await;
+    for id in 2..=CALLS_MAX {
+        calls.send(MultiplexedRequest { id, ..waiting.clone() });
+    }
+    let refused = calls.call::<()>(beat(CALLS_MAX + 1, session)).await.unwrap_err();
+    assert_eq!(refused.code(), Code::ResourceExhausted);
+
+    let stop = tokio::task::spawn_blocking(move || server.stop());
+    for _ in 0..CALLS_MAX {
+        assert_eq!(Code::from(calls.next().await.unwrap().code), Code::Unavailable);
+    }
+    assert_eq!(calls.next().await.unwrap_err().code(), Code::Unavailable);
+    stop.await.unwrap();
+}
+
+#[tokio::test]
+async fn each_call_is_authenticated_authorized_and_audited() {
+    let (server, log) = start_audited().await;
+    let root = User::login(&server, "root").await;
+    root.change(Change::Allow("app", "/_tenure/lock/job/", "/_tenure/lock/job0")).await;
+    let app = User::login(&server, "app").await;
+    let session = app.open_session().await;
+    let as_app = |request| {
+        let token = app.token.as_ref().unwrap().to_str().unwrap().to_owned();
+        MultiplexedRequest { metadata: [("authorization".into(), token)].into(), ..request }
+    };
+
+    let mut anonymous = Calls::open(&User::anonymous(&server).await).await;
+    anonymous.call::<BeatResponse>(as_app(beat(1, session))).await.unwrap();
+    let refused = anonymous.call::<()>(beat(2, session)).await.unwrap_err();
+    assert_eq!(refused.message(), "etcdserver: user name is empty");
+
+    // A call's token replaces that of the stream.
+    let mut as_root = Calls::open(&root).await;
+    let denied = as_root.call::<()>(as_app(acquire(1, "other", session))).await.unwrap_err();
+    assert_eq!(denied.code(), Code::PermissionDenied);
+    let entry = log.wait_for("Locks/Acquire", json!({ "user": "app", "code": "PermissionDenied" }));
+    assert_eq!(entry["request"]["locks"][0]["name"], "other");
+
+    // An open stream does not outlive its token.
+    let mut calls = Calls::open(&app).await;
+    calls.call::<AcquireLockResponse>(acquire(1, "job", session)).await.unwrap();
+    root.change(Change::Password("app", "new")).await;
+    assert_eq!(calls.call::<()>(beat(2, session)).await.unwrap_err().code(), Code::Unauthenticated);
+}
