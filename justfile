@@ -84,3 +84,13 @@ bench etcd="etcd" *flags:
         --a '{{ etcd }} --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --name {name} --initial-cluster {cluster}' \
         --b 'target/dist/tenured --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --name {name} --initial-cluster {cluster}' \
         {{ flags }}
+
+# Compares locks with etcd, ZooKeeper and Redis through their Go libraries, on one and three members; see bench/README.md.
+bench-locks *flags:
+    cargo build --release --bin tenured
+    .ci/etcd-newest.sh
+    go build -C bench/locks -o "$PWD/target/bench-locks" .
+    for members in 1 3; do \
+        target/bench-locks --members "$members" --tenured "${CARGO_TARGET_DIR:-target}/release/tenured" \
+            --etcd "${TENURE_PEERS:-$HOME/.cache/tenure-peers}/etcd-3.7.4/etcd" {{ flags }} || exit; \
+    done

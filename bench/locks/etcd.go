@@ -1,0 +1,92 @@
+// etcd, through concurrency.Mutex.
+
+package main
+
+import (
+	"context"
+	"strings"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
+	"go.uber.org/zap"
+)
+
+func etcdSystem(s *settings) system {
+	return system{
+		name:   "etcd",
+		warmup: s.warmup,
+		installed: func() error {
+			return requireProgram(s.etcd, "run .ci/etcd-newest.sh and set --etcd, or install the Debian package etcd-server")
+		},
+		command: func(self member, all []member) ([]string, error) {
+			return etcdCommand(s.etcd, self, all), nil
+		},
+		isLeader: isEtcdLeader,
+		connect:  connectEtcd,
+	}
+}
+
+// etcdCommand returns the command line of a server that takes etcd's flags.
+func etcdCommand(program string, self member, all []member) []string {
+	var peers []string
+	for _, peer := range all {
+		peers = append(peers, peer.name()+"=http://"+loopback(peer.peerPort))
+	}
+
+	clientURL := "http://" + self.address()
+	peerURL := "http://" + loopback(self.peerPort)
+	return []string{
+		program,
+		"--name=" + self.name(),
+		"--data-dir=" + self.dir,
+		"--listen-client-urls=" + clientURL,
+		"--advertise-client-urls=" + clientURL,
+		"--listen-peer-urls=" + peerURL,
+		"--initial-advertise-peer-urls=" + peerURL,
+		"--initial-cluster=" + strings.Join(peers, ","),
+	}
+}
+
+func dialEtcd(ctx context.Context, address string) (*clientv3.Client, error) {
+	return clientv3.New(clientv3.Config{Endpoints: []string{address}, Context: ctx, Logger: zap.NewNop()})
+}
+
+func isEtcdLeader(ctx context.Context, address string) (bool, error) {
+	connection, err := dialEtcd(ctx, address)
+	if err != nil {
+		return false, err
+	}
+	defer connection.Close()
+
+	status, err := connection.Status(ctx, address)
+	if err != nil {
+		return false, err
+	}
+	return status.Leader == status.Header.MemberId, nil
+}
+
+func connectEtcd(ctx context.Context, address, name string) (*client, error) {
+	connection, err := dialEtcd(ctx, address)
+	if err != nil {
+		return nil, err
+	}
+	session, err := concurrency.NewSession(connection, concurrency.WithTTL(int(sessionTTL.Seconds())))
+	if err != nil {
+		connection.Close()
+		return nil, err
+	}
+
+	mutex := concurrency.NewMutex(session, name)
+	do := func(work func()) error {
+		if err := mutex.Lock(ctx); err != nil {
+			return err
+		}
+		work()
+		return mutex.Unlock(ctx)
+	}
+	closeAll := func() {
+		session.Close()
+		connection.Close()
+	}
+	return &client{do: do, close: closeAll}, nil
+}

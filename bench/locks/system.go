@@ -1,0 +1,47 @@
+// What the comparison needs from each system.
+
+package main
+
+import (
+	"context"
+	"fmt"
+	"os/exec"
+	"time"
+)
+
+// sessionTTL is the lifetime of sessions and Redis locks in all systems. It is Tenure's default.
+const sessionTTL = 15 * time.Second
+
+// system is a server and its client library.
+type system struct {
+	name   string
+	warmup time.Duration
+	// installed returns an error that says how to get a missing server.
+	installed func() error
+	// command writes the configuration of one member, if any, and returns its command line.
+	command func(self member, all []member) ([]string, error)
+	// isLeader asks a member for its role. It is nil for a system without replication.
+	isLeader func(ctx context.Context, address string) (bool, error)
+	// connect opens a connection and a session for the named lock. Calls fail once ctx has ended.
+	connect func(ctx context.Context, address, lock string) (*client, error)
+}
+
+func (s system) String() string { return s.name }
+
+// client is one application's handle of one lock.
+type client struct {
+	// do acquires the lock, runs work and releases the lock.
+	do    func(work func()) error
+	close func()
+}
+
+func allSystems(s *settings) []system {
+	return []system{tenureSystem(s), etcdSystem(s), zookeeperSystem(s), redisSystem(s)}
+}
+
+func requireProgram(program, advice string) error {
+	if _, err := exec.LookPath(program); err != nil {
+		return fmt.Errorf("%w; %s", err, advice)
+	}
+	return nil
+}

@@ -1,0 +1,67 @@
+// Tenure, through Lock.Do.
+
+package main
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"strings"
+
+	tenure "example.org/tenure.git/clients/go"
+)
+
+const tenureName = "tenure"
+
+func tenureSystem(s *settings) system {
+	return system{
+		name:   tenureName,
+		warmup: s.warmup,
+		installed: func() error {
+			return requireProgram(s.tenured, "run `cargo build --release --bin tenured` and set --tenured")
+		},
+		command: func(self member, all []member) ([]string, error) {
+			return append(etcdCommand(s.tenured, self, all), strings.Fields(s.tenuredFlags)...), nil
+		},
+		isLeader: isEtcdLeader,
+		connect:  connectTenure,
+	}
+}
+
+func connectTenure(ctx context.Context, address, name string) (*client, error) {
+	// Do only logs a failed release, whereas the other libraries return it.
+	warnings := make(warningWriter, 1)
+	logger := slog.New(slog.NewTextHandler(warnings, &slog.HandlerOptions{Level: slog.LevelWarn}))
+
+	db, err := tenure.Open(address, tenure.TTL(sessionTTL), tenure.Logger(logger))
+	if err != nil {
+		return nil, err
+	}
+
+	lock := db.Lock(name)
+	do := func(work func()) error {
+		err := lock.Do(ctx, func(context.Context, *tenure.Locked) error {
+			work()
+			return nil
+		})
+
+		select {
+		case warning := <-warnings:
+			return errors.Join(err, warning)
+		default:
+			return err
+		}
+	}
+	return &client{do: do, close: func() { db.Close() }}, nil
+}
+
+// warningWriter turns log records into errors. It drops those for which it has no room.
+type warningWriter chan error
+
+func (w warningWriter) Write(record []byte) (int, error) {
+	select {
+	case w <- errors.New(strings.TrimSpace(string(record))):
+	default:
+	}
+	return len(record), nil
+}

@@ -1,0 +1,137 @@
+// One measurement: one workload on one system.
+
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"runtime"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// stallTimeout is how much longer than its duration a measurement may take, with its connections.
+const stallTimeout = time.Minute
+
+var errOverlap = errors.New("two clients held the same lock")
+
+type workload struct {
+	name    string
+	title   string
+	clients int
+	locks   int
+}
+
+func (w workload) String() string { return w.name }
+
+var allWorkloads = []workload{
+	{name: "own", title: "64 clients, a lock each", clients: 64, locks: 64},
+	{name: "single", title: "one client", clients: 1, locks: 1},
+	{name: "shared", title: "16 clients, one lock", clients: 16, locks: 1},
+}
+
+// measure runs the workload with new clients. The first error of any client ends it.
+func (w workload) measure(ctx context.Context, c *cluster, round int, duration time.Duration) (sample, error) {
+	ctx, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+
+	// A timer rather than a deadline, which gRPC would send with every call.
+	watchdog := time.AfterFunc(duration+stallTimeout, func() {
+		fail(fmt.Errorf("the clients did not finish within %v", duration+stallTimeout))
+	})
+	defer watchdog.Stop()
+
+	addresses, err := c.addresses(ctx)
+	if err != nil {
+		return sample{}, err
+	}
+
+	clients := make([]*client, w.clients)
+	defer w.eachClient(fail, func(i int) error {
+		if clients[i] != nil {
+			clients[i].close()
+		}
+		return nil
+	})
+
+	// The first lock establishes the connection and the session, and is not measured.
+	w.eachClient(fail, func(i int) (err error) {
+		// Libraries derive contexts, so a common one would be a point of contention.
+		own, cancel := context.WithCancel(ctx)
+		context.AfterFunc(ctx, cancel)
+
+		address := addresses[(i+round)%len(addresses)]
+		if clients[i], err = c.connect(own, address, fmt.Sprintf("%s-%d", w.name, i%w.locks)); err != nil {
+			return err
+		}
+		return clients[i].do(func() {})
+	})
+	if ctx.Err() != nil {
+		return sample{}, context.Cause(ctx)
+	}
+
+	// Keep the garbage of the previous system out of this one's CPU time.
+	runtime.GC()
+	before, errBefore := readUsage(c)
+	start := time.Now()
+	latencies := w.load(ctx, fail, clients, start.Add(duration))
+	elapsed := time.Since(start)
+	after, errAfter := readUsage(c)
+	if err := errors.Join(context.Cause(ctx), errBefore, errAfter); err != nil {
+		return sample{}, err
+	}
+
+	used := usage{servers: after.servers - before.servers, clients: after.clients - before.clients}
+	return newSample(slices.Concat(latencies...), elapsed, used), nil
+}
+
+// load makes each client lock at least once, and then until end. It returns the latencies by client.
+func (w workload) load(ctx context.Context, fail func(error), clients []*client, end time.Time) [][]time.Duration {
+	holders := make([]atomic.Int32, w.locks)
+	latencies := make([][]time.Duration, w.clients)
+
+	w.eachClient(fail, func(i int) error {
+		count := &holders[i%w.locks]
+		work := func() {
+			if count.Add(1) != 1 {
+				fail(errOverlap)
+			}
+			if w.clients > w.locks {
+				// Give a second holder the chance to run.
+				runtime.Gosched()
+			}
+			count.Add(-1)
+		}
+
+		for began := time.Now(); ctx.Err() == nil; {
+			if err := clients[i].do(work); err != nil {
+				return err
+			}
+
+			now := time.Now()
+			latencies[i] = append(latencies[i], now.Sub(began))
+			if now.After(end) {
+				break
+			}
+			began = now
+		}
+		return nil
+	})
+	return latencies
+}
+
+// eachClient runs step for all clients concurrently and waits for them. It passes errors to fail.
+func (w workload) eachClient(fail func(error), step func(i int) error) {
+	var group sync.WaitGroup
+	for i := range w.clients {
+		group.Go(func() {
+			if err := step(i); err != nil {
+				fail(err)
+			}
+		})
+	}
+	group.Wait()
+}

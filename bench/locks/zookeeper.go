@@ -1,0 +1,116 @@
+// ZooKeeper, through the Lock of go-zookeeper/zk.
+
+package main
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"log"
+	"net"
+	"os"
+	"path/filepath"
+	"strconv"
+
+	"github.com/go-zookeeper/zk"
+)
+
+const zookeeperConfig = `dataDir=%s
+clientPortAddress=127.0.0.1
+clientPort=%d
+tickTime=2000
+initLimit=10
+syncLimit=5
+forceSync=yes
+maxClientCnxns=0
+admin.enableServer=false
+`
+
+func zookeeperSystem(s *settings) system {
+	return system{
+		name:   "zookeeper",
+		warmup: s.jvmWarmup,
+		installed: func() error {
+			if _, err := os.Stat(s.zookeeperJar); err != nil {
+				return fmt.Errorf("%w; install the Debian package zookeeper or set --zookeeper-jar", err)
+			}
+			return requireProgram(s.java, "install the Debian package default-jre-headless or set --java")
+		},
+		command: func(self member, all []member) ([]string, error) {
+			return zookeeperCommand(s, self, all)
+		},
+		isLeader: isZookeeperLeader,
+		connect:  connectZookeeper,
+	}
+}
+
+// zookeeperCommand starts Java directly, because zkServer.sh would open a port for JMX.
+func zookeeperCommand(s *settings, self member, all []member) ([]string, error) {
+	config := fmt.Appendf(nil, zookeeperConfig, self.dir, self.clientPort)
+	if len(all) > 1 {
+		for _, peer := range all {
+			config = fmt.Appendf(config, "server.%d=%s:%d\n", peer.id, loopback(peer.peerPort), peer.electionPort)
+		}
+	}
+
+	configFile := filepath.Join(self.dir, "zoo.cfg")
+	if err := os.WriteFile(configFile, config, 0o600); err != nil {
+		return nil, err
+	}
+	if err := os.WriteFile(filepath.Join(self.dir, "myid"), []byte(strconv.Itoa(self.id)), 0o600); err != nil {
+		return nil, err
+	}
+
+	logger := filepath.Join(filepath.Dir(s.zookeeperJar), "slf4j-simple.jar")
+	return []string{
+		s.java,
+		"-Xmx1000m", // the default of zkServer.sh
+		"-XX:+DisableAttachMechanism",
+		"-XX:-UsePerfData",
+		"-Dzookeeper.jmx.log4j.disable=true",
+		"-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
+		"-cp", s.zookeeperJar + ":" + logger,
+		"org.apache.zookeeper.server.quorum.QuorumPeerMain", configFile,
+	}, nil
+}
+
+func isZookeeperLeader(ctx context.Context, address string) (bool, error) {
+	connection, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+	if err != nil {
+		return false, err
+	}
+	defer connection.Close()
+	defer context.AfterFunc(ctx, func() { connection.Close() })()
+
+	if _, err := io.WriteString(connection, "srvr"); err != nil {
+		return false, err
+	}
+	status, err := io.ReadAll(connection)
+	return bytes.Contains(status, []byte("Mode: leader")), err
+}
+
+func connectZookeeper(ctx context.Context, address, name string) (*client, error) {
+	connection, _, err := zk.Connect([]string{address}, sessionTTL, zk.WithLogger(log.New(io.Discard, "", 0)))
+	if err != nil {
+		return nil, err
+	}
+
+	// The library takes no context. Closing the connection ends its calls.
+	stop := context.AfterFunc(ctx, connection.Close)
+	closeOnce := func() {
+		if stop() {
+			connection.Close()
+		}
+	}
+
+	lock := zk.NewLock(connection, "/"+name, zk.WorldACL(zk.PermAll))
+	do := func(work func()) error {
+		if err := lock.Lock(); err != nil {
+			return err
+		}
+		work()
+		return lock.Unlock()
+	}
+	return &client{do: do, close: closeOnce}, nil
+}
