@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"os"
 	"strings"
 
 	tenure "example.org/tenure.git/clients/go"
@@ -59,6 +60,11 @@ func connectTenure(ctx context.Context, address, name string) (*client, error) {
 type warningWriter chan error
 
 func (w warningWriter) Write(record []byte) (int, error) {
+	// A late renewal fails no call, and the other libraries would not report it.
+	if strings.Contains(string(record), "connection suspended") {
+		return os.Stderr.Write(record)
+	}
+
 	select {
 	case w <- errors.New(strings.TrimSpace(string(record))):
 	default:
