@@ -159,7 +159,7 @@ func (a *acquisition) end() {
 		if !a.used {
 			s.countAbandoned(1)
 		}
-		go a.giveBack(valid)
+		s.releases.run(s.life, func() { a.giveBack(valid) })
 	})
 }
 

@@ -70,16 +70,17 @@ func (c *Client) do(ctx context.Context, call call) error {
 		defer cancel()
 	}
 	record := cmp.Or(call.trace, &trace{})
-	giveUp := now().after(call.held() + c.timeout)
+	attemptStart := now()
+	giveUp := attemptStart.after(call.held() + c.timeout)
 	patience := c.pool.patience(attemptTimeout, c.timeout/time.Duration(min(len(c.pool.members), 2)))
 	var pauses backoff
 
 	for attempt := 1; ctx.Err() == nil; attempt++ {
-		bound := giveUp.until()
+		record.sent = attemptStart
+		bound := max(time.Duration(giveUp-attemptStart), 0)
 		if !call.once {
 			bound = min(bound, call.held()+patience)
 		}
-		record.sent = now()
 		err := c.try(ctx, call, bound)
 		failed, isFault := errors.AsType[*fault](err)
 		if !isFault {
@@ -107,6 +108,7 @@ func (c *Client) do(ctx context.Context, call call) error {
 			return failed.final(record.uncertain, attempt)
 		}
 		sleep(ctx, pause)
+		attemptStart = now()
 	}
 	return context.Cause(ctx)
 }

@@ -52,6 +52,17 @@ const forever = 100 * 365 * 24 * time.Hour
 
 func (m moment) after(span time.Duration) moment { return m + moment(min(span, forever)) }
 
+// never is the end of a wait without a limit. Checking it needs no system call to read the clock.
+const never = moment(2 * forever)
+
+// fromNow returns the end of a wait that starts now.
+func fromNow(wait time.Duration) moment {
+	if wait >= forever {
+		return never
+	}
+	return now().after(wait)
+}
+
 func (m moment) elapsed() time.Duration { return time.Duration(now() - m) }
 
 // roundUp returns a duration in whole units. Rounding down would shorten a delay, a TTL or a wait.
@@ -64,7 +75,12 @@ func roundUp(span, unit time.Duration) int64 {
 }
 
 // until returns the time from now on, or 0 if the moment has passed.
-func (m moment) until() time.Duration { return max(time.Duration(m-now()), 0) }
+func (m moment) until() time.Duration {
+	if m == never {
+		return forever
+	}
+	return max(time.Duration(m-now()), 0)
+}
 
 // look is the longest sleep before the clock is read again. Timers stop while a machine is suspended,
 // the clock does not.
@@ -95,11 +111,16 @@ func sleepUntil(ctx context.Context, at moment) bool {
 // await waits until a channel delivers or is closed. It returns false if the context or the time ends
 // before.
 func await(ctx context.Context, signal <-chan struct{}, limit time.Duration) bool {
+	var timeout <-chan time.Time
+	if limit < forever {
+		timeout = time.After(limit)
+	}
+
 	select {
 	case <-signal:
 		return true
 	case <-ctx.Done():
-	case <-time.After(limit):
+	case <-timeout:
 	}
 	return false
 }

@@ -29,6 +29,13 @@ var reconnect = grpc.ConnectParams{
 	MinConnectTimeout: 5 * time.Second,
 }
 
+// Flow-control windows, in bytes. They are static because gRPC adapts its own by a ping after nearly
+// every small response, which doubles the packets of a lock.
+const (
+	streamWindow     = 4 << 20
+	connectionWindow = 16 << 20
+)
+
 // members parses a list of endpoints.
 func (s *settings) members(endpoints string) ([]*member, error) {
 	configured := s.tls != nil || s.files != tlsFiles{}
@@ -53,6 +60,7 @@ func (s *settings) members(endpoints string) ([]*member, error) {
 		}
 		options := []grpc.DialOption{
 			grpc.WithTransportCredentials(transport), grpc.WithConnectParams(reconnect),
+			grpc.WithStaticStreamWindowSize(streamWindow), grpc.WithStaticConnWindowSize(connectionWindow),
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)),
 		}
 		members = append(members, &member{

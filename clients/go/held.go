@@ -70,7 +70,7 @@ func (h *Held) Check() error {
 // run calls work with a context that ends when the grant is lost. It gives the grant back once work has
 // ended, also by a panic or runtime.Goexit.
 func (h *Held) run(ctx context.Context, work func(context.Context) error) error {
-	exit := h.client.running.enter(h)
+	grants, exit := h.client.running.enter(h)
 	if exit == nil {
 		return &LostError{clientClosed}
 	}
@@ -78,7 +78,8 @@ func (h *Held) run(ctx context.Context, work func(context.Context) error) error 
 	// A failed release does not undo the work. It is logged, and retried in the background.
 	defer func() { _ = h.acquisition.endAndWait() }()
 
-	ctx, cancel := either(context.WithValue(ctx, enclosingKey{h.client}, h.client.enclosing(ctx)), h.acquisition.life)
+	ctx = context.WithValue(ctx, enclosingKey{h.client}, h.client.withInherited(ctx, grants))
+	ctx, cancel := either(ctx, h.acquisition.life)
 	defer cancel()
 	if err := cmp.Or(h.Check(), context.Cause(ctx)); err != nil {
 		return err

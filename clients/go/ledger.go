@@ -31,6 +31,8 @@ type ledger struct {
 	// finished has the last ID of each free slot.
 	finished []int64
 	slots    int64
+	// spareOwners has the owner IDs of grants that were released cleanly.
+	spareOwners []string
 	// claims has the candidacies, and the last acquisition of each lock that is being ended.
 	claims map[claim]*acquisition
 	// abandoned counts the acquisitions that are being ended without having been used.
@@ -101,6 +103,26 @@ func (s *Session) track(a *acquisition) {
 		s.slots++
 	}
 	s.tracked[a.id] = a
+}
+
+// takeOwner returns an owner ID that no acquisition has. Reusing IDs lets the server rewrite the same
+// keys instead of accumulating deleted ones. The lock must be held.
+func (s *Session) takeOwner() string {
+	last := len(s.spareOwners) - 1
+	if last < 0 {
+		return fmt.Sprintf("%016x", randomID())
+	}
+
+	owner := s.spareOwners[last]
+	s.spareOwners = s.spareOwners[:last]
+	return owner
+}
+
+// spareOwner makes an owner ID available to later acquisitions.
+func (s *Session) spareOwner(owner string) {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	s.spareOwners = append(s.spareOwners, owner)
 }
 
 // apply acts on a report, unless a newer one is known. The lock must be held.

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -116,7 +115,11 @@ func (l *Lock) Acquire(ctx context.Context) (*Locked, error) {
 }
 
 func (l *Lock) acquire(ctx context.Context) (*Locked, error) {
-	giveUp := now().after(l.wait)
+	giveUp := fromNow(l.wait)
+	if !l.client.running.underAny(l.specs) {
+		return l.acquireBy(ctx, giveUp)
+	}
+
 	enclosing := l.client.enclosing(ctx)
 	nested := false
 	for _, spec := range l.specs {
@@ -167,11 +170,11 @@ func (l *Lock) acquireBy(ctx context.Context, giveUp moment) (*Locked, error) {
 
 // begin starts an acquisition, and returns it with its request.
 func (l *Lock) begin(ctx context.Context, session *Session) (*acquisition, *wire.AcquireLockRequest) {
-	leave := &wire.LeaveLockRequest{SessionId: session.id, OwnerId: fmt.Sprintf("%016x", randomID())}
 	var claims []claim
 	var previous *acquisition
 
 	session.lock.Lock()
+	leave := &wire.LeaveLockRequest{SessionId: session.id, OwnerId: session.takeOwner()}
 	for _, spec := range l.specs {
 		leave.Names = append(leave.Names, spec.GetName())
 		claims = append(claims, claim{name: spec.GetName()})
@@ -234,11 +237,13 @@ func requestUnlessOverdue(ctx context.Context, a *acquisition, request call, gra
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	if request.wait != nil {
-		go func() {
+		// Most requests are answered before this goroutine would start.
+		watcher := time.AfterFunc(overdueAfter/10, func() {
 			if await(ctx, a.stoppedWaiting, forever) && sleep(ctx, grace) {
 				cancel(errOverdue)
 			}
-		}()
+		})
+		defer watcher.Stop()
 	}
 	return a.session.request(ctx, request)
 }
@@ -266,7 +271,13 @@ func newLocked(a *acquisition, request *wire.AcquireLockRequest, grants []*wire.
 			}
 			out := &wire.ReleaseLockResponse{}
 			err := a.session.client.do(context.Background(), call{method: "/tenure.v1.Locks/Release", in: in, out: out, cleanup: true})
-			return out.GetOutcome() == wire.ReleaseLockResponse_RELEASED, err
+			released := out.GetOutcome() == wire.ReleaseLockResponse_RELEASED
+
+			// No delayed request may still name the owner.
+			if released && a.id != 0 && !a.attempts.uncertain {
+				a.session.spareOwner(request.GetOwnerId())
+			}
+			return released, err
 		}
 	}
 	return &Locked{hold(a, request.GetLocks(), guards...), grants}

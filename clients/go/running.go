@@ -20,28 +20,34 @@ type running struct {
 	lock sync.Mutex
 	// grants has the grants of each goroutine, the outermost first.
 	grants map[string][]*Held
+	// locks counts the grants by the names of their locks.
+	locks map[string]int
 	// idle is created by close, and closed once no function runs.
 	idle chan struct{}
 }
 
-// enter adds a grant, and returns the function that removes it. It returns nil after close.
-func (r *running) enter(held *Held) (exit func()) {
+// enter adds a grant. It returns all grants of this goroutine, and the function that removes the new
+// one, which is nil after close.
+func (r *running) enter(held *Held) (grants []*Held, exit func()) {
 	id := goroutineID()
 	r.lock.Lock()
 	defer r.lock.Unlock()
 	if r.idle != nil {
-		return nil
+		return nil, nil
 	}
 
 	if r.grants == nil {
 		r.grants = map[string][]*Held{}
+		r.locks = map[string]int{}
 	}
 	outer := r.grants[id]
 	r.grants[id] = append(slices.Clip(outer), held)
+	r.countLocks(held, 1)
 
-	return func() {
+	return slices.Clone(r.grants[id]), func() {
 		r.lock.Lock()
 		defer r.lock.Unlock()
+		r.countLocks(held, -1)
 		if r.grants[id] = outer; len(outer) == 0 {
 			delete(r.grants, id)
 		}
@@ -49,6 +55,21 @@ func (r *running) enter(held *Held) (exit func()) {
 			close(r.idle)
 		}
 	}
+}
+
+func (r *running) countLocks(held *Held, change int) {
+	for _, spec := range held.specs {
+		if r.locks[spec.GetName()] += change; r.locks[spec.GetName()] == 0 {
+			delete(r.locks, spec.GetName())
+		}
+	}
+}
+
+// underAny reports whether a function runs under one of these locks, on any goroutine.
+func (r *running) underAny(specs []*wire.LockSpec) bool {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	return slices.ContainsFunc(specs, func(spec *wire.LockSpec) bool { return r.locks[spec.GetName()] > 0 })
 }
 
 // close admits no more functions. The channel is closed once all have returned.
@@ -72,7 +93,7 @@ func (r *running) onThisGoroutine() []*Held {
 }
 
 // goroutineID returns the number in the first line of a stack trace. A context cannot replace it:
-// Close takes none, and nested code may use an unrelated one.
+// Close takes none, and nested code may use an unrelated one. The trace is slow, so callers avoid it.
 func goroutineID() string {
 	var buffer [40]byte
 	return strings.Fields(string(buffer[:runtime.Stack(buffer[:], false)]))[1]
@@ -84,7 +105,11 @@ type enclosingKey struct{ client *Client }
 // enclosing returns the valid grants that cannot be released while the caller waits: those of its
 // goroutine, and those whose release would cancel its context.
 func (c *Client) enclosing(ctx context.Context) []*Held {
-	grants := c.running.onThisGoroutine()
+	return c.withInherited(ctx, c.running.onThisGoroutine())
+}
+
+// withInherited adds the grants of a context to those of a goroutine, and removes the invalid ones.
+func (c *Client) withInherited(ctx context.Context, grants []*Held) []*Held {
 	if inherited, ok := ctx.Value(enclosingKey{c}).([]*Held); ok && ctx.Done() != nil {
 		for _, held := range inherited {
 			if !slices.Contains(grants, held) {

@@ -47,6 +47,8 @@ type Session struct {
 	times deadline
 	// refusal is the text of the last refusal since a renewal was confirmed.
 	refusal string
+	// releases runs the calls that end acquisitions.
+	releases workers
 	ledger
 }
 
@@ -282,8 +284,13 @@ var processLabels = sync.OnceValue(func() map[string]string {
 	}
 })
 
-// withProcessLabels adds the labels of this process to the application's, if there is room.
+// withProcessLabels adds the labels of this process to the application's, if there is room. The
+// result must not be changed.
 func withProcessLabels(labels map[string]string) map[string]string {
+	if len(labels) == 0 {
+		return processLabels()
+	}
+
 	all := maps.Clone(processLabels())
 	maps.Copy(all, labels)
 	if len(all) > labelsMax {
