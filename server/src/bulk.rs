@@ -77,7 +77,10 @@ pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
         .await
     });
 
-    task.join_next().await.and_then(Result::ok).unwrap_or(Err(TaskAborted))
+    match task.join_next().await {
+        Some(Ok(result)) => result,
+        Some(Err(_)) | None => Err(TaskAborted),
+    }
 }
 
 /// Drops a large value on a blocking thread.

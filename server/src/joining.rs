@@ -106,7 +106,8 @@ pub async fn resolve_identity(
     let others: Vec<Vec<String>> = others.map(|(_, urls)| url_strings(urls)).collect();
 
     if state == ClusterState::New {
-        return founder_or_assigned_identity(bootstrap, &describe_all(&others, net, timeout).await);
+        let responses = describe_all(&others, net, timeout).await;
+        return founder_or_assigned_identity(bootstrap, &responses);
     }
 
     if others.is_empty() {

@@ -71,7 +71,9 @@ pub fn start(settings: &Settings) -> Result<(), Error> {
     for output in &settings.outputs {
         let mut sink = open(output)?;
         // There is nowhere to report that the log cannot be written.
-        queues.push(Queue::start(move |line| drop(sink.write_all(line))).map_err(Error::Thread)?);
+        let write = move |line: &[u8]| drop(sink.write_all(line));
+        let queue = Queue::start(write).map_err(Error::Thread)?;
+        queues.push(queue);
     }
 
     let base_layer = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(Arc::new(Tee(queues)));
@@ -155,7 +157,11 @@ impl FatalLogger {
         for output in self.outputs.clone() {
             // If an output cannot be written, the others and the exit code still report the
             // failure.
-            let write = move |line: &[u8]| drop(open(&output).map(|mut sink| sink.write_all(line)));
+            let write = move |line: &[u8]| {
+                if let Ok(mut sink) = open(&output) {
+                    let _ = sink.write_all(line);
+                }
+            };
             let is_queued = Queue::start(write.clone()).is_ok_and(|queue| queue.push(line.as_bytes()));
             if !is_queued {
                 write(line.as_bytes());
@@ -199,7 +205,8 @@ impl AuditLog {
         // The timestamp must come first, so it is inserted after the entry's opening brace.
         let line = format!(r#"{{"ts":"{timestamp}",{}"#, &entry[1..]) + "\n";
 
-        if !self.queue.push(line.as_bytes()) {
+        let is_queued = self.queue.push(line.as_bytes());
+        if !is_queued {
             AuditLog::report_failure(&"the write queue is full", &line);
         }
     }
@@ -277,9 +284,10 @@ impl LogFile {
     /// Reopens the file if that was requested. Keeps the old one on failure, so that no line is lost.
     fn reopen_if_requested(&mut self) {
         let requested = REOPENINGS.load(Ordering::Relaxed);
-        if std::mem::replace(&mut self.reopenings, requested) == requested {
+        if self.reopenings == requested {
             return;
         }
+        self.reopenings = requested;
 
         match LogFile::open(&self.path) {
             Ok(reopened) => self.file = reopened.file,

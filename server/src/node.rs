@@ -485,9 +485,10 @@ async fn publish(writer: Writer, settings: Settings) {
         client_urls: settings.client_urls.clone(),
     };
 
-    while let Err(error) =
-        writer.write_internal(leases::command(Operation::MemberPublish(publish.clone()))).await
-    {
+    loop {
+        let command = leases::command(Operation::MemberPublish(publish.clone()));
+        let Err(error) = writer.write_internal(command).await else { return };
+
         tracing::debug!(?error, "cannot publish this member's client URLs; retrying");
         tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
     }

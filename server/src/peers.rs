@@ -221,7 +221,8 @@ impl Peers {
 
         for url in &urls {
             let connected = self.table.net.dial(url.clone()).await;
-            if connected.err().map(|error| error.kind()) != Some(io::ErrorKind::ConnectionRefused) {
+            let is_refused = connected.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
+            if !is_refused {
                 return false;
             }
         }

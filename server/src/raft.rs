@@ -368,8 +368,9 @@ impl Consensus {
     pub async fn leader_log_end(&self) -> Result<(u64, u64), Unavailable> {
         let log_end = self.raft.with_raft_state(|state| {
             let is_leader = state.server_state == ServerState::Leader;
-            is_leader
-                .then(|| (state.vote_ref().leader_id.term, state.log_ids.last().map_or(0, |id| id.index())))
+            let term = state.vote_ref().leader_id.term;
+            let last_index = state.log_ids.last().map_or(0, |id| id.index());
+            is_leader.then_some((term, last_index))
         });
         log_end.boxed().await.map_err(|_| Unavailable::Stopped)?.ok_or(Unavailable::NoLeader)
     }
@@ -482,7 +483,8 @@ fn submit<E>(proposal: impl Future<Output = Result<(), E>>) -> Result<(), Unavai
 async fn snapshot_when_due(raft: Raft, snapshot_due: Arc<Notify>) {
     loop {
         snapshot_due.notified().await;
-        if raft.trigger().snapshot().await.is_err() {
+        let triggered = raft.trigger().snapshot().await;
+        if triggered.is_err() {
             return;
         }
     }

@@ -162,10 +162,12 @@ impl Authenticator {
 
 /// Returns the user that the connection's certificate names, unless the client has a password.
 fn caller_without_token(headers: &HeaderMap, connection: &ConnectionInfo) -> Caller {
-    let name = connection.common_name().filter(|_| !headers.contains_key(&HAS_PASSWORD));
-    name.map_or(Caller::Anonymous, |name| {
-        Caller::User(Arc::new(Author { user: name.to_owned(), auth_revision: BY_CERTIFICATE }))
-    })
+    if headers.contains_key(&HAS_PASSWORD) {
+        return Caller::Anonymous;
+    }
+
+    let Some(name) = connection.common_name() else { return Caller::Anonymous };
+    Caller::User(Arc::new(Author { user: name.to_owned(), auth_revision: BY_CERTIFICATE }))
 }
 
 /// Layer that adds [`Authenticated`] to the services.

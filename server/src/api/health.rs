@@ -87,6 +87,7 @@ impl Health for HealthService {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let service = request.into_inner().service;
         let first = self.status(&service);
+        // The final status is sent when the member shuts down.
         let last = if service.is_empty() { ServingStatus::NotServing } else { first };
 
         let changes =

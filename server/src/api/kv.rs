@@ -234,16 +234,16 @@ impl Kv for KvService {
         let request = request.into_inner();
         check::range(&request).map_err(|refusal| status::from_refusal(&refusal))?;
 
-        let sorted = match request.sort_order() {
+        let has_custom_order = match request.sort_order() {
             SortOrder::None => false,
             SortOrder::Ascend => request.sort_target() != SortTarget::Key,
             SortOrder::Descend => true,
         };
-        let filtered = request.min_mod_revision != 0
+        let is_filtered = request.min_mod_revision != 0
             || request.max_mod_revision != 0
             || request.min_create_revision != 0
             || request.max_create_revision != 0;
-        if sorted || filtered {
+        if has_custom_order || is_filtered {
             let text = "tenure: RangeStream sends keys in order and unfiltered; use Range to sort or filter";
             return Err(Status::new(Code::Unimplemented, text));
         }

@@ -95,6 +95,8 @@ impl Maintenance for MaintenanceService {
             errors.push("etcdserver: no leader".into());
         }
 
+        let local_member = machine.members().get(self.headers.member_id());
+        let is_learner = local_member.is_some_and(|member| member.is_learner);
         let mut response = Response::new(StatusResponse {
             header: Some(self.headers.at(machine.revision())),
             version: ETCD_COMPATIBILITY_VERSION.into(),
@@ -106,15 +108,12 @@ impl Maintenance for MaintenanceService {
             raft_term: leadership.term,
             raft_applied_index: progress.applied,
             errors,
-            is_learner: machine
-                .members()
-                .get(self.headers.member_id())
-                .is_some_and(|member| member.is_learner),
+            is_learner,
             storage_version: "3.6.0".into(),
             downgrade_info: Some(DowngradeInfo::default()),
         });
 
-        // Tenure's own facts are metadata, so that the message stays etcd's.
+        // Tenure's own fields are sent as metadata, so that the message stays identical to etcd's.
         let metadata = response.metadata_mut();
         metadata.insert("tenure-version", MetadataValue::from_static(env!("CARGO_PKG_VERSION")));
         metadata.insert("tenure-feature-level", machine.level().into());
@@ -274,7 +273,8 @@ fn until_stalled<T: Send + 'static>(
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         while let Some(chunk) = chunks.recv().await {
-            if sender.send_timeout(chunk, SNAPSHOT_STALL_MAX).await.is_err() {
+            let sent = sender.send_timeout(chunk, SNAPSHOT_STALL_MAX).await;
+            if sent.is_err() {
                 drop(chunks);
                 let text = format!("tenure: the snapshot was not read for {SNAPSHOT_STALL_MAX:?}; retry");
                 // An error means that the client is gone.

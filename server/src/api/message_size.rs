@@ -76,13 +76,16 @@ where
 /// Extracts the request size from tonic's "message length too large" error, whose text is
 /// percent-encoded in the response headers. Returns `None` for any other response.
 fn rejected_size(headers: &HeaderMap) -> Option<u64> {
-    if Code::from_bytes(headers.get(Status::GRPC_STATUS)?.as_bytes()) != Code::OutOfRange {
+    let code = Code::from_bytes(headers.get(Status::GRPC_STATUS)?.as_bytes());
+    if code != Code::OutOfRange {
         return None;
     }
 
+    // The message is percent-encoded, so the number ends at the next encoded space.
     let text = headers.get(Status::GRPC_MESSAGE)?.to_str().ok()?;
     let (_, rest) = text.split_once("message%20length%20too%20large:%20found%20")?;
-    rest.split_once('%')?.0.parse().ok()
+    let (size, _) = rest.split_once('%')?;
+    size.parse().ok()
 }
 
 #[cfg(test)]

@@ -43,10 +43,8 @@ pub fn v1alpha_service() -> v1alpha::ServerReflectionServer<impl v1alpha::Server
 fn public_descriptors() -> Vec<u8> {
     let mut files = Files::decode(tenure_proto::DESCRIPTORS).expect(VALID_DESCRIPTORS);
     files.files.retain(|file| {
-        !FileDescriptorProto::decode(file.as_ref())
-            .expect(VALID_DESCRIPTORS)
-            .package()
-            .starts_with(INTERNAL_PACKAGE)
+        let descriptor = FileDescriptorProto::decode(file.as_ref()).expect(VALID_DESCRIPTORS);
+        !descriptor.package().starts_with(INTERNAL_PACKAGE)
     });
     files.encode_to_vec()
 }

@@ -176,9 +176,11 @@ impl Registry for RegistryService {
         // Headers may hold credentials, so only users who may set a policy can read them.
         let checks =
             response.services.iter_mut().filter_map(|service| service.policy.as_mut()?.check.as_mut());
-        let values: Vec<&mut String> = checks.flat_map(|check| check.headers.values_mut()).collect();
-        if !values.is_empty() && self.authorize(&author, &claims::to_administer()).await.is_err() {
-            values.into_iter().for_each(String::clear);
+        let header_values: Vec<&mut String> = checks.flat_map(|check| check.headers.values_mut()).collect();
+        let must_redact =
+            !header_values.is_empty() && self.authorize(&author, &claims::to_administer()).await.is_err();
+        if must_redact {
+            header_values.into_iter().for_each(String::clear);
         }
         Ok(reply::charged(response, &self.budget))
     }
@@ -348,8 +350,8 @@ impl InstancesWatch {
 
             match update.map_err(reason::from_failure)? {
                 Update::Part(instances) => {
-                    return Ok(self
-                        .response(self.follow.reported(), Event::SnapshotPart(SnapshotPart { instances })));
+                    let event = Event::SnapshotPart(SnapshotPart { instances });
+                    return Ok(self.response(self.follow.reported(), event));
                 }
                 Update::End(revision) => {
                     return Ok(self.response(revision, Event::SnapshotEnd(SnapshotEnd { revision })));
@@ -365,9 +367,8 @@ impl InstancesWatch {
                 Update::Reset(compact_revision) => {
                     // Drop the coalesced changes: the snapshot that follows includes them.
                     self.pending = None;
-                    return Ok(
-                        self.response(self.follow.reported(), Event::Reset(Reset { compact_revision }))
-                    );
+                    let event = Event::Reset(Reset { compact_revision });
+                    return Ok(self.response(self.follow.reported(), event));
                 }
             }
         }

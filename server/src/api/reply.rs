@@ -192,7 +192,11 @@ fn encode_frames<W: Divisible, I: IntoIterator<Item: Divisible> + 'static>(
 fn send(reservation: Reservation, parts: Parts) -> Messages<Bytes> {
     let parts = Arc::new(Mutex::new(Some(parts)));
     let unsent = Arc::downgrade(&parts);
-    reservation.start_sending(move || drop(unsent.upgrade().and_then(|parts| parts.lock().take())));
+    reservation.start_sending(move || {
+        // If the budget cancels the response, free the parts that have not been sent.
+        let cancelled = unsent.upgrade().and_then(|parts| parts.lock().take());
+        drop(cancelled);
+    });
 
     let frames = stream::try_unfold((parts, reservation, 0), |(parts, reservation, sent)| async move {
         if parts.lock().as_ref().is_some_and(|parts| parts.length() == 0) {

@@ -126,8 +126,9 @@ impl StreamState {
         match request.request_union? {
             RequestUnion::CreateRequest(request) => Some(self.create_watcher(&request)),
             RequestUnion::CancelRequest(cancel) => {
+                let existed = self.stream.cancel(WatchId(cancel.watch_id));
                 // Cancelling an unknown watcher gets no response.
-                self.stream.cancel(WatchId(cancel.watch_id)).then(|| WatchResponse {
+                existed.then(|| WatchResponse {
                     header: Some(self.headers.at(self.stream.watches().current())),
                     watch_id: cancel.watch_id,
                     canceled: true,
@@ -166,8 +167,9 @@ impl StreamState {
         let CreateError::Denied(refusal) = error else { return error.to_string() };
 
         let status = status::denied(refusal);
-        let text = String::from_utf8_lossy;
-        let range = || json!({ "key": text(&request.key), "range_end": text(&request.range_end) });
+        let key = String::from_utf8_lossy(&request.key);
+        let range_end = String::from_utf8_lossy(&request.range_end);
+        let range = || json!({ "key": key, "range_end": range_end });
         self.audit.log_denial(range, &status);
         status::to_go_string(&status)
     }

@@ -271,9 +271,10 @@ impl Ledger {
             let class = &mut self.classes[index];
             let Some(account) = self.accounts.get_mut(&client) else { return };
             let share = &mut account.shares[index];
-            let Some(next) = share.waiters.first_entry().filter(|next| class.fits(next.get().bytes)) else {
+            let Some(next) = share.waiters.first_entry() else { return };
+            if !class.fits(next.get().bytes) {
                 return;
-            };
+            }
 
             let (number, waiter) = next.remove_entry();
             share.hold(class, number, waiter.bytes);

@@ -360,8 +360,9 @@ async fn forward_updates(
 ) {
     loop {
         let result = watch.next().await.map(|update| (service.clone(), update));
-        let is_ok = result.is_ok();
-        if updates.send(result).await.is_err() || !is_ok {
+        let has_failed = result.is_err();
+        let sent = updates.send(result).await;
+        if has_failed || sent.is_err() {
             return;
         }
     }

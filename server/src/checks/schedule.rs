@@ -120,12 +120,12 @@ impl Schedule {
     /// instances of those services are dropped from the schedule; the caller must add them again.
     pub fn set_policies(&mut self, policies: &BTreeMap<String, ServicePolicy>) -> BTreeSet<String> {
         let previous = std::mem::replace(&mut self.policies, policies.clone());
-        let check = |policies: &BTreeMap<String, ServicePolicy>, service: &str| {
+        let check_of = |policies: &BTreeMap<String, ServicePolicy>, service: &str| {
             policies.get(service).and_then(|policy| policy.check.clone())
         };
         let services = previous.keys().chain(policies.keys()).cloned();
         let changed: BTreeSet<String> =
-            services.filter(|service| check(&previous, service) != check(policies, service)).collect();
+            services.filter(|service| check_of(&previous, service) != check_of(policies, service)).collect();
 
         for service in &changed {
             self.clear(service);
@@ -309,10 +309,9 @@ impl Schedule {
 
     /// Stores a check's best result, and decides whether to report it or to remove the instance.
     fn conclude(&mut self, check: Check, now_ms: u64) -> Next {
-        let (Some(instance), Some((member, result))) = (self.instances.get_mut(&check.key), check.best)
-        else {
-            return Next::Nothing;
-        };
+        let Some(instance) = self.instances.get_mut(&check.key) else { return Next::Nothing };
+        let Some((member, result)) = check.best else { return Next::Nothing };
+
         let is_same_reason =
             instance.latest.as_ref().is_some_and(|latest| latest.result.reason == result.reason);
         instance.latest = Some(Latest { member, result: result.clone(), at_ms: now_ms });
@@ -346,14 +345,14 @@ impl Schedule {
     pub fn latest(&self, service: &str, ids: &[String], now_ms: u64, unix_ms: u64) -> Vec<LatestCheck> {
         let to_proto = |((_, id), instance): (&InstanceKey, &RemoteInstance)| {
             let Latest { member, result, at_ms } = instance.latest.as_ref()?;
+            let checked_unix_ms = unix_ms.saturating_sub(now_ms.saturating_sub(*at_ms));
             Some(LatestCheck {
                 id: id.clone(),
                 health: result.health,
                 reason: result.reason.clone(),
                 latency_us: result.latency_us,
                 member_id: *member,
-                unix_ms: i64::try_from(unix_ms.saturating_sub(now_ms.saturating_sub(*at_ms)))
-                    .unwrap_or(i64::MAX),
+                unix_ms: i64::try_from(checked_unix_ms).unwrap_or(i64::MAX),
             })
         };
 
@@ -398,11 +397,15 @@ impl Schedule {
     pub fn record_heartbeat(&mut self, heartbeat: Heartbeat, result: &HeartbeatResult, now_ms: u64) {
         let key = (heartbeat.service, heartbeat.id);
         let Some(instance) = self.instances.get_mut(&key) else { return };
-        if result.outcome() == Outcome::Alive {
-            self.heartbeats.remove(&(instance.heartbeat_ms, key.clone()));
-            instance.heartbeat_ms = now_ms + u64::try_from(result.ttl_s).unwrap_or_default() * 1_000 / 2;
-            self.heartbeats.insert((instance.heartbeat_ms, key));
+        if result.outcome() != Outcome::Alive {
+            return;
         }
+
+        // Send the next heartbeat after half of the TTL.
+        let ttl_ms = u64::try_from(result.ttl_s).unwrap_or_default() * 1_000;
+        self.heartbeats.remove(&(instance.heartbeat_ms, key.clone()));
+        instance.heartbeat_ms = now_ms + ttl_ms / 2;
+        self.heartbeats.insert((instance.heartbeat_ms, key));
     }
 }
 

@@ -70,7 +70,11 @@ fn warn_ineffective_settings(
             "pub-key in --auth-token has no effect with an HMAC sign-method; priv-key is the shared secret",
         ),
     ];
-    warnings.extend(ineffective.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned()));
+    for (applies, text) in ineffective {
+        if applies {
+            warnings.push(text.to_owned());
+        }
+    }
 }
 
 impl Config {
@@ -100,10 +104,10 @@ fn parse_jwt_options(options: &str) -> Result<JwtSettings, String> {
         JwtSettings { method: String::new(), private_key: None, public_key: None, lifetime: JWT_LIFETIME };
 
     for option in options.split(',').filter(|option| !option.is_empty()) {
-        match option
-            .split_once('=')
-            .ok_or_else(|| format!("invalid option {option:?}; expected NAME=VALUE"))?
-        {
+        let Some(pair) = option.split_once('=') else {
+            return Err(format!("invalid option {option:?}; expected NAME=VALUE"));
+        };
+        match pair {
             ("sign-method", method) => method.clone_into(&mut jwt.method),
             ("priv-key", path) => jwt.private_key = Some(path.into()),
             ("pub-key", path) => jwt.public_key = Some(path.into()),

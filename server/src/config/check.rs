@@ -49,18 +49,18 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
     errors.record(check_logger(&observability));
     let log = errors.record(parse_log_flags(&observability));
 
-    // Continue only if every part is valid and the list of errors is empty.
-    let (Some(listen), Some(request_limits), Some(raft), Some(compaction), Some(auth), Some(log), []) =
-        (listen, request_limits, raft, compaction, auth, log, errors.0.as_slice())
+    if !errors.0.is_empty() {
+        return Err(errors.0);
+    }
+    // A part is missing only if it has recorded an error.
+    let (Some(listen), Some(request_limits), Some(raft), Some(compaction), Some(auth), Some(log)) =
+        (listen, request_limits, raft, compaction, auth, log)
     else {
         return Err(errors.0);
     };
 
     Ok(Config {
-        data_dir: match member.data_dir.as_deref() {
-            None | Some("") => PathBuf::from(format!("{}.etcd", member.name)),
-            Some(directory) => PathBuf::from(directory),
-        },
+        data_dir: data_dir_or_default(&member),
         wal_dir: member.wal_dir.as_deref().filter(|directory| !directory.is_empty()).map(PathBuf::from),
         raft,
         membership,
@@ -100,6 +100,14 @@ pub(super) fn build_config(flags: Flags, warnings: &mut Vec<String>) -> Result<C
         force_new_cluster: flags.unsafe_flags.force_new_cluster,
         initial,
     })
+}
+
+/// Returns the data directory, which defaults to `NAME.etcd` as in etcd.
+fn data_dir_or_default(member: &MemberFlags) -> PathBuf {
+    match member.data_dir.as_deref() {
+        None | Some("") => PathBuf::from(format!("{}.etcd", member.name)),
+        Some(directory) => PathBuf::from(directory),
+    }
 }
 
 /// Collects errors, so that the operator sees all of them at once.
@@ -232,7 +240,7 @@ fn parse_raft_flags(
 ) -> Result<Raft, Error> {
     check_raft_timing(member.heartbeat_interval, member.election_timeout).map_err(Error::check)?;
 
-    // An oversized request limit is reported by `request_limits`.
+    // An oversized request limit is reported by `parse_limit_flags`.
     let segment_bytes_min = 2 * request_bytes_max.min(Limits::REQUEST_BYTES_LIMIT / 2);
     if !(segment_bytes_min..=LOG_SEGMENT_BYTES_MAX).contains(&member.log_segment_bytes) {
         return Err(Error::check(format!(
@@ -283,6 +291,9 @@ fn check_raft_timing(heartbeat: Duration, election: Duration) -> Result<(), Stri
 
 /// Validates the size limits of requests and responses, and resolves the storage quota.
 fn parse_limit_flags(flags: &LimitFlags) -> Result<Limits, Error> {
+    const MIB: u64 = 1 << 20;
+    const GIB: u64 = 1 << 30;
+
     if !(1..=Limits::REQUEST_BYTES_LIMIT).contains(&flags.max_request_bytes) {
         return Err(Error::check(format!(
             "--max-request-bytes[{}] must be from 1 to {}",
@@ -293,10 +304,12 @@ fn parse_limit_flags(flags: &LimitFlags) -> Result<Limits, Error> {
 
     for (flag, bytes, max) in [
         ("max-response-bytes", flags.max_response_bytes, Limits::RESPONSE_BYTES_LIMIT),
-        ("response-budget-bytes", flags.response_budget_bytes, 1 << 40),
+        ("response-budget-bytes", flags.response_budget_bytes, 1024 * GIB),
     ] {
-        if let Some(bytes) = bytes.filter(|bytes| !(1 << 20..=max).contains(bytes)) {
-            return Err(Error::check(format!("--{flag}[{bytes}] must be from 1MiB to {}GiB", max >> 30)));
+        if let Some(bytes) = bytes
+            && !(MIB..=max).contains(&bytes)
+        {
+            return Err(Error::check(format!("--{flag}[{bytes}] must be from 1MiB to {}GiB", max / GIB)));
         }
     }
 

@@ -60,8 +60,10 @@ pub(super) fn parse_addresses(text: &str) -> Result<Addresses, String> {
 
 /// Parses a domain of at most 128 bytes into lower-case labels.
 pub(super) fn parse_domain(text: &str) -> Result<Domain, String> {
+    const DOMAIN_BYTES_MAX: usize = 128;
+
     let labels: Vec<String> = text.trim_matches('.').split('.').map(str::to_ascii_lowercase).collect();
-    if labels.iter().all(|label| is_label(label)) && text.len() <= 128 {
+    if labels.iter().all(|label| is_label(label)) && text.len() <= DOMAIN_BYTES_MAX {
         Ok(Domain(labels))
     } else {
         Err(format!("invalid domain {text:?}; expected a DNS name such as tenure or services.example.com"))

@@ -139,13 +139,10 @@ impl Reader<'_> {
             let section_keys = || SECTIONS.iter().filter(|(name, ..)| *name == section.key);
             match section_keys().find(|(_, key, _)| *key == pair.key) {
                 Some((_, _, flag)) => self.read_setting((*flag).to_owned(), path, pair.value),
-                None => self.add_error(
-                    pair.line,
-                    unknown_key_message(
-                        &path,
-                        closest_match(&pair.key, section_keys().map(|(_, key, _)| *key)),
-                    ),
-                ),
+                None => {
+                    let suggestion = closest_match(&pair.key, section_keys().map(|(_, key, _)| *key));
+                    self.add_error(pair.line, unknown_key_message(&path, suggestion));
+                }
             }
         }
     }

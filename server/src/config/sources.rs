@@ -101,7 +101,10 @@ pub(super) fn gather(
     let file_to_check = check.as_ref().and_then(|check| check.file.clone());
     match file_to_check.or_else(|| config_file_path(&pairs, &variables)) {
         Some(path) => {
-            sources.read_file(&known, &path, files, overridden_by_file(&known, &pairs, &variables));
+            let ignored = overridden_by_file(&known, &pairs, &variables);
+            sources.read_file(&known, &path, files, ignored);
+
+            // Only --recover-root may be combined with a configuration file.
             sources.add_flags(pairs.into_iter().filter(|(name, _)| name == RECOVER_ROOT));
             variables.retain(|(variable, _)| setting_name(variable).is_some_and(|name| name == RECOVER_ROOT));
             sources.add_environment(&known, variables);
@@ -122,11 +125,11 @@ pub(super) fn gather(
 /// input, so that parse errors can be reported as JSON too.
 pub(super) fn requests_json(arguments: &[OsString], environment: &[(OsString, OsString)]) -> bool {
     let strip_dashes = |text: &OsString| text.to_str().map(|text| text.trim_start_matches('-').to_owned());
-    let has_json_flag =
-        arguments.iter().any(|argument| strip_dashes(argument).as_deref() == Some("log-format=json"))
-            || arguments
-                .windows(2)
-                .any(|pair| strip_dashes(&pair[0]).as_deref() == Some("log-format") && pair[1] == "json");
+    let is_inline_flag = |argument: &OsString| strip_dashes(argument).as_deref() == Some("log-format=json");
+    let is_flag_and_value =
+        |pair: &[OsString]| strip_dashes(&pair[0]).as_deref() == Some("log-format") && pair[1] == "json";
+    let has_json_flag = arguments.iter().any(is_inline_flag) || arguments.windows(2).any(is_flag_and_value);
+
     let is_json_variable = |(name, value): &(OsString, OsString)| {
         (name == "TENURE_LOG_FORMAT" || name == "ETCD_LOG_FORMAT") && value == "json"
     };
@@ -284,7 +287,9 @@ impl Sources {
                 }
                 kind => {
                     let kind = kind.copied().unwrap_or(Kind::Value);
-                    errors.extend(normalize::normalize_value(flag, kind, setting, warnings).err());
+                    if let Err(error) = normalize::normalize_value(flag, kind, setting, warnings) {
+                        errors.push(error);
+                    }
                 }
             }
         }

@@ -243,13 +243,15 @@ fn is_secure(url: &Url) -> bool {
 /// Checks that `https` URLs have a certificate.
 fn require_certificate(kind: &str, urls: &[ListenUrl], tls: Option<&Tls>) -> Result<(), Error> {
     let prefix = if kind == "peer" { "peer-" } else { "" };
-    match (urls.iter().map(ListenUrl::url).find(|url| is_secure(url)), tls) {
-        (Some(url), None) => Err(Error::check(format!(
-            "TLS key/cert (--{prefix}cert-file, --{prefix}key-file) must be provided for {kind} url \
-             {url} with HTTPS scheme"
-        ))),
-        _ => Ok(()),
+    let Some(url) = urls.iter().map(ListenUrl::url).find(|url| is_secure(url)) else { return Ok(()) };
+    if tls.is_some() {
+        return Ok(());
     }
+
+    Err(Error::check(format!(
+        "TLS key/cert (--{prefix}cert-file, --{prefix}key-file) must be provided for {kind} url \
+         {url} with HTTPS scheme"
+    )))
 }
 
 /// Refuses a certificate that no listener uses, unless it `has_other_use` or would protect nothing.
@@ -334,22 +336,25 @@ fn optional_path(path: &Option<String>) -> Option<PathBuf> {
 
 /// Validates the TLS versions and cipher suites. Insecure suites are dropped with a warning.
 fn parse_protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protocol, Error> {
+    const TLS_1_2: u8 = 12;
+    const TLS_1_3: u8 = 13;
+
     let parse_version = |flag, text: &str, default| match text {
         "" => Ok(default),
-        "TLS1.2" => Ok(12),
-        "TLS1.3" => Ok(13),
+        "TLS1.2" => Ok(TLS_1_2),
+        "TLS1.3" => Ok(TLS_1_3),
         other => Err(Error::check(format!(
             "unexpected TLS version {other:?} for --{flag}; expected TLS1.2 or TLS1.3"
         ))),
     };
-    let min_version = parse_version("tls-min-version", &flags.tls_min_version, 12)?;
-    let max_version = parse_version("tls-max-version", &flags.tls_max_version, 13)?;
+    let min_version = parse_version("tls-min-version", &flags.tls_min_version, TLS_1_2)?;
+    let max_version = parse_version("tls-max-version", &flags.tls_max_version, TLS_1_3)?;
     if min_version > max_version {
         return Err(Error::check("--tls-min-version is greater than --tls-max-version".to_owned()));
     }
 
     let requested = split_list(&flags.cipher_suites);
-    if min_version == 13 && !requested.is_empty() {
+    if min_version == TLS_1_3 && !requested.is_empty() {
         let text = "--cipher-suites cannot be set when only TLS1.3 is enabled; omit it";
         return Err(Error::check(text.to_owned()));
     }
@@ -382,11 +387,14 @@ fn parse_protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protoc
 
     // A list of only TLS 1.3 suites leaves none for TLS 1.2.
     let has_tls12_suites = requested.is_empty() || !only_tls13;
-    if !has_tls12_suites && max_version == 12 {
+    if !has_tls12_suites && max_version == TLS_1_2 {
         let text = "--cipher-suites contains only TLS 1.3 suites, but --tls-max-version is TLS1.2";
         return Err(Error::check(text.to_owned()));
     }
-    Ok(Protocol { tls12: min_version == 12 && has_tls12_suites, tls13: max_version == 13, cipher_suites })
+
+    let tls12 = min_version == TLS_1_2 && has_tls12_suites;
+    let tls13 = max_version == TLS_1_3;
+    Ok(Protocol { tls12, tls13, cipher_suites })
 }
 
 fn split_list(text: &str) -> Vec<String> {

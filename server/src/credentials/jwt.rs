@@ -111,9 +111,11 @@ impl Jwt {
         let private = private.map(|key| (key, scheme));
         let jwt = Jwt { algorithm, lifetime_s, keys: Keys::Pair { private, public, verification } };
 
-        // With keys of two pairs, every login would succeed and every token would be refused.
+        // With mismatched keys, every login would succeed and every token would be refused.
+        let keys_match =
+            || jwt.sign(b"probe").is_some_and(|signature| jwt.is_valid_signature(b"probe", &signature));
         if let (Some(private_key), Some(public_key)) = (private_key, public_key)
-            && !jwt.sign(b"probe").is_some_and(|signature| jwt.is_valid_signature(b"probe", &signature))
+            && !keys_match()
         {
             return Err(format!(
                 "pub-key={} does not belong to priv-key={}; replace it, or omit pub-key",
@@ -145,10 +147,11 @@ impl Jwt {
             serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()
         };
 
-        let algorithm_matches = decode(header)?.get("alg")?.as_str() == Some(self.algorithm);
-        if !algorithm_matches
-            || !self.is_valid_signature(signed.as_bytes(), &URL_SAFE_NO_PAD.decode(signature).ok()?)
-        {
+        if decode(header)?.get("alg")?.as_str() != Some(self.algorithm) {
+            return None;
+        }
+        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
+        if !self.is_valid_signature(signed.as_bytes(), &signature) {
             return None;
         }
 
@@ -245,7 +248,10 @@ fn read_public_key(path: &Path, scheme: SignatureScheme) -> Result<Vec<u8>, Stri
         _ => (256..=1_050, "an RSA key of 2048 to 8192 bits"),
     };
     if !lengths.contains(&key.len()) {
-        return Err(format!("{} does not suit this sign-method, which requires {expected}", path.display()));
+        return Err(format!(
+            "{} has the wrong key type; this sign-method requires {expected}",
+            path.display()
+        ));
     }
     Ok(key)
 }

@@ -88,7 +88,8 @@ impl Passwords {
         // Back off exponentially. The exponent is capped so that the shift cannot overflow.
         let failures = self.failures.get(user).unwrap_or(0);
         if let Some(doublings) = failures.checked_sub(FAILURES_BEFORE_DELAY) {
-            tokio::time::sleep(INITIAL_DELAY.saturating_mul(1 << doublings.min(10)).min(DELAY_MAX)).await;
+            let delay = INITIAL_DELAY.saturating_mul(1 << doublings.min(10)).min(DELAY_MAX);
+            tokio::time::sleep(delay).await;
         }
 
         let cost = self.cost;

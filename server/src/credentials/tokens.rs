@@ -200,6 +200,8 @@ fn decode(text: &[u8], key: &[u8]) -> Option<(Token, u64)> {
     if header[0] != VERSION {
         return None;
     }
+
+    // The version byte is followed by three big-endian numbers.
     let read_u64 = |offset: usize| header[offset..offset + 8].try_into().map(u64::from_be_bytes).ok();
     let issued_ms = read_u64(1)?;
     let auth_revision = read_u64(9)?;

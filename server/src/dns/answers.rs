@@ -104,14 +104,19 @@ fn address_records(targets: &[Target], kind: RecordType) -> impl Iterator<Item =
             *weights.entry(*address).or_default() += u64::from(target.weight);
         }
     }
+
+    // Addresses of weight 0 are returned only if there are no others.
     if weights.values().any(|weight| *weight > 0) {
         weights.retain(|_, weight| *weight > 0);
     }
 
     let addresses = targets.iter().flat_map(|target| &target.addresses);
-    addresses
-        .filter(move |address| address.is_ipv4() == (kind == RecordType::A))
-        .filter_map(move |address| Some(Candidate::new(RData::from(*address), weights.remove(address)?)))
+    let of_family = addresses.filter(move |address| address.is_ipv4() == (kind == RecordType::A));
+    of_family.filter_map(move |address| {
+        // Removing the weight skips later duplicates of the address.
+        let weight = weights.remove(address)?;
+        Some(Candidate::new(RData::from(*address), weight))
+    })
 }
 
 /// Returns a CNAME record for one of the host names that this member cannot resolve, in case the
@@ -120,14 +125,16 @@ fn address_records(targets: &[Target], kind: RecordType) -> impl Iterator<Item =
 fn alias(request: &Request, targets: &[Target], rng: &mut Rng) -> Response {
     let to_alias = |target: &Target| match &target.host {
         Host::Name(host) if target.port.is_some() => {
-            Some(Candidate::new(RData::CNAME(CNAME(to_name(host.split('.'))?)), target.weight.into()))
+            let name = to_name(host.split('.'))?;
+            Some(Candidate::new(RData::CNAME(CNAME(name)), target.weight.into()))
         }
         _ => None,
     };
     let mut aliases: Vec<Candidate> = targets.iter().filter_map(to_alias).collect();
 
     shuffle(&mut aliases, rng);
-    fill(request, aliases.into_iter().take(1), 0, rng)
+    let ttl_s = 0;
+    fill(request, aliases.into_iter().take(1), ttl_s, rng)
 }
 
 /// Returns an SRV record for each distinct host and port.

@@ -209,8 +209,8 @@ impl Directory {
         let to_name = |record: &KeyValue| match kind {
             Kind::Service | Kind::Election => root.segments(&record.key)?.pop(),
             Kind::PatroniScope => {
-                let (scope, key) =
-                    str::from_utf8(record.key.strip_prefix(root.as_bytes())?).ok()?.rsplit_once('/')?;
+                let path = str::from_utf8(record.key.strip_prefix(root.as_bytes())?).ok()?;
+                let (scope, key) = path.rsplit_once('/')?;
                 patroni::SCOPE_KEYS.contains(&key).then(|| scope.to_owned())
             }
         };

@@ -67,7 +67,8 @@ async fn serve_udp(dns: &Arc<Dns>, socket: &Socket) {
     });
 
     let serve_query = |(packet, route): (Vec<u8>, Route)| async move {
-        if let Some(response) = respond(dns, packet, route.client.ip(), Transport::Udp).await {
+        let response = respond(dns, packet, route.client.ip(), Transport::Udp).await;
+        if let Some(response) = response {
             // A client retries if the response is lost.
             let _ = socket.send(&response, route).await;
         }

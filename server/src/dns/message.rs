@@ -86,16 +86,21 @@ impl Request {
         }
 
         // Check the counts before decoding records, to bound the work for one packet.
-        let is_plain =
-            counts.queries == 1 && counts.answers == 0 && counts.authorities <= 1 && counts.additionals <= 4;
-        let message = is_plain.then(|| Message::from_vec(packet).ok()).flatten();
+        const ADDITIONALS_MAX: u16 = 4;
+        let is_plain = counts.queries == 1
+            && counts.answers == 0
+            && counts.authorities <= 1
+            && counts.additionals <= ADDITIONALS_MAX;
+        let message = if is_plain { Message::from_vec(packet).ok() } else { None };
         let Some(mut message) = message else {
             let is_query = metadata.op_code == OpCode::Query;
             let code = if is_query { ResponseCode::FormErr } else { ResponseCode::NotImp };
 
-            // Without an OPT record, the client would conclude that EDNS is not supported.
             let mut response = Message::error_msg(metadata.id, metadata.op_code, code);
-            response.queries.extend(Query::read(&mut decoder).ok().filter(|_| counts.queries == 1));
+            if counts.queries == 1 {
+                response.queries.extend(Query::read(&mut decoder).ok());
+            }
+            // Without an OPT record, the client would conclude that EDNS is not supported.
             response.edns = (counts.additionals > 0).then(|| response_edns(&Edns::new()));
             return Err(response.to_vec().ok());
         };
@@ -189,7 +194,9 @@ impl Request {
             let emit = |address: &IpAddr| {
                 emit_record(encoder, owner, offset, response.ttl_s, &RData::from(*address))
             };
-            if addresses.iter().try_for_each(emit).is_err() {
+            let emitted = addresses.iter().try_for_each(emit);
+            if emitted.is_err() {
+                // Additional records are optional, so omit a set that does not fit.
                 encoder.set_offset(start);
                 encoder.trim();
                 break;

@@ -57,6 +57,7 @@ fn parse_relative(labels: &[&str]) -> Subject {
         [endpoint] if endpoint.starts_with('_') => Subject::Intermediate,
         [digits, "addr"] => parse_address(digits).map_or(Subject::Unknown, Subject::Address),
         [name @ .., "leader"] => Subject::Leader(to_owned(name)),
+        // An SRV name of the form `_service._endpoint` (RFC 2782).
         [first, parents @ .., endpoint, "service"] | [first, parents @ .., endpoint]
             if first.starts_with('_') && endpoint.starts_with('_') =>
         {

@@ -76,9 +76,8 @@ impl Target {
             None => first?,
             Some(selector) => {
                 let named = registration.endpoints.iter().find(|endpoint| {
-                    [&endpoint.name, &endpoint.protocol]
-                        .iter()
-                        .any(|label| label.eq_ignore_ascii_case(selector))
+                    endpoint.name.eq_ignore_ascii_case(selector)
+                        || endpoint.protocol.eq_ignore_ascii_case(selector)
                 });
                 let accepts_first = matches!(selector, "tcp" | "udp") || has_tag(instance, selector);
                 named.or(first.filter(|_| accepts_first))?
@@ -119,7 +118,9 @@ impl Target {
                 return None;
             }
         }
-        Some(Target::new(host, port, 1, vec![address.to_owned()]))
+
+        let weight = 1;
+        Some(Target::new(host, port, weight, vec![address.to_owned()]))
     }
 }
 

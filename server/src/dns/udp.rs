@@ -35,6 +35,8 @@ enum LocalAddress {
 impl Socket {
     pub fn bind(address: SocketAddr) -> io::Result<Socket> {
         let socket = net::udp_socket(address)?;
+
+        // On a wildcard address, a response must be sent from its query's destination address.
         match socket.local_addr()? {
             bound if !bound.ip().is_unspecified() => {}
             SocketAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?,

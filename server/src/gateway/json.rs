@@ -31,17 +31,17 @@ pub fn read(json: &[u8], descriptor: &MessageDescriptor) -> Result<Decoded, Stri
 
     let mut unknown = Vec::new();
     let mut reader = serde_json::Deserializer::from_slice(json);
-    let message = DynamicMessage::deserialize(descriptor.clone(), &mut reader)
-        .and_then(|message| reader.end().map(|()| message))
-        .or_else(|_| {
-            // Retry with normalized JSON. prost-reflect's option to ignore unknown fields would
-            // also ignore unknown enum names, which must be rejected.
-            let mut value = serde_json::from_slice(json)?;
-            normalize(&mut value, descriptor, &mut unknown);
-            DynamicMessage::deserialize(descriptor.clone(), value)
-        })
-        .map_err(|error| error.to_string())?;
+    let mut parsed = DynamicMessage::deserialize(descriptor.clone(), &mut reader)
+        .and_then(|message| reader.end().map(|()| message));
+    if parsed.is_err() {
+        // Retry with normalized JSON. prost-reflect's option to ignore unknown fields would also
+        // ignore unknown enum names, which must be rejected.
+        let mut value: Value = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+        normalize(&mut value, descriptor, &mut unknown);
+        parsed = DynamicMessage::deserialize(descriptor.clone(), value);
+    }
 
+    let message = parsed.map_err(|error| error.to_string())?;
     Ok(Decoded { bytes: message.encode_to_vec(), unknown })
 }
 

@@ -238,14 +238,13 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
             let next_revision = range.header.as_ref().map_or(0, |header| header.revision) + 1;
             // Keep only the revision during the wait, to save memory. The client already has the
             // value.
-            range.kvs = range
-                .kvs
-                .iter()
-                .map(|kv| KeyValue { mod_revision: kv.mod_revision, ..KeyValue::default() })
-                .collect();
+            let revision_only =
+                |kv: &KeyValue| KeyValue { mod_revision: kv.mod_revision, ..KeyValue::default() };
+            range.kvs = range.kvs.iter().map(revision_only).collect();
 
             // After a timeout, the first response is still current.
-            if let Ok(changed) = tokio::time::timeout(wait, self.next_change(request, next_revision)).await {
+            let waited = tokio::time::timeout(wait, self.next_change(request, next_revision)).await;
+            if let Ok(changed) = waited {
                 changed?;
                 range = self.unary(RANGE, &request.range()).await?;
             }
@@ -299,8 +298,8 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
                     WatchResponse::decode(message).map_err(|error| Status::internal(error.to_string()))?;
                 if update.canceled {
                     // A read fails with the proper status if the caller has lost its permission.
-                    self.unary::<RangeResponse>(RANGE, &RangeRequest { count_only: true, ..request.range() })
-                        .await?;
+                    let count = RangeRequest { count_only: true, ..request.range() };
+                    self.unary::<RangeResponse>(RANGE, &count).await?;
                     return Err(Status::unavailable(update.cancel_reason));
                 }
                 if !update.events.is_empty() {
@@ -362,7 +361,8 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
         let success = vec![RequestOp { request: Some(operation) }];
         let mut txn = TxnRequest { compare: request.compares(), success, failure: Vec::new() };
 
-        // Both branches need permission, and an unconditional write must not need that to read.
+        // Permissions are checked for both branches. Add the read only if there is a condition,
+        // so that an unconditional write needs no read permission.
         if !txn.compare.is_empty() {
             let read_revision = Operation::RequestRange(RangeRequest { keys_only: true, ..request.range() });
             txn.failure.push(RequestOp { request: Some(read_revision) });
@@ -374,11 +374,10 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
 /// Returns whether the key has changed from the client's copy, as identified by `If-None-Match`.
 /// A missing key counts as changed only if the client sent that header.
 fn is_modified(request: &KeyRequest, range: &RangeResponse) -> bool {
-    match (request.if_none_match, range.kvs.first()) {
-        (None, record) => record.is_some(),
-        (Some(_), None) => true,
-        (Some(known), Some(record)) => !etag_matches(known, record.mod_revision),
-    }
+    let Some(cached) = request.if_none_match else { return !range.kvs.is_empty() };
+
+    // The deletion of the key counts as a modification.
+    range.kvs.first().is_none_or(|record| !etag_matches(cached, record.mod_revision))
 }
 
 fn etag_matches(tag: Tag, revision: i64) -> bool {

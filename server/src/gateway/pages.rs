@@ -105,10 +105,10 @@ impl Pages {
     pub async fn handle(&self, method: &Method, uri: &Uri) -> Response<Body> {
         let path = uri.path();
         let query = uri.query().unwrap_or_default();
-        if !matches!(path, "/version" | "/health" | "/metrics" | prometheus::PATH)
-            && !path.starts_with("/livez")
-            && !path.starts_with("/readyz")
-        {
+        let is_known = matches!(path, "/version" | "/health" | "/metrics" | prometheus::PATH)
+            || path.starts_with("/livez")
+            || path.starts_with("/readyz");
+        if !is_known {
             return text_response(StatusCode::NOT_FOUND, "404 page not found\n");
         }
         if method != Method::GET && method != Method::HEAD {
@@ -145,11 +145,10 @@ impl Pages {
         let reason = match self.first_active_alarm(&excluded.collect::<Vec<_>>()) {
             Some(alarm) => format!("ALARM {alarm}"),
             None if !serializable && self.problem() == Some(Problem::NoLeader) => "RAFT NO LEADER".to_owned(),
-            None => self
-                .first_failure(serializable)
-                .await
-                .map(|error| format!("RANGE ERROR:{error}"))
-                .unwrap_or_default(),
+            None => match self.first_failure(serializable).await {
+                Some(error) => format!("RANGE ERROR:{error}"),
+                None => String::new(),
+            },
         };
 
         let healthy = reason.is_empty();
@@ -182,7 +181,12 @@ impl Pages {
     /// Tries a linearizable read. Fails as soon as a problem is known, before the read times out.
     async fn linearizable_read(&self) -> Result<(), String> {
         let mut health = self.health.clone();
-        let problem = async { health.wait_for(|health| health.problem.is_some()).await.ok()?.problem };
+        let problem = async {
+            let unhealthy = health.wait_for(|health| health.problem.is_some()).await.ok()?;
+            unhealthy.problem
+        };
+
+        // Fail early if a problem is detected, instead of waiting for the read to time out.
         tokio::select! {
             biased;
             Some(problem) = problem => Err(problem.to_string()),
@@ -265,11 +269,10 @@ impl Pages {
             }
             Check::Serving if !self.serving.load(Ordering::Relaxed) => Err(NOT_SERVING.to_owned()),
             Check::NonLearner | Check::Serving => Ok(()),
-            Check::Disk => self
-                .health
-                .borrow()
-                .hung_disk
-                .map_or(Ok(()), |disk| Err(Problem::DiskStalled(disk).to_string())),
+            Check::Disk => match self.health.borrow().hung_disk {
+                Some(disk) => Err(Problem::DiskStalled(disk).to_string()),
+                None => Ok(()),
+            },
         }
     }
 }

@@ -114,11 +114,17 @@ impl Discovery {
             }
         }
 
-        let mut exists = !instances.is_empty() || query.services.is_empty();
-        for service in &query.services {
-            exists = exists || self.service_exists(service).await?;
+        if !instances.is_empty() || query.services.is_empty() {
+            return Ok(Some(instances));
         }
-        Ok(exists.then_some(instances))
+
+        // Distinguish a service without matching instances from an unknown service.
+        for service in &query.services {
+            if self.service_exists(service).await? {
+                return Ok(Some(instances));
+            }
+        }
+        Ok(None)
     }
 
     async fn service_exists(&self, service: &str) -> Result<bool, Error> {
@@ -176,7 +182,9 @@ impl Query {
                 ("service", "") => {
                     return Err("the parameter service is empty; omit it to list all services\n".to_owned());
                 }
-                ("service", service) => drop(parsed.services.insert(service.to_owned())),
+                ("service", service) => {
+                    parsed.services.insert(service.to_owned());
+                }
                 ("prefix", prefix) if parsed.prefix.is_empty() => parsed.prefix = prefix.to_owned(),
                 ("endpoint", endpoint) if parsed.endpoint.is_none() => {
                     parsed.endpoint = Some(endpoint.to_owned())

@@ -61,7 +61,8 @@ impl Splitter {
 
         while let Some(byte) = self.bytes.get(self.scanned) {
             self.scanned += 1;
-            if self.scan_byte(*byte) {
+            let ends_object = self.scan_byte(*byte);
+            if ends_object {
                 let object = self.bytes.split_to(self.scanned).freeze();
                 self.scanned = 0;
                 return Ok(Some(object));

@@ -114,8 +114,10 @@ impl Text {
     pub fn into_stream(self, first: Bytes) -> impl Stream<Item = Result<Bytes, Status>> + Send {
         let rest = stream::unfold(Some(self), |text| async move {
             let mut text = text?;
-            Some(match text.next().await.transpose()? {
+            let chunk = text.next().await.transpose()?;
+            Some(match chunk {
                 Ok(chunk) => (Ok(chunk), Some(text)),
+                // Between lines, an error is sent as the final line. Otherwise it aborts the body.
                 Err(status) if text.is_stream && !text.is_partial => {
                     (Ok(errors::stream_line(&status).into()), None)
                 }

@@ -67,9 +67,12 @@ impl Transcoder {
         if self.open.is_empty() {
             // Start the next message: read gRPC's flag byte and length. Shape 0 is the schema's
             // root type.
-            let (Ok(_), Ok(length)) = (input.try_get_u8(), input.try_get_u32()) else { return Ok(false) };
+            let Ok(_compression_flag) = input.try_get_u8() else { return Ok(false) };
+            let Ok(length) = input.try_get_u32() else { return Ok(false) };
             self.open.push(begin_message(&self.schema, 0, length as usize, text));
         }
+
+        // Convert until the message ends or more input is needed.
         while step(&self.schema, &mut self.open, &mut input, text)? {}
 
         match input.len() {

@@ -112,7 +112,8 @@ async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Part
         let request = Request::from_parts(head, Body::new(StreamBody::new(Box::pin(body))));
         let response = call::call(route, service, request, shared.body_bytes_max).await;
         // After an error the socket is dropped without a closing handshake.
-        if send_lines(response.into_body(), &mut sink).await.is_some() {
+        let sent = send_lines(response.into_body(), &mut sink).await;
+        if sent.is_some() {
             let _ = sink.close().await;
         }
     };
@@ -135,7 +136,8 @@ async fn send_lines(body: Body, socket: &mut (impl Sink<Message> + Unpin)) -> Op
         let line = text.strip_suffix(b"\n");
         let is_final = line.is_some() || body.is_end_stream();
 
-        socket.send(fragment(text.slice_ref(line.unwrap_or(&text)), kind, is_final)).await.ok()?;
+        let payload = text.slice_ref(line.unwrap_or(&text));
+        socket.send(fragment(payload, kind, is_final)).await.ok()?;
         kind = if is_final { Data::Text } else { Data::Continue };
     }
 

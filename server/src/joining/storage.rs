@@ -57,7 +57,8 @@ pub async fn open_incarnations(
         saved.await.map_err(io::Error::other).flatten().map_err(storage_error)?;
     }
 
-    peers.incarnations().restore(table, if is_used { Stage::Admitted } else { Stage::Asking });
+    let stage = if is_used { Stage::Admitted } else { Stage::Asking };
+    peers.incarnations().restore(table, stage);
 
     let mut known = peers.incarnations().known();
     let peers = peers.clone();

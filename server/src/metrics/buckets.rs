@@ -68,9 +68,9 @@ impl Snapshot {
         for &(bound, count) in &self.cumulative {
             let count = count as f64;
             if count >= rank && count > lower_count {
-                return Some(
-                    lower_bound + (bound - lower_bound) * (rank - lower_count) / (count - lower_count),
-                );
+                // Interpolate linearly within the bucket.
+                let offset = (bound - lower_bound) * (rank - lower_count) / (count - lower_count);
+                return Some(lower_bound + offset);
             }
             lower_bound = bound;
             lower_count = count;

@@ -124,7 +124,8 @@ impl Compactor {
             }
 
             let request = CompactInternal { revision: revision.0 };
-            match self.writer.write_internal(command(Operation::CompactInternal(request))).await {
+            let written = self.writer.write_internal(command(Operation::CompactInternal(request))).await;
+            match written {
                 Ok(_) => tracing::debug!(%revision, bytes, "compacted the history of internal keys"),
                 Err(error) => {
                     tracing::debug!(?error, "cannot compact the history of internal keys; retrying")
@@ -141,7 +142,8 @@ impl Compactor {
         }
 
         let request = CompactionRequest { revision: revision.0, physical: false };
-        match self.writer.write_internal(command(Operation::Compact(request))).await {
+        let written = self.writer.write_internal(command(Operation::Compact(request))).await;
+        match written {
             Ok(_) => tracing::info!(%revision, "compacted history"),
             // Another compaction was faster.
             Err(Error::Refused(Refusal::Compacted)) => {}

@@ -303,15 +303,13 @@ impl Leases {
             let machine = view.machine();
             machine.access(author.as_ref())?.check_time_to_live(id, with_keys, machine.leases())?;
 
-            let ttl = machine.leases().get(id).zip(remaining).map(|(lease, remaining_s)| TimeToLive {
-                granted_s: lease.ttl_s,
-                remaining_s: remaining_s.min(lease.ttl_s),
-                keys: lease
-                    .keys
-                    .iter()
-                    .take_while(|_| with_keys)
-                    .map(|key| Bytes::copy_from_slice(key))
-                    .collect(),
+            let ttl = machine.leases().get(id).zip(remaining).map(|(lease, remaining_s)| {
+                let keys = if with_keys {
+                    lease.keys.iter().map(|key| Bytes::copy_from_slice(key)).collect()
+                } else {
+                    Vec::new()
+                };
+                TimeToLive { granted_s: lease.ttl_s, remaining_s: remaining_s.min(lease.ttl_s), keys }
             });
             Ok((ttl, machine.revision()))
         };

@@ -216,8 +216,9 @@ impl Raiser {
             return;
         }
 
-        match self.writer.write_internal(command(Operation::LevelRaise(LevelRaise { level, members }))).await
-        {
+        let operation = Operation::LevelRaise(LevelRaise { level, members });
+        let written = self.writer.write_internal(command(operation)).await;
+        match written {
             // The entry had no effect, because the membership changed after the poll.
             Ok(_) if self.view.machine().level() < level => {}
             Ok(_) => tracing::info!(

@@ -161,7 +161,8 @@ impl Members {
             Ok::<(), Error>(())
         };
 
-        if !matches!(tokio::time::timeout(HANDOVER_TIMEOUT, transfer).await, Ok(Ok(()))) {
+        let result = tokio::time::timeout(HANDOVER_TIMEOUT, transfer).await;
+        if !matches!(result, Ok(Ok(()))) {
             tracing::warn!(
                 "cannot transfer leadership within {} s; the other members will hold an election",
                 HANDOVER_TIMEOUT.as_secs()
@@ -221,7 +222,8 @@ impl Members {
                 continue;
             }
 
-            match self.consensus.change(&roster, crate::raft::Change::Promote { id }).await {
+            let promoted = self.consensus.change(&roster, crate::raft::Change::Promote { id }).await;
+            match promoted {
                 Ok(_) => {
                     tracing::info!(member = %MemberId(id), "promoted a new member to voter after it caught up")
                 }
@@ -307,9 +309,10 @@ impl Members {
             }
 
             // Wait before the next attempt, but only until the leadership changes.
-            if let Ok(Err(_)) =
-                tokio::time::timeout(self.settings.election_timeout / 4, leadership.changed()).await
-            {
+            let changed =
+                tokio::time::timeout(self.settings.election_timeout / 4, leadership.changed()).await;
+            let is_stopping = matches!(changed, Ok(Err(_)));
+            if is_stopping {
                 return Err(Unavailable::Stopped.into());
             }
         }

@@ -366,7 +366,7 @@ impl LocalStore {
             Refusal::NoSpace => Failure::Exhausted(
                 "the storage quota is exceeded; delete keys, compact, then disarm the alarm".into(),
             ),
-            Refusal::Corrupt => Failure::Forbidden("the data of the members differs (alarm CORRUPT)".into()),
+            Refusal::Corrupt => Failure::Forbidden("the members have different data (alarm CORRUPT)".into()),
             Refusal::Auth(refusal) => Failure::Denied(format!("etcdserver: {}", refusal.text())),
             Refusal::UnknownCommand => Failure::Forbidden(
                 "a member does not support this command; upgrade it to the version of the other members"

@@ -97,11 +97,15 @@ impl Quota {
 
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if self.is_alarm_raised() && self.view.quota_bytes() < bytes_max / 10 * LOW_WATER_TENTHS {
-                match self.writer.write_internal(self.alarm_command(AlarmAction::Deactivate)).await {
-                    Ok(_) => tracing::info!("space is available again; cleared the NOSPACE alarm"),
-                    Err(error) => tracing::warn!(?error, "cannot clear the NOSPACE alarm; retrying"),
-                }
+            let low_water = bytes_max / 10 * LOW_WATER_TENTHS;
+            if !self.is_alarm_raised() || self.view.quota_bytes() >= low_water {
+                continue;
+            }
+
+            let written = self.writer.write_internal(self.alarm_command(AlarmAction::Deactivate)).await;
+            match written {
+                Ok(_) => tracing::info!("space is available again; cleared the NOSPACE alarm"),
+                Err(error) => tracing::warn!(?error, "cannot clear the NOSPACE alarm; retrying"),
             }
         }
     }

@@ -145,7 +145,9 @@ impl ReadIndex {
         let was_idle = {
             let mut rounds = self.rounds.lock();
             add(&mut rounds);
-            !std::mem::replace(&mut rounds.in_flight, true)
+            let was_idle = !rounds.in_flight;
+            rounds.in_flight = true;
+            was_idle
         };
 
         if was_idle {
@@ -162,7 +164,7 @@ impl ReadIndex {
             let (readers, members) = {
                 let mut rounds = self.rounds.lock();
                 rounds.in_flight =
-                    !(batches.is_empty() && rounds.readers.is_empty() && rounds.members.is_empty());
+                    !batches.is_empty() || !rounds.readers.is_empty() || !rounds.members.is_empty();
                 if !rounds.in_flight {
                     rounds.remote = Some(remote);
                     return;
@@ -259,7 +261,8 @@ impl ReadIndex {
             let delay = RETRY_DELAY.min(Duration::from_millis(first.deadline_ms - now));
             // Retry, whether or not the leader has changed. An error means that this member is
             // stopping.
-            if let Ok(Err(_)) = tokio::time::timeout(delay, self.leadership.changed()).await {
+            let changed = tokio::time::timeout(delay, self.leadership.changed()).await;
+            if matches!(changed, Ok(Err(_))) {
                 complete_all(std::mem::take(batches), Err(Unavailable::Stopped));
             }
         }

@@ -73,7 +73,8 @@ impl Reader {
 
             let revision = machine.revision();
             let mut scan = Scan::new(request, &machine)?;
-            if self.read_if_small(&machine, std::slice::from_mut(&mut scan), budget)? {
+            let is_complete = self.read_if_small(&machine, std::slice::from_mut(&mut scan), budget)?;
+            if is_complete {
                 return Ok(Read { response: scan.finish(), revision, reservation: Reservation::default() });
             }
             (Scans::new(self.view.clone(), self.view.retain_history(), vec![scan]), revision)
@@ -139,7 +140,8 @@ impl Reader {
         budget: Option<&Budget>,
     ) -> Result<bool, Fatal> {
         let mut effort = FIRST_STEP;
-        if !scans.iter_mut().all(|scan| scan.select(machine.index(), &mut effort)) {
+        let is_selected = scans.iter_mut().all(|scan| scan.select(machine.index(), &mut effort));
+        if !is_selected {
             return Ok(false);
         }
         if budget.is_some() && scans.iter().map(Scan::bytes).sum::<usize>() > budget::FREE_BYTES {
@@ -147,7 +149,8 @@ impl Reader {
         }
 
         for scan in scans {
-            if !scan.try_complete(machine.index(), self.view.store(), &mut effort)? {
+            let is_complete = scan.try_complete(machine.index(), self.view.store(), &mut effort)?;
+            if !is_complete {
                 return Ok(false);
             }
         }

@@ -197,11 +197,12 @@ impl Reconciler {
     }
 
     fn items_for_delivery(&self, delivery: &Delivery) -> BTreeSet<WorkItem> {
-        delivery
-            .pieces
-            .iter()
-            .flat_map(|piece| self.items_for_revision(&piece.events().collect::<Vec<_>>()))
-            .collect()
+        let mut items = BTreeSet::new();
+        for piece in delivery.pieces.iter() {
+            let events: Vec<&Event> = piece.events().collect();
+            items.extend(self.items_for_revision(&events));
+        }
+        items
     }
 
     /// Returns the items to reconcile after a revision.
@@ -236,7 +237,8 @@ impl Reconciler {
 
         async move {
             let Some(reconcile) = reconcile else { return (item, true) };
-            match offload::run(Lane::Bulk, reconcile(store, item.1.clone())).await {
+            let result = offload::run(Lane::Bulk, reconcile(store, item.1.clone())).await;
+            match result {
                 Ok(()) => (item, true),
                 Err(failure) => {
                     tracing::debug!(kind = item.0, name = item.1, %failure, "reconciliation failed; retrying");

@@ -48,7 +48,8 @@ impl Node {
         if recovery == Recovery::ForcedNewCluster && members.len() > 1 {
             return Ok(());
         }
-        if !self.reach_level(members).await? {
+        let has_level = self.reach_level(members).await?;
+        if !has_level {
             tracing::warn!(
                 "cannot raise the revision to the wall clock, because a member runs an earlier version or \
                  has --max-feature-level; fencing tokens may repeat. Complete the upgrade, then POST the highest \

@@ -64,6 +64,7 @@ fn item_for_key(key: &[u8]) -> Option<String> {
 /// Runs the check that an item encodes; see [`CHECK_TAGS`].
 fn reconcile(store: LocalStore, item: String) -> BoxFuture<'static, Result<(), Failure>> {
     Box::pin(async move {
+        // An item is the tag of a check, followed by the service's name.
         let mut chars = item.chars();
         let first_char = chars.next();
         let check = CHECK_TAGS

@@ -161,6 +161,7 @@ async fn compact(
         }
     }
 
+    // The range end `\0` selects all keys.
     let interval = if all_keys { Interval::new(&[], &[0]) } else { internal::interval() };
     sweep(view, floors, &interval, pace).await
 }

@@ -63,7 +63,8 @@ impl Hub {
     /// budget. Returns true if work remains.
     fn advance(&mut self) -> bool {
         self.to_wake.extend(self.watchers.advance(&mut self.work_left));
-        if self.to_wake.is_empty() && std::mem::take(&mut self.wake_all) {
+        if self.to_wake.is_empty() && self.wake_all {
+            self.wake_all = false;
             self.to_wake.extend(self.wakers.keys());
         }
 
@@ -147,7 +148,8 @@ impl Watches {
     fn update(&self, change: impl FnOnce(&mut Hub)) {
         let mut hub = self.hub.lock();
         change(&mut hub);
-        if hub.advance() {
+        let has_more_work = hub.advance();
+        if has_more_work {
             self.unfinished.notify_one();
         }
     }

@@ -143,9 +143,11 @@ impl Writer {
     /// Writes an internal command as the leader. Unlike other writes, it is never forwarded.
     pub async fn write_as_leader(&self, command: Command) -> Result<Written, Error> {
         self.gate.check(level::required(&command)).await?;
-        let proposal = Proposal::encode(command, 0);
+        let trailer_bytes = 0;
+        let proposal = Proposal::encode(command, trailer_bytes);
         let admitted = self.admission.reserve_unchecked(proposal.len());
-        self.finish(self.propose_locally(Proposal(proposal.into()), admitted).await)
+        let outcome = self.propose_locally(Proposal(proposal.into()), admitted).await;
+        self.finish(outcome)
     }
 
     /// Proposes a command as the leader, and returns the entry's position as soon as it is
@@ -158,7 +160,8 @@ impl Writer {
     /// Proposes on this member if it leads, and otherwise through the leader.
     async fn propose(&self, proposal: Vec<u8>, admitted: Admitted) -> Result<Written, Error> {
         if !self.leadership.borrow().is_leader {
-            return self.finish(self.forward(proposal, admitted).await);
+            let outcome = self.forward(proposal, admitted).await;
+            return self.finish(outcome);
         }
 
         let proposal = Proposal(proposal.into());

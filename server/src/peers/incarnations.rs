@@ -151,7 +151,8 @@ impl Incarnations {
 
         let Some(&member) = conflicts.first() else { return Ok(()) };
         // Logs once per member, because the peer keeps calling.
-        if self.reported.lock().insert(member) {
+        let is_first_report = self.reported.lock().insert(member);
+        if is_first_report {
             tracing::error!(
                 member = %MemberId(member), %peer,
                 "a member was restarted without its data, so the history of this peer may differ; refusing its \

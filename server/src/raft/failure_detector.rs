@@ -67,7 +67,8 @@ impl FailureDetector {
                     vote = wait_for_leader_exit(&raft, &peers, &mut streams) => vote,
                 };
                 let Some(leader_vote) = leader_vote else { return };
-                if replace_leader(&raft, &peers, leader_vote, inbound.is_stalled()).await.is_err() {
+                let replaced = replace_leader(&raft, &peers, leader_vote, inbound.is_stalled()).await;
+                if replaced.is_err() {
                     return;
                 }
             }
@@ -163,9 +164,9 @@ async fn replace_leader(
 
     // Voters campaign in the order of their IDs. Learners and stalled members do not campaign.
     let voters: Vec<u64> = raft.voter_ids().filter(|id| *id != leader).collect();
-    let Some(rank) = voters.iter().position(|id| *id == peers.local_id().0 && !stalled) else {
-        return Ok(());
-    };
+    let rank = voters.iter().position(|id| *id == peers.local_id().0);
+    let Some(rank) = rank.filter(|_| !stalled) else { return Ok(()) };
+
     let election_timeout = peers.response_timeout();
     let mut delay = election_timeout / DETECTION_DIVISOR + election_timeout / STAGGER_DIVISOR * rank as u32;
 

@@ -49,7 +49,10 @@ impl Cluster {
 
         // A leader whose log is stalled cannot save its vote for the successor.
         let votes = self.able_to_vote() + usize::from(disk != Disk::Log);
-        self.best_successor(self.voters.iter().filter(is_better)).filter(|_| votes >= self.quorum)
+        if votes < self.quorum {
+            return None;
+        }
+        self.best_successor(self.voters.iter().filter(is_better))
     }
 
     /// Chooses a successor if no quorum can connect to the leader. The other voters must form a

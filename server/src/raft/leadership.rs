@@ -74,9 +74,8 @@ pub fn track(
         let mut last_seen = None;
         loop {
             let metrics = updates.borrow_watched().clone();
-            for (id, peer) in
-                metrics.membership_config.membership().nodes().filter(|(id, _)| **id != metrics.id)
-            {
+            let nodes = metrics.membership_config.membership().nodes();
+            for (id, peer) in nodes.filter(|(id, _)| **id != metrics.id) {
                 peers.set_addresses(*id, &peer.peer_urls);
             }
 
@@ -88,8 +87,8 @@ pub fn track(
             // Member 0 means that no leader has made contact yet.
             let unsaved = unsaved_leader.filter(|unsaved| unsaved.member != 0 && *unsaved >= saved);
             let leader = unsaved.map(|unsaved| unsaved.member).or(metrics.current_leader);
-            let missing = leader.is_none() || silent && !just_changed;
-            let lost = missing || left_behind && !just_changed;
+            let missing = leader.is_none() || (silent && !just_changed);
+            let lost = missing || (left_behind && !just_changed);
             let current = Leadership {
                 term: unsaved.unwrap_or(saved).term,
                 leader,
@@ -165,7 +164,8 @@ impl Reporter {
 
         let leader_term = current.leader_term()?;
         let was_lost = std::mem::take(&mut self.lost);
-        if self.last.replace(leader_term) != Some(leader_term) {
+        let previous = self.last.replace(leader_term);
+        if previous != Some(leader_term) {
             return Some(LeadershipEvent::Elected(leader_term));
         }
         was_lost.then_some(LeadershipEvent::Reconnected(leader_term))

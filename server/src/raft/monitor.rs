@@ -174,7 +174,7 @@ impl Monitor {
             problem: disk_problem.or(overdue.map(|_| Problem::NoLeader)).or(cluster_problem),
             hung_disk,
             silent: overdue.is_some(),
-            left_behind: unreachable || hung_disk.is_some() && behind,
+            left_behind: unreachable || (hung_disk.is_some() && behind),
             unsaved_leader: (self.stalled == Some(Disk::Log)).then_some(table.leader),
         };
         self.health.send_if_modified(|previous| std::mem::replace(previous, health) != health);
@@ -186,14 +186,19 @@ impl Monitor {
         self.parts.meters.store_wait.set(Duration::from_millis(disks.store_wait_ms));
 
         let stalled = Disk::stalled(disks, self.election_ms);
-        match (std::mem::replace(&mut self.stalled, stalled), stalled) {
-            (before, Some(disk)) if before != stalled => tracing::warn!(
+        let previous = std::mem::replace(&mut self.stalled, stalled);
+        if stalled == previous {
+            return;
+        }
+
+        if let Some(disk) = stalled {
+            tracing::warn!(
                 waited_ms = disk.wait_ms(disks),
-                "{}: a write does not complete; check the device and its file system",
+                "{}: a write has not completed; check the device and its file system",
                 Problem::DiskStalled(disk)
-            ),
-            (Some(disk), None) => tracing::info!("the disk of the {} has recovered", disk.name()),
-            _ => {}
+            );
+        } else if let Some(disk) = previous {
+            tracing::info!("the disk of the {} has recovered", disk.name());
         }
     }
 
@@ -201,9 +206,12 @@ impl Monitor {
     fn advance(&mut self, table: &mut ContactTable, metrics: &Metrics, is_leader: bool) {
         // The silence ends with an election or, on the leader, with a new response from a quorum.
         let membership = metrics.membership_config.membership();
-        let has_new_leader = self.vote.replace(metrics.vote) != Some(metrics.vote) && metrics.vote.committed;
+        let has_new_leader = self.vote != Some(metrics.vote) && metrics.vote.committed;
+        self.vote = Some(metrics.vote);
         let quorum_acked = metrics.last_quorum_acked.map(|at| *at);
-        let has_new_ack = std::mem::replace(&mut self.quorum_acked, quorum_acked) != quorum_acked;
+        let has_new_ack = self.quorum_acked != quorum_acked;
+        self.quorum_acked = quorum_acked;
+
         let has_quorum = is_leader && (has_new_ack || membership.voter_ids().eq([metrics.id]));
         table.silent_ms = if has_new_leader || has_quorum { 0 } else { table.silent_ms + self.tick_ms };
 
@@ -238,7 +246,9 @@ impl Monitor {
         let unreachable = contact.unlinked_ms >= UNREACHABLE_TICKS * self.tick_ms;
 
         // Warn before the `unreachable` threshold, since the leader may hand over before then.
-        if contact.unlinked_ms >= self.election_ms && self.stalled.is_none() && self.unlinked.insert(leader) {
+        let is_overdue = contact.unlinked_ms >= self.election_ms && self.stalled.is_none();
+        if is_overdue && !self.unlinked.contains(&leader) {
+            self.unlinked.insert(leader);
             tracing::warn!(
                 leader = %MemberId(leader), address = self.parts.peers.urls(leader), error = contact.link_error,
                 "cannot connect to the leader although its heartbeats arrive; check firewalls, DNS and its peer URLs"
@@ -307,7 +317,8 @@ impl Monitor {
         let allowed_ms = CONNECT_TICKS * self.tick_ms + CONNECT_ROUND_TRIPS * response.round_trip_ms;
         let disconnected = contact.unlinked_ms > allowed_ms;
 
-        if disconnected && self.unlinked.insert(id) {
+        if disconnected && !self.unlinked.contains(&id) {
+            self.unlinked.insert(id);
             let local = metrics.membership_config.membership().get_node(&metrics.id);
             tracing::warn!(
                 member = %MemberId(id), address = local.map(|local| local.peer_urls.join(",")),

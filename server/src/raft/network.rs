@@ -246,7 +246,8 @@ impl Connection {
     /// again.
     fn log_connectivity(&mut self, failure: Option<&RPCError<TypeConfig>>) {
         let Some(error) = failure else {
-            if std::mem::take(&mut self.silence).logged {
+            let silence = std::mem::take(&mut self.silence);
+            if silence.logged {
                 tracing::info!(member = %MemberId(self.target), "the connection to a member is restored");
             }
             return;
@@ -270,8 +271,8 @@ pub async fn resign(peers: &Peers, voter: u64, vote: Vote) {
     let mut client = ReplicationClient::new(channel);
 
     // After a failure, the voter's election timeout applies.
-    let _ = tokio::time::timeout(peers.response_timeout(), client.transfer(peers.request_to(voter, request)))
-        .await;
+    let call = client.transfer(peers.request_to(voter, request));
+    let _ = tokio::time::timeout(peers.response_timeout(), call).await;
 }
 
 /// Returns the error for a stream of entries that worked and then broke.

@@ -81,10 +81,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let view = self.view.clone();
         // The disk may take tens of milliseconds, which would block other tasks of the runtime.
-        simulation::blocking(move || view.store().sync())
-            .await
-            .map_err(io::Error::other)?
-            .map_err(io::Error::other)?;
+        let synced = simulation::blocking(move || view.store().sync()).await.map_err(io::Error::other)?;
+        synced.map_err(io::Error::other)?;
 
         let snapshot = self.snapshot.clone().map_err(io::Error::other)?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: Data::Local(snapshot) })

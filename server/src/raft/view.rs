@@ -88,7 +88,8 @@ impl View {
             simulation::blocking(move || work(&view)).await
         });
 
-        task.await.ok().and_then(Result::ok).ok_or(Unavailable::Stopped)
+        let inspected = task.await.map_err(|_| Unavailable::Stopped)?;
+        inspected.map_err(|_| Unavailable::Stopped)
     }
 
     /// Pauses apply until the returned guard is dropped. Returns `None` if that would block.

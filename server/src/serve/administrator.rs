@@ -104,7 +104,8 @@ async fn propose(node: &Node, change: Change) -> Result<(), Error> {
     let command = Command { operation, ..Command::default() };
 
     for attempt in 0_u32.. {
-        match node.writer.write_internal(command.clone()).await {
+        let written = node.writer.write_internal(command.clone()).await;
+        match written {
             Ok(_) | Err(node::Error::Refused(Refusal::Auth(AuthRefusal::UserExists))) => return Ok(()),
             Err(node::Error::Refused(refusal)) if refusal != Refusal::AuthUnsupported => {
                 return Err(Error::Recovery(format!("the cluster rejected the change: {refusal:?}")));

@@ -9,8 +9,11 @@ use crate::metrics::Responses;
 
 /// Creates the response budget. Limits that are not configured are derived from available memory.
 pub fn response_budget(limits: &Limits, meters: Responses) -> Budget {
+    const BUDGET_BYTES_MAX: u64 = 256 << 20;
+
+    // By default, all responses share an eighth of the memory, and a single one may use a quarter.
     let memory = available_memory(|path| std::fs::read_to_string(path).ok()).unwrap_or(u64::MAX);
-    let shared = limits.response_budget_bytes.unwrap_or((memory / 8).min(256 << 20));
+    let shared = limits.response_budget_bytes.unwrap_or((memory / 8).min(BUDGET_BYTES_MAX));
     let single = limits.response_bytes_max.unwrap_or((memory / 4).min(Limits::RESPONSE_BYTES_LIMIT));
 
     let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
@@ -21,7 +24,8 @@ pub fn response_budget(limits: &Limits, meters: Responses) -> Budget {
 /// Returns `None` on systems other than Linux.
 fn available_memory(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
-        let kib: u64 = text.split_once("MemTotal:")?.1.split_whitespace().next()?.parse().ok()?;
+        let (_, rest) = text.split_once("MemTotal:")?;
+        let kib: u64 = rest.split_whitespace().next()?.parse().ok()?;
         kib.checked_mul(1024)
     });
 

@@ -41,7 +41,8 @@ pub fn force(
     let has_data = wal.state().last.is_some() || store.applied().is_some();
     data_dir.set_marker(disk, Marker::RaiseAfterForce, has_data)?;
 
-    match stopped::make_sole_member(identity.member.0, wal, store)? {
+    let membership = stopped::make_sole_member(identity.member.0, wal, store)?;
+    match membership {
         None => {
             tracing::warn!("--force-new-cluster found no other member to remove; remove the flag")
         }

@@ -93,8 +93,8 @@ pub async fn start(
 
     new_cluster::force(config, &Files, data_dir, identity, &wal, &store)?;
     let recovery = recovery::begin(&Files, data_dir, &wal)?;
-    Ok(Node::start(node_settings(config, identity, caches, recovery, meters), clock, peers, wal, store)
-        .await?)
+    let settings = node_settings(config, identity, caches, recovery, meters);
+    Ok(Node::start(settings, clock, peers, wal, store).await?)
 }
 
 /// Stores the identity in the data directory, unless one is stored already. Call it as late as

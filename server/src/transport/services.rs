@@ -43,7 +43,10 @@ impl ServiceEntry {
         let service = Arc::new(OnDemand::new(create));
         let call = move |request| -> BoxFuture<Response<Body>, Infallible> {
             let service = service.clone();
-            Box::pin(async move { (service.get().await.call)(request).await })
+            Box::pin(async move {
+                let entry = service.get().await;
+                (entry.call)(request).await
+            })
         };
         ServiceEntry { name, call: Box::new(call) }
     }
@@ -69,6 +72,7 @@ impl Service<Request<Body>> for Services {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
+        // The path is `/SERVICE/METHOD`.
         let name = request.uri().path().split('/').nth(1).unwrap_or_default();
         match self.0.iter().find(|service| service.name == name) {
             Some(service) => (service.call)(request),

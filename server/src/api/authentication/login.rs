@@ -45,7 +45,8 @@ impl Credentials {
         }
 
         let hash = user.map(|(hash, _)| hash);
-        if !self.passwords.verify(&name, password, hash).await.map_err(password_status)? {
+        let is_correct = self.passwords.verify(&name, password, hash).await.map_err(password_status)?;
+        if !is_correct {
             return Err(Status::invalid_argument(
                 "etcdserver: authentication failed, invalid user ID or password",
             ));

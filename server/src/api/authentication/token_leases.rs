@@ -41,8 +41,10 @@ impl TokenLeases {
     pub fn record_use(&self, lease: TokenLease) {
         let leases = self.leases.clone();
         tokio::spawn(async move {
-            let recorded = match leases.renew_waiting(&[LeaseId(lease.id)]).await {
+            let renewed = leases.renew_waiting(&[LeaseId(lease.id)]).await;
+            let recorded = match renewed {
                 Ok(ttls) if ttls.iter().all(|ttl_s| *ttl_s > 0) => Ok(()),
+                // A TTL of 0 means that the lease does not exist.
                 Ok(_) => leases.grant(None, lease.id, lease.ttl_s).await.map(drop),
                 Err(error) => Err(error),
             };

@@ -156,7 +156,11 @@ impl Parts {
     fn push_list<T: Send + 'static>(&mut self, list: Vec<T>, length: usize, encode: fn(&T, &mut Vec<u8>)) {
         let is_long = list.len() > INLINE_ELEMENTS_MAX;
         let mut list = list.into_iter();
-        let encode_next = move |frame: &mut Vec<u8>| list.next().map(|next| encode(&next, frame)).is_some();
+        let encode_next = move |frame: &mut Vec<u8>| {
+            let Some(element) = list.next() else { return false };
+            encode(&element, frame);
+            true
+        };
 
         self.length += length;
         self.queue.push_back(Part::List { encode_next: Box::new(encode_next), is_long });
@@ -167,11 +171,16 @@ impl Parts {
     fn push_fields_before(&mut self, tag: u32, fields: &mut Bytes) {
         let mut rest = &fields[..];
         let mut length = 0;
-        while !rest.is_empty()
-            && let Ok((number, wire_type)) = encoding::decode_key(&mut rest)
-            && number < tag
-            && encoding::skip_field(wire_type, number, &mut rest, DecodeContext::default()).is_ok()
-        {
+        while !rest.is_empty() {
+            let Ok((number, wire_type)) = encoding::decode_key(&mut rest) else { break };
+            if number >= tag {
+                break;
+            }
+
+            let skipped = encoding::skip_field(wire_type, number, &mut rest, DecodeContext::default());
+            if skipped.is_err() {
+                break;
+            }
             length = fields.len() - rest.len();
         }
 

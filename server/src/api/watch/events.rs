@@ -95,7 +95,8 @@ impl Encoder {
     fn step(&mut self) -> Result<Vec<u8>, Status> {
         let mut frame = Vec::new();
         if !self.is_sending {
-            if !self.measure()? {
+            let is_measured = self.measure()?;
+            if !is_measured {
                 return Ok(frame);
             }
             self.encode_head(&mut frame)?;
@@ -119,8 +120,8 @@ impl Encoder {
         let mut is_full = false;
 
         for event in self.unmeasured.events() {
-            let size =
-                message::encoded_len(EVENTS_TAG, &event_to_proto(event, self.floors, self.view.store())?);
+            let encodable = event_to_proto(event, self.floors, self.view.store())?;
+            let size = message::encoded_len(EVENTS_TAG, &encodable);
             // A fragment takes at least one event, however large.
             is_full = self.bytes > 0 && self.bytes + size > bytes_max;
             if is_full || self.bytes >= step_end {

@@ -104,8 +104,8 @@ pub async fn compute(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal>
     }
 
     // Keep the values that internal keys had at `upto` during the scan.
-    let pin = window.internal_values.then(|| view.pin(window.upto));
-    if let Some(None) = pin {
+    let pin = if window.internal_values { view.pin(window.upto) } else { None };
+    if window.internal_values && pin.is_none() {
         return Ok(window_compacted);
     }
 

@@ -97,6 +97,7 @@ impl RemoteReadIndex {
             self.stream.attach(leader, requests, responses);
         }
 
-        Ok(self.stream.request(ReadIndexRequest {}).await.map_err(on_error)?.index)
+        let response = self.stream.request(ReadIndexRequest {}).await.map_err(on_error)?;
+        Ok(response.index)
     }
 }

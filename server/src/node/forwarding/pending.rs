@@ -169,7 +169,9 @@ impl PendingProposals {
         let mut table = self.table.lock();
         let batch = table.take_batch(leader_term);
         if batch.is_empty() {
-            if !table.sender_waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+            let is_registered =
+                table.sender_waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker()));
+            if !is_registered {
                 table.sender_waker = Some(context.waker().clone());
             }
             return Poll::Pending;
@@ -304,8 +306,9 @@ impl PendingProposals {
     pub fn on_restored(&self) {
         let sent: Vec<Slot> = {
             let mut table = self.table.lock();
-            let sent = table.slots.iter_mut().filter_map(|slot| slot.take_if(|slot| slot.sent.is_some()));
-            let sent = sent.collect();
+            let sent_slots =
+                table.slots.iter_mut().filter_map(|slot| slot.take_if(|slot| slot.sent.is_some()));
+            let sent = sent_slots.collect();
             table.trim_front();
             sent
         };
@@ -325,10 +328,8 @@ impl PendingProposals {
             table.marks.push_back((now_ms, next));
 
             // Proposals numbered below a mark are older than the mark, so they expire with it.
-            while let Some(&(_, number)) = table
-                .marks
-                .front()
-                .filter(|(marked_ms, _)| now_ms.saturating_sub(*marked_ms) >= self.timeout_ms)
+            while let Some(&(marked_ms, number)) = table.marks.front()
+                && now_ms.saturating_sub(marked_ms) >= self.timeout_ms
             {
                 table.marks.pop_front();
                 while table.first < number
@@ -362,7 +363,7 @@ impl Table {
 
     /// Drops the slots at the front whose outcome is known.
     fn trim_front(&mut self) {
-        while let Some(None) = self.slots.front() {
+        while self.slots.front().is_some_and(Option::is_none) {
             self.slots.pop_front();
             self.first += 1;
         }

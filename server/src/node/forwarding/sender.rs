@@ -143,7 +143,8 @@ impl Sender {
 
         let refused = async {
             while let Some(RefusedProposals { refused, .. }) = refusals.message().await? {
-                if !self.handle_refusals(refused, leader_term) {
+                let is_leader = self.handle_refusals(refused, leader_term);
+                if !is_leader {
                     break;
                 }
             }
@@ -176,9 +177,14 @@ impl Sender {
     /// are still pending, since they never reached the log. Never returns, so that the other
     /// branches of the caller's `select!` keep running.
     async fn resend_lost(&self, unconfirmed: Vec<u64>, leader_term: LeaderTerm, end: u64) -> Infallible {
-        if !unconfirmed.is_empty() && self.consensus.applied().wait_for(|index| *index >= end).await.is_ok() {
-            self.pending.resend(&unconfirmed, leader_term);
+        if !unconfirmed.is_empty() {
+            // Once the log is applied up to `end`, the proposals that are still pending were lost.
+            let is_applied = self.consensus.applied().wait_for(|index| *index >= end).await.is_ok();
+            if is_applied {
+                self.pending.resend(&unconfirmed, leader_term);
+            }
         }
+
         std::future::pending().await
     }
 
@@ -194,9 +200,8 @@ impl Sender {
         let (refusal_sender, mut refusals) = mpsc::channel(REFUSALS_MAX);
         let proposing = async {
             loop {
-                for Outgoing { proposal, .. } in
-                    poll_fn(|context| self.pending.poll_batch(leader_term, context)).await
-                {
+                let batch = poll_fn(|context| self.pending.poll_batch(leader_term, context)).await;
+                for Outgoing { proposal, .. } in batch {
                     let Some(trailer) = ProposalTrailer::decode(&proposal) else { continue };
                     // `PendingProposals` already holds the reserved capacity.
                     let reservation = Box::new(());

@@ -81,7 +81,8 @@ impl Forwarding for Service {
         let (generation, (term, end)) = {
             let mut latest = latest_generation.lock().await;
             *latest += 1;
-            (*latest, self.parts.consensus.leader_log_end().await.map_err(unavailable_status)?)
+            let log_end = self.parts.consensus.leader_log_end().await.map_err(unavailable_status)?;
+            (*latest, log_end)
         };
 
         let (refusal_sender, refusals) = mpsc::channel(REFUSALS_MAX);
@@ -294,12 +295,13 @@ impl ProposalStream {
     /// Returns the number of a forwarded proposal. Rejects payloads that are not a command with the
     /// sender's trailer, because applying them would stop every member.
     fn proposal_number(&self, payload: &Bytes) -> Result<u64, Status> {
-        let trailer = ProposalTrailer::decode(payload).filter(|trailer| trailer.member == self.from);
-        let trailer = trailer.filter(|_| Proposal::is_command(payload)).ok_or_else(|| {
-            Status::invalid_argument(
+        match ProposalTrailer::decode(payload) {
+            Some(trailer) if trailer.member == self.from && Proposal::is_command(payload) => {
+                Ok(trailer.number)
+            }
+            _ => Err(Status::invalid_argument(
                 "tenure: invalid forwarded proposal: expected a command with the sender's trailer",
-            )
-        })?;
-        Ok(trailer.number)
+            )),
+        }
     }
 }

@@ -50,7 +50,11 @@ impl Walk {
     pub async fn finish(mut self, users: Users) -> Result<(u32, u64), Fatal> {
         let mut has_more = true;
         while has_more {
-            (has_more, self) = step(move || Ok((self.add_chunk(users)?, self))).await?;
+            let add_chunk = move || {
+                let has_more = self.add_chunk(users)?;
+                Ok((has_more, self))
+            };
+            (has_more, self) = step(add_chunk).await?;
         }
 
         crate::bulk::discard(self.scan);

@@ -142,7 +142,8 @@ pub async fn run_expiry(leases: Leases, consensus: Consensus, peers: Peers) {
 
         if leases.shared_lessor.lessor.lock().term() != Some(current.term) {
             leases.shared_lessor.demote();
-            if !promote(&leases, &consensus, &peers, current.term).await {
+            let is_promoted = promote(&leases, &consensus, &peers, current.term).await;
+            if !is_promoted {
                 // Either the leadership is lost, which the next iteration will notice, or a retry
                 // may succeed.
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -234,7 +235,9 @@ async fn remove_due(leases: &Leases, batch_semaphore: &Arc<Semaphore>) {
         // Expire nothing past the start of a recent stall, because renewals may still be unread.
         let cutoff = Millis(stalled_since.unwrap_or(now).0.saturating_sub(GRACE_MS));
         let checkpoints_max = if may_checkpoint { CHECKPOINTS_PER_ENTRY } else { 0 };
-        (term, lessor.expired(cutoff, EXPIRIES_PER_ENTRY), lessor.checkpoints_due(now, checkpoints_max))
+        let expired = lessor.expired(cutoff, EXPIRIES_PER_ENTRY);
+        let checkpoints = lessor.checkpoints_due(now, checkpoints_max);
+        (term, expired, checkpoints)
     };
 
     if !expired.is_empty() || !checkpoints.is_empty() {
@@ -291,7 +294,8 @@ async fn remove(leases: &Leases, term: u64, expired: Vec<(LeaseId, u64)>) {
 
     let entries = expired.iter().map(|(id, epoch)| ExpiredLease { id: id.0, epoch: *epoch }).collect();
     let operation = Operation::LeaseExpire(LeaseExpire { term, leases: entries });
-    match leases.writer.write_as_leader(command(operation)).await {
+    let result = leases.writer.write_as_leader(command(operation)).await;
+    match result {
         Ok(written) => {
             if let Response::LeasesExpired { removed } = written.response {
                 tracing::debug!(removed, "removed expired leases");

@@ -103,6 +103,7 @@ impl Members {
 fn skewed_clocks(readings: &[Reading]) -> Vec<(u64, i64)> {
     let mut offsets: Vec<i64> = readings.iter().map(|reading| reading.ahead_ms).collect();
     offsets.sort_unstable();
+    // With fewer than three clocks, the median cannot tell which is wrong, so use the local one.
     let reference = if offsets.len() < 3 { 0 } else { offsets[offsets.len() / 2] };
 
     // A reading is uncertain by half of its round trip.

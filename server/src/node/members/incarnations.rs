@@ -44,13 +44,14 @@ impl Members {
         let peers = &self.membership.peers;
         let mut client = JoiningClient::new(peers.channel(member, Lane::Forwarding)?);
         let call = client.describe(joining::registration_request(peers));
-        let response =
-            tokio::time::timeout(self.settings.election_timeout, call).await.ok()?.ok()?.into_inner();
+        let response = tokio::time::timeout(self.settings.election_timeout, call).await;
+        let response = response.ok()?.ok()?.into_inner();
 
         if response.cluster != peers.cluster().0 {
             return None;
         }
-        peers.incarnations().merge(MemberId(member), &response.incarnations).ok().map(|()| member)
+        peers.incarnations().merge(MemberId(member), &response.incarnations).ok()?;
+        Some(member)
     }
 
     /// Waits until a peer reports a different incarnation for this member's ID. The caller must

@@ -12,10 +12,10 @@ impl Members {
     /// Returns the id and the applied index of each member that responds within an election
     /// timeout, including this one. Needs no quorum.
     pub async fn probe(&self) -> Vec<(u64, u64)> {
-        let probes = self
-            .list()
-            .into_iter()
-            .map(|member| async move { Some((member.id, self.applied_index(member.id).await?)) });
+        let probes = self.list().into_iter().map(|member| async move {
+            let applied = self.applied_index(member.id).await?;
+            Some((member.id, applied))
+        });
         join_all(probes).await.into_iter().flatten().collect()
     }
 

@@ -197,7 +197,8 @@ impl ClusterStatus {
         if !member.learner {
             return if repeated { Ok(Step::Done) } else { Err(Refused::NotALearner) };
         }
-        if !member.connected || member.matched * 10 < self.last_index * READY_TENTHS {
+        let is_caught_up = member.matched * 10 >= self.last_index * READY_TENTHS;
+        if !member.connected || !is_caught_up {
             return Err(Refused::LearnerNotReady);
         }
 
@@ -225,7 +226,8 @@ impl ClusterStatus {
         let voters = self.voters().count() + 1;
         let started = self.voters().filter(|member| member.started).count();
         // A cluster of one cannot grow to two in any other way.
-        (started, voters) == (1, 2) || started > voters / 2
+        let is_second_voter = started == 1 && voters == 2;
+        is_second_voter || started > voters / 2
     }
 
     /// Returns whether the connected voters would still form a quorum after adding a voter that is

@@ -61,7 +61,8 @@ impl Joining for DescribeService {
         let is_member = cluster == peers.cluster().0 && !view.machine().members().is_removed(member);
         // Store the caller's incarnations durably before confirming them. A conflict is not an
         // error here, because the caller sees it in the response.
-        if is_member && peers.incarnations().merge(MemberId(member), &incarnations).is_ok() {
+        let is_merged = is_member && peers.incarnations().merge(MemberId(member), &incarnations).is_ok();
+        if is_merged {
             peers.incarnations().flushed().await;
         }
         let incarnations = peers.incarnations().shared();

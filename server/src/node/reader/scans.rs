@@ -88,9 +88,14 @@ impl Scans {
     fn load(&mut self) -> Result<Option<Vec<RangeResponse>>, Error> {
         let mut effort = LOAD_STEP;
         let mut fetched = Vec::new();
-        let is_done: Result<bool, Fatal> = self.scans.iter_mut().try_fold(true, |is_done, scan| {
-            Ok(is_done && scan.load(self.view.store(), &mut effort, &mut |record| fetched.push(record))?)
-        });
+        // Stop at the first scan that fails or uses up the effort.
+        let mut is_done: Result<bool, Fatal> = Ok(true);
+        for scan in &mut self.scans {
+            is_done = scan.load(self.view.store(), &mut effort, &mut |record| fetched.push(record));
+            if !matches!(is_done, Ok(true)) {
+                break;
+            }
+        }
 
         // Check for a snapshot install before reporting a load error. After an install, missing
         // records are expected and do not indicate corruption.
@@ -100,7 +105,10 @@ impl Scans {
         }
         drop(machine);
 
-        Ok(is_done?.then(|| self.scans.drain(..).map(Scan::finish).collect()))
+        if !is_done? {
+            return Ok(None);
+        }
+        Ok(Some(self.scans.drain(..).map(Scan::finish).collect()))
     }
 }
 

@@ -242,7 +242,8 @@ impl Drop for WatchStream {
         self.watches.update(|hub| {
             hub.wakers.remove(&self.id);
             // A stream with many watchers is closed in steps by the hub's task.
-            if !hub.watchers.close_stream_partly(self.id, REMOVALS_ON_DROP) {
+            let is_closed = hub.watchers.close_stream_partly(self.id, REMOVALS_ON_DROP);
+            if !is_closed {
                 hub.closing.push(self.id);
             }
         });

@@ -65,7 +65,8 @@ impl StateMachine {
                 tokio::task::yield_now().await;
                 self.budget = YIELD_BUDGET;
             }
-            if let Some(large) = self.apply_batch(&mut entries)? {
+            let large = self.apply_batch(&mut entries)?;
+            if let Some(large) = large {
                 Box::pin(self.apply_large(large)).await?;
             }
         }
@@ -132,7 +133,8 @@ impl StateMachine {
         self.count_toward_snapshot(proposal.0.len());
         let (command, id) = proposal.command(entry.log_id.index)?;
         origin.proposal = id;
-        match id.map_or(Admission::First, |id| batch.admit_proposal(id)) {
+        let admission = id.map_or(Admission::First, |id| batch.admit_proposal(id));
+        match admission {
             Admission::First => {}
             Admission::Repeated if planted::is(Bug::ApplyTwice) => {}
             Admission::Repeated => return Ok(origin.skipped(SkipReason::Repeated)),
@@ -163,7 +165,8 @@ impl StateMachine {
             tokio::task::yield_now().await;
             let mut effort = Effort::STEP;
             let step = execution.step(&mut view.machine.write(), view.store(), &mut effort);
-            if step.map_err(io::Error::other)? {
+            let is_ready = step.map_err(io::Error::other)?;
+            if is_ready {
                 break;
             }
         }

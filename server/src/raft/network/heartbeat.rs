@@ -76,7 +76,8 @@ impl Connection {
     /// Logs once that the follower has lost acknowledged entries, and returns the error for
     /// openraft.
     fn report_loss(&mut self, index: u64) -> Unreachable<TypeConfig> {
-        if !std::mem::replace(&mut self.silence.loss_logged, true) {
+        if !self.silence.loss_logged {
+            self.silence.loss_logged = true;
             tracing::error!(
                 member = %MemberId(self.target), address = self.peers.urls(self.target), index,
                 "a member has lost log entries that it had acknowledged; remove it, and add it again with an empty data directory"

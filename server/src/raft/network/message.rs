@@ -187,17 +187,22 @@ pub fn decode_transfer_response(
     message: TransferResponse,
     request: &TransferLeaderRequest<TypeConfig>,
 ) -> io::Result<TransferLeaderResponse<TypeConfig>> {
-    Ok(match (message.accepted, message.vote) {
-        (true, _) => Ok(()),
-        (false, Some(encoded)) => Err(TransferLeaderError::VoteChanged {
+    if message.accepted {
+        return Ok(Ok(()));
+    }
+
+    // A refusal carries a vote only if the vote has changed.
+    let error = match message.vote {
+        Some(encoded) => TransferLeaderError::VoteChanged {
             expected: *request.from_leader(),
             actual: decode_vote(Some(encoded))?,
-        }),
-        (false, None) => Err(TransferLeaderError::LogNotFlushed {
+        },
+        None => TransferLeaderError::LogNotFlushed {
             expected: request.last_log_id().copied(),
             actual: message.last.as_ref().map(decode_log_id),
-        }),
-    })
+        },
+    };
+    Ok(Err(error))
 }
 
 fn malformed(reason: &str) -> io::Error {

@@ -259,13 +259,13 @@ async fn receive_chunks(
                     Ok(())
                 })
                 .await?;
-                return Err(result.err().unwrap_or_else(|| {
-                    invalid_argument(malformed("the stream ended before the last chunk"))
-                }));
+                result?;
+                return Err(invalid_argument(malformed("the stream ended before the last chunk")));
             }
         };
 
-        match run_in_background(background, move || assembler.add(chunk)).await? {
+        let assembled = run_in_background(background, move || assembler.add(chunk)).await?;
+        match assembled {
             Assembled::Incomplete(incomplete) => assembler = incomplete,
             Assembled::Complete(received) => return Ok(received),
         }

@@ -120,6 +120,7 @@ fn take_integer(rest: &mut &[u8], prefix: u32) -> Option<usize> {
             if byte & 0x80 == 0 {
                 break;
             }
+            // Three continuation bytes suffice for any length in a header block.
             if shift > 14 {
                 return None;
             }

@@ -87,14 +87,15 @@ impl Acceptor {
     pub fn new(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<Acceptor, Error> {
         let pair = resolve_key_pair(tls, data_dir, hosts)?;
         let material = Material::load(tls, &pair, &tls.trust)?;
-        let peer_usage = (!tls.prefix.is_empty()).then_some(Usage::Server);
+        let is_peer = !tls.prefix.is_empty();
+        let peer_usage = is_peer.then_some(Usage::Server);
         let allowed = allowed_names(tls)?;
         let protocol = tls.protocol.clone();
         let build = Box::new(move |material: &Material| config(&protocol, &allowed, material));
 
         Ok(Acceptor {
             config: LiveConfig::new(material, peer_usage, build)?,
-            port: if tls.prefix.is_empty() { CLIENT_PORT } else { "peer" },
+            port: if is_peer { "peer" } else { CLIENT_PORT },
             checks_addresses: tls.checks_addresses,
             common_name_is_user: tls.common_name_is_user,
             handshakes: Mutex::default(),
@@ -170,7 +171,8 @@ impl Acceptor {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let stream = match TlsAcceptor::from(self.config.get()).accept(socket).into_fallible().await {
+        let handshake = TlsAcceptor::from(self.config.get()).accept(socket).into_fallible();
+        let stream = match handshake.await {
             Ok(stream) => stream,
             Err((error, socket)) => {
                 linger(socket).await;

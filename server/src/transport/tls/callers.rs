@@ -29,8 +29,7 @@ pub async fn allows_address(certificate: &CertificateDer<'_>, address: IpAddr) -
     }
 
     // A wildcard cannot be resolved, so match it against the reverse lookup.
-    let hostname = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&address)).await;
-    let hostname =
-        hostname.ok().and_then(Result::ok).and_then(|hostname| ServerName::try_from(hostname).ok());
-    hostname.is_some_and(|hostname| certificate.is_valid_for(&hostname))
+    let lookup = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&address)).await;
+    let Ok(Ok(hostname)) = lookup else { return false };
+    ServerName::try_from(hostname).is_ok_and(|hostname| certificate.is_valid_for(&hostname))
 }

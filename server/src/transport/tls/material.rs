@@ -80,11 +80,12 @@ impl Material {
     /// Describes the flaws that do not prevent loading. `peer_usage` is as in [`LiveConfig`].
     fn warnings(&self, peer_usage: Option<Usage>) -> Vec<String> {
         let warnings = self.date_warnings();
-        if warnings.is_empty() {
-            peer_usage.and_then(|usage| self.peer_warning(usage)).into_iter().collect()
-        } else {
-            warnings
+        if !warnings.is_empty() {
+            return warnings;
         }
+
+        // Verify the chain only if the dates are fine, to avoid reporting an expiry twice.
+        peer_usage.and_then(|usage| self.peer_warning(usage)).into_iter().collect()
     }
 
     fn log_warnings(&self, peer_usage: Option<Usage>) {
@@ -102,7 +103,8 @@ impl Material {
 
         let mut warnings = Vec::new();
         for (path, certificates) in files {
-            let problems = certificates.iter().filter_map(|each| each.date_problem(UnixTime::now()));
+            let problems =
+                certificates.iter().filter_map(|certificate| certificate.date_problem(UnixTime::now()));
             warnings.extend(problems.map(|problem| format!("{}: {problem}; replace it", path.display())));
         }
         warnings
@@ -232,7 +234,8 @@ impl<C> LiveConfig<C> {
             return;
         }
         state.last_check = Stopwatch::start();
-        if !state.material.refresh() {
+        let has_changed = state.material.refresh();
+        if !has_changed {
             return;
         }
 

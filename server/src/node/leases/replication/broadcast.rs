@@ -245,16 +245,16 @@ impl Broadcaster {
     /// Sends the current round to `voter`. Hands `voter` back if there is no round, or if the round
     /// was already sent to that voter.
     fn try_send_round(&mut self, voter: Voter) -> Option<Voter> {
-        if let Some(round) = &mut self.round
-            && self.voters.contains(&voter.member)
-            && round.sent_to.insert(voter.member)
-        {
-            let renewed = round.renewed.clone();
-            let round = self.rounds;
-            self.send_to(voter, renewed, Some(round));
-            return None;
+        let Some(round) = &mut self.round else { return Some(voter) };
+        if !self.voters.contains(&voter.member) || round.sent_to.contains(&voter.member) {
+            return Some(voter);
         }
-        Some(voter)
+
+        round.sent_to.insert(voter.member);
+        let renewed = round.renewed.clone();
+        let round_number = self.rounds;
+        self.send_to(voter, renewed, Some(round_number));
+        None
     }
 
     /// Starts a request with these renewals and the next part of the voter's sync, if there is one.
@@ -318,6 +318,8 @@ impl Broadcaster {
     fn complete_if_recorded(&mut self) {
         let majority = self.voters.len() / 2 + 1;
         let Some(round) = self.round.take_if(|round| round.acks >= majority) else { return };
+
+        // A majority of an outdated set of voters proves nothing, so the round is then repeated.
         if self.broadcast.consensus.voters() == self.voters {
             complete_all(round.waiting, Ok(()));
         } else {
@@ -383,7 +385,8 @@ impl Voter {
                 let mut client = WitnessClient::new(channel);
                 // Boxed, because the compiler otherwise cannot resolve the lifetimes.
                 let call: BoxFuture<'_, _> = Box::pin(client.tell(request));
-                self.stream.attach(target, requests, call.await?.into_inner());
+                let responses = call.await?.into_inner();
+                self.stream.attach(target, requests, responses);
             }
 
             self.stream.request(message).await

@@ -50,6 +50,8 @@ pub async fn collect_reports(
     let mut timeout = pin!(tokio::time::sleep(peers.response_timeout()));
     let mut reports = Vec::new();
     let mut timed_out = false;
+
+    // Wait for all voters, or after the timeout for a majority, which includes this member.
     while !timed_out || reports.len() + 1 < majority {
         tokio::select! {
             biased;

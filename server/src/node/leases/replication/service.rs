@@ -88,6 +88,13 @@ impl Service {
     }
 }
 
+/// Position of a stream in the pages of lease deadlines.
+enum Cursor {
+    Start,
+    After(LeaseId),
+    End,
+}
+
 #[tonic::async_trait]
 impl Witness for Service {
     type TellStream = ResponseStream<WitnessResponse>;
@@ -147,12 +154,17 @@ impl Witness for Service {
         }
 
         let service = self.clone();
-        // The state is the lease to continue after, or `None` at the end.
-        let responses = stream::unfold(Some(None), move |next| {
-            let response = next.map(|after: Option<LeaseId>| service.report(leader, after));
+        let responses = stream::unfold(Cursor::Start, move |cursor| {
+            let response = match cursor {
+                Cursor::Start => Some(service.report(leader, None)),
+                Cursor::After(id) => Some(service.report(leader, Some(id))),
+                Cursor::End => None,
+            };
             let next = match &response {
-                Some(Ok(response)) => response.leases.last().map(|last| Some(LeaseId(last.id))),
-                Some(Err(_)) | None => None,
+                Some(Ok(page)) => {
+                    page.leases.last().map_or(Cursor::End, |last| Cursor::After(LeaseId(last.id)))
+                }
+                Some(Err(_)) | None => Cursor::End,
             };
             async move { response.map(|response| (response, next)) }
         });
