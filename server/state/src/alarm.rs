@@ -86,7 +86,8 @@ impl Alarms {
         }
 
         let raised = AlarmMember { member_id: member, alarm: alarm as i32 };
-        if !self.raised.insert((alarm as i32, member)) {
+        let is_new = self.raised.insert((alarm as i32, member));
+        if !is_new {
             return (vec![raised], Vec::new(), Vec::new());
         }
 

@@ -125,9 +125,11 @@ impl<'a> WriteSet<'a> {
     }
 
     fn put(&mut self, key: &'a [u8]) -> CheckResult {
-        if self.deletes.covers(key) || !self.puts.insert(key) {
+        if self.deletes.covers(key) || self.puts.contains(key) {
             return Err(Refusal::DuplicateKey);
         }
+
+        self.puts.insert(key);
         Ok(())
     }
 }

@@ -155,7 +155,8 @@ impl Execution {
 
         // An empty name records no user with the changes.
         let should_record_user = machine.auth().is_enabled() && machine.level() >= level::CHANGED_BY;
-        let user = self.command.author.take().filter(|_| should_record_user).unwrap_or_default().user;
+        let author = self.command.author.take().unwrap_or_default();
+        let user = if should_record_user { author.user } else { String::new() };
         Phase::Actions(Actions::new(plan, machine.revision(), user, read_allowance))
     }
 }

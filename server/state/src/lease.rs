@@ -125,10 +125,12 @@ impl Leases {
 
     pub(crate) fn restore(&mut self, stored: StoredLease) {
         let StoredLease { id, ttl, epoch, remaining_ttl, owner, internal } = stored;
-        let owner = match (internal, &owner[..]) {
-            (true, _) => LeaseOwner::Internal,
-            (false, "") => LeaseOwner::Unknown,
-            (false, name) => LeaseOwner::User(name.into()),
+        let owner = if internal {
+            LeaseOwner::Internal
+        } else if owner.is_empty() {
+            LeaseOwner::Unknown
+        } else {
+            LeaseOwner::User(owner.as_str().into())
         };
 
         let lease = Lease { ttl_s: ttl, epoch, remaining_s: remaining_ttl, keys: BTreeSet::new(), owner };

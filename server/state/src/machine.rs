@@ -253,19 +253,17 @@ impl Machine {
     fn checkpoint_leases(&mut self, position: Position, checkpoint: &LeaseCheckpoint) -> Applied {
         let mut effects = Vec::new();
         let mut writes = Vec::new();
-        if checkpoint.term == position.term {
-            for lease in &checkpoint.leases {
-                let id = LeaseId(lease.id);
-                if let Some(write) =
-                    self.leases.checkpoint(id, lease.epoch, lease.remaining_ttl, position.index)
-                {
-                    writes.push(write);
-                    effects.push(Effect::LeaseCheckpointed {
-                        id,
-                        remaining_s: lease.remaining_ttl,
-                        epoch: position.index,
-                    });
-                }
+        if checkpoint.term != position.term {
+            return self.succeeded(Response::LeasesCheckpointed, effects, writes);
+        }
+
+        for lease in &checkpoint.leases {
+            let id = LeaseId(lease.id);
+            let remaining_s = lease.remaining_ttl;
+            let write = self.leases.checkpoint(id, lease.epoch, remaining_s, position.index);
+            if let Some(write) = write {
+                writes.push(write);
+                effects.push(Effect::LeaseCheckpointed { id, remaining_s, epoch: position.index });
             }
         }
 

@@ -90,7 +90,8 @@ impl Proposals {
         }
 
         applied.raise_floor(id.floor);
-        if applied.insert(id.number) { Admission::First } else { Admission::Repeated }
+        let is_first = applied.insert(id.number);
+        if is_first { Admission::First } else { Admission::Repeated }
     }
 
     /// Saves the set of a member's applied proposals, so that [`Proposals::roll_back`] can restore
@@ -161,7 +162,10 @@ impl MemberProposals {
         let joins_before = previous_end == Some(number);
         let joins_after = self.ranges.get(index).is_some_and(|(start, _)| *start == number + 1);
         match (joins_before, joins_after) {
-            (true, true) => self.ranges[index - 1].1 = self.ranges.remove(index).1,
+            (true, true) => {
+                let (_, end) = self.ranges.remove(index);
+                self.ranges[index - 1].1 = end;
+            }
             (true, false) => self.ranges[index - 1].1 = number + 1,
             (false, true) => self.ranges[index].0 = number,
             (false, false) => self.ranges.insert(index, (number, number + 1)),

@@ -32,9 +32,9 @@ pub struct Target {
 /// Chooses the revision at which a recovered cluster resumes: the wall clock in microseconds, or
 /// `known` plus a fixed margin if the clock is implausible or not ahead of `known`.
 pub fn target(known: Revision, unix_ms: u64) -> Target {
-    let now = i64::try_from(unix_ms.saturating_mul(1_000)).unwrap_or(i64::MAX);
-    let from_clock = PLAUSIBLE_TIMES.contains(&now) && now > known.0.saturating_add(1);
-    let revision = if from_clock { now } else { known.0.saturating_add(MARGIN) };
+    let now_us = i64::try_from(unix_ms.saturating_mul(1_000)).unwrap_or(i64::MAX);
+    let from_clock = PLAUSIBLE_TIMES.contains(&now_us) && now_us > known.0.saturating_add(1);
+    let revision = if from_clock { now_us } else { known.0.saturating_add(MARGIN) };
     Target { revision: Revision(revision), from_clock }
 }
 
@@ -70,7 +70,8 @@ impl Machine {
         }
         if raise.compact {
             let physical = false;
-            effects.extend(self.compact(revision, physical).effects);
+            let compaction = self.compact(revision, physical);
+            effects.extend(compaction.effects);
         }
         self.succeeded(Response::RevisionRaised, effects, writes)
     }

@@ -84,7 +84,8 @@ impl RecordCache {
         let cost = cost(&record);
         let used = self.used.fetch_add(cost, Ordering::Relaxed) + cost;
         // Undo the reservation if it is too large, or if another reader filled the slot first.
-        if used > bytes_max || slot.0.set(record).is_err() {
+        let is_stored = used <= bytes_max && slot.0.set(record).is_ok();
+        if !is_stored {
             self.used.fetch_sub(cost, Ordering::Relaxed);
         }
     }

@@ -119,7 +119,8 @@ impl Scan {
         records: &dyn Records,
         effort: &mut Effort,
     ) -> Result<bool, Fatal> {
-        if !self.select(index, effort) || self.load_cost() > effort.0 {
+        let is_selected = self.select(index, effort);
+        if !is_selected || self.load_cost() > effort.0 {
             return Ok(false);
         }
 
@@ -227,9 +228,8 @@ impl Scan {
         // Only a key that is known to pass the filters may outrank others.
         let selection = &mut self.selection;
         let rank = passes.and_then(|_| self.order.rank(record_id, newest));
-        if let Some(rank) = rank
-            && !selection.ranking.try_insert(rank, self.order.wanted)
-        {
+        let is_outranked = rank.is_some_and(|rank| !selection.ranking.try_insert(rank, self.order.wanted));
+        if is_outranked {
             return;
         }
 
@@ -243,7 +243,8 @@ impl Scan {
         selection.measured += 1;
         selection.bytes += bytes;
         selection.largest_bytes = selection.largest_bytes.max(bytes);
-        if !selection.try_reserve(self.is_memory_reserved) {
+        let has_room = selection.try_reserve(self.is_memory_reserved);
+        if !has_room {
             return;
         }
 

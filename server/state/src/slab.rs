@@ -39,16 +39,20 @@ impl<T> Slab<T> {
 
     /// Stores the value that `make` builds from its slot number, and returns that number.
     pub fn insert_with(&mut self, make: impl FnOnce(u32) -> T) -> u32 {
-        let chunk_index = self.non_full.first().copied().unwrap_or_else(|| {
+        if self.non_full.is_empty() {
+            self.non_full.insert(self.chunks.len());
             self.chunks.push(Chunk::new());
-            self.non_full.insert(self.chunks.len() - 1);
-            self.chunks.len() - 1
-        });
+        }
+        let chunk_index = *self.non_full.first().expect("a chunk has a free slot");
+
         let chunk = &mut self.chunks[chunk_index];
-        let offset = chunk.free.pop().unwrap_or_else(|| {
-            chunk.slots.push(None);
-            chunk.slots.len() - 1
-        });
+        let offset = match chunk.free.pop() {
+            Some(offset) => offset,
+            None => {
+                chunk.slots.push(None);
+                chunk.slots.len() - 1
+            }
+        };
 
         let slot =
             u32::try_from(chunk_index * CHUNK_SLOTS + offset).expect("a slab has fewer than 2^32 slots");

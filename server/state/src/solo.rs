@@ -288,7 +288,8 @@ impl Solo {
             self.checkpoint_leases(remaining.collect());
 
             // Refused leases stay due, so continuing would loop forever.
-            if self.expire_leases().is_err() {
+            let expired = self.expire_leases();
+            if expired.is_err() {
                 break;
             }
         }

@@ -149,9 +149,10 @@ impl Access<'_> {
 
     /// Checks the caller's permissions for a command's guards and operation.
     pub fn check_command(self, command: &Command, leases: &Leases) -> AuthResult {
-        let Some(operation) = command.operation.as_ref().filter(|_| self != Access::Full) else {
+        if self == Access::Full {
             return Ok(());
-        };
+        }
+        let Some(operation) = &command.operation else { return Ok(()) };
 
         command.guards.iter().try_for_each(|guard| self.check_guard(guard))?;
         // The server's own services are authorized by their claims, not by the keys they write.

@@ -114,7 +114,8 @@ impl Auth {
         if grant.role != ROOT && !self.roles.contains_key(&grant.role) {
             return Err(AuthRefusal::RoleNotFound);
         }
-        if !user.roles.insert(grant.role.clone()) {
+        let is_new = user.roles.insert(grant.role.clone());
+        if !is_new {
             return Ok(None);
         }
 
@@ -128,7 +129,8 @@ impl Auth {
         }
 
         let user = self.users.get_mut(&revoke.name).ok_or(AuthRefusal::UserNotFound)?;
-        if !user.roles.remove(&revoke.role) {
+        let was_granted = user.roles.remove(&revoke.role);
+        if !was_granted {
             return Err(AuthRefusal::RoleNotGranted);
         }
 

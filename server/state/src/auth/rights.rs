@@ -60,6 +60,7 @@ impl Span {
     /// Converts etcd's `key` and `range_end` to a span. Returns `None` if the key or the range is
     /// empty.
     fn of(key: &[u8], range_end: &[u8]) -> Option<Span> {
+        // An empty range end means a single key, and a zero byte means no upper bound.
         let end = match range_end {
             _ if key.is_empty() => return None,
             [] => Some([key, &[0]].concat()),

@@ -111,7 +111,9 @@ impl Actions {
             scan.mark_memory_reserved();
         }
 
-        if scan.try_complete(machine.index(), &self.draft.records(records), &mut self.read_allowance)? {
+        let is_complete =
+            scan.try_complete(machine.index(), &self.draft.records(records), &mut self.read_allowance)?;
+        if is_complete {
             return Ok(scan.finish());
         }
 
@@ -146,7 +148,8 @@ impl Actions {
             deletion.next_batch(remaining, *effort)
         };
         for key in &keys {
-            deletion.deleted += i64::from(self.draft.delete(key, machine, effort));
+            let existed = self.draft.delete(key, machine, effort);
+            deletion.deleted += i64::from(existed);
         }
 
         if deletion.after.is_some() {
@@ -168,13 +171,18 @@ impl Actions {
     /// remain. The lease itself is removed at commit.
     fn remove_lease(&mut self, id: LeaseId, machine: &mut Machine, effort: &mut Effort) {
         let Some(lease) = machine.leases().get(id) else { return };
-        let mut deletion = self.deletion.take().unwrap_or_else(|| {
-            self.draft.remove_lease(id);
-            Deletion::default()
-        });
+        let mut deletion = match self.deletion.take() {
+            Some(deletion) => deletion,
+            // This is the first step for this lease.
+            None => {
+                self.draft.remove_lease(id);
+                Deletion::default()
+            }
+        };
 
         let start = deletion.after.take().map_or(Unbounded, Excluded);
-        for key in deletion.next_batch(lease.keys.range::<Key, _>((start, Unbounded)), *effort) {
+        let keys = deletion.next_batch(lease.keys.range::<Key, _>((start, Unbounded)), *effort);
+        for key in keys {
             self.draft.delete(&key, machine, effort);
         }
 

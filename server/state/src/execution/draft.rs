@@ -185,7 +185,8 @@ impl Draft {
         self.move_key(&key, LeaseId(before.map_or(0, |newest| newest.lease)), LeaseId(kv.lease), machine);
 
         if self.events.len() == CHUNK_EVENTS {
-            self.full_chunks.push(std::mem::replace(&mut self.events, Vec::with_capacity(CHUNK_EVENTS)));
+            let full_chunk = std::mem::replace(&mut self.events, Vec::with_capacity(CHUNK_EVENTS));
+            self.full_chunks.push(full_chunk);
         }
         self.events.push(Event { record_id, key, record, previous });
         self.commit.revision = Some(record_id.revision());

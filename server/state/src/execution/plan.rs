@@ -48,7 +48,10 @@ impl Plan {
     }
 
     pub fn revoke(id: i64, machine: &Machine) -> Result<Plan, Refusal> {
-        machine.leases().get(LeaseId(id)).ok_or(Refusal::LeaseNotFound)?;
+        if machine.leases().get(LeaseId(id)).is_none() {
+            return Err(Refusal::LeaseNotFound);
+        }
+
         Ok(Plan {
             actions: [Action::RemoveLease(LeaseId(id))].into(),
             response: Some(Response::LeaseRevoked),
@@ -133,7 +136,8 @@ impl Planner {
         }
 
         let actions = std::mem::take(&mut self.actions);
-        Ok(Some(check_actions(&actions, machine).map(|()| Plan { actions, response: None })))
+        let plan = check_actions(&actions, machine).map(|()| Plan { actions, response: None });
+        Ok(Some(plan))
     }
 }
 

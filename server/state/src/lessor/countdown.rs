@@ -136,8 +136,9 @@ impl Countdown {
 fn first_checkpoint_s(ttl_s: i64, limits: &LessorLimits) -> i64 {
     let Some(interval_s) = limits.checkpoint_interval_s() else { return 0 };
     let two_fifths = ttl_s.saturating_mul(2) / 5;
-    let third_and_one = ttl_s.saturating_add(2) / 3 + 1;
-    ttl_s.saturating_sub(two_fifths.max(third_and_one).min(interval_s)).max(0)
+    let third_plus_one = ttl_s.saturating_add(2) / 3 + 1;
+    let elapsed_s = two_fifths.max(third_plus_one).min(interval_s);
+    ttl_s.saturating_sub(elapsed_s).max(0)
 }
 
 /// Returns the remaining TTL, in seconds, at which the next checkpoint is due, or 0 for never.

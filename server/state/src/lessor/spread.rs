@@ -14,6 +14,7 @@ pub(super) fn spread(leases: &mut [(LeaseId, Countdown)], limits: &LessorLimits)
         return;
     }
 
+    // Each lease expires at least one second after the lease `rate` positions before it.
     leases.sort_unstable_by_key(|(id, lease)| (lease.deadline, *id));
     for index in rate..leases.len() {
         let earliest: Millis = leases[index - rate].1.deadline.plus(1_000);

@@ -125,11 +125,10 @@ impl Index {
 
     fn find(&self, interval: &Interval) -> Option<Group> {
         match shape(interval) {
-            Shape::Key(key) => self.keys.get(key),
-            Shape::Prefix(prefix) => self.prefixes.get(prefix),
-            Shape::Other => self.others.get(interval),
+            Shape::Key(key) => self.keys.get(key).copied(),
+            Shape::Prefix(prefix) => self.prefixes.get(prefix).copied(),
+            Shape::Other => self.others.get(interval).copied(),
         }
-        .copied()
     }
 
     fn create_group(&mut self, interval: &Interval) -> Group {

@@ -29,10 +29,13 @@ impl Watchers {
             Turn::Watcher(slot) => live(slot),
             Turn::Progress => None,
         });
-        if stream.reading > 0
-            || queued.any(|watcher| !watcher.is_synced(ring_first))
-            || stream.latest_start > current && live_watchers().any(|watcher| watcher.start > current)
-        {
+        if stream.reading > 0 || queued.any(|watcher| !watcher.is_synced(ring_first)) {
+            return false;
+        }
+
+        let starts_in_future =
+            stream.latest_start > current && live_watchers().any(|watcher| watcher.start > current);
+        if starts_in_future {
             return false;
         }
 
@@ -62,7 +65,8 @@ impl Watchers {
         let mut any_due = false;
         for slot in slots {
             let watcher = self.watchers.get_mut(slot).expect("a stream's watcher exists");
-            if watcher.tick(ring_first, current) {
+            let is_due = watcher.tick(ring_first, current);
+            if is_due {
                 stream.queue(slot, watcher);
                 any_due = true;
             }
@@ -75,9 +79,9 @@ impl Watchers {
     pub fn tick_progress_of(&mut self, slots: Range<u32>) -> &[StreamId] {
         self.woken.clear();
         for slot in slots {
-            if let Some(watcher) = self.watchers.get_mut(slot)
-                && watcher.tick(self.ring.first(), self.current)
-            {
+            let Some(watcher) = self.watchers.get_mut(slot) else { continue };
+            let is_due = watcher.tick(self.ring.first(), self.current);
+            if is_due {
                 self.woken.extend(schedule(&mut self.streams, slot, watcher));
             }
         }

@@ -60,9 +60,12 @@ impl Watchers {
         if let Some(matches) = self.index.matches(&indexed.change, self.limits.step_cost, &mut cost) {
             for (slot, kinds) in matches.watchers() {
                 let watcher = self.watchers.get_mut(slot).expect("an indexed watcher exists");
-                if watcher.options.kinds.intersects(kinds)
-                    && watcher.mark(indexed.change.revision, self.limits.pending)
-                {
+                if !watcher.options.kinds.intersects(kinds) {
+                    continue;
+                }
+
+                let is_marked = watcher.mark(indexed.change.revision, self.limits.pending);
+                if is_marked {
                     self.woken.extend(schedule(&mut self.streams, slot, watcher));
                 }
             }

@@ -169,8 +169,8 @@ impl Watchers {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         let Some(revision) = watcher.take_pending() else {
             let header_revision = self.marked.max(Revision(watcher.cursor.0 - 1));
-            return std::mem::take(&mut watcher.progress_due)
-                .then_some(Pull::Progress { watch_id: watcher.id, header_revision });
+            let is_progress_due = std::mem::take(&mut watcher.progress_due);
+            return is_progress_due.then_some(Pull::Progress { watch_id: watcher.id, header_revision });
         };
 
         let change = self.ring.get(revision).expect("the front of a synced watcher is in the ring");
