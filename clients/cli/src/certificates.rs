@@ -51,7 +51,8 @@ impl Certificates {
             )));
         }
 
-        Ok((self.is_configured() || addresses.contains("https://")).then(|| self.files()))
+        let uses_tls = self.is_configured() || addresses.contains("https://");
+        Ok(uses_tls.then(|| self.files()))
     }
 
     pub fn files(&self) -> TlsFiles {

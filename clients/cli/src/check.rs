@@ -97,7 +97,10 @@ impl RequestFlags {
                 let (name, value) =
                     line.split_once(':').ok_or("invalid --check-header: expected NAME: VALUE")?;
                 let joined = check.headers.entry(name.trim().to_owned()).or_default();
-                *joined += if joined.is_empty() { "" } else { ", " };
+                // HTTP combines the values of a repeated header with commas.
+                if !joined.is_empty() {
+                    joined.push_str(", ");
+                }
                 *joined += value.trim();
             }
         }
@@ -206,7 +209,8 @@ impl LocalCheck {
             async move {
                 let (check, name, previous) = &*shared;
                 let verdict = check.run().await;
-                if std::mem::replace(&mut *previous.lock(), verdict.clone()) != verdict {
+                let previous_verdict = std::mem::replace(&mut *previous.lock(), verdict.clone());
+                if previous_verdict != verdict {
                     warn(&match verdict.health {
                         Health::Passing => format!("the health check of {name} passes"),
                         Health::Warning => format!("the health check of {name} warns: {}", verdict.reason),
@@ -238,7 +242,8 @@ async fn run_script(script: &str) -> io::Result<Verdict> {
     let (reader, writer) = io::pipe()?;
     let mut command = Command::new("/bin/sh");
     command.args(["-c", SCRIPT, script]).stdin(Stdio::null()).stdout(writer).process_group(0);
-    let _group = ProcessGroupGuard(Pid::from_child(&command.spawn()?));
+    let pid = Pid::from_child(&command.spawn()?);
+    let _group = ProcessGroupGuard(pid);
     // `command` owns the write end of the pipe, which must be closed for the reader to see EOF.
     drop(command);
 

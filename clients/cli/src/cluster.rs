@@ -101,7 +101,8 @@ impl Cluster {
             }
 
             // Without a quorum the remaining members would wait forever.
-            if !announced && running.members.len() * 2 <= usize::from(self.members) {
+            let has_quorum = running.members.len() * 2 > usize::from(self.members);
+            if !announced && !has_quorum {
                 running.stop(&mut signals, &mut events).await?;
                 return Err(Failure::failed("too many members exited during startup; see their logs above"));
             }
@@ -138,9 +139,9 @@ impl Cluster {
     /// Checks that all client and peer ports are free. Otherwise an unrelated server on one of them
     /// could be mistaken for a ready member.
     fn check_ports_free(&self) -> Result<(), Failure> {
-        for port in
-            (0..self.members).flat_map(|number| [self.client_port(number), self.client_port(number) + 1])
-        {
+        // A member's peer port follows its client port.
+        let ports_of = |number| [self.client_port(number), self.client_port(number) + 1];
+        for port in (0..self.members).flat_map(ports_of) {
             if let Err(error) = std::net::TcpListener::bind(("127.0.0.1", port)) {
                 let text = format!("cannot bind port {port}: {error}; choose another --client-port");
                 return Err(Failure::failed(text));
@@ -312,10 +313,9 @@ async fn wait_until_ready(endpoints: Vec<String>) {
 
 async fn is_ready(url: &str) -> bool {
     let Ok(endpoint) = plain_endpoint(url) else { return false };
-    let Ok(channel) = endpoint.connect_timeout(POLL_INTERVAL).timeout(Duration::from_secs(1)).connect().await
-    else {
-        return false;
-    };
+    let endpoint = endpoint.connect_timeout(POLL_INTERVAL).timeout(Duration::from_secs(1));
+    let Ok(channel) = endpoint.connect().await else { return false };
+
     let status = MaintenanceClient::new(channel).status(StatusRequest {}).await;
     status.is_ok_and(|status| status.into_inner().leader != 0)
 }

@@ -97,13 +97,16 @@ impl EndpointArgs {
     /// Fetches the metadata of a member's status, in which Tenure reports what etcd's message has no
     /// field for. Returns `None` if the member does not respond.
     async fn status_metadata(&self, member: &MemberStatus) -> Option<MetadataMap> {
-        member.status.as_ref().ok()?;
+        if member.status.is_err() {
+            return None;
+        }
 
         let call = async {
             let channel = self.endpoints.connect_to(&member.address).await.ok()?;
             MaintenanceClient::new(channel).status(StatusRequest {}).await.ok()
         };
-        let (metadata, ..) = tokio::time::timeout(HEALTH_TIMEOUT, call).await.ok()??.into_parts();
+        let response = tokio::time::timeout(HEALTH_TIMEOUT, call).await.ok().flatten()?;
+        let (metadata, ..) = response.into_parts();
         Some(metadata)
     }
 
@@ -174,11 +177,11 @@ fn describe_status(member: &MemberStatus, metadata: &MetadataMap) -> (Vec<String
     };
 
     let member_id = status.header.as_ref().map_or(0, |header| header.member_id);
-    let role = match (status.leader, status.is_learner) {
-        (0, _) => "no leader",
-        (leader, _) if leader == member_id => "leader",
-        (_, true) => "learner",
-        (_, false) => "follower",
+    let role = match status.leader {
+        0 => "no leader",
+        leader if leader == member_id => "leader",
+        _ if status.is_learner => "learner",
+        _ => "follower",
     };
     let revision = status.header.as_ref().map_or(0, |header| header.revision);
     let size = u64::try_from(status.db_size).unwrap_or_default();

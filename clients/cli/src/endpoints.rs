@@ -238,10 +238,10 @@ pub async fn add_hint(result: Result<u8, Failure>) -> Result<u8, Failure> {
 
     // A call without a response does not reveal the cause, so query the members' status.
     let availability = client.availability().await;
-    let text = match (availability.answering, availability.leader) {
-        (0, _) => unreachable_message(&failure.to_string()),
-        (_, true) => return result,
-        (reachable, false) => {
+    let text = match availability.answering {
+        0 => unreachable_message(&failure.to_string()),
+        _ if availability.leader => return result,
+        reachable => {
             let members = availability.members;
             let quorum = availability.members / 2 + 1;
             let hint = if reachable < quorum {

@@ -222,7 +222,9 @@ impl Printer {
 
     /// Prints one page of a range. The first page also opens the table or the JSON array.
     fn print_page(&mut self, pairs: &[KeyValue]) -> Result<(), Failure> {
-        let is_first_page = !std::mem::replace(&mut self.started, true);
+        let is_first_page = !self.started;
+        self.started = true;
+
         match self.format {
             Format::Value | Format::Raw => {
                 let lines = pairs.iter().flat_map(|pair| [&pair.value[..], b"\n"]);
@@ -230,11 +232,9 @@ impl Printer {
             }
             Format::Table => {
                 let header: &[&str] = &["KEY", "VALUE", "REVISION", "LEASE"];
-                print_line(
-                    &self
-                        .columns
-                        .format_rows(is_first_page.then_some(header), pairs.iter().map(table_row).collect()),
-                )
+                let rows = pairs.iter().map(table_row).collect();
+                let table = self.columns.format_rows(is_first_page.then_some(header), rows);
+                print_line(&table)
             }
             Format::Json => {
                 let pairs: Vec<String> =

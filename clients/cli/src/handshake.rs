@@ -44,12 +44,12 @@ async fn find_problem(address: &str, files: Option<&TlsFiles>) -> Option<String>
         }
 
         let socket = TcpStream::connect((host, port)).await.ok()?;
-        let result =
-            responds_with_tls(socket, host, config(Arc::new(AnyServer), &TlsFiles::default())?).await;
-        let speaks_tls = result
-            .as_ref()
-            .err()
-            .is_none_or(|error| matches!(tls_error(error), Some(Error::AlertReceived(_))));
+        let trust_any = config(Arc::new(AnyServer), &TlsFiles::default())?;
+        let speaks_tls = match responds_with_tls(socket, host, trust_any).await {
+            Ok(_) => true,
+            // Only a TLS server sends an alert, such as for a missing client certificate.
+            Err(error) => matches!(tls_error(&error), Some(Error::AlertReceived(_))),
+        };
         let advice = "the member requires TLS; pass --cacert, and --cert and --key if it requires a client certificate";
         return speaks_tls.then(|| advice.to_owned());
     };
@@ -64,7 +64,8 @@ async fn find_problem(address: &str, files: Option<&TlsFiles>) -> Option<String>
         return Some(format!("{}{}", tenure_tls::explain(error), advice(error)));
     }
 
-    let speaks_plain = responds(TcpStream::connect((host, port)).await.ok()?).await.is_ok();
+    let socket = TcpStream::connect((host, port)).await.ok()?;
+    let speaks_plain = responds(socket).await.is_ok();
     speaks_plain.then(|| "the member does not use TLS; use http://, without --cacert and --cert".to_owned())
 }
 
@@ -117,6 +118,7 @@ async fn responds(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin) -> io::
     // If the server has closed the connection, the read returns its reason.
     let _ = stream.write_all(HTTP2_PREFACE).await;
 
+    // An HTTP/2 frame header has 9 bytes. The fourth is the frame type, and SETTINGS is type 4.
     let mut header = [0; 9];
     stream.read_exact(&mut header).await?;
     let is_settings_frame = header[3] == 4;

@@ -47,7 +47,8 @@ pub async fn list(client: &Client, service: &str) -> Result<Vec<Instance>, Error
 /// read the service.
 pub async fn may_exist(client: &Client, service: &str, id: &str) -> Result<bool, Error> {
     for kind in ["instance", "overrides"] {
-        match client.kv().get(Root::server().key(&["registry", service, kind, id])).await {
+        let key = Root::server().key(&["registry", service, kind, id]);
+        match client.kv().get(key).await {
             Ok(response) if response.pairs.is_empty() => {}
             Ok(_) | Err(Error::Refused { code: Code::PermissionDenied, .. }) => return Ok(true),
             Err(error) => return Err(error),
@@ -64,9 +65,12 @@ async fn list_absent(
     instances: &[Instance],
 ) -> Result<BTreeMap<String, InstanceOverrides>, Error> {
     let root = Root::server();
-    let response = client.kv().get(root.below(&["registry", service, "overrides"]).0).prefix().await?;
+    let (prefix, _) = root.below(&["registry", service, "overrides"]);
+    let response = client.kv().get(prefix).prefix().await?;
     let decode = |pair: &tenure_proto::mvccpb::KeyValue| {
-        Some((root.segments(&pair.key)?.pop()?, InstanceOverrides::decode(&pair.value[..]).ok()?))
+        let id = root.segments(&pair.key)?.pop()?;
+        let overrides = InstanceOverrides::decode(&pair.value[..]).ok()?;
+        Some((id, overrides))
     };
 
     let mut absent: BTreeMap<String, InstanceOverrides> = response.pairs.iter().filter_map(decode).collect();
@@ -145,10 +149,12 @@ pub fn explain(name: &str, instances: &[Instance]) -> String {
 
     for instance in excluded.iter().take(EXPLAINED_MAX) {
         let id = instance.registration.as_ref().map_or("", |registration| &registration.id);
-        let state = match (&instance.drain, instance.maintenance) {
-            (_, true) => "in maintenance".to_owned(),
-            (Some(_), false) => "drained".to_owned(),
-            (None, false) => health_name(instance.health()),
+        let state = if instance.maintenance {
+            "in maintenance".to_owned()
+        } else if instance.drain.is_some() {
+            "drained".to_owned()
+        } else {
+            health_name(instance.health())
         };
         text += &match note(instance).as_str() {
             "" => format!(" {id} is {state}."),

@@ -161,12 +161,14 @@ impl Transfer {
                     print_line("the leader is gone; waiting for the successor")?;
                     // A leader with an acquisition ID confirms when it has stopped. The successor
                     // waits for that confirmation, for at most the TTL of the leader's session.
-                    if let Some(leader) =
-                        leader.as_ref().filter(|leader| leader.acquisition_id != 0 && !self.skip_delay)
-                        && let Ok(response) =
-                            client.admin().session(GetSessionRequest { session: leader.session_id }).await
+                    if let Some(leader) = &leader
+                        && leader.acquisition_id != 0
+                        && !self.skip_delay
                     {
-                        announce_wait(response.session.map_or(0, |session| session.ttl));
+                        let request = GetSessionRequest { session: leader.session_id };
+                        if let Ok(response) = client.admin().session(request).await {
+                            announce_wait(response.session.map_or(0, |session| session.ttl));
+                        }
                     }
                 }
                 Phase::Committed => return print_line(&format!("{} leads, epoch {}", self.to, event.epoch)),

@@ -53,8 +53,9 @@ impl Login {
         }
 
         if self.prompted_password.get().is_none() {
+            let password = prompt_password(&format!("Password of {user}: "))?;
             // `set` fails only if another thread has stored a password first.
-            let _ = self.prompted_password.set(prompt_password(&format!("Password of {user}: "))?);
+            let _ = self.prompted_password.set(password);
         }
         Ok(Some((user.clone(), self.prompted_password.get().cloned().unwrap_or_default())))
     }

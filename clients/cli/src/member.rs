@@ -95,18 +95,21 @@ impl Member {
             }
             Member::Remove(args) => {
                 let client = args.endpoints.client()?;
-                client.members().remove(resolve_id(&client, &args.member).await?).await?;
+                let id = resolve_id(&client, &args.member).await?;
+                client.members().remove(id).await?;
                 print_line("removed")
             }
             Member::Replace(replace) => replace.run().await,
             Member::Update(update) => {
                 let client = update.endpoints.client()?;
-                client.members().update(resolve_id(&client, &update.member).await?, update.peer_urls).await?;
+                let id = resolve_id(&client, &update.member).await?;
+                client.members().update(id, update.peer_urls).await?;
                 print_line("updated")
             }
             Member::Promote(args) => {
                 let client = args.endpoints.client()?;
-                client.members().promote(resolve_id(&client, &args.member).await?).await?;
+                let id = resolve_id(&client, &args.member).await?;
+                client.members().promote(id).await?;
                 print_line("promoted")
             }
         }

@@ -148,7 +148,8 @@ impl Migrate {
         }
 
         let range = KeyRange::from_prefix(&self.prefix);
-        let leases = Leases::new(source.clone(), target.clone(), (!self.keep_others).then(|| range.clone()));
+        let replaced_range = (!self.keep_others).then(|| range.clone());
+        let leases = Leases::new(source.clone(), target.clone(), replaced_range);
         let migration = Migration { source, target, leases, range, keep_others: self.keep_others };
         let mut target_is_empty = interruptible(&mut signals, self.check_target(&migration)).await?;
         let cluster_wide = interruptible(&mut signals, self.copy_cluster_wide(&migration)).await?;
@@ -182,10 +183,12 @@ impl Migrate {
             return Ok(None);
         }
 
-        let existing = match (self.again, self.keep_others) {
-            (true, _) => Existing::Replace,
-            (_, true) => Existing::Merge,
-            _ => Existing::Refuse,
+        let existing = if self.again {
+            Existing::Replace
+        } else if self.keep_others {
+            Existing::Merge
+        } else {
+            Existing::Refuse
         };
         let login = self.login.user()?.map(|(name, _)| name);
         ClusterWide::start(migration, existing, login).await.map(Some)
@@ -213,7 +216,8 @@ impl Migrate {
         }
 
         // An interrupted run leaves a subset of the source's keys, which is safe to complete.
-        let comparison = compare_with_retries(migration, migration.source.revision().await?).await?;
+        let revision = migration.source.revision().await?;
+        let comparison = compare_with_retries(migration, revision).await?;
         if comparison.different + comparison.extra == 0 {
             return Ok(false);
         }
@@ -464,7 +468,8 @@ async fn require_distinct_clusters(source: &Client, target: &Client) -> Result<(
     // Clusters that were founded with the same flags have the same ID, so a lease must decide.
     let target_leases = target.leases();
     let source_leases = source.leases();
-    let (probe, _) = with_retries(|| target_leases.grant(60)).await?;
+    let probe_ttl_s = 60;
+    let (probe, _) = with_retries(|| target_leases.grant(probe_ttl_s)).await?;
     let is_shared = with_retries(|| source_leases.time_to_live(probe)).await?.is_some();
     with_retries(|| target_leases.revoke(probe)).await?;
 

@@ -203,10 +203,15 @@ impl Lock {
             policy = admin.lock_policy(request(Some(policy))).await?.policy.unwrap_or_default();
         }
 
+        let default_queue_max = 100_000;
         let fields = vec![
             Field::new("capacity", "capacity", policy.capacity),
             Field::new("delaySeconds", "lock delay in seconds", policy.delay_s),
-            setting(Field::new("queueMax", "maximum queue length", policy.queue_max), 100_000, self.output),
+            setting(
+                Field::new("queueMax", "maximum queue length", policy.queue_max),
+                default_queue_max,
+                self.output,
+            ),
         ];
         output::print(self.output, fields)
     }
@@ -241,6 +246,8 @@ impl Election {
         let preemption = policy.preemption().as_str_name().to_lowercase();
         let labels: Vec<String> =
             policy.required_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let default_grace_s = 30;
+        let default_history_terms = 1_000;
         let fields = vec![
             Field::new("settleSeconds", "settling period in seconds", policy.settle_s),
             Field::new("lockDelaySeconds", "lock delay in seconds", policy.lock_delay_s),
@@ -252,12 +259,12 @@ impl Election {
                     "preemption grace in seconds",
                     policy.preemption_grace_s,
                 ),
-                30,
+                default_grace_s,
                 self.output,
             ),
             setting(
                 Field::new("historyTerms", "terms kept in history", policy.history_terms),
-                1_000,
+                default_history_terms,
                 self.output,
             ),
             Field::new("requiredLabels", "required labels", labels.join(",")),
@@ -391,10 +398,12 @@ fn check_fields(check: Option<&HealthCheck>) -> Vec<Field> {
         Field::new("checkHeaders", "check headers", headers.join(",")),
     ]);
     if let Some(tls) = &check.tls {
-        let trust = match (tls.skip_verify, tls.ca_pem.is_empty()) {
-            (true, _) => "any",
-            (false, true) => "system",
-            (false, false) => "listed",
+        let trust = if tls.skip_verify {
+            "any"
+        } else if tls.ca_pem.is_empty() {
+            "system"
+        } else {
+            "listed"
         };
         fields.push(Field::new("checkTrust", "trusted certificates", trust));
     }
@@ -421,7 +430,8 @@ pub async fn set_service(
     if_revision: i64,
 ) -> Result<(), Failure> {
     let request = SetServicePolicyRequest { service: name.to_owned(), policy: Some(policy), if_revision };
-    match client.admin().set_service_policy(request).await?.outcome() {
+    let response = client.admin().set_service_policy(request).await?;
+    match response.outcome() {
         Outcome::Changed => {
             Err(Failure::failed(format!("the policy of {name} was modified concurrently; retry")))
         }

@@ -150,9 +150,9 @@ impl Register {
             }
             tokio::time::sleep(self.shutdown_delay).await;
         };
-        Running::start(job)?
-            .wait_delaying_stop(instances.wait_for_loss(), std::future::pending(), leave)
-            .await
+
+        let running = Running::start(job)?;
+        running.wait_delaying_stop(instances.wait_for_loss(), std::future::pending(), leave).await
     }
 }
 
@@ -232,7 +232,8 @@ impl Instances {
             reason
         };
 
-        let reason = match join_all(self.all.iter().map(wait)).await[..] {
+        let reasons = join_all(self.all.iter().map(wait)).await;
+        let reason = match reasons[..] {
             [reason] => reason,
             _ => "all instances were deregistered or taken over",
         };

@@ -138,7 +138,8 @@ impl Renderer {
             output::write(&content)?;
 
             if self.hooks.check.is_some() {
-                self.hooks.check(target, target.stage_elsewhere(&content)?.path()).await?;
+                let staged = target.stage_elsewhere(&content)?;
+                self.hooks.check(target, staged.path()).await?;
             }
         }
         Ok(())
@@ -166,7 +167,8 @@ impl Renderer {
         loop {
             let values = Values::new(self.client.clone());
             triggers.start_pass();
-            let failures: Vec<String> = self.pass(&values).await.iter().map(Failure::to_string).collect();
+            let failures = self.pass(&values).await;
+            let failures: Vec<String> = failures.iter().map(Failure::to_string).collect();
             triggers.finish_pass(&values);
 
             for failure in failures.iter().filter(|failure| !reported.contains(failure)) {
@@ -211,10 +213,12 @@ impl Renderer {
 
         if !written.is_empty() {
             self.is_reload_due = true;
-            failures.extend(print_line(&escape(&format!("wrote {}", written.join(", ")))).err());
+            let printed = print_line(&escape(&format!("wrote {}", written.join(", "))));
+            failures.extend(printed.err());
         }
         if self.is_reload_due && self.hooks.has_reload() {
-            failures.extend(self.reload().await.err());
+            let reloaded = self.reload().await;
+            failures.extend(reloaded.err());
         }
 
         // During an outage, all templates fail for the same reason.

@@ -226,8 +226,8 @@ impl Role {
             Role::Grant(Keys { role, permission, key, extent, endpoints }) => {
                 let range_end = extent.range_end(&key);
                 let users = endpoints.client()?.users();
-                grant_permission(&users, &role, new_permission(permission.into(), key.into(), range_end))
-                    .await?;
+                let permission = new_permission(permission.into(), key.into(), range_end);
+                grant_permission(&users, &role, permission).await?;
                 print_line("granted")
             }
             Role::Revoke(RevokeArgs { role, key, extent, endpoints }) => {

@@ -209,12 +209,15 @@ impl Running {
                 report = self.control.next(), if connected => match report {
                     Some(Report::Started(command)) => self.record_start(command),
                     Some(Report::Warning(text)) => warn(&text),
-                    Some(Report::Expired) => drop(lost.get_or_insert_with(expiry_reason)),
+                    Some(Report::Expired) => {
+                        lost.get_or_insert_with(expiry_reason);
+                    }
                     None => connected = false,
                 },
                 exited = self.children.next() => match exited {
                     Some(exited) if exited.pid == self.supervisor => {
-                        if self.drain_reports().await {
+                        let expired = self.drain_reports().await;
+                        if expired {
                             lost.get_or_insert_with(expiry_reason);
                         }
                         self.kill_orphans(&exited).await;

@@ -102,8 +102,8 @@ impl Secure {
         let mut pending = PendingFiles::default();
 
         let ca_stem = self.out.join("ca");
-        let ca_files = match KeyFiles::read(&ca_stem, "add the other one, or remove it to generate a new CA")?
-        {
+        let advice = "add the other one, or remove it to generate a new CA";
+        let ca_files = match KeyFiles::read(&ca_stem, advice)? {
             Some(existing) => existing,
             None => {
                 let generated = Ca::generate()?;
@@ -132,7 +132,8 @@ impl Secure {
         }
 
         pending.write()?;
-        if ca.not_after.date() < ca::validity_period(self.days).1.date() {
+        let (_, requested_end) = ca::validity_period(self.days);
+        if ca.not_after.date() < requested_end.date() {
             warn(&format!("the CA expires on {}, and its certificates with it", ca.not_after.date()));
         }
         self.print_instructions()
@@ -195,7 +196,9 @@ impl Secure {
         let is_member = !subject.hosts.is_empty();
         let mut problem = String::new();
 
-        for loopback in if is_member { &LOOPBACK_NAMES[..] } else { &[&[] as &[&str]] } {
+        // The CA's name constraints may forbid loopback names, so try each set of them in turn.
+        let loopback_sets: &[&[&str]] = if is_member { &LOOPBACK_NAMES } else { &[&[]] };
+        for loopback in loopback_sets {
             let names = subject.hosts.iter().cloned().chain(loopback.iter().map(|name| (*name).to_owned()));
             let names = Vec::from_iter(BTreeSet::from_iter(names));
             let mut parameters = CertificateParams::new(names).map_err(ca::generation_failure)?;

@@ -82,14 +82,16 @@ pub async fn unless_signalled<T>(work: impl Future<Output = T>) -> Result<Result
 /// the exit code once a signal arrives that no other code handles. Never returns for other PIDs.
 pub async fn wait_as_pid_one() -> u8 {
     let is_pid_one = getpid().as_raw_nonzero().get() == 1;
-    let Some(mut signals) = is_pid_one.then(|| Signals::listen().ok()).flatten() else {
+    if !is_pid_one {
         return std::future::pending().await;
-    };
+    }
+    let Ok(mut signals) = Signals::listen() else { return std::future::pending().await };
 
     loop {
         let signal = signals.next().await;
         // Exit only if no other listener exists to handle the signal.
         if LISTENER_COUNT.load(Ordering::Relaxed) == 1 {
+            // Shells report an exit by signal N as 128 + N.
             return u8::try_from(128 + signal.as_raw()).unwrap_or(1);
         }
     }

@@ -112,7 +112,8 @@ impl Supervise {
         }
         command.arg("--").args(&self.command).stdin(Stdio::from(stdin));
 
-        let pid = Pid::from_child(&command.spawn().map_err(exec::spawn_failure)?);
+        let child = command.spawn().map_err(exec::spawn_failure)?;
+        let pid = Pid::from_child(&child);
         control.send(&Report::Started(pid));
 
         let supervisor = Supervisor {
@@ -198,7 +199,7 @@ impl Supervisor {
                 exited = next_exit(&mut self.children, self.group, self.killing_since) => match exited {
                     Some(exited) if exited.pid == self.command => {
                         self.code = Some(exited.code());
-                        // The group is needed from here on only if it stands in for the tree.
+                        // From now on, the group is needed only if descendants cannot be listed.
                         self.group = self.group.filter(|_| !can_list_descendants());
                         // Background processes are not kept after a kill or a lost grant.
                         if self.keep_background && self.killing_since.is_none() && !self.grant.stopped {
@@ -230,7 +231,8 @@ impl Supervisor {
     /// signals the remaining descendants.
     fn forward_signal(&self, signal: Signal) {
         // A new session's group does not exist until the command has created it.
-        if self.group.is_some_and(|group| group.signal(signal)) {
+        let is_delivered = self.group.is_some_and(|group| group.signal(signal));
+        if is_delivered {
             return;
         }
 
@@ -252,7 +254,7 @@ impl Supervisor {
     /// Sends SIGTERM to all descendants, then SIGCONT so that suspended processes can handle it.
     fn stop_all(&self) {
         for signal in [Signal::TERM, Signal::CONT] {
-            // Never both, because many commands take a second SIGTERM as an order to abort.
+            // Signal each process only once, because many commands abort on a second SIGTERM.
             if can_list_descendants() {
                 signal_all(signal);
             } else {
@@ -297,7 +299,8 @@ impl Supervisor {
     /// Kills all descendants, and reports those that cannot be killed. Called repeatedly until none
     /// is left.
     fn kill(&mut self) {
-        // These two need no list, which can also fail for lack of memory or file descriptors.
+        // Kill the command and its group first: listing processes can fail for lack of memory or
+        // file descriptors.
         self.signal_command(Signal::KILL);
         if let Some(group) = self.group {
             group.signal(Signal::KILL);
@@ -323,7 +326,7 @@ async fn next_exit(
         return Some(exited);
     }
 
-    // Orphans that were not adopted give no notice of their end.
+    // Orphans that were not adopted cause no SIGCHLD, so poll their group.
     let is_overdue = || killing_since.is_some_and(|since| now() >= since + KILLED_GROUP_WAIT);
     while group.is_some_and(|group| !group.is_empty()) && !is_overdue() {
         tokio::time::sleep(KILL_INTERVAL).await;

@@ -12,8 +12,9 @@ pub fn read(path: &Path) -> Result<String, String> {
     let error = |reason: String| format!("cannot read {}: {reason}", path.display());
 
     let mut bytes = Vec::new();
-    let length = File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));
-    if length.map_err(|cause| error(cause.to_string()))? as u64 > BYTES_MAX {
+    let read = File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));
+    let length = read.map_err(|cause| error(cause.to_string()))?;
+    if length as u64 > BYTES_MAX {
         return Err(error(format!("the file is larger than {BYTES_MAX} bytes")));
     }
     tenure_units::encoding::decode_text(bytes).map_err(error)

@@ -307,11 +307,15 @@ impl Whoami {
         match users.whoami().await? {
             Some(name) => show(&users, &name, self.args.output).await,
             None if self.args.output == Format::Json => output::print_json(&json!({ "user": null })),
-            None if users.status(AuthStatusRequest {}).await?.enabled => print_line(
-                "anonymous: no user was given, or the common name of the certificate is not a user; \
-                 root can add it with `tenure user add NAME --no-password`",
-            ),
-            None => print_line("anonymous: authentication is off, or no user or certificate was given"),
+            None => {
+                let status = users.status(AuthStatusRequest {}).await?;
+                print_line(if status.enabled {
+                    "anonymous: no user was given, or the common name of the certificate is not a user; \
+                     root can add it with `tenure user add NAME --no-password`"
+                } else {
+                    "anonymous: authentication is off, or no user or certificate was given"
+                })
+            }
         }
     }
 }

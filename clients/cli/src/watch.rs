@@ -194,7 +194,7 @@ impl Watch {
                 continue;
             }
 
-            print_line(&output::escape(&match &event {
+            let line = match &event {
                 ObserverEvent::Started(term) => {
                     format!(
                         "epoch {}  led by {} ({})  token {}",
@@ -216,7 +216,8 @@ impl Watch {
                     format!("epochs {} to {} are no longer in the history", gap.from, gap.to)
                 }
                 ObserverEvent::Progress(_) => continue,
-            }))?;
+            };
+            print_line(&output::escape(&line))?;
         }
     }
 

@@ -34,9 +34,12 @@ fn shift_addresses(addresses: &str, offset: u16) -> Result<String, Failure> {
             return Ok(text.to_owned());
         };
 
+        // With port 0, the kernel chooses a free port.
+        if address.port() == 0 {
+            return Ok(text.to_owned());
+        }
+
         match address.port().checked_add(offset) {
-            // The kernel chooses a free port.
-            _ if address.port() == 0 => Ok(text.to_owned()),
             Some(port) => Ok(SocketAddr::new(address.ip(), port).to_string()),
             None => Err(Failure::failed(format!(
                 "--listen-dns {text} plus {offset} for a further member exceeds port 65535; choose a lower port"

@@ -42,24 +42,17 @@ impl Member {
         let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         let pid = pid.ok_or_else(|| Failure::failed(format!("{name} exited immediately")))?;
 
-        let outputs = [
-            child
-                .stdout
-                .take()
-                .map(|output| tokio::spawn(forward_lines(output, name.to_owned(), events.clone()))),
-            child
-                .stderr
-                .take()
-                .map(|output| tokio::spawn(forward_lines(output, name.to_owned(), events.clone()))),
-        ];
+        let stdout = child.stdout.take().map(|pipe| forward_lines(pipe, name.to_owned(), events.clone()));
+        let stderr = child.stderr.take().map(|pipe| forward_lines(pipe, name.to_owned(), events.clone()));
+        let forwarders = [stdout.map(tokio::spawn), stderr.map(tokio::spawn)];
 
         let (kill, killed) = watch::channel(false);
         let member = name.to_owned();
         tokio::spawn(async move {
             let status = wait(&mut child, killed).await;
             // Report the last lines of output before the exit.
-            for output in outputs.into_iter().flatten() {
-                let _ = output.await;
+            for forwarder in forwarders.into_iter().flatten() {
+                let _ = forwarder.await;
             }
             let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
             let _ = events.send(MemberEvent::Exited { member, status }).await;
@@ -94,7 +87,8 @@ async fn forward_lines(output: impl AsyncRead + Unpin, member: String, events: m
     loop {
         match lines.next_line().await {
             Ok(Some(line)) => {
-                if events.send(MemberEvent::Line { member: member.clone(), line }).await.is_err() {
+                let sent = events.send(MemberEvent::Line { member: member.clone(), line }).await;
+                if sent.is_err() {
                     return;
                 }
             }

@@ -117,8 +117,8 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
 
     let cut_off = survey.reports().filter(|(_, report)| {
         let metrics = report.metrics.as_ref().ok();
-        report.status.leader == 0
-            || metrics.and_then(|metrics| metrics.value("tenure_leader_unreachable")) > Some(0.0)
+        let unreachable = metrics.and_then(|metrics| metrics.value("tenure_leader_unreachable"));
+        report.status.leader == 0 || unreachable.is_some_and(|gauge| gauge > 0.0)
     });
     let findings = cut_off.map(|(member, _)| {
         error(
@@ -299,7 +299,8 @@ fn old_backup(survey: &Survey, max_age: Duration, now_s: f64) -> Option<Finding>
         Some(last_backup.max(metrics.value("process_start_time_seconds")?))
     });
     let times: Vec<f64> = times.collect::<Option<_>>()?;
-    let age = Duration::try_from_secs_f64(now_s - times.iter().copied().reduce(f64::max)?).ok()?;
+    let newest_s = times.iter().copied().reduce(f64::max)?;
+    let age = Duration::try_from_secs_f64(now_s - newest_s).ok()?;
 
     let has_all_members = times.len() == survey.members.len();
     (has_all_members && !max_age.is_zero() && age > max_age).then(|| {

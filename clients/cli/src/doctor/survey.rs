@@ -57,8 +57,9 @@ impl Survey {
         let voters = reports.iter().filter(|report| !report.members.is_empty());
         let Some(newest) = voters.max_by_key(|report| report.status.raft_applied_index) else {
             // A login needs a quorum, but the metrics do not.
-            let leaderless = join_all(endpoints.addresses().map(|address| is_leaderless(endpoints, address)));
-            if leaderless.await.contains(&true) {
+            let probes = endpoints.addresses().map(|address| is_leaderless(endpoints, address));
+            let leaderless = join_all(probes).await;
+            if leaderless.contains(&true) {
                 return Ok(Survey { members: Vec::new(), foreign_addresses: Vec::new() });
             }
 
@@ -172,15 +173,13 @@ impl Report {
             }
             _ => Failure::failed(format!("{address}: {}", status.message())),
         })?;
+        let member_list = members.ok().and_then(Result::ok);
+
         Ok(Report {
             address: address.to_owned(),
             status: status.into_inner(),
             metrics: metrics.unwrap_or_else(|_| Err("the request timed out".to_owned())),
-            members: members
-                .ok()
-                .and_then(Result::ok)
-                .map(|list| list.into_inner().members)
-                .unwrap_or_default(),
+            members: member_list.map(|list| list.into_inner().members).unwrap_or_default(),
         })
     }
 

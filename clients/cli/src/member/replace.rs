@@ -73,7 +73,8 @@ impl Replace {
         if !self.yes && std::io::stdin().is_terminal() {
             confirm().await?;
             // The cluster may have changed while the question was open.
-            if self.check(&client).await? != (old.clone(), peer_urls.clone()) {
+            let (current, current_urls) = self.check(&client).await?;
+            if current != old || current_urls != peer_urls {
                 return Err(Failure::failed(format!(
                     "member {name} has changed meanwhile; run the command again"
                 )));

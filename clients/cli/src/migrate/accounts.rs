@@ -38,11 +38,15 @@ impl Accounts {
     /// Reads the users and roles of a running cluster.
     pub async fn read(admin: &Users) -> Result<Accounts, Error> {
         let mut accounts = Accounts::default();
-        for name in with_retries(|| admin.roles(AuthRoleListRequest {})).await?.roles {
+
+        let role_names = with_retries(|| admin.roles(AuthRoleListRequest {})).await?.roles;
+        for name in role_names {
             let response = with_retries(|| admin.role(AuthRoleGetRequest { role: name.clone() })).await?;
             accounts.roles.push(Role { name: name.into(), key_permission: response.perm });
         }
-        for name in with_retries(|| admin.list(AuthUserListRequest {})).await?.users {
+
+        let user_names = with_retries(|| admin.list(AuthUserListRequest {})).await?.users;
+        for name in user_names {
             let roles = with_retries(|| admin.get(AuthUserGetRequest { name: name.clone() })).await?.roles;
             accounts.users.push(User { name: name.into(), roles, ..User::default() });
         }

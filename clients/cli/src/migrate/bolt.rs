@@ -241,8 +241,9 @@ impl Pages {
         if page_count > self.count - number || page_count * self.page_bytes > RUN_BYTES_MAX {
             return Err(corrupt("has an invalid overflow count"));
         }
-        let mut page =
-            vec![0; usize::try_from(page_count * self.page_bytes).map_err(|_| corrupt("is too long"))?];
+
+        let length = usize::try_from(page_count * self.page_bytes).map_err(|_| corrupt("is too long"))?;
+        let mut page = vec![0; length];
         self.file.read_exact_at(&mut page, offset)?;
         Ok(page)
     }

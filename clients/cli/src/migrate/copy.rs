@@ -198,7 +198,9 @@ impl Migration {
                 Some(MergedEntry::OnlyLeft(pair)) => {
                     let found =
                         with_retries(|| client.kv().get(&pair.key).revision(revision).into_future()).await?;
-                    if self.leases.has_expired(found.first().map_or(0, |pair| pair.lease)).await? {
+                    // A key that was deleted by the expiry of its lease does not count as a write.
+                    let lease = found.first().map_or(0, |pair| pair.lease);
+                    if self.leases.has_expired(lease).await? {
                         continue;
                     }
                     pair

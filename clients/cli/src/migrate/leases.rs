@@ -274,7 +274,8 @@ impl Shared {
             let mut source_responds = true;
             for batch in due.chunks(CONCURRENCY) {
                 let renewals = batch.iter().map(|(id, copied)| self.renew(*id, *copied, source_responds));
-                source_responds = futures::future::join_all(renewals).await.contains(&true);
+                let responded = futures::future::join_all(renewals).await;
+                source_responds = responded.contains(&true);
             }
         }
     }

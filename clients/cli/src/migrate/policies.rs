@@ -78,14 +78,17 @@ impl PolicyCopy {
             return Ok(());
         }
 
-        let outdated = differing(&wanted, &self.read_target().await?);
+        let target = self.read_target().await?;
+        let outdated = differing(&wanted, &target);
         for ((_, name), policy) in &outdated {
             let written = with_retries(|| write(&self.target, name, policy)).await;
             written.map_err(|error| CopyError::from_target(SUBJECT, error))?;
         }
 
         if !outdated.is_empty() {
-            if let Some((kind, name)) = differing(&wanted, &self.read_target().await?).keys().next() {
+            // Read the policies back, because an earlier release drops fields that it does not know.
+            let stored = self.read_target().await?;
+            if let Some((kind, name)) = differing(&wanted, &stored).keys().next() {
                 return Err(CopyError::Failed(Failure::failed(format!(
                     "the target did not store the policy of the {kind} {name} unchanged; upgrade it and rerun \
                      with --again"
@@ -129,8 +132,11 @@ async fn read(client: &Client) -> Result<Policies, Error> {
 
             for pair in &page.pairs {
                 let segments = root.segments(&pair.key).unwrap_or_default();
-                policies
-                    .extend(decode(&segments, &pair.value).filter(|(_, policy)| *policy != policy.reset()));
+                if let Some((id, policy)) = decode(&segments, &pair.value)
+                    && policy != policy.reset()
+                {
+                    policies.insert(id, policy);
+                }
             }
             match page.pairs.last() {
                 Some(last) if page.more => start = [&last.key[..], &[0]].concat(),

@@ -224,11 +224,11 @@ pub fn merge_next(left: &mut Scan, right: &mut Scan) -> Option<MergedEntry> {
     match order {
         Ordering::Less => left.buffered.pop_front().map(MergedEntry::OnlyLeft),
         Ordering::Greater => right.buffered.pop_front().map(MergedEntry::OnlyRight),
-        Ordering::Equal => left
-            .buffered
-            .pop_front()
-            .zip(right.buffered.pop_front())
-            .map(|(left_pair, right_pair)| MergedEntry::Both(left_pair, right_pair)),
+        Ordering::Equal => {
+            let left_pair = left.buffered.pop_front()?;
+            let right_pair = right.buffered.pop_front()?;
+            Some(MergedEntry::Both(left_pair, right_pair))
+        }
     }
 }
 

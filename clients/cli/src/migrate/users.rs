@@ -60,7 +60,8 @@ impl UserCopy {
             return Ok(());
         }
 
-        match self.surplus(&source, &self.read_target().await?).first() {
+        let target = self.read_target().await?;
+        match self.surplus(&source, &target).first() {
             None => Ok(()),
             Some(entry) => Err(CopyError::Failed(Failure::failed(format!(
                 "the {entry} exists only at the target, or differs there; nothing was written. Use --again to \
@@ -83,17 +84,21 @@ impl UserCopy {
         }
 
         // Grant before revoking, so that a permission whose access changes never lapses.
-        let missing: Vec<Entry> = source.difference(&self.read_target().await?).cloned().collect();
+        let target = self.read_target().await?;
+        let missing: Vec<Entry> = source.difference(&target).cloned().collect();
         for entry in &missing {
             entry.add(&self.admin, &accounts).await.map_err(target_error)?;
             if let (Entry::User(name), Source::File(_)) = (entry, &self.source) {
                 self.passwords_copied.insert(name.clone());
             }
         }
-        for entry in self.surplus(&source, &self.read_target().await?).iter().rev() {
+
+        let target = self.read_target().await?;
+        for entry in self.surplus(&source, &target).iter().rev() {
             entry.remove(&self.admin).await.map_err(target_error)?;
         }
 
+        // Verify the result.
         let target = self.read_target().await?;
         if let Some(entry) = source.difference(&target).chain(&self.surplus(&source, &target)).next() {
             let text = format!(
@@ -160,12 +165,12 @@ impl UserCopy {
             Entry::Membership { user, role } => role == ROOT && self.is_administrator(user),
             Entry::Role(_) | Entry::Permission { .. } => false,
         };
-        let is_further_right = |entry: &Entry| {
+        let is_extra_right = |entry: &Entry| {
             self.existing != Existing::Merge && entry.owner().is_some_and(|owner| source.contains(&owner))
         };
 
         let removable = target.difference(source).filter(|entry| !is_protected(entry));
-        removable.filter(|entry| previous.contains(entry) || is_further_right(entry)).cloned().collect()
+        removable.filter(|entry| previous.contains(entry) || is_extra_right(entry)).cloned().collect()
     }
 
     /// Removes the target's users that are to get the password of a snapshot file, so that they are

@@ -85,7 +85,8 @@ fn parse_host(text: &str) -> Result<String, String> {
     // An IPv6 address may name its interface after a percent sign.
     let is_ipv6 = strip_brackets(text).split('%').next().is_some_and(|ip| ip.parse::<Ipv6Addr>().is_ok());
     let is_name_character = |character: char| character.is_alphanumeric() || "._-".contains(character);
-    if is_ipv6 || !text.is_empty() && text.chars().all(is_name_character) {
+    let is_name_or_ipv4 = !text.is_empty() && text.chars().all(is_name_character);
+    if is_ipv6 || is_name_or_ipv4 {
         return Ok(text.to_owned());
     }
     Err("expected a host name or an IP address, without a scheme or a port".to_owned())
@@ -142,19 +143,13 @@ impl Description {
         // Without --host, check loopback, as the service might listen only there.
         let check_host = host_of(first).unwrap_or_else(|| "127.0.0.1".to_owned());
         let check_host = strip_brackets(&check_host);
-        Ok(if self.remote {
-            Planned {
-                registration,
-                local_check: None,
-                remote_check: self.checks.remote(check_host, first.number)?,
-            }
+        if self.remote {
+            let remote_check = self.checks.remote(check_host, first.number)?;
+            Ok(Planned { registration, local_check: None, remote_check })
         } else {
-            Planned {
-                registration,
-                local_check: self.checks.local(check_host, first.number)?,
-                remote_check: None,
-            }
-        })
+            let local_check = self.checks.local(check_host, first.number)?;
+            Ok(Planned { registration, local_check, remote_check: None })
+        }
     }
 }
 

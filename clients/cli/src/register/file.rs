@@ -80,14 +80,15 @@ fn parse_entry(command: &Command, entry: Node) -> Result<Planned, SyntaxError> {
 
     let words = flags.into_iter().chain(["--".to_owned()]).chain(service);
     let matches = command.clone().try_get_matches_from(words);
-    let description =
-        matches.and_then(|matches| Description::from_arg_matches(&matches)).map_err(|error| {
-            let message = error.to_string();
-            let summary = message.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
-            let key_line = lines.iter().find(|(key, _)| summary.contains(&format!("'--{key} ")));
-            let summary = summary.split_whitespace().collect::<Vec<_>>().join(" ");
-            error_at(key_line.map_or(entry.line, |(_, line)| *line), summary)
-        })?;
+    let description = matches.and_then(|matches| Description::from_arg_matches(&matches));
+    let description = description.map_err(|error| {
+        // Report the first paragraph of clap's message, at the line of the key that it names.
+        let message = error.to_string();
+        let summary = message.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
+        let key_line = lines.iter().find(|(key, _)| summary.contains(&format!("'--{key} ")));
+        let summary = summary.split_whitespace().collect::<Vec<_>>().join(" ");
+        error_at(key_line.map_or(entry.line, |(_, line)| *line), summary)
+    })?;
 
     let plan = description.plan().map_err(|text| error_at(entry.line, text))?;
     plan.check_limits().map_err(|text| error_at(entry.line, text))?;

@@ -25,7 +25,9 @@ pub async fn register(client: &Client, planned: Vec<Planned>, takeover: bool) ->
         if !takeover {
             require_unused_ids(client, service, plans).await?;
         }
-        changes.extend(plan_policy(client, service, plans).await?.map(|change| (*service, change)));
+        if let Some(change) = plan_policy(client, service, plans).await? {
+            changes.push((*service, change));
+        }
     }
     for (service, (policy, revision)) in changes {
         policy::set_service(client, service, policy, revision).await?;
@@ -36,7 +38,8 @@ pub async fn register(client: &Client, planned: Vec<Planned>, takeover: bool) ->
         // Replace any earlier registration with this ID, because it describes the same instance.
         let request =
             RegisterRequest { registration: Some(registration), takeover: true, ..Default::default() };
-        match client.admin().register(request).await?.outcome() {
+        let response = client.admin().register(request).await?;
+        match response.outcome() {
             Outcome::Registered => {
                 print_line(&format!("registered {name}; `tenure show` displays its health"))?
             }
@@ -99,7 +102,9 @@ async fn plan_policy(
     let mut others = existing.iter().filter_map(|instance| instance.registration.as_ref());
     let other =
         others.find(|other| other.remote && plans.iter().all(|plan| plan.registration.id != other.id));
-    if let Some(other) = other.filter(|_| policy.check.is_some()) {
+    if policy.check.is_some()
+        && let Some(other) = other
+    {
         return Err(Failure::failed(format!(
             "{} of {service} is checked with other settings ({}), which apply to all remote instances; \
              omit --check, or change them with `tenure policy service {service}`",

@@ -59,7 +59,8 @@ impl Hooks {
         let mut child = command.kill_on_drop(true).spawn().map_err(cannot_run)?;
 
         let limit = self.timeout.unwrap_or(SLOW_COMMAND);
-        if tokio::time::timeout(limit, child.wait()).await.is_err() {
+        let timed_out = tokio::time::timeout(limit, child.wait()).await.is_err();
+        if timed_out {
             let elapsed = format_duration(limit);
             if self.timeout.is_some() {
                 if let Some(group) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
@@ -86,8 +87,10 @@ fn uses_path(command: &str) -> bool {
     while let Some((index, character)) = characters.next() {
         match (quote, character) {
             (Some(opening), _) if character == opening => quote = None,
+            // The shell expands nothing between single quotes.
             (Some('\''), _) => {}
             (None, '\'' | '"') => quote = Some(character),
+            // Skip the escaped character.
             (_, '\\') => drop(characters.next()),
             _ if ["$1", "${1", "$@"].iter().any(|name| command[index..].starts_with(name)) => return true,
             _ => {}

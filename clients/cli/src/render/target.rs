@@ -52,7 +52,12 @@ pub fn check_distinct(files: &[(PathBuf, PathBuf)]) -> Result<(), Failure> {
     let mut used: BTreeSet<PathBuf> = files.iter().map(|(template, _)| identify(template)).collect();
 
     for (_, file) in files {
-        if !is_stream(file) && !used.insert(identify(file)) {
+        if is_stream(file) {
+            continue;
+        }
+
+        let is_new = used.insert(identify(file));
+        if !is_new {
             let file = file.display();
             return Err(Failure::failed(format!("{file} is also a template or another template's output")));
         }
@@ -110,11 +115,17 @@ impl Target {
         }
 
         let path = resolve_links(&self.path);
-        let result = match staged.can_rename.then(|| staged.file.persist(&path)) {
-            Some(Ok(())) => Ok(()),
+        if !staged.can_rename {
+            // Deleting the copy first frees its disk space.
+            drop(staged);
+            return overwrite(&path, &content).map_err(|error| self.failure(&error));
+        }
+
+        let result = match staged.file.persist(&path) {
+            Ok(()) => Ok(()),
             // A file that is a mount point, as in containers, cannot be replaced.
-            Some(Err(failed)) if failed.error.kind() != ErrorKind::ResourceBusy => Err(failed.error),
-            Some(Err(_)) | None => overwrite(&path, &content),
+            Err(failed) if failed.error.kind() == ErrorKind::ResourceBusy => overwrite(&path, &content),
+            Err(failed) => Err(failed.error),
         };
         result.map_err(|error| self.failure(&error))
     }
@@ -193,8 +204,11 @@ fn stage_beside(path: &Path, content: &[u8]) -> io::Result<Staged> {
 /// Gives `copy` the owner, mode and extended attributes of the file at `path`. Returns false if
 /// only overwriting that file keeps its owner.
 fn copy_attributes(path: &Path, existing: &Metadata, copy: &File) -> io::Result<bool> {
-    if fchown(copy, Some(existing.uid()), Some(existing.gid())).is_err() {
-        if File::options().write(true).open(path).is_ok() {
+    let chowned = fchown(copy, Some(existing.uid()), Some(existing.gid()));
+    if chowned.is_err() {
+        // Overwriting the file in place keeps its owner.
+        let is_writable = File::options().write(true).open(path).is_ok();
+        if is_writable {
             return Ok(false);
         }
         warn(&format!("cannot keep the owner of {}; run as its owner or as root", path.display()));

@@ -124,6 +124,8 @@ fn prefix_range(prefix: Vec<u8>) -> KeyRange {
 /// Waits for a change after `revision` in any of the sorted ranges, or for a failure of a watch.
 async fn wait_for_change(client: &Client, ranges: &[KeyRange], revision: i64) {
     let Some((first_key, _)) = ranges.first() else { return std::future::pending().await };
+
+    // Too many ranges share one watch that covers them all. An empty end means no upper bound.
     let last_end = ranges.iter().map(|(_, end)| end).max_by_key(|end| (end.is_empty(), *end));
     let covering = [(first_key.clone(), last_end.cloned().unwrap_or_default())];
     let ranges = if ranges.len() > WATCHES_MAX { &covering } else { ranges };
@@ -133,7 +135,8 @@ async fn wait_for_change(client: &Client, ranges: &[KeyRange], revision: i64) {
         let builder = client.watch(key).to(end).from(revision + 1);
         async move { next_event(builder.await?).await }.boxed()
     });
-    if select_all(watches).await.0.is_err() {
+    let first_result = select_all(watches).await.0;
+    if first_result.is_err() {
         tokio::time::sleep(WATCH_RETRY_DELAY).await;
     }
 }

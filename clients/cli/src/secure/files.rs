@@ -20,7 +20,10 @@ pub struct KeyFiles {
 impl KeyFiles {
     /// Reads both files. Returns `None` if neither exists; if only one does, fails with `advice`.
     pub fn read(stem: &Path, advice: &str) -> Result<Option<KeyFiles>, Failure> {
-        match (read(&with_suffix(stem, "crt"))?, read(&with_suffix(stem, "key"))?) {
+        let certificate = read(&with_suffix(stem, "crt"))?;
+        let key = read(&with_suffix(stem, "key"))?;
+
+        match (certificate, key) {
             (Some(certificate), Some(key)) => Ok(Some(KeyFiles { certificate, key })),
             (None, None) => Ok(None),
             _ => Err(Failure::failed(format!(

@@ -78,10 +78,12 @@ impl<'a> Rotation<'a> {
             let path = self.directory.join(&name);
             let idle = || path.metadata().ok()?.modified().ok()?.elapsed().ok();
             let is_partial = name.starts_with(PARTIAL_PREFIX) && name.ends_with(PARTIAL_SUFFIX);
-            if is_partial
-                && idle().is_some_and(|idle| idle > ABANDONED_AFTER)
-                && let Err(failure) = remove(&path)
-            {
+            let is_abandoned = is_partial && idle().is_some_and(|idle| idle > ABANDONED_AFTER);
+            if !is_abandoned {
+                continue;
+            }
+
+            if let Err(failure) = remove(&path) {
                 warn(&failure.to_string());
             }
         }
@@ -98,7 +100,10 @@ impl<'a> Rotation<'a> {
         let mut others: Vec<BackupName> =
             names.filter(|name| name.cluster == saved.cluster && name != saved).collect();
         others.sort();
-        others.truncate((others.len() + 1).saturating_sub(self.keep));
+
+        // Select the oldest backups beyond the limit, toward which the new one counts.
+        let excess = (others.len() + 1).saturating_sub(self.keep);
+        others.truncate(excess);
         others.retain(|name| name < saved);
 
         let mut result = Ok(());

@@ -82,7 +82,12 @@ impl Save {
             started.elapsed().as_secs_f64()
         ))?;
 
-        rotation.zip(name).map_or(Ok(()), |(rotation, name)| rotation.prune(&name))
+        if let Some(rotation) = rotation
+            && let Some(name) = name
+        {
+            rotation.prune(&name)?;
+        }
+        Ok(())
     }
 
     fn open_target(&self, rotation: Option<&Rotation<'_>>) -> Result<Target, Failure> {

@@ -104,8 +104,11 @@ fn parse_operator(text: &[u8]) -> Option<(Is, &[u8])> {
     let trimmed = text.trim_ascii_start();
     let (operator, value) =
         signs.into_iter().find_map(|(sign, operator)| Some((operator, trimmed.strip_prefix(sign)?)))?;
-    let spaced = trimmed.len() < text.len();
-    Some((operator, value.strip_prefix(b" ").filter(|_| spaced).unwrap_or(value)))
+
+    // A space after the operator belongs to the value, unless there is also one before it.
+    let has_leading_space = trimmed.len() < text.len();
+    let value = if has_leading_space { value.strip_prefix(b" ").unwrap_or(value) } else { value };
+    Some((operator, value))
 }
 
 /// Parses a `put`, `get` or `del` operation.

@@ -29,7 +29,8 @@ pub async fn write(client: &Client, steps: &mut [Step], revision: i64) -> Result
         let length = batch_length(&writes[position..], keys_max);
         let batch = &mut writes[position..position + length];
 
-        let conflict = match transaction(&kv, batch, revision).commit().await {
+        let result = transaction(&kv, batch, revision).commit().await;
+        let conflict = match result {
             Ok(outcome) if outcome.succeeded => {
                 revisions.push(outcome.revision);
                 None

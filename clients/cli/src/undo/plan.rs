@@ -140,6 +140,7 @@ async fn changed_keys(kv: &Kv, range: &Range, revision: i64) -> Result<Vec<Chang
     let mut after = KeyPages::new(kv, range, revision);
     let mut changes = Vec::new();
 
+    // Merge the two sorted key lists. A key that only the earlier one has was deleted.
     let mut new = after.next().await?;
     let mut old = before.next().await?;
     loop {
@@ -170,14 +171,19 @@ async fn read_versions(kv: &Kv, batch: &[Change], revision: i64) -> Result<Vec<V
     });
     let responses = txn.commit().await?.responses;
 
-    let mut pairs = responses.into_iter().map(|op| match op.response {
-        Some(Response::ResponseRange(mut range)) => Some(range.kvs.pop()),
-        _ => None,
-    });
-    let versions = batch.iter().map(|_| Some(Versions { previous: pairs.next()??, current: pairs.next()?? }));
-    versions
-        .collect::<Option<_>>()
-        .ok_or_else(|| Error::Unknown("unexpected response to a transaction".into()))
+    let mut responses = responses.into_iter();
+    let mut next_pair = || match responses.next().and_then(|op| op.response) {
+        Some(Response::ResponseRange(mut range)) => Ok(range.kvs.pop()),
+        _ => Err(Error::Unknown("unexpected response to a transaction".into())),
+    };
+
+    let mut versions = Vec::new();
+    for _ in batch {
+        let previous = next_pair()?;
+        let current = next_pair()?;
+        versions.push(Versions { previous, current });
+    }
+    Ok(versions)
 }
 
 /// Returns the revision of the latest deletion for the keys of `batch` that do not exist. It

@@ -158,7 +158,8 @@ async fn read_permissions(client: &Client) -> Result<Option<(String, Vec<Permiss
 
     let mut permissions = Vec::new();
     for role in roles {
-        permissions.extend(users.role(AuthRoleGetRequest { role }).await?.perm);
+        let response = users.role(AuthRoleGetRequest { role }).await?;
+        permissions.extend(response.perm);
     }
     Ok(Some((name, permissions)))
 }
@@ -179,9 +180,8 @@ async fn read_projected_prefixes(client: &Client) -> Result<Vec<Vec<u8>>, Error>
         };
 
         for service in page.services {
-            prefixes.extend(
-                service.policy.iter().flat_map(|policy| &policy.projections).filter_map(projection_prefix),
-            );
+            let projections = service.policy.iter().flat_map(|policy| &policy.projections);
+            prefixes.extend(projections.filter_map(projection_prefix));
             request.after = service.name;
         }
         if !page.more {
