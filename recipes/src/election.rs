@@ -77,7 +77,8 @@ pub async fn reconcile<P: Primitives>(primitives: &P, root: &Root, name: &str) -
 /// Called for each key of a closing session, so that a successor is elected immediately.
 pub async fn leave<P: Primitives>(primitives: &P, root: &Root, key: &[u8]) -> Result<(), Error> {
     let segments = root.segments(key).unwrap_or_default();
-    let ["election", name, ..] = segments.iter().map(String::as_str).collect::<Vec<_>>()[..] else {
+    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+    let ["election", name, ..] = segments[..] else {
         return Ok(());
     };
 
@@ -120,7 +121,8 @@ impl<P: Primitives> Elections<P> {
 
     /// Reads the election's state. Linearizable.
     async fn read(&self, keys: &Keys) -> Result<State, Failure> {
-        let mut state = State::from_response(keys, self.primitives.txn(State::read_txn(keys)).await?)?;
+        let response = self.primitives.txn(State::read_txn(keys)).await?;
+        let mut state = State::from_response(keys, response)?;
         state.unix_ms = self.primitives.term_unix_ms();
 
         // The way a lost leader's session ended decides whether the lock delay applies.

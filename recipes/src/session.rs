@@ -84,7 +84,8 @@ pub async fn open<P: Primitives>(
         if existing.id == unused_lease {
             return Ok(Opened { session: existing, existed: false, revision });
         }
-        if primitives.keep_alive(existing.id).await?.is_some() {
+        let is_renewed = primitives.keep_alive(existing.id).await?.is_some();
+        if is_renewed {
             // The new lease is not needed. Ignore errors, because the lease expires anyway.
             let _ = primitives.revoke(unused_lease).await;
             return Ok(Opened { session: existing, existed: true, revision });
@@ -153,7 +154,13 @@ pub async fn close<P: Primitives>(
 ) -> Result<bool, Error> {
     check::session(session)?;
     let ended = Ended { session, how: ended::How::Closed.into(), unix_ms, ..Ended::default() };
-    Ok(record_end(primitives, root, unused_lease, &ended).await? && revoke(primitives, session).await?)
+
+    let existed = record_end(primitives, root, unused_lease, &ended).await?;
+    if !existed {
+        return Ok(false);
+    }
+    let revoked = revoke(primitives, session).await?;
+    Ok(revoked)
 }
 
 /// Ends a session by force and records the reason. Returns whether the session existed.
@@ -178,8 +185,9 @@ pub(crate) async fn record_kill<P: Primitives>(
     check::session(ended.session)?;
     check::note(&ended.reason)?;
     check::optional_id("requester", &ended.by)?;
-    record_end(primitives, root, unused_lease, &Ended { how: ended::How::Killed.into(), ..ended.clone() })
-        .await
+
+    let killed = Ended { how: ended::How::Killed.into(), ..ended.clone() };
+    record_end(primitives, root, unused_lease, &killed).await
 }
 
 /// Records why a session ends, unless a reason is recorded already. Returns whether the session

@@ -91,7 +91,8 @@ fn decode_item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
 
 fn decode_election_item(root: &Root, kv: &KeyValue) -> Result<Option<Item>, Failure> {
     let segments = root.segments(&kv.key).unwrap_or_default();
-    let (name, role) = match segments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+    let (name, role) = match segments[..] {
         ["election", name, "term", "leader", _] => (name, Role::Leader),
         ["election", name, "candidate", _, _] => (name, Role::Waiter { keys: vec![kv.key.to_vec()] }),
         _ => return Ok(None),

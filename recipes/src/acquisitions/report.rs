@@ -57,7 +57,8 @@ async fn read<P: LeaseKeys>(
     }
 
     // A revoked acquisition is reported as revoked even if some of its keys still exist.
-    for kv in read_at(primitives, revocation::range(root, session), revision).await? {
+    let revocations = read_at(primitives, revocation::range(root, session), revision).await?;
+    for kv in revocations {
         let RevocationRecord { acquisition_id: id, revocation, .. } = decode(&kv)?;
         let token = revocation.as_ref().map_or(0, |revocation| revocation.token);
         let state = State::Revoked.into();
@@ -83,7 +84,9 @@ fn describe(items: &[Item]) -> Acquisition {
         if state != State::Waiting {
             acquisition.token = acquisition.token.max(item.created);
         }
-        if let (Role::Holder(_, holding), None) = (&item.role, &acquisition.release_requested) {
+        if let Role::Holder(_, holding) = &item.role
+            && acquisition.release_requested.is_none()
+        {
             acquisition.release_requested.clone_from(&holding.release_requested);
         }
     }

@@ -153,12 +153,14 @@ impl<P: Primitives> Campaign<P> {
 
     /// Determines why the candidate's key is gone, and queues the final event.
     async fn determine_end(&mut self) -> Result<(), Failure> {
-        let ended = match self.elections.find_past_term(&self.keys, &self.tracker).await? {
+        let past_term = self.elections.find_past_term(&self.keys, &self.tracker).await?;
+        let ended = match past_term {
             Some(term) => term_ended(&term),
-            None if self.elections.primitives.time_to_live(self.tracker.session).await?.is_none() => {
-                Ended { reason: Reason::SessionLost.into(), ..Ended::default() }
+            None => {
+                let session_ttl = self.elections.primitives.time_to_live(self.tracker.session).await?;
+                let reason = if session_ttl.is_none() { Reason::SessionLost } else { Reason::Withdrawn };
+                Ended { reason: reason.into(), ..Ended::default() }
             }
-            None => Ended { reason: Reason::Withdrawn.into(), ..Ended::default() },
         };
 
         self.tracker.phase = Phase::Finished;
@@ -198,11 +200,12 @@ impl<P: Primitives> Elections<P> {
             ..ops::get_range(keys.past_terms())
         };
 
-        for kv in &self.primitives.range(range).await?.kvs {
+        let response = self.primitives.range(range).await?;
+        let is_this_candidacy =
+            |leader: &Candidate| tracker.matches(leader) && leader.since_revision == tracker.since_revision;
+        for kv in &response.kvs {
             let term = state::decode_past_term(kv)?;
-            if term.leader.as_ref().is_some_and(|leader| {
-                tracker.matches(leader) && leader.since_revision == tracker.since_revision
-            }) {
+            if term.leader.as_ref().is_some_and(is_this_candidacy) {
                 return Ok(Some(term));
             }
         }
@@ -252,7 +255,9 @@ impl CandidateTracker {
     /// candidate.
     fn apply_while_waiting(&mut self, keys: &Keys, change: &Change) -> Option<Event> {
         let candidate_role = KeyRole::Candidate { id: self.id.clone(), session: self.session };
-        if !changed_keys(keys, change).any(|(role, put)| role == candidate_role && put.is_none()) {
+        let candidate_deleted =
+            changed_keys(keys, change).any(|(role, put)| role == candidate_role && put.is_none());
+        if !candidate_deleted {
             return None;
         }
 
@@ -273,8 +278,8 @@ impl CandidateTracker {
     /// Applies a change to the leader of `epoch`. Returns an event if the change ends the term, or
     /// starts or ends a switchover.
     fn apply_while_leading(&mut self, keys: &Keys, epoch: i64, change: &Change) -> Option<Event> {
-        // `Some(None)` means that the switchover's key was deleted.
         let mut handover = None;
+        let mut handover_changed = false;
         let mut record = None;
         let mut leader_deleted = false;
         for (role, put) in changed_keys(keys, change) {
@@ -284,7 +289,8 @@ impl CandidateTracker {
                     record = state::decode_past_term(kv).ok()
                 }
                 (KeyRole::Handover, put) => {
-                    handover = Some(put.and_then(|kv| state::decode::<Handover>(kv).ok()))
+                    handover_changed = true;
+                    handover = put.and_then(|kv| state::decode::<Handover>(kv).ok());
                 }
                 _ => {}
             }
@@ -297,7 +303,10 @@ impl CandidateTracker {
             return Some(Event::Ended(record.as_ref().map_or(lost, term_ended)));
         }
 
-        match handover? {
+        if !handover_changed {
+            return None;
+        }
+        match handover {
             Some(handover) => self.on_handover(&handover),
             None => {
                 let transfer_id = self.handover.take()?;
@@ -338,6 +347,8 @@ pub(super) fn changed_keys<'a>(
 ) -> impl Iterator<Item = (KeyRole, Option<&'a KeyValue>)> {
     change.events.iter().filter_map(|event| {
         let kv = event.kv.as_ref()?;
-        Some((keys.parse_role(&kv.key)?, (event.r#type() == EventType::Put).then_some(kv)))
+        let role = keys.parse_role(&kv.key)?;
+        let is_put = event.r#type() == EventType::Put;
+        Some((role, is_put.then_some(kv)))
     })
 }

@@ -204,9 +204,8 @@ fn pause_reason(state: &State) -> Pause {
         return Pause::LockDelay;
     }
 
-    match (state.best_candidate(), state.is_running(Timer::Settle)) {
-        (None, _) => Pause::NoCandidate,
-        (Some(_), true) => Pause::Settle,
-        (Some(_), false) => Pause::None,
+    if state.best_candidate().is_none() {
+        return Pause::NoCandidate;
     }
+    if state.is_running(Timer::Settle) { Pause::Settle } else { Pause::None }
 }

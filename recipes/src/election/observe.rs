@@ -172,7 +172,8 @@ impl TermTracker {
         let is_first = !self.has_replayed;
         let latest_epoch = latest.map_or(0, |latest| latest.epoch);
 
-        if std::mem::take(&mut self.from_now) {
+        if self.from_now {
+            self.from_now = false;
             // For an observer that starts during a vacancy, report the vacancy and not the previous
             // term.
             self.epoch = if has_leader { latest_epoch - 1 } else { latest_epoch };

@@ -203,8 +203,11 @@ fn due_with_leader(state: &State, term: &ElectionTerm) -> Option<Transition> {
 /// Starts a switchover to a better candidate if the policy preempts leaders and the minimum tenure
 /// has passed.
 fn due_preemption(state: &State, term: &ElectionTerm) -> Option<Transition> {
-    let best =
-        state.best_candidate().filter(|_| state.policy.preempts && !state.is_running(Timer::Tenure))?;
+    if !state.policy.preempts || state.is_running(Timer::Tenure) {
+        return None;
+    }
+
+    let best = state.best_candidate()?;
     let leader = term.leader.as_ref()?;
     if best.value.priority <= leader.priority {
         return None;
@@ -289,12 +292,17 @@ fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> T
     // A tracked leader blocks successors until it acknowledges the revocation or its deadline
     // passes. The lock delay starts afterwards.
     let wait_for = |open_timers| Transition { open_timers, ..Transition::default() };
-    let next = match (tracked, state.policy.lock_delay_s) {
-        _ if skip_delay => elect_successor(state),
-        (true, 0) => wait_for(vec![Timer::Revocation]),
-        (true, _) => wait_for(vec![Timer::Revocation, Timer::DelayPending]),
-        (false, 0) => elect_successor(state),
-        (false, delay_s) => Transition { timers: vec![(Timer::Delay, delay_s)], ..Transition::default() },
+    let delay_s = state.policy.lock_delay_s;
+    let next = if skip_delay {
+        elect_successor(state)
+    } else if tracked && delay_s == 0 {
+        wait_for(vec![Timer::Revocation])
+    } else if tracked {
+        wait_for(vec![Timer::Revocation, Timer::DelayPending])
+    } else if delay_s == 0 {
+        elect_successor(state)
+    } else {
+        Transition { timers: vec![(Timer::Delay, delay_s)], ..Transition::default() }
     };
     Transition { end: Some(ending), revocation, ..next }
 }

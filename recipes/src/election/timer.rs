@@ -22,7 +22,8 @@ pub(super) async fn obtain_lease<P: Primitives>(
 ) -> Result<i64, Failure> {
     for number in 0..LEASE_IDS_MAX {
         let lease = derived_lease(&[&keys.timer(timer), purpose.as_bytes(), &[number]]);
-        if grant_or_renew(primitives, lease, ttl_s).await? {
+        let is_obtained = grant_or_renew(primitives, lease, ttl_s).await?;
+        if is_obtained {
             return Ok(lease);
         }
     }
@@ -51,7 +52,9 @@ async fn grant_or_renew<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -
         if ttl.granted_s < ttl_s || ttl.granted_s > 2 * ttl_s + 60 {
             return Ok(false);
         }
-        if primitives.keep_alive(lease).await?.is_some() {
+
+        let is_renewed = primitives.keep_alive(lease).await?.is_some();
+        if is_renewed {
             return Ok(true);
         }
     }

@@ -133,7 +133,8 @@ impl<P: Primitives> TransferProgress<P> {
         self.revision = state.revision;
 
         if state.handover.as_ref().is_some_and(|handover| has_same_id(&handover.value)) {
-            return Ok(self.watch(state.revision).await?);
+            self.watch(state.revision).await?;
+            return Ok(());
         }
 
         let event = match state.transfers.iter().find(is_requested) {
@@ -166,7 +167,9 @@ impl<P: Primitives> TransferProgress<P> {
             match (role, put) {
                 (KeyRole::Transfer(id), Some(kv)) if id == self.request.transfer_id => {
                     self.finished = true;
-                    self.ready.push_back(outcome_event(state::decode(kv)?, change.revision, change.revision));
+                    // The successor's token is the revision that ends the switchover.
+                    let token = change.revision;
+                    self.ready.push_back(outcome_event(state::decode(kv)?, token, change.revision));
                     return Ok(());
                 }
                 (KeyRole::Leader(_), None) => leader_deleted = true,

@@ -123,8 +123,8 @@ impl Transition {
 
         let elected = self.start.as_ref().map(|start| &start.candidate.value);
         let leading = state.last_leader().filter(|_| state.has_leader);
-        for candidate in elected.into_iter().chain(leading).filter(|candidate| candidate.acquisition_id != 0)
-        {
+        let affected = elected.into_iter().chain(leading);
+        for candidate in affected.filter(|candidate| candidate.acquisition_id != 0) {
             tracking::notify(&mut step, root, candidate.session_id);
         }
 
@@ -202,7 +202,10 @@ impl Transition {
         }
 
         // An untracked leader learns of its deposition from this key.
-        if let (End::Deposed, Some(leader @ Candidate { acquisition_id: 0, .. })) = (end, &record.leader) {
+        if *end == End::Deposed
+            && let Some(leader) = &record.leader
+            && leader.acquisition_id == 0
+        {
             success.push(ops::put(keys.deposed(&leader.id, leader.session_id), &record, leader.session_id));
         }
         if self.stand_again

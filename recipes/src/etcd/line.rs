@@ -63,7 +63,7 @@ pub fn keys(name: &[u8]) -> (Bytes, Bytes) {
 
 /// Appends a key for `lease` to the queue `name`, unless that key exists already. Returns the key's
 /// position.
-pub async fn enter<P: Primitives>(
+pub async fn enqueue<P: Primitives>(
     primitives: &P,
     name: Bytes,
     lease: i64,
@@ -94,7 +94,8 @@ pub async fn enter<P: Primitives>(
 
     let revision = response.header.map_or(0, |header| header.revision);
     // Both branches end with a range whose first key is this waiter's.
-    let mut found = response.responses.into_iter().rev().find_map(range_kvs).unwrap_or_default().into_iter();
+    let last_range = response.responses.into_iter().rev().find_map(range_kvs);
+    let mut found = last_range.unwrap_or_default().into_iter();
     let entry = found.next().ok_or_else(entry_lost_error)?;
     let predecessor = if response.succeeded {
         found.next().map(|kv| kv.key)
@@ -112,6 +113,16 @@ pub async fn enter<P: Primitives>(
         revision,
         predecessor,
     })
+}
+
+#[deprecated(note = "renamed to `enqueue`")]
+pub async fn enter<P: Primitives>(
+    primitives: &P,
+    name: Bytes,
+    lease: i64,
+    value: Bytes,
+) -> Result<QueuePlace, Failure> {
+    enqueue(primitives, name, lease, value).await
 }
 
 fn entry_lost_error() -> Failure {

@@ -149,9 +149,10 @@ impl<P: Primitives> Conversion<'_, P> {
         }
 
         // A retried upgrade passes the token from before the upgrade.
-        Ok(find(primitives, root, name, owner, freshness, |held| held.holding.converted_from == token)
-            .await?
-            .pop())
+        let mut upgraded =
+            find(primitives, root, name, owner, freshness, |held| held.holding.converted_from == token)
+                .await?;
+        Ok(upgraded.pop())
     }
 
     /// Builds the transaction that converts `held`. Also returns whether the lock must be
@@ -174,7 +175,8 @@ impl<P: Primitives> Conversion<'_, P> {
             let template = LockHolding { converted_from: held.token, ..held.holding.clone() };
             plan.release(name, held);
             plan.write_grant(name, &held.owner, &spec, &template, !held.upgraded);
-            return Ok((plan.finish(), false));
+            let needs_reconcile = false;
+            return Ok((plan.finish(), needs_reconcile));
         }
 
         // A downgrade keeps the key, and may admit shared waiters.

@@ -123,14 +123,17 @@ impl<P: Primitives> AcquireProgress<P> {
     /// Updates the cached grant from a write to the holder key. Returns the release request if the
     /// write added or changed one.
     fn apply_holder_event(&mut self, event: &Event) -> Result<Option<ReleaseRequested>, Failure> {
-        let (State::Holding { held, .. }, Some(kv), EventType::Put) =
-            (&mut self.state, &event.kv, event.r#type())
-        else {
+        let State::Holding { held, .. } = &mut self.state else { return Ok(None) };
+        let Some(kv) = &event.kv else { return Ok(None) };
+        if event.r#type() != EventType::Put {
             return Ok(None);
-        };
+        }
 
         let holding: LockHolding = decode(kv)?;
-        let previous = std::mem::replace(&mut held.holding, holding).release_requested;
+        let previous = held.holding.release_requested.take();
+        held.holding = holding;
+
+        // Report each release request only once.
         Ok(held.holding.release_requested.clone().filter(|request| previous.as_ref() != Some(request)))
     }
 

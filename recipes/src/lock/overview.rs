@@ -121,10 +121,11 @@ impl Overview {
         let mut names = BTreeSet::new();
         for event in &change.events {
             let Some(kv) = &event.kv else { continue };
-            names.extend(match event.r#type() {
+            let changed_lock = match event.r#type() {
                 EventType::Put => self.put(root, kv)?,
                 EventType::Delete => self.delete(root, &kv.key),
-            });
+            };
+            names.extend(changed_lock);
         }
         Ok(names)
     }

@@ -62,7 +62,8 @@ pub async fn set_policy<P: Primitives>(
         }
 
         write_policy(plan.step(), root, name, policy);
-        match plan.finish().run(primitives).await {
+        let outcome = plan.finish().run(primitives).await;
+        match outcome {
             Ok(TxnOutcome::Committed(revision)) => {
                 if resizes {
                     evict_oversized(primitives, root, name, request::QUEUE_MAX.into(), UNKNOWN_UNIX_MS)

@@ -84,10 +84,8 @@ pub async fn read_waiters<P: Primitives>(
         return Ok(Vec::new());
     }
 
-    if let Some(end) = i64::from_str_radix(queue_start, 16)
-        .ok()
-        .and_then(|queue_start| queue_start.checked_add(SHORT_RANGE_REVISIONS))
-    {
+    let start = i64::from_str_radix(queue_start, 16).ok();
+    if let Some(end) = start.and_then(|start| start.checked_add(SHORT_RANGE_REVISIONS)) {
         let short_range = (keys.queue_at(queue_start), keys.queue_at(&hexadecimal(end)));
         let found = Reads::default().range(short_range, limit).run(primitives, freshness).await?.take();
         if found.len() as i64 >= limit {

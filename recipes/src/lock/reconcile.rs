@@ -56,9 +56,13 @@ pub(super) async fn run_due_transitions<P: Primitives>(
             return Ok(changed);
         }
         // A first waiter that wants more permits than the lock has would block the queue forever.
-        if stored.record.more && evict_oversized(primitives, root, name, 1, unix_ms).await? {
-            changed = true;
-            continue;
+        if stored.record.more {
+            let waiters_to_check = 1;
+            let evicted = evict_oversized(primitives, root, name, waiters_to_check, unix_ms).await?;
+            if evicted {
+                changed = true;
+                continue;
+            }
         }
 
         let step = plan_due_transition(primitives, root, name, unix_ms, stored, Freshness::AtLeast(revision))
@@ -92,10 +96,10 @@ pub(super) async fn evict_oversized<P: Primitives>(
     let keys = Keys::new(root, name);
     let (stored, revision) = StoredRecord::read(primitives, &keys, Freshness::Serializable).await?;
 
+    let waiters =
+        read_waiters(primitives, &keys, &stored.record.line, limit, Freshness::AtLeast(revision)).await?;
     let mut evicted = false;
-    for kv in
-        read_waiters(primitives, &keys, &stored.record.line, limit, Freshness::AtLeast(revision)).await?
-    {
+    for kv in waiters {
         let QueueEntry { owner, number, queued, .. } = QueueEntry::decode(root, &kv)?;
         if exceeds_capacity(name, &stored.record, &queued.locks) {
             let waiter = QueuePlace { owner, locks: queued.locks, number, revision };
@@ -127,7 +131,9 @@ pub(super) async fn is_overdue<P: Primitives>(
         None if record.delay_lease != 0 => Reads::default().key(keys.delay()),
         None => return Ok(record.more || record.holders == 0),
     };
-    Ok(reads.run(primitives, freshness).await?.ranges.iter().all(Vec::is_empty))
+
+    let found = reads.run(primitives, freshness).await?;
+    Ok(found.ranges.iter().all(Vec::is_empty))
 }
 
 /// Builds the transaction that removes lost holders, ends or starts a lock delay, and promotes
@@ -182,6 +188,7 @@ pub(super) async fn begin_delay<P: Primitives>(
     delay_s: i64,
     record_revision: i64,
 ) -> Result<(), Failure> {
+    // Never shorten a delay that is already running.
     let current_lease = plan.record(name).delay_lease;
     if current_lease != 0
         && remaining_s(primitives, current_lease).await?.is_some_and(|ttl_s| ttl_s > delay_s)

@@ -47,7 +47,8 @@ pub async fn break_grant<P: Primitives>(
     check::note(&request.reason)?;
     check::optional_id("requester", &request.by)?;
 
-    Ok(Call { primitives, root, name, token, owner, request, cause: Cause::Broken }.run().await?)
+    let call = Call { primitives, root, name, token, owner, request, cause: Cause::Broken };
+    Ok(call.run().await?)
 }
 
 /// Revokes a grant of a session that is being killed. The caller starts the revocation's timer.
@@ -128,7 +129,9 @@ impl<P: Primitives> Call<'_, P> {
                 Ok(TxnOutcome::Committed(revision)) => {
                     // A kill starts the timers itself, once for all grants of the session.
                     let tracked = grant.filter(|grant| grant.holding.acquisition_id != 0);
-                    if let (Some(grant), Cause::Broken) = (tracked, cause) {
+                    if cause == Cause::Broken
+                        && let Some(grant) = tracked
+                    {
                         revocation::start_timers(primitives, root, grant.owner.session).await?;
                     }
                     if needs_reconcile {
@@ -223,7 +226,8 @@ async fn find_barrier<P: Primitives>(
         None => Reads::default().full_range(keys.all_revoked()),
     };
 
-    for kv in reads.run(primitives, Freshness::Serializable).await?.take() {
+    let mut found = reads.run(primitives, Freshness::Serializable).await?;
+    for kv in found.take() {
         if decode::<LockHolder>(&kv)?.token == token {
             return Ok(Some(kv));
         }

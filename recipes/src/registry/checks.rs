@@ -89,10 +89,8 @@ impl<P: Primitives> Registry<P> {
             ServiceCheck::Emptied => self.remove_if_empty(service).await,
             ServiceCheck::Recovered => {
                 let protection = self.keys.service_key(ServiceKey::Protection, service);
-                match read_keys(&self.primitives, [&protection]).await? {
-                    (_, [Some(_)]) => self.reconcile(service).await,
-                    (_, [None]) => Ok(()),
-                }
+                let (_, [protection_kv]) = read_keys(&self.primitives, [&protection]).await?;
+                if protection_kv.is_some() { self.reconcile(service).await } else { Ok(()) }
             }
         }
     }

@@ -137,7 +137,7 @@ impl<P: Primitives> Registry<P> {
             return Ok(Attempt::Retry);
         }
 
-        // A caller that names a revision means a record, which is gone.
+        // `if_revision` refers to the instance's record, which no longer exists.
         let saved = saved.filter(|_| request.if_revision == 0);
         let lifted = saved.and_then(|saved| Some((overrides::lift(&saved, change)?, saved)));
         let Some((remaining, saved)) = lifted else {

@@ -57,7 +57,8 @@ impl<P: Primitives> Registry<P> {
             .and_then(StoredInstance::decode)
             .and_then(|stored| Some((stored.record.drain.clone()?, stored)));
         let Some((drain, stored)) = active else {
-            return Ok(cleanup.commit(&self.primitives).await?.is_some());
+            let committed = cleanup.commit(&self.primitives).await?;
+            return Ok(committed.is_some());
         };
 
         let mut record = stored.record.clone();
@@ -65,7 +66,8 @@ impl<P: Primitives> Registry<P> {
             End::Deregister => {
                 let lease = self.lease_for_tombstone(&stored, alive.is_some()).await?;
                 let tombstone = Tombstone { incarnation: stored.incarnation() };
-                if_expired(self.forget(self.remove_transition(&stored, &tombstone, lease), service, id))
+                let removal = self.remove_transition(&stored, &tombstone, lease);
+                if_expired(self.forget(removal, service, id))
             }
             end @ (End::StayOut | End::Return) => {
                 record.drain = (end == End::StayOut).then_some(Drain { over: true, ..drain });
@@ -77,6 +79,7 @@ impl<P: Primitives> Registry<P> {
             }
         };
 
-        Ok(transition.commit(&self.primitives).await?.is_some())
+        let committed = transition.commit(&self.primitives).await?;
+        Ok(committed.is_some())
     }
 }

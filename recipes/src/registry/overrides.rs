@@ -64,10 +64,10 @@ impl<P: Primitives> Registry<P> {
         transition: Transition,
         record: &InstanceRecord,
     ) -> Result<(Transition, Option<i64>), Failure> {
-        let Some(registration) = record.registration.as_ref().filter(|_| self.primitives.keeps_overrides())
-        else {
+        let Some(registration) = &record.registration else { return Ok((transition, None)) };
+        if !self.primitives.keeps_overrides() {
             return Ok((transition, None));
-        };
+        }
 
         let key = self.keys.instance_key(InstanceKey::Overrides, &registration.service, &registration.id);
         let overrides = from_record(record);
@@ -77,10 +77,11 @@ impl<P: Primitives> Registry<P> {
 
         // Reuse the lease, so that an instance that is lost repeatedly leaves no empty ones behind.
         let (_, [saved]) = read_keys(&self.primitives, [&key]).await?;
-        if let Some(saved) = saved
-            && self.primitives.keep_alive(saved.lease).await?.is_some()
-        {
-            return Ok((transition.put(&key, &overrides, saved.lease), None));
+        if let Some(saved) = saved {
+            let is_renewed = self.primitives.keep_alive(saved.lease).await?.is_some();
+            if is_renewed {
+                return Ok((transition.put(&key, &overrides, saved.lease), None));
+            }
         }
 
         let (lease, _) = self.grant_lease(RETENTION_S).await?;

@@ -30,13 +30,11 @@ impl<P: Primitives> Registry<P> {
 
         let mut outdated = Vec::new();
         let collect = |kv| {
-            outdated
-                .extend(StoredInstance::decode(kv).filter(|stored| stored.record.projections != projections))
+            let stored = StoredInstance::decode(kv);
+            outdated.extend(stored.filter(|stored| stored.record.projections != projections));
         };
-        match self
-            .scan(&self.keys.instances(service), LATEST, Freshness::Linearizable, Scan::WithValues, collect)
-            .await
-        {
+        let range = self.keys.instances(service);
+        match self.scan(&range, LATEST, Freshness::Linearizable, Scan::WithValues, collect).await {
             // The marker remains, so the next reconciliation retries.
             Err(Failure::Compacted { .. }) => return Ok(()),
             result => result?,
@@ -54,7 +52,8 @@ impl<P: Primitives> Registry<P> {
                     transition.if_unchanged(&key, Some(&stored.kv)).put(&key, &record, stored.kv.lease);
                 transition.project(Some(&stored.record), Some(&record))
             });
-            all_updated &= transition.commit(&self.primitives).await?.is_some();
+            let committed = transition.commit(&self.primitives).await?;
+            all_updated &= committed.is_some();
         }
 
         if all_updated {
@@ -78,10 +77,9 @@ impl<P: Primitives> Registry<P> {
             let name = self.keys.parse_policy_key(&kv.key).filter(|name| name != service);
             others.extend(name.map(|name| (name, policy::decode(Some(&kv)).projections)));
         };
-        let revision = match self
-            .scan(&self.keys.policies(""), LATEST, Freshness::Linearizable, Scan::WithValues, collect)
-            .await
-        {
+        let range = self.keys.policies("");
+        let scanned = self.scan(&range, LATEST, Freshness::Linearizable, Scan::WithValues, collect).await;
+        let revision = match scanned {
             Err(Failure::Compacted { .. }) => return Ok(None),
             result => result?,
         };

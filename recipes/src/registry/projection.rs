@@ -34,9 +34,10 @@ const WILDCARD: &str = "any";
 /// Returns the keys and values that an instance's projections publish. The result is empty if the
 /// instance is not routable.
 pub fn projected_keys(record: &InstanceRecord) -> BTreeMap<Vec<u8>, String> {
-    let Some(registration) = record.registration.as_ref().filter(|_| instance::is_routable(record)) else {
+    let Some(registration) = &record.registration else { return BTreeMap::new() };
+    if !instance::is_routable(record) {
         return BTreeMap::new();
-    };
+    }
 
     let to_key_value = |projection: &Projection| {
         let mut endpoints = registration.endpoints.iter();

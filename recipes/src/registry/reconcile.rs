@@ -185,10 +185,12 @@ impl<P: Primitives> Registry<P> {
             let leases = match action {
                 Rewrite::Lost => {
                     let (retention, _) = self.grant_lease(policy.deregister_after_s).await?;
-                    Leases { retention, window: self.grant_lease(policy.window_s).await?.0 }
+                    let (window, _) = self.grant_lease(policy.window_s).await?;
+                    Leases { retention, window }
                 }
                 Rewrite::LostAfterProtection => {
-                    Leases { retention: self.grant_lease(policy.deregister_after_s).await?.0, window: 0 }
+                    let (retention, _) = self.grant_lease(policy.deregister_after_s).await?;
+                    Leases { retention, window: 0 }
                 }
                 Rewrite::Restore => Leases::default(),
             };
@@ -228,7 +230,8 @@ impl<P: Primitives> Registry<P> {
             }
         }
 
-        if transition.commit(&self.primitives).await?.is_none() {
+        let committed = transition.commit(&self.primitives).await?;
+        if committed.is_none() {
             for lease in granted {
                 self.discard_lease(lease).await;
             }

@@ -109,19 +109,19 @@ impl<P: Primitives> Registry<P> {
             Verdict::Write { keeps_lease } => keeps_lease,
         };
 
-        // Use the instance's existing lease, a new one, or its session's.
-        let (lease, ttl_s) = match (registration.session, keeps_lease, &state.stored) {
-            (0, true, Some(stored)) => match self.primitives.keep_alive(stored.record.lease).await? {
-                Some(ttl_s) => (stored.record.lease, ttl_s),
-                None => return Ok(Attempt::Retry),
-            },
-            (0, ..) => {
-                if spare_lease.is_none() {
-                    *spare_lease = Some(self.grant_lease(requested_ttl_s).await?);
-                }
-                spare_lease.unwrap_or_default()
+        // Use the session's lease, the instance's existing lease, or a new one.
+        let (lease, ttl_s) = if registration.session != 0 {
+            (registration.session, 0)
+        } else if keeps_lease && let Some(stored) = &state.stored {
+            let Some(ttl_s) = self.primitives.keep_alive(stored.record.lease).await? else {
+                return Ok(Attempt::Retry);
+            };
+            (stored.record.lease, ttl_s)
+        } else {
+            if spare_lease.is_none() {
+                *spare_lease = Some(self.grant_lease(requested_ttl_s).await?);
             }
-            (session, ..) => (session, 0),
+            spare_lease.unwrap_or_default()
         };
 
         let record = self.build_record(&state, request, registration, lease, requested_ttl_s);
@@ -244,8 +244,8 @@ impl<P: Primitives> Registry<P> {
             transition =
                 transition.put_empty(&key(InstanceKey::Alive), record.lease).delete(&key(InstanceKey::Loss));
         }
-        if record.drain.is_none() && state.stored.as_ref().is_some_and(|stored| stored.record.drain.is_some())
-        {
+        let had_drain = previous.is_some_and(|previous| previous.drain.is_some());
+        if had_drain && record.drain.is_none() {
             transition = transition.delete(&key(InstanceKey::Draining)).delete(&key(InstanceKey::DrainTimer));
         }
         transition
@@ -348,10 +348,13 @@ impl<P: Primitives> Registry<P> {
         stored: &StoredInstance,
         alive: bool,
     ) -> Result<i64, Failure> {
-        if alive && stored.has_own_lease() && self.primitives.keep_alive(stored.record.lease).await?.is_some()
-        {
-            return Ok(stored.record.lease);
+        if alive && stored.has_own_lease() {
+            let is_renewed = self.primitives.keep_alive(stored.record.lease).await?.is_some();
+            if is_renewed {
+                return Ok(stored.record.lease);
+            }
         }
+
         let (lease, _) = self.grant_lease(stored.record.ttl_s).await?;
         Ok(lease)
     }
@@ -366,16 +369,18 @@ impl<P: Primitives> Registry<P> {
     ) -> Transition {
         let registration = stored.registration();
         let key = |kind| self.keys.instance_key(kind, &registration.service, &registration.id);
-        let transition = Transition::default()
+        let mut transition = Transition::default()
             .if_unchanged(&key(InstanceKey::Instance), Some(&stored.kv))
             .put(&key(InstanceKey::Tombstone), tombstone, lease)
             .project(Some(&stored.record), None);
 
+        for kind in [InstanceKey::Instance, InstanceKey::Alive, InstanceKey::Loss, InstanceKey::Draining] {
+            transition = transition.delete(&key(kind));
+        }
+
+        // A persistent drain continues on its timer if the instance returns.
         let keeps_timer = stored.record.drain.as_ref().is_some_and(|drain| drain.persistent);
-        [InstanceKey::Instance, InstanceKey::Alive, InstanceKey::Loss, InstanceKey::Draining]
-            .into_iter()
-            .chain((!keeps_timer).then_some(InstanceKey::DrainTimer))
-            .fold(transition, |transition, kind| transition.delete(&key(kind)))
+        if keeps_timer { transition } else { transition.delete(&key(InstanceKey::DrainTimer)) }
     }
 
     async fn read_instance_state(&self, service: &str, id: &str) -> Result<InstanceState, Failure> {
@@ -416,7 +421,7 @@ fn decide(
     }
     let Some(stored) = &state.stored else { return Verdict::Write { keeps_lease: false } };
 
-    // A remote instance has no process that a new incarnation could stand for.
+    // A remote instance has no process, so a new incarnation does not mean a restart.
     let alive = state.alive.is_some();
     let is_repeated = registration.remote
         && request.health() == Health::Unspecified

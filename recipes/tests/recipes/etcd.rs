@@ -27,7 +27,7 @@ fn grant(store: &Store, lease: i64) {
 fn wait(store: &Store, tasks: &mut Tasks, lease: i64) -> Waiter {
     let store = store.clone();
     tasks.start(async move {
-        let entry = line::enter(&store, "l".into(), lease, lease.to_string().into()).await?;
+        let entry = line::enqueue(&store, "l".into(), lease, lease.to_string().into()).await?;
         let turn = line::wait(&store, &entry).await?;
         Ok((entry, turn))
     })
@@ -239,16 +239,16 @@ fn observer_reports_every_leader_and_no_candidate() {
     tasks.settle();
     assert!(values.borrow().is_empty());
 
-    let enter = |lease: i64| {
+    let enqueue = |lease: i64| {
         grant(&store, lease);
         let store = store.clone();
-        run(async move { line::enter(&store, "l".into(), lease, lease.to_string().into()).await }).unwrap()
+        run(async move { line::enqueue(&store, "l".into(), lease, lease.to_string().into()).await }).unwrap()
     };
 
     // All of this happens before the observer runs again.
-    let first = enter(1);
+    let first = enqueue(1);
     for lease in 2..=4 {
-        enter(lease);
+        enqueue(lease);
     }
     let client = store.clone();
     run(
@@ -258,7 +258,7 @@ fn observer_reports_every_leader_and_no_candidate() {
     for lease in [3, 1, 2, 4] {
         store.expire(lease);
     }
-    enter(5);
+    enqueue(5);
 
     tasks.settle();
     assert_eq!(*values.borrow(), ["1", "1 again", "2", "4", "5"]);

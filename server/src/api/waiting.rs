@@ -87,7 +87,7 @@ async fn join(store: LocalStore, name: Bytes, lease: i64, value: Bytes) -> Resul
         store.grant(lease, LEASE_TTL_S).await?;
     }
 
-    let entry = line::enter(&store, name, lease, value).await?;
+    let entry = line::enqueue(&store, name, lease, value).await?;
     Ok(QueueGuard { store, entry, lease, owns_lease, kept: false })
 }
 
