@@ -97,9 +97,9 @@ impl Access {
             let request = AuthenticateRequest { name, password };
             let response = connection.method("/etcdserverpb.Auth/Authenticate").call(&request).await?;
             let text = decode::<AuthenticateResponse>(response)?.token;
-            *token = Some(
-                text.parse().map_err(|_| Failure::malformed("the auth token is not a valid header value"))?,
-            );
+            let header: HeaderValue =
+                text.parse().map_err(|_| Failure::malformed("the auth token is not a valid header value"))?;
+            *token = Some(header);
         }
         Ok(token.clone())
     }

@@ -145,7 +145,9 @@ async fn wait_until_caught_up(
     let mut applied = VecDeque::new();
     let check_caught_up = async || {
         // The target is the oldest sample of the others' applied index within `MAX_LAG`.
-        applied.push_back((Instant::now(), status::log_end(&others).await?.applied_index));
+        let sampled_at = Instant::now();
+        let log_end = status::log_end(&others).await?;
+        applied.push_back((sampled_at, log_end.applied_index));
         while applied.front().is_some_and(|(sampled_at, _)| sampled_at.elapsed() > MAX_LAG) {
             applied.pop_front();
         }

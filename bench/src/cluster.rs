@@ -80,7 +80,8 @@ impl Cluster {
             let endpoint = config.client.parse::<Endpoint>().map_err(Failure::setup)?.with_access(&access);
             let command = template.fill(&config);
             let log = scratch.path.join(format!("{}.log", config.name));
-            members.push(Member { process: Process::start(&command, &log)?, command, endpoint, log });
+            let process = Process::start(&command, &log)?;
+            members.push(Member { process, command, endpoint, log });
         }
 
         let mut cluster = Self { members, options: options.clone(), _scratch: scratch };

@@ -96,8 +96,9 @@ impl Compare {
                     return Ok((comparison, Some("stopped early".to_owned())));
                 }
 
-                let describe = |failure: Failure| Some(format!("{}: {failure}", case.label()));
-                if let Some(text) = measured.unwrap_or_else(describe) {
+                let case_problem =
+                    measured.unwrap_or_else(|failure| Some(format!("{}: {failure}", case.label())));
+                if let Some(text) = case_problem {
                     print_stderr(&format!("tenure-bench: {text}"));
                     problem = Some(text);
                 }
@@ -158,7 +159,8 @@ impl Compare {
 
         // Every second round measures B first, but the comparison expects A first.
         outcomes.sort_by_key(|(side, _)| *side);
-        comparison.add(case.clients, &outcomes.into_iter().map(|(_, outcome)| outcome).collect::<Vec<_>>());
+        let outcomes: Vec<_> = outcomes.into_iter().map(|(_, outcome)| outcome).collect();
+        comparison.add(case.clients, &outcomes);
         Ok(problem)
     }
 }

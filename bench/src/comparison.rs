@@ -82,18 +82,21 @@ impl Comparison {
 
             let is_same =
                 |row: &Row| row.workload == workload && row.clients == clients && row.metric == metric.name;
-            let index = self.rows.iter().position(is_same).unwrap_or_else(|| {
-                self.rows.push(Row {
-                    workload: workload.to_owned(),
-                    clients,
-                    metric: metric.name,
-                    unit: metric.unit,
-                    better: metric.better,
-                    a: Vec::new(),
-                    b: Vec::new(),
-                });
-                self.rows.len() - 1
-            });
+            let index = match self.rows.iter().position(is_same) {
+                Some(index) => index,
+                None => {
+                    self.rows.push(Row {
+                        workload: workload.to_owned(),
+                        clients,
+                        metric: metric.name,
+                        unit: metric.unit,
+                        better: metric.better,
+                        a: Vec::new(),
+                        b: Vec::new(),
+                    });
+                    self.rows.len() - 1
+                }
+            };
             self.rows[index].a.push(metric.value);
             self.rows[index].b.extend(other.map(|other| other.value));
         }

@@ -62,7 +62,8 @@ impl Failover {
 
         let mut rounds = Vec::new();
         while rounds.len() < self.rounds as usize && !session.stop.is_set() {
-            rounds.push(self.run_round(cluster, session, &stats).await?);
+            let round = self.run_round(cluster, session, &stats).await?;
+            rounds.push(round);
             bar.add(1);
         }
         drop((bar, probes));

@@ -161,14 +161,16 @@ impl CommonFlags {
         let clients = self.clients as usize;
         let default_duration = if self.total.is_some() { DURATION_WITH_TOTAL } else { DURATION_DEFAULT };
         let access = Arc::new(self.access.read()?);
+        let connections = match self.connections {
+            Some(count) => count as usize,
+            None => connections_for(clients, self.endpoints.len()),
+        };
 
         Ok(Session {
             endpoints: self.endpoints.iter().map(|endpoint| endpoint.with_access(&access)).collect(),
             load: Load {
                 clients,
-                connections: self
-                    .connections
-                    .map_or_else(|| connections_for(clients, self.endpoints.len()), |count| count as usize),
+                connections,
                 limit: Limit {
                     total: self.total,
                     duration: self.duration.unwrap_or(default_duration),

@@ -100,11 +100,9 @@ impl Connection {
                 return handshake(socket).await.map_err(|error| connect_error(error.to_string()));
             }
 
-            let tls = endpoint
-                .access
-                .tls
-                .clone()
-                .ok_or_else(|| connect_error("https endpoints require --cacert".to_owned()))?;
+            let Some(tls) = endpoint.access.tls.clone() else {
+                return Err(connect_error("https endpoints require --cacert".to_owned()));
+            };
             // A server name has no brackets around an IPv6 address.
             let host = endpoint.authority.host().trim_matches(['[', ']']).to_owned();
             let name = ServerName::try_from(host).map_err(|error| connect_error(error.to_string()))?;

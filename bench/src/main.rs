@@ -77,13 +77,13 @@ fn main() -> ExitCode {
 
     let result = match Flags::parse().command.into_workload() {
         Ok((common, workload)) => {
-            runtime(common.threads).and_then(|rt| rt.block_on(run_workload(&common, &workload)))
+            runtime(common.threads).and_then(|runtime| runtime.block_on(run_workload(&common, &workload)))
         }
-        Err(ComparisonCommand::Compare(command)) => runtime(command.threads).and_then(|rt| {
-            rt.block_on(run_comparison(async |stop| command.run(stop).await, command.output.format()))
+        Err(ComparisonCommand::Compare(command)) => runtime(command.threads).and_then(|runtime| {
+            runtime.block_on(run_comparison(async |stop| command.run(stop).await, command.output.format()))
         }),
-        Err(ComparisonCommand::Bystander(command)) => runtime(1).and_then(|rt| {
-            rt.block_on(run_comparison(async |stop| command.run(stop).await, command.output.format()))
+        Err(ComparisonCommand::Bystander(command)) => runtime(1).and_then(|runtime| {
+            runtime.block_on(run_comparison(async |stop| command.run(stop).await, command.output.format()))
         }),
     };
 

@@ -168,10 +168,10 @@ impl Probe {
             }
 
             if connection.is_none() {
-                connection = Connection::open(&self.endpoint)
-                    .await
-                    .map_err(|failure| self.record_failure(&failure))
-                    .ok();
+                match Connection::open(&self.endpoint).await {
+                    Ok(opened) => connection = Some(opened),
+                    Err(failure) => self.record_failure(&failure),
+                }
                 generation += 1;
             }
 

@@ -62,8 +62,8 @@ pub(crate) async fn measure(
     // Every acknowledged write must have survived the restart.
     let (key, range_end) = session.keys.all();
     let count_request = RangeRequest { key, range_end, count_only: true, ..Default::default() };
-    let key_count =
-        decode::<RangeResponse>(connection.method(RANGE).call(&count_request).await?)?.count.unsigned_abs();
+    let response = connection.method(RANGE).call(&count_request).await?;
+    let key_count = decode::<RangeResponse>(response)?.count.unsigned_abs();
     if key_count < outcome.operations {
         outcome.violations.push(format!(
             "{} of {} keys were lost in the restart",

@@ -46,11 +46,11 @@ pub(crate) async fn find_leader(endpoints: &[Endpoint]) -> Result<usize, Failure
         }
     }
 
-    leaders
-        .into_iter()
-        .max()
-        .map(|(_, number)| number)
-        .ok_or_else(|| Failure::wrong_response("the cluster has no leader"))
+    // A former leader may not know yet that it was replaced, so the highest term decides.
+    match leaders.into_iter().max() {
+        Some((_, number)) => Ok(number),
+        None => Err(Failure::wrong_response("the cluster has no leader")),
+    }
 }
 
 /// The highest Raft indexes that any member reports.

@@ -49,7 +49,8 @@ impl Clients {
                 let connecting =
                     endpoints.iter().map(|endpoint| Client::connect(endpoint, ttl, &is_finishing));
                 let clients = try_join_all(connecting).await;
-                report_start.send(clients.as_ref().map(|_| ()).map_err(Failure::clone)).ok();
+                let connected = clients.as_ref().map(|_| ()).map_err(Failure::clone);
+                report_start.send(connected).ok();
 
                 // If connecting failed, there are no clients to run and the thread ends.
                 join_all(clients.iter().flatten().map(|client| client.run(&observations))).await;
@@ -110,10 +111,9 @@ impl<'a> Client<'a> {
         let renewals = self.repeat(&observations.longest_renewal, async |connection| {
             let request = LeaseKeepAliveRequest { id: self.lease };
             let mut responses = connection.method(LEASE_KEEP_ALIVE).send(&request).await?;
-            let response = responses
-                .next()
-                .await?
-                .ok_or_else(|| Failure::wrong_response("the keepalive stream has ended"))?;
+            let response = responses.next().await?;
+            let response =
+                response.ok_or_else(|| Failure::wrong_response("the keepalive stream has ended"))?;
             if decode::<LeaseKeepAliveResponse>(response)?.ttl <= 0 {
                 observations.is_lease_lost.set(true);
             }

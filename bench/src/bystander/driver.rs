@@ -124,7 +124,8 @@ impl<'a> Driver<'a> {
         bytes_min: u64,
     ) -> Result<(), Failure> {
         let response = self.connect().await?.method(path).send(request).await?;
-        self.record_response(response.discard().await?, bytes_min)
+        let bytes = response.discard().await?;
+        self.record_response(bytes, bytes_min)
     }
 
     /// Counts the bytes of a response. Fails if there are fewer than `bytes_min`.

@@ -123,7 +123,11 @@ impl Job {
             Self::KeysOnly => {
                 driver.download(RANGE, &RangeRequest { keys_only: true, ..all }, keys * KEY_BYTES).await
             }
-            Self::WatchHistory => reads::Watch::open(driver, 1).await?.receive_all(driver).await,
+            Self::WatchHistory => {
+                let first_revision = 1;
+                let watch = reads::Watch::open(driver, first_revision).await?;
+                watch.receive_all(driver).await
+            }
             Self::List => driver.download(RANGE, &all, keys * VALUE_BYTES).await,
             Self::ListSorted => {
                 let sorted = RangeRequest {
@@ -157,7 +161,10 @@ impl Job {
             Self::LargeValues => {
                 writes::put_each(driver, self.clients(), keys.div_ceil(300), LARGE_VALUE_BYTES).await
             }
-            Self::PutFlood => writes::put_each(driver, self.clients(), keys, 16).await,
+            Self::PutFlood => {
+                let value_bytes = 16;
+                writes::put_each(driver, self.clients(), keys, value_bytes).await
+            }
         }
     }
 }

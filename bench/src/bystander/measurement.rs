@@ -54,9 +54,9 @@ impl Measurement {
         let driver = Driver::new(cluster.endpoints(), settings).await?;
         if !is_loaded {
             let prepared = Watchdog::new(cluster, settings)?.supervise(job.prepare(&driver)).await;
-            prepared
-                .flatten()
-                .map_err(|failure| Failure::setup(format!("cannot load the data: {}", failure.message)))?;
+            if let Err(failure) = prepared.flatten() {
+                return Err(Failure::setup(format!("cannot load the data: {}", failure.message)));
+            }
             sleep(settings.settle).await;
         }
 

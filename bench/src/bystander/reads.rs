@@ -48,7 +48,8 @@ pub(super) async fn range_compare(driver: &Driver<'_>) -> Result<(), Failure> {
     };
 
     let request = TxnRequest { compare: vec![compare], ..Default::default() };
-    if !driver.call::<TxnResponse>(TXN, &request).await?.succeeded {
+    let response: TxnResponse = driver.call(TXN, &request).await?;
+    if !response.succeeded {
         return Err(Failure::wrong_response("a comparison that holds for all keys has failed"));
     }
     Ok(())
@@ -169,11 +170,8 @@ impl Watch {
 
     /// Returns the next response and counts its bytes. Fails if the watch has ended.
     async fn next(&mut self, driver: &Driver<'_>) -> Result<WatchResponse, Failure> {
-        let message = self
-            .responses
-            .next()
-            .await?
-            .ok_or_else(|| Failure::wrong_response("the watch stream has ended"))?;
+        let message = self.responses.next().await?;
+        let message = message.ok_or_else(|| Failure::wrong_response("the watch stream has ended"))?;
         driver.record_response(message.len() as u64, 0)?;
 
         let response: WatchResponse = decode(message)?;

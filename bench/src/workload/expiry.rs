@@ -117,7 +117,7 @@ pub(super) async fn grant_with_keys(
 ) -> Result<Vec<Granted>, Failure> {
     let grants = Arc::new(Mutex::new(vec![None; keys.count as usize]));
     let values = session.values();
-    let new_caller = |connection: &Connection, index| Lessee {
+    let new_caller = |connection: &Connection, index| KeyedLeaseGranter {
         grant: connection.method(LEASE_GRANT),
         put: connection.method(PUT),
         keys: keys.clone(),
@@ -196,7 +196,7 @@ impl ExpiryStats {
     }
 }
 
-struct Lessee {
+struct KeyedLeaseGranter {
     grant: Method,
     put: Method,
     keys: Keys,
@@ -206,7 +206,7 @@ struct Lessee {
     grants: Arc<Mutex<Vec<Option<Granted>>>>,
 }
 
-impl Caller for Lessee {
+impl Caller for KeyedLeaseGranter {
     async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
         let sent = Instant::now();
         let granted = lease::grant(&mut self.grant, self.ttl).await?;

@@ -150,23 +150,16 @@ impl Renewer {
     fn handle_response(&mut self, response: LeaseKeepAliveResponse, run: &Run, caller_id: usize) {
         let due = self.index_by_id.get(&response.id).and_then(|index| self.due[*index].take());
         let Some(due) = due else {
-            return run.record_failure(
-                caller_id,
-                &Failure::wrong_response(format!(
-                    "unexpected keepalive response for lease {:x}",
-                    response.id
-                )),
-            );
+            let text = format!("unexpected keepalive response for lease {:x}", response.id);
+            return run.record_failure(caller_id, &Failure::wrong_response(text));
         };
 
         self.in_flight -= 1;
         if response.ttl > 0 {
             run.record(caller_id, "renewal", due);
         } else {
-            run.record_failure(
-                caller_id,
-                &Failure::wrong_response(format!("lease {:x} expired early", response.id)),
-            );
+            let text = format!("lease {:x} expired early", response.id);
+            run.record_failure(caller_id, &Failure::wrong_response(text));
         }
     }
 }

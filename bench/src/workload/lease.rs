@@ -28,7 +28,7 @@ impl Default for Lease {
 impl Lease {
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
-        let callers = session.callers(&connections, |connection, _| Lessee {
+        let callers = session.callers(&connections, |connection, _| LeaseCaller {
             grant: connection.method(LEASE_GRANT),
             revoke: connection.method(LEASE_REVOKE),
             ttl: self.ttl,
@@ -40,14 +40,14 @@ impl Lease {
     }
 }
 
-struct Lessee {
+struct LeaseCaller {
     grant: Method,
     revoke: Method,
     ttl: i64,
     held: Option<i64>,
 }
 
-impl Caller for Lessee {
+impl Caller for LeaseCaller {
     async fn step(&mut self, _: Ticket) -> Result<&'static str, Failure> {
         match self.held.take() {
             Some(id) => {
@@ -55,7 +55,8 @@ impl Caller for Lessee {
                 Ok("revoke")
             }
             None => {
-                self.held = Some(grant(&mut self.grant, self.ttl).await?.id);
+                let granted = grant(&mut self.grant, self.ttl).await?;
+                self.held = Some(granted.id);
                 Ok("grant")
             }
         }

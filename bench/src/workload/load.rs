@@ -55,7 +55,9 @@ impl Load {
 
         let run = session.begin("load", limit);
         let tasks = run.spawn(callers);
-        let mut outcome = Outcome::from_requests(session, "load", run.finish(tasks, async {}).await?);
+        let measured = run.finish(tasks, async {}).await?;
+
+        let mut outcome = Outcome::from_requests(session, "load", measured);
         outcome.operations = written.load(Ordering::Relaxed);
         outcome.unit = "keys";
         Ok(outcome)

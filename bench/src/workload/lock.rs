@@ -146,7 +146,8 @@ impl Locker {
 
     /// Fails if another caller in this process holds the same lock at the same time.
     async fn check_exclusive(&self) -> Result<(), Failure> {
-        if self.is_held.swap(true, Ordering::SeqCst) {
+        let was_held = self.is_held.swap(true, Ordering::SeqCst);
+        if was_held {
             return Err(Failure::wrong_response(format!("lock {} has two holders at once", self.name)));
         }
 

@@ -35,7 +35,8 @@ impl Login {
             authenticate: connection.method("/etcdserverpb.Auth/Authenticate"),
             users: self.users,
         });
-        Ok(Outcome::from_requests(session, "login", session.drive("login", callers).await?))
+        let measured = session.drive("login", callers).await?;
+        Ok(Outcome::from_requests(session, "login", measured))
     }
 }
 

@@ -110,11 +110,9 @@ impl MassExpiry {
         };
         let baseline_entries = extra_entries(start_index, middle_index, "put before", &baseline);
         let expiry_entries = extra_entries(middle_index, end_index, "put", &expiring);
-        let expiry_time = deletions
-            .iter()
-            .flatten()
-            .max()
-            .map(|last_deletion| last_deletion.saturating_duration_since(baseline_end + BASELINE_MARGIN));
+        let first_expiry = baseline_end + BASELINE_MARGIN;
+        let last_deletion = deletions.iter().flatten().max();
+        let expiry_time = last_deletion.map(|last| last.saturating_duration_since(first_expiry));
         let p99_before = baseline.counts.all().value_at_quantile(0.99) as f64 / 1000.0;
 
         let mut outcome = Outcome::from_requests(session, "mass-expiry", expiring);

@@ -136,7 +136,8 @@ impl Registry {
         }
 
         let run = session.begin(label, limit);
-        let measured = run.finish(run.spawn(callers), async {}).await?;
+        let tasks = run.spawn(callers);
+        let measured = run.finish(tasks, async {}).await?;
         Ok(Outcome::from_requests(session, label, measured))
     }
 }

@@ -79,9 +79,8 @@ impl Watch {
             let delivered = delivered.clone();
             let mut stop_receiver = stop_receiver.clone();
             receivers.spawn(async move {
-                if let Err(failure) =
-                    stream.receive(&run, caller_id, epoch, &delivered, &mut stop_receiver).await
-                {
+                let received = stream.receive(&run, caller_id, epoch, &delivered, &mut stop_receiver).await;
+                if let Err(failure) = received {
                     run.record_failure(caller_id, &failure);
                 }
                 stream.stats
@@ -192,8 +191,8 @@ impl Stream {
 
         let mut stream =
             Self { _outgoing: outgoing, incoming, stats: vec![WatcherStats::default(); watch_id as usize] };
-        timeout(CREATE_TIMEOUT, stream.wait_until_created())
-            .await
+        let created = timeout(CREATE_TIMEOUT, stream.wait_until_created()).await;
+        created
             .map_err(|_| Failure::setup(format!("watchers were not created within {CREATE_TIMEOUT:?}")))??;
         Ok(stream)
     }
