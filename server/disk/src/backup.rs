@@ -59,8 +59,11 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
         body.put_u32(bytes.len() as u32);
         body.put_slice(&bytes);
         records += 1;
-        if body.len() >= FRAME_BYTES && !stream.flush(Kind::Records, &mut body) {
-            return Ok(());
+        if body.len() >= FRAME_BYTES {
+            let is_open = stream.flush(Kind::Records, &mut body);
+            if !is_open {
+                return Ok(());
+            }
         }
     }
     stream.flush(Kind::Records, &mut body);
@@ -77,8 +80,11 @@ pub fn write(snapshot: &Snapshot, head: &[u8], send: impl FnMut(Bytes) -> bool) 
             body.put_slice(&part);
         }
         pairs += 1;
-        if body.len() >= FRAME_BYTES && !stream.flush(Kind::Meta, &mut body) {
-            return Ok(());
+        if body.len() >= FRAME_BYTES {
+            let is_open = stream.flush(Kind::Meta, &mut body);
+            if !is_open {
+                return Ok(());
+            }
         }
     }
     stream.flush(Kind::Meta, &mut body);

@@ -133,19 +133,19 @@ impl<R: Read> Reader<R> {
             }
 
             let kind = self.read_frame()?;
-            match (Kind::ALL.into_iter().find(|known| *known as u8 == kind), self.stage) {
-                (Some(Kind::End), _) => {
+            match Kind::ALL.into_iter().find(|known| *known as u8 == kind) {
+                Some(Kind::End) => {
                     self.verify_end()?;
                     self.stage = Stage::Ended;
                     return Ok(None);
                 }
-                (_, _) if self.body.is_empty() => return Err(self.damaged_frame("empty frame")),
-                (Some(Kind::Records), Stage::Records) => {}
-                (Some(Kind::Meta), _) => self.stage = Stage::Meta,
-                (Some(kind), _) => {
+                _ if self.body.is_empty() => return Err(self.damaged_frame("empty frame")),
+                Some(Kind::Records) if self.stage == Stage::Records => {}
+                Some(Kind::Meta) => self.stage = Stage::Meta,
+                Some(kind) => {
                     return Err(self.damaged_frame(format!("unexpected frame of kind {kind:?}")));
                 }
-                (None, _) => return Err(self.damaged_frame(format!("unknown frame kind {kind}"))),
+                None => return Err(self.damaged_frame(format!("unknown frame kind {kind}"))),
             }
         }
     }
@@ -202,7 +202,8 @@ impl<R: Read> Reader<R> {
         if found != computed[..] {
             return Err(damaged(offset, "SHA-256 mismatch"));
         }
-        if !self.read(1)?.is_empty() {
+        let trailing = self.read(1)?;
+        if !trailing.is_empty() {
             return Err(damaged(self.offset - 1, "unexpected data after the checksum"));
         }
 
@@ -214,6 +215,7 @@ impl<R: Read> Reader<R> {
     /// Reads the next frame and returns its kind.
     fn read_frame(&mut self) -> Result<u8, ReadError> {
         let offset = self.offset;
+        // Layout: the body's length (4 bytes), the kind (1).
         let mut header = self.read_exact(5, "a frame header")?;
         let length = u64::from(header.get_u32());
         let kind = header.get_u8();

@@ -57,13 +57,11 @@ impl Backlog {
     /// Returns the latest pending change to a record: `Some(Some(bytes))` if it was written,
     /// `Some(None)` if it was dropped, and `None` if it is unchanged.
     pub fn find(&self, record_id: RecordId) -> Option<Option<Bytes>> {
-        self.batches
-            .iter()
-            .rev()
-            .filter(|pending| {
-                pending.id_range.is_some_and(|(first, last)| first <= record_id && record_id <= last)
-            })
-            .find_map(|pending| pending.batch.find(record_id).cloned())
+        let newest_first = self.batches.iter().rev();
+        let mut candidates = newest_first.filter(|pending| {
+            pending.id_range.is_some_and(|(first, last)| first <= record_id && record_id <= last)
+        });
+        candidates.find_map(|pending| pending.batch.find(record_id).cloned())
     }
 
     /// Returns the batches that may change a record with `from <= id < to`, the oldest first.

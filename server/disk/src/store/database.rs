@@ -339,7 +339,8 @@ impl Database {
             "store {path}: {reason}; check the disk and its free space, then restart the server"
         ));
 
-        if self.fatal.set(fatal.clone()).is_ok() {
+        let is_first_failure = self.fatal.set(fatal.clone()).is_ok();
+        if is_first_failure {
             (self.observer)(StoreEvent::Broken(fatal.clone()));
         }
         self.fatal.get().cloned().unwrap_or(fatal)

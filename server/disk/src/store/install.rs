@@ -63,7 +63,8 @@ impl Installer {
     /// Starts installing a snapshot into a new database. Fails if another install is in progress.
     pub(super) fn begin(thread: Arc<StoreThread>) -> Result<Installer, InstallError> {
         let shared = thread.shared();
-        if std::mem::replace(&mut shared.state.lock().installing, true) {
+        let was_installing = std::mem::replace(&mut shared.state.lock().installing, true);
+        if was_installing {
             return Err(InstallError(
                 "cannot install a snapshot: another install is in progress; wait for it to finish".into(),
             ));
@@ -76,10 +77,8 @@ impl Installer {
         if let (Location::Directory(directory), Engine::Database(live)) =
             (&shared.location, &*shared.engine())
         {
-            installer.target = Target::Database(Ingester::start(
-                directory.next_database_path(live.directory().path()),
-                shared,
-            )?);
+            let path = directory.next_database_path(live.directory().path());
+            installer.target = Target::Database(Ingester::start(path, shared)?);
         }
         Ok(installer)
     }
@@ -175,12 +174,11 @@ impl Sealed {
         };
 
         // Switch on disk first, then in memory.
-        if let (Location::Directory(directory), Engine::Database(database)) = (&shared.location, &*engine)
-            && let Err(error) = directory.switch(database.directory().path())
-        {
-            return Err(InstallError(
-                old.fail(format!("cannot switch to the installed database: {error}")).0,
-            ));
+        if let (Location::Directory(directory), Engine::Database(database)) = (&shared.location, &*engine) {
+            directory.switch(database.directory().path()).map_err(|error| {
+                let Fatal(text) = old.fail(format!("cannot switch to the installed database: {error}"));
+                InstallError(text)
+            })?;
         }
 
         activate(&shared, engine, self.applied.clone());
@@ -338,11 +336,11 @@ fn ingest(database: Database, messages: &Receiver<Message>) -> Result<Option<Dat
             Err(_) => return Ok(None),
             Ok(Message::Items(items)) => {
                 for item in items {
-                    match item {
+                    let written = match item {
                         Item::Record(record_id, bytes) => record_tables.write(record_id.encode(), bytes),
                         Item::Meta(key, value) => meta_tables.write(key, value),
-                    }
-                    .map_err(install_error("write a table"))?;
+                    };
+                    written.map_err(install_error("write a table"))?;
                 }
             }
             Ok(Message::End { applied }) => {

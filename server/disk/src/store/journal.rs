@@ -121,7 +121,7 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
     let mut kept = 0;
     let mut last_seqno = None;
     while let Some(seqno) = batches.next()? {
-        if Some(seqno) > synced {
+        if synced.is_none_or(|synced| seqno > synced) {
             file.write_all_at(&batches.batch, kept)?;
         }
         kept += batches.batch.len() as u64;
@@ -208,7 +208,8 @@ impl Batches<'_> {
     /// Reads the next batch and returns its sequence number, or `None` if it is incomplete.
     fn next(&mut self) -> io::Result<Option<u64>> {
         self.batch.clear();
-        if !self.read_bytes(START_BYTES)? || self.batch[0] != START {
+        let has_header = self.read_bytes(START_BYTES)?;
+        if !has_header || self.batch[0] != START {
             return Ok(None);
         }
 

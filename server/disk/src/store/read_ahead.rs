@@ -31,7 +31,8 @@ impl ReadAhead {
             loop {
                 let chunk = scan.chunk(CHUNK_RECORDS, CHUNK_BYTES);
                 let is_last = chunk.as_ref().map_or(true, |chunk| chunk.next.is_none());
-                if sender.send(chunk).is_err() || is_last {
+                let sent = sender.send(chunk);
+                if sent.is_err() || is_last {
                     return;
                 }
             }
@@ -47,7 +48,10 @@ impl ReadAhead {
     fn join(&mut self) {
         // Closing the channel unblocks a thread that is waiting to send.
         self.chunks = None;
-        if let Some(Err(panic)) = self.reader.take().map(JoinHandle::join)
+        let Some(reader) = self.reader.take() else { return };
+
+        let joined = reader.join();
+        if let Err(panic) = joined
             && !thread::panicking()
         {
             std::panic::resume_unwind(panic);

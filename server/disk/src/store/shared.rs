@@ -150,8 +150,8 @@ impl Shared {
         let engine = Arc::clone(&state.engine);
         drop(state);
 
-        let pending =
-            last_per_key(batches.iter().flat_map(|batch| batch.between(from, to)).cloned().collect());
+        let changes = batches.iter().flat_map(|batch| batch.between(from, to));
+        let pending = last_per_key(changes.cloned().collect());
         Ok(Scan::new(engine, &view, pending, from, to))
     }
 
@@ -167,7 +167,8 @@ impl Shared {
         // Overlay the pending changes on the committed pairs.
         let mut pairs = MetaScan::new(engine, &view, prefix).collect::<Result<Vec<_>, Fatal>>()?;
         for (key, value) in pending {
-            match (pairs.binary_search_by(|(other, _)| other.cmp(&key)), value) {
+            let position = pairs.binary_search_by(|(other, _)| other.cmp(&key));
+            match (position, value) {
                 (Ok(index), Some(value)) => pairs[index].1 = value,
                 (Ok(index), None) => drop(pairs.remove(index)),
                 (Err(index), Some(value)) => pairs.insert(index, (key, value)),

@@ -77,7 +77,10 @@ impl Appender {
 
     /// Makes the last written batch durable. Must not be retried after an error.
     pub fn sync(&mut self) -> io::Result<()> {
-        if let (Some(Staged { page_offset, start, end }), Some(direct)) = (self.staged.take(), &self.direct) {
+        let staged = self.staged.take();
+        if let Some(Staged { page_offset, start, end }) = staged
+            && let Some(direct) = &self.direct
+        {
             let pages = &self.buffer[self.aligned_start..self.aligned_start + end.next_multiple_of(PAGE)];
             match direct.write_at(pages, page_offset) {
                 Ok(written) if written == pages.len() => {

@@ -99,6 +99,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
     let mut prepared = None;
     for segment in unlinked {
         let is_newer = active.as_ref().is_none_or(|active| segment.number > active.segment.number);
+        // Sector 0 is the segment's header, so its batches start at sector 1.
         let torn_batch = if is_newer { replay.find_torn(&segment, 1)? } else { None };
         if is_newer && torn_batch.is_none() && prepared.is_none() {
             prepared = Some(segment);
@@ -174,8 +175,8 @@ fn read_checkpoint(segment: Segment) -> Result<SegmentFile, OpenError> {
 fn link_segments(found: Vec<SegmentFile>) -> Result<(Vec<LogSegment>, Vec<Segment>), OpenError> {
     let mut log = Vec::new();
     let mut rest = Vec::new();
-    // The link to follow next: `None` initially, and `Some(None)` after the log's first segment.
-    let mut predecessor = None;
+    // The link of the oldest segment in `log` so far. The log's very first segment has none.
+    let mut predecessor: Option<u64> = None;
 
     for SegmentFile { segment, checkpoint } in found.into_iter().rev() {
         let Some(checkpoint) = checkpoint else {
@@ -184,17 +185,17 @@ fn link_segments(found: Vec<SegmentFile>) -> Result<(Vec<LogSegment>, Vec<Segmen
         };
         match predecessor {
             // The newest segment, or the one that its successor names.
-            None => {}
-            Some(Some((number, _))) if number == segment.number => {}
+            None if log.is_empty() => {}
+            Some(number) if number == segment.number => {}
             // Older than the oldest needed segment: its deletion did not reach the disk.
-            Some(Some((number, _))) if number > segment.number => {
+            Some(number) if number > segment.number => {
                 rest.push(segment);
                 continue;
             }
-            Some(_) => return Err(damaged(&segment, 1, "no later segment links to this one")),
+            _ => return Err(damaged(&segment, 1, "no later segment links to this one")),
         }
 
-        predecessor = Some(checkpoint.previous);
+        predecessor = checkpoint.previous.map(|(number, _)| number);
         log.push(LogSegment { segment: Arc::new(segment), checkpoint });
     }
 
@@ -257,9 +258,8 @@ impl Replay {
 
         while limit.is_none_or(|limit| sector_index < limit) {
             let mut stream = std::mem::take(&mut self.stream);
-            let BatchRead::Complete { batch, prev, crc, count } =
-                read_batch(segment, &mut sectors, sector_index, &mut stream)?
-            else {
+            let read = read_batch(segment, &mut sectors, sector_index, &mut stream)?;
+            let BatchRead::Complete { batch, prev, crc, count } = read else {
                 break;
             };
 
@@ -315,7 +315,8 @@ impl Replay {
         let base = sector::position_of(sector_index) as u32;
         match record {
             Record::Entry { id, offset } => {
-                if !self.extent.append(id) {
+                let is_appended = self.extent.append(id);
+                if !is_appended {
                     return Err("an entry is out of sequence");
                 }
                 self.map.apply(Change::Appended { index: id.index, position: offset as u32 }, base);
@@ -336,7 +337,8 @@ impl Replay {
                 self.map.apply(Change::Truncated(last), base);
             }
             Record::Purge(upto) => {
-                if !self.extent.purge(upto) {
+                let is_purged = self.extent.purge(upto);
+                if !is_purged {
                     return Err("a purge is out of sequence");
                 }
                 self.map.apply(Change::Purged(upto), base);

@@ -77,11 +77,11 @@ pub(super) fn seal(
     mut prev: u32,
 ) -> u32 {
     let count = (bytes.len() / SECTOR) as u32;
-    for (n, sector) in (0..count).zip(bytes.chunks_exact_mut(SECTOR)) {
+    for (position, sector) in (0..count).zip(bytes.chunks_exact_mut(SECTOR)) {
         sector[4..8].copy_from_slice(&prev.to_le_bytes());
         sector[8..16].copy_from_slice(&batch.to_le_bytes());
-        sector[16..20].copy_from_slice(&(count - 1 - n).to_le_bytes());
-        prev = checksum(&sector[4..SECTOR - 1], segment, sector_index + n);
+        sector[16..20].copy_from_slice(&(count - 1 - position).to_le_bytes());
+        prev = checksum(&sector[4..SECTOR - 1], segment, sector_index + position);
         sector[..4].copy_from_slice(&prev.to_le_bytes());
         sector[SECTOR - 1] = MARKS[usize::from(generation)];
     }

@@ -110,6 +110,7 @@ impl SegmentPool {
         let was_requested = self.requested;
         self.request(bytes);
         match self.receive() {
+            // The cause of an earlier request's failure, such as a full disk, may be gone by now.
             Err(_) if was_requested => {
                 self.request(bytes);
                 self.receive()
@@ -197,7 +198,8 @@ impl SegmentPreparer {
                 match job {
                     Job::Retire(segments) => self.retire(segments),
                     Job::Prepare { number, bytes } => {
-                        if done.send(self.prepare(number, bytes)).is_err() {
+                        let segment = self.prepare(number, bytes);
+                        if done.send(segment).is_err() {
                             return;
                         }
                     }
@@ -271,10 +273,9 @@ impl SegmentPreparer {
         let path = segment.path.clone();
         // Recycle the file only if no reader still holds it. A deleted file stays readable through
         // open handles, whereas a recycled file is overwritten.
+        let needs_spare = self.spares.len() < self.spares_max;
         let recycled = match Arc::try_unwrap(segment) {
-            Ok(segment)
-                if self.spares.len() < self.spares_max && segment.generation + 1 < sector::GENERATIONS =>
-            {
+            Ok(segment) if needs_spare && segment.generation + 1 < sector::GENERATIONS => {
                 (segment.file.size()? >= self.reused_bytes_min).then_some(segment)
             }
             _ => None,

@@ -346,7 +346,8 @@ fn take(state: &mut State, spare: &mut Vec<Work>) -> Option<WriteBatch> {
     }
 
     let work = std::mem::replace(&mut state.queue, std::mem::take(spare));
-    let committed = std::mem::take(&mut state.committed_unsaved).then_some(state.committed);
+    let committed = state.committed_unsaved.then_some(state.committed);
+    state.committed_unsaved = false;
     Some(WriteBatch { work, committed })
 }
 
