@@ -153,7 +153,11 @@ impl Acquisition {
         }
 
         let held = self.held.as_ref()?;
-        let token = held.check().is_ok().then(|| held.token())?;
+        if held.check().is_err() {
+            return None;
+        }
+
+        let token = held.token();
         held.end("the grant was released");
         Some(token)
     }

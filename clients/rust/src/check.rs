@@ -80,7 +80,8 @@ impl Check {
             let result = timeout(self.times.timeout, check).await;
 
             let timed_out = || Err(format!("timed out after {:?}", self.times.timeout)).into();
-            if let Some(changed) = tracker.record(result.unwrap_or_else(|_| timed_out())) {
+            let changed = tracker.record(result.unwrap_or_else(|_| timed_out()));
+            if let Some(changed) = changed {
                 report(changed);
             }
         }
@@ -109,11 +110,12 @@ impl HealthTracker {
     fn record(&mut self, mut result: CheckResult) -> Option<CheckResult> {
         self.failures = if result.health == Health::Passing { 0 } else { self.failures.saturating_add(1) };
         let is_confirmed = self.failures == 0 || self.failures >= self.failures_max;
-        match (is_confirmed, self.reported.health) {
-            (true, _) => {}
+        if !is_confirmed {
+            if self.reported.health != Health::Starting {
+                return None;
+            }
             // An instance that has never passed shows what it is waiting for.
-            (false, Health::Starting) => result.health = Health::Starting,
-            (false, _) => return None,
+            result.health = Health::Starting;
         }
 
         result.note = result.note.chars().take(NOTE_MAX).collect();

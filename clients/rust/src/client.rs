@@ -176,13 +176,13 @@ impl Client {
         F: Fn(Channel, Request<M>) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_with_retries(retry, max_wait, |channel, timeout| {
+        let call = self.call_with_retries(retry, max_wait, |channel, timeout| {
             let mut request = Request::new(message.clone());
             request.set_timeout(timeout);
             send(channel, request)
-        })
-        .await
-        .map(|(_, response)| response)
+        });
+        let (_, response) = call.await?;
+        Ok(response)
     }
 
     /// Opens a response stream, trying the members in turn. The timeout applies only to opening it.
@@ -354,9 +354,9 @@ impl Client {
             // All members were tried, and none has ever accepted a connection.
             let never_connected = attempt >= self.shared.pool.len() && !self.shared.pool.was_reached();
             let retry_at = Moment::now().after(delay);
-            if retry_at >= deadline
-                || (never_connected && retry_at >= start.after(self.options().first_contact_timeout))
-            {
+            let is_unreachable =
+                never_connected && retry_at >= start.after(self.options().first_contact_timeout);
+            if retry_at >= deadline || is_unreachable {
                 let error = fault.into_error(&format!("after {attempt} attempts"));
                 // An earlier attempt may have been executed, whatever the last one reported.
                 return Err(if outcome_unknown { Error::Unknown(error.to_string()) } else { error });

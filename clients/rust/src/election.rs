@@ -241,7 +241,11 @@ impl Candidate {
             match self.wait_until_elected(None).await {
                 Ok(Some(leadership)) => return Ok(leadership),
                 // The next attempt opens a new session, unless the caller supplied one.
-                Ok(None) | Err(Error::Lost(_)) => self.session.as_ref().map_or(Ok(()), Session::check)?,
+                Ok(None) | Err(Error::Lost(_)) => {
+                    if let Some(session) = &self.session {
+                        session.check()?;
+                    }
+                }
                 Err(error) if error.is_transient() || error.is_exhausted() => {
                     tracing::warn!(election = self.request.name, %error, "campaign failed; retrying");
                 }

@@ -264,7 +264,8 @@ impl IntoFuture for Put {
                 self.kv.client.call(Retry::IfNotExecuted, self.put, send).await?.header
             } else {
                 let kv = self.kv.clone();
-                match kv.send_guarded(self.into_op()).await?.response {
+                let result = kv.send_guarded(self.into_op()).await?;
+                match result.response {
                     Some(OpResponse::ResponsePut(put)) => put.header,
                     _ => None,
                 }
@@ -307,7 +308,8 @@ impl Delete {
             self.kv.client.call(Retry::IfNotExecuted, self.delete, send).await?
         } else {
             let kv = self.kv.clone();
-            match kv.send_guarded(self.into_op()).await?.response {
+            let result = kv.send_guarded(self.into_op()).await?;
+            match result.response {
                 Some(OpResponse::ResponseDeleteRange(response)) => response,
                 _ => return Err(Error::Unknown("unexpected response type for a delete".into())),
             }

@@ -40,10 +40,10 @@ impl Leases {
             // The id is random, so the lease was created by an earlier attempt of this call.
             Err(Error::Refused { text, .. }) if text.contains("lease already exists") => {
                 // A renewal returns the TTL that the lost response contained.
-                let ttl_s = self.keep_alive(id).await?;
-                ttl_s
-                    .map(|ttl_s| (id, ttl_s))
-                    .ok_or_else(|| Error::Lost("the lease expired immediately after it was granted".into()))
+                match self.keep_alive(id).await? {
+                    Some(ttl_s) => Ok((id, ttl_s)),
+                    None => Err(Error::Lost("the lease expired immediately after it was granted".into())),
+                }
             }
             Err(error) => Err(error),
         }

@@ -122,10 +122,12 @@ impl Observer {
         let name = self.feed.request.name.clone();
         let request =
             ElectionHistoryRequest { name: name.clone(), before_epoch: self.position.epoch + 1, limit: 1 };
-        let Some(term) = self.client.admin().election_history(request).await?.terms.pop() else {
+        let mut response = self.client.admin().election_history(request).await?;
+        let Some(term) = response.terms.pop() else {
             // The term is no longer stored. If later terms exist, it was pruned and not rolled
             // back.
-            return Ok(!self.client.election(name).history(1).await?.is_empty());
+            let latest = self.client.election(name).history(1).await?;
+            return Ok(!latest.is_empty());
         };
 
         // After a restore, the epoch is missing, has a newer token, or is running again.

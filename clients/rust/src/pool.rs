@@ -76,7 +76,8 @@ impl Renewal {
     /// Uses the `previous` connection for as long as the member refuses the new certificates.
     async fn confirm(self, previous: Connection, renewed: Connection) {
         while !self.is_accepted().await {
-            if !self.switch_to(&previous) {
+            let is_current = self.switch_to(&previous);
+            if !is_current {
                 return;
             }
             tokio::time::sleep(RENEWAL_RETRY_INTERVAL).await;
@@ -206,7 +207,8 @@ impl Pool {
     /// Reloads the certificate files if they have changed, and moves later calls to new connections.
     fn reload_certificates(&self) -> Result<(), Error> {
         let mut reload = self.reload.lock();
-        let Some(secure) = reload.as_mut().and_then(|reload| reload()).transpose()? else { return Ok(()) };
+        let Some(read_if_changed) = reload.as_mut() else { return Ok(()) };
+        let Some(secure) = read_if_changed().transpose()? else { return Ok(()) };
 
         for member in &self.members {
             let endpoint = build_endpoint(&member.address, &self.options, Some(&secure))?;

@@ -318,8 +318,8 @@ impl Registered {
     pub async fn drain(&self, deadline: Duration) -> Result<(), Error> {
         let (service, id) = self.shared.desired.lock().identity();
 
-        // A drain names no incarnation, and must not hit a process that has taken the id over. The
-        // heartbeat leaves the health alone.
+        // A drain request has no incarnation, so check with a heartbeat that no other process has
+        // taken the id over. This heartbeat does not change the health.
         let incarnation = self.shared.desired.lock().registration.incarnation;
         let heartbeat =
             Heartbeat { service: service.clone(), id: id.clone(), incarnation, ..Heartbeat::default() };

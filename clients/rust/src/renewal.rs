@@ -48,7 +48,8 @@ pub(crate) async fn maintain(session: Arc<SessionCore>) {
 /// Renews the session about every third of its TTL, until the future is dropped.
 async fn renew(session: &SessionCore) -> Infallible {
     loop {
-        sleep_until(session.deadline().renew_at(rand::random_range(0.0..1.0))).await;
+        let jitter = rand::random_range(0.0..1.0);
+        sleep_until(session.deadline().renew_at(jitter)).await;
 
         // A lost session must expire, so it is not renewed.
         if session.check().is_err() {
@@ -149,7 +150,8 @@ async fn send_renewal(
     }
 
     // A TTL of 0 stands for a lease that no longer exists.
-    let ttl = lease::keep_alive(channel, Request::new(session.id)).await?.into_inner().unwrap_or(0);
+    let response = lease::keep_alive(channel, Request::new(session.id)).await?;
+    let ttl = response.into_inner().unwrap_or(0);
     Ok(Response::new(BeatResponse { beats: vec![Beat { ttl, ..Beat::default() }], ..Default::default() }))
 }
 

@@ -133,7 +133,8 @@ impl Session {
         // A repeated request renews the session, so the TTL counts from the last attempt.
         let send = |channel, request| async move {
             let sent = Moment::now();
-            Ok(sessions(channel).open(request).await?.map(|response| (sent, response)))
+            let response = sessions(channel).open(request).await?;
+            Ok(response.map(|opened| (sent, opened)))
         };
         let (sent, opened) = match client.call(Retry::Idempotent, request, send).await {
             Ok((sent, opened)) => (sent, Some(opened)),
@@ -333,7 +334,8 @@ impl SessionCore {
         }
 
         // The timeout covers work that cannot be cancelled because it blocks or is never polled.
-        if tokio::time::timeout(CLOSE_GRACE * 2, self.running.closed()).await.is_err() {
+        let has_stopped = tokio::time::timeout(CLOSE_GRACE * 2, self.running.closed()).await.is_ok();
+        if !has_stopped {
             let text = format!("work under session {:x} has not stopped; the session will expire", self.id);
             return Err(Error::refused(text));
         }

@@ -60,8 +60,8 @@ impl TlsFiles {
 
         // Members speak HTTP/2 even if a proxy that terminates TLS does not negotiate it by ALPN.
         let mut config = ClientTlsConfig::new().assume_http2(true);
-        if let Some(((cert_path, key_path), (cert, key))) =
-            self.identity.as_ref().zip(contents.identity.as_ref())
+        if let Some((cert_path, key_path)) = &self.identity
+            && let Some((cert, key)) = &contents.identity
         {
             let chain =
                 tenure_tls::parse_pem_chain(cert.as_bytes()).map_err(|reason| invalid(cert_path, reason))?;

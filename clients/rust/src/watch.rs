@@ -308,7 +308,8 @@ impl Watch {
 
     /// Handles a cancellation, confirmation, progress notification or batch of events.
     fn handle_response(&mut self, response: WatchResponse) {
-        if self.handle_cancellation(&response) {
+        let is_handled = self.handle_cancellation(&response);
+        if is_handled {
             return;
         }
 

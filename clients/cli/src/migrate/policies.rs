@@ -86,7 +86,7 @@ impl PolicyCopy {
         }
 
         if !outdated.is_empty() {
-            // Read the policies back, because an earlier release drops fields that it does not know.
+            // Read the policies back, because an earlier release drops unknown fields.
             let stored = self.read_target().await?;
             if let Some((kind, name)) = differing(&wanted, &stored).keys().next() {
                 return Err(CopyError::Failed(Failure::failed(format!(
