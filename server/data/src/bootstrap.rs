@@ -130,7 +130,8 @@ fn parse_members(text: &str, names: Names) -> Result<BTreeMap<String, Vec<Url>>,
 fn check_unique_urls(members: &BTreeMap<String, Vec<Url>>) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     for url in members.values().flatten() {
-        if !seen.insert(url) {
+        let is_new = seen.insert(url);
+        if !is_new {
             return Err(format!(
                 "initial cluster has duplicate url {url}; each member needs a unique peer URL"
             ));

@@ -174,7 +174,8 @@ impl DataDir {
             _ => io_error("lock data directory")(source),
         })?;
 
-        Ok(DataDir { path: path.to_owned(), identity: read_identity(path)?, _lock: lock })
+        let identity = read_identity(path)?;
+        Ok(DataDir { path: path.to_owned(), identity, _lock: lock })
     }
 
     /// Locks a directory that is empty or does not exist yet, and durably marks it as unfinished.
@@ -184,9 +185,8 @@ impl DataDir {
         let data_dir = DataDir::open(disk, path)?;
 
         let marked = disk.create(&path.join(UNFINISHED)).and_then(|marker| marker.sync_data());
-        marked
-            .and_then(|()| disk.sync_dir(path))
-            .map_err(|source| data_dir.io_error("create the restore marker in", source))?;
+        let synced = marked.and_then(|()| disk.sync_dir(path));
+        synced.map_err(|source| data_dir.io_error("create the restore marker in", source))?;
         Ok(data_dir)
     }
 

@@ -181,8 +181,12 @@ fn apply_entry(
         }
         Payload::Command(proposal) => {
             let (command, proposal_id) = proposal.command(id.index).map_err(fatal)?;
-            let admission = proposal_id.map(|proposal_id| batch.admit_proposal(proposal_id));
-            if matches!(admission, None | Some(Admission::First)) {
+            // A proposal that was sent again may be in the log twice, but is applied only once.
+            let is_first = match proposal_id {
+                Some(proposal_id) => matches!(batch.admit_proposal(proposal_id), Admission::First),
+                None => true,
+            };
+            if is_first {
                 batch.apply(Position { term: id.term, index: id.index }, &command)?;
             }
         }

@@ -114,7 +114,8 @@ impl Client {
 
         let request = self.next_request();
         let exchange = journal.record_request(self.number, self.member, member.runs, request.clone());
-        self.in_flight = Some((exchange, now_ms + 2_000 + self.rng.below(7_000)));
+        let deadline_ms = now_ms + 2_000 + self.rng.below(7_000);
+        self.in_flight = Some((exchange, deadline_ms));
         self.send(request, exchange, member, handles, journal);
     }
 
@@ -148,7 +149,10 @@ impl Client {
             });
         }
 
-        member.spawn(async move { journal.record_reply(exchange, execute::run(&handles, sent).await) });
+        member.spawn(async move {
+            let reply = execute::run(&handles, sent).await;
+            journal.record_reply(exchange, reply);
+        });
     }
 
     /// Switches to a random member after a short pause.
@@ -167,7 +171,8 @@ impl Client {
             }
             Workload::Compactor => {
                 self.sequence += 1;
-                ClientRequest::Compact { revision: (self.header_revision - self.rng.below(40) as i64).max(1) }
+                let kept_revisions = self.rng.below(40) as i64;
+                ClientRequest::Compact { revision: (self.header_revision - kept_revisions).max(1) }
             }
             Workload::Holder(state) => self.next_lease_request(state),
         }

@@ -46,7 +46,8 @@ async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, 
     Ok(match request {
         ClientRequest::Put { key, value, lease } => {
             let put = PutRequest { key, value, lease, ..PutRequest::default() };
-            Reply::Put { revision: writer.write(command(Operation::Put(put))).await?.revision.0 }
+            let written = writer.write(command(Operation::Put(put))).await?;
+            Reply::Put { revision: written.revision.0 }
         }
         ClientRequest::Get { key, serializable } => {
             let range = RangeRequest { key, serializable, ..RangeRequest::default() };
@@ -54,7 +55,9 @@ async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, 
             Reply::Got { revision: revision.0, entry: result.kvs.first().map(key_state) }
         }
         ClientRequest::Swap { key, revision, value } => {
-            swap_reply(writer.write(command(Operation::Txn(swap_txn(key, revision, value)))).await?)
+            let txn = swap_txn(key, revision, value);
+            let written = writer.write(command(Operation::Txn(txn))).await?;
+            swap_reply(written)
         }
         ClientRequest::Delete { key } => {
             let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
@@ -83,7 +86,8 @@ async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, 
             Reply::Renewed { ttl_s: ttl_s.unwrap_or(-1) }
         }
         ClientRequest::Revoke { lease } => {
-            Reply::Revoked { revision: leases.revoke(Some(Author::default()), LeaseId(lease)).await?.0 }
+            let revision = leases.revoke(Some(Author::default()), LeaseId(lease)).await?;
+            Reply::Revoked { revision: revision.0 }
         }
         ClientRequest::TimeToLive { lease } => {
             let with_keys = false;

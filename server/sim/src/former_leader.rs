@@ -89,7 +89,9 @@ async fn write(handles: MemberHandles, number: usize, last_revision: Arc<AtomicI
     while leadership.wait_for(|state| state.is_leader).await.is_ok() {
         let put = ClientRequest::Put { key: key.clone(), value: Bytes::new(), lease: 0 };
         match execute::run(&handles, put).await {
-            Reply::Put { revision } => drop(last_revision.fetch_max(revision, Ordering::Relaxed)),
+            Reply::Put { revision } => {
+                last_revision.fetch_max(revision, Ordering::Relaxed);
+            }
             _ => tokio::time::sleep(PAUSE).await,
         }
     }

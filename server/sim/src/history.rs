@@ -57,7 +57,8 @@ impl History {
             return Ok(());
         }
 
-        let from = std::mem::replace(checked, current) + 1;
+        let from = *checked + 1;
+        *checked = current;
         let by_revision = read_events(handles, from, current)?;
         for revision in from..=current {
             let events = by_revision.get(&revision).map_or(&[][..], Vec::as_slice);

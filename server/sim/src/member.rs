@@ -237,7 +237,8 @@ impl Member {
                 };
 
                 self.disk.cut_power(loss);
-                self.memory.cut_power(rng.below(self.memory.unsynced() as u64 + 1) as usize);
+                let kept_batches = rng.below(self.memory.unsynced() as u64 + 1) as usize;
+                self.memory.cut_power(kept_batches);
                 self.network.power_off(self.index);
                 drop(process);
             }

@@ -333,11 +333,11 @@ impl World {
         let last_reply = |client: usize| {
             let is_from_client = |exchange: &&crate::journal::Exchange| exchange.client == client;
             self.journal.read(|exchanges| {
-                exchanges.iter().rev().find(is_from_client).map(|exchange| exchange.reply.clone())
+                exchanges.iter().rev().find(is_from_client).and_then(|exchange| exchange.reply.clone())
             })
         };
         for client in 0..self.clients.len() {
-            if let Some(Some((_, Reply::Unknown(reason)))) = last_reply(client) {
+            if let Some((_, Reply::Unknown(reason))) = last_reply(client) {
                 return Err(format!("the last request of client {client} failed: {reason}"));
             }
         }

@@ -23,7 +23,8 @@ impl Invariant for AppliedOnce {
         for revision in self.checked_revision + 1..=context.history.last() {
             let events = context.history.at(revision).map_or(&[][..], |commit| &commit.events);
             for event in events.iter().filter(|event| !event.record_id.tombstone) {
-                if let Some(first) = self.puts.insert(event.kv.value.clone(), revision) {
+                let earlier_put = self.puts.insert(event.kv.value.clone(), revision);
+                if let Some(first) = earlier_put {
                     return Err(format!(
                         "{:?} was put to {:?} at revision {first}, and again at {revision}",
                         event.kv.value, event.kv.key

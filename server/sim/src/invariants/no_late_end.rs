@@ -119,17 +119,18 @@ fn steady_writes_start(write_times_ms: impl Iterator<Item = u64>) -> Option<u64>
 fn last_use(exchanges: &[Exchange], lease: i64) -> Option<(u64, i64)> {
     let mut last = None;
     for exchange in exchanges {
-        match (&exchange.request, exchange.reply.as_ref()) {
-            (ClientRequest::Revoke { lease: revoked }, _) if *revoked == lease => return None,
-            (ClientRequest::Renew { lease: renewed }, reply) if *renewed == lease => match reply {
-                None | Some((_, Reply::Unknown(_))) => return None,
-                Some(_) => {}
-            },
+        let is_outcome_unknown = matches!(exchange.reply, None | Some((_, Reply::Unknown(_))));
+        match &exchange.request {
+            ClientRequest::Revoke { lease: revoked } if *revoked == lease => return None,
+            ClientRequest::Renew { lease: renewed } if *renewed == lease && is_outcome_unknown => {
+                return None;
+            }
             _ => {}
         }
 
-        if let (Some((confirmed, ttl_s)), Some((received, _))) = (confirmed_ttl(exchange), &exchange.reply)
+        if let Some((confirmed, ttl_s)) = confirmed_ttl(exchange)
             && confirmed == lease
+            && let Some((received, _)) = &exchange.reply
         {
             last = last.max(Some((received.ms, ttl_s)));
         }

@@ -44,12 +44,8 @@ fn check_segment(context: &CheckContext<'_>, watcher: &Watcher, segment: &Segmen
         return Ok(());
     }
 
-    let mismatch = segment
-        .received
-        .iter()
-        .zip(&expected)
-        .take_while(|(received, expected)| received == expected)
-        .count();
+    let pairs = segment.received.iter().zip(&expected);
+    let mismatch = pairs.take_while(|(received, expected)| received == expected).count();
     let received = segment.received.get(mismatch);
     let expected = expected.get(mismatch);
     Err(format!("revisions {from} to {last}: event {mismatch} is {received:?}, expected {expected:?}"))
