@@ -173,7 +173,7 @@ impl Checks {
             None => return Ok(None),
             Some(Check::Probe(probe)) => *probe,
             Some(Check::Exec { .. }) => {
-                return Err("the members run no scripts; use another check, or omit --remote".to_owned());
+                return Err("members cannot run scripts; use another check, or omit --remote".to_owned());
             }
         };
 

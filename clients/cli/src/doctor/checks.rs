@@ -104,7 +104,7 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
     let has_leader = survey.reports().any(|(_, report)| report.status.leader != 0);
     if !has_leader && responding < survey.quorum() {
         let cause = match survey.voters() {
-            0 => "the members cannot be listed, because a login needs one".to_owned(),
+            0 => "the members cannot be listed, because authentication requires a leader".to_owned(),
             voters => format!("{responding} of {voters} voters respond, and a quorum is {}", survey.quorum()),
         };
         return vec![error(
