@@ -104,7 +104,7 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
     let has_leader = survey.reports().any(|(_, report)| report.status.leader != 0);
     if !has_leader && responding < survey.quorum() {
         let cause = match survey.voters() {
-            0 => "the members cannot be listed, because a login needs one".to_owned(),
+            0 => "the members cannot be listed, because authentication requires a leader".to_owned(),
             voters => format!("{responding} of {voters} voters respond, and a quorum is {}", survey.quorum()),
         };
         return vec![error(
@@ -117,8 +117,8 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
 
     let cut_off = survey.reports().filter(|(_, report)| {
         let metrics = report.metrics.as_ref().ok();
-        report.status.leader == 0
-            || metrics.and_then(|metrics| metrics.value("tenure_leader_unreachable")) > Some(0.0)
+        let unreachable = metrics.and_then(|metrics| metrics.value("tenure_leader_unreachable"));
+        report.status.leader == 0 || unreachable.is_some_and(|gauge| gauge > 0.0)
     });
     let findings = cut_off.map(|(member, _)| {
         error(
@@ -299,7 +299,8 @@ fn old_backup(survey: &Survey, max_age: Duration, now_s: f64) -> Option<Finding>
         Some(last_backup.max(metrics.value("process_start_time_seconds")?))
     });
     let times: Vec<f64> = times.collect::<Option<_>>()?;
-    let age = Duration::try_from_secs_f64(now_s - times.iter().copied().reduce(f64::max)?).ok()?;
+    let newest_s = times.iter().copied().reduce(f64::max)?;
+    let age = Duration::try_from_secs_f64(now_s - newest_s).ok()?;
 
     let has_all_members = times.len() == survey.members.len();
     (has_all_members && !max_age.is_zero() && age > max_age).then(|| {
