@@ -84,3 +84,12 @@ bench etcd="etcd" *flags:
         --a '{{ etcd }} --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --name {name} --initial-cluster {cluster}' \
         --b 'target/dist/tenured --data-dir {dir} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --name {name} --initial-cluster {cluster}' \
         {{ flags }}
+
+# Loads three members and kills their leader; bench/capacity/README.md describes the scenarios.
+bench-capacity scenarios="locks patroni registry" *flags:
+    cargo build --release --bin tenured
+    go build -C bench/capacity -o ../../target/release/tenure-capacity .
+    status=0; for scenario in {{ scenarios }}; do \
+        target/release/tenure-capacity --server target/release/tenured --dir target --scenario $scenario {{ flags }} || status=$?; \
+        if [ $status -gt 1 ]; then break; fi; \
+    done; exit $status

@@ -1,0 +1,16 @@
+module example.org/tenure.git/bench/capacity
+
+go 1.26.0
+
+require example.org/tenure.git/clients/go v0.0.0
+
+require (
+	golang.org/x/net v0.60.0 // indirect
+	golang.org/x/sys v0.51.0 // indirect
+	golang.org/x/text v0.42.0 // indirect
+	google.golang.org/genproto/googleapis/rpc v0.0.0-20261208174415-ec42e8b014cb // indirect
+	google.golang.org/grpc v1.86.0 // indirect
+	google.golang.org/protobuf v1.36.12 // indirect
+)
+
+replace example.org/tenure.git/clients/go => ../../clients/go

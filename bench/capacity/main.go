@@ -1,0 +1,125 @@
+// Command capacity puts three members under the load of one use, kills the leader, and verifies that
+// no live client lost anything. README.md describes the method.
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"math"
+	"os"
+	"os/signal"
+	"syscall"
+	"time"
+)
+
+// Exit codes.
+const (
+	exitLoss    = 1
+	exitFailure = 2
+)
+
+// scaleMax keeps a mistyped scale from exhausting the machine's memory.
+const scaleMax = 10
+
+// options are the settings of one run.
+type options struct {
+	scenario     string
+	server       string
+	dir          string
+	scale        float64
+	clients      int
+	concurrency  int
+	serviceSize  int
+	heartbeats   string
+	memberWrites bool
+	steady       time.Duration
+	limit        time.Duration
+
+	// afterKill and interval follow from the scenario's TTL unless a test shortens them.
+	afterKill time.Duration
+	interval  time.Duration
+}
+
+func main() {
+	o, err := parse(os.Args[1:])
+	if errors.Is(err, flag.ErrHelp) {
+		return
+	}
+	exitOn(err)
+
+	load, err := newScenario(o)
+	exitOn(err)
+
+	// The handlers stay until the exit, so that a second signal cannot interrupt the cleanup.
+	ctx, _ := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGPIPE)
+	found, err := run(ctx, o, load, os.Stdout)
+	exitOn(err)
+
+	if found.total() > 0 {
+		os.Exit(exitLoss)
+	}
+}
+
+func exitOn(err error) {
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "capacity:", err)
+		os.Exit(exitFailure)
+	}
+}
+
+// parse reads and checks the command line.
+func parse(arguments []string) (options, error) {
+	var o options
+	flags := flag.NewFlagSet("capacity", flag.ContinueOnError)
+	flags.StringVar(&o.scenario, "scenario", "", "locks, patroni or registry")
+	flags.StringVar(&o.server, "server", "tenured", "the server program")
+	flags.StringVar(&o.dir, "dir", os.TempDir(), "where the members' temporary directory is created")
+	flags.Float64Var(&o.scale, "scale", 1, "fraction of the full size")
+	flags.IntVar(&o.clients, "clients", 0, "locks: number of clients (default: one per 100 locks)")
+	flags.IntVar(&o.concurrency, "concurrency", 64, "concurrent requests while the load is built up")
+	flags.IntVar(&o.serviceSize, "service-size", 100, "registry: instances per service, and per host")
+	flags.StringVar(&o.heartbeats, "heartbeats", "batched", "registry: batched, or library for one call per instance")
+	flags.BoolVar(&o.memberWrites, "member-writes", true, "patroni: each node rewrites its member key in each loop")
+	flags.DurationVar(&o.steady, "steady", 30*time.Second, "duration of the steady phase")
+	flags.DurationVar(&o.limit, "limit", 5*time.Minute, "time limit of the whole run")
+	if err := flags.Parse(arguments); err != nil {
+		return o, err
+	}
+
+	switch {
+	case flags.NArg() > 0:
+		return o, fmt.Errorf("unexpected argument %q; see --help", flags.Arg(0))
+	case !(o.scale > 0 && o.scale <= scaleMax):
+		return o, fmt.Errorf("--scale must be above 0 and at most %d, got %v", scaleMax, o.scale)
+	case o.clients < 0 || o.clients > o.scaled(fullLocks):
+		return o, fmt.Errorf("--clients must be 1 to %d, the number of locks, got %d", o.scaled(fullLocks), o.clients)
+	case o.concurrency < 1:
+		return o, fmt.Errorf("--concurrency must be at least 1, got %d", o.concurrency)
+	case o.serviceSize < 1 || o.serviceSize > batchMax:
+		return o, fmt.Errorf("--service-size must be 1 to %d, got %d", batchMax, o.serviceSize)
+	case o.heartbeats != "batched" && o.heartbeats != "library":
+		return o, fmt.Errorf("--heartbeats must be batched or library, got %q", o.heartbeats)
+	case o.steady <= 0 || o.steady >= o.limit:
+		return o, fmt.Errorf("--steady must be positive and below --limit (%v), got %v", o.limit, o.steady)
+	}
+	return o, nil
+}
+
+// scaled returns a full size at the run's scale, and at least 1.
+func (o options) scaled(full int) int {
+	return max(int(math.Round(float64(full)*o.scale)), 1)
+}
+
+func newScenario(o options) (scenario, error) {
+	switch o.scenario {
+	case "locks":
+		return newLocks(o), nil
+	case "patroni":
+		return newPatroni(o), nil
+	case "registry":
+		return newRegistry(o), nil
+	}
+	return nil, fmt.Errorf("--scenario must be locks, patroni or registry, got %q", o.scenario)
+}

@@ -1,0 +1,175 @@
+// The phases of a run, which are the same for all scenarios.
+
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"sync"
+	"time"
+)
+
+// afterTTL is how long a run continues beyond one TTL after the kill, so that a lease that was not
+// renewed has been removed.
+const afterTTL = 10 * time.Second
+
+// scenario is the load of one use.
+type scenario interface {
+	// plan describes the load.
+	plan() plan
+	// rampUp starts all clients. They run until the context ends.
+	rampUp(ctx context.Context, c *cluster, left *margin) error
+	// verify compares the cluster's state with what the clients were granted.
+	verify(ctx context.Context, c *cluster, out io.Writer) (losses, error)
+}
+
+type plan struct {
+	description string
+	ttl         time.Duration
+	connections int
+}
+
+// loss is the number of violations of one kind.
+type loss struct {
+	kind  string
+	count int
+}
+
+type losses []loss
+
+func (l losses) total() int {
+	sum := 0
+	for _, each := range l {
+		sum += each.count
+	}
+	return sum
+}
+
+// run runs a scenario on a new cluster and prints the results. It leaves no member and no data behind.
+func run(ctx context.Context, o options, load scenario, out io.Writer) (losses, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, o.limit, fmt.Errorf("the run exceeded --limit (%v)", o.limit))
+	defer cancel()
+
+	if err := checkOpenFiles(load.plan().connections); err != nil {
+		return nil, err
+	}
+	row(out, o.scenario, "%s", load.plan().description)
+
+	c, err := startCluster(ctx, o.server, o.dir)
+	if err != nil {
+		return nil, err
+	}
+	defer c.stop()
+	for _, m := range c.members {
+		row(out, m.name, "pid %d, %s", m.pid(), m.address)
+	}
+
+	if err := applyLoad(ctx, o, load, c, out); err != nil {
+		return nil, c.explain(ctx, err)
+	}
+
+	found, err := load.verify(ctx, c, out)
+	for _, each := range found {
+		row(out, each.kind, "%d", each.count)
+	}
+	if err != nil {
+		return nil, c.explain(ctx, fmt.Errorf("verification: %w", err))
+	}
+
+	if found.total() > 0 {
+		row(out, "result", "LOSS")
+	} else {
+		row(out, "result", "no loss")
+	}
+	return found, nil
+}
+
+// applyLoad runs the ramp, the steady phase and the phase after the kill.
+func applyLoad(ctx context.Context, o options, load scenario, c *cluster, out io.Writer) error {
+	var left margin
+	err := measure(ctx, "ramp", c, &left, out, func() error { return load.rampUp(ctx, c, &left) })
+	if err != nil {
+		return err
+	}
+
+	renewals, err := newProbe(ctx, c, o.limit)
+	if err != nil {
+		return err
+	}
+	if err := measure(ctx, "steady", c, &left, out, func() error { return sleep(ctx, o.steady) }); err != nil {
+		return err
+	}
+
+	leader, _, err := c.leader(ctx)
+	if err != nil {
+		return err
+	}
+	killed := time.Now()
+	leader.kill()
+	row(out, "killed", "%s", leader.name)
+
+	return measure(ctx, "after the kill", c, &left, out, func() error {
+		if err := renewals.await(ctx, c); err != nil {
+			return err
+		}
+		row(out, "renewals succeed again after", "%.3f s", time.Since(killed).Seconds())
+		return sleep(ctx, cmp.Or(o.afterKill, load.plan().ttl+afterTTL))
+	})
+}
+
+// measure runs one phase, and prints its duration and what each process used.
+func measure(ctx context.Context, phase string, c *cluster, left *margin, out io.Writer, work func() error) error {
+	before, err := sampleUsage(c)
+	if err != nil {
+		return err
+	}
+	if err := work(); err != nil {
+		return fmt.Errorf("%s: %w", phase, err)
+	}
+	after, err := sampleUsage(c)
+	if err != nil {
+		return err
+	}
+
+	leader, term, err := c.leader(ctx)
+	if err != nil {
+		return err
+	}
+	row(out, phase, "%.1f s; then %s leads in term %s", after.at.Sub(before.at).Seconds(), leader.name, term)
+	row(out, "  CPU (cores)", "%s", after.coresSince(before))
+	row(out, "  peak RSS (MiB)", "%s", after.peaks())
+	if least, known := left.take(); known {
+		row(out, "  least time left on a lease", "%.1f s", least.Seconds())
+	}
+	return nil
+}
+
+func row(out io.Writer, label, format string, values ...any) {
+	fmt.Fprintf(out, "%-40s %s\n", label, fmt.Sprintf(format, values...))
+}
+
+// margin is the least time that any client had left on its lease.
+type margin struct {
+	lock  sync.Mutex
+	least time.Duration
+	known bool
+}
+
+func (m *margin) note(left time.Duration) {
+	m.lock.Lock()
+	defer m.lock.Unlock()
+	if !m.known || left < m.least {
+		m.least, m.known = left, true
+	}
+}
+
+// take returns the least time since its last call, and false if none was noted.
+func (m *margin) take() (time.Duration, bool) {
+	m.lock.Lock()
+	defer m.lock.Unlock()
+	known := m.known
+	m.known = false
+	return m.least, known
+}
