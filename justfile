@@ -94,3 +94,12 @@ bench-locks *flags:
         target/bench-locks --members "$members" --tenured "${CARGO_TARGET_DIR:-target}/release/tenured" \
             --etcd "${TENURE_PEERS:-$HOME/.cache/tenure-peers}/etcd-3.7.4/etcd" {{ flags }} || exit; \
     done
+
+# Loads three members and kills their leader; bench/capacity/README.md describes the scenarios.
+bench-capacity scenarios="locks patroni registry" *flags:
+    cargo build --release --bin tenured
+    go build -C bench/capacity -o ../../target/release/tenure-capacity .
+    status=0; for scenario in {{ scenarios }}; do \
+        target/release/tenure-capacity --server target/release/tenured --dir target --scenario $scenario {{ flags }} || status=$?; \
+        if [ $status -gt 1 ]; then break; fi; \
+    done; exit $status
