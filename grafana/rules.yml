@@ -1,5 +1,6 @@
 # Rules for Tenure clusters, and for clusters of etcd as far as both have the same names. The alerts that etcd-mixin has too are named as
 # there, with Tenure for etcd. Every expression compares once with a bound, so that .ci/prometheus.py can ask what it compares.
+# `runbook_url` is relative to the repository; prefix it with the address at which you host the docs.
 groups:
   - name: tenure-recorded
     rules:
@@ -22,6 +23,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $value }} members of {{ $labels.job }} are down.'
+          runbook_url: 'docs/troubleshooting.md#a-member-is-down'
       - alert: TenureInsufficientMembers
         expr: 'sum by (job) (up{job=~".*(tenure|etcd).*"}) < (count by (job) (up{job=~".*(tenure|etcd).*"}) + 1) / 2'
         for: 3m
@@ -29,6 +31,7 @@ groups:
           severity: critical
         annotations:
           summary: 'Only {{ $value }} members of {{ $labels.job }} are up. Without a quorum, writes and lock requests fail.'
+          runbook_url: 'docs/troubleshooting.md#there-is-no-leader'
       - alert: TenureNoLeader
         expr: 'etcd_server_has_leader{job=~".*(tenure|etcd).*"} == 0'
         for: 1m
@@ -36,6 +39,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.instance }} has no leader.'
+          runbook_url: 'docs/troubleshooting.md#there-is-no-leader'
       - alert: TenureDiskStalled
         expr: 'tenure_disk_write_wait_seconds{job=~".*(tenure|etcd).*"} > 5'
         for: 1m
@@ -43,6 +47,7 @@ groups:
           severity: critical
         annotations:
           summary: 'A write to the {{ $labels.disk }} of {{ $labels.instance }} has waited for {{ $value }} s: check its disk.'
+          runbook_url: 'docs/troubleshooting.md#requests-are-slow'
       - alert: TenureLeaderUnreachable
         expr: 'tenure_leader_unreachable{job=~".*(tenure|etcd).*"} > 0'
         for: 1m
@@ -50,6 +55,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.instance }} cannot connect to the leader: check firewalls, DNS and peer URLs.'
+          runbook_url: 'docs/troubleshooting.md#there-is-no-leader'
       - alert: TenureHighNumberOfLeaderChanges
         expr: 'max by (job) (increase(etcd_server_leader_changes_seen_total{job=~".*(tenure|etcd).*"}[15m])) >= 4'
         for: 5m
@@ -57,6 +63,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $value }} leader changes in 15 minutes: check the disks and the network of the members.'
+          runbook_url: 'docs/troubleshooting.md#the-leader-changes-often'
       - alert: TenureHighNumberOfFailedGRPCRequests
         expr: '100 * sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{job=~".*(tenure|etcd).*", grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])) / sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{job=~".*(tenure|etcd).*"}[5m])) > 1'
         for: 10m
@@ -64,6 +71,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $value }} % of {{ $labels.grpc_method }} failed on {{ $labels.instance }}.'
+          runbook_url: 'docs/troubleshooting.md#requests-fail'
       - alert: TenureHighNumberOfFailedGRPCRequests
         expr: '100 * sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{job=~".*(tenure|etcd).*", grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])) / sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{job=~".*(tenure|etcd).*"}[5m])) > 5'
         for: 5m
@@ -71,6 +79,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $value }} % of {{ $labels.grpc_method }} failed on {{ $labels.instance }}.'
+          runbook_url: 'docs/troubleshooting.md#requests-fail'
       - alert: TenureGRPCRequestsSlow
         expr: 'histogram_quantile(0.99, sum without (grpc_type) (rate(grpc_server_handling_seconds_bucket{job=~".*(tenure|etcd).*", grpc_service=~"etcdserverpb.*", grpc_method!="Defragment", grpc_type="unary"}[5m]))) > 0.15'
         for: 10m
@@ -78,6 +87,7 @@ groups:
           severity: critical
         annotations:
           summary: 'The 99th percentile of {{ $labels.grpc_method }} is {{ $value }} s on {{ $labels.instance }}. Blocking calls, such as lock requests, are excluded.'
+          runbook_url: 'docs/troubleshooting.md#requests-are-slow'
       - alert: TenureMemberCommunicationSlow
         expr: 'histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{job=~".*(tenure|etcd).*"}[5m])) > 0.15'
         for: 10m
@@ -85,6 +95,7 @@ groups:
           severity: warning
         annotations:
           summary: 'The round trip from {{ $labels.instance }} to member {{ $labels.To }} takes {{ $value }} s.'
+          runbook_url: 'docs/troubleshooting.md#requests-are-slow'
       - alert: TenureHighNumberOfFailedProposals
         expr: 'increase(etcd_server_proposals_failed_total{job=~".*(tenure|etcd).*"}[15m]) > 5'
         for: 15m
@@ -92,6 +103,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $value }} proposals failed within 15 minutes on {{ $labels.instance }}.'
+          runbook_url: 'docs/troubleshooting.md#requests-fail'
       - alert: TenureHighFsyncDurations
         expr: 'histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*(tenure|etcd).*"}[5m])) > 0.5'
         for: 10m
@@ -99,6 +111,7 @@ groups:
           severity: warning
         annotations:
           summary: 'The 99th percentile of fsyncs is {{ $value }} s on {{ $labels.instance }}.'
+          runbook_url: 'docs/troubleshooting.md#requests-are-slow'
       - alert: TenureHighFsyncDurations
         expr: 'histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*(tenure|etcd).*"}[5m])) > 1'
         for: 10m
@@ -106,6 +119,7 @@ groups:
           severity: critical
         annotations:
           summary: 'The 99th percentile of fsyncs is {{ $value }} s on {{ $labels.instance }}.'
+          runbook_url: 'docs/troubleshooting.md#requests-are-slow'
       - alert: TenureHighCommitDurations
         expr: 'histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket{job=~".*(tenure|etcd).*"}[5m])) > 0.25'
         for: 10m
@@ -113,6 +127,7 @@ groups:
           severity: warning
         annotations:
           summary: 'The 99th percentile of commits to the store is {{ $value }} s on {{ $labels.instance }}.'
+          runbook_url: 'docs/troubleshooting.md#requests-are-slow'
       - alert: TenureDatabaseQuotaLowSpace
         expr: '100 * etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"} / etcd_server_quota_backend_bytes{job=~".*(tenure|etcd).*"} > 95'
         for: 10m
@@ -120,6 +135,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $value }} % of the quota is used: compact, delete, or raise --quota-backend-bytes.'
+          runbook_url: 'docs/troubleshooting.md#the-quota-is-running-out'
       - alert: TenureExcessiveDatabaseGrowth
         expr: 'predict_linear(etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"}[4h], 4 * 60 * 60) > etcd_server_quota_backend_bytes{job=~".*(tenure|etcd).*"}'
         for: 10m
@@ -127,6 +143,7 @@ groups:
           severity: warning
         annotations:
           summary: 'At the current growth rate, {{ $labels.instance }} will run out of space within four hours.'
+          runbook_url: 'docs/troubleshooting.md#the-quota-is-running-out'
       - alert: TenureHistoryOutweighsData
         expr: '(etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(tenure|etcd).*"} / etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"} < 0.5) and (etcd_mvcc_db_total_size_in_bytes{job=~".*(tenure|etcd).*"} > 104857600)'
         for: 10m
@@ -134,6 +151,7 @@ groups:
           severity: warning
         annotations:
           summary: 'More than half of the data of {{ $labels.instance }} is history: see --auto-compaction-retention.'
+          runbook_url: 'docs/troubleshooting.md#the-quota-is-running-out'
       # A restart resets the metric, so the rule looks back instead of reading its current value.
       - alert: TenureBackupOverdue
         expr: 'time() - max by (job) (max_over_time(tenure_last_backup_timestamp_seconds{job=~".*(tenure|etcd).*"}[1d])) > 24 * 60 * 60'
@@ -142,6 +160,7 @@ groups:
           severity: warning
         annotations:
           summary: 'No member of {{ $labels.job }} has sent a backup for more than a day: check tenure-backup.timer or the CronJob.'
+          runbook_url: 'docs/troubleshooting.md#backups-are-overdue'
       - alert: TenureApplyBehind
         expr: 'tenure_apply_behind_entries{job=~".*(tenure|etcd).*"} > 5000'
         for: 5m
@@ -149,6 +168,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} is {{ $value }} entries behind.'
+          runbook_url: 'docs/troubleshooting.md#requests-are-slow'
       - alert: TenureLeasesEndLate
         expr: 'histogram_quantile(0.99, sum by (job, le) (rate(tenure_lease_expiry_lateness_seconds_bucket{job=~".*(tenure|etcd).*"}[5m]))) > 5'
         for: 5m
@@ -156,6 +176,7 @@ groups:
           severity: warning
         annotations:
           summary: 'Expired leases are removed {{ $value }} s late, which delays the removal of their locks and instances.'
+          runbook_url: 'docs/troubleshooting.md#leases-expire-late'
       - alert: TenureWatchersBehind
         expr: 'tenure_watch_lag_revisions{job=~".*(tenure|etcd).*"} > 10000'
         for: 10m
@@ -163,6 +184,7 @@ groups:
           severity: warning
         annotations:
           summary: 'A watcher of {{ $labels.instance }} is {{ $value }} revisions behind.'
+          runbook_url: 'docs/troubleshooting.md#watches-lag-or-fail'
       - alert: TenureLockQueueLong
         expr: 'max by (job) (tenure_lock_queue_length_max{job=~".*(tenure|etcd).*"}) > 1000'
         for: 15m
@@ -170,6 +192,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $value }} clients are waiting for one lock: see `tenure ls locks`.'
+          runbook_url: 'docs/troubleshooting.md#a-lock-is-not-granted'
       - alert: TenureElectionsWithoutLeader
         expr: 'max by (job) (tenure_elections{job=~".*(tenure|etcd).*"} - tenure_elections_led{job=~".*(tenure|etcd).*"}) > 0'
         for: 15m
@@ -177,6 +200,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $value }} elections have lost their leader: see `tenure ls elections`.'
+          runbook_url: 'docs/troubleshooting.md#an-election-has-no-leader'
       - alert: TenureManyInstancesLost
         expr: 'max by (job) (increase(tenure_registry_lost_total{job=~".*(tenure|etcd).*"}[5m])) > 20'
         for: 0m
@@ -184,6 +208,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $value }} registered instances were lost in five minutes.'
+          runbook_url: 'docs/troubleshooting.md#instances-are-lost'
       - alert: TenureServicesProtected
         expr: 'max by (job) (tenure_registry_protected_services{job=~".*(tenure|etcd).*"}) > 0'
         for: 1m
@@ -191,6 +216,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $value }} services lost so many instances at once that protection keeps them in rotation: see `tenure show`.'
+          runbook_url: 'docs/troubleshooting.md#instances-are-lost'
       - alert: TenureFileDescriptorsRunOut
         expr: 'process_open_fds{job=~".*(tenure|etcd).*"} / process_max_fds{job=~".*(tenure|etcd).*"} > 0.8'
         for: 10m
@@ -198,6 +224,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} uses {{ $value }} of its file descriptor limit.'
+          runbook_url: 'docs/troubleshooting.md#file-descriptors-are-running-out'
       - alert: TenureCertificateExpiresSoon
         expr: '(tenure_certificate_expiry_timestamp_seconds{job=~".*(tenure|etcd).*"} - time()) / 86400 < 21'
         for: 15m
@@ -205,6 +232,7 @@ groups:
           severity: warning
         annotations:
           summary: 'The {{ $labels.usage }} certificate of {{ $labels.instance }} expires in {{ $value | humanize }} days: replace its file.'
+          runbook_url: 'docs/troubleshooting.md#a-certificate-is-expiring'
       - alert: TenureCertificateExpiresSoon
         expr: '(tenure_certificate_expiry_timestamp_seconds{job=~".*(tenure|etcd).*"} - time()) / 86400 < 3'
         for: 1m
@@ -212,3 +240,4 @@ groups:
           severity: critical
         annotations:
           summary: 'The {{ $labels.usage }} certificate of {{ $labels.instance }} expires in {{ $value | humanize }} days, and new connections will fail: replace its file.'
+          runbook_url: 'docs/troubleshooting.md#a-certificate-is-expiring'
