@@ -1,6 +1,5 @@
 //! Restarts three members one after the other under load, as an upgrade does. No request may fail,
-//! and none may wait longer than an election takes. The longest wait is printed, for
-//! `docs/operating.md`.
+//! and none may wait longer than an election takes. The longest wait is printed.
 
 use std::error::Error;
 use std::sync::Arc;
