@@ -50,7 +50,6 @@ impl WatchSpec {
 impl From<&WatchCreateRequest> for WatchSpec {
     /// Converts a request. An empty key means the smallest key.
     fn from(request: &WatchCreateRequest) -> WatchSpec {
-        // An empty key stands for the smallest key.
         let key: &[u8] = if request.key.is_empty() { &[0] } else { &request.key };
         let filtered = |filter| request.filters.contains(&i32::from(filter));
         WatchSpec {
