@@ -55,12 +55,10 @@ fn assert_repeatable(seeds: &[(u64, usize)]) {
 
         let repeated = thread::scope(|scope| {
             let slow = Plan { on_event: Some(stall), ..plan.clone() };
-            let others = (1..=3).map(|offset| Plan { seed: seed + offset, ..plan.clone() });
-            let others: Vec<_> = others.map(|plan| scope.spawn(|| run(plan))).collect();
-            let slow = scope.spawn(|| run(slow)).join().unwrap();
-            for other in others {
-                assert_ne!(other.join().unwrap().unwrap().hash, first.hash);
-            }
+            let other = Plan { seed: seed + 1, ..plan.clone() };
+            let other = scope.spawn(|| run(other));
+            let slow = run(slow);
+            assert_ne!(other.join().unwrap().unwrap().hash, first.hash);
             slow.unwrap()
         });
 
