@@ -22,9 +22,11 @@ import (
 // Resolver has the routable instances of a service, and keeps them up to date. While no member
 // answers, the instances that were known last remain.
 type Resolver struct {
-	stop    context.CancelFunc
-	lock    sync.Mutex
-	known   map[string]Instance
+	stop  context.CancelFunc
+	lock  sync.Mutex
+	known map[string]Instance
+	// sorted caches the known instances in the order of their IDs. It is nil after a change.
+	sorted  []Instance
 	heard   moment
 	changed func()
 }
@@ -53,14 +55,19 @@ func (c *Client) resolve(ctx context.Context, service string, changed func()) (*
 }
 
 // All returns all instances, ordered by ID.
-func (r *Resolver) All() []Instance {
+func (r *Resolver) All() []Instance { return slices.Clone(r.instances()) }
+
+// instances returns the cached list, which must not be changed.
+func (r *Resolver) instances() []Instance {
 	r.lock.Lock()
 	defer r.lock.Unlock()
-	var all []Instance
-	for _, id := range slices.Sorted(maps.Keys(r.known)) {
-		all = append(all, r.known[id])
+
+	if r.sorted == nil {
+		for _, id := range slices.Sorted(maps.Keys(r.known)) {
+			r.sorted = append(r.sorted, r.known[id])
+		}
 	}
-	return all
+	return r.sorted
 }
 
 // Age returns how long ago the registry was last heard. It sends a sign of life every ten seconds.
@@ -72,7 +79,7 @@ func (r *Resolver) Age() time.Duration {
 
 // Pick returns a random instance by weight, and false if there is none.
 func (r *Resolver) Pick() (Instance, bool) {
-	all := r.All()
+	all := r.instances()
 	sum := 0
 	for _, instance := range all {
 		sum += int(instance.Weight)
@@ -105,7 +112,6 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 	}
 
 	handle := func(told *wire.WatchInstancesResponse) error {
-		known := snapshot
 		switch event := told.GetEvent().(type) {
 		case *wire.WatchInstancesResponse_Reset_:
 			snapshot = map[string]Instance{}
@@ -114,21 +120,22 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 			add(snapshot, event.SnapshotPart.GetInstances())
 			return nil
 		case *wire.WatchInstancesResponse_SnapshotEnd_:
+			r.update(func() { r.known = snapshot })
 			after, snapshot = event.SnapshotEnd.GetRevision(), nil
 		case *wire.WatchInstancesResponse_Delta_:
-			known, after = maps.Clone(r.known), event.Delta.GetRevision()
-			add(known, event.Delta.GetUpserts())
-			for _, removal := range event.Delta.GetRemovals() {
-				delete(known, removal.GetId())
-			}
+			r.update(func() {
+				add(r.known, event.Delta.GetUpserts())
+				for _, removal := range event.Delta.GetRemovals() {
+					delete(r.known, removal.GetId())
+				}
+			})
+			after = event.Delta.GetRevision()
 		case *wire.WatchInstancesResponse_Bookmark_:
-			known, after = r.known, event.Bookmark.GetRevision()
+			r.update(func() {})
+			after = event.Bookmark.GetRevision()
 		default:
 			return nil
 		}
-		r.lock.Lock()
-		r.known, r.heard = known, now()
-		r.lock.Unlock()
 		r.changed()
 		offer(first, nil)
 		return nil
@@ -145,6 +152,15 @@ func (r *Resolver) follow(ctx context.Context, c *Client, service string, first 
 		c.log(slog.LevelWarn, "cannot watch the service; its instances may be outdated", "service", service, "error", err)
 		after = 0
 	}
+}
+
+// update changes the known instances in place, and records that the registry was heard.
+func (r *Resolver) update(change func()) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+
+	change()
+	r.sorted, r.heard = nil, now()
 }
 
 func add(known map[string]Instance, instances []*wire.Instance) {
