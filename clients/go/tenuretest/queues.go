@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"example.org/tenure.git/clients/go/internal/skip"
 	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
 	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
 )
@@ -23,6 +24,7 @@ type place struct {
 	lock     *wire.LockSpec
 	campaign *wire.CampaignRequest
 	token    int64
+	since    time.Time
 	epoch    int64
 	value    string
 	hasEnded bool
@@ -126,6 +128,7 @@ func (s *Server) grantNext(first *queue) bool {
 			q.waiting, q.holders = q.waiting[1:], append(q.holders, next)
 			q.epoch++
 			next.epoch, next.value, next.token = q.epoch, next.campaign.GetValue(), revision
+			next.since = time.Now().Add(skip.Total())
 			s.write(next.key(), "", 0, revision)
 		}
 	})
@@ -214,7 +217,7 @@ func (s *Server) summary(name string) *wire.LockSummary {
 		summary.Capacity = holder.lock.GetCapacity()
 		summary.PermitsUsed += holder.lock.GetPermits()
 		summary.Holders = append(summary.Holders, &wire.LockHolder{
-			SessionId: holder.session, OwnerId: holder.owner, Token: holder.token,
+			SessionId: holder.session, OwnerId: holder.owner, Token: holder.token, SinceUnixMs: holder.since.UnixMilli(),
 			Mode: holder.lock.GetMode(), Permits: holder.lock.GetPermits(), Labels: holder.labels,
 		})
 	}

@@ -1,0 +1,333 @@
+// Jobs that start at most once per period, however many processes are scheduled to run them.
+
+package tenure
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	"example.org/tenure.git/clients/go/internal/skip"
+	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
+	wire "example.org/tenure.git/clients/go/internal/wire/tenure"
+)
+
+const (
+	// slotMax is the last second of the year 9999, in Unix time.
+	slotMax int64 = 253402300799
+	// slotLeadMin is how far a slot may be ahead of a server's clock, however short the period is.
+	slotLeadMin = 5 * time.Minute
+)
+
+// Once selects the slot for DoOnce. It needs Per, Slot or both.
+type Once struct {
+	// Per is the period, in whole seconds. Periods are counted from 1970, so days start at 00:00 UTC.
+	Per time.Duration
+	// Slot is the scheduled time of this run; fractions of a second are ignored. The default is this
+	// machine's wall clock, rounded down to the period.
+	Slot time.Time
+	// Retry starts the slot again if it failed or was interrupted. The job must tolerate repetition.
+	Retry bool
+
+	// shift is added to the wall clock. Only tests set it.
+	shift time.Duration
+}
+
+// DoOnce is like Do, but skips work if this slot or a later one has been started, by any process. It
+// returns the latest run, and whether this call ran it. A skip is not an error. The lock must be a single
+// exclusive one. Without the option Wait, the call fails with ErrBusy when the period ends.
+//
+// The start is recorded in the key "once/" + name before work is called, so a crash can lose a run, but
+// never repeats one. The result is recorded afterwards, also after a panic or a cancellation. A failure
+// to record it is only logged.
+func (l *Lock) DoOnce(ctx context.Context, once Once, work func(context.Context, *Locked, Run) error) (run Run, ran bool, err error) {
+	job, err := newOnceJob(l, once, work)
+	if err != nil {
+		return Run{}, false, err
+	}
+
+	// Other hosts need not wait for a long job to learn that it has started.
+	if !once.Retry {
+		last, err := l.LastRun(ctx)
+		if err == nil && job.isDone(last) {
+			return *last, false, nil
+		}
+		// Waiting for the lock may outlast an outage, and the key is read again then.
+		if err != nil && !isOutage(err) {
+			return Run{}, false, err
+		}
+	}
+
+	limited := *l
+	if l.wait == forever && once.Per > 0 {
+		limited.wait = max(job.slot.Add(once.Per).Sub(once.now()), 0)
+	}
+
+	// Do also fails if the grant is lost while the result is recorded, which must not change the result.
+	granted := false
+	lockErr := limited.Do(ctx, func(ctx context.Context, held *Locked) error {
+		granted = true
+		err = job.runUnder(ctx, held)
+		return nil
+	})
+	if !granted {
+		return Run{}, false, lockErr
+	}
+	return job.run, job.ran, err
+}
+
+// LastRun returns the latest run of the job under a single lock, or nil if it has never run.
+func (l *Lock) LastRun(ctx context.Context) (*Run, error) {
+	name, err := l.single()
+	if err != nil {
+		return nil, err
+	}
+
+	stored, err := l.client.KV().Get(ctx, onceKey(name))
+	if err != nil {
+		return nil, recordError("read", onceKey(name), err)
+	}
+	return decodeRun(stored)
+}
+
+func onceKey(name string) string { return "once/" + name }
+
+// now reads the wall clock, including the time that tenuretest has let pass.
+func (o Once) now() time.Time {
+	return time.UnixMilli(time.Now().Add(skip.Total() + o.shift).UnixMilli())
+}
+
+// slot validates the settings, and returns the slot that they select now.
+func (o Once) slot() (time.Time, error) {
+	if o.Per < 0 || o.Per%time.Second != 0 || o.Per == 0 && o.Slot.IsZero() {
+		return time.Time{}, fmt.Errorf("the period must be a whole number of seconds, at least 1, got %v", o.Per)
+	}
+
+	seconds := o.Slot.Unix()
+	if o.Slot.IsZero() {
+		// Time.Truncate counts from the year 1, which gives other weeks than the other clients have.
+		seconds = o.now().Unix()
+		seconds -= seconds % int64(o.Per/time.Second)
+	}
+	if seconds < 0 || seconds > slotMax {
+		return time.Time{}, fmt.Errorf("the slot must be in the years 1970 to 9999, got %v", time.Unix(seconds, 0).UTC())
+	}
+	return time.Unix(seconds, 0), nil
+}
+
+// onceJob is one call of DoOnce.
+type onceJob struct {
+	lock *Lock
+	key  string
+	once Once
+	slot time.Time
+	work func(context.Context, *Locked, Run) error
+
+	// run is the latest run, this call's or another's; ran tells that work was called.
+	run Run
+	ran bool
+	// claim is the run whose start may have been written; claimed is the key once that is confirmed.
+	claim   *Run
+	claimed *Pair
+}
+
+func newOnceJob(lock *Lock, once Once, work func(context.Context, *Locked, Run) error) (*onceJob, error) {
+	name, err := lock.single()
+	if err != nil {
+		return nil, err
+	}
+	if mode := lock.specs[0].GetMode(); mode != wire.LockMode_LOCK_MODE_EXCLUSIVE {
+		return nil, fmt.Errorf("running %s once per period needs an exclusive lock; remove Shared and Permits", name)
+	}
+	if work == nil {
+		return nil, fmt.Errorf("the function for %s is nil", name)
+	}
+
+	slot, err := once.slot()
+	return &onceJob{lock: lock, key: onceKey(name), once: once, slot: slot, work: work}, err
+}
+
+// isDone reports whether a recorded run rules out a start of this slot.
+func (j *onceJob) isDone(last *Run) bool {
+	if last == nil || last.Slot.Before(j.slot) {
+		return false
+	}
+	return last.Slot.After(j.slot) || !j.once.Retry || last.State == RunSucceeded
+}
+
+// runUnder records the start, calls work and records its result, unless the slot is done.
+func (j *onceJob) runUnder(ctx context.Context, held *Locked) (err error) {
+	failure := errors.New("the function called runtime.Goexit")
+	defer func() {
+		if value := recover(); value != nil {
+			failure = fmt.Errorf("panic: %v", value)
+			defer panic(value)
+		}
+		j.finish(ctx, held, failure)
+	}()
+
+	err = j.start(ctx, held)
+	if err == nil && j.claimed != nil {
+		// This process may have been paused since the write.
+		err = cmp.Or(held.Check(), context.Cause(ctx))
+	}
+	if err != nil || j.claimed == nil {
+		failure = fmt.Errorf("the job was not started: %w", err)
+		return err
+	}
+
+	j.ran = true
+	err = j.work(ctx, held, j.run)
+
+	// As in Do, a result after the loss must not be taken for a whole one.
+	if lost := held.Check(); lost != nil && (err == nil && lost != errReleased || errors.Is(err, context.Canceled)) {
+		err = lost
+	}
+	failure = err
+	return err
+}
+
+// start records the start of the slot and sets claimed, unless the slot is done.
+func (j *onceJob) start(ctx context.Context, held *Locked) error {
+	stored, err := held.KV().Get(ctx, j.key)
+	if err != nil {
+		return recordError("read", j.key, err)
+	}
+
+	// This repeats only if a client without the lock has changed the key, for example to reset the job.
+	for {
+		last, err := decodeRun(stored)
+		if err != nil {
+			return err
+		}
+		if j.isDone(last) {
+			j.run = *last
+			return nil
+		}
+		if err := j.checkClock(ctx, held); err != nil {
+			return err
+		}
+
+		j.claim = &Run{
+			Slot: j.slot, Period: j.once.Per, Host: processLabels()["host"], PID: int64(os.Getpid()),
+			Token: held.Token(), Attempt: 1, State: RunStarted, Started: j.once.now(),
+		}
+		if last != nil && last.Slot.Equal(j.slot) {
+			j.claim.Attempt = last.Attempt + 1
+		}
+
+		if stored, err = j.replace(ctx, held, stored, *j.claim); err != nil {
+			return err
+		}
+		if stores(stored, *j.claim) {
+			j.run, j.claimed = *j.claim, stored
+			return nil
+		}
+		j.claim = nil
+	}
+}
+
+// checkClock refuses a slot that is far in the future, because its record would block all runs until then.
+func (j *onceJob) checkClock(ctx context.Context, held *Locked) error {
+	info, err := j.lock.Inspect(ctx)
+	if err != nil {
+		return err
+	}
+	if len(info.Holders) != 1 || info.Holders[0].Token != held.Token() {
+		return errStaleGuard
+	}
+
+	// The slot was chosen before the grant, so the time since then does not matter.
+	server := info.Holders[0].Since
+	if lead := max(j.once.Per, slotLeadMin); j.slot.After(server.Add(lead)) {
+		return fmt.Errorf("the slot %s is more than %v ahead of the server's clock, %s; correct the clock or the slot",
+			j.slot.UTC().Format(time.RFC3339), lead, server.UTC().Format(time.RFC3339))
+	}
+	return nil
+}
+
+// finish records the result if the start was recorded, and logs a failure to do so.
+func (j *onceJob) finish(ctx context.Context, held *Locked, failure error) {
+	if j.claim == nil {
+		return
+	}
+
+	limit := held.client.timeout
+	if held.Check() != nil {
+		// The guard may still hold, but the caller should learn of the loss soon.
+		limit = min(limit, max(lostWait, min(held.acquisition.session.atServer(), attemptTimeout)))
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), limit)
+	defer cancel()
+
+	stored := j.claimed
+	if stored == nil {
+		// The write was interrupted. If it was not executed, the slot must stay available.
+		if stored, _ = held.KV().Get(ctx, j.key); !stores(stored, *j.claim) {
+			return
+		}
+	}
+
+	j.run = j.claim.finished(j.once.now(), failure)
+	stored, err := j.replace(ctx, held, stored, j.run)
+	if err == nil && !stores(stored, j.run) {
+		err = errors.New("another client has changed the key")
+	}
+	if err != nil {
+		held.client.log(slog.LevelWarn, "cannot record the result of the job", "key", j.key, "error", err)
+	}
+}
+
+var errStaleGuard = fmt.Errorf("%w: the guard does not hold: the grant has ended", ErrStale)
+
+// replace writes a run under the guard if the key has not changed, and returns the key afterwards. The
+// condition makes late copies harmless, so the request is repeated until a member responds.
+func (j *onceJob) replace(ctx context.Context, held *Locked, previous *Pair, run Run) (*Pair, error) {
+	inner, err := Txn{
+		If:   []Condition{RevisionIs(j.key, Equal, cmp.Or(previous, &Pair{}).Revision)},
+		Then: []Op{OpPut(j.key, run.encode()), OpGet(j.key)},
+		Else: []Op{OpGet(j.key)},
+	}.request()
+	if err != nil {
+		return nil, err
+	}
+	in := &etcd.TxnRequest{Compare: held.compares, Success: []*etcd.RequestOp{{Request: &etcd.RequestOp_RequestTxn{RequestTxn: inner}}}}
+	out := &etcd.TxnResponse{}
+
+	// Close waits for the job, so its result can still be written.
+	request := call{method: "/etcdserverpb.KV/Txn", in: in, out: out, cleanup: true}
+	err = held.client.do(ctx, request)
+	for isOutage(err) && sleep(ctx, outagePause) {
+		err = held.client.do(ctx, request)
+	}
+	if err != nil {
+		return nil, recordError("write", j.key, cmp.Or(context.Cause(ctx), err))
+	}
+	if !out.GetSucceeded() {
+		return nil, errStaleGuard
+	}
+
+	for _, result := range resultOf(out.GetResponses()[0].GetResponseTxn(), out.GetHeader()).Results {
+		if len(result.Pairs) > 0 {
+			return &result.Pairs[0], nil
+		}
+	}
+	return nil, nil
+}
+
+// stores reports whether a key has exactly this run. The token in it tells this call's from all others.
+func stores(stored *Pair, run Run) bool { return stored != nil && string(stored.Value) == run.encode() }
+
+// recordError adds the key to the error of a call, as the server's message does not name it.
+func recordError(verb, key string, err error) error {
+	if refused, ok := errors.AsType[*RefusedError](err); ok && refused.Code == codes.PermissionDenied {
+		return fmt.Errorf("cannot %s %s: %w; the user needs read and write permission for this key", verb, key, err)
+	}
+	return fmt.Errorf("cannot %s %s: %w", verb, key, err)
+}

@@ -1,0 +1,116 @@
+// The record of a scheduled job's latest run. The command line and all libraries share its format.
+
+package tenure
+
+import (
+	"encoding/json"
+	"fmt"
+	"strings"
+	"time"
+)
+
+// runErrorMax is the maximum length of Run.Error, in bytes.
+const runErrorMax = 256
+
+// RunState is the recorded state of a run.
+type RunState string
+
+const (
+	// RunStarted means that no result is recorded. The job is running if its token still holds the
+	// lock; otherwise it was interrupted.
+	RunStarted RunState = "started"
+	// RunSucceeded means that the job ended without an error.
+	RunSucceeded RunState = "succeeded"
+	// RunFailed means that the job ended with an error.
+	RunFailed RunState = "failed"
+)
+
+// Run is one run of a scheduled job.
+type Run struct {
+	// Slot is the scheduled time that identifies the run.
+	Slot time.Time
+	// Period is 0 if the run had an explicit slot and no period.
+	Period time.Duration
+	Host   string
+	PID    int64
+	Token  int64
+	// Attempt counts the starts of this slot, from 1.
+	Attempt int64
+	State   RunState
+	// Started and Finished are read from the clock of Host. Finished is zero until there is a result.
+	Started, Finished time.Time
+	// ExitCode is nil unless the command line recorded the result.
+	ExitCode *int64
+	// Error has the first 256 bytes of the error of a job that a library ran.
+	Error string
+}
+
+// runRecord is the stored form of a Run.
+type runRecord struct {
+	Slot     *int64   `json:"slot"`
+	Period   int64    `json:"period_s"`
+	Host     string   `json:"host"`
+	PID      int64    `json:"pid"`
+	Token    int64    `json:"token"`
+	Attempt  int64    `json:"attempt"`
+	Started  int64    `json:"started_unix_ms"`
+	State    RunState `json:"state"`
+	Finished int64    `json:"finished_unix_ms,omitempty"`
+	ExitCode *int64   `json:"exit_code,omitempty"`
+	Error    string   `json:"error,omitempty"`
+}
+
+func (r Run) encode() string {
+	record := runRecord{
+		Slot: new(r.Slot.Unix()), Period: int64(r.Period / time.Second), Host: r.Host, PID: r.PID, Token: r.Token,
+		Attempt: r.Attempt, Started: r.Started.UnixMilli(), State: r.State, ExitCode: r.ExitCode, Error: r.Error,
+	}
+	if !r.Finished.IsZero() {
+		record.Finished = r.Finished.UnixMilli()
+	}
+
+	// Numbers and strings can always be encoded.
+	encoded, _ := json.Marshal(record)
+	return string(encoded)
+}
+
+// decodeRun returns nil for a missing key.
+func decodeRun(pair *Pair) (*Run, error) {
+	if pair == nil {
+		return nil, nil
+	}
+
+	var record runRecord
+	err := json.Unmarshal(pair.Value, &record)
+	switch {
+	case err != nil:
+	case record.Slot == nil || *record.Slot < 0 || *record.Slot > slotMax:
+		err = fmt.Errorf("slot must be between 0 and %d", slotMax)
+	case record.State != RunStarted && record.State != RunSucceeded && record.State != RunFailed:
+		err = fmt.Errorf("unknown state %.40q", record.State)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("cannot decode the value of %s: %w; deleting the key resets the job", pair.Key, err)
+	}
+
+	run := &Run{
+		Slot: time.Unix(*record.Slot, 0), Period: time.Duration(record.Period) * time.Second,
+		Host: record.Host, PID: record.PID, Token: record.Token, Attempt: max(record.Attempt, 1),
+		State: record.State, Started: time.UnixMilli(record.Started), ExitCode: record.ExitCode, Error: record.Error,
+	}
+	if record.Finished != 0 {
+		run.Finished = time.UnixMilli(record.Finished)
+	}
+	return run, nil
+}
+
+// finished returns the run with the result of its job.
+func (r Run) finished(at time.Time, failure error) Run {
+	r.State, r.Finished = RunSucceeded, at
+	if failure != nil {
+		text := strings.ToValidUTF8(fmt.Sprint(failure), "?")
+		// The cut may split a character.
+		r.State, r.Error = RunFailed, strings.ToValidUTF8(text[:min(len(text), runErrorMax)], "")
+	}
+	return r
+}
