@@ -15,6 +15,8 @@ from ._election import Candidate
 from ._kv import Change, Compare, Delete, Get, Key, Listing, Pair, Put, TxnResult
 from ._lock_info import Contender, LockInfo
 from ._observer import Event, Leader
+from ._once import OnceResult
+from ._once_record import Run
 from ._resolver import Instance
 from .errors import (
     Busy,
@@ -54,12 +56,14 @@ __all__ = [
     "LockInfo",
     "Locked",
     "Lost",
+    "OnceResult",
     "OutcomeUnknown",
     "Pair",
     "Put",
     "Refused",
     "Registered",
     "Resolver",
+    "Run",
     "Stale",
     "Term",
     "TxnResult",

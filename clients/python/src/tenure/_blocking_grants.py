@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 import threading
+from datetime import datetime
 from typing import Any, Callable, Generic, TypeVar
 
 from . import _threads, aio
@@ -15,6 +16,8 @@ from ._election import Retry
 from ._held import Block, Holding, enclosing, find_block, innermost
 from ._latch import schedule
 from ._loop import call, can_run, end_daemon_at_exit, run
+from ._once import OnceResult, check_function, check_result
+from ._once_record import Run
 from ._statement import Entry, WatchedExit, end_soon, entry_for, unwatch
 from .errors import Error, Lost
 
@@ -120,6 +123,7 @@ def current() -> Held:
 
 
 _Grant = TypeVar("_Grant", bound=Held)
+_Value = TypeVar("_Value")
 
 
 class _Holding(Generic[_Grant]):
@@ -192,6 +196,52 @@ class Lock(_Holding[Locked]):
     def acquire(self) -> Locked:
         """Wait for the lock. Raise `Busy` if it is not granted in time."""
         return self._acquire()
+
+    def once(
+        self,
+        function: Callable[[Locked, Run], _Value],
+        *,
+        per: float | None = None,
+        slot: float | datetime | None = None,
+        retry: bool = False,
+    ) -> OnceResult[_Value]:
+        """Run `function(held, run)` under the lock, unless any process has started this slot or a later one.
+
+        The arguments are those of `tenure.aio.Lock.once`. The function runs in the calling thread, and
+        cannot be interrupted if the lock is lost, so it must check the grant.
+        """
+        check_function(function, may_be_async=False)
+        job = self._lock._job(per, slot, retry)
+        if run(job.is_skipped_early()):
+            return OnceResult(False, job.run)
+
+        is_complete = False
+        try:
+            with Lock(self._lock._for_job(job)) as held:
+                grant = held._acquisition
+                try:
+                    if not run(job.start(grant)):
+                        return OnceResult(False, job.run)
+                    # This thread may have been paused since the write.
+                    held.check()
+                    value = call_to_completion(function, held, job.run)
+                    check_result(grant)
+                except BaseException as error:
+                    if can_run():
+                        run(job.finish(grant, error))
+                    raise
+
+                is_complete = True
+                run(job.finish(grant, None))
+        except Lost:
+            # A loss while the result is recorded does not change the result.
+            if not is_complete:
+                raise
+        return OnceResult(True, job.run, value)
+
+    def last_run(self) -> Run | None:
+        """Return the latest run that `once` has recorded, or `None`."""
+        return run(self._lock.last_run())
 
     def inspect(self) -> aio.LockInfo:
         """Return the holders and waiters."""

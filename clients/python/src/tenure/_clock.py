@@ -60,6 +60,11 @@ def now() -> float:
     return _read() + _skipped
 
 
+def wall() -> float:
+    """Return Unix seconds, for slots and records. Deadlines must use `now`."""
+    return time.time() + _skipped
+
+
 def skip(seconds: float) -> None:
     """Let time pass for this process; for `tenure.testing`."""
     global _skipped

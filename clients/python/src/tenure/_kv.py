@@ -230,10 +230,10 @@ class Kv:
             # Nested, because a guard that does not hold must not lead to `otherwise`.
             done = await self._guarded({"request_txn": request})
             inner = done["responses"][0]["response_txn"]
-            return _result(inner, int(done["header"]["revision"]))
+            return txn_result(inner, int(done["header"]["revision"]))
         is_read = all(isinstance(operation, Get) for operation in [*then, *otherwise])
         done = await self._scopes.call("/v3/kv/txn", request, repeat=is_read)
-        return _result(done, int(done["header"]["revision"]))
+        return txn_result(done, int(done["header"]["revision"]))
 
     def watch(self, key: Text, *, prefix: bool = False, revision: int = 0) -> Feed[Change]:
         """Yield each change of a key, or of all keys with a prefix, once and in order.
@@ -333,7 +333,8 @@ def _change(event: Message) -> Change:
     return Change(_pair(event["kv"]), event.get("type") == "DELETE")
 
 
-def _result(done: Message, revision: int) -> TxnResult:
+def txn_result(done: Message, revision: int) -> TxnResult:
+    """Convert the response of a transaction."""
     ranges: list[Any] = [
         part["response_range"] for part in done.get("responses", []) if "response_range" in part
     ]

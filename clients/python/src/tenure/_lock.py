@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
+import inspect
 import math
 import secrets
-from collections.abc import Mapping, Sequence
-from typing import Callable, Union
+from collections.abc import Awaitable, Mapping, Sequence
+from datetime import datetime
+from typing import Callable, TypeVar, Union, cast
 
 from . import _clock
 from ._acquisition import HELD_TOO_LONG, STOP_GRACE, Acquisition, acquire
@@ -16,10 +19,12 @@ from ._held import Held, Holding, enclosing
 from ._holder import HolderSession, describe_end, with_identity
 from ._latch import Latch, wait_any
 from ._lock_info import LockInfo, describe_obstacle, inspect_request, lock_info
+from ._once import Job, OnceResult, check_function, check_result, last_run
+from ._once_record import Run
 from ._options import ATTEMPT_TIMEOUT
 from ._responses import Message
 from ._scope import Scopes
-from .errors import Busy, Deadlock, Error, OutcomeUnknown, Unavailable
+from .errors import Busy, Deadlock, Error, Lost, OutcomeUnknown, Unavailable
 
 #: Seconds that a first request waits at the server, which saves a round trip if the lock is soon free.
 _FIRST_WAIT = 1.0
@@ -31,6 +36,7 @@ _UNTRACKED_WAIT = 5.0
 _FOLLOW_AFTER = 1.0
 
 Names = Union[str, Sequence[str]]
+_Value = TypeVar("_Value")
 
 
 class Locked(Held):
@@ -96,6 +102,62 @@ class Lock(Holding[Locked]):
         """
         return await self._acquire(enclosing(asyncio.current_task()))
 
+    async def once(
+        self,
+        function: Callable[[Locked, Run], Awaitable[_Value]],
+        *,
+        per: float | None = None,
+        slot: float | datetime | None = None,
+        retry: bool = False,
+    ) -> OnceResult[_Value]:
+        """Run `function(held, run)` under the lock, unless any process has started this slot or a later one.
+
+        The start is recorded in the key `once/NAME` first, so a crash can lose a run, but never repeats
+        one. The result is recorded afterwards, also after an exception or a cancellation. A failure to
+        record it is only logged. Unless the lock has `wait`, raise `Busy` when the period ends.
+
+        Args:
+            function: The job. It is cancelled if the lock is lost.
+            per: The period in whole seconds. Periods are counted from 1970, so days start at 00:00 UTC.
+            slot: The scheduled time of this run, in Unix seconds or with a time zone. The default is
+                this machine's wall clock, rounded down to the period.
+            retry: Start the slot again if it failed or was interrupted. The job must tolerate that.
+        """
+        check_function(function, may_be_async=True)
+        job = self._job(per, slot, retry)
+        if await job.is_skipped_early():
+            return OnceResult(False, job.run)
+
+        is_complete = False
+        try:
+            async with self._for_job(job) as held:
+                grant = held._acquisition
+                try:
+                    if not await job.start(grant):
+                        return OnceResult(False, job.run)
+                    held.check()
+                    pending = function(held, job.run)
+                    # A plain function has done its work by now.
+                    value = await pending if inspect.isawaitable(pending) else cast("_Value", pending)
+                    check_result(grant)
+                except GeneratorExit:
+                    raise
+                except BaseException as error:
+                    await job.finish(grant, error)
+                    raise
+
+                is_complete = True
+                await job.finish(grant, None)
+        except Lost:
+            # A loss while the result is recorded does not change the result.
+            if not is_complete:
+                raise
+        return OnceResult(True, job.run, value)
+
+    async def last_run(self) -> Run | None:
+        """Return the latest run that `once` has recorded, or `None`."""
+        return await last_run(self._scopes, self._only_name())
+
     async def inspect(self) -> LockInfo:
         """Return the holders and waiters."""
         name = self._only_name()
@@ -116,6 +178,19 @@ class Lock(Holding[Locked]):
         if len(self.names) != 1:
             raise ValueError(f"this call needs exactly one lock name, got {self.names}")
         return self.names[0]
+
+    def _job(self, per: float | None, slot: float | datetime | None, retry: bool) -> Job:
+        name = self._only_name()
+        if self._specs[0]["mode"] != "LOCK_MODE_EXCLUSIVE":
+            raise ValueError(f"once needs an exclusive lock, but {name} is shared or has permits")
+        return Job(self._scopes, name, per, slot, retry)
+
+    def _for_job(self, job: Job) -> Lock:
+        """Return a copy that waits until the job's slot ends, unless this lock has its own limit."""
+        limited = copy.copy(self)
+        limited._entered = []
+        limited._wait = job.time_left if self._wait is None else self._wait
+        return limited
 
     async def _acquire(self, around: list[Acquisition], runner: object = None) -> Locked:
         def create(session: HolderSession) -> _LockAcquisition:

@@ -21,6 +21,8 @@ from ._kv import Change, Compare, Delete, Get, Key, Kv, Listing, Pair, Put, TxnR
 from ._lock import Lock, Locked, Names
 from ._lock_info import Contender, LockInfo
 from ._observer import Event, Leader
+from ._once import OnceResult
+from ._once_record import Run
 from ._options import Options
 from ._registry import Registered, registration
 from ._resolver import Instance, Resolver
@@ -48,10 +50,12 @@ __all__ = [
     "Lock",
     "LockInfo",
     "Locked",
+    "OnceResult",
     "Pair",
     "Put",
     "Registered",
     "Resolver",
+    "Run",
     "Session",
     "Term",
     "TxnResult",

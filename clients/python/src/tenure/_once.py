@@ -1,0 +1,295 @@
+"""Jobs that start at most once per period: the steps that the blocking and the asyncio client share."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import os
+import socket
+import traceback
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import datetime, timezone
+from typing import Callable, Generic, TypeVar
+
+from . import _clock
+from ._acquisition import Acquisition
+from ._backoff import Backoff
+from ._callbacks import log
+from ._kv import Get, Key, Kv, Pair, Put, txn_result
+from ._latch import Interrupted, unless
+from ._lock_info import inspect_request
+from ._once_record import SLOT_MAX, Run, decode_run, encode_run, finished
+from ._options import ATTEMPT_TIMEOUT
+from ._responses import Message
+from ._scope import Scopes
+from .errors import Closed, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable
+
+#: Seconds that a slot may be ahead of a server's clock, however short the period is.
+_LEAD_MIN = 300
+_PERMISSION_DENIED = 7
+_STALE = "the guard does not hold: the grant has ended"
+
+_Value = TypeVar("_Value")
+
+
+@dataclass(frozen=True)
+class OnceResult(Generic[_Value]):
+    """The result of `Lock.once`."""
+
+    #: This call ran the function. Otherwise it was skipped.
+    ran: bool
+    #: This call's run, or the recorded one that caused the skip.
+    run: Run
+    #: What the function returned; `None` after a skip.
+    value: _Value | None = None
+
+
+class Job:
+    """One call of `Lock.once`."""
+
+    def __init__(
+        self, scopes: Scopes, name: str, per: float | None, slot: float | datetime | None, retry: bool
+    ) -> None:
+        if per is None and slot is None:
+            raise ValueError("once needs a period (per), a slot, or both")
+        if per is not None and not (1 <= per <= SLOT_MAX and per == int(per)):
+            raise ValueError(f"per must be a whole number of seconds, at least 1, got {per!r}")
+
+        self._scopes = scopes
+        self._name = name
+        self._key = _key_of(name)
+        self._retry = retry
+        self._period = int(per or 0)
+        self._slot = _seconds(_clock.wall() // self._period * self._period if slot is None else slot)
+        #: The run whose start may have been written, and the key once that is confirmed.
+        self._claim: Run | None = None
+        self._claimed: Pair | None = None
+        #: The latest run, this call's or another's. Valid after `is_skipped_early` or `start`.
+        self.run = Run(self._slot)
+
+    @property
+    def time_left(self) -> float | None:
+        """Seconds until the slot ends, or `None` if it has no period."""
+        return max(round(self._slot + self._period - _clock.wall(), 1), 0) if self._period else None
+
+    async def is_skipped_early(self) -> bool:
+        """Return whether the slot is known to be done, so that the caller need not wait for a long job."""
+        if self._retry:
+            return False
+
+        closings = self._scopes.closings
+        last = None
+        # Waiting for the lock may outlast an outage, and the key is read again then.
+        with contextlib.suppress(Unavailable, OutcomeUnknown):
+            last = await last_run(self._scopes, self._name)
+
+        if self._scopes.closings != closings:
+            # The request for the lock would reopen the client.
+            raise Closed
+        return self._is_done(last)
+
+    async def start(self, grant: Acquisition) -> bool:
+        """Record the start of the slot. Return `False` if the slot is done."""
+        try:
+            return await unless(self._start(grant), grant.loss)
+        except Interrupted:
+            raise Lost(grant.loss.reason) from None
+
+    async def finish(self, grant: Acquisition, error: BaseException | None) -> None:
+        """Record the result if the start was recorded, and log a failure to do so.
+
+        The first cancellation waits for the write, as the release that follows would end the guard.
+        """
+        if self._claim is None or grant.session.is_inherited:
+            return
+
+        claim = self._claim
+        result = finished(claim, _unix_ms(), _describe(error, grant))
+        self.run = result
+        task = asyncio.ensure_future(self._finish(grant, claim, result))
+        try:
+            await asyncio.shield(task)
+        except asyncio.CancelledError:
+            await task
+            raise
+
+    def _is_done(self, last: Run | None) -> bool:
+        """Return whether a recorded run rules out a start of this slot, and remember it if so."""
+        if last is None or last.slot < self._slot:
+            return False
+        if last.slot == self._slot and self._retry and last.state != "succeeded":
+            return False
+
+        self.run = last
+        return True
+
+    async def _start(self, grant: Acquisition) -> bool:
+        stored = await self._read(grant)
+
+        # This repeats only if a client without the lock has changed the key, for example to reset the job.
+        while not self._is_done(last := decode_run(stored)):
+            await self._check_clock(grant)
+            self._claim = claim = Run(
+                slot=self._slot,
+                period_s=self._period,
+                host=socket.gethostname(),
+                pid=os.getpid(),
+                token=grant.token,
+                attempt=max(last.attempt, 1) + 1 if last and last.slot == self._slot else 1,
+                started_unix_ms=_unix_ms(),
+            )
+
+            stored = await self._replace(grant, stored, claim)
+            if _stores(stored, claim):
+                self._claimed = stored
+                self.run = claim
+                return True
+            self._claim = None
+        return False
+
+    async def _check_clock(self, grant: Acquisition) -> None:
+        """Refuse a slot that is far in the future, because its record would block all runs until then."""
+        holders = (await grant.cluster.call(*inspect_request(self._name))).get("holders", [])
+        if [int(holder["token"]) for holder in holders] != [grant.token]:
+            raise Stale(_STALE)
+
+        # The slot was chosen before the grant, so the time since then does not matter.
+        server = int(holders[0]["since_unix_ms"]) / 1000
+        lead = max(self._period, _LEAD_MIN)
+        if self._slot > server + lead:
+            raise Error(
+                f"the slot {_format(self._slot)} is more than {lead} s ahead of the server's clock,"
+                f" {_format(server)}; correct the clock or the slot"
+            )
+
+    async def _finish(self, grant: Acquisition, claim: Run, result: Run) -> None:
+        async def record() -> None:
+            stored = self._claimed or await self._read(grant)
+            # If an interrupted start was not executed, the slot must stay available.
+            if _stores(stored, claim) and not _stores(await self._replace(grant, stored, result), result):
+                raise Error("another client has changed the key")
+
+        limit = grant.cluster.options.timeout
+        if not grant.remaining:
+            # The guard may still hold, but the caller should learn of the loss soon.
+            limit = min(limit, ATTEMPT_TIMEOUT)
+
+        try:
+            await unless(record(), timeout=limit)
+        except (Error, Interrupted) as error:
+            log.warning("cannot record the result of the job in %s: %s", self._key, str(error) or "timed out")
+
+    async def _read(self, grant: Acquisition) -> Pair | None:
+        # Unlike a call of `Kv`, this does not reopen a client that was closed during the job.
+        with _naming("read", self._key):
+            response = await grant.cluster.call("/v3/kv/txn", {"success": [Get(self._key).message()]})
+        return _found(response)
+
+    async def _replace(self, grant: Acquisition, previous: Pair | None, run: Run) -> Pair | None:
+        """Write a run under the guard if the key has not changed, and return the key afterwards.
+
+        The condition makes late copies harmless, so the request is repeated until a member responds.
+        """
+        read = Get(self._key).message()
+        inner = {
+            "compare": [(Key(self._key).revision == (previous.revision if previous else 0)).message],
+            "success": [Put(self._key, encode_run(run)).message(), read],
+            "failure": [read],
+        }
+        request = {"compare": [grant.grants[0]["guard"]["compare"]], "success": [{"request_txn": inner}]}
+
+        backoff = Backoff()
+        while True:
+            with contextlib.suppress(Unavailable, OutcomeUnknown), _naming("write", self._key):
+                response = await grant.cluster.call("/v3/kv/txn", request)
+                if not response.get("succeeded"):
+                    raise Stale(_STALE)
+                return _found(response["responses"][0]["response_txn"])
+            await asyncio.sleep(backoff.pause())
+
+
+async def last_run(scopes: Scopes, name: str) -> Run | None:
+    """Return the latest run of the job under a lock, or `None` if it has never run."""
+    with _naming("read", _key_of(name)):
+        return decode_run(await Kv(scopes).get(_key_of(name)))
+
+
+def check_function(function: Callable[..., object], *, may_be_async: bool) -> None:
+    """Raise `TypeError` for a function that would use up the slot without doing its work."""
+    if not callable(function):
+        raise TypeError(f"once needs a function, got {type(function).__name__}")
+
+    for body in (function, type(function).__call__):
+        if inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body):
+            raise TypeError(f"cannot run the generator {function!r} once; pass a function that loops over it")
+        if inspect.iscoroutinefunction(body) and not may_be_async:
+            raise TypeError(f"the blocking client cannot run the coroutine {function!r}; use tenure.aio")
+
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(None, None)
+    except ValueError:
+        # Some built-in functions have no signature.
+        pass
+    except TypeError as error:
+        raise TypeError(f"{function!r} must accept two arguments, the grant and the run: {error}") from None
+
+
+def check_result(grant: Acquisition) -> None:
+    """Raise `Lost` if the job has returned after a loss, as half a job must not count as a whole one."""
+    if not grant.is_released:
+        grant.check()
+
+
+def _describe(error: BaseException | None, grant: Acquisition) -> str | None:
+    """Return the text for a failed job, or `None` for one that has succeeded."""
+    is_clean_exit = isinstance(error, SystemExit) and error.code in (None, 0)
+    if not grant.remaining and (is_clean_exit or isinstance(error, asyncio.CancelledError)):
+        return f"lost: {grant.loss.reason}"
+    if error is None or is_clean_exit:
+        return None
+    return "".join(traceback.format_exception_only(type(error), error)).strip()
+
+
+@contextlib.contextmanager
+def _naming(verb: str, key: str) -> Iterator[None]:
+    """Add the key to a refusal, as the server's message does not name it."""
+    try:
+        yield
+    except Refused as error:
+        is_denied = error.code == _PERMISSION_DENIED
+        advice = "; the user needs read and write permission for this key" if is_denied else ""
+        raise Refused(f"cannot {verb} {key}: {error}{advice}", error.code, error.reason) from None
+
+
+def _key_of(name: str) -> str:
+    return f"once/{name}"
+
+
+def _found(response: Message) -> Pair | None:
+    return next(iter(txn_result(response, 0).found[0]), None)
+
+
+def _stores(stored: Pair | None, run: Run) -> bool:
+    """Return whether a key has exactly this run. The token in it tells this call's from all others."""
+    return stored is not None and stored.value == encode_run(run)
+
+
+def _seconds(slot: float | datetime) -> int:
+    if isinstance(slot, datetime):
+        if slot.utcoffset() is None:
+            raise ValueError(f"the slot {slot} needs a time zone, so that it means the same on all hosts")
+        slot = slot.timestamp()
+
+    if not 0 <= slot <= SLOT_MAX:
+        raise ValueError(f"the slot must be between 0 and {SLOT_MAX} Unix seconds, got {slot!r}")
+    return int(slot)
+
+
+def _unix_ms() -> int:
+    return int(_clock.wall() * 1000)
+
+
+def _format(seconds: float) -> str:
+    return datetime.fromtimestamp(seconds, timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")

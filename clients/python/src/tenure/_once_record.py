@@ -1,0 +1,86 @@
+"""The record of a scheduled job's latest run. The command line and all libraries share its format."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from dataclasses import dataclass
+from typing import Any
+
+from ._kv import Pair
+from .errors import Error
+
+#: The last second of the year 9999, in Unix time.
+SLOT_MAX = 253_402_300_799
+_ERROR_BYTES_MAX = 256
+_TEXT_FIELDS = ("host", "state", "error")
+
+
+@dataclass(frozen=True)
+class Run:
+    """One run of a scheduled job."""
+
+    #: The scheduled time that identifies the run, in Unix seconds.
+    slot: int
+    #: 0 if the run had an explicit slot and no period.
+    period_s: int = 0
+    host: str = ""
+    pid: int = 0
+    token: int = 0
+    #: Counts the starts of this slot.
+    attempt: int = 1
+    #: Read from the clock of `host`, like `finished_unix_ms`.
+    started_unix_ms: int = 0
+    #: `succeeded`, `failed`, or `started`: running if the token still holds the lock, else interrupted.
+    state: str = "started"
+    finished_unix_ms: int | None = None
+    #: Set if the command line recorded the result.
+    exit_code: int | None = None
+    #: The first 256 bytes of the error of a job that a library ran.
+    error: str | None = None
+
+
+def encode_run(run: Run) -> bytes:
+    """Return the stored form of a run."""
+    fields = {name: value for name, value in dataclasses.asdict(run).items() if value is not None}
+    return json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode(errors="replace")
+
+
+def decode_run(stored: Pair | None) -> Run | None:
+    """Return the run in a key, or `None` for a missing key."""
+    if stored is None:
+        return None
+
+    try:
+        return Run(**_known_fields(json.loads(stored.value)))
+    except (ValueError, RecursionError) as error:
+        raise Error(
+            f"cannot decode the value of {stored.key.decode()}: {error}; deleting the key resets the job"
+        ) from None
+
+
+def _known_fields(record: object) -> dict[str, Any]:
+    if not isinstance(record, dict):
+        raise ValueError("expected a JSON object")
+
+    names = [field.name for field in dataclasses.fields(Run)]
+    fields = {name: record[name] for name in names if record.get(name) is not None}
+    for name, value in fields.items():
+        if type(value) is not (str if name in _TEXT_FIELDS else int):
+            raise ValueError(f"{name} cannot be of type {type(value).__name__}")
+
+    if not 0 <= fields.get("slot", -1) <= SLOT_MAX:
+        raise ValueError(f"slot must be between 0 and {SLOT_MAX}")
+    if fields.get("state") not in ("started", "succeeded", "failed"):
+        raise ValueError(f"unknown state {fields.get('state', '')[:40]!r}")
+    return fields
+
+
+def finished(run: Run, unix_ms: int, failure: str | None) -> Run:
+    """Return the run with the result of its job."""
+    if failure is None:
+        return dataclasses.replace(run, state="succeeded", finished_unix_ms=unix_ms)
+
+    # The cut may split a character.
+    error = failure.encode(errors="replace")[:_ERROR_BYTES_MAX].decode(errors="ignore")
+    return dataclasses.replace(run, state="failed", finished_unix_ms=unix_ms, error=error)
