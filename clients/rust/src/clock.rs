@@ -53,7 +53,7 @@ impl Moment {
 }
 
 /// Returns the Unix time in milliseconds by this machine's wall clock, which may be wrong. Use
-/// it only for display, and to distinguish a process from its predecessor.
+/// it only for display, for the slots of jobs, and to distinguish a process from its predecessor.
 pub fn unix_ms() -> i64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX)

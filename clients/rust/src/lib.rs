@@ -28,6 +28,8 @@
 //! # }
 //! ```
 //!
+//! [`Lock::once_per`] also keeps the job from starting twice in one period.
+//!
 //! The whole crate guarantees:
 //!
 //! - A call is sent to one member after another until one responds or the timeout passes. A write
@@ -56,6 +58,7 @@
 //! acquisition  untracked  nesting     ending acquisitions; older servers; deadlock detection
 //! lifecycle  tls                      connection states and closing; certificate files
 //! lock  election  held  observer      code that runs while a lock or a term is held
+//! once                                jobs that start at most once per period
 //! registry  check  resolver  balance  service registration, health checks and discovery
 //! feed  admin                         streams that reconnect; calls for operators
 //! deprecated                          former names of public items
@@ -88,6 +91,7 @@ mod login;
 mod members;
 mod nesting;
 mod observer;
+mod once;
 mod options;
 mod pool;
 mod registry;
@@ -136,6 +140,7 @@ pub use lock::{Lock, Locked};
 pub use members::Members;
 pub use nesting::DEADLOCK;
 pub use observer::Observer;
+pub use once::{INVALID_RUN, Once, OnceOutcome, Run, RunState, SLOT_IN_FUTURE, Start, Started, slot_at};
 pub use options::Options;
 pub use registry::{ALREADY_REGISTERED, Instance, Registered, Registry};
 pub use remote::Remote;

@@ -80,6 +80,18 @@ impl Lock {
         }
     }
 
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.spec.name
+    }
+
+    pub(crate) fn is_exclusive(&self) -> bool {
+        self.spec.mode() == LockMode::Exclusive
+    }
+
     /// Acquires the lock in shared mode, together with other shared holders.
     pub fn shared(mut self) -> Lock {
         self.spec.mode = LockMode::Shared.into();
@@ -176,7 +188,7 @@ impl Lock {
 
     /// Waits for the lock, or returns `None` after `wait`. If the server ends the request or the
     /// grant before the caller receives the lock, joins the queue again.
-    async fn acquire_with_timeout(&self, wait: Option<Duration>) -> Result<Option<Locked>, Error> {
+    pub(crate) async fn acquire_with_timeout(&self, wait: Option<Duration>) -> Result<Option<Locked>, Error> {
         let deadline = Moment::now().after(wait.unwrap_or(Duration::MAX));
         let session = match &self.session {
             Some(session) => session.clone(),

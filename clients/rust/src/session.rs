@@ -99,6 +99,8 @@ pub(crate) struct SessionCore {
     pub client: Client,
     /// The server has no Sessions service.
     pub is_plain_lease: bool,
+    /// The server's wall clock in Unix milliseconds when it opened the session, and that moment here.
+    opened_at: Option<(i64, Moment)>,
     pub ledger: Mutex<Ledger>,
     /// The server's latest refusal of a renewal since the last confirmed one.
     pub refusal: Mutex<Option<String>>,
@@ -148,11 +150,13 @@ impl Session {
             None => client.leases().grant(ttl).await?,
         };
 
+        let opened_unix_ms = opened.as_ref().and_then(|opened| Some(opened.session.as_ref()?.opened_unix_ms));
         let deadline = Deadline::confirmed(seconds(ttl_s), sent, Moment::now());
         let core = Arc::new(SessionCore {
             id,
             client: client.clone(),
             is_plain_lease: opened.is_none(),
+            opened_at: opened_unix_ms.filter(|unix_ms| *unix_ms > 0).map(|unix_ms| (unix_ms, sent)),
             ledger: Mutex::new(Ledger::new(
                 deadline,
                 opened.is_some_and(|opened| opened.tracks_acquisitions),
@@ -176,6 +180,13 @@ impl Session {
 
     pub(crate) fn core(&self) -> &SessionCore {
         &self.handle.core
+    }
+
+    /// Estimates the server's wall clock in Unix milliseconds. Returns `None` for a plain lease.
+    pub(crate) fn server_unix_ms(&self) -> Option<i64> {
+        let (unix_ms, moment) = self.core().opened_at?;
+        let elapsed_ms = i64::try_from(Moment::now().since(moment).as_millis()).ok()?;
+        Some(unix_ms.saturating_add(elapsed_ms))
     }
 
     /// Returns the session's id. It is a lease id, so keys can be attached to it.

@@ -9,5 +9,6 @@ mod fixture;
 mod holding;
 mod keys;
 mod lost_responses;
+mod once;
 mod recipes;
 mod sessions;
