@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use clap::Args;
 use rustix::process::Signal;
-use tenure_client::{Client, DEADLOCK, Lock, Locked, Loss, Session, State};
+use tenure_client::{Client, DEADLOCK, Lock, Locked, Loss, Session, Start, State};
 
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
+use crate::once::{self, OnceArgs};
 use crate::running::{Job, Running, environment, outer_sessions, wait_for_loss, warn};
 use crate::wait_progress;
-use crate::{duration, signals, whoami};
+use crate::{duration, jobs, runnable, signals, whoami};
 
 const EXAMPLES: &str = "\
 The command receives these environment variables: TENURE_TOKEN (the fencing token, which increases
@@ -20,6 +21,13 @@ with each holder), TENURE_GUARD (for `tenure put --guard` and the tenure-guard m
 TENURE_SESSION, TENURE_NAME and TENURE_ENDPOINTS. If the lock is lost, the command receives SIGTERM
 and is then killed with all its descendants before another client can acquire the lock. It is also
 killed if `tenure` dies.
+
+A lock only prevents overlap: if cron starts a short job on three hosts, it runs three times. With
+--once-per, the first host records the start of the period (the slot, in TENURE_SLOT as Unix
+seconds) in the key once/NAME, and the others exit with 0. Days start at midnight UTC and weeks on
+Thursday; use --slot for local days and for months. The wait for the lock ends with the period, and
+lasts at least 3s, also with --try. `tenure show NAME` prints the latest run, and `tenure del
+once/NAME` resets the job.
 
 Locks are not reentrant. A nested `tenure lock` or `tenure elect` that would wait for its own caller
 fails with 77, or with 75 if --wait is set. Callers are identified by TENURE_OUTER_SESSIONS; unset
@@ -34,8 +42,9 @@ the request; 126 the command is not executable; 127 it was not found. With 75, 7
 command was not run.
 
 Examples:
-  tenure lock jobs/nightly -- ./nightly.sh
-  tenure lock jobs/nightly --try -- ./nightly.sh || [ $? = 75 ]
+  tenure lock jobs/nightly --once-per 1d --quiet -- ./nightly.sh
+  tenure lock jobs/invoices --slot $(date -u +%Y-%m-01) --retry -- ./invoices.sh
+  tenure lock cache/refresh --try -- ./refresh.sh || [ $? = 75 ]
   tenure lock db/schema --wait 10m --ttl 30s -- ./migrate.sh
   tenure lock catalogue --shared -- ./read-only-report.sh";
 
@@ -47,13 +56,16 @@ Examples:
   tenure sem gpus --capacity 4 -- ./train.sh
   tenure sem gpus --capacity 4 --permits 2 --wait 1h -- ./train-large.sh";
 
+/// The consequence of a failed release.
+const UNRELEASED: &str = "the lock will be released when its session expires";
+
 /// Options for acquiring a lock.
 #[derive(Args)]
 struct AcquireArgs {
     /// Fail immediately if the lock is not available
     #[arg(long, conflicts_with = "wait")]
     r#try: bool,
-    /// Maximum time to wait [default: unlimited]
+    /// Maximum time to wait [default: unlimited, or until the period of a job ends]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait: Option<Duration>,
     /// Session TTL: the failover delay if this machine dies; shorter network outages are tolerated
@@ -81,6 +93,8 @@ pub struct LockCommand {
     #[arg(long)]
     shared: bool,
     #[command(flatten)]
+    once: OnceArgs,
+    #[command(flatten)]
     args: AcquireArgs,
 }
 
@@ -102,7 +116,7 @@ pub struct Sem {
 impl LockCommand {
     pub async fn run(self) -> Result<u8, Failure> {
         let shared = self.shared;
-        self.args.run(&self.name, |lock| if shared { lock.shared() } else { lock }).await
+        self.args.run(&self.name, &self.once, |lock| if shared { lock.shared() } else { lock }).await
     }
 }
 
@@ -110,13 +124,19 @@ impl Sem {
     pub async fn run(self) -> Result<u8, Failure> {
         let permits = self.permits;
         let capacity = self.capacity;
-        self.args.run(&self.name, |lock| lock.permits(permits, capacity)).await
+        self.args.run(&self.name, &OnceArgs::default(), |lock| lock.permits(permits, capacity)).await
     }
 }
 
 impl AcquireArgs {
     /// Runs the command under the lock and returns its exit code. `configure` sets the lock mode.
-    async fn run(self, name: &str, configure: impl Fn(Lock) -> Lock) -> Result<u8, Failure> {
+    async fn run(self, name: &str, once: &OnceArgs, configure: impl Fn(Lock) -> Lock) -> Result<u8, Failure> {
+        // Take the slot first, because connecting may last into the next period.
+        let slot = once.current_slot();
+        if slot.is_some() {
+            runnable::check(&self.command[0])?;
+        }
+
         let client = self.endpoints.client().map_err(Failure::before_command)?;
         let labels = whoami::labels(&self.command);
         let session = open_session(&client, self.ttl, labels.clone(), name).await?;
@@ -129,54 +149,90 @@ impl AcquireArgs {
             lock = lock.delay(delay);
         }
 
-        let acquired = self.acquire(&client, name, &lock, session.id()).await;
-        let result = match acquired {
-            Ok(grant) => self.run_command(grant).await,
-            Err(failure) => Err(failure.before_command()),
+        let result = match slot {
+            Some(slot) => self.run_once(name, &lock, &session, once, slot).await,
+            None => self.run_locked(name, &lock, &session).await,
         };
         close_session(&session).await;
         result
     }
 
-    /// Acquires the lock, honouring `--try` and `--wait`. Displays the queue position while
-    /// waiting.
-    async fn acquire(
+    /// Returns the time limit that `--try` or `--wait` sets.
+    fn wait_limit(&self) -> Option<Duration> {
+        if self.r#try { Some(Duration::ZERO) } else { self.wait }
+    }
+
+    /// Acquires the lock, runs the command and releases the lock.
+    async fn run_locked(&self, name: &str, lock: &Lock, session: &Session) -> Result<u8, Failure> {
+        let acquisition = async {
+            match self.wait_limit() {
+                Some(wait) => lock.acquire_within(wait).await,
+                None => lock.acquire().await.map(Some),
+            }
+        };
+        let grant = self.wait_for(acquisition, name, session).await?;
+        let grant = grant.ok_or_else(|| Failure::not_acquired(busy_message(name)))?;
+
+        let result = self.run_command(&grant, None).await;
+        release_or_warn(grant.release(), UNRELEASED).await;
+        result
+    }
+
+    /// Runs the command under the lock and records its result, unless `slot` was already started.
+    async fn run_once(
         &self,
-        client: &Client,
         name: &str,
         lock: &Lock,
-        session: i64,
-    ) -> Result<Locked, Failure> {
-        let acquisition = async {
-            if self.r#try {
-                lock.try_acquire().await
-            } else if let Some(wait) = self.wait {
-                lock.acquire_within(wait).await
-            } else {
-                lock.acquire().await.map(Some)
+        session: &Session,
+        once: &OnceArgs,
+        slot: i64,
+    ) -> Result<u8, Failure> {
+        let job = once.prepare(lock.clone(), slot, self.wait_limit());
+        let started = match self.wait_for(job.start(), name, session).await? {
+            Start::Started(started) => started,
+            Start::Skipped(run) => {
+                once.report_skip(lock, name, slot, &run).await;
+                return Ok(0);
+            }
+            Start::Busy => {
+                let text = format!("slot {} was not run: {}", jobs::format_slot(slot), busy_message(name));
+                return Err(Failure::not_acquired(text));
             }
         };
 
-        let grant = signals::unless_signalled(async {
+        let result = self.run_command(&started, Some(slot)).await;
+        once::record_result(&started, &result).await;
+        release_or_warn(started.release(), UNRELEASED).await;
+        result
+    }
+
+    /// Waits for an acquisition or a signal, and displays the queue position meanwhile.
+    async fn wait_for<T>(
+        &self,
+        acquisition: impl Future<Output = Result<T, tenure_client::Error>>,
+        name: &str,
+        session: &Session,
+    ) -> Result<T, Failure> {
+        let acquired = signals::unless_signalled(async {
             tokio::select! {
-                grant = acquisition => grant,
-                never = wait_progress::show_progress(client, name, session) => match never {},
+                acquired = acquisition => acquired,
+                never = wait_progress::show_progress(session.client(), name, session.id()) => match never {},
             }
         });
 
-        let grant = grant.await?.map_err(|signal| interrupted(signal, name))?;
-        let has_time_limit = self.r#try || self.wait.is_some();
-        let grant = grant.map_err(|error| acquire_failure(error, has_time_limit))?;
-        grant.ok_or_else(|| {
-            Failure::not_acquired(format!("{name} is held by another client; see `tenure why {name}`"))
-        })
+        let acquired = acquired.await.map_err(Failure::before_command)?;
+        let acquired = acquired.map_err(|signal| interrupted(signal, name))?;
+        acquired.map_err(|error| acquire_failure(error, self.wait_limit().is_some()))
     }
 
-    /// Runs the command under the lock, releases the lock, and returns the command's exit code.
-    async fn run_command(&self, grant: Locked) -> Result<u8, Failure> {
+    /// Runs the command and returns its exit code once all its descendants have ended. The caller
+    /// must then release even a lost lock, which tells successors that they need not wait any longer.
+    async fn run_command(&self, grant: &Locked, slot: Option<i64>) -> Result<u8, Failure> {
+        let mut environment = environment(grant, &self.endpoints);
+        environment.extend(slot.map(|slot| ("TENURE_SLOT", slot.to_string())));
         let running = Running::start(Job {
             command: self.command.clone(),
-            environment: environment(&grant, &self.endpoints),
+            environment,
             held: Some(grant.held()),
             keep_background: self.keep_background,
         })?;
@@ -185,13 +241,12 @@ impl AcquireArgs {
             let request = grant.release_requested().await;
             format!("{} requested the release of the lock: {}", request.by, request.reason)
         };
-        let result = running.wait(wait_for_loss(&grant), request).await;
-
-        // The command and all its descendants have ended. After a revocation, the release tells
-        // successors that they need not wait any longer.
-        release_or_warn(grant.release(), "the lock will be released when its session expires").await;
-        result
+        running.wait(wait_for_loss(grant), request).await
     }
+}
+
+fn busy_message(name: &str) -> String {
+    format!("{name} is held by another client; see `tenure why {name}`")
 }
 
 /// Opens a session for the lock or election `name`. Fails if a termination signal arrives first.

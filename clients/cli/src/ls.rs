@@ -1,4 +1,4 @@
-//! The subcommand `ls`, which lists locks, elections, services and sessions.
+//! The subcommand `ls`, which lists locks, jobs, elections, services and sessions.
 
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
@@ -9,6 +9,7 @@ use tenure_client::proto::tenure::v1::*;
 use crate::denials::Denials;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
+use crate::jobs::{self, LastRun};
 use crate::output::{self, Format, print_json, print_line};
 use crate::running::warn;
 use crate::{duration, whoami};
@@ -17,6 +18,7 @@ const EXAMPLES: &str = "\
 Examples:
   tenure ls
   tenure ls locks --prefix jobs/
+  tenure ls jobs
   tenure ls sessions -o json";
 
 /// Advice for a user who may not read all names.
@@ -29,6 +31,7 @@ const PAGE_SIZE: i64 = 1_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Kind {
     Locks,
+    Jobs,
     Elections,
     Services,
     Sessions,
@@ -69,6 +72,7 @@ impl Ls {
         for kind in kinds {
             listings.extend(match kind {
                 Kind::Locks => denials.permit("locks", list_locks(&client, &self.prefix).await)?,
+                Kind::Jobs => denials.permit("jobs", list_jobs(&client, &self.prefix).await)?,
                 Kind::Elections => {
                     denials.permit("elections", list_elections(&client, &self.prefix).await)?
                 }
@@ -81,6 +85,13 @@ impl Ls {
             denials.finish().map_err(|failure| Failure::failed(format!("{PREFIX_HINT}: {failure}")))?;
         if let Some(kinds) = denied {
             warn(&format!("this user may not list these {kinds}; {PREFIX_HINT}"));
+        }
+
+        // Most clusters have no jobs, and most users no permission for their records. Neither
+        // deserves a mention unless jobs were requested.
+        if self.kind.is_none() {
+            let jobs = Denials::default().permit("jobs", list_jobs(&client, &self.prefix).await)?;
+            listings.extend(jobs.filter(|listing| !listing.rows.is_empty()));
         }
 
         if self.output == Format::Json {
@@ -182,6 +193,13 @@ pub fn holder_json(holder: &LockHolder) -> Value {
         "sinceUnixMs": holder.since_unix_ms,
         "remainingSeconds": holder.remaining_s,
     })
+}
+
+async fn list_jobs(client: &Client, prefix: &str) -> Result<Listing, Failure> {
+    let last_runs = LastRun::list(client, prefix).await?;
+    let rows = last_runs.iter().map(LastRun::row).collect();
+    let json = last_runs.iter().map(LastRun::json).collect();
+    Ok(Listing { name: "jobs", header: jobs::HEADER, rows, json })
 }
 
 async fn list_elections(client: &Client, prefix: &str) -> Result<Listing, Failure> {

@@ -5,6 +5,7 @@
 //! get keys undo txn lease watch render   keys, leases, watches and templates
 //! lock elect register                    run a command under a grant or a registration
 //! running supervisor exec signals        start, supervise and stop that command
+//! once runnable jobs                     start it once per period, and report its latest run
 //! ls show why intervene policy project   inspect and administer locks, elections and services
 //! member endpoint maintain cluster ui    manage the cluster
 //! doctor log                             diagnose problems
@@ -35,6 +36,7 @@ mod handshake;
 mod help;
 mod instances;
 mod intervene;
+mod jobs;
 mod keys;
 mod lease;
 mod lock;
@@ -44,6 +46,7 @@ mod ls;
 mod maintain;
 mod member;
 mod migrate;
+mod once;
 mod output;
 mod policy;
 mod progress;
@@ -53,6 +56,7 @@ mod reference;
 mod register;
 mod render;
 mod role;
+mod runnable;
 mod running;
 mod secure;
 mod show;
@@ -95,7 +99,7 @@ Exit codes:
 Examples:
   tenure cluster
   tenure put config/colour blue
-  tenure lock jobs/nightly -- ./nightly.sh
+  tenure lock jobs/nightly --once-per 1d -- ./nightly.sh
   tenure why jobs/nightly
   tenure elect db/main --value 10.0.0.1:5432 -- ./serve.sh
   tenure register web --port 8080 -- ./server
@@ -123,7 +127,7 @@ enum PublicCommand {
     Elect(elect::Elect),
     /// Register a service instance, and optionally run its command
     Register(register::Register),
-    /// List locks, elections, services or sessions
+    /// List locks, jobs, elections, services or sessions
     #[command(alias = "list")]
     Ls(ls::Ls),
     /// Show the details of a lock, election or service

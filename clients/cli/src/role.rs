@@ -3,10 +3,10 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
-use tenure_client::Users;
 use tenure_client::proto::authpb::Permission;
 use tenure_client::proto::authpb::permission::Type;
 use tenure_client::proto::etcdserverpb::*;
+use tenure_client::{Run, Users};
 use tenure_recipes::Root;
 
 use crate::endpoints::Endpoints;
@@ -15,10 +15,12 @@ use crate::output::{self, Format, print_line};
 
 const GRANT: &str = "\
 A name that ends with / is a prefix. The permission is added to the role with the user's name, which
-is created if necessary.
+is created if necessary. A job is a lock together with the key once/NAME, in which `tenure lock
+--once-per` records its latest run.
 
 Examples:
   tenure grant app lock jobs/
+  tenure grant cron job jobs/nightly
   tenure grant app keys /app/ --read
   tenure grant web service web";
 
@@ -135,6 +137,7 @@ impl From<Access> for Type {
 enum Kind {
     Keys,
     Lock,
+    Job,
     Election,
     Service,
 }
@@ -246,37 +249,39 @@ impl Grant {
         // Fails if there is no such user, before anything is changed.
         users.get(AuthUserGetRequest { name: self.grantee.clone() }).await?;
 
-        let (key, range_end) = self.key_range();
         let access = if self.read { Type::Read } else { Type::Readwrite };
         ensure_exists(&users, &self.grantee).await?;
-        grant_permission(&users, &self.grantee, new_permission(access, key, range_end)).await?;
+        for (key, range_end) in self.key_ranges() {
+            grant_permission(&users, &self.grantee, new_permission(access, key, range_end)).await?;
+        }
 
         let grant = AuthUserGrantRoleRequest { user: self.grantee.clone(), role: self.grantee };
         users.grant_role(grant).await?;
         print_line("granted")
     }
 
-    /// Returns the start and end of the resource's key range; see docs/key-layout.md.
-    fn key_range(&self) -> (Vec<u8>, Vec<u8>) {
+    /// Returns the start and end of each of the resource's key ranges; see docs/key-layout.md.
+    fn key_ranges(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let is_prefix = self.name.ends_with('/');
-        let kind = match self.kind {
-            Kind::Keys => {
-                let end = if is_prefix {
-                    tenure_client::end_of_prefix(self.name.as_bytes()).to_vec()
-                } else {
-                    Vec::new()
-                };
-                return (self.name.clone().into(), end);
+        let ordinary = |key: &str| {
+            let end =
+                if is_prefix { tenure_client::end_of_prefix(key.as_bytes()).to_vec() } else { Vec::new() };
+            (key.into(), end)
+        };
+        let internal = |kind| {
+            if is_prefix {
+                Root::server().starting(&[kind], &self.name)
+            } else {
+                Root::server().below(&[kind, &self.name])
             }
-            Kind::Lock => "lock",
-            Kind::Election => "election",
-            Kind::Service => "registry",
         };
 
-        if is_prefix {
-            Root::server().starting(&[kind], &self.name)
-        } else {
-            Root::server().below(&[kind, &self.name])
+        match self.kind {
+            Kind::Keys => vec![ordinary(&self.name)],
+            Kind::Lock => vec![internal("lock")],
+            Kind::Job => vec![internal("lock"), ordinary(&Run::key(&self.name))],
+            Kind::Election => vec![internal("election")],
+            Kind::Service => vec![internal("registry")],
         }
     }
 }

@@ -9,12 +9,14 @@ use tenure_client::proto::tenure::v1::*;
 use crate::denials::Denials;
 use crate::endpoints::Endpoints;
 use crate::failure::Failure;
+use crate::jobs::LastRun;
 use crate::ls::{holder_json, leader_id, leader_value, lock_json, term_json};
 use crate::output::{self, Format, escape, print_json, print_line};
 use crate::{duration, instances, whoami, why};
 
 const SHOW: &str = "\
-Shows every lock, election and service with this name.
+Shows every lock, election and service with this name. For the lock of a job that runs with
+--once-per, also shows when and where the job last ran, and its result.
 
 Examples:
   tenure show jobs/nightly
@@ -101,18 +103,35 @@ impl Show {
     }
 }
 
-/// Returns the lock as text and JSON, or `None` if it has no holder, no waiter and no delay.
+/// Returns the lock as text and JSON, or `None` if it has no holder, no waiter, no delay and no
+/// recorded run.
 async fn describe_lock(client: &Client, name: &str) -> Result<Option<(String, Value)>, Failure> {
     let state = inspect_lock(client, name).await?;
-    let summary = state.lock.clone().unwrap_or_default();
-    if state.holders.is_empty()
+    let last_run = LastRun::read(client, name).await?;
+    let summary = LockSummary { name: name.to_owned(), ..state.lock.clone().unwrap_or_default() };
+    let is_free = state.holders.is_empty()
         && state.waiters.is_empty()
         && summary.delay.is_none()
-        && summary.revoked.is_empty()
-    {
+        && summary.revoked.is_empty();
+    if is_free && last_run.is_none() {
         return Ok(None);
     }
 
+    let mut text = format!("lock {}\n", escape(name));
+    text.push_str(&if is_free { "free".to_owned() } else { lock_text(&state, &summary) });
+    let mut json = lock_json(&summary);
+    json["holders"] = state.holders.iter().map(holder_json).collect();
+    json["waiters"] = queue_json(&state.waiters);
+
+    if let Some(last_run) = last_run {
+        text.push_str(&format!("\n\n{}", last_run.text()));
+        json["lastRun"] = last_run.json();
+    }
+    Ok(Some((text, json)))
+}
+
+/// Formats the delay, the holders and the queue of a lock that is not free.
+fn lock_text(state: &InspectLockResponse, summary: &LockSummary) -> String {
     let holders = state.holders.iter().map(|holder| {
         let holder_name = whoami::display_name(&holder.labels, &holder.owner_id);
         let token = holder.token.to_string();
@@ -126,7 +145,7 @@ async fn describe_lock(client: &Client, name: &str) -> Result<Option<(String, Va
         ]
     });
 
-    let mut text = format!("lock {}\n", escape(name));
+    let mut text = String::new();
     if let Some(delay) = &summary.delay {
         let remaining = duration::format_seconds(delay.remaining_s);
         text.push_str(&format!(
@@ -145,11 +164,7 @@ async fn describe_lock(client: &Client, name: &str) -> Result<Option<(String, Va
         text.push_str("\n\n");
         text.push_str(&queue_table(&state.waiters));
     }
-
-    let mut json = lock_json(&summary);
-    json["holders"] = state.holders.iter().map(holder_json).collect();
-    json["waiters"] = queue_json(&state.waiters);
-    Ok(Some((text, json)))
+    text
 }
 
 pub async fn inspect_lock(client: &Client, name: &str) -> Result<InspectLockResponse, Failure> {

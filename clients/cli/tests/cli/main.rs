@@ -17,6 +17,7 @@ mod limited_user;
 mod log_dump;
 mod members;
 mod migrate;
+mod once;
 mod operating;
 mod own_ca;
 mod recovery;

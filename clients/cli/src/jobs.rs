@@ -1,0 +1,160 @@
+//! Reads and formats the latest runs of jobs, which `tenure lock --once-per` records.
+
+use serde_json::{Value, json};
+use tenure_client::{Client, INVALID_RUN, Run, RunState, end_of_prefix};
+
+use crate::duration;
+use crate::failure::Failure;
+use crate::output::escape;
+use crate::running::warn;
+
+pub const HEADER: &[&str] = &["JOB", "SLOT", "STARTED", "PROCESS", "RESULT"];
+
+/// Number of records per request.
+const PAGE_SIZE: i64 = 500;
+
+/// The latest run of the job under one lock.
+pub struct LastRun {
+    name: String,
+    run: Run,
+    is_interrupted: bool,
+}
+
+impl LastRun {
+    /// Returns `None` if the job has never run, or if the user may not read its record. An invalid
+    /// record causes only a warning, so that the lock can still be shown.
+    pub async fn read(client: &Client, name: &str) -> Result<Option<LastRun>, Failure> {
+        match client.lock(name).last_run().await {
+            Ok(Some(run)) => Ok(Some(LastRun::new(client, name, run).await?)),
+            Ok(None) | Err(tenure_client::Error::Refused { code: tonic::Code::PermissionDenied, .. }) => {
+                Ok(None)
+            }
+            Err(error) if error.reason() == INVALID_RUN => {
+                warn(&error.to_string());
+                Ok(None)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns the jobs whose names start with `prefix`. Keys with other values are ignored, because
+    /// an application may store its own data below `once/`.
+    pub async fn list(client: &Client, prefix: &str) -> Result<Vec<LastRun>, Failure> {
+        let key_prefix = Run::key("");
+        let mut from = Run::key(prefix).into_bytes();
+        let end = end_of_prefix(&from);
+
+        let mut jobs = Vec::new();
+        loop {
+            let page = client.kv().get(&from).to(&end).limit(PAGE_SIZE).await?;
+            for pair in &page.pairs {
+                if let Ok(name) = std::str::from_utf8(&pair.key[key_prefix.len()..])
+                    && let Ok(run) = Run::decode(name, &pair.value)
+                {
+                    jobs.push(LastRun::new(client, name, run).await?);
+                }
+            }
+
+            match page.pairs.last() {
+                Some(last) if page.more => from = [&last.key[..], &[0]].concat(),
+                _ => return Ok(jobs),
+            }
+        }
+    }
+
+    async fn new(client: &Client, name: &str, run: Run) -> Result<LastRun, Failure> {
+        let is_interrupted = match client.lock(name).is_interrupted(&run).await {
+            // The name or token is invalid, so it cannot belong to a holder.
+            Err(tenure_client::Error::Refused { code: tonic::Code::InvalidArgument, .. }) => true,
+            result => result?,
+        };
+        Ok(LastRun { name: name.to_owned(), run, is_interrupted })
+    }
+
+    /// Returns the cells for the columns of [`HEADER`].
+    pub fn row(&self) -> Vec<String> {
+        vec![
+            self.name.clone(),
+            format_slot(self.run.slot),
+            format_started(&self.run),
+            process(&self.run),
+            format_result(&self.run, self.is_interrupted),
+        ]
+    }
+
+    /// Returns the lines that `tenure show` prints.
+    pub fn text(&self) -> String {
+        let run = &self.run;
+        let mut slot = format_slot(run.slot);
+        if run.period_s > 0 {
+            slot.push_str(&format!(", period {}", duration::format_seconds(run.period_s)));
+        }
+        if run.attempt > 1 {
+            slot.push_str(&format!(", attempt {}", run.attempt));
+        }
+
+        let started = format!("{} ({})", duration::format_utc(run.started_unix_ms), format_started(run));
+        let mut lines = vec![
+            format!("last run  {}", format_result(run, self.is_interrupted)),
+            format!("slot      {slot}"),
+            format!("started   {started} on {}, token {}", process(run), run.token),
+        ];
+        if let Some(finished) = run.finished_unix_ms {
+            let length =
+                duration::format_seconds(finished.saturating_sub(run.started_unix_ms).max(0) / 1_000);
+            lines.push(format!("finished  {} after {length}", duration::format_utc(finished)));
+        }
+        lines.iter().map(|line| escape(line)).collect::<Vec<_>>().join("\n")
+    }
+
+    pub fn json(&self) -> Value {
+        let run = &self.run;
+        json!({
+            "name": self.name,
+            "state": state(run, self.is_interrupted),
+            "slot": run.slot,
+            "periodSeconds": run.period_s,
+            "host": run.host,
+            "pid": run.pid,
+            "token": run.token,
+            "attempt": run.attempt,
+            "startedUnixMs": run.started_unix_ms,
+            "finishedUnixMs": run.finished_unix_ms,
+            "exitCode": run.exit_code,
+            "error": run.error,
+        })
+    }
+}
+
+fn state(run: &Run, is_interrupted: bool) -> &'static str {
+    match run.state {
+        RunState::Started if is_interrupted => "interrupted",
+        RunState::Started => "running",
+        RunState::Succeeded => "succeeded",
+        RunState::Failed => "failed",
+    }
+}
+
+/// Formats the state with the cause of a failure, such as `failed with exit code 3`.
+pub fn format_result(run: &Run, is_interrupted: bool) -> String {
+    let state = state(run, is_interrupted);
+    match (run.state, &run.error, run.exit_code) {
+        (RunState::Failed, Some(error), _) => format!("{state}: {error}"),
+        (RunState::Failed, None, Some(code)) => format!("{state} with exit code {code}"),
+        _ if is_interrupted => format!("{state}, result unknown"),
+        _ => state.to_owned(),
+    }
+}
+
+pub fn format_slot(slot: i64) -> String {
+    duration::format_utc(slot.saturating_mul(1_000))
+}
+
+fn format_started(run: &Run) -> String {
+    format!("{} ago", duration::format_age(run.started_unix_ms.max(0)))
+}
+
+/// Returns `host:pid` of the process that ran the job.
+pub fn process(run: &Run) -> String {
+    format!("{}:{}", run.host, run.pid)
+}

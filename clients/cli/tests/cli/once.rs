@@ -1,0 +1,185 @@
+//! Tests `tenure lock --once-per` and the display of a job's latest run.
+
+use std::fs;
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use tenure_harness::write_script;
+
+use crate::fixture::running::{Running, until};
+use crate::fixture::single::{Single, printed};
+
+/// Returns the job's latest run as `tenure show` reports it, or null.
+fn last_run(member: &Single, name: &str) -> Value {
+    let output = member.run(&format!("show '{name}' -o json"));
+    serde_json::from_slice::<Value>(&output.stdout).unwrap_or_default()["lock"]["lastRun"].clone()
+}
+
+/// Starts a job that runs until it is stopped, and waits until its command runs.
+fn start_long_job(member: &Single, flags: &str) -> Running {
+    let dir = tempfile::tempdir().unwrap();
+    let marker = dir.path().join("running");
+    let line = format!(
+        "lock job --endpoints {} {flags} -- sh -c 'touch {}; exec sleep 600'",
+        member.address(),
+        marker.display()
+    );
+    let words = shell_words::split(&line).unwrap();
+
+    let running = Running::start(&words.iter().map(String::as_str).collect::<Vec<_>>());
+    until("the command runs", || marker.exists());
+    running
+}
+
+#[test]
+fn simultaneous_hosts_run_the_job_once_and_all_succeed_silently() {
+    let member = Single::start(&[]);
+
+    for (name, flags) in [("a", ""), ("b/ä %2F", "--try"), ("c", "--wait 1m --retry")] {
+        let line =
+            format!("lock '{name}' --once-per 1d --slot 2024-03-01 -q {flags} -- sh -c 'echo $TENURE_SLOT'");
+        let outputs = std::thread::scope(|scope| {
+            [0, 1, 2].map(|_| scope.spawn(|| member.run(&line))).map(|host| host.join().unwrap())
+        });
+
+        assert_eq!(outputs.iter().map(printed).collect::<String>(), "1709251200\n", "{flags}");
+        assert!(outputs.iter().all(|output| output.status.success()), "{flags}");
+        assert_eq!(last_run(&member, name)["state"], "succeeded");
+    }
+}
+
+#[test]
+fn periods_and_slots_are_parsed_and_aligned_to_utc() {
+    let member = Single::start(&[]);
+
+    for (period, seconds) in
+        [("24h", 86_400), ("1d", 86_400), ("1w", 604_800), ("1d12h", 129_600), ("90", 90)]
+    {
+        member.ok(&format!("lock {period} --once-per {period} -- true"));
+        let run = last_run(&member, period);
+        let age = run["startedUnixMs"].as_i64().unwrap() / 1_000 - run["slot"].as_i64().unwrap();
+        assert_eq!((&run["periodSeconds"], run["slot"].as_i64().unwrap() % seconds), (&json!(seconds), 0));
+        assert!((0..2 * seconds).contains(&age), "{run}");
+    }
+
+    assert_eq!(member.ok("lock job --slot 2024-03-01T01:00:00+01:00 -- echo ran"), "ran\n");
+    for slot in ["2024-03-01", "1709251200", "'2024-02-29 19:00:00-05:00'", "2024-02-01"] {
+        let output = member.run(&format!("lock job --slot {slot} -- echo ran"));
+        assert!(output.status.success() && output.stdout.is_empty(), "{}", printed(&output));
+        assert!(printed(&output).contains("2024-03-01T00:00:00Z"), "{}", printed(&output));
+    }
+}
+
+#[test]
+fn invalid_arguments_and_unrunnable_commands_do_not_consume_the_slot() {
+    let member = Single::start(&[]);
+    let dir = tempfile::tempdir().unwrap();
+    write_script(&dir.path().join("windows.sh"), "#!/bin/sh\r\ntrue\r\n");
+    fs::write(dir.path().join("plain"), "true").unwrap();
+    let dir = dir.path().display();
+
+    for (arguments, code, text) in [
+        ("--once-per 1h --shared -- true", 2, "--shared"),
+        ("--slot 1 --shared -- true", 2, "--shared"),
+        ("--once-per 1h", 2, "CMD"),
+        ("--retry -- true", 2, "--once-per"),
+        ("--once-per 0 -- true", 2, "between 1s and 366d"),
+        ("--once-per 1500ms -- true", 2, "whole number"),
+        ("--once-per 4294967295w -- true", 2, "between 1s and 366d"),
+        ("--once-per 1d5 -- true", 2, "unit"),
+        ("--once-per 1mo -- true", 2, "--slot"),
+        ("--slot 2024-03-01T02:00:00 -- true", 2, "+01:00"),
+        ("--slot 2024-02-30 -- true", 2, "expected a time"),
+        ("--slot 1709251200000 -- true", 2, "expected a time"),
+        ("--slot 2200-01-01 -- true", 77, "ahead of the server's clock"),
+        ("--once-per 1h -- no-such-program-anywhere", 127, "cannot run"),
+        (&format!("--once-per 1h -- {dir}/windows.sh"), 127, "interpreter /bin/sh\\r"),
+        (&format!("--once-per 1h -- {dir}/plain"), 126, "cannot run"),
+        (&format!("--once-per 1h -- {dir}"), 126, "cannot run"),
+    ] {
+        let (actual, error) = member.err(&format!("lock job {arguments}"));
+        assert!(actual == code && error.contains(text), "{arguments}: {actual}: {error}");
+    }
+    assert_eq!(member.err("sem job --capacity 2 --once-per 1h -- true").0, 2);
+    assert!(member.err("get once/job").1.contains("not found"));
+}
+
+#[test]
+fn failed_signalled_and_interrupted_runs_are_shown_and_retried() {
+    let member = Single::start(&[]);
+    assert_eq!(member.err("lock job --slot 100 -- sh -c 'exit 3'").0, 3);
+    assert_eq!(member.ok("lock job --slot 100 -- echo ran"), "");
+    let shown = member.ok("show job");
+    assert!(shown.starts_with("lock job\nfree\n\nlast run  failed with exit code 3\n"), "{shown}");
+
+    // While the job runs, its own slot is skipped, and the next one is busy.
+    let signalled = start_long_job(&member, "--slot 100 --retry");
+    assert_eq!(last_run(&member, "job")["state"], "running");
+    assert_eq!(member.ok("lock job --slot 100 --retry --try -- echo ran"), "");
+    assert_eq!(member.err("lock job --slot 200 --try -- true").0, 75);
+    signalled.signal(Signal::TERM);
+    assert_eq!(signalled.wait_exit_code(), 143);
+    assert_eq!(last_run(&member, "job")["exitCode"], 143);
+
+    let broken = start_long_job(&member, "--slot 100 --retry");
+    member.ok(&format!("break job --token {}", last_run(&member, "job")["token"]));
+    assert_eq!(broken.wait_exit_code(), 76);
+    assert_eq!(last_run(&member, "job")["state"], "interrupted");
+
+    assert_eq!(member.ok("lock job --slot 100 --retry -- echo ran"), "ran\n");
+    assert_eq!(last_run(&member, "job")["attempt"], 4);
+}
+
+#[test]
+fn records_of_other_clients_are_escaped_and_invalid_ones_hide_no_lock() {
+    let member = Single::start(&[]);
+    assert!(!member.ok("ls -o json").contains("jobs"));
+    let record = json!({
+        "slot": i64::MAX, "state": "failed", "host": "a\u{1b}[2J", "error": "b\nc",
+        "started_unix_ms": i64::MIN, "finished_unix_ms": i64::MAX,
+    });
+    member.ok(&format!("put once/odd '{record}'"));
+    member.ok("put once/job other-data");
+
+    for line in ["show odd", "ls", "ls jobs --prefix o", "lock odd --once-per 1h -- false"] {
+        let output = member.run(line);
+        let text = printed(&output);
+        assert!(output.status.success() && text.contains("a\\x1b[2J") && text.contains("b\\nc"), "{text}");
+    }
+
+    let (code, error) = member.err("lock job --once-per 1h -- true");
+    assert!(code == 77 && error.contains("once/job") && error.contains("resets the job"), "{error}");
+    let _holder = start_long_job(&member, "");
+    assert!(member.ok("show job").contains("HOLDER"));
+}
+
+#[test]
+fn job_needs_permission_for_its_record() {
+    const ROOT: &str = "--user root:password-of-root";
+    const APP: &str = "--user app:password-of-app";
+    let member = Single::start(&[]);
+    for line in
+        ["user add root:password-of-root --role root", "user add app:password-of-app", "grant app lock job"]
+    {
+        member.ok(line);
+    }
+    member.ok("lock job --slot 100 -- true");
+    let _holder = start_long_job(&member, APP);
+    member.ok("auth enable");
+
+    let shown = member.ok(&format!("{APP} show job"));
+    assert!(shown.contains("HOLDER") && !shown.contains("last run"), "{shown}");
+
+    // The first attempt may not read the record, and the second may not write it.
+    let line = format!("{APP} lock jobs/a --once-per 1h -- echo ran");
+    for grant in ["lock jobs/", "keys once/jobs/ --read"] {
+        member.ok(&format!("{ROOT} grant app {grant}"));
+        let (code, error) = member.err(&line);
+        assert!(code == 77 && error.contains("permission for the key once/jobs/a"), "{error}");
+        member.ok(&format!("{APP} ls --prefix jobs/"));
+    }
+
+    member.ok(&format!("{ROOT} grant app job jobs/"));
+    assert_eq!(member.ok(&line), "ran\n");
+    assert!(member.ok(&format!("{APP} ls --prefix jobs/")).contains("succeeded"));
+}
