@@ -2,6 +2,7 @@
 
 import { Failure } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
+import { jobResult, loadJobs } from "../lib/jobs.js";
 import { INTERNAL, after, encode, legible, shown } from "../lib/keys.js";
 import { loadElections, loadKeys, loadLocks } from "../lib/lists.js";
 import { address, empty, state } from "../lib/parts.js";
@@ -88,7 +89,7 @@ function searching(context, words, prefersExact) {
     view: () => [
       results.length > 0
         ? [h("p", { class: "summary" }, `${count(results.length, "match", "matches")}.`), table.view(results)]
-        : words && empty("No service, instance, election, lock or key matches. Free locks and the values of keys are not searched."),
+        : words && empty("No service, instance, election, lock or key matches. Free locks without a job and the values of keys are not searched."),
       isCut && h("p", { class: "quiet" }, "There are too many names to search all. A complete name is always found."),
       context.cluster.isLeaderless && h("p", { class: "quiet" }, "Locks and elections cannot be searched without a leader."),
     ],
@@ -120,13 +121,18 @@ async function load(context, signal, name) {
   ]);
 
   const [services, elections, locks, keys] = lists;
+  const jobs = isLed ? await loadJobs(context, signal, locks.items, name) : none;
+  const lockNames = new Set(locks.items.map((one) => one.name));
+  const freeJobs = jobs.items.filter((job) => !lockNames.has(job.name));
+
   const results = [
     ...services.items.flatMap(serviceResults),
     ...elections.items.map((one) => ({ kind: "election", name: one.name, href: address("elections", one.name), detail: leaderState(one) })),
     ...locks.items.map((one) => ({ kind: "lock", name: one.name, href: address("locks", one.name), detail: lockState(one) })),
+    ...freeJobs.map((job) => ({ kind: "lock", name: job.name, href: address("locks", job.name), detail: ["last run ", jobResult(job)] })),
     ...keys.items.map((key) => ({ kind: "key", name: legible(key), href: address("keys", shown(key)) })),
   ];
-  return { results, isCut: lists.some(({ isCut }) => isCut) };
+  return { results, isCut: [...lists, jobs].some(({ isCut }) => isCut) };
 }
 
 /**

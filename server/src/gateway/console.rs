@@ -62,6 +62,7 @@ const FILES: &[(&str, &[u8])] = files![
     "lib/follow.js",
     "lib/frame.js",
     "lib/health.js",
+    "lib/jobs.js",
     "lib/keys.js",
     "lib/lists.js",
     "lib/parts.js",

@@ -52,6 +52,7 @@ before(async () => {
   tenure("grant", "app", "lock", "jobs/");
   tenure("grant", "app", "service", "web");
   tenure("grant", "app", "election", "db/");
+  tenure("put", "once/jobs/nightly", '{"slot":60,"state":"failed"}');
   tenure("put", "/app/colour", "blue");
   tenure("put", "/other/colour", "red");
 
@@ -96,6 +97,7 @@ test("a restricted user sees and is offered only what is permitted, over TLS", a
   await button("Drain").waitFor();
   await open("locks/jobs%2Fnightly");
   await appears("jobs/nightly is free.");
+  assert.equal(await page.getByText("Last run").count(), 0);
   await open("search/colo");
   await appears("1 match.");
 

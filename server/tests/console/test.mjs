@@ -154,6 +154,38 @@ test("every page renders without errors", async () => {
   await appears('"door": "blue"');
 });
 
+test("a job's latest run is shown and found, also while its lock is free", async () => {
+  const job = (name, ...command) => tenure("lock", name, "--slot", "2024-03-01", "--endpoints", TENURE_ENDPOINTS, "--", ...command);
+  await once(job("cron/report", "sh", "-c", "exit 3"), "exit");
+  const markup = "<img src=x onerror=alert(1)>";
+  await put("once/cron/library", JSON.stringify({ slot: 60, state: "failed", host: markup, pid: 7, error: markup + "x".repeat(200) }));
+  await put("once/cron/odd", JSON.stringify({ slot: 9e15, state: "succeeded", host: {}, started_unix_ms: "now" }));
+  await put("once/cron/other-data", "null");
+  const running = job("cron/long", "sleep", "600");
+
+  await open("locks");
+  const row = (name) => page.locator("tr", { has: page.getByRole("link", { name }) });
+  await row("cron/long").getByText("running").waitFor();
+  await row("cron/report").getByText("failed: exit code 3").waitFor();
+  await row("cron/library").getByText(`${markup}:7`).waitFor();
+  await row("cron/odd").getByText("succeeded").waitFor();
+  assert.equal(await row("cron/other-data").count(), 0);
+  await examine("jobs");
+
+  await open("find/cron%2Flibrary");
+  await appears("cron/library is free.");
+  await appears(`failed: ${markup}`);
+  await examine("job");
+
+  await open("locks/cron%2Flong");
+  await appears("running");
+  const { holders } = await call("/v1/locks/inspect", { name: "cron/long" });
+  running.kill("SIGKILL");
+  await call("/v3/lease/revoke", { ID: holders[0].session_id });
+  await appears("interrupted: result unknown");
+  await call("/v3/kv/deleterange", { key: base64("once/"), range_end: base64("once0") });
+});
+
 test("the overview lists degraded services and leaderless elections", async () => {
   for (let number = 1; number <= 10; number++) {
     const endpoints = [{ host: `10.7.0.${number}`, port: 80 }];
