@@ -53,7 +53,8 @@ func main() {
 	exitOn(err)
 
 	// The handlers stay until the exit, so that a second signal cannot interrupt the cleanup.
-	ctx, _ := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGPIPE)
+	signal.Ignore(syscall.SIGPIPE)
+	ctx, _ := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
 	found, err := run(ctx, o, load, os.Stdout)
 	exitOn(err)
 
