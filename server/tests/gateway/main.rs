@@ -10,6 +10,7 @@ mod compare;
 mod console;
 mod http;
 mod keys;
+mod reference;
 mod transcript;
 mod users;
 
