@@ -265,6 +265,9 @@ def wait_until(condition: Callable[[], bool], subject: str) -> None:
 
 def stop(process: subprocess.Popen[str], first_signal: int = signal.SIGTERM) -> None:
     """Ends a process that leads a process group, with the rest of the group."""
+    if process.poll() is not None:
+        return
+
     with suppress(ProcessLookupError):
         os.killpg(process.pid, first_signal)
     try:
@@ -346,7 +349,7 @@ class Machine:
                 env=self.isolated_environment(),
                 start_new_session=True,
             )
-        self.cleanup.callback(lambda: process.poll() is None and stop(process))
+        self.cleanup.callback(stop, process)
         return process, log
 
     def install(self, commands: str) -> None:
