@@ -113,6 +113,13 @@ BLOCK
 print("posts:", requests.post.call_count)
 """
 
+PYTHON_ONCE = """
+from tenure import Client
+db = Client()
+def write_report(slot, token): print("wrote the report")
+BLOCK
+"""
+
 GO_MODULE = """
 go mod init example
 echo 'package main; import _ "example.org/tenure.git/clients/go"' > main.go
@@ -140,6 +147,18 @@ func main() {
         BLOCK
         return err
     }))
+}
+"""
+
+GO_ONCE = """
+package main
+import ("context"; "log"; "time"; tenure "example.org/tenure.git/clients/go")
+func writeReport(context.Context, time.Time, int64) error { log.Print("wrote the report"); return nil }
+func main() {
+    ctx := context.Background()
+    db, _ := tenure.Open("127.0.0.1:2379")
+    BLOCK
+    if err != nil { panic(err) }
 }
 """
 
@@ -192,6 +211,7 @@ PAGES = {
         {
             "pip install": Install(before="python3 -m venv venv"),
             "requests.post": Program("posts: 1", template=PYTHON_WITH_REQUESTS),
+            "write_report": Program("wrote the report", template=PYTHON_ONCE),
             "db.kv.watch": Program(
                 "config/colour",
                 template="from tenure import Client\ndb = Client()\nBLOCK",
@@ -212,6 +232,7 @@ PAGES = {
                 gap=("// Every change", 'fmt.Printf("%v %v %s %v\\n", result, pairs, change, err)'),
                 trigger="curl -sX PUT 127.0.0.1:2379/v1/keys/todo/8",
             ),
+            "DoOnce": Program("wrote the report", template=GO_ONCE),
             "GuardKey": Program("succeeded true", template=GO_WITH_ETCD),
         }
     ),
