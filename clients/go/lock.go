@@ -161,6 +161,10 @@ func (l *Lock) acquireBy(ctx context.Context, giveUp moment) (*Locked, error) {
 			// The caller may exit next, and must not stay in the queue.
 			a.end()
 			await(ctx, a.tried, attemptTimeout)
+		case errors.Is(err, errSlotDone):
+			// The same holds after a skip, which has cancelled the context.
+			a.end()
+			await(context.WithoutCancel(ctx), a.tried, attemptTimeout)
 		default:
 			a.end()
 		}

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"os"
 	"time"
 
@@ -23,6 +24,11 @@ const (
 	slotMax int64 = 253402300799
 	// slotLeadMin is how far a slot may be ahead of a server's clock, however short the period is.
 	slotLeadMin = 5 * time.Minute
+	// onceWaitMin is the shortest wait for the lock. Callers usually arrive in the same second, and the
+	// one that got the lock needs a moment to record its start.
+	onceWaitMin = 3 * time.Second
+	// recordTimeout is how long a holder tries to record a result. It covers several elections.
+	recordTimeout = 30 * time.Second
 )
 
 // Once selects the slot for DoOnce. It needs Per, Slot or both.
@@ -41,7 +47,10 @@ type Once struct {
 
 // DoOnce is like Do, but skips work if this slot or a later one has been started, by any process. It
 // returns the latest run, and whether this call ran it. A skip is not an error. The lock must be a single
-// exclusive one. Without the option Wait, the call fails with ErrBusy when the period ends.
+// exclusive one.
+//
+// The wait for the lock ends as soon as the slot is done, and otherwise with the period or the option
+// Wait, but not before 3 s. The call then fails with ErrBusy, unless another caller is running the slot.
 //
 // The start is recorded in the key "once/" + name before work is called, so a crash can lose a run, but
 // never repeats one. The result is recorded afterwards, also after a panic or a cancellation. A failure
@@ -52,31 +61,22 @@ func (l *Lock) DoOnce(ctx context.Context, once Once, work func(context.Context,
 		return Run{}, false, err
 	}
 
-	// Other hosts need not wait for a long job to learn that it has started.
-	if !once.Retry {
-		last, err := l.LastRun(ctx)
-		if err == nil && job.isDone(last) {
-			return *last, false, nil
-		}
-		// Waiting for the lock may outlast an outage, and the key is read again then.
-		if err != nil && !isOutage(err) {
-			return Run{}, false, err
-		}
+	held, skipped, err := job.acquire(ctx)
+	if err != nil {
+		return Run{}, false, err
+	}
+	if skipped != nil {
+		return *skipped, false, nil
 	}
 
-	limited := *l
-	if l.wait == forever && once.Per > 0 {
-		limited.wait = max(job.slot.Add(once.Per).Sub(once.now()), 0)
-	}
-
-	// Do also fails if the grant is lost while the result is recorded, which must not change the result.
-	granted := false
-	lockErr := limited.Do(ctx, func(ctx context.Context, held *Locked) error {
-		granted = true
+	// run also fails if the grant is lost while the result is recorded, which must not change the result.
+	entered := false
+	lockErr := held.run(ctx, func(ctx context.Context) error {
+		entered = true
 		err = job.runUnder(ctx, held)
 		return nil
 	})
-	if !granted {
+	if !entered {
 		return Run{}, false, lockErr
 	}
 	return job.run, job.ran, err
@@ -195,7 +195,7 @@ func (j *onceJob) runUnder(ctx context.Context, held *Locked) (err error) {
 
 // start records the start of the slot and sets claimed, unless the slot is done.
 func (j *onceJob) start(ctx context.Context, held *Locked) error {
-	stored, err := held.KV().Get(ctx, j.key)
+	stored, err := despiteOutage(ctx, func() (*Pair, error) { return held.KV().Get(ctx, j.key) })
 	if err != nil {
 		return recordError("read", j.key, err)
 	}
@@ -219,7 +219,7 @@ func (j *onceJob) start(ctx context.Context, held *Locked) error {
 			Token: held.Token(), Attempt: 1, State: RunStarted, Started: j.once.now(),
 		}
 		if last != nil && last.Slot.Equal(j.slot) {
-			j.claim.Attempt = last.Attempt + 1
+			j.claim.Attempt = min(last.Attempt, math.MaxInt64-1) + 1
 		}
 
 		if stored, err = j.replace(ctx, held, stored, *j.claim); err != nil {
@@ -235,7 +235,7 @@ func (j *onceJob) start(ctx context.Context, held *Locked) error {
 
 // checkClock refuses a slot that is far in the future, because its record would block all runs until then.
 func (j *onceJob) checkClock(ctx context.Context, held *Locked) error {
-	info, err := j.lock.Inspect(ctx)
+	info, err := despiteOutage(ctx, func() (*LockInfo, error) { return j.lock.Inspect(ctx) })
 	if err != nil {
 		return err
 	}
@@ -246,8 +246,9 @@ func (j *onceJob) checkClock(ctx context.Context, held *Locked) error {
 	// The slot was chosen before the grant, so the time since then does not matter.
 	server := info.Holders[0].Since
 	if lead := max(j.once.Per, slotLeadMin); j.slot.After(server.Add(lead)) {
-		return fmt.Errorf("the slot %s is more than %v ahead of the server's clock, %s; correct the clock or the slot",
+		text := fmt.Sprintf("the slot %s is more than %v ahead of the server's clock, %s; correct the clock or the slot",
 			j.slot.UTC().Format(time.RFC3339), lead, server.UTC().Format(time.RFC3339))
+		return &RefusedError{Code: codes.FailedPrecondition, Reason: "SLOT_IN_FUTURE", Text: text}
 	}
 	return nil
 }
@@ -258,7 +259,7 @@ func (j *onceJob) finish(ctx context.Context, held *Locked, failure error) {
 		return
 	}
 
-	limit := held.client.timeout
+	limit := max(held.client.timeout, min(held.Remaining(), recordTimeout))
 	if held.Check() != nil {
 		// The guard may still hold, but the caller should learn of the loss soon.
 		limit = min(limit, max(lostWait, min(held.acquisition.session.atServer(), attemptTimeout)))
@@ -302,12 +303,9 @@ func (j *onceJob) replace(ctx context.Context, held *Locked, previous *Pair, run
 
 	// Close waits for the job, so its result can still be written.
 	request := call{method: "/etcdserverpb.KV/Txn", in: in, out: out, cleanup: true}
-	err = held.client.do(ctx, request)
-	for isOutage(err) && sleep(ctx, outagePause) {
-		err = held.client.do(ctx, request)
-	}
+	_, err = despiteOutage(ctx, func() (any, error) { return nil, held.client.do(ctx, request) })
 	if err != nil {
-		return nil, recordError("write", j.key, cmp.Or(context.Cause(ctx), err))
+		return nil, recordError("write", j.key, err)
 	}
 	if !out.GetSucceeded() {
 		return nil, errStaleGuard
@@ -319,6 +317,18 @@ func (j *onceJob) replace(ctx context.Context, held *Locked, previous *Pair, run
 		}
 	}
 	return nil, nil
+}
+
+// despiteOutage repeats a call until a member responds or the context ends.
+func despiteOutage[T any](ctx context.Context, try func() (T, error)) (T, error) {
+	result, err := try()
+	for isOutage(err) && sleep(ctx, outagePause) {
+		result, err = try()
+	}
+	if err != nil {
+		err = cmp.Or(context.Cause(ctx), err)
+	}
+	return result, err
 }
 
 // stores reports whether a key has exactly this run. The token in it tells this call's from all others.

@@ -4,9 +4,13 @@ package tenure
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
+	"unicode/utf8"
+
+	"google.golang.org/grpc/codes"
 )
 
 // runErrorMax is the maximum length of Run.Error, in bytes.
@@ -60,6 +64,37 @@ type runRecord struct {
 	Error    string   `json:"error,omitempty"`
 }
 
+// decode matches names exactly and refuses invalid UTF-8 and a misplaced null, as the other clients do.
+// json.Unmarshal alone would do neither.
+func (r *runRecord) decode(value []byte) error {
+	if !utf8.Valid(value) {
+		return errors.New("invalid UTF-8")
+	}
+	var stored map[string]json.RawMessage
+	if err := json.Unmarshal(value, &stored); err != nil {
+		return err
+	}
+
+	fields := map[string]any{
+		"slot": &r.Slot, "period_s": &r.Period, "host": &r.Host, "pid": &r.PID, "token": &r.Token,
+		"attempt": &r.Attempt, "started_unix_ms": &r.Started, "state": &r.State,
+		"finished_unix_ms": &r.Finished, "exit_code": &r.ExitCode, "error": &r.Error,
+	}
+	for name, field := range fields {
+		raw, found := stored[name]
+		if !found {
+			continue
+		}
+		if string(raw) == "null" && name != "finished_unix_ms" && name != "exit_code" && name != "error" {
+			return fmt.Errorf("%s cannot be null", name)
+		}
+		if err := json.Unmarshal(raw, field); err != nil {
+			return fmt.Errorf("%s: %w", name, err)
+		}
+	}
+	return nil
+}
+
 func (r Run) encode() string {
 	record := runRecord{
 		Slot: new(r.Slot.Unix()), Period: int64(r.Period / time.Second), Host: r.Host, PID: r.PID, Token: r.Token,
@@ -81,7 +116,7 @@ func decodeRun(pair *Pair) (*Run, error) {
 	}
 
 	var record runRecord
-	err := json.Unmarshal(pair.Value, &record)
+	err := record.decode(pair.Value)
 	switch {
 	case err != nil:
 	case record.Slot == nil || *record.Slot < 0 || *record.Slot > slotMax:
@@ -90,7 +125,8 @@ func decodeRun(pair *Pair) (*Run, error) {
 		err = fmt.Errorf("unknown state %.40q", record.State)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("cannot decode the value of %s: %w; deleting the key resets the job", pair.Key, err)
+		text := fmt.Sprintf("cannot decode the value of %s: %v; deleting the key resets the job", pair.Key, err)
+		return nil, &RefusedError{Code: codes.FailedPrecondition, Reason: "INVALID_RUN", Text: text}
 	}
 
 	run := &Run{

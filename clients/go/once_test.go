@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"os"
 	"runtime"
 	"strings"
@@ -17,6 +18,9 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
 
 	tenure "example.org/tenure.git/clients/go"
 	etcd "example.org/tenure.git/clients/go/internal/wire/etcd"
@@ -61,6 +65,13 @@ func lastRun(t *testing.T, lock *tenure.Lock) tenure.Run {
 		t.Fatal("no run is recorded")
 	}
 	return *run
+}
+
+func refusedWith(t *testing.T, err error, reason string) {
+	t.Helper()
+	if refused, ok := errors.AsType[*tenure.RefusedError](err); !ok || refused.Reason != reason {
+		t.Fatalf("got %v, want a refusal with the reason %s", err, reason)
+	}
 }
 
 func TestOnceRunsEachPeriodOnce(t *testing.T) {
@@ -120,6 +131,7 @@ func TestOnceRefusesAClockFarInTheFuture(t *testing.T) {
 	for _, once := range []tenure.Once{tenure.Once{Per: time.Hour}.Shifted(48 * time.Hour), {Slot: future}} {
 		_, ran, err := lock.DoOnce(t.Context(), once, returning(nil))
 		mentions(t, err, "ahead of the server's clock")
+		refusedWith(t, err, "SLOT_IN_FUTURE")
 		equal(t, ran, false)
 	}
 
@@ -203,7 +215,88 @@ func TestOnceDoesNotOverlapAJobLongerThanItsPeriod(t *testing.T) {
 	is(t, next(t, successor), errJob)
 }
 
+func TestOnceSkipsWhileTheSimultaneousHostStillHoldsTheLock(t *testing.T) {
+	for _, options := range [][]tenure.LockOption{nil, {tenure.Wait(0)}} {
+		endpoints, name := cluster(t), rand.Text()
+		db := connect(t, endpoints)
+		held := acquire(t, db.Lock(name))
+		lock := connect(t, endpoints).Lock(name, options...)
+
+		var run tenure.Run
+		result := background(func() (err error) {
+			run, _, err = lock.DoOnce(t.Context(), tenure.Once{Slot: hourly.Slot}, returning(errJob))
+			return err
+		})
+		awaitWaiters(t, db.Lock(name), 1)
+		put(t, db, "once/"+name, tenure.Run{Slot: hourly.Slot, State: tenure.RunStarted, Token: held.Token()}.Encode())
+
+		must(t, next(t, result))
+		equal(t, run.Token, held.Token())
+		equal(t, len(inspect(t, lock).Waiters), 0)
+	}
+}
+
+func TestOnceReadsTheRecordAgainAfterATimeout(t *testing.T) {
+	for _, state := range []string{"running", "interrupted", "previous", "succeeded"} {
+		t.Run(state, func(t *testing.T) {
+			t.Parallel()
+			server := tenuretest.New(t)
+			db := connect(t, server.Endpoint())
+			record := tenure.Run{Slot: hourly.Slot, State: tenure.RunStarted, Token: acquire(t, db.Lock("job")).Token()}
+			switch state {
+			case "interrupted":
+				record.Token++
+			case "previous":
+				record.Slot = hourly.Slot.Add(-time.Hour)
+			case "succeeded":
+				record.State, record.Token = tenure.RunSucceeded, 0
+			}
+
+			// The record appears after the first read, and polls fail.
+			var reads atomic.Int32
+			hidden := intercept("/Range", func(call exchange) error {
+				switch reads.Add(1) {
+				case 1:
+					defer put(t, db, "once/job", record.Encode())
+				case 2:
+					<-call.ctx.Done()
+					return errCut
+				default:
+					if len(inspect(t, db.Lock("job")).Waiters) > 0 {
+						return errCut
+					}
+				}
+				return call.pass()
+			})
+			lock := connect(t, server.Endpoint(), hidden).Lock("job", tenure.Wait(0))
+
+			run, ran, err := lock.DoOnce(t.Context(), hourlyWithRetry, returning(errJob))
+			equal(t, ran, false)
+			if state == "interrupted" || state == "previous" {
+				is(t, err, tenure.ErrBusy)
+				return
+			}
+			must(t, err)
+			equal(t, run.State, record.State)
+		})
+	}
+}
+
+func TestOnceCountsAttemptsFromAnyRecord(t *testing.T) {
+	db := connect(t, tenuretest.New(t).Endpoint())
+	for stored, want := range map[int64]int64{-1: 2, 0: 2, 2: 3, math.MaxInt64: math.MaxInt64} {
+		put(t, db, "once/job", tenure.Run{Slot: hourly.Slot, State: tenure.RunFailed, Attempt: stored}.Encode())
+		equal(t, expectRan(t, db.Lock("job"), hourlyWithRetry, true).Attempt, want)
+	}
+}
+
 func TestOnceSurvivesLostAndLateWrites(t *testing.T) {
+	endpoints := cluster(t)
+	first, _, _ := strings.Cut(endpoints, ",")
+	late, err := grpc.NewClient(strings.TrimPrefix(first, "http://"), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	must(t, err)
+	defer late.Close()
+
 	for _, executed := range []bool{true, false} {
 		var writes []exchange
 		lossy := intercept("/Txn", func(call exchange) error {
@@ -217,11 +310,12 @@ func TestOnceSurvivesLostAndLateWrites(t *testing.T) {
 				must(t, call.pass())
 			}
 			if len(writes) == 2 {
-				must(t, writes[0].send(t.Context()))
+				// The client may have closed the connection of the first copy by now.
+				must(t, late.Invoke(t.Context(), "/etcdserverpb.KV/Txn", writes[0].in, &etcd.TxnResponse{}))
 			}
 			return errCut
 		})
-		db, name := connect(t, cluster(t), lossy), rand.Text()
+		db, name := connect(t, endpoints, lossy), rand.Text()
 
 		run := expectRan(t, db.Lock(name), hourlyWithRetry, true)
 
@@ -355,7 +449,16 @@ func TestOnceNeverStartsAPeriodTwiceWhereverACallerStops(t *testing.T) {
 				defer point()
 				return call.pass()
 			}
-			db := connect(t, server.Endpoint(), intercept("/Range", stopping), intercept("/Inspect", stopping), intercept("/Txn", stopping))
+			var db *tenure.Client
+			var hasRead atomic.Bool
+			reading := func(call exchange) error {
+				// The number of polls during the wait varies, so they are not counted.
+				if hasRead.Swap(true) && !db.IsUnderGrant(call.ctx) {
+					return call.pass()
+				}
+				return stopping(call)
+			}
+			db = connect(t, server.Endpoint(), intercept("/Range", reading), intercept("/Inspect", stopping), intercept("/Txn", stopping))
 			_ = call(db, 30*time.Minute, point)
 
 			equal(t, reached >= stopAt, true)
@@ -434,12 +537,13 @@ func TestOnceRecordHasTheSharedFormat(t *testing.T) {
 		put(t, db, "once/job", value)
 		equal(t, expectRan(t, lock, hourly, false).Slot.Unix(), 1798236000)
 	}
-	for _, value := range samples.Unreadable {
+	for _, value := range append(samples.Unreadable, "{\"slot\":5,\"state\":\"started\",\"host\":\"\xff\"}") {
 		put(t, db, "once/job", value)
 		for _, once := range []tenure.Once{hourly, hourlyWithRetry} {
 			_, _, err := lock.DoOnce(t.Context(), once, returning(nil))
 			mentions(t, err, "once/job")
 			mentions(t, err, "deleting the key resets the job")
+			refusedWith(t, err, "INVALID_RUN")
 		}
 	}
 }

@@ -144,6 +144,11 @@ def is_write(path: str, message: Message) -> bool:
     return path == "/v3/kv/txn" and "compare" in message
 
 
+def is_poll() -> bool:
+    """Return whether the running task polls the record during the wait for the lock."""
+    return "Job._poll" in repr(asyncio.current_task())
+
+
 def test_each_period_runs_once(once: Once, endpoints: str, db: Client, name: str) -> None:
     assert db.lock(name).last_run() is None
     first = once(endpoints, name, lambda held, run: (held.token, run.state))
@@ -205,8 +210,9 @@ def test_a_function_that_would_not_run_does_not_use_up_the_slot(fake: Client) ->
 
 def test_a_clock_far_in_the_future_is_refused(once: Once, endpoints: str, name: str) -> None:
     future = time.time() + 48 * HOUR
-    with pytest.raises(Error, match="ahead of the server's clock"):
+    with pytest.raises(Refused, match="ahead of the server's clock") as refusal:
         once(endpoints, name, at=future)
+    assert refusal.value.reason == "SLOT_IN_FUTURE"
     with pytest.raises(Error, match="ahead of the server's clock"):
         once(endpoints, name, per=None, slot=future)
 
@@ -232,6 +238,7 @@ def test_a_failed_slot_is_repeated_only_with_retry(once: Once, endpoints: str, n
         (SystemExit(3), "failed"),
         (SystemExit(0), "succeeded"),
         (Lost("another lock"), "failed"),
+        (Busy("another lock"), "failed"),
     ],
 )
 def test_any_exception_is_recorded_and_passed_on(
@@ -335,6 +342,56 @@ def test_a_job_longer_than_its_period_is_not_overlapped(
     successor = db.lock(name).once(job, per=HOUR, slot=SLOT).value
     assert successor is not None
     assert successor.result(PATIENCE).ran
+
+
+@pytest.mark.parametrize("wait", [None, 0])
+def test_a_waiter_skips_while_the_simultaneous_host_still_holds_the_lock(
+    once: Once, endpoints: str, db: Client, name: str, wait: float | None
+) -> None:
+    with db.lock(name) as held:
+        result = background(lambda: once(endpoints, name, per=None, slot=SLOT, wait=wait))
+        eventually(lambda: db.lock(name).inspect().waiters)
+        started = Run(SLOT, token=held.token)
+        db.kv.put(f"once/{name}", encode_run(started))
+
+        assert result.result(PATIENCE) == OnceResult(False, started)
+        assert not db.lock(name).inspect().waiters
+
+
+@pytest.mark.parametrize("state", ["running", "interrupted", "previous", "succeeded"])
+def test_the_record_is_read_again_after_a_timeout(
+    once: Once, server: FakeServer, fake: Client, monkeypatch: pytest.MonkeyPatch, state: str
+) -> None:
+    async def handle(path: str, message: Message, send: Send) -> Message:
+        # The record appears after the first read, and polls fail.
+        if is_poll():
+            raise OutcomeUnknown("cut by the test")
+        response = await send()
+        if path == "/v3/kv/range":
+            await asyncio.to_thread(fake.kv.put, "once/job", encode_run(record))
+        return response
+
+    monkeypatch.setattr("tenure._once._WAIT_MIN", 0.1)
+    intercept(monkeypatch, handle)
+    with fake.lock("job") as held:
+        record = {
+            "running": Run(SLOT, token=held.token),
+            "interrupted": Run(SLOT, token=held.token + 1),
+            "previous": Run(SLOT - HOUR, token=held.token),
+            "succeeded": Run(SLOT, state="succeeded"),
+        }[state]
+
+        if state in ("running", "succeeded"):
+            assert elsewhere(once, server.endpoint, "job", wait=0, retry=True) == OnceResult(False, record)
+        else:
+            with pytest.raises(Busy):
+                elsewhere(once, server.endpoint, "job", wait=0, retry=True)
+
+
+def test_attempts_are_counted_from_any_record(fake: Client) -> None:
+    for stored, expected in ((-1, 2), (0, 2), (2, 3), (2**63 - 1, 2**63 - 1)):
+        fake.kv.put("once/job", encode_run(Run(SLOT, state="failed", attempt=stored)))
+        assert fake.lock("job").once(nothing, slot=SLOT, retry=True).run.attempt == expected
 
 
 @pytest.mark.parametrize("is_executed", [False, True])
@@ -446,7 +503,7 @@ def test_no_period_starts_twice_wherever_a_caller_stops(
             others(60, 3000)
 
     async def handle(path: str, message: Message, send: Send) -> Message:
-        if clock.get() != own_clock or not path.startswith(("/v3/kv/", "/v1/locks/inspect")):
+        if clock.get() != own_clock or is_poll() or not path.startswith(("/v3/kv/", "/v1/locks/inspect")):
             return await send()
         await asyncio.shield(stop())
         response = await send()
@@ -525,5 +582,6 @@ def test_the_record_has_the_shared_format(fake: Client) -> None:
     for value in [*SAMPLES["unreadable"], b"\xff", "[" * 10_000]:
         fake.kv.put("once/job", value)
         for retry in (False, True):
-            with pytest.raises(Error, match=r"once/job.*deleting the key resets the job"):
+            with pytest.raises(Refused, match=r"once/job.*deleting the key resets the job") as refusal:
                 fake.lock("job").once(nothing, slot=SLOT, retry=retry)
+            assert refusal.value.reason == "INVALID_RUN"

@@ -19,7 +19,7 @@ from ._loop import call, can_run, end_daemon_at_exit, run
 from ._once import OnceResult, check_function, check_result
 from ._once_record import Run
 from ._statement import Entry, WatchedExit, end_soon, entry_for, unwatch
-from .errors import Error, Lost
+from .errors import Busy, Error, Lost
 
 
 class _LostEvent(threading.Event):
@@ -237,6 +237,10 @@ class Lock(_Holding[Locked]):
             # A loss while the result is recorded does not change the result.
             if not is_complete:
                 raise
+        except Busy:
+            if not job.is_skipped:
+                raise
+            return OnceResult(False, job.run)
         return OnceResult(True, job.run, value)
 
     def last_run(self) -> Run | None:

@@ -90,6 +90,8 @@ class Lock(Holding[Locked]):
         ]
         self._scopes = scopes
         self._wait = wait
+        #: Set in the copy that a call of `once` acquires.
+        self._waiting_job: Job | None = None
         self._delay = None if delay is None else _clock.whole_seconds("delay", delay)
         self._labels = dict(labels or {})
         self._hold_at_most = hold_at_most
@@ -114,7 +116,10 @@ class Lock(Holding[Locked]):
 
         The start is recorded in the key `once/NAME` first, so a crash can lose a run, but never repeats
         one. The result is recorded afterwards, also after an exception or a cancellation. A failure to
-        record it is only logged. Unless the lock has `wait`, raise `Busy` when the period ends.
+        record it is only logged.
+
+        The wait for the lock ends as soon as the slot is done, and otherwise with the period or the lock's
+        `wait`, but not before 3 s. It then raises `Busy`, unless another caller is running the slot.
 
         Args:
             function: The job. It is cancelled if the lock is lost.
@@ -152,6 +157,10 @@ class Lock(Holding[Locked]):
             # A loss while the result is recorded does not change the result.
             if not is_complete:
                 raise
+        except Busy:
+            if not job.is_skipped:
+                raise
+            return OnceResult(False, job.run)
         return OnceResult(True, job.run, value)
 
     async def last_run(self) -> Run | None:
@@ -186,10 +195,11 @@ class Lock(Holding[Locked]):
         return Job(self._scopes, name, per, slot, retry)
 
     def _for_job(self, job: Job) -> Lock:
-        """Return a copy that waits until the job's slot ends, unless this lock has its own limit."""
+        """Return a copy that waits only while the job's slot is due."""
         limited = copy.copy(self)
         limited._entered = []
-        limited._wait = job.time_left if self._wait is None else self._wait
+        limited._wait = job.wait_limit(self._wait)
+        limited._waiting_job = job
         return limited
 
     async def _acquire(self, around: list[Acquisition], runner: object = None) -> Locked:
@@ -214,6 +224,11 @@ class _LockAcquisition(Acquisition):
         }
 
     async def request(self, give_up: float) -> list[Message]:
+        job = self._lock._waiting_job
+        request = self._request(give_up)
+        return await (request if job is None else job.wait(self, request))
+
+    async def _request(self, give_up: float) -> list[Message]:
         queues = give_up > _clock.now()
         request: Message = {
             **self._identity,

@@ -8,26 +8,31 @@ import inspect
 import os
 import socket
 import traceback
-from collections.abc import Iterator
+from collections.abc import Coroutine, Iterator
 from dataclasses import dataclass
 from datetime import datetime, timezone
-from typing import Callable, Generic, TypeVar
+from typing import Any, Callable, Generic, TypeVar
 
 from . import _clock
 from ._acquisition import Acquisition
 from ._backoff import Backoff
 from ._callbacks import log
 from ._kv import Get, Key, Kv, Pair, Put, txn_result
-from ._latch import Interrupted, unless
+from ._latch import Interrupted, Latch, unless
 from ._lock_info import inspect_request
-from ._once_record import SLOT_MAX, Run, decode_run, encode_run, finished
+from ._once_record import FAILED_PRECONDITION, INTEGER_MAX, SLOT_MAX, Run, decode_run, encode_run, finished
 from ._options import ATTEMPT_TIMEOUT
 from ._responses import Message
 from ._scope import Scopes
-from .errors import Closed, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable
+from .errors import Busy, Closed, Error, Lost, OutcomeUnknown, Refused, Stale, Unavailable
 
 #: Seconds that a slot may be ahead of a server's clock, however short the period is.
 _LEAD_MIN = 300
+#: The shortest wait for the lock, in seconds. Callers usually arrive in the same second, and the one that
+#: got the lock needs a moment to record its start.
+_WAIT_MIN = 3
+#: Seconds for which a holder tries to record a result. They cover several elections.
+_RECORD_TIMEOUT = 30
 _PERMISSION_DENIED = 7
 _STALE = "the guard does not hold: the grant has ended"
 
@@ -66,19 +71,19 @@ class Job:
         #: The run whose start may have been written, and the key once that is confirmed.
         self._claim: Run | None = None
         self._claimed: Pair | None = None
-        #: The latest run, this call's or another's. Valid after `is_skipped_early` or `start`.
+        #: The latest run, this call's or another's. Valid after a skip or `start`.
         self.run = Run(self._slot)
+        #: The wait for the lock has raised `Busy`, but the slot is not due any more.
+        self.is_skipped = False
 
-    @property
-    def time_left(self) -> float | None:
-        """Seconds until the slot ends, or `None` if it has no period."""
-        return max(round(self._slot + self._period - _clock.wall(), 1), 0) if self._period else None
+    def wait_limit(self, wait: float | None) -> float | None:
+        """Return the seconds to wait for the lock: `wait`, or by default until the slot ends."""
+        if wait is None and self._period:
+            wait = round(self._slot + self._period - _clock.wall(), 1)
+        return None if wait is None else max(wait, _WAIT_MIN)
 
     async def is_skipped_early(self) -> bool:
-        """Return whether the slot is known to be done, so that the caller need not wait for a long job."""
-        if self._retry:
-            return False
-
+        """Return whether the slot is known to be done, so that the caller need not request the lock."""
         closings = self._scopes.closings
         last = None
         # Waiting for the lock may outlast an outage, and the key is read again then.
@@ -89,6 +94,21 @@ class Job:
             # The request for the lock would reopen the client.
             raise Closed
         return self._is_done(last)
+
+    async def wait(self, waiter: Acquisition, request: Coroutine[Any, Any, _Value]) -> _Value:
+        """Await the request for the lock. Set `is_skipped` and raise `Busy` as soon as the slot is done."""
+        done = Latch()
+        poll = waiter.cluster.spawn(self._poll(waiter, done))
+        try:
+            return await unless(request, done)
+        except Interrupted:
+            self.is_skipped = True
+            raise Busy(done.reason) from None
+        except Busy:
+            self.is_skipped = await self._is_done_or_running(waiter)
+            raise
+        finally:
+            poll.cancel()
 
     async def start(self, grant: Acquisition) -> bool:
         """Record the start of the slot. Return `False` if the slot is done."""
@@ -125,8 +145,29 @@ class Job:
         self.run = last
         return True
 
+    async def _poll(self, waiter: Acquisition, done: Latch) -> None:
+        """Set `done` when a run rules out the slot. Errors are left to the read after the wait."""
+        backoff = Backoff()
+        while not done.reason:
+            await asyncio.sleep(backoff.pause())
+            with contextlib.suppress(Error):
+                if self._is_done(decode_run(await self._read(waiter))):
+                    done.set("another caller has started the slot")
+
+    async def _is_done_or_running(self, waiter: Acquisition) -> bool:
+        last = decode_run(await self._read(waiter))
+        if self._is_done(last):
+            return True
+        if last is None or last.slot != self._slot or last.token <= 0:
+            return False
+
+        # The slot is not due while another caller runs it, even if this one would retry it.
+        self.run = last
+        request = {"name": self._name, "token": last.token}
+        return bool((await waiter.cluster.call("/v1/locks/check-token", request)).get("current"))
+
     async def _start(self, grant: Acquisition) -> bool:
-        stored = await self._read(grant)
+        stored = await _despite_outage(lambda: self._read(grant))
 
         # This repeats only if a client without the lock has changed the key, for example to reset the job.
         while not self._is_done(last := decode_run(stored)):
@@ -137,7 +178,7 @@ class Job:
                 host=socket.gethostname(),
                 pid=os.getpid(),
                 token=grant.token,
-                attempt=max(last.attempt, 1) + 1 if last and last.slot == self._slot else 1,
+                attempt=min(last.attempt + 1, INTEGER_MAX) if last and last.slot == self._slot else 1,
                 started_unix_ms=_unix_ms(),
             )
 
@@ -151,7 +192,8 @@ class Job:
 
     async def _check_clock(self, grant: Acquisition) -> None:
         """Refuse a slot that is far in the future, because its record would block all runs until then."""
-        holders = (await grant.cluster.call(*inspect_request(self._name))).get("holders", [])
+        lock = await _despite_outage(lambda: grant.cluster.call(*inspect_request(self._name)))
+        holders = lock.get("holders", [])
         if [int(holder["token"]) for holder in holders] != [grant.token]:
             raise Stale(_STALE)
 
@@ -159,9 +201,11 @@ class Job:
         server = int(holders[0]["since_unix_ms"]) / 1000
         lead = max(self._period, _LEAD_MIN)
         if self._slot > server + lead:
-            raise Error(
+            raise Refused(
                 f"the slot {_format(self._slot)} is more than {lead} s ahead of the server's clock,"
-                f" {_format(server)}; correct the clock or the slot"
+                f" {_format(server)}; correct the clock or the slot",
+                FAILED_PRECONDITION,
+                "SLOT_IN_FUTURE",
             )
 
     async def _finish(self, grant: Acquisition, claim: Run, result: Run) -> None:
@@ -171,7 +215,7 @@ class Job:
             if _stores(stored, claim) and not _stores(await self._replace(grant, stored, result), result):
                 raise Error("another client has changed the key")
 
-        limit = grant.cluster.options.timeout
+        limit = max(grant.cluster.options.timeout, min(grant.remaining, _RECORD_TIMEOUT))
         if not grant.remaining:
             # The guard may still hold, but the caller should learn of the loss soon.
             limit = min(limit, ATTEMPT_TIMEOUT)
@@ -200,20 +244,27 @@ class Job:
         }
         request = {"compare": [grant.grants[0]["guard"]["compare"]], "success": [{"request_txn": inner}]}
 
-        backoff = Backoff()
-        while True:
-            with contextlib.suppress(Unavailable, OutcomeUnknown), _naming("write", self._key):
-                response = await grant.cluster.call("/v3/kv/txn", request)
-                if not response.get("succeeded"):
-                    raise Stale(_STALE)
-                return _found(response["responses"][0]["response_txn"])
-            await asyncio.sleep(backoff.pause())
+        with _naming("write", self._key):
+            response = await _despite_outage(lambda: grant.cluster.call("/v3/kv/txn", request))
+        if not response.get("succeeded"):
+            raise Stale(_STALE)
+        return _found(response["responses"][0]["response_txn"])
+
+
+async def _despite_outage(call: Callable[[], Coroutine[Any, Any, _Value]]) -> _Value:
+    """Repeat a call until a member responds."""
+    backoff = Backoff()
+    while True:
+        with contextlib.suppress(Unavailable, OutcomeUnknown):
+            return await call()
+        await asyncio.sleep(backoff.pause())
 
 
 async def last_run(scopes: Scopes, name: str) -> Run | None:
     """Return the latest run of the job under a lock, or `None` if it has never run."""
     with _naming("read", _key_of(name)):
-        return decode_run(await Kv(scopes).get(_key_of(name)))
+        stored = await Kv(scopes).get(_key_of(name))
+    return decode_run(stored)
 
 
 def check_function(function: Callable[..., object], *, may_be_async: bool) -> None:

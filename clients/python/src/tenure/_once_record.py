@@ -8,11 +8,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from ._kv import Pair
-from .errors import Error
+from .errors import Refused
 
 #: The last second of the year 9999, in Unix time.
 SLOT_MAX = 253_402_300_799
+#: The other clients read numbers as 64-bit integers.
+INTEGER_MAX = 2**63 - 1
+FAILED_PRECONDITION = 9
 _ERROR_BYTES_MAX = 256
+_NULLABLE_FIELDS = ("finished_unix_ms", "exit_code", "error")
 _TEXT_FIELDS = ("host", "state", "error")
 
 
@@ -52,11 +56,14 @@ def decode_run(stored: Pair | None) -> Run | None:
         return None
 
     try:
-        return Run(**_known_fields(json.loads(stored.value)))
+        return Run(**_known_fields(json.loads(stored.value.decode(), parse_constant=_refuse_constant)))
     except (ValueError, RecursionError) as error:
-        raise Error(
-            f"cannot decode the value of {stored.key.decode()}: {error}; deleting the key resets the job"
-        ) from None
+        text = f"cannot decode the value of {stored.key.decode()}: {error}; deleting the key resets the job"
+        raise Refused(text, FAILED_PRECONDITION, "INVALID_RUN") from None
+
+
+def _refuse_constant(name: str) -> None:
+    raise ValueError(f"{name} is not valid JSON")
 
 
 def _known_fields(record: object) -> dict[str, Any]:
@@ -64,16 +71,20 @@ def _known_fields(record: object) -> dict[str, Any]:
         raise ValueError("expected a JSON object")
 
     names = [field.name for field in dataclasses.fields(Run)]
-    fields = {name: record[name] for name in names if record.get(name) is not None}
+    fields = {name: record[name] for name in names if name in record}
     for name, value in fields.items():
+        if value is None and name in _NULLABLE_FIELDS:
+            continue
         if type(value) is not (str if name in _TEXT_FIELDS else int):
             raise ValueError(f"{name} cannot be of type {type(value).__name__}")
+        if isinstance(value, int) and not -INTEGER_MAX - 1 <= value <= INTEGER_MAX:
+            raise ValueError(f"{name} does not fit into 64 bits")
 
     if not 0 <= fields.get("slot", -1) <= SLOT_MAX:
         raise ValueError(f"slot must be between 0 and {SLOT_MAX}")
     if fields.get("state") not in ("started", "succeeded", "failed"):
         raise ValueError(f"unknown state {fields.get('state', '')[:40]!r}")
-    return fields
+    return {**fields, "attempt": max(fields.get("attempt", 1), 1)}
 
 
 def finished(run: Run, unix_ms: int, failure: str | None) -> Run:
