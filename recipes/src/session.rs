@@ -91,8 +91,10 @@ pub async fn open<P: Primitives>(
             return Ok(Opened { session: existing, existed: true, revision });
         }
     }
-    Err(Failure::contended("sessions with this client key keep ending before they can be reused; retry")
-        .into())
+    Err(Failure::contended(
+        "cannot reuse the session of this client key: it ended during every attempt; retry",
+    )
+    .into())
 }
 
 /// Grants a lease and returns the granted TTL. The id must be unused, so that `LeaseExists` on a

@@ -45,7 +45,7 @@ pub enum Refused {
     #[error(transparent)]
     TooLarge(#[from] TooLarge),
     #[error(
-        "the memory for responses is held by clients that do not read them; retry, use paging, or raise \
+        "the response memory budget is exhausted by slow clients; retry, use paging, or raise \
          --response-budget-bytes"
     )]
     Congested,

@@ -49,13 +49,13 @@ pub enum Error {
     )]
     NoPeers,
     #[error(
-        "member {0} has already been bootstrapped: its data directory lacks the data that it had; restore the directory, or run \
+        "member {0} has already been bootstrapped: its data directory has lost its data; restore the directory, or run \
          `tenure member replace {0}` (or etcdctl member remove and member add), then start it with an empty --data-dir and \
          --initial-cluster-state=existing. If a majority lost its data, first start a member that has it with --force-new-cluster"
     )]
     AlreadyBootstrapped(MemberId),
     #[error(
-        "member {0} has already been bootstrapped: its Raft log files are missing; was another --wal-dir given before? Otherwise \
+        "member {0} has already been bootstrapped: its Raft log files are missing; check whether --wal-dir has changed. Otherwise \
          run `tenure member replace {0}` (or etcdctl member remove and member add), then start it with an empty --data-dir and \
          --initial-cluster-state=existing. If it is the only member, restore a backup"
     )]
@@ -75,7 +75,7 @@ pub enum Error {
     )]
     Removed(MemberId),
     #[error(
-        "cluster {found} runs at {urls}, and the flags describe another one, {expected}: to join it, first add this member \
+        "cluster {found} runs at {urls}, but the flags describe cluster {expected}; to join the running one, first add this member \
          (tenure member add); to bootstrap a new one, remove these URLs from --initial-cluster"
     )]
     AnotherCluster { found: ClusterId, expected: ClusterId, urls: String },
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn founder_joins_only_if_it_was_added_again() {
+    fn initial_member_joins_only_if_it_was_added_again() {
         let flags = flags("b", "t");
         let founder = flags.founder_identity();
         let running = |cluster, id, name| description(cluster, vec![member(1, "a", A), member(id, name, B)]);

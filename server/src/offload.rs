@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn job_leaves_the_runtime_thread_when_its_charges_add_up() {
+    async fn job_is_offloaded_when_its_accumulated_work_exceeds_the_limit() {
         let job =
             async { [thread_after(SMALL_KEYS).await, thread_after(1).await, thread_after(1 << 20).await] };
         let threads = run(Lane::Bulk, job).await;

@@ -92,7 +92,7 @@ pub enum Error {
     MemoryLockUnsupported,
     #[error("cannot start the runtime: {0}")]
     Runtime(std::io::Error),
-    #[error("cannot wait for signals: {0}")]
+    #[error("cannot install signal handlers: {0}")]
     Signals(std::io::Error),
     #[error(
         "member {0} was removed from the cluster, and its ID cannot be reused; to rejoin, add it again (tenure member add) unless \

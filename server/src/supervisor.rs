@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn at_sign_selects_an_abstract_socket() {
+    fn notify_socket_with_at_sign_is_abstract() {
         let address = parse_socket_address(&"@tenure".into()).unwrap();
         assert_eq!(address.as_abstract_name(), Some(&b"tenure"[..]));
 

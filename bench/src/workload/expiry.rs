@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn early_counts_from_request_and_late_from_response() {
+    fn early_expiry_is_measured_from_request_and_lateness_from_response() {
         let sent = Instant::now();
         let at = |ms| sent + Duration::from_millis(ms);
         let granted = Granted { id: 1, sent, received: at(100), ttl: Duration::from_secs(1) };

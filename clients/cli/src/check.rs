@@ -213,7 +213,9 @@ impl LocalCheck {
                 if previous_verdict != verdict {
                     warn(&match verdict.health {
                         Health::Passing => format!("the health check of {name} passes"),
-                        Health::Warning => format!("the health check of {name} warns: {}", verdict.reason),
+                        Health::Warning => {
+                            format!("the health check of {name} reports a warning: {}", verdict.reason)
+                        }
                         _ => format!("the health check of {name} fails: {}", verdict.reason),
                     });
                 }

@@ -273,7 +273,11 @@ impl RunningMembers {
             }
         }
 
-        if killed { Err(Failure::failed("some members had to be killed")) } else { Ok(()) }
+        if killed {
+            Err(Failure::failed("some members did not stop gracefully and were killed"))
+        } else {
+            Ok(())
+        }
     }
 
     fn kill(&self) {

@@ -156,9 +156,9 @@ impl Transfer {
         loop {
             let event = events.next().await?;
             match event.phase() {
-                Phase::Requested => print_line("asked the leader to hand over")?,
+                Phase::Requested => print_line("requested a handover from the leader")?,
                 Phase::Vacant => {
-                    print_line("the leader is gone; waiting for the successor")?;
+                    print_line("the leader's term has ended; waiting for the successor")?;
                     // A leader with an acquisition ID confirms when it has stopped. The successor
                     // waits for that confirmation, for at most the TTL of the leader's session.
                     if let Some(leader) = &leader
@@ -265,7 +265,7 @@ pub struct Maintenance {
     /// Start or end the maintenance
     #[arg(value_enum, default_value_t = Switch::On)]
     state: Switch,
-    /// Start it even if fewer instances would remain than the service's policy requires
+    /// Start the maintenance even if fewer instances would remain than the service's policy requires
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -334,7 +334,7 @@ async fn update_instance(
         Outcome::MinAvailable => {
             let remaining = response.routable;
             Err(Failure::failed(format!(
-                "only {remaining} routable instances would remain; use --force to take it out anyway"
+                "only {remaining} routable instances would remain; use --force to proceed anyway"
             )))
         }
         Outcome::Changed => {

@@ -22,8 +22,7 @@ Examples:
   tenure ls sessions -o json";
 
 /// Advice for a user who may not read all names.
-const PREFIX_HINT: &str =
-    "a listing needs permission for all names that it covers, so narrow it with --prefix";
+const PREFIX_HINT: &str = "listing requires read permission for the whole range; narrow it with --prefix";
 
 /// Number of items per request.
 const PAGE_SIZE: i64 = 1_000;
@@ -139,7 +138,11 @@ pub fn lock_row(lock: &LockSummary) -> Vec<String> {
     };
     let state = match &lock.delay {
         Some(delay) => {
-            format!("delayed {} (lost {})", duration::format_seconds(delay.remaining_s), delay.lost_owner_id)
+            format!(
+                "delayed {} (holder {} lost)",
+                duration::format_seconds(delay.remaining_s),
+                delay.lost_owner_id
+            )
         }
         None if !lock.revoked.is_empty() && lock.holders.is_empty() => "revoked, stopping".into(),
         None if !lock.revoked.is_empty() => format!("held, {} revoked", lock.revoked.len()),
@@ -280,7 +283,7 @@ async fn list_services(client: &Client, prefix: &str) -> Result<Listing, Failure
     loop {
         let page = client.admin().list_services(request.clone()).await?;
         for service in &page.services {
-            let state = if service.protection.is_some() { "protected after a mass loss" } else { "-" };
+            let state = if service.protection.is_some() { "mass-loss protection" } else { "-" };
             let counts = [service.instances, service.routable, service.lost].map(|count| count.to_string());
             let mut row = vec![service.name.clone()];
             row.extend(counts);

@@ -110,7 +110,7 @@ impl Alarm {
             Alarm::Disarm(disarm) => {
                 let alarms = request_alarms(&disarm.endpoints, AlarmAction::Deactivate).await?;
                 if alarms.is_empty() {
-                    return print_line("no alarm was raised");
+                    return print_line("no alarms are active");
                 }
                 for alarm in &alarms {
                     print_line(&format!("disarmed {} of member {:x}", alarm_name(alarm), alarm.member_id))?;

@@ -101,11 +101,11 @@ pub struct Migrate {
     /// Cut over automatically once the target has caught up
     #[arg(long)]
     until_caught_up: bool,
-    /// Resynchronize a non-empty target: overwrite differing keys, rights, passwords and policies,
+    /// Resynchronize a non-empty target: overwrite differing keys, permissions, passwords and policies,
     /// and delete keys that are not in the source
     #[arg(long)]
     again: bool,
-    /// Overwrite differing keys, but keep keys and rights that are not in the source
+    /// Overwrite differing keys, but keep keys and permissions that are not in the source
     #[arg(long, conflicts_with = "again")]
     keep_others: bool,
     #[command(flatten)]
@@ -163,7 +163,9 @@ impl Migrate {
                 break copied_revision;
             }
             if !self.until_caught_up {
-                output::print_line("following; Ctrl-C or SIGTERM cuts over")?;
+                output::print_line(
+                    "following changes at the source; press Ctrl-C or send SIGTERM to cut over",
+                )?;
             }
             match migration.follow(copied_revision, self.until_caught_up, &mut signals).await? {
                 FollowOutcome::Until(revision) => break revision,
@@ -223,7 +225,7 @@ impl Migrate {
         }
 
         Err(Failure::failed(format!(
-            "the target has {} keys that the source does not have and {} with different values (first: {}); \
+            "the target has {} keys that the source does not have and {} with different values (first key: {}); \
              nothing was written. Use --again to mirror the source, or --keep-others to keep the extra keys",
             comparison.extra,
             comparison.different,
@@ -308,7 +310,9 @@ impl Migrate {
                 break (comparison, later_change);
             }
             match &later_change {
-                Some(key) => warn(&format!("the source has changed (first: {key}); copying the differences")),
+                Some(key) => {
+                    warn(&format!("the source has changed (first key: {key}); copying the differences"))
+                }
                 None => warn(&format!("{}; copying the differences", comparison.describe_differences())),
             }
             let target_is_empty = false;
@@ -334,13 +338,13 @@ impl Migrate {
             None => "both sides agree".to_owned(),
             Some(key) if self.once => {
                 warn(&format!(
-                    "the source has changed since (first: {key}); rerun with --again before a cutover"
+                    "the source has changed since the copy (first key: {key}); rerun with --again before a cutover"
                 ));
                 format!("the target matches revision {revision} of the source")
             }
             Some(key) => {
                 return Err(Failure::failed(format!(
-                    "the source is still being written (first: {key}), so the target lacks its changes after \
+                    "the source is still being written to (first key: {key}), so the target lacks its changes after \
                      revision {revision}; stop all writers and rerun with --again"
                 )));
             }
@@ -356,7 +360,7 @@ impl Migrate {
 impl Comparison {
     fn describe_differences(&self) -> String {
         format!(
-            "missing at the target: {}, different: {}, only at the target: {} (first: {})",
+            "missing at the target: {}, different: {}, only at the target: {} (first key: {})",
             self.missing,
             self.different,
             self.extra,

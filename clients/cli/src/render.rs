@@ -72,7 +72,7 @@ pub struct Render {
     /// new file is appended, unless the command uses "$1"
     #[arg(long, value_name = "COMMAND")]
     check: Option<String>,
-    /// Kill the check or CMD if it runs for longer, and count it as failed
+    /// Kill the check or CMD after this time, and count it as failed
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     timeout: Option<Duration>,
     /// Time to collect further changes before rendering

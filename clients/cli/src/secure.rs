@@ -102,7 +102,7 @@ impl Secure {
         let mut pending = PendingFiles::default();
 
         let ca_stem = self.out.join("ca");
-        let advice = "add the other one, or remove it to generate a new CA";
+        let advice = "add the missing file, or remove the existing one to generate a new CA";
         let ca_files = match KeyFiles::read(&ca_stem, advice)? {
             Some(existing) => existing,
             None => {
@@ -235,7 +235,7 @@ impl Secure {
             Some(existing) if existing.contains(&peer_url) => {}
             Some(_) => {
                 return Err(Failure::failed(format!(
-                    "{} was written for another address than {peer_url}; edit it, or remove it to regenerate it",
+                    "{} was generated for a peer URL other than {peer_url}; edit it, or remove it to regenerate it",
                     path.display()
                 )));
             }

@@ -149,7 +149,7 @@ fn lock_text(state: &InspectLockResponse, summary: &LockSummary) -> String {
     if let Some(delay) = &summary.delay {
         let remaining = duration::format_seconds(delay.remaining_s);
         text.push_str(&format!(
-            "delayed for {remaining} because {} was lost\n",
+            "delayed for {remaining} because holder {} was lost\n",
             escape(&delay.lost_owner_id)
         ));
     }

@@ -247,7 +247,7 @@ impl Acquisition {
 
         let mut backoff = Backoff::default();
         while let Err(error) = self.end_on_server(token).await {
-            tracing::debug!(name = self.identity.name, %error, "cannot end the acquisition");
+            tracing::debug!(name = self.identity.name, %error, "cannot release or cancel the acquisition on the server");
             if !error.is_transient() || self.session().remaining_at_server().is_zero() {
                 return;
             }

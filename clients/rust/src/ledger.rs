@@ -99,7 +99,12 @@ impl Ledger {
         if let Some(report) = renewal.report {
             // Revisions only go back if the cluster was reset, for example to a backup.
             if report.revision < renewal.known_revision {
-                return self.mark_lost(Loss::Ended, "the cluster has lost history", now, Duration::MAX);
+                return self.mark_lost(
+                    Loss::Ended,
+                    "the cluster has lost history: its revision went backwards",
+                    now,
+                    Duration::MAX,
+                );
             }
             self.apply(report);
         }

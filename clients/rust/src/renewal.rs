@@ -114,7 +114,8 @@ async fn attempt_renewal(session: &SessionCore) -> Result<(), Error> {
         session.client.call_once(timeout, |channel| send_renewal(session, known_revision, channel)).await;
     let (_, mut response) = response.map_err(|fault| fault.into_error("renewal"))?;
 
-    let beat = response.beats.pop().ok_or_else(|| Error::refused("the renewal's response is empty"))?;
+    let beat =
+        response.beats.pop().ok_or_else(|| Error::refused("the server sent an empty keepalive response"))?;
     if beat.ttl <= 0 {
         // The session no longer exists.
         record_session_end(session, &beat.ended.unwrap_or_default());
@@ -125,7 +126,7 @@ async fn attempt_renewal(session: &SessionCore) -> Result<(), Error> {
         ledger.tracks_acquisitions |= response.tracks_acquisitions;
         // Without a report, the renewal could extend a grant that has been revoked.
         if ledger.tracks_acquisitions && beat.report.is_none() {
-            return Err(Error::refused("the renewal's response has no report"));
+            return Err(Error::refused("the keepalive response lacks the requested acquisition report"));
         }
 
         let report = beat.report.filter(|_| ledger.tracks_acquisitions);
@@ -187,7 +188,7 @@ async fn follow_reports(session: &SessionCore) -> Infallible {
             }
             // This is not fatal, because renewal responses carry the reports too.
             Err(error) => {
-                tracing::debug!(%error, "cannot follow the session");
+                tracing::debug!(%error, "cannot watch the session");
                 tokio::time::sleep(FOLLOW_HEARTBEAT).await;
             }
         }
@@ -208,7 +209,7 @@ async fn sweep_leftovers(session: &SessionCore) -> Infallible {
 
         match session.end_acquisitions(ids).await {
             Ok(()) => swept_revision = revision,
-            Err(error) => tracing::debug!(%error, "cannot end finished acquisitions"),
+            Err(error) => tracing::debug!(%error, "cannot clean up finished acquisitions on the server"),
         }
         tokio::time::sleep(SWEEP_INTERVAL).await;
     }

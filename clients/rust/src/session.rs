@@ -322,8 +322,11 @@ impl SessionCore {
     /// request makes the server read the whole session.
     pub async fn end_acquisitions(&self, ids: Vec<i64>) -> Result<(), Error> {
         self.ids_to_end.lock().extend(&ids);
-        let guard = tokio::time::timeout(self.client.options().request_timeout, self.end_lock.lock()).await;
-        let _guard = guard.map_err(|_| Error::Unknown("earlier releases are still in progress".into()))?;
+        let timeout = self.client.options().request_timeout;
+        let guard = tokio::time::timeout(timeout, self.end_lock.lock()).await;
+        let _guard = guard.map_err(|_| {
+            Error::Unknown(format!("timed out after {timeout:?} waiting for a previous release request"))
+        })?;
 
         // A concurrent caller may already have sent these ids in its batch.
         while ids.iter().any(|id| self.ids_to_end.lock().contains(id)) {
@@ -347,7 +350,10 @@ impl SessionCore {
         // The timeout covers work that cannot be cancelled because it blocks or is never polled.
         let has_stopped = tokio::time::timeout(CLOSE_GRACE * 2, self.running.closed()).await.is_ok();
         if !has_stopped {
-            let text = format!("work under session {:x} has not stopped; the session will expire", self.id);
+            let text = format!(
+                "cannot close session {:x}: its tasks are still running; it will expire instead",
+                self.id
+            );
             return Err(Error::refused(text));
         }
 

@@ -46,7 +46,7 @@ pub(crate) async fn follow_lock(held: Held) {
                 break with_attribution(&event, &ended.by, &ended.reason);
             }
             Ok(Some(_)) => break ENDED_WHILE_DISCONNECTED.to_owned(),
-            Err(error) => break format!("cannot follow the lock: {error}"),
+            Err(error) => break format!("cannot watch the lock: {error}"),
         }
     };
     held.end(&reason);
@@ -105,7 +105,7 @@ impl Campaign {
                 Ok(Some(Event::Progress(_)) | None) => {}
                 Ok(Some(Event::Ended(ended))) => break self.record_end(&ended),
                 Ok(Some(Event::Elected(_) | Event::Waiting(_))) => break ENDED_WHILE_DISCONNECTED.to_owned(),
-                Err(error) => break format!("cannot follow the term: {error}"),
+                Err(error) => break format!("cannot watch the election term: {error}"),
             }
         };
         held.end(&reason);

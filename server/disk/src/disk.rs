@@ -89,7 +89,7 @@ pub trait DiskFile: Send + Sync {
         while written < bytes.len() {
             match self.write_at(&bytes[written..], offset + written as u64) {
                 Ok(0) => {
-                    return Err(io::Error::new(io::ErrorKind::WriteZero, "the disk accepted no bytes"));
+                    return Err(io::Error::new(io::ErrorKind::WriteZero, "the write returned 0 bytes"));
                 }
                 Ok(n) => written += n,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

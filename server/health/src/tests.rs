@@ -120,7 +120,7 @@ async fn closed_port_is_critical_for_every_check_type() {
 }
 
 #[tokio::test]
-async fn url_does_not_lead_to_a_forbidden_address() {
+async fn check_url_cannot_bypass_the_allowed_networks() {
     let (_listener, port) = listen().await;
     let check = parse(&format!("tcp://127.0.0.1:{port}")).unwrap();
 

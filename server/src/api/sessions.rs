@@ -312,7 +312,7 @@ impl SessionService {
         }
         // Reject duplicates, because a full report would be read for each one.
         if request.report && request.sessions.iter().collect::<BTreeSet<_>>().len() < request.sessions.len() {
-            return Err(reason::invalid("a request for reports must not name a session twice"));
+            return Err(reason::invalid("`sessions` must not contain duplicates if `report` is set"));
         }
         self.authorize(author, &request.sessions).await?;
 

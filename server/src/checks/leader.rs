@@ -335,7 +335,7 @@ impl<'a> LeaderState<'a> {
                     tracing::info!(
                         service = request.service,
                         id = request.id,
-                        "removing an instance that stays critical"
+                        "removing an instance whose health check has been critical for too long"
                     );
                     self.running.push(Box::pin(async move {
                         // Ignore errors: the removal is retried after the next failed check.

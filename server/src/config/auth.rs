@@ -55,7 +55,7 @@ fn warn_ineffective_settings(
     let ineffective = [
         (
             auth.audit_log.is_none() && auth.audited != AuditedCalls::None,
-            "--audit-log-calls has no effect without --audit-log: no call is audited; name a file",
+            "--audit-log-calls has no effect without --audit-log; set --audit-log to a file path",
         ),
         (
             jwt.is_none() && !token_options.is_empty(),

@@ -288,7 +288,9 @@ fn check_listeners(
     if tls.trust != Trust::Anyone
         && let Some(url) = urls.find(|url| url.scheme() == Scheme::Http && !is_local(url))
     {
-        warnings.push(format!("--listen-{kind}-urls contains {url}, where callers need no certificate"));
+        warnings.push(format!(
+            "--listen-{kind}-urls contains {url}, which accepts connections without a certificate"
+        ));
     }
     if tls.trust == Trust::System {
         warnings.push(format!(

@@ -165,7 +165,7 @@ mod tests {
 
     // The paused clock does not advance while a blocking lookup runs, so no wait times out.
     #[tokio::test(start_paused = true)]
-    async fn addresses_survive_temporary_failures_only() {
+    async fn cached_addresses_are_kept_only_on_temporary_lookup_failures() {
         let clock = Arc::new(ManualClock::starting_at(0));
         let mut hosts = Hosts::new(clock.clone(), |_| Some(vec![LOOPBACK, REMOTE]));
         assert_eq!(resolve(&hosts, LOOPBACK).await, [REMOTE, LOOPBACK]);

@@ -391,7 +391,7 @@ fn empty_response(status: StatusCode) -> Response<Body> {
 }
 
 fn not_found() -> Response<Body> {
-    text_response(StatusCode::NOT_FOUND, "there is no such key\n")
+    text_response(StatusCode::NOT_FOUND, "key not found\n")
 }
 
 /// Adds the revision of a key's last change as the ETag.

@@ -141,7 +141,7 @@ impl CorruptionCheck {
             tracing::info!(
                 revision = verified_revision.0,
                 members = compared,
-                "members hold the same history as this one"
+                "corruption check passed: the history checksums match"
             );
         }
         Ok(())

@@ -82,7 +82,7 @@ impl Levels {
             tracing::info!(
                 limit,
                 supported = LATEST,
-                "--max-feature-level holds back new features; remove it from all members to complete the upgrade"
+                "--max-feature-level keeps new features disabled; remove it from all members to complete the upgrade"
             );
         }
     }
@@ -198,11 +198,11 @@ impl Raiser {
                 "a member's version is below the cluster's feature level; it cannot join until it is upgraded"
             ),
             Some(Support { supported, .. }) if supported < LATEST => tracing::info!(
-                %member, "a member runs an earlier version; new behaviour waits until all members are upgraded"
+                %member, "a member runs an earlier version; new features stay disabled until all members are upgraded"
             ),
             Some(Support { allowed, .. }) if allowed < LATEST && current < LATEST => tracing::info!(
                 %member, limit = allowed,
-                "a member holds the feature level with --max-feature-level; new behaviour waits until that is removed"
+                "a member has --max-feature-level set; new features stay disabled until the flag is removed"
             ),
             None if has_started && current < LATEST => tracing::info!(
                 %member, "a member is unreachable; new features stay disabled until it returns or is removed"
@@ -223,7 +223,7 @@ impl Raiser {
             Ok(_) if self.view.machine().level() < level => {}
             Ok(_) => tracing::info!(
                 level = self.view.machine().level(),
-                "feature level of the cluster; members of earlier versions can no longer join it"
+                "raised the feature level of the cluster; members of earlier versions can no longer join it"
             ),
             Err(error) => tracing::debug!(?error, "cannot raise the feature level; retrying"),
         }

@@ -364,7 +364,8 @@ impl LocalStore {
             Refusal::LeaseNotFound => Failure::LeaseUnknown,
             Refusal::LeaseExists => Failure::LeaseExists,
             Refusal::NoSpace => Failure::Exhausted(
-                "the storage quota is exceeded; delete keys, compact, then disarm the alarm".into(),
+                "the storage quota is exceeded; delete keys and compact, or raise --quota-backend-bytes"
+                    .into(),
             ),
             Refusal::Corrupt => Failure::Forbidden("the members have different data (alarm CORRUPT)".into()),
             Refusal::Auth(refusal) => Failure::Denied(format!("etcdserver: {}", refusal.text())),

@@ -153,7 +153,7 @@ async fn replace_leader(
     let leader = leader_vote.leader_id.node_id;
     tracing::warn!(
         leader = %MemberId(leader), address = peers.urls(leader),
-        "the leader's process has ended, or a firewall rejects connections to it: electing another"
+        "the leader's process has ended, or a firewall rejects connections to it; starting an election"
     );
 
     // openraft drops a leader's lease when the leader resigns, so submit a resignation without a

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn successor_must_have_stored_the_same_entries_much_faster() {
+    fn handover_requires_a_caught_up_successor_with_a_faster_store() {
         let leader = DiskReport { store_wait_ms: 5_000, ..DiskReport::default() };
         for (stored, store_peak_ms, successor) in [(49, 0, None), (50, 4_000, None), (50, 100, Some(3))] {
             let follower = DiskReport { stored, store_peak_ms, ..DiskReport::default() };
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn priority_decides_between_equally_long_logs() {
+    fn handover_prefers_higher_priority_among_equally_long_logs() {
         let mut cluster = cluster(DiskReport { log_wait_ms: 9_000, ..DiskReport::default() }, None);
         cluster.voters[0].priority = 1;
         assert_eq!(cluster.successor_for_disk(Disk::Log), Some(3));

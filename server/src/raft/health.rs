@@ -34,7 +34,7 @@ impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Problem::DiskStalled(disk) => write!(f, "the disk of the {} is stalled", disk.name()),
-            Problem::NoLeader => f.write_str("the cluster has no leader, or did not answer in time"),
+            Problem::NoLeader => f.write_str("the cluster has no leader, or did not respond in time"),
             Problem::LeaderUnreachable => f.write_str("this member cannot connect to the leader"),
             Problem::QuorumStalled => f.write_str("too many followers have stalled disks to commit writes"),
         }

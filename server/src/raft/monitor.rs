@@ -276,7 +276,7 @@ impl Monitor {
         if table.transferred_term != metrics.current_term
             && let Some((successor, cause)) = self.successor(&cluster)
         {
-            tracing::warn!(to = %MemberId(successor), "handing over the leadership: {cause}");
+            tracing::warn!(to = %MemberId(successor), "transferring leadership: {cause}");
             self.parts.meters.handovers.increment(1);
             table.transferred_term = metrics.current_term;
             let timeout = 2 * self.parts.peers.response_timeout();

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn membership_from_another_leader_starts_no_period() {
+    fn sole_voter_period_requires_this_member_as_leader_and_only_voter() {
         let sole_voter = SoleVoter::new(1);
         sole_voter.on_membership(2, &membership(&[1]));
         assert_eq!(sole_voter.period(), None);

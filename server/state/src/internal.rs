@@ -93,8 +93,9 @@ pub(crate) fn floor_write(floor: Revision) -> Write {
 }
 
 pub(crate) fn decode_floor(stored: &[u8]) -> Result<Revision, Fatal> {
-    let bytes =
-        stored.try_into().map_err(|_| Fatal("the stored floor of internal history is damaged".into()))?;
+    let bytes = stored
+        .try_into()
+        .map_err(|_| Fatal("the stored compaction revision of the internal keys is damaged".into()))?;
     Ok(Revision(i64::from_be_bytes(bytes)))
 }
 

@@ -54,8 +54,8 @@ const CERTIFICATES: &[(&str, Verdict)] = &[
     ("critical-unknown", Refused("unknown critical extension 1.3.6.1.4.1.32473.2")),
     ("stranger", Refused("no trusted CA signed it")),
     ("untrusted", Refused("no trusted CA signed it")),
-    ("impostor", Refused("has another key")),
-    ("impostor-version-1", Refused("has another key")),
+    ("impostor", Refused("has a different key")),
+    ("impostor-version-1", Refused("has a different key")),
     ("version-1", CallerOnly("not valid for any names")),
     ("negative-serial", Refused("negative serial number")),
     ("ca-as-leaf", Accepted),
@@ -83,7 +83,7 @@ const CERTIFICATES: &[(&str, Verdict)] = &[
     ("P-521-sha384", Accepted),
     ("P-521-sha512", Accepted),
     ("rsa-pss", Accepted),
-    ("impostor-P-521", Refused("has another key")),
+    ("impostor-P-521", Refused("has a different key")),
     // Roots.
     ("root-expired", Refused("\"CN=root-expired-ca\" expired on")),
     ("version-1-root-expired", Refused("\"CN=root-expired-ca\" expired on")),
@@ -161,7 +161,7 @@ impl Verdict {
 }
 
 #[test]
-fn tenure_decides_as_the_table_says() {
+fn tenure_accepts_and_rejects_the_expected_certificates() {
     assert_table(&Files::create(), &Launch::program_under_test(), false);
 }
 
@@ -172,7 +172,7 @@ fn refusals_name_their_reason() {
 
 #[test]
 #[ignore = "needs etcd 3.7.4 from .ci/etcd-newest.sh"]
-fn etcd_decides_as_the_table_says() {
+fn etcd_accepts_and_rejects_the_expected_certificates() {
     assert_table(&Files::create(), &NEWEST.server(), true);
 }
 

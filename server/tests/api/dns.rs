@@ -235,7 +235,7 @@ fn addresses_omit_weight_zero_unless_all_have_it() {
 }
 
 #[test]
-fn host_name_resolves_beside_addresses() {
+fn service_with_host_names_and_ip_addresses_resolves_to_all_addresses() {
     let (server, dns_port) = start();
     let client_port = server.launch.client_port;
     register(client_port, "a", "localhost", &json!({}));
@@ -274,7 +274,7 @@ fn hidden_names_and_their_parents_do_not_exist() {
 }
 
 #[test]
-fn member_without_quorum_responds_also_after_a_restart() {
+fn member_without_quorum_serves_dns_even_after_a_restart() {
     let mut cluster = Cluster::prepared(3, &[]);
     let dns_port = free_port();
     cluster.members[0].launch.extra_flags.push(format!("--listen-dns=127.0.0.1:{dns_port}"));

@@ -12,7 +12,7 @@ use tenure_state::{RecordId, Records, Write};
 use tonic::transport::Channel;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const AGREED: &str = "members hold the same history";
+const AGREED: &str = "corruption check passed";
 
 async fn kv(cluster: &Cluster, member: usize) -> KvClient<Channel> {
     KvClient::connect(cluster.members[member].endpoint()).await.unwrap()

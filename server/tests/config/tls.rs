@@ -78,7 +78,7 @@ fn tls_settings_without_effect_are_errors() {
 }
 
 #[test]
-fn partial_protection_causes_a_warning() {
+fn incomplete_peer_tls_configuration_causes_a_warning() {
     const PEER: &str = "--peer-cert-file c --peer-key-file k";
     for (line, expected) in [
         ("--initial-advertise-peer-urls https://a:1", "--peer-cert-file and related flags are not used"),
@@ -86,7 +86,7 @@ fn partial_protection_causes_a_warning() {
         ("--listen-peer-urls https://0.0.0.0:1 --peer-client-cert-auth", "every CA that the system trusts"),
         (
             "--listen-peer-urls https://0.0.0.0:1,http://0.0.0.0:1 --peer-trusted-ca-file f",
-            "http://0.0.0.0:1, where callers need no certificate",
+            "http://0.0.0.0:1, which accepts connections without a certificate",
         ),
     ] {
         let warnings = run_with_env(&format!("{PEER} {line}"), &[]).1;

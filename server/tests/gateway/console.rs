@@ -102,7 +102,7 @@ fn status_names_the_unreachable_members_without_a_quorum() {
 }
 
 #[test]
-fn new_revisions_get_times() {
+fn times_endpoint_reports_when_new_revisions_were_written() {
     let server = Server::start();
     let port = server.launch.client_port;
     let put = || {

@@ -53,14 +53,14 @@ async fn move_leader(cluster: &Cluster, member: usize) {
 }
 
 #[tokio::test]
-async fn one_member_holds_the_level_until_its_limit_is_removed() {
+async fn max_feature_level_on_one_member_limits_the_cluster_until_removed() {
     let mut cluster = Cluster::prepared(2, &[]);
     cluster.members[0].launch.extra_flags.push(limit_flag(HELD));
     start(&mut cluster, &[0, 1]);
     wait_for_level(&cluster, HELD);
 
     move_leader(&cluster, 1).await;
-    wait_for_log(&cluster.members[1], "a member holds the feature level");
+    wait_for_log(&cluster.members[1], "a member has --max-feature-level set");
     cluster.members.iter().for_each(write_key);
     assert_eq!(level_gauges(&cluster.members[0]), [HELD, HELD, LATEST]);
     assert_eq!(level_gauges(&cluster.members[1]), [HELD, LATEST, LATEST]);
@@ -87,7 +87,7 @@ fn member_with_lower_max_feature_level_joins_without_lowering_the_level() {
 }
 
 #[test]
-fn forced_new_cluster_keeps_a_held_level() {
+fn force_new_cluster_respects_max_feature_level() {
     let mut cluster = Cluster::start_with(1, &[&limit_flag(4)]);
     wait_for_level(&cluster, 4);
     let member = &mut cluster.members[0];
@@ -196,7 +196,7 @@ fn replace_last_member(cluster: &mut Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
-async fn held_upgrade_rolls_back_to_earlier_release_under_load() {
+async fn upgrade_with_max_feature_level_rolls_back_to_earlier_release_under_load() {
     let mut cluster = Cluster::prepared(3, &BUSY_FLAGS);
     cluster.members.iter_mut().for_each(|member| member.launch.program = earlier_release());
     start(&mut cluster, &[0, 1, 2]);

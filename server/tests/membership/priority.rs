@@ -40,7 +40,7 @@ fn leadership_follows_the_priorities_across_a_restart() {
 }
 
 #[test]
-fn lowest_priority_leads_until_the_surviving_site_has_its_entries() {
+fn low_priority_voter_leads_until_the_preferred_voter_catches_up() {
     let mut cluster = two_sites();
     cluster.members[SECONDARY].stop();
     write_key(&cluster.members[PRIMARY]);

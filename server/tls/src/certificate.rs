@@ -170,10 +170,10 @@ impl<'a> Certificate<'a> {
 
         let path_length = constraints.and_then(|constraints| constraints.path_len_constraint);
         if path_length.is_some_and(|limit| cas_below > limit as usize) {
-            return refuse("has more CAs below it than its path length allows");
+            return refuse("has a path length constraint that the chain exceeds");
         }
         if !self.allows(usage)? {
-            return refuse("has an extended key usage that excludes this side of a connection");
+            return refuse("has an extended key usage that lacks the required serverAuth or clientAuth");
         }
 
         self.date_problem(now).map_or(Ok(()), |problem| Err(refusal(format!("in its chain, {problem}"))))

@@ -54,9 +54,9 @@ fn certificate_cause(error: &CertificateError) -> Option<&'static str> {
             "no trusted CA signed it, or an intermediate certificate is missing"
         }
         CertificateError::BadSignature => {
-            "the trusted CA with its issuer's name has another key, or an RSA key below 2048 bits"
+            "bad signature: the trusted CA of that name has a different key, or an RSA key below 2048 bits"
         }
-        CertificateError::Revoked => "the CRL lists it or one of its CAs",
+        CertificateError::Revoked => "it or one of its CAs is revoked by the CRL",
         CertificateError::InvalidPurpose => {
             "its extended key usage must allow clientAuth for a client, and serverAuth for a server"
         }
@@ -69,16 +69,16 @@ fn alert_cause(alert: AlertDescription) -> Option<&'static str> {
     Some(match alert {
         AlertDescription::CertificateRequired => "the server requires a client certificate",
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-            "the other side does not trust the CA that signed our certificate"
+            "the remote host does not trust the CA that signed our certificate"
         }
         AlertDescription::CertificateExpired => "our certificate has expired or is not valid yet",
         AlertDescription::CertificateRevoked => "our certificate is revoked",
         AlertDescription::UnsupportedCertificate => {
             "our certificate's extended key usage does not allow this use"
         }
-        AlertDescription::AccessDenied => "the other side does not allow the name in our certificate",
+        AlertDescription::AccessDenied => "the remote host does not allow the name in our certificate",
         AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
-            "the other side refused our certificate; its log has the reason"
+            "the remote host refused our certificate; its log has the reason"
         }
         _ => return None,
     })

@@ -200,7 +200,7 @@ fn convert(error: webpki::Error) -> Error {
         CertExpired { .. } | InvalidCertValidity => "an intermediate certificate has expired",
         CertNotValidYet { .. } => "an intermediate certificate is not valid yet",
         EndEntityUsedAsCa => "an intermediate certificate is not a CA: it lacks basicConstraints CA:TRUE",
-        PathLenConstraintViolated => "an intermediate has more CAs below it than its path length allows",
+        PathLenConstraintViolated => "the chain exceeds the path length constraint of an intermediate CA",
         NameConstraintViolation => "the name constraints of a CA exclude one of its names",
         UnsupportedSignatureAlgorithmContext(_) | UnsupportedSignatureAlgorithmForPublicKeyContext(_) => {
             "unsupported signature algorithm; use SHA-256, SHA-384 or SHA-512 with RSA, P-256, P-384 or \

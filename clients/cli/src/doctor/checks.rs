@@ -110,7 +110,7 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
         return vec![error(
             "no-quorum",
             format!("the cluster has no leader: {cause}"),
-            "start the other members; if their data is lost for good, restart one survivor with \
+            "start the other members; if their data is permanently lost, restart one survivor with \
              --force-new-cluster, or restore a backup",
         )];
     }
@@ -220,7 +220,7 @@ fn low_space(survey: &Survey) -> Option<Finding> {
         warning(
             "low-space",
             format!(
-                "the data takes {percent} % of the quota of member {} ({}); {} of it are current values",
+                "the data uses {percent} % of the quota of member {} ({}); current values use {}",
                 member.label(),
                 format_bytes(quota.unsigned_abs()),
                 format_bytes(report.status.db_size_in_use.unsigned_abs())

@@ -63,7 +63,8 @@ impl Survey {
                 return Ok(Survey { members: Vec::new(), foreign_addresses: Vec::new() });
             }
 
-            let no_list = || Failure::failed("no endpoint lists the members; pass a voter in --endpoints");
+            let no_list =
+                || Failure::failed("no endpoint returned the member list; pass a voter in --endpoints");
             return Err(first_failure.unwrap_or_else(no_list));
         };
         let cluster_id = newest.cluster_id();

@@ -76,7 +76,7 @@ impl Replace {
             let (current, current_urls) = self.check(&client).await?;
             if current != old || current_urls != peer_urls {
                 return Err(Failure::failed(format!(
-                    "member {name} has changed meanwhile; run the command again"
+                    "member {name} was modified concurrently; run the command again"
                 )));
             }
         }
@@ -181,7 +181,7 @@ impl Replace {
 
         if self.peer_urls.is_empty() {
             return format!(
-                "{result} and its usual flags.\nIf their --initial-cluster names no other running member, first \
+                "{result} and its usual flags.\nIf its --initial-cluster lists no other running member, first \
                  change it to:\n  --initial-cluster {cluster}"
             );
         }

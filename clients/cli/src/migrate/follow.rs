@@ -96,7 +96,7 @@ impl Migration {
             let leases = self.leases.count();
             status.set_message(&format!(
                 "revision {reached}, written since the copy: {puts}, removed: {deletes}, leases: \
-                 {leases}; Ctrl-C cuts over"
+                 {leases}; press Ctrl-C to cut over"
             ));
         }
     }

@@ -65,7 +65,7 @@ impl UserCopy {
             None => Ok(()),
             Some(entry) => Err(CopyError::Failed(Failure::failed(format!(
                 "the {entry} exists only at the target, or differs there; nothing was written. Use --again to \
-                 mirror the source, or --keep-others to keep additional rights"
+                 mirror the source, or --keep-others to keep additional permissions"
             )))),
         }
     }
@@ -145,7 +145,7 @@ impl UserCopy {
 
         if !self.kept.is_empty() {
             let kept: Vec<String> = self.kept.iter().map(Entry::to_string).collect();
-            warn(&format!("kept what only the target has: {}", kept.join(", ")));
+            warn(&format!("kept entries that exist only at the target: {}", kept.join(", ")));
         }
         if self.copied.auth_enabled && !self.target_has_auth {
             let condition = if names.is_empty() { "" } else { "set the passwords, then " };

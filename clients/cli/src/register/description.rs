@@ -112,7 +112,7 @@ impl Description {
         let first = self.port.first().ok_or("an instance needs a port")?;
         for (index, port) in self.port.iter().enumerate() {
             if self.port[..index].iter().any(|earlier| earlier.name == port.name) {
-                return Err(format!("port {} needs a name of its own, such as metrics={0}", port.number));
+                return Err(format!("port {} needs a unique name, such as metrics={0}", port.number));
             }
         }
 

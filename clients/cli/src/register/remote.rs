@@ -106,7 +106,7 @@ async fn plan_policy(
         && let Some(other) = other
     {
         return Err(Failure::failed(format!(
-            "{} of {service} is checked with other settings ({}), which apply to all remote instances; \
+            "{} of {service} has different health check settings ({}), which apply to all remote instances; \
              omit --check, or change them with `tenure policy service {service}`",
             other.id,
             format_probe(&current)

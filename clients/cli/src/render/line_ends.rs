@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_tags_after_output_keep_the_line_end() {
+    fn newline_after_a_tag_is_kept_only_on_lines_with_output() {
         assert_eq!(protect("a={% if b %}1{% endif %}\r\nc"), "a={% if b %}1{% endif +%}\r\nc");
         assert_eq!(protect("{{ a }} {# it's a #}\n"), "{{ a }} {# it's a +#}\n");
 

@@ -77,6 +77,6 @@ fn format_age(taken_at: i64) -> String {
         Some(seconds @ 60..3_600) => format!("({} min ago)", seconds / 60),
         Some(seconds @ 3_600..172_800) => format!("({} h ago)", seconds / 3_600),
         Some(seconds) => format!("({} days ago)", seconds / 86_400),
-        None => "(in the future: one of the clocks is wrong)".into(),
+        None => "(in the future; check the clocks of this machine and the member)".into(),
     }
 }

@@ -22,7 +22,7 @@ fn last_backup(member: &Single) -> f64 {
 }
 
 #[test]
-fn keep_deletes_only_the_oldest_backups_of_the_same_cluster() {
+fn rotation_deletes_only_the_oldest_backups_of_the_same_cluster() {
     let member = Single::start(&[]);
     let home = tempfile::tempdir().unwrap();
     let directory = home.path();
@@ -61,7 +61,7 @@ fn keep_deletes_only_the_oldest_backups_of_the_same_cluster() {
 }
 
 #[test]
-fn keep_spares_the_new_backup_and_those_with_later_data_or_times() {
+fn rotation_keeps_the_new_backup_and_those_with_later_revisions_or_times() {
     let member = Single::start(&[]);
     let home = tempfile::tempdir().unwrap();
     let directory = home.path();

@@ -87,7 +87,7 @@ async fn cutover_copies_later_users_policies_and_leases() {
         succeeded && text.contains("both sides agree, except for the passwords of app, late\n"),
         "{text}"
     );
-    assert!(text.contains("only the target has: user local"), "{text}");
+    assert!(text.contains("only at the target: user local"), "{text}");
     assert_eq!(lease(&mut target.client(), 7).await.granted_ttl, 600);
 
     target.ok("user remove local");
@@ -104,7 +104,7 @@ async fn cutover_copies_later_users_policies_and_leases() {
 }
 
 #[test]
-fn migration_overwrites_rights_and_policies_only_on_request() {
+fn migration_overwrites_permissions_and_policies_only_on_request() {
     let source = Single::start(&[]);
     let target = Single::start(&[]);
     let migrate = format!("migrate --from {} --once", source.address());
@@ -126,7 +126,7 @@ fn migration_overwrites_rights_and_policies_only_on_request() {
 }
 
 #[test]
-fn snapshot_import_replaces_passwords_only_with_again() {
+fn snapshot_import_replaces_passwords_only_with_the_again_flag() {
     let home = tempfile::tempdir().unwrap();
     let etcd = Etcd::start(NEW, &home.path().join("etcd"));
     let file = home.path().join("etcd.db").display().to_string();
@@ -199,7 +199,7 @@ async fn rerun_keeps_the_id_of_a_lease_whose_keys_have_changed() {
 }
 
 #[tokio::test]
-async fn copy_with_too_short_a_ttl_is_granted_again() {
+async fn migration_regrants_a_target_lease_whose_ttl_is_too_short() {
     let source = Single::start(&[]);
     let target = Single::start(&[]);
     grant(&mut source.client(), 7, 6000).await;
@@ -228,7 +228,7 @@ async fn cutover_fails_while_the_source_is_being_written() {
     let migrate = format!("migrate --from {} --again", source.address());
     until("the cutover fails", || {
         let output = target.run(&format!("{migrate} --until-caught-up"));
-        !output.status.success() && printed(&output).contains("still being written (first: counter)")
+        !output.status.success() && printed(&output).contains("written to (first key: counter)")
     });
     until("a single copy names its revision", || {
         target.ok(&format!("{migrate} --once")).contains("matches revision")

@@ -252,7 +252,7 @@ async fn write_keys(client: Client, acknowledged: watch::Sender<BTreeSet<String>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an earlier release: TENURE_EARLIER=path/to/tenured"]
-async fn routine_operations_from_earlier_release_lose_nothing() {
+async fn maintenance_and_upgrade_from_earlier_release_keep_data_and_locks() {
     let earlier = PathBuf::from(std::env::var_os("TENURE_EARLIER").expect("TENURE_EARLIER must be set"));
     let current = Launch::program_under_test();
     let port = free_ports(3);

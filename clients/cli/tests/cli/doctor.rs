@@ -170,7 +170,7 @@ fn doctor_finds_expiring_certificates() {
 }
 
 #[test]
-fn doctor_finds_a_held_feature_level() {
+fn doctor_reports_a_feature_level_limited_by_flag() {
     let cluster = Cluster::start_with(1, &["--max-feature-level", "4"]);
     expect_findings(&cluster.members[0].endpoint(), &[], &["feature-level-held"]);
 }

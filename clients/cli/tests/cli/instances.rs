@@ -84,7 +84,7 @@ fn serve_with_token() -> u16 {
 }
 
 #[test]
-fn instance_leaves_before_its_command_is_stopped() {
+fn instance_is_deregistered_before_its_command_is_stopped() {
     let registry = Registry::start();
     let home = tempfile::tempdir().unwrap();
     let ready = home.path().join("ready");
@@ -151,7 +151,7 @@ fn drain_and_maintenance_survive_a_restart() {
 }
 
 #[test]
-fn flags_describe_the_instance() {
+fn register_flags_set_instance_fields_and_are_validated() {
     let registry = Registry::start();
     let _serving = registry
         .spawn("register web --port http=80 --port admin=[::1]:81 --tag canary --version 2.1 --ttl 3s");
@@ -164,7 +164,7 @@ fn flags_describe_the_instance() {
 
     registry.fails("register web --port 80", 75, "--takeover");
     registry.fails("register web --host 127.0.0.1:80 --port 80", 2, "without a scheme or a port");
-    registry.fails("register web --port 80 --port 81", 2, "needs a name");
+    registry.fails("register web --port 80 --port 81", 2, "needs a unique name");
     registry.fails("register web --port 80 --check tcp --check-header 'A: b'", 2, "only an HTTP");
     let stderr =
         registry.fails("register web --port 80 --check http:/ --check-header secret", 2, "NAME: VALUE");
@@ -207,7 +207,7 @@ fn remote_instance_and_its_check_are_registered_in_one_command() {
     registry.wait_for("db", "routable", true);
     registry.ok(&register("a", "/health"));
     assert_eq!(registry.instance("db")["routable"], true);
-    registry.fails(&register("b", "/other"), 1, "a of db is checked with other settings (http:/health)");
+    registry.fails(&register("b", "/other"), 1, "a of db has different health check settings (http:/health)");
 
     let policy = registry.ok("policy service db --down 3");
     assert!(
@@ -251,7 +251,7 @@ fn header_values_are_hidden_from_users_other_than_root() {
 }
 
 #[test]
-fn file_registers_several_instances_as_windows_saves_it() {
+fn register_reads_several_instances_from_a_utf16_file_with_crlf() {
     let registry = Registry::start();
     let port = serve_with_token();
     let file = tempfile::NamedTempFile::new().unwrap();

@@ -135,7 +135,7 @@ fn subcommands_need_only_the_permissions_for_what_they_show() {
 }
 
 #[test]
-fn user_password_gives_a_certificate_user_a_password() {
+fn password_can_be_set_for_a_certificate_only_user() {
     let member = Member::start();
     run_ok(&member.arguments(ROOT, "user add other --no-password"));
     run_ok(&member.arguments(ROOT, "auth enable"));

@@ -53,7 +53,7 @@ fn assert_start_refused(member: &mut Server, reason: &str) {
 }
 
 #[test]
-fn replaced_member_rejoins_with_unchanged_flags_and_its_old_disk_stays_out() {
+fn replaced_member_rejoins_with_unchanged_flags_and_its_old_data_is_refused() {
     let mut cluster = cluster_with_key();
     let old_id = listed(&cluster, 2)["id"].as_str().unwrap().to_owned();
 

@@ -39,7 +39,7 @@ fn maintenance_subcommands_work_on_three_members() {
 
     assert_eq!(run(&["defrag", "--cluster"]).lines().count(), 3);
     assert_eq!(run(&["-o", "json", "alarm", "list"]), "[]\n");
-    assert_eq!(run(&["alarm", "disarm"]), "no alarm was raised\n");
+    assert_eq!(run(&["alarm", "disarm"]), "no alarms are active\n");
 
     let statuses = json_of(&["endpoint", "status", "--cluster", "-o", "json", "--endpoints", &endpoint]);
     let statuses = statuses.as_array().unwrap();

@@ -108,7 +108,7 @@ fn secure_refuses_existing_files_that_do_not_work() {
     assert!(secure(out, &["--hosts", "m=db1", "--users", "app"]).status.success());
 
     assert_refused(&secure(out, &["--hosts", "m=db1", "--names", "balancer"]), "balancer");
-    assert_refused(&secure(out, &["--hosts", "m=db1:4001"]), "another address");
+    assert_refused(&secure(out, &["--hosts", "m=db1:4001"]), "peer URL other than");
     fs::copy(out.join("root.key"), out.join("app.key")).unwrap();
     assert_refused(&secure(out, &["--users", "app"]), "does not belong");
     fs::copy(out.join("root.crt"), out.join("app.crt")).unwrap();
@@ -134,7 +134,7 @@ fn secure_rejects_hosts_that_cannot_form_a_cluster() {
 }
 
 #[test]
-fn secure_hands_out_an_added_ca_and_signs_with_the_one_of_the_key() {
+fn secure_distributes_an_added_ca_and_signs_with_the_ca_matching_the_key() {
     let home = tempfile::tempdir().unwrap();
     let out = home.path().join("out");
     let read = |name: &str| fs::read_to_string(out.join(name)).unwrap();

@@ -151,7 +151,7 @@ fn internal_subcommands_are_never_advertised() {
 }
 
 #[test]
-fn ui_prints_the_address_of_a_search() {
+fn ui_prints_the_console_search_url() {
     let home = tempfile::tempdir().unwrap();
     let cluster = Cluster::start_ready(home.path(), 1, free_ports(1));
     let endpoint = cluster.endpoint(0);

@@ -84,7 +84,7 @@ fn tls_errors_name_their_cause() {
 }
 
 #[test]
-fn plain_openssl_certificates_work() {
+fn certificates_created_with_openssl_defaults_are_accepted() {
     let files = TempDir::new().unwrap();
     let path = |name: &str| files.path().join(name);
     let script = "new='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
@@ -105,7 +105,7 @@ fn plain_openssl_certificates_work() {
 
 /// The holder's certificate changes to a new CA before the member trusts that CA.
 #[test]
-fn lock_survives_a_renewal_that_the_member_refuses_at_first() {
+fn lock_survives_rotation_to_a_client_certificate_not_yet_trusted() {
     let files = TempDir::new().unwrap();
     let path = |name: &str| files.path().join(name);
     let old = CertificateAuthority::new(files.path(), "old");

@@ -107,7 +107,7 @@ async fn undo_leaves_later_changes_leased_keys_and_projected_keys_alone() {
 }
 
 #[tokio::test]
-async fn undo_keeps_a_write_that_follows_its_plan() {
+async fn undo_does_not_overwrite_a_concurrent_write() {
     let member = Single::start(&[]);
     let mut client = member.client();
     let key = |number: usize| format!("{number:03}/{}", "k".repeat(2000));

@@ -231,7 +231,7 @@ async fn retry_repeats_a_slot_until_it_succeeds() {
 }
 
 #[tokio::test]
-async fn clock_far_in_the_future_is_refused_and_blocks_nothing() {
+async fn slot_far_in_the_future_is_refused_and_does_not_block_later_runs() {
     let cluster = Cluster::single();
     let client = cluster.client();
     let now = now_unix_s();

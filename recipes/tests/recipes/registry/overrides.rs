@@ -52,7 +52,7 @@ fn overrides_survive_deregistration_and_expiry() {
 }
 
 #[test]
-fn own_drain_ends_with_the_process_and_does_not_replace_an_operators() {
+fn restart_clears_a_self_drain_but_keeps_an_operator_drain() {
     for (operator_drains, routable) in [(false, true), (true, false)] {
         let by_operator = operator_drains.then(|| drain(End::StayOut, true));
         let mut fixture = changed_instance(by_operator.into_iter().chain([drain(End::StayOut, false)]));

@@ -60,7 +60,7 @@ fn registering_a_remote_instance_again_keeps_its_state() {
 }
 
 #[test]
-fn headers_cannot_break_out_of_the_request() {
+fn health_check_headers_cannot_inject_request_content() {
     let question = Some(Question::Http("/".into()));
     let too_long = "secret".repeat(1_000);
     for (name, value) in

@@ -153,9 +153,9 @@ impl SegmentPool {
 
         match &self.worker {
             PoolWorker::Caller(_) => Err(io::Error::other("no log segment was prepared")),
-            PoolWorker::Thread { prepared, .. } => prepared
-                .recv()
-                .unwrap_or_else(|_| Err(io::Error::other("the thread preparing log segments died"))),
+            PoolWorker::Thread { prepared, .. } => prepared.recv().unwrap_or_else(|_| {
+                Err(io::Error::other("the thread that prepares log segments exited unexpectedly"))
+            }),
         }
     }
 }

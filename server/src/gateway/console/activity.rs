@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn sample_describes_only_its_interval() {
+    fn activity_sample_covers_only_its_interval() {
         let earlier = Snapshot { cumulative: vec![(1.0, 500), (2.0, 500)], count: 500, sum: 0.0 };
         let later = Snapshot { cumulative: vec![(1.0, 500), (2.0, 590)], count: 600, sum: 0.0 };
         let mut activity = Activity::default();

@@ -49,7 +49,7 @@ impl Members {
                     if is_newly_skewed {
                         tracing::warn!(
                             %member, name, ahead_ms,
-                            "the clock of a member differs from the others' by more than a second; check its time synchronisation (NTP)"
+                            "the clock of a member differs from those of the other members by more than a second; check its time synchronisation (NTP)"
                         );
                     }
                 } else if reported.remove(&reading.member) {

@@ -196,21 +196,21 @@ mod tests {
     }
 
     #[test]
-    fn highest_priority_that_keeps_up_is_chosen() {
+    fn transfer_targets_the_caught_up_voter_with_the_highest_priority() {
         assert_eq!(Leader::new().run(99, &[(1, 0, 0), (2, 50, 300)]), Some((2, 10)));
         assert_eq!(Leader::new().run(99, &[(1, 0, 0), (2, 150, 150)]), Some((1, 10)));
         assert_eq!(Leader::new().run(99, &[(1, 0, 0), (2, 0, 5_000)]), Some((1, 20)));
     }
 
     #[test]
-    fn better_voter_that_connects_later_is_awaited() {
+    fn transfer_waits_for_a_higher_priority_voter_that_connects_later() {
         let mut leader = Leader::new();
         assert_eq!(leader.run(3, &[(1, 0, 0)]), None);
         assert_eq!(leader.run(99, &[(1, 0, 0), (2, 0, 0)]), Some((2, 10)));
     }
 
     #[test]
-    fn absence_or_new_term_restarts_the_probation() {
+    fn voter_absence_or_new_term_restarts_the_transfer_delay() {
         let mut leader = Leader::new();
         assert_eq!(leader.run(9, &[(1, 0, 0)]), None);
         assert_eq!(leader.run(1, &[]), None);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn voter_that_fails_to_lead_waits_twice_as_long() {
+    fn failed_leadership_transfer_doubles_the_retry_delay() {
         let mut leader = Leader::new();
         for wait in [10, 20, 40, 80, 160, 320, 640, 640] {
             assert_eq!(leader.run(999, &[(2, 0, 0)]), Some((2, wait)));

@@ -231,7 +231,7 @@ fn rules_for_lease_owners_wait_for_their_feature_level() {
 }
 
 #[test]
-fn claims_replace_the_permissions_for_keys() {
+fn command_with_claims_is_authorized_by_its_claims_instead_of_its_keys() {
     let mut solo = server_with_auth();
     let claiming = |key: &str, write| Command {
         author: Some(author("app", u64::MAX)),

@@ -57,7 +57,7 @@ fn primary_is_the_promoted_holder_of_the_leader_key() {
 }
 
 #[test]
-fn replicas_are_running_and_load_balanced() {
+fn replica_name_omits_starting_and_noloadbalance_nodes() {
     let (server, dns_port) = start_with(&["--dns-patroni=service/"]);
     let port = server.launch.client_port;
     put_primary(port, "demo");

@@ -96,7 +96,7 @@ async fn refusals_are_logged_with_their_requests() {
 }
 
 #[tokio::test]
-async fn basic_authentication_is_logged_as_a_login() {
+async fn basic_authentication_is_recorded_in_the_audit_log() {
     let (server, log) = start_audited().await;
     for password in ["app", "app", "mistyped"] {
         let headers = &basic_auth("app", password);

@@ -16,7 +16,7 @@ async fn waiting_sessions(user: &User) -> Vec<i64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn holder_and_waiter_continue_after_a_login() {
+async fn holder_and_waiter_continue_after_authentication_is_enabled() {
     let server = start_server(&[]);
     let anonymous = User::anonymous(&server).await;
     // A change of users succeeds only once the feature level is raised.

@@ -128,7 +128,7 @@ async fn waiter_leaves_the_queue_when_its_call_or_stream_is_cancelled() {
 }
 
 #[tokio::test]
-async fn invalid_call_fails_alone() {
+async fn invalid_call_does_not_affect_other_calls_on_its_stream() {
     let server = start_server(&[]);
     let user = User::anonymous(&server).await;
     let session = user.open_session().await;

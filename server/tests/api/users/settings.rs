@@ -92,7 +92,7 @@ fn settings_without_effect_cause_warnings() {
 }
 
 #[test]
-fn file_takes_a_list_of_networks_and_recover_root_beside_it() {
+fn config_file_accepts_a_network_list_and_the_recover_root_flag() {
     let dir = tempfile::tempdir().unwrap();
     let settings = "check-networks: [10.0.0.0/8, 192.168.0.0/16]\ndata-dir: data\naudit-log: data/audit\n";
     fs::write(dir.path().join("t.yml"), settings).unwrap();
