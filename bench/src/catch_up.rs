@@ -140,20 +140,21 @@ async fn wait_until_caught_up(
 ) -> Result<Duration, Failure> {
     let started = Instant::now();
     let mut others = session.endpoints.clone();
-    let follower = others.remove(follower);
+    let follower_endpoint = others.remove(follower);
 
-    let mut applied = VecDeque::new();
+    let mut samples = VecDeque::new();
     let check_caught_up = async || {
         // The target is the oldest sample of the others' applied index within `MAX_LAG`.
         let sampled_at = Instant::now();
         let log_end = status::log_end(&others).await?;
-        applied.push_back((sampled_at, log_end.applied_index));
-        while applied.front().is_some_and(|(sampled_at, _)| sampled_at.elapsed() > MAX_LAG) {
-            applied.pop_front();
+        samples.push_back((sampled_at, log_end.applied_index));
+        while samples.front().is_some_and(|(sampled_at, _)| sampled_at.elapsed() > MAX_LAG) {
+            samples.pop_front();
         }
-        let target = applied.front().map_or(u64::MAX, |(_, index)| *index);
+        // If even the new sample is too old, no index counts as caught up in this round.
+        let target = samples.front().map_or(u64::MAX, |(_, index)| *index);
 
-        match status::fetch(&follower).await?.raft_applied_index {
+        match status::fetch(&follower_endpoint).await?.raft_applied_index {
             index if index >= target => Ok(started.elapsed()),
             index => Err(Failure::wrong_response(format!("{index} of {target} entries applied"))),
         }

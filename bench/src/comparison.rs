@@ -80,26 +80,30 @@ impl Comparison {
                 continue;
             }
 
-            let is_same =
-                |row: &Row| row.workload == workload && row.clients == clients && row.metric == metric.name;
-            let index = match self.rows.iter().position(is_same) {
-                Some(index) => index,
-                None => {
-                    self.rows.push(Row {
-                        workload: workload.to_owned(),
-                        clients,
-                        metric: metric.name,
-                        unit: metric.unit,
-                        better: metric.better,
-                        a: Vec::new(),
-                        b: Vec::new(),
-                    });
-                    self.rows.len() - 1
-                }
-            };
-            self.rows[index].a.push(metric.value);
-            self.rows[index].b.extend(other.map(|other| other.value));
+            let row = self.find_or_add_row(workload, clients, metric);
+            row.a.push(metric.value);
+            row.b.extend(other.map(|other| other.value));
         }
+    }
+
+    /// Returns the row of a metric, and adds an empty one in the first round.
+    fn find_or_add_row(&mut self, workload: &str, clients: usize, metric: &Metric) -> &mut Row {
+        let is_same =
+            |row: &Row| row.workload == workload && row.clients == clients && row.metric == metric.name;
+        let index = self.rows.iter().position(is_same).unwrap_or(self.rows.len());
+
+        if index == self.rows.len() {
+            self.rows.push(Row {
+                workload: workload.to_owned(),
+                clients,
+                metric: metric.name,
+                unit: metric.unit,
+                better: metric.better,
+                a: Vec::new(),
+                b: Vec::new(),
+            });
+        }
+        &mut self.rows[index]
     }
 
     pub(crate) fn render(&self, format: Format) -> String {

@@ -96,6 +96,7 @@ impl Failover {
             cluster.retry(POLL_INTERVAL, async || status::find_leader(&session.endpoints).await).await?;
         let survivors: Vec<_> = all.into_iter().filter(|member| *member != leader).collect();
 
+        // Kill the leader, and keep observing for a while after the survivors serve again.
         lock_stats(stats).reset_gaps();
         cluster.stop_member(leader, Signal::KILL).await;
         self.wait_until_serving(stats, &survivors, Instant::now()).await?;
@@ -110,6 +111,7 @@ impl Failover {
             (stats.longest_cluster_gap(now), stats.longest_member_gap(&survivors, now))
         };
 
+        // Restart the member, and time how long it takes to apply what the others have now.
         let target = status::log_end(&session.endpoints).await?.applied_index;
         let started = cluster.restart_member(leader)?;
         let restarted = session.endpoints[leader].clone();

@@ -91,31 +91,10 @@ impl Connection {
     pub(crate) async fn open(endpoint: &Endpoint) -> Result<Self, Failure> {
         let connect_error =
             |reason: String| Failure::disconnected(format!("cannot connect to {endpoint}: {reason}"));
-        let connecting = async {
-            let socket = TcpStream::connect(endpoint.authority.as_str())
-                .await
-                .map_err(|error| connect_error(error.to_string()))?;
-            socket.set_nodelay(true).map_err(|error| connect_error(error.to_string()))?;
-            if !endpoint.is_tls {
-                return handshake(socket).await.map_err(|error| connect_error(error.to_string()));
-            }
-
-            let Some(tls) = endpoint.access.tls.clone() else {
-                return Err(connect_error("https endpoints require --cacert".to_owned()));
-            };
-            // A server name has no brackets around an IPv6 address.
-            let host = endpoint.authority.host().trim_matches(['[', ']']).to_owned();
-            let name = ServerName::try_from(host).map_err(|error| connect_error(error.to_string()))?;
-            let socket = TlsConnector::from(tls)
-                .connect(name, socket)
-                .await
-                .map_err(|error| connect_error(error.to_string()))?;
-            handshake(socket).await.map_err(|error| connect_error(error.to_string()))
-        };
-
-        let requests = tokio::time::timeout(CONNECT_TIMEOUT, connecting)
+        let requests = tokio::time::timeout(CONNECT_TIMEOUT, dial(endpoint))
             .await
-            .map_err(|_| connect_error(format!("no response within {CONNECT_TIMEOUT:?}")))??;
+            .map_err(|_| connect_error(format!("no response within {CONNECT_TIMEOUT:?}")))?
+            .map_err(connect_error)?;
 
         let mut connection = Self { requests, authority: endpoint.authority.clone(), authorization: None };
         connection.authorization = endpoint.access.token(&connection).await?;
@@ -137,6 +116,24 @@ impl Connection {
         }
         Method { requests: self.requests.clone(), head }
     }
+}
+
+/// Opens a TCP connection, and starts TLS if the endpoint uses it, then HTTP/2.
+async fn dial(endpoint: &Endpoint) -> Result<SendRequest<Bytes>, String> {
+    let socket = TcpStream::connect(endpoint.authority.as_str()).await.map_err(|error| error.to_string())?;
+    socket.set_nodelay(true).map_err(|error| error.to_string())?;
+    if !endpoint.is_tls {
+        return handshake(socket).await.map_err(|error| error.to_string());
+    }
+
+    let Some(tls) = endpoint.access.tls.clone() else {
+        return Err("https endpoints require --cacert".to_owned());
+    };
+    // A server name has no brackets around an IPv6 address.
+    let host = endpoint.authority.host().trim_matches(['[', ']']).to_owned();
+    let name = ServerName::try_from(host).map_err(|error| error.to_string())?;
+    let socket = TlsConnector::from(tls).connect(name, socket).await.map_err(|error| error.to_string())?;
+    handshake(socket).await.map_err(|error| error.to_string())
 }
 
 /// Starts HTTP/2, and a task that drives the connection.

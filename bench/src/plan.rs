@@ -231,12 +231,15 @@ impl Plan {
 
     /// Builds the load settings of one case for a running cluster.
     fn session(&self, case: Case, cluster: &Cluster, stop: &Stop) -> Result<Session, String> {
-        let (clients, warmup, duration, keys) = match case.kind {
-            // The client count is the number of watchers here; the number of writers is fixed.
-            Kind::Watch => (PUTTERS, self.warmup, self.duration, self.data.keys),
-            Kind::Restart => (case.clients, Duration::ZERO, RESTART_LOAD_TIMEOUT, self.restart_keys),
-            _ => (case.clients, self.warmup, self.duration, self.data.keys),
-        };
+        // For `watch`, the client count is the number of watchers; the number of writers is fixed.
+        let clients = if case.kind == Kind::Watch { PUTTERS } else { case.clients };
+
+        // `restart` writes each of its keys once, instead of running for a given time.
+        let is_restart = case.kind == Kind::Restart;
+        let warmup = if is_restart { Duration::ZERO } else { self.warmup };
+        let duration = if is_restart { RESTART_LOAD_TIMEOUT } else { self.duration };
+        let keys = if is_restart { self.restart_keys } else { self.data.keys };
+
         let rate = (case.kind == Kind::MassExpiry).then_some(f64::from(self.mass_expiry_rate));
         let endpoints = cluster.endpoints();
 

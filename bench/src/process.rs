@@ -93,7 +93,7 @@ fn ticks_to_duration(ticks: u64) -> Duration {
 fn parse_cpu_ticks(stat: &str) -> Option<u64> {
     // The process name (field 2) may contain spaces and parentheses, so count from the last `)`.
     let (_, after_name) = stat.rsplit_once(')')?;
-    // `utime` and `stime` are the fields 14 and 15 in proc(5).
+    // `after_name` starts with field 3.
     let mut fields = after_name.split_ascii_whitespace().skip(11);
 
     let user_ticks: u64 = fields.next()?.parse().ok()?;

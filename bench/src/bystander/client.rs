@@ -142,6 +142,7 @@ impl<'a> Client<'a> {
             // The flag is read first, so that the last request starts after the job has ended.
             is_last = *self.is_finishing.borrow();
 
+            // The timer records the latency when it is dropped, also if this future is cancelled.
             let timer = Timer { started: Instant::now(), longest };
             while let Err(failure) = request(&connection).await {
                 sleep(PAUSE).await;

@@ -101,7 +101,7 @@ impl Job {
                 writes::load_twice(driver).await?;
                 writes::compact(driver).await
             }
-            _ => writes::load(driver, 0).await,
+            _ => writes::load(driver, writes::NO_LEASE).await,
         }
     }
 
@@ -119,7 +119,10 @@ impl Job {
             Self::RangeCompare => reads::range_compare(driver).await,
             Self::Hash => driver.call(HASH_KV, &HashKvRequest::default()).await,
             Self::Pages => reads::read_in_pages(driver).await,
-            Self::Snapshot => driver.download(SNAPSHOT, &SnapshotRequest::default(), 1).await,
+            Self::Snapshot => {
+                let bytes_min = 1;
+                driver.download(SNAPSHOT, &SnapshotRequest::default(), bytes_min).await
+            }
             Self::KeysOnly => {
                 driver.download(RANGE, &RangeRequest { keys_only: true, ..all }, keys * KEY_BYTES).await
             }
@@ -147,7 +150,8 @@ impl Job {
                 driver.download(DELETE_RANGE, &delete, keys * VALUE_BYTES).await
             }
             Self::DeleteWatched => {
-                let watch = reads::Watch::open(driver, 0).await?;
+                let from_next_change = 0;
+                let watch = reads::Watch::open(driver, from_next_change).await?;
                 tokio::try_join!(writes::delete_all(driver), watch.receive_all(driver)).map(drop)
             }
             Self::Revoke => {

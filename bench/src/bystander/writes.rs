@@ -23,6 +23,8 @@ const GRANTING_CLIENTS: usize = 256;
 /// A prime above any number of keys. Its multiples visit each key once, in scattered order.
 const STRIDE: u64 = 2_654_435_761;
 
+/// Lease ID of keys that have no lease.
+pub(super) const NO_LEASE: i64 = 0;
 /// ID of the lease to which all keys are attached.
 const SHARED_LEASE: i64 = 1;
 /// TTL in seconds of leases that must not expire.
@@ -45,8 +47,8 @@ pub(super) async fn load(driver: &Driver<'_>, lease: i64) -> Result<(), Failure>
 
 /// Writes every key twice, so that each has one old version to compact.
 pub(super) async fn load_twice(driver: &Driver<'_>) -> Result<(), Failure> {
-    load(driver, 0).await?;
-    load(driver, 0).await
+    load(driver, NO_LEASE).await?;
+    load(driver, NO_LEASE).await
 }
 
 pub(super) async fn load_with_lease(driver: &Driver<'_>) -> Result<(), Failure> {
@@ -79,7 +81,8 @@ pub(super) async fn load_expiring_leases(driver: &Driver<'_>) -> Result<(), Fail
 /// Grants `--leases` leases with one key each. `ttl` is evaluated for each grant.
 async fn grant_with_keys(driver: &Driver<'_>, ttl: impl Fn() -> i64) -> Result<(), Failure> {
     let grant_one = async |connection: &Connection, number| {
-        let lease = grant(connection, 0, ttl()).await?;
+        let any_id = 0;
+        let lease = grant(connection, any_id, ttl()).await?;
         connection.method(PUT).call(&driver.put(number, VALUE_BYTES, lease)).await.map(drop)
     };
     driver.concurrently(GRANTING_CLIENTS, driver.settings.leases, grant_one).await.map(drop)
@@ -119,7 +122,7 @@ pub(super) async fn put_each(
     size: u64,
 ) -> Result<(), Failure> {
     let put = async |connection: &Connection, number| loop {
-        match connection.method(PUT).call(&driver.put(number, size, 0)).await {
+        match connection.method(PUT).call(&driver.put(number, size, NO_LEASE)).await {
             Err(failure) if failure.message.contains("too many requests") => sleep(RETRY_PAUSE).await,
             result => return result.map(drop),
         }

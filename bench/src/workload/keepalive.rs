@@ -108,6 +108,7 @@ impl Renewer {
 
     /// Keeps up to `window` renewals in flight until the run is over, then awaits their responses.
     async fn renew(mut self, run: &Arc<Run>, caller_id: usize) -> Result<(), Failure> {
+        // A ticket is kept across iterations, because responses may arrive before it is due.
         let mut ticket = None;
         let mut is_finished = false;
 
@@ -121,17 +122,18 @@ impl Renewer {
             }
 
             tokio::select! {
-                            biased;
-                            response = self.incoming.next(), if self.in_flight > 0 => {
-                                let response = response?.ok_or_else(|| Failure::disconnected("the server ended the keepalive stream"))?;
-                                self.handle_response(decode(response)?, run, caller_id);
-                            }
-                            () = wait(run, ticket), if ticket.is_some() => {
-            if let Some(ticket) = ticket.take() {
-                self.send(ticket)?;
+                biased;
+                response = self.incoming.next(), if self.in_flight > 0 => {
+                    let ended = || Failure::disconnected("the server ended the keepalive stream");
+                    let response = response?.ok_or_else(ended)?;
+                    self.handle_response(decode(response)?, run, caller_id);
+                }
+                () = wait(run, ticket), if ticket.is_some() => {
+                    if let Some(ticket) = ticket.take() {
+                        self.send(ticket)?;
+                    }
+                }
             }
-                            }
-                        }
         }
     }
 

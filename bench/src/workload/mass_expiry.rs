@@ -64,9 +64,9 @@ impl MassExpiry {
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         let keys = session.keys.resized(self.leases).map_err(Failure::setup)?;
-        let size = session.keys.key(0).len();
+        let key_bytes = session.keys.key(0).len();
         let background_keys =
-            Keys::new(BACKGROUND_PREFIX, size, session.keys.count).map_err(Failure::setup)?;
+            Keys::new(BACKGROUND_PREFIX, key_bytes, session.keys.count).map_err(Failure::setup)?;
 
         // Watch before granting, so that no deletion is missed.
         let stream = Stream::open(&connections[0], std::iter::once(keys.all())).await?;
@@ -110,6 +110,7 @@ impl MassExpiry {
         };
         let baseline_entries = extra_entries(start_index, middle_index, "put before", &baseline);
         let expiry_entries = extra_entries(middle_index, end_index, "put", &expiring);
+
         let first_expiry = baseline_end + BASELINE_MARGIN;
         let last_deletion = deletions.iter().flatten().max();
         let expiry_time = last_deletion.map(|last| last.saturating_duration_since(first_expiry));

@@ -205,6 +205,7 @@ struct Deregistrar {
 impl Caller for Deregistrar {
     async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
         let instance = &self.instances[ticket.number as usize];
+        // Incarnation 0 matches any incarnation.
         let request =
             DeregisterRequest { service: instance.service.clone(), id: instance.id.clone(), incarnation: 0 };
         self.deregister.call(&request).await?;

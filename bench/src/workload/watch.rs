@@ -90,6 +90,7 @@ impl Watch {
         let values = session.values();
         let writers = run.spawn(session.callers(&connections, |connection, index| Putter {
             method: connection.method(PUT),
+            // Puts go to random keys if all keys are watched, and otherwise to the one watched key.
             keys: self.whole.then(|| session.keys.clone()),
             key: session.keys.key(0),
             values: values.clone(),
@@ -182,6 +183,7 @@ impl Stream {
         requests: impl Iterator<Item = (Bytes, Bytes)>,
     ) -> Result<Self, Failure> {
         let (mut outgoing, incoming) = connection.method(WATCH).open().await?;
+        // IDs count from 1, so the last ID is also the number of watchers.
         let mut watch_id = 0;
         for (key, range_end) in requests {
             watch_id += 1;
