@@ -40,6 +40,7 @@ pub fn parse(mut command: Command, args: Vec<OsString>) -> ArgMatches {
 /// becomes `get --endpoints X KEY`.
 fn move_subcommand_first(command: &Command, args: Vec<OsString>) -> Vec<OsString> {
     let mut rest: VecDeque<OsString> = args.iter().cloned().collect();
+    // The program name stays first.
     let mut reordered: Vec<OsString> = rest.pop_front().into_iter().collect();
 
     let mut flags = Vec::new();

@@ -85,6 +85,20 @@ fn parse_check(text: &str) -> Result<Check, String> {
 impl RequestFlags {
     /// Adds the headers and TLS settings to a check, and validates the result.
     pub fn apply(&self, mut check: HealthCheck) -> Result<HealthCheck, String> {
+        self.add_headers(&mut check)?;
+
+        if self.check_insecure || self.check_cacert.is_some() {
+            let tls = check.tls.as_mut().ok_or("--check-cacert and --check-insecure need an HTTPS check")?;
+            tls.skip_verify = self.check_insecure;
+            tls.ca_pem = self.check_cacert.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
+        }
+
+        validate_check(&check).map_err(|refusal| refusal.to_string())?;
+        Ok(check)
+    }
+
+    /// Adds each `--check-header` to `check`. `@FILE` stands for a file with one header per line.
+    fn add_headers(&self, check: &mut HealthCheck) -> Result<(), String> {
         for header in &self.check_header {
             let lines = match header.strip_prefix('@') {
                 Some(path) => {
@@ -92,6 +106,7 @@ impl RequestFlags {
                 }
                 None => vec![header.clone()],
             };
+
             for line in lines.iter().filter(|line| !line.trim().is_empty()) {
                 // The error does not quote the header, which may be a secret.
                 let (name, value) =
@@ -104,15 +119,7 @@ impl RequestFlags {
                 *joined += value.trim();
             }
         }
-
-        if self.check_insecure || self.check_cacert.is_some() {
-            let tls = check.tls.as_mut().ok_or("--check-cacert and --check-insecure need an HTTPS check")?;
-            tls.skip_verify = self.check_insecure;
-            tls.ca_pem = self.check_cacert.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
-        }
-
-        validate_check(&check).map_err(|refusal| refusal.to_string())?;
-        Ok(check)
+        Ok(())
     }
 }
 
@@ -226,6 +233,7 @@ impl LocalCheck {
         let timeout = self.times.timeout;
         match &self.check {
             Check::Probe(probe) => {
+                // Unlike a check that members run, a local check may connect to any address.
                 tenure_health::probe(probe, &self.host, self.port, timeout, |_| true).await
             }
             Check::Exec { script } => match tokio::time::timeout(timeout, run_script(script)).await {

@@ -13,6 +13,7 @@ pub struct Denials {
 
 impl Denials {
     /// Returns the result of reading an object of this kind, or `None` if the read was refused.
+    /// Records the outcome for [`Denials::finish`].
     pub fn permit<T>(&mut self, kind: &'static str, read: Result<T, Failure>) -> Result<Option<T>, Failure> {
         match read {
             Ok(value) => {

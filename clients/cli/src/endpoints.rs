@@ -117,6 +117,7 @@ impl Endpoints {
     }
 
     /// Returns the endpoint for an address in any form that [`endpoint_url`] understands.
+    /// Also records the connection flags for [`add_hint`].
     fn endpoint(&self, address: &str) -> Result<Endpoint, Failure> {
         self.record_target();
         let files = self.certificates.files_for(address)?;
@@ -184,19 +185,21 @@ impl Endpoints {
     /// Connects to the first member that responds, without logging in.
     async fn connect_first(&self) -> Result<(String, Channel), Failure> {
         let mut errors = Vec::new();
-        let mut silent = None;
+        let mut first_unresponsive = None;
         for address in self.addresses() {
             match self.dial(self.endpoint(address)?).await {
                 Ok(channel) if self.responds(channel.clone()).await => {
                     return Ok((address.to_owned(), channel));
                 }
-                Ok(channel) => silent = silent.or(Some((address.to_owned(), channel))),
+                Ok(channel) => {
+                    first_unresponsive = first_unresponsive.or(Some((address.to_owned(), channel)))
+                }
                 Err(cause) => errors.push(format!("{address} ({cause})")),
             }
         }
 
         // Without a better choice, wait for a member that may only be slow.
-        if let Some(connection) = silent {
+        if let Some(connection) = first_unresponsive {
             return Ok(connection);
         }
 
@@ -210,49 +213,68 @@ impl Endpoints {
 
 /// Adds a hint to a failure: how to authenticate, why TLS failed, or how many members are reachable.
 pub async fn add_hint(result: Result<u8, Failure>) -> Result<u8, Failure> {
-    let result = result.map_err(|failure| {
-        let text = failure.to_string();
-        match ADVICE.iter().find(|(suffix, _)| text.ends_with(suffix)) {
-            Some((_, advice)) => failure.with_message(format!("{text}; {advice}")),
-            None => failure,
-        }
-    });
-
-    if let (Err(failure), Some((addresses, files))) = (&result, TARGET.get())
-        && failure.may_be_caused_by_tls()
-        && let Some(problem) = handshake::diagnose(addresses, files.as_ref()).await
-    {
-        // With several members, the command may have failed at another one, or after a write.
-        let text = if addresses.contains(',') && !failure.to_string().starts_with(UNREACHABLE) {
-            format!("{problem} ({failure})")
-        } else {
-            problem
-        };
-        return result.map_err(|failure| failure.with_message(text));
-    }
-
-    let (Err(failure), Some(client)) = (&result, CLIENT.get()) else { return result };
-    if !failure.had_no_response() {
-        return result;
-    }
-
-    // A call without a response does not reveal the cause, so query the members' status.
-    let availability = client.availability().await;
-    let text = match availability.answering {
-        0 => unreachable_message(&failure.to_string()),
-        _ if availability.leader => return result,
-        reachable => {
-            let members = availability.members;
-            let quorum = availability.members / 2 + 1;
-            let hint = if reachable < quorum {
-                format!("a quorum needs {quorum}: start the other members")
-            } else {
-                "an election is in progress: retry".into()
-            };
-            format!("no leader: {reachable} of {members} members reachable, {hint} ({failure})")
-        }
+    let failure = match result {
+        Ok(code) => return Ok(code),
+        Err(failure) => add_advice(failure),
     };
-    result.map_err(|failure| failure.with_message(text))
+
+    let explanation = match explain_tls_failure(&failure).await {
+        Some(text) => Some(text),
+        None => explain_outage(&failure).await,
+    };
+    match explanation {
+        Some(text) => Err(failure.with_message(text)),
+        None => Err(failure),
+    }
+}
+
+/// Appends the [`ADVICE`] for the server's message, if there is any.
+fn add_advice(failure: Failure) -> Failure {
+    let text = failure.to_string();
+    match ADVICE.iter().find(|(suffix, _)| text.ends_with(suffix)) {
+        Some((_, advice)) => failure.with_message(format!("{text}; {advice}")),
+        None => failure,
+    }
+}
+
+/// Probes the endpoints, and returns a new message if their TLS setup explains `failure`.
+async fn explain_tls_failure(failure: &Failure) -> Option<String> {
+    let (addresses, files) = TARGET.get()?;
+    if !failure.may_be_caused_by_tls() {
+        return None;
+    }
+    let problem = handshake::diagnose(addresses, files.as_ref()).await?;
+
+    // With several members, the command may have failed at another one, or after a write.
+    let keeps_original = addresses.contains(',') && !failure.to_string().starts_with(UNREACHABLE);
+    Some(if keeps_original { format!("{problem} ({failure})") } else { problem })
+}
+
+/// Queries the members' status after a call without a response, which does not reveal the cause.
+/// Returns a new message if no member is reachable or there is no leader.
+async fn explain_outage(failure: &Failure) -> Option<String> {
+    let client = CLIENT.get()?;
+    if !failure.had_no_response() {
+        return None;
+    }
+
+    let availability = client.availability().await;
+    let reachable = availability.answering;
+    if reachable == 0 {
+        return Some(unreachable_message(&failure.to_string()));
+    }
+    if availability.leader {
+        return None;
+    }
+
+    let members = availability.members;
+    let quorum = members / 2 + 1;
+    let hint = if reachable < quorum {
+        format!("a quorum needs {quorum}: start the other members")
+    } else {
+        "an election is in progress: retry".into()
+    };
+    Some(format!("no leader: {reachable} of {members} members reachable, {hint} ({failure})"))
 }
 
 /// Adds advice to the connection errors of all endpoints.

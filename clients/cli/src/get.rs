@@ -90,6 +90,7 @@ impl Get {
         let end = match &self.to {
             Some(end) => key_bytes(end, self.hex)?,
             None if self.prefix => end_of_prefix(&key).to_vec(),
+            // An empty end selects the key alone.
             None if self.author => Vec::new(),
             None => return self.print_key(&client, &key).await,
         };

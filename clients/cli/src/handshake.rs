@@ -31,6 +31,8 @@ pub async fn diagnose(addresses: &str, files: Option<&TlsFiles>) -> Option<Strin
     futures::future::join_all(checks).await.into_iter().flatten().next()
 }
 
+/// Probes one address with and without TLS. Returns `None` if it finds no TLS problem, which
+/// includes an address that cannot be reached.
 async fn find_problem(address: &str, files: Option<&TlsFiles>) -> Option<String> {
     let url: Uri = endpoint_url(address, files.is_some()).ok()?.parse().ok()?;
     let host = url.host()?.trim_matches(['[', ']']);
@@ -38,7 +40,8 @@ async fn find_problem(address: &str, files: Option<&TlsFiles>) -> Option<String>
     let socket = TcpStream::connect((host, port)).await.ok()?;
 
     let Some(files) = files else {
-        // One address may serve both schemes.
+        // The command used no TLS, so check whether the member requires it. One address may serve
+        // both schemes.
         if responds(socket).await.is_ok() {
             return None;
         }
@@ -54,6 +57,7 @@ async fn find_problem(address: &str, files: Option<&TlsFiles>) -> Option<String>
         return speaks_tls.then(|| advice.to_owned());
     };
 
+    // The command used TLS, so repeat its handshake to obtain the error.
     let trust = match &files.ca {
         Some(path) => TrustStore::from_pem(&read(path)?).ok()?,
         None => TrustStore::system()?,
@@ -64,6 +68,7 @@ async fn find_problem(address: &str, files: Option<&TlsFiles>) -> Option<String>
         return Some(format!("{}{}", tenure_tls::explain(error), advice(error)));
     }
 
+    // The response was not TLS at all, so check whether the member serves clear text.
     let socket = TcpStream::connect((host, port)).await.ok()?;
     let speaks_plain = responds(socket).await.is_ok();
     speaks_plain.then(|| "the member does not use TLS; use http://, without --cacert and --cert".to_owned())

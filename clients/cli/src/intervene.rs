@@ -219,6 +219,7 @@ impl Deregister {
         }
 
         let text = format!("{} of {} is not registered any more", self.id, self.service);
+        // Incarnation 0 matches any incarnation, and also discards the ID's saved overrides.
         let request = DeregisterRequest { service: self.service, id: self.id, incarnation: 0 };
         client.admin().deregister(request).await?;
         print_line(&text)

@@ -213,15 +213,15 @@ impl AcquireArgs {
         name: &str,
         session: &Session,
     ) -> Result<T, Failure> {
-        let acquired = signals::unless_signalled(async {
+        let waiting = signals::unless_signalled(async {
             tokio::select! {
                 acquired = acquisition => acquired,
                 never = wait_progress::show_progress(session.client(), name, session.id()) => match never {},
             }
         });
 
-        let acquired = acquired.await.map_err(Failure::before_command)?;
-        let acquired = acquired.map_err(|signal| interrupted(signal, name))?;
+        let result_or_signal = waiting.await.map_err(Failure::before_command)?;
+        let acquired = result_or_signal.map_err(|signal| interrupted(signal, name))?;
         acquired.map_err(|error| acquire_failure(error, self.wait_limit().is_some()))
     }
 
@@ -293,6 +293,7 @@ pub async fn release_or_warn(
         Ok(Err(signal)) => {
             warn(&format!("release interrupted by {}; {consequence}", signals::name(signal)));
         }
+        // The signal handlers could not be installed, so no release was attempted.
         Err(failure) => warn(&format!("{consequence}: {failure}")),
     }
 }

@@ -156,6 +156,8 @@ impl Migrate {
 
         let replaces_all = self.prefix.is_empty() && !self.keep_others;
         let mut revisions = interruptible(&mut signals, Revisions::new(&migration, replaces_all)).await?;
+
+        // Copy, then follow the changes until the cutover. Start again if following misses any.
         let revision = loop {
             interruptible(&mut signals, revisions.raise(&migration)).await?;
             let copied_revision = interruptible(&mut signals, self.copy(&migration, target_is_empty)).await?;

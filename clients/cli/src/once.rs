@@ -83,6 +83,7 @@ pub async fn record_result(started: &Started, result: &Result<u8, Failure>) {
         Ok(Ok(Ok(()))) => return,
         Ok(Ok(Err(error))) => error.to_string(),
         Ok(Err(signal)) => format!("received {}", signals::name(signal)),
+        // The signal handlers could not be installed, so nothing was recorded.
         Err(failure) => failure.to_string(),
     };
     warn(&format!("cannot record the result of {}: {cause}", started.name()));
@@ -102,7 +103,10 @@ fn parse_period(text: &str) -> Result<Duration, String> {
             rest = tail;
         }
     }
-    if rest == text {
+
+    // Without weeks or days, a number without a unit is allowed and means seconds.
+    let is_plain_duration = rest == text;
+    if is_plain_duration {
         period = duration::parse(text).map_err(|_| syntax_error())?;
     } else if !rest.is_empty() {
         period += tenure_units::parse_duration(rest).map_err(|_| syntax_error())?;

@@ -98,15 +98,16 @@ impl Columns {
         let rows = header.into_iter().chain(rows);
         let rows: Vec<Vec<String>> = rows.map(|row| row.iter().map(|cell| escape(cell)).collect()).collect();
 
+        let widths = &mut self.0;
         for row in &rows {
-            self.0.resize(self.0.len().max(row.len()), 0);
-            for (width, cell) in self.0.iter_mut().zip(row) {
+            widths.resize(widths.len().max(row.len()), 0);
+            for (width, cell) in widths.iter_mut().zip(row) {
                 *width = cell.chars().count().min(COLUMN_WIDTH_MAX).max(*width);
             }
         }
 
         let line = |row: &Vec<String>| {
-            let cells = row.iter().zip(&self.0).map(|(cell, width)| format!("{cell:width$}"));
+            let cells = row.iter().zip(widths.iter()).map(|(cell, width)| format!("{cell:width$}"));
             cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
         };
         rows.iter().map(line).collect::<Vec<_>>().join("\n")

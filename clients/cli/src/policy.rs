@@ -207,7 +207,7 @@ impl Lock {
         let fields = vec![
             Field::new("capacity", "capacity", policy.capacity),
             Field::new("delaySeconds", "lock delay in seconds", policy.delay_s),
-            setting(
+            with_default(
                 Field::new("queueMax", "maximum queue length", policy.queue_max),
                 default_queue_max,
                 self.output,
@@ -253,7 +253,7 @@ impl Election {
             Field::new("lockDelaySeconds", "lock delay in seconds", policy.lock_delay_s),
             Field::new("minTenureSeconds", "minimum term in seconds", policy.min_tenure_s),
             Field::new("preemption", "preemption", preemption),
-            setting(
+            with_default(
                 Field::new(
                     "preemptionGraceSeconds",
                     "preemption grace in seconds",
@@ -262,7 +262,7 @@ impl Election {
                 default_grace_s,
                 self.output,
             ),
-            setting(
+            with_default(
                 Field::new("historyTerms", "terms kept in history", policy.history_terms),
                 default_history_terms,
                 self.output,
@@ -319,6 +319,7 @@ impl Service {
         let check = policy.check.get_or_insert_default();
         if let Some(requested) = self.check.clone() {
             let requested = self.request.apply(*requested).map_err(Failure::usage)?;
+            // `--check` keeps the settings that have flags of their own.
             let HealthCheck { endpoint, every_s, timeout_ms, .. } = std::mem::take(check);
             *check = HealthCheck { endpoint, every_s, timeout_ms, ..requested };
         }
@@ -366,7 +367,7 @@ fn service_fields(policy: &ServicePolicy, format: Format) -> Vec<Field> {
 
     let mut fields: Vec<Field> = settings
         .iter()
-        .map(|&(key, label, set, in_force)| setting(Field::new(key, label, set), in_force, format))
+        .map(|&(key, label, set, in_force)| with_default(Field::new(key, label, set), in_force, format))
         .collect();
     if format == Format::Json {
         let in_force = settings.iter().map(|&(key, _, _, in_force)| (key.to_owned(), in_force.into()));
@@ -376,7 +377,7 @@ fn service_fields(policy: &ServicePolicy, format: Format) -> Vec<Field> {
 }
 
 /// Replaces an unset value by its default in the table.
-fn setting(field: Field, default: i64, format: Format) -> Field {
+fn with_default(field: Field, default: i64, format: Format) -> Field {
     if format == Format::Table && field.value == 0 {
         return Field { value: default.into(), ..field }.note("(default)");
     }

@@ -217,6 +217,7 @@ impl Instances {
     async fn wait_for_loss(&self) -> Lost {
         let wait = async |LocalInstance { service, id, registered }: &LocalInstance| {
             registered.replaced().await;
+            // Stopping the heartbeats on purpose also ends the wait above, but is not a loss.
             if self.leaving.get() {
                 std::future::pending::<()>().await;
             }

@@ -147,7 +147,7 @@ impl Renderer {
 
     /// Runs one pass. Returns its last failure, after printing the others.
     async fn run_once(&mut self) -> Result<(), Failure> {
-        let mut failures = self.pass(&Values::new(self.client.clone())).await;
+        let mut failures = self.run_pass(&Values::new(self.client.clone())).await;
         let last = failures.pop();
         for failure in failures {
             warn(&failure.to_string());
@@ -167,7 +167,7 @@ impl Renderer {
         loop {
             let values = Values::new(self.client.clone());
             triggers.start_pass();
-            let failures = self.pass(&values).await;
+            let failures = self.run_pass(&values).await;
             let failures: Vec<String> = failures.iter().map(Failure::to_string).collect();
             triggers.finish_pass(&values);
 
@@ -179,6 +179,8 @@ impl Renderer {
             }
             reported = failures;
 
+            // Wait for the next trigger. After a failure, retry with a growing delay even without
+            // one.
             if !reported.is_empty() {
                 let _ = tokio::time::timeout(retry_delay, triggers.next()).await;
                 retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
@@ -194,16 +196,17 @@ impl Renderer {
     }
 
     /// Updates all files and reloads if necessary. A failing template does not hold back the others.
-    async fn pass(&mut self, values: &Arc<Values>) -> Vec<Failure> {
+    async fn run_pass(&mut self, values: &Arc<Values>) -> Vec<Failure> {
         let mut failures = Vec::new();
         let mut written = Vec::new();
         for (template, target) in &mut self.files {
-            let result = match template::render_file(template, values).await {
+            let was_written = match template::render_file(template, values).await {
                 Ok(content) => update(target, content, &self.hooks).await,
                 Err(failure) => Err(failure),
             };
 
-            match result {
+            match was_written {
+                // A "wrote" message would mix with the content on standard output.
                 Ok(true) if target.is_stdout() => self.is_reload_due = true,
                 Ok(true) => written.push(target.to_string()),
                 Ok(false) => {}

@@ -250,6 +250,7 @@ impl Grant {
         users.get(AuthUserGetRequest { name: self.grantee.clone() }).await?;
 
         let access = if self.read { Type::Read } else { Type::Readwrite };
+        // The permissions go to a role that is named after the user.
         ensure_exists(&users, &self.grantee).await?;
         for (key, range_end) in self.key_ranges() {
             grant_permission(&users, &self.grantee, new_permission(access, key, range_end)).await?;

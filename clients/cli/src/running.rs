@@ -125,6 +125,9 @@ impl Running {
 
         let children = Children::adopt().map_err(Failure::before_command)?;
         let signals = Signals::all().map_err(Failure::before_command)?;
+
+        // The command gets its own process group (0), except at a terminal, where it must stay in
+        // the foreground group. If descendants cannot be listed, only a group can reach them.
         let grouped = !std::io::stdin().is_terminal() || !can_list_descendants();
         let group = if grouped { 0 } else { getpgrp().as_raw_nonzero().get() };
 
@@ -141,6 +144,8 @@ impl Running {
         }
         command.arg("--").args(&job.command).envs(job.environment);
 
+        // The control socket becomes the supervisor's standard input, so the real one is sent over
+        // it.
         let connect = || {
             let (parent_socket, child_socket) = UnixStream::pair()?;
             send_fd(&parent_socket, std::io::stdin())?;
@@ -193,11 +198,11 @@ impl Running {
         let mut before_stop = std::pin::pin!(before_stop.fuse());
         let mut loss = std::pin::pin!(loss.fuse());
         let mut request = std::pin::pin!(request.fuse());
-        let mut lost = None;
+        let mut loss_reason = None;
         let mut stop_signal = None;
         let mut connected = true;
         loop {
-            if lost.is_some() {
+            if loss_reason.is_some() {
                 self.enforce_deadline();
             } else {
                 self.extend_deadline();
@@ -210,19 +215,20 @@ impl Running {
                     Some(Report::Started(command)) => self.record_start(command),
                     Some(Report::Warning(text)) => warn(&text),
                     Some(Report::Expired) => {
-                        lost.get_or_insert_with(expiry_reason);
+                        loss_reason.get_or_insert_with(expiry_reason);
                     }
                     None => connected = false,
                 },
                 exited = self.children.next() => match exited {
+                    // The supervisor exits with the command's exit code.
                     Some(exited) if exited.pid == self.supervisor => {
                         let expired = self.drain_reports().await;
                         if expired {
-                            lost.get_or_insert_with(expiry_reason);
+                            loss_reason.get_or_insert_with(expiry_reason);
                         }
                         self.kill_orphans(&exited).await;
                         self.finished = true;
-                        return match lost {
+                        return match loss_reason {
                             Some(reason) => Err(Failure::lost(format!("{reason}; the command was stopped"))),
                             None => Ok(exited.code()),
                         };
@@ -235,9 +241,9 @@ impl Running {
                     self.kill_at = self.kill_at.min(now().saturating_add(grace));
                     self.control.send(&Instruction::Deadline { stop: Duration::ZERO, kill: self.kill_at });
                     warn(&format!("{reason}: stopping the command"));
-                    lost = Some(reason);
+                    loss_reason = Some(reason);
                 }
-                reason = &mut request, if lost.is_none() => {
+                reason = &mut request, if loss_reason.is_none() => {
                     self.control.send(&Instruction::Signal(Signal::TERM));
                     warn(&format!("{reason}: stopping the command"));
                 }

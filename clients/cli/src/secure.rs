@@ -320,6 +320,8 @@ fn prepare_trust_file(path: &Path, ca: &Ca, ca_pem: &str, pending: &mut PendingF
     let existing = files::read(path)?.map(|pem| files::parse_certificates(&pem)).transpose();
     let existing = existing.map_err(|problem| unusable(&problem))?.unwrap_or_default();
 
+    // Write the file only if that adds CAs and removes none. Otherwise keep it, provided that it
+    // trusts a CA of the signing chain.
     if existing.iter().all(|certificate| ca.trusted.contains(certificate)) {
         if existing.len() < ca.trusted.len() {
             pending.add(path.to_owned(), ca_pem);

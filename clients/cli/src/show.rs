@@ -78,6 +78,8 @@ impl Show {
             ("election", denials.permit("election", describe_election(&client, &self.name).await)?),
             ("service", denials.permit("service", instances::describe(&client, &self.name).await)?),
         ];
+
+        // Omit the kinds that this user may not read, and those of which nothing has this name.
         let sections: Vec<_> =
             reads.into_iter().filter_map(|(kind, section)| Some((kind, section.flatten()?))).collect();
 

@@ -95,6 +95,7 @@ impl Supervise {
                 Some(Instruction::Deadline { stop, kill }) if now() < stop => {
                     grant = Deadlines { stop, kill, ..grant }
                 }
+                // The deadline has passed or the parent is gone, so the command must not start.
                 _ => {
                     control.send(&Report::Expired);
                     return Ok(1);
@@ -205,9 +206,12 @@ impl Supervisor {
                         if self.keep_background && self.killing_since.is_none() && !self.grant.stopped {
                             return exited.code();
                         }
+
+                        // Give background processes time to exit before stopping them.
                         let stop = now() + BACKGROUND_WAIT;
                         self.background = Deadlines { stop, kill: stop + BACKGROUND_STOP, stopped: false };
                     }
+                    // An orphan that this process adopted.
                     Some(_) => {}
                     None => return self.code.unwrap_or(1),
                 },

@@ -84,7 +84,8 @@ impl Watch {
                     warn(&format!(
                         "this user may not read all locks with this prefix; watching only {prefix}"
                     ));
-                    self.locks(client, prefix, !is_prefix).await
+                    let is_prefix = false;
+                    self.locks(client, prefix, is_prefix).await
                 }
                 result => result,
             };
@@ -139,18 +140,18 @@ impl Watch {
         let request = WatchLocksRequest { name: name.to_owned(), prefix: is_prefix };
         let mut watch = client.admin().watch_locks(request);
         let mut locks: BTreeMap<String, LockSummary> = BTreeMap::new();
-        let mut synced = false;
-        let mut generation = 0;
+        let mut has_full_state = false;
+        let mut known_openings = 0;
         // Previously known locks that the server has not resent since the last reconnect.
         let mut missing = BTreeSet::new();
 
         loop {
             let mut response = watch.next().await?;
             // After a reset or a reconnect, the server sends the full state again.
-            if response.reset || generation != watch.openings() {
-                generation = watch.openings();
+            if response.reset || known_openings != watch.openings() {
+                known_openings = watch.openings();
                 missing = locks.keys().cloned().collect();
-                synced = false;
+                has_full_state = false;
             }
 
             for lock in &response.locks {
@@ -177,8 +178,8 @@ impl Watch {
                 }
             }
 
-            synced |= response.complete;
-            if synced && self.is_interactive() {
+            has_full_state |= response.complete;
+            if has_full_state && self.is_interactive() {
                 redraw(&output::format_table(LOCK_HEADER, locks.values().map(lock_row).collect()))?;
             }
         }
@@ -228,13 +229,13 @@ impl Watch {
         let mut watch = client.admin().watch_instances(request);
         let mut instances: BTreeMap<String, Instance> = BTreeMap::new();
         let mut snapshot = BTreeMap::new();
-        let mut generation = 0;
+        let mut known_openings = 0;
 
         loop {
             let event = watch.next().await?.event;
             // After a reset or a reconnect, the server starts a new snapshot.
-            if matches!(event, Some(Event::Reset(_))) || generation != watch.openings() {
-                generation = watch.openings();
+            if matches!(event, Some(Event::Reset(_))) || known_openings != watch.openings() {
+                known_openings = watch.openings();
                 snapshot.clear();
             }
 

@@ -38,6 +38,7 @@ impl Why {
         denials.finish()?;
 
         let mut paragraphs = Vec::new();
+        // An unused election is mentioned only if the user may not read the lock of that name.
         if let Some(election) = election
             && (election.term.is_some() || !election.candidates.is_empty() || lock.is_none())
         {

@@ -99,6 +99,7 @@ fn foreign_cluster(survey: &Survey) -> Option<Finding> {
     })
 }
 
+/// Reports the loss of the quorum, or else each running member that cannot reach a leader.
 fn missing_leader(survey: &Survey) -> Vec<Finding> {
     let responding = survey.responding_voters();
     let has_leader = survey.reports().any(|(_, report)| report.status.leader != 0);
@@ -252,6 +253,7 @@ fn slow_disks(survey: &Survey, max_fsync: Duration) -> impl Iterator<Item = Find
     })
 }
 
+/// Reports members with different versions, or else a feature level that a flag holds back.
 fn unfinished_upgrade(survey: &Survey) -> Option<Finding> {
     // Builds with the same version number can still support different feature levels.
     let mut members_by_version: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -275,13 +277,14 @@ fn unfinished_upgrade(survey: &Survey) -> Option<Finding> {
     held_level(survey)
 }
 
+/// Reports the members whose `--max-feature-level` keeps the cluster below the level they support.
 fn held_level(survey: &Survey) -> Option<Finding> {
-    let holding = survey.metrics().filter(|(_, metrics)| {
+    let limited = survey.metrics().filter(|(_, metrics)| {
         let supported = metrics.value("tenure_feature_level_supported");
         metrics.value("tenure_feature_level") < supported
             && metrics.value("tenure_feature_level_limit") < supported
     });
-    let names: Vec<String> = holding.map(|(member, _)| member.label()).collect();
+    let names: Vec<String> = limited.map(|(member, _)| member.label()).collect();
 
     (!names.is_empty()).then(|| {
         warning(

@@ -54,9 +54,10 @@ impl Survey {
         }
 
         // The member that has applied the most has the newest list of members.
-        let voters = reports.iter().filter(|report| !report.members.is_empty());
-        let Some(newest) = voters.max_by_key(|report| report.status.raft_applied_index) else {
-            // A login needs a quorum, but the metrics do not.
+        let with_members = reports.iter().filter(|report| !report.members.is_empty());
+        let Some(newest) = with_members.max_by_key(|report| report.status.raft_applied_index) else {
+            // A login needs a quorum, but the metrics do not. If they show that there is no leader,
+            // return a survey without members, which the checks report as a lost quorum.
             let probes = endpoints.addresses().map(|address| is_leaderless(endpoints, address));
             let leaderless = join_all(probes).await;
             if leaderless.contains(&true) {
@@ -66,6 +67,8 @@ impl Survey {
             let no_list = || Failure::failed("no endpoint lists the members; pass a voter in --endpoints");
             return Err(first_failure.unwrap_or_else(no_list));
         };
+
+        // Set aside the endpoints of other clusters, then match the reports to the members.
         let cluster_id = newest.cluster_id();
         let listed = newest.members.clone();
         let foreign = reports.extract_if(.., |report| report.cluster_id() != cluster_id);

@@ -210,6 +210,7 @@ impl Pages {
                     let first_child = stack.len();
                     for index in 0..element_count(&page) {
                         let element = element_offset(&page, index, &name)?;
+                        // Layout: relative key offset (0), key length (4), child page (8).
                         let child_page = u64_at(&page, element + 8);
                         stack.push(child_page);
                     }
@@ -265,17 +266,17 @@ fn visit_leaf(
         let element = element_offset(page, index, name)?;
         let field = |field_offset| u32_at(page, element + field_offset) as usize;
         // The sum of three 32-bit lengths and an offset within a page cannot overflow 64 bits.
-        let key = element + field(4);
-        let value = key + field(8);
-        let end = value + field(12);
+        let key_start = element + field(4);
+        let value_start = key_start + field(8);
+        let end = value_start + field(12);
         if end > page.len() {
             return Err(Error::Damaged(format!("element {index} extends beyond {name}")));
         }
 
         visit(Element {
-            key: &page[key..value],
-            value: &page[value..end],
-            offset: offset + value as u64,
+            key: &page[key_start..value_start],
+            value: &page[value_start..end],
+            offset: offset + value_start as u64,
             is_bucket: field(0) & IS_BUCKET as usize != 0,
         })?;
     }

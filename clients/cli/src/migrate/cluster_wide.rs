@@ -26,6 +26,8 @@ impl ClusterWide {
         let Migration { source, target, .. } = migration;
         let users = UserCopy::new(source.clone(), target, existing, login).await;
         let policies = PolicyCopy::new(source.clone(), target.clone(), existing);
+
+        // Only a failure matters here. `copy` records the reason for a skip.
         skip_reason(users.check_target().await)?;
         skip_reason(policies.check_target().await)?;
 

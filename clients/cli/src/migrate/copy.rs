@@ -126,8 +126,8 @@ impl Migration {
         let mut source_scan = self.source.scan(&self.range, revision);
         let mut target_scan = self.scan_target();
 
-        let mut source = DigestBuilder::default();
-        let mut target = DigestBuilder::default();
+        let mut source_digest = DigestBuilder::default();
+        let mut target_digest = DigestBuilder::default();
         let mut missing = 0;
         let mut different = 0;
         let mut extra = 0;
@@ -138,7 +138,7 @@ impl Migration {
             let differing_key = match entry {
                 MergedEntry::OnlyRight(_) if self.keep_others => None,
                 MergedEntry::OnlyRight(pair) => {
-                    target.add(&pair);
+                    target_digest.add(&pair);
                     extra += 1;
                     Some(pair.key)
                 }
@@ -147,13 +147,13 @@ impl Migration {
                     None
                 }
                 MergedEntry::OnlyLeft(pair) => {
-                    source.add(&pair);
+                    source_digest.add(&pair);
                     missing += 1;
                     Some(pair.key)
                 }
                 MergedEntry::Both(source_pair, target_pair) => {
-                    source.add(&source_pair);
-                    target.add(&target_pair);
+                    source_digest.add(&source_pair);
+                    target_digest.add(&target_pair);
                     // A lease that has expired at the source has no target ID to compare.
                     let expected_lease = self.leases.target_id(source_pair.lease);
                     let same_lease = expected_lease.is_none_or(|lease| lease == target_pair.lease);
@@ -168,11 +168,11 @@ impl Migration {
             if first_difference.is_none() {
                 first_difference = differing_key.map(|key| key.escape_ascii().to_string());
             }
-            bar.set_progress(source.keys, total);
+            bar.set_progress(source_digest.keys, total);
         }
 
-        let source = source.finish();
-        let target = target.finish();
+        let source = source_digest.finish();
+        let target = target_digest.finish();
         Ok(Comparison { revision, source, target, missing, different, extra, expired, first_difference })
     }
 

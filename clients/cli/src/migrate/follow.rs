@@ -46,11 +46,11 @@ impl Migration {
         let mut writer = Writer::new(self.target.clone());
         let status = StatusLine::start("following");
         let mut cutover_revision = if until_caught_up { Some(latest_revision(client).await?) } else { None };
-        let mut reached = revision;
+        let mut replicated = revision;
 
         loop {
             if let Some(cutover_revision) = cutover_revision
-                && reached >= cutover_revision
+                && replicated >= cutover_revision
             {
                 return Ok(FollowOutcome::Until(cutover_revision));
             }
@@ -71,7 +71,7 @@ impl Migration {
                 change = watch.next() => change,
                 // Revisions that change only keys outside the range produce no watch events.
                 () = tokio::time::sleep(IDLE_TIMEOUT), if cutover_revision.is_some() => {
-                    return Ok(FollowOutcome::Until(cutover_revision.unwrap_or(reached)));
+                    return Ok(FollowOutcome::Until(cutover_revision.unwrap_or(replicated)));
                 }
             };
 
@@ -80,7 +80,7 @@ impl Migration {
                 Err(error) => Err(error.into()),
             };
             match result {
-                Ok(revision) => reached = revision,
+                Ok(written) => replicated = written,
                 // A cutover that has begun continues: its comparison finds what is missing.
                 Err(ScanError::Compacted) => {
                     let reason = "the source compacted changes that were not replicated yet";
@@ -95,7 +95,7 @@ impl Migration {
             let deletes = writer.written.deletes;
             let leases = self.leases.count();
             status.set_message(&format!(
-                "revision {reached}, written since the copy: {puts}, removed: {deletes}, leases: \
+                "revision {replicated}, written since the copy: {puts}, removed: {deletes}, leases: \
                  {leases}; Ctrl-C cuts over"
             ));
         }

@@ -141,6 +141,8 @@ impl Leases {
             let checks = batch.iter().map(|(id, copied)| self.shared.verify(*id, *copied));
             futures::future::try_join_all(checks).await?;
         }
+
+        // `verify` forgets the copies that must be granted again.
         self.copy_missing(copies.iter().map(|(id, _)| *id)).await
     }
 
@@ -315,17 +317,18 @@ impl Shared {
             Source::Live(_) | Source::File(_) => None,
         };
 
-        // Without a response, assume that the lease is alive.
-        let mut source_remaining = FOREVER;
-        if let Some(lease) = &response {
-            let Some(lease) = lease else {
-                // The lease's keys are deleted at the target when their watch events arrive.
+        let source_remaining = match &response {
+            // The source rounds the remaining time down.
+            Some(Some(lease)) => clamped_duration(lease.remaining_s.saturating_add(1)),
+            // The lease has expired. Its keys are deleted at the target when their watch events
+            // arrive.
+            Some(None) => {
                 self.record_expiry(id);
                 return true;
-            };
-            // The source rounds the remaining time down.
-            source_remaining = clamped_duration(lease.remaining_s.saturating_add(1));
-        }
+            }
+            // Without a response, assume that the lease is alive.
+            None => FOREVER,
+        };
 
         if copied.remaining() > source_remaining {
             // The copy already outlasts the original, so only schedule the next check.

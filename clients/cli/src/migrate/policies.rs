@@ -71,6 +71,8 @@ impl PolicyCopy {
     /// kept, unless an earlier call copied them.
     pub async fn copy(&mut self) -> Result<(), CopyError> {
         let source = self.read_source().await?;
+
+        // Reset the policies of the previous copy, unless the source still has them.
         let mut wanted: Policies =
             self.copied.iter().map(|(id, policy)| (id.clone(), policy.reset())).collect();
         wanted.extend(source.clone());

@@ -36,6 +36,7 @@ impl UserCopy {
     pub async fn new(source: Source, target: &Client, existing: Existing, login: Option<String>) -> UserCopy {
         let admin = target.users();
         let target_has_auth = admin.status(AuthStatusRequest {}).await.is_ok_and(|status| status.enabled);
+        // Only Tenure supports `whoami`, so fall back to the name from the flags.
         let caller = if target_has_auth { admin.whoami().await.ok().flatten().or(login) } else { None };
 
         let copied = Accounts::default();
@@ -93,6 +94,7 @@ impl UserCopy {
             }
         }
 
+        // Remove in reverse order, because an entry sorts after those that it depends on.
         let target = self.read_target().await?;
         for entry in self.surplus(&source, &target).iter().rev() {
             entry.remove(&self.admin).await.map_err(target_error)?;
@@ -116,6 +118,8 @@ impl UserCopy {
                 accounts.roles.len()
             ))?;
         }
+
+        // Remember the users and roles that only the target has, for `report`.
         self.kept = target.difference(&source).filter(|entry| entry.owner().is_none()).cloned().collect();
         self.copied = accounts;
         Ok(())

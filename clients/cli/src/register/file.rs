@@ -23,7 +23,9 @@ fn error_at(line: usize, text: impl Into<String>) -> SyntaxError {
     SyntaxError { line, text: text.into() }
 }
 
+/// Parses a list of instances, or a single one. Rejects an instance that is listed twice.
 fn parse(text: &str) -> Result<Vec<Planned>, SyntaxError> {
+    // The list may be nested under a single top-level key, `services`.
     let root = parse_document(text, DEPTH_MAX)?.map(|root| match root.content {
         Content::Mapping(mut pairs) if pairs.len() == 1 && pairs[0].key == "services" => {
             pairs.remove(0).value
@@ -38,14 +40,14 @@ fn parse(text: &str) -> Result<Vec<Planned>, SyntaxError> {
     };
 
     let command = description::command();
-    let mut lines = BTreeMap::new();
+    let mut line_by_instance = BTreeMap::new();
     let mut planned = Vec::new();
     for entry in entries {
         let line = entry.line;
         let plan = parse_entry(&command, entry)?;
 
         let (service, id) = (&plan.registration.service, &plan.registration.id);
-        if let Some(first) = lines.insert((service.clone(), id.clone()), line) {
+        if let Some(first) = line_by_instance.insert((service.clone(), id.clone()), line) {
             return Err(error_at(
                 line,
                 format!("instance {id} of {service} is already listed on line {first}"),
@@ -56,6 +58,8 @@ fn parse(text: &str) -> Result<Vec<Planned>, SyntaxError> {
     Ok(planned)
 }
 
+/// Converts an entry to the equivalent command line and parses that, so that the file and the flags
+/// are validated alike.
 fn parse_entry(command: &Command, entry: Node) -> Result<Planned, SyntaxError> {
     let Content::Mapping(pairs) = entry.content else {
         return Err(error_at(entry.line, "expected an instance with keys such as `service` and `port`"));
@@ -63,13 +67,13 @@ fn parse_entry(command: &Command, entry: Node) -> Result<Planned, SyntaxError> {
 
     let mut flags = Vec::new();
     let mut service = Vec::new();
-    let mut lines = BTreeMap::new();
+    let mut line_by_key = BTreeMap::new();
     for Pair { key, line, value } in pairs {
         let argument = find_argument(command, &key).ok_or_else(|| {
             let known: Vec<&str> = command.get_arguments().map(key_of).collect();
             error_at(line, format!("unknown key {key:?}; the keys are {}", known.join(", ")))
         })?;
-        if let Some(first) = lines.insert(key_of(argument), line) {
+        if let Some(first) = line_by_key.insert(key_of(argument), line) {
             return Err(error_at(line, format!("{key} is already set on line {first}")));
         }
 
@@ -85,7 +89,7 @@ fn parse_entry(command: &Command, entry: Node) -> Result<Planned, SyntaxError> {
         // Report the first paragraph of clap's message, at the line of the key that it names.
         let message = error.to_string();
         let summary = message.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
-        let key_line = lines.iter().find(|(key, _)| summary.contains(&format!("'--{key} ")));
+        let key_line = line_by_key.iter().find(|(key, _)| summary.contains(&format!("'--{key} ")));
         let summary = summary.split_whitespace().collect::<Vec<_>>().join(" ");
         error_at(key_line.map_or(entry.line, |(_, line)| *line), summary)
     })?;

@@ -14,6 +14,7 @@ pub fn protect(source: &str) -> String {
     while let Some(character) = rest.chars().next() {
         // Inside `{% raw %}`, only its end is a tag.
         let tag = leading_tag(rest).filter(|tag| !is_raw || block_name(tag) == "endraw");
+        // Copy literal text one character at a time. Whitespace alone does not count as output.
         let Some(tag) = tag else {
             line_has_output = character != '\n' && (line_has_output || !character.is_whitespace());
             protected.push(character);
@@ -26,6 +27,7 @@ pub fn protect(source: &str) -> String {
         let is_expression = tag.starts_with("{{");
         line_has_output |= is_expression;
 
+        // Insert `+` before the closing delimiter if `trim_blocks` would remove a needed line end.
         let (body, delimiter) = tag.split_at(tag.len() - 2);
         let ends_line = rest.starts_with(['\r', '\n']);
         let is_trimmed = !is_expression && !body.ends_with(['-', '+']);

@@ -42,6 +42,7 @@ pub async fn render_file(path: &Path, values: &Arc<Values>) -> Result<Vec<u8>, F
     let source = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
 
     let runtime = Handle::current();
+    // The engine cannot carry a `Failure`, so a failed read stores it here.
     let read_failure = Arc::new(Mutex::new(None));
     let lookup: Lookup = Arc::new({
         let values = values.clone();

@@ -110,6 +110,7 @@ fn key_ranges(dependency: &Dependency) -> Vec<KeyRange> {
     }
 }
 
+/// Returns the range of the keys with this prefix. An empty end means no upper bound.
 fn prefix_range(prefix: Vec<u8>) -> KeyRange {
     let mut end = prefix.clone();
     while end.pop_if(|byte| *byte == u8::MAX).is_some() {}

@@ -56,7 +56,9 @@ impl Values {
         (state.known.keys().cloned().collect(), state.revision)
     }
 
-    /// Returns the value of a dependency. A missing key or leader gives an undefined value.
+    /// Returns the value of a dependency, and caches it. A missing key or leader gives an undefined
+    /// value. The first read pins the revision at which later keys are read. After a read without a
+    /// response, further reads fail at once.
     pub async fn get(&self, dependency: Dependency) -> Result<Value, Failure> {
         let pinned_revision = {
             let state = self.state.lock();

@@ -81,15 +81,16 @@ impl Ca {
         let parsed = parsed.map_err(invalid_certificate)?;
 
         let (key, public_key) = CaKey::parse(&contents.key).map_err(|problem| invalid("ca.key", problem))?;
-        let positions = find_chain(&parsed, &public_key);
-        let Some(signing) = positions.first().map(|position| &parsed[*position]) else {
+        let chain_positions = find_chain(&parsed, &public_key);
+        let Some(signing) = chain_positions.first().map(|position| &parsed[*position]) else {
             let problem = "the key belongs to no certificate in ca.crt; use the key of that CA";
             return Err(invalid("ca.key", problem.to_owned()));
         };
 
+        // Check each CA of the chain. The chain is valid until the first of them expires.
         let mut not_after = signing.validity().not_after.to_datetime();
         let mut intermediates = String::new();
-        for position in &positions {
+        for position in &chain_positions {
             let certificate = &parsed[*position];
             check_issuer(certificate)
                 .map_err(|problem| invalid_certificate(format!("{} {problem}", certificate.subject())))?;
@@ -98,14 +99,14 @@ impl Ca {
                 intermediates += &to_pem(&trusted[*position]);
             }
         }
-        warn_about_trust(&parsed, &positions);
+        warn_about_trust(&parsed, &chain_positions);
 
         let key_id = signing.iter_extensions().find_map(|extension| match extension.parsed_extension() {
             ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
             _ => None,
         });
         let subject = signing.subject().as_raw().to_vec();
-        let chain = positions.iter().map(|position| trusted[*position].clone()).collect();
+        let chain = chain_positions.iter().map(|position| trusted[*position].clone()).collect();
         Ok(Ca { trusted: trusted.clone(), chain, not_after, intermediates, subject, key_id, key })
     }
 
@@ -117,6 +118,7 @@ impl Ca {
         parameters.not_after = not_after.min(self.not_after);
         parameters.use_authority_key_identifier_extension = self.key_id.is_some();
 
+        // Sign a draft with a placeholder issuer name, which `replace_issuer` corrects.
         let mut issuer = CertificateParams::default();
         issuer.key_identifier_method = KeyIdMethod::PreSpecified(self.key_id.clone().unwrap_or_default());
         let key_pair = KeyPair::generate().map_err(generation_failure)?;

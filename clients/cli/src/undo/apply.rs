@@ -72,6 +72,7 @@ fn batch_length(steps: &[&mut Step], keys_max: usize) -> usize {
     fitting.count().max(1)
 }
 
+/// Builds the transaction that reverts `batch`, provided that each key is as `revision` left it.
 fn transaction(kv: &Kv, batch: &[&mut Step], revision: i64) -> Txn {
     batch.iter().fold(kv.txn(), |txn, step| {
         let key = &step.key;

@@ -150,6 +150,7 @@ async fn changed_keys(kv: &Kv, range: &Range, revision: i64) -> Result<Vec<Chang
                 changes.push(Change { key: old_pair.key.clone(), was_deleted: true });
                 old = before.next().await?;
             }
+            // The smallest key exists at `revision`, so `new` is not `None`.
             _ => {
                 let pair = new.unwrap_or_default();
                 if old.as_ref().is_some_and(|old_pair| old_pair.key == pair.key) {

@@ -90,8 +90,11 @@ impl Scope {
                 let granted = permissions.iter().filter(|permission| permission.perm_type() != excluded);
                 union(granted.map(Range::from_permission).collect())
             };
-            scope.ranges = intersect_all(&requested, &ranges_except(Type::Write));
-            scope.writable = Some(ranges_except(Type::Read));
+            // Exclude by type, so that a read-write permission counts for both.
+            let readable = ranges_except(Type::Write);
+            let writable = ranges_except(Type::Read);
+            scope.ranges = intersect_all(&requested, &readable);
+            scope.writable = Some(writable);
 
             if scope.ranges.is_empty() {
                 return Err(Failure::failed(format!(
