@@ -149,7 +149,8 @@ impl<P: Primitives> Elections<P> {
     }
 
     /// Evaluates `rule` on the election's current state and commits the resulting transition, if
-    /// any. Reads the state again and retries after a conflict.
+    /// any, then the transitions that this makes due. Reads the state again and retries after a
+    /// conflict.
     async fn decide<T>(
         &self,
         keys: &Keys,
@@ -173,6 +174,7 @@ impl<P: Primitives> Elections<P> {
                     // complete the rest.
                     let _ = self.run_due_transitions(keys).await;
                 }
+                // A term's token is the revision that started it.
                 let next = transition.next_term(&state).map(|next| ElectionTerm { token: revision, ..next });
                 return Ok(Decision { outcome, revision, committed: true, next });
             }
@@ -180,7 +182,8 @@ impl<P: Primitives> Elections<P> {
     }
 
     /// Grants the leases for a transition's timers, then tries to commit the transition. Returns
-    /// the commit revision on success.
+    /// the commit revision on success. If the transition revokes a tracked leader, also starts the
+    /// revocation timers of its session.
     async fn try_transition(
         &self,
         keys: &Keys,

@@ -44,6 +44,7 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
                 spawn_local(async move { emit(&id, "done", json!({ "text": format!("{:?}", task.await) })) });
             }
             ("cancel", Some((_, task))) => task.abort(),
+            // Any other operation is for the job itself.
             (operation, Some((sender, _))) => drop(sender.try_send(operation.to_owned())),
             // The job has already finished.
             (_, None) => {}

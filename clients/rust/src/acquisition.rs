@@ -58,6 +58,8 @@ impl Acquisition {
     /// in the same election with the same candidate id, first waits for that campaign to end,
     /// because the server cannot distinguish the two.
     pub async fn begin(identity: Identity, owns_session: bool) -> Result<Acquisition, Error> {
+        // Returning `None` keeps waiting. Otherwise the id and the candidacy are reserved together,
+        // under the lock of the ledger.
         let registered = identity.session.core().wait_for(|ledger| {
             let candidacy = identity.candidacy();
             if candidacy.as_ref().is_some_and(|candidacy| ledger.candidacies.contains(candidacy)) {

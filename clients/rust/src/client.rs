@@ -208,11 +208,11 @@ impl Client {
         let deadline = Moment::now().after(timeout);
 
         // Box this large future, which would otherwise inflate the future of every caller.
-        let response = Box::pin(async { self.authenticated(pool.channel(member), send).await });
+        let call = Box::pin(async { self.authenticated(pool.channel(member), send).await });
         let response = tokio::select! {
             biased;
             _ = self.lifecycle().closed() => return Err(Fault::Definite(Error::Closed)),
-            response = tokio::time::timeout(timeout, response) => response,
+            response = tokio::time::timeout(timeout, call) => response,
         };
         let fault = match response {
             Ok(Ok(response)) => {
@@ -233,6 +233,8 @@ impl Client {
             }
             _ => pool.fail_over(route),
         }
+
+        // Even a failed call shows that the member is reachable, unless it never connected.
         if !matches!(fault, Fault::NotConnected(_)) {
             pool.mark_reached();
         }
@@ -263,7 +265,8 @@ impl Client {
         send(channel).await.map(Response::into_inner).map_err(|status| self.classify(&status))
     }
 
-    /// Converts a status to a [`Fault`]. An auth error is retryable if the client has credentials.
+    /// Converts a status to a [`Fault`]. If the client has credentials, an auth error is retryable
+    /// and makes the next call log in again.
     fn classify(&self, status: &Status) -> Fault {
         if self.shared.login.is_needed_after(status) {
             // A stream can open and fail only afterwards, so reopening it alone would never log in.

@@ -309,6 +309,7 @@ impl Candidate {
                 None => self.stand(&acquisition, request, deadline).await?,
             };
 
+            // `accept` fails if the term has ended before the response arrived.
             if let Some(elected) = elected
                 && let Ok(held) = acquisition.accept(elected.token, elected.guard)
             {

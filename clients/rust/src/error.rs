@@ -113,6 +113,7 @@ impl Fault {
             | Code::Internal
             | Code::Aborted => Fault::Lost(describe_lost_response(status)),
             Code::OutOfRange if text.contains("has been compacted") => {
+                // The status does not include the compaction revision.
                 Fault::Definite(Error::Compacted { at: 0 })
             }
             Code::FailedPrecondition if reason == "STALE_TOKEN" || text.starts_with("tenure: the guard") => {

@@ -267,6 +267,7 @@ impl IntoFuture for Put {
                 let result = kv.send_guarded(self.into_op()).await?;
                 match result.response {
                     Some(OpResponse::ResponsePut(put)) => put.header,
+                    // The guards held, so the put was executed. Only its revision is unknown.
                     _ => None,
                 }
             };

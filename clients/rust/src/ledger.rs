@@ -149,7 +149,7 @@ impl Ledger {
     /// the high bits and a per-slot sequence number in the low bits.
     pub fn begin(&mut self) -> Result<i64, Error> {
         // The server stores one key per slot, so free slots are reused before new ones are added.
-        let previous = match self.finished.pop() {
+        let last_id_of_slot = match self.finished.pop() {
             Some(id) => id,
             None if self.slots == SLOTS_MAX => {
                 let text = format!(
@@ -163,7 +163,7 @@ impl Ledger {
             }
         };
 
-        let id = previous + 1;
+        let id = last_id_of_slot + 1;
         self.live.insert(id, Entry { tracked: self.tracks_acquisitions, grant: None });
         Ok(id)
     }

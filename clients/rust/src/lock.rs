@@ -212,6 +212,7 @@ impl Lock {
             };
             match granted {
                 Ok(Some(grant)) => {
+                    // `accept` fails if the grant has ended before the response arrived.
                     if let Ok(held) = acquisition.accept(grant.token, grant.guard) {
                         return Ok(Some(Locked::new(acquisition, held)));
                     }
@@ -243,6 +244,7 @@ impl Lock {
             locks: vec![self.spec.clone()],
             session_id: acquisition.session().id(),
             owner_id: acquisition.identity.owner.clone(),
+            // 0 tries once without queueing. With `keep_place`, `send` sets the actual wait.
             wait_ms: Some(0),
             delay_s: self.delay_s,
             keep_place: Moment::now() < deadline,
@@ -256,9 +258,8 @@ impl Lock {
             // If a report already shows the grant, the request only fetches it and need not wait.
             let core = acquisition.session().core();
             let reported = acquisition.reported_state(&core.ledger.lock());
-            let max_wait = deadline.since(Moment::now()).min(WAIT_MAX);
-            let max_wait =
-                if reported == Some(ReportedState::Granted) { max_wait.min(WAIT_MIN) } else { max_wait };
+            let wait_limit = if reported == Some(ReportedState::Granted) { WAIT_MIN } else { WAIT_MAX };
+            let max_wait = deadline.since(Moment::now()).min(wait_limit);
             let wait_until = Moment::now().after(max_wait);
 
             // Each attempt waits only for the time that remains.

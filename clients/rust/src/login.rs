@@ -108,19 +108,15 @@ impl Channel {
         // The login itself must not carry the rejected token.
         let anonymous = Channel::new(self.inner.clone(), Arc::default());
         let token = match AuthClient::new(anonymous).authenticate(request).await {
-            Ok(response) => HeaderValue::try_from(response.into_inner().token).map_err(|_| {
+            Ok(response) => Some(HeaderValue::try_from(response.into_inner().token).map_err(|_| {
                 Status::internal("the auth token from the member is not a valid header value")
-            })?,
+            })?),
             // Authentication was disabled, so calls need no token.
-            Err(status) if status.code() == Code::FailedPrecondition => {
-                *self.login.token.write() = None;
-                self.login.is_initialized.store(true, Ordering::Relaxed);
-                return Ok(());
-            }
+            Err(status) if status.code() == Code::FailedPrecondition => None,
             Err(status) => return Err(status),
         };
 
-        *self.login.token.write() = Some(token);
+        *self.login.token.write() = token;
         self.login.is_initialized.store(true, Ordering::Relaxed);
         Ok(())
     }

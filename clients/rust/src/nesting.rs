@@ -60,8 +60,8 @@ impl EnclosingHolders {
         while !self.grants.is_empty() || !self.sessions.is_empty() {
             tokio::time::sleep(CHECK_INTERVAL).await;
 
-            match self.is_blocking(waiter).await {
-                Ok(Some(true)) => {
+            match self.check_deadlock(waiter).await {
+                Ok(Deadlock::Found) => {
                     let text = format!(
                         "waiting for {} would deadlock: the caller already holds it, and it is not reentrant",
                         waiter.name
@@ -70,42 +70,53 @@ impl EnclosingHolders {
                 }
                 // Check again after an outage, or if the waiter is not in the queue yet.
                 Err(error) if error.is_transient() => {}
-                Ok(None) => {}
+                Ok(Deadlock::Undecided) => {}
                 // There is no deadlock, or the check is refused. The waiter simply keeps waiting.
-                Ok(Some(false)) | Err(_) => break,
+                Ok(Deadlock::Absent) | Err(_) => break,
             }
         }
         std::future::pending().await
     }
 
-    /// Asks the server whether an enclosing holder blocks `waiter`. Returns `None` if that cannot
-    /// be decided because `waiter` is not queued yet.
-    async fn is_blocking(&self, waiter: &Identity) -> Result<Option<bool>, Error> {
+    /// Asks the server whether an enclosing holder blocks `waiter`.
+    async fn check_deadlock(&self, waiter: &Identity) -> Result<Deadlock, Error> {
         let client = waiter.session.client();
         if waiter.kind == Kind::Term {
             let state = client.election(&waiter.name).leader().await?;
             // The term of a vacant election has ended, so its leader blocks no candidate.
             let leader = state.term.filter(|_| !state.vacant).and_then(|term| term.leader);
-            return Ok(Some(leader.is_some_and(|leader| self.contains(leader.session_id, &leader.id))));
+            let is_blocked = leader.is_some_and(|leader| self.contains(leader.session_id, &leader.id));
+            return Ok(if is_blocked { Deadlock::Found } else { Deadlock::Absent });
         }
 
         let request = InspectLockRequest { name: waiter.name.clone(), limit: INSPECT_MAX };
         let mut state = client.admin().inspect_lock(request).await?;
         state.holders.retain(|holder| self.contains(holder.session_id, &holder.owner_id));
         match state.holders.first().map(LockHolder::mode) {
-            None => return Ok(Some(false)),
-            Some(LockMode::Exclusive) => return Ok(Some(true)),
+            None => return Ok(Deadlock::Absent),
+            Some(LockMode::Exclusive) => return Ok(Deadlock::Found),
             Some(LockMode::Shared | LockMode::Permits) => {}
         }
 
+        let Some(position) = state.waiters.iter().position(|queued| queued.owner_id == waiter.owner) else {
+            return Ok(Deadlock::Undecided);
+        };
+
         // The queue is served in order, so a blocked waiter ahead blocks this one too.
         let capacity = state.lock.map_or(0, |lock| lock.capacity);
-        let position = state.waiters.iter().position(|queued| queued.owner_id == waiter.owner);
-        Ok(position.map(|position| {
-            let mut requested = state.waiters[..=position].iter().flat_map(|queued| &queued.locks);
-            requested.any(|spec| spec.name == waiter.name && conflicts(spec, &state.holders, capacity))
-        }))
+        let mut requested = state.waiters[..=position].iter().flat_map(|queued| &queued.locks);
+        let is_blocked =
+            requested.any(|spec| spec.name == waiter.name && conflicts(spec, &state.holders, capacity));
+        Ok(if is_blocked { Deadlock::Found } else { Deadlock::Absent })
     }
+}
+
+/// The result of one check for a deadlock.
+enum Deadlock {
+    Found,
+    Absent,
+    /// The waiter is not in the queue yet.
+    Undecided,
 }
 
 /// Returns whether `requested` conflicts with the given non-exclusive `holders`, either because the

@@ -34,7 +34,7 @@ pub struct Observer {
     /// Upper bound of the token of that event's term: the token itself, or the event's revision.
     token_max: i64,
     /// The stream was reopened, and the history has not been compared yet.
-    unverified: bool,
+    must_check_history: bool,
     client: Client,
 }
 
@@ -67,7 +67,7 @@ impl Observer {
             feed: feed.with_heartbeat(HEARTBEAT),
             position: Position::default(),
             token_max: 0,
-            unverified: false,
+            must_check_history: false,
             client,
         }
     }
@@ -76,13 +76,13 @@ impl Observer {
     /// Cancel-safe: no event is lost if the future is dropped.
     pub async fn next(&mut self) -> Result<Event, Error> {
         loop {
-            if self.unverified {
+            if self.must_check_history {
                 self.restart_if_rolled_back().await?;
             }
 
             let Some(message) = self.feed.step().await? else {
                 // The stream was opened. A restore may have undone the terms reported so far.
-                self.unverified = self.position.epoch > 0;
+                self.must_check_history = self.position.epoch > 0;
                 continue;
             };
 
@@ -113,7 +113,7 @@ impl Observer {
             Err(error) => return Err(error),
         }
 
-        self.unverified = false;
+        self.must_check_history = false;
         Ok(())
     }
 

@@ -144,6 +144,8 @@ impl Once {
         let guarded = started.run_guarded(|| work(started.held(), started.record().clone()));
         let output = AssertUnwindSafe(guarded).catch_unwind().await;
 
+        // From the outside in, the errors are a panic, the loss of the lock, and the error of
+        // `work`.
         let result = match &output {
             Ok(Ok(Ok(_))) => Ok(()),
             Ok(Ok(Err(error))) => Err(error.to_string()),

@@ -64,7 +64,7 @@ type Connection = (Channel, Moment);
 
 /// The change of one link to new certificates. A member may refuse them at first, for example if
 /// its clock is behind or it does not trust their CA yet. That must not cost a holder its lock.
-struct Renewal {
+struct CertificateChange {
     link: Weak<Mutex<Link>>,
     /// The link's number of renewals, including this one.
     number: u64,
@@ -72,9 +72,9 @@ struct Renewal {
     timeout: Duration,
 }
 
-impl Renewal {
+impl CertificateChange {
     /// Uses the `previous` connection for as long as the member refuses the new certificates.
-    async fn confirm(self, previous: Connection, renewed: Connection) {
+    async fn fall_back_until_accepted(self, previous: Connection, renewed: Connection) {
         while !self.is_accepted().await {
             let is_current = self.switch_to(&previous);
             if !is_current {
@@ -89,7 +89,7 @@ impl Renewal {
     async fn is_accepted(&self) -> bool {
         let mut client = AuthClient::new(self.endpoint.connect_lazy());
         match tokio::time::timeout(self.timeout, client.auth_status(AuthStatusRequest {})).await {
-            // Only errors of the transport have a source.
+            // Only errors of the transport have a source. Any other status came from the member.
             Ok(Err(status)) => std::error::Error::source(&status).is_none(),
             response => response.is_ok(),
         }
@@ -219,13 +219,13 @@ impl Pool {
 
             let renewed = self.connect(&endpoint);
             link.connection = Some(renewed.clone());
-            let renewal = Renewal {
+            let change = CertificateChange {
                 link: Arc::downgrade(&member.link),
                 number: link.renewals,
                 endpoint,
                 timeout: self.options.attempt_timeout,
             };
-            self.runtime.spawn(renewal.confirm(previous, renewed));
+            self.runtime.spawn(change.fall_back_until_accepted(previous, renewed));
         }
 
         *self.secure.lock() = Some(secure);

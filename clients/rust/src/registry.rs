@@ -367,6 +367,7 @@ impl Registered {
 }
 
 impl Resource for Shared {
+    /// Stops the heartbeats and checks immediately. The returned future deregisters the instance.
     fn close(self: Arc<Self>) -> BoxFuture<'static, Result<(), Error>> {
         self.stopped.send_replace(true);
 
@@ -436,13 +437,13 @@ async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration,
         }
 
         let mut desired = shared.desired.lock().clone();
-        let now = Moment::now();
+        let attempt_start = Moment::now();
         // The timeout adapts to a slow link, but leaves time to try another member.
         let timeout = (2 * round_trip).clamp(ttl / 6, ttl / 2);
         let attempt = client
             .call_once(timeout, |channel| async { registry(channel).beat(desired.heartbeat()).await })
             .await;
-        round_trip = Moment::now().since(now);
+        round_trip = Moment::now().since(attempt_start);
         let result = match attempt {
             Ok((_, response)) => response.results.into_iter().next().unwrap_or_default(),
             Err(_) => {
@@ -457,8 +458,9 @@ async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration,
             HeartbeatOutcome::Alive => {
                 backoff = Backoff::default();
                 ttl = renewed_ttl(&result, ttl);
-                sent = now;
+                sent = attempt_start;
             }
+            // The registry has lost the instance, or sent no result. Register in either case.
             HeartbeatOutcome::NotRegistered | HeartbeatOutcome::Unspecified => {
                 // A draining instance must not be routable until its drain is restored.
                 must_restore_drain = shared.drain.lock().is_some();
@@ -467,12 +469,13 @@ async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration,
                 }
                 let response = client.admin().register(desired.register_request()).await;
                 match response {
-                    Ok(response) if is_registered(&response, &desired.registration) => sent = now,
+                    Ok(response) if is_registered(&response, &desired.registration) => sent = attempt_start,
                     Ok(response) => {
                         let was_removed = response.outcome() == RegisterOutcome::Deregistered;
                         shared.was_removed.store(was_removed, Ordering::Relaxed);
                         return shared.mark_replaced();
                     }
+                    // After the pause, send the next heartbeat at once, which leads here again.
                     Err(_) => {
                         tokio::time::sleep(backoff.next_delay().min(ttl / 6)).await;
                         shared.changed.notify_one();

@@ -79,7 +79,9 @@ async fn renew_once(session: &SessionCore) {
                 error.to_string()
             }
             Ok(Some(Err(error))) => error.to_string(),
+            // An attempt has succeeded. `attempts` is never empty here, so this is not `None`.
             Ok(_) => break,
+            // No attempt has finished in time. They stay in flight next to the following one.
             Err(_) => {
                 pool.reconnect(route);
                 format!("no response within {:.1?}", deadline.attempt_timeout())
@@ -105,7 +107,8 @@ async fn renew_once(session: &SessionCore) {
     }
 }
 
-/// Sends one renewal and applies its response.
+/// Sends one renewal and applies its response. Also succeeds if the server reports that the session
+/// has ended: the loss is then recorded, and there is nothing to retry.
 async fn attempt_renewal(session: &SessionCore) -> Result<(), Error> {
     let known_revision = session.ledger.lock().newest_revision;
     let sent = Moment::now();

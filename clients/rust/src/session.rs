@@ -140,6 +140,7 @@ impl Session {
         };
         let (sent, opened) = match client.call(Retry::Idempotent, request, send).await {
             Ok((sent, opened)) => (sent, Some(opened)),
+            // The TTL of the plain lease that is granted below starts no earlier than now.
             Err(Error::Refused { code: Code::Unimplemented, .. }) => (Moment::now(), None),
             Err(error) => return Err(error),
         };

@@ -131,6 +131,7 @@ impl Client {
             if !files.are_regular() {
                 return None;
             }
+            // Remember the contents even if they are invalid, so that the error is reported once.
             contents = files.contents().ok().filter(|current| *current != contents)?;
             Some(files.parse(&contents))
         }));

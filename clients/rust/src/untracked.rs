@@ -45,6 +45,7 @@ pub(crate) async fn follow_lock(held: Held) {
                 let event = format!("the lock was {}", ended.how().as_str_name().to_lowercase());
                 break with_attribution(&event, &ended.by, &ended.reason);
             }
+            // Any other state means that this grant no longer exists.
             Ok(Some(_)) => break ENDED_WHILE_DISCONNECTED.to_owned(),
             Err(error) => break format!("cannot follow the lock: {error}"),
         }

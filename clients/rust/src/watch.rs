@@ -200,6 +200,7 @@ impl Watch {
             }
 
             // Open the stream here so that an outage fails the call. `receive` would retry forever.
+            // After a rejected auth token, `receive` logs in and reopens the stream.
             if self.stream.is_none() && self.logins == 0 {
                 self.stream = Some(self.open().await?);
             }
@@ -220,8 +221,9 @@ impl Watch {
             return;
         };
 
-        let received = self.client.receive(stream, Moment(Duration::MAX));
-        let received = tokio::time::timeout(self.progress.due.since(Moment::now()), received).await;
+        let no_deadline = Moment(Duration::MAX);
+        let receiving = self.client.receive(stream, no_deadline);
+        let received = tokio::time::timeout(self.progress.due.since(Moment::now()), receiving).await;
         self.progress.due = Moment::now().after(PROGRESS_INTERVAL);
 
         match received {
@@ -231,7 +233,8 @@ impl Watch {
                 if is_responsive {
                     return;
                 }
-                self.client.pool().fail_over(stream.0);
+                let (route, _) = stream;
+                self.client.pool().fail_over(*route);
             }
             Ok(Ok(Some(response))) => return self.handle_response(response),
             // The stream broke, and is reopened by the next call.
@@ -315,12 +318,11 @@ impl Watch {
 
         let revision = response.header.map_or(0, |header| header.revision);
         self.backoff = Backoff::default();
-        let next_revision = &mut self.create.start_revision;
         if response.created {
             self.logins = 0;
             // Pin the start revision, so that a reconnect misses no change.
-            if *next_revision == 0 {
-                *next_revision = revision + 1;
+            if self.create.start_revision == 0 {
+                self.create.start_revision = revision + 1;
             }
             return;
         }
@@ -328,6 +330,7 @@ impl Watch {
         let is_progress = response.events.is_empty();
         self.progress.pending_requests = 0;
         if !is_progress {
+            // Events have followed the last progress response, so it no longer proves an empty gap.
             self.progress.revision = 0;
             self.progress.revision_at_open = 0;
         } else if response.watch_id == PROGRESS_WATCH_ID {
@@ -341,23 +344,31 @@ impl Watch {
             return;
         }
 
-        // Group the events by revision, and skip revisions that were already reported.
+        self.queue_changes();
+
+        // Advance the start revision, so that a reopened stream resumes after the queued changes.
+        let next_revision = self.create.start_revision;
+        self.create.start_revision = match self.ready.back() {
+            Some(last) => next_revision.max(last.revision + 1),
+            // The server has reported everything up to this revision.
+            None if is_progress => next_revision.max(revision + 1),
+            None => next_revision,
+        };
+    }
+
+    /// Moves the received events to `ready`, grouped by revision. Skips revisions that were already
+    /// reported.
+    fn queue_changes(&mut self) {
+        let next_revision = self.create.start_revision;
         for event in self.partial_events.drain(..) {
             let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             match self.ready.back_mut() {
                 Some(change) if change.revision == revision => change.events.push(event),
-                _ if revision >= *next_revision => {
+                _ if revision >= next_revision => {
                     self.ready.push_back(Change { revision, events: vec![event] })
                 }
                 _ => {}
             }
         }
-
-        *next_revision = match self.ready.back() {
-            Some(last) => (*next_revision).max(last.revision + 1),
-            // The server has reported everything up to this revision.
-            None if is_progress => (*next_revision).max(revision + 1),
-            None => *next_revision,
-        };
     }
 }

@@ -46,7 +46,8 @@ pub async fn end<P: LeaseKeys>(
     stream::iter(ids.to_vec()).map(Ok).try_for_each_concurrent(CONCURRENCY, retire).await?;
 
     let call = Call { primitives, root, session, ids: Some(ids.iter().copied().collect()), unix_ms };
-    call.clear(None).await?;
+    let kill = None;
+    call.clear(kill).await?;
     call.acknowledge().await
 }
 
@@ -82,6 +83,7 @@ pub async fn kill<P: LeaseKeys>(
     ended: &Ended,
 ) -> Result<bool, Error> {
     let session = ended.session;
+    // Without a list of ids, the call selects all acquisitions of the session.
     let call = Call { primitives, root, session, ids: None, unix_ms: ended.unix_ms };
 
     // Once the end is on record, no tracked acquisition can start.
@@ -131,6 +133,7 @@ impl<P: LeaseKeys> Call<'_, P> {
             let mut queues = BTreeSet::new();
             items.retain(|item| match &item.role {
                 Role::Waiter { keys } => {
+                    // A lock and an election may have the same name. `part` parses only lock keys.
                     let is_lock = part(self.root, &keys[0]).is_some();
                     queues.insert((item.name.clone(), is_lock))
                 }

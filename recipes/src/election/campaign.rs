@@ -38,7 +38,7 @@ pub struct Campaign<P: Primitives> {
     reconciles: bool,
     reconcile_due: bool,
     /// The watch has ended because the next events were compacted.
-    stale: bool,
+    needs_resync: bool,
 }
 
 /// State of the candidate, built from its changes.
@@ -90,7 +90,7 @@ impl<P: Primitives> Elections<P> {
             revision: state.revision,
             reconciles: false,
             reconcile_due: false,
-            stale: false,
+            needs_resync: false,
         })
     }
 }
@@ -111,6 +111,7 @@ impl<P: Primitives> Campaign<P> {
     /// Returns the next event and its revision, or `None` after [`Event::Ended`]. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<(i64, Event)>, Failure> {
         loop {
+            // The event is removed from the queue only after this await, for cancel safety.
             if let Some((_, Event::Ended(ended))) = self.ready.front()
                 && ended.end() == End::Deposed
             {
@@ -126,14 +127,14 @@ impl<P: Primitives> Campaign<P> {
             match self.tracker.phase {
                 Phase::Finished => return Ok(None),
                 Phase::Gone => self.determine_end().await?,
-                Phase::Waiting | Phase::Leading(_) if self.stale => self.resync().await?,
+                Phase::Waiting | Phase::Leading(_) if self.needs_resync => self.resync().await?,
                 Phase::Waiting | Phase::Leading(_) if self.reconcile_due => {
                     self.elections.run_due_transitions(&self.keys).await?;
                     self.reconcile_due = false;
                 }
                 Phase::Waiting | Phase::Leading(_) => match self.changes.next().await {
                     Ok(change) => self.apply(&change),
-                    Err(Failure::Compacted { .. }) => self.stale = true,
+                    Err(Failure::Compacted { .. }) => self.needs_resync = true,
                     Err(failure) => return Err(failure),
                 },
             }
@@ -173,7 +174,7 @@ impl<P: Primitives> Campaign<P> {
         let state = self.elections.read(&self.keys).await?;
         let (from, to) = self.keys.all();
         self.changes = self.elections.primitives.watch(from, to, state.revision + 1).await?;
-        self.stale = false;
+        self.needs_resync = false;
         self.revision = state.revision;
 
         let previous_phase = self.tracker.phase;

@@ -48,7 +48,8 @@ impl<P: Primitives> Elections<P> {
     }
 
     /// Creates the candidate's key, unless the candidate already waits or leads. Returns the
-    /// election's state after running all due transitions.
+    /// election's state after running all due transitions. With [`IfDeposed::Report`], an untracked
+    /// leader that was deposed receives its ended term instead, and is not entered again.
     pub(super) async fn enqueue(
         &self,
         keys: &Keys,
@@ -109,6 +110,7 @@ impl<P: Primitives> Elections<P> {
             let mut txn = create_candidate_txn(keys, &state, request);
             step.append_to(&mut txn);
             let result = self.commit(txn).await;
+            // The missing lease is the candidate's session, so a retry cannot succeed.
             if matches!(result, Err(Failure::LeaseUnknown)) {
                 return Err(Refusal::session_gone(session).into());
             }
@@ -222,6 +224,7 @@ impl<P: Primitives> Elections<P> {
                 if resigned.current(token).is_none() {
                     return respond(WithdrawOutcome::Resigned, resigned.revision);
                 }
+                // Count this round towards the retry limit.
                 attempts.record(&keys, Ok(Attempt::Retry))?;
                 continue;
             }

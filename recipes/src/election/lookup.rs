@@ -60,12 +60,13 @@ impl<P: Primitives> Elections<P> {
         let state = self.read(&keys).await?;
 
         let limit = if request.limit <= 0 { HISTORY_PAGE } else { request.limit.min(HISTORY_PAGE_MAX) };
-        let before = if request.before_epoch <= 0 { i64::MAX } else { request.before_epoch };
-        let before = before.min(state.epoch() + 1);
+        let requested_end = if request.before_epoch <= 0 { i64::MAX } else { request.before_epoch };
+        let end_epoch = requested_end.min(state.epoch() + 1);
 
         // The history contains only ended terms, so add the running term separately.
-        let running = state.last.filter(|last| last.value.end() == End::Running && last.value.epoch < before);
-        let until = running.as_ref().map_or(before, |last| last.value.epoch);
+        let running =
+            state.last.filter(|last| last.value.end() == End::Running && last.value.epoch < end_epoch);
+        let until = running.as_ref().map_or(end_epoch, |last| last.value.epoch);
         let mut terms: Vec<ElectionTerm> = running.map(|last| last.value).into_iter().collect();
 
         let remaining = limit - i64::try_from(terms.len()).unwrap_or(limit);
@@ -77,6 +78,7 @@ impl<P: Primitives> Elections<P> {
             revision: state.revision,
             ..RangeRequest::default()
         };
+        // Counting the older terms shows whether there is another page.
         let older = RangeRequest {
             key: keys.past_term(0).into(),
             range_end: keys.past_term(from).into(),

@@ -99,12 +99,12 @@ impl<P: Primitives> Observation<P> {
             let response = primitives.txn(txn).await?;
             let revision = ops::revision(&response);
             let mut ranges = ops::range_responses(response);
-            let latest = ranges.next().unwrap_or_default();
-            let latest = latest.kvs.first().map(state::decode_term).transpose()?.map(|term| term.value);
+            let latest_range = ranges.next().unwrap_or_default();
+            let latest = latest_range.kvs.first().map(state::decode_term).transpose()?.map(|term| term.value);
             let has_leader = ranges.next().is_some_and(|leaders| !leaders.kvs.is_empty());
 
-            let from = self.tracker.next_epoch(latest.as_ref());
-            let past = match self.read_past_terms(from, revision).await {
+            let from_epoch = self.tracker.next_epoch(latest.as_ref());
+            let past = match self.read_past_terms(from_epoch, revision).await {
                 // The records were compacted while being read. Read the current ones.
                 Err(Failure::Compacted { .. }) => continue,
                 past => past?,
@@ -120,10 +120,10 @@ impl<P: Primitives> Observation<P> {
     }
 
     /// Returns the recorded terms from this epoch on, at this revision.
-    async fn read_past_terms(&self, from: i64, revision: i64) -> Result<Vec<ElectionTerm>, Failure> {
+    async fn read_past_terms(&self, from_epoch: i64, revision: i64) -> Result<Vec<ElectionTerm>, Failure> {
         let mut terms = Vec::new();
         let (_, to) = self.keys.past_terms();
-        let mut from = self.keys.past_term(from.max(0));
+        let mut from = self.keys.past_term(from_epoch.max(0));
 
         loop {
             let range =
@@ -179,6 +179,7 @@ impl TermTracker {
             self.epoch = if has_leader { latest_epoch - 1 } else { latest_epoch };
         }
 
+        // Report the ended terms, and any vacancy after each.
         for (index, term) in past.iter().enumerate() {
             self.report_start(term, &mut events);
             let next_token = past.get(index + 1).map(|next| next.token);
@@ -193,6 +194,7 @@ impl TermTracker {
             }
         }
 
+        // Report the term whose end is not recorded. Without a leader key, its session has expired.
         if let Some(latest) = latest.filter(|latest| latest.end() == End::Running) {
             self.report_start(latest, &mut events);
             self.report_value(latest, &mut events);

@@ -64,6 +64,7 @@ pub(super) fn resign(state: &State, request: &ElectionResignRequest) -> Verdict<
     // If the designated successor is gone, the term continues, unless the leader is closing its
     // session.
     if designated.is_none() && (names_successor || handover.is_some()) && !request.closing {
+        // A switchover without its target can never complete, so abort it too.
         if handover.is_some() && state.handover_target().is_none() {
             return Verdict::Apply(Box::new(abort_handover(Reason::TargetGone)), Departure::NoSuchSuccessor);
         }
@@ -113,7 +114,8 @@ pub(super) fn depose(state: &State, token: i64, note: &str, skip_delay: bool) ->
         return Verdict::Respond(Departure::NotCurrent);
     }
     let ending = Ending { end: End::Deposed, note: note.to_owned(), transfer_id: String::new() };
-    Verdict::Apply(Box::new(remove_leader(state, ending, "", skip_delay)), Departure::Ended)
+    let unknown_requester = "";
+    Verdict::Apply(Box::new(remove_leader(state, ending, unknown_requester, skip_delay)), Departure::Ended)
 }
 
 /// Ends the term of a leader whose session is being killed.
@@ -234,6 +236,7 @@ fn due_in_vacancy(state: &State) -> Option<Transition> {
     if state.is_running(Timer::Revocation) {
         return None;
     }
+    // The revocation has ended, so start the lock delay that was waiting for it.
     if state.is_running(Timer::DelayPending) {
         let timers = if delay_s > 0 { vec![(Timer::Delay, delay_s)] } else { Vec::new() };
         return Some(Transition {
@@ -253,6 +256,7 @@ fn due_in_vacancy(state: &State) -> Option<Transition> {
         return Some(Transition { end, timers: vec![(Timer::Delay, delay_s)], ..Transition::default() });
     }
 
+    // Elect a successor unless the lock delay is running. A default transition changes nothing.
     let mut transition =
         if state.is_running(Timer::Delay) { Transition::default() } else { fill_vacancy(state) };
     transition.end = end;

@@ -175,7 +175,8 @@ impl Transition {
         compares
     }
 
-    /// Appends the operations that record the end of the latest term and remove its leader.
+    /// Appends the operations that record the end of the latest term and remove its leader. With
+    /// `stand_again`, the leader becomes a candidate again.
     fn end_term(&self, keys: &Keys, state: &State, success: &mut Vec<RequestOp>) {
         let (Some(Ending { end, note, transfer_id }), Some(last)) = (&self.end, &state.last) else { return };
 
@@ -208,6 +209,8 @@ impl Transition {
         {
             success.push(ops::put(keys.deposed(&leader.id, leader.session_id), &record, leader.session_id));
         }
+
+        // This is a new candidacy, so its update sequence and its place in the queue start afresh.
         if self.stand_again
             && let Some(leader) = record.leader
         {

@@ -37,7 +37,7 @@ impl Deref for Started {
 impl Started {
     /// Records the start of `slot`. Releases the lock instead if the slot is done or on an error.
     pub(super) async fn begin(locked: Locked, slot: Slot) -> Result<Start, Error> {
-        let claim = match retry_while_held(&locked, || claim(&locked, slot)).await {
+        let not_started = match retry_while_held(&locked, || claim(&locked, slot)).await {
             Ok(Claim::Ours(run)) => match locked.check() {
                 Ok(()) => return Ok(Start::Started(Box::new(Started { locked, run }))),
                 Err(error) => Err(error),
@@ -48,7 +48,7 @@ impl Started {
 
         // If this fails, the lock is released in the background.
         let _ = locked.release().await;
-        claim
+        not_started
     }
 
     /// Returns the record of this run, with its slot and attempt.
@@ -80,6 +80,7 @@ impl Started {
         finished.finished_unix_ms = Some(unix_ms());
         let key = Run::key(self.name());
 
+        // `Ok(None)` means that the key changed between the read and the write, and causes a retry.
         let attempt = || async {
             let stored = record::read(self.session().client(), self.name()).await?;
             match stored.run {
