@@ -340,3 +340,9 @@ func TestObserverStaysSuspendedDuringAnOutage(t *testing.T) {
 		equal(t, next(t, states), tenure.StateSuspended)
 	}
 }
+
+func TestPasswordInAnEndpointIsRefusedAndNotRepeated(t *testing.T) {
+	_, err := tenure.Open("http://root:secret@db:2379")
+	mentions(t, err, "db:2379")
+	equal(t, strings.Contains(err.Error(), "secret"), false)
+}

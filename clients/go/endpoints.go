@@ -46,6 +46,11 @@ func (s *settings) members(endpoints string) ([]*member, error) {
 
 	var members []*member
 	for _, address := range splitEndpoints(endpoints) {
+		// Do not repeat a password in the error.
+		if at := strings.LastIndex(address, "@"); at >= 0 && !strings.HasPrefix(address, "unix:") {
+			return nil, fmt.Errorf("invalid endpoint for %q: pass the user and password separately", address[at+1:])
+		}
+
 		scheme, target, err := parseEndpoint(address)
 		if err != nil {
 			return nil, fmt.Errorf("invalid endpoint %q: %w", address, err)

@@ -305,7 +305,11 @@ fn log_ready(config: &Config, identity: &Identity, node: &Node) {
     if node.view.auth_enabled() {
         return;
     }
-    tracing::info!("try: etcdctl --endpoints={} put hello world", urls.first().map_or("", String::as_str));
+
+    // With TLS, the command would also need files that only the client knows.
+    if let Some(url) = urls.iter().find(|url| url.starts_with("http://")) {
+        tracing::info!("try: etcdctl --endpoints={url} put hello world");
+    }
     if let Some(url) = unprotected_url(config) {
         tracing::warn!(
             "authentication is disabled: any client that can reach {url} can read and write all data; see `tenure auth enable --help`"

@@ -21,6 +21,14 @@ pub fn parse_ttl(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// Parses a number of seconds, or a duration with a unit, which is rounded up to whole seconds.
+pub fn parse_seconds(text: &str) -> Result<u64, String> {
+    match text.parse() {
+        Ok(seconds) => Ok(seconds),
+        Err(_) => u64::try_from(tenure_client::whole_seconds(parse(text)?)).map_err(|_| syntax_error()),
+    }
+}
+
 fn syntax_error() -> String {
     "expected a number with the unit ms, s, m or h, such as 15s or 10m".into()
 }
@@ -97,5 +105,11 @@ mod tests {
         for (seconds, text) in [(9, "9s"), (252, "4m12s"), (3_720, "1h2m"), (90_000, "1d1h")] {
             assert_eq!(format_duration(Duration::from_secs(seconds)), text);
         }
+    }
+
+    #[test]
+    fn seconds_are_accepted_with_and_without_a_unit() {
+        assert_eq!(["0", "5", "5s", "1500ms", "2m"].map(parse_seconds), [0, 5, 5, 2, 120].map(Ok));
+        assert!(parse_seconds("soon").is_err());
     }
 }

@@ -46,7 +46,7 @@ pub struct Endpoints {
     )]
     endpoints: Vec<String>,
     /// Connection timeout for each endpoint, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 3)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 3, value_parser = crate::duration::parse_seconds)]
     dial_timeout: u64,
     #[command(flatten)]
     certificates: Certificates,

@@ -12,11 +12,12 @@ use crate::output::{self, Field, Format, print_line};
 pub enum Lease {
     /// Grant a lease and print its ID in hexadecimal
     Grant(Grant),
-    /// Revoke a lease and delete its keys
+    /// Revoke a lease and delete its keys; succeeds also if the lease does not exist
     Revoke(LeaseArgs),
     /// Renew a lease once
     Renew(LeaseArgs),
     /// Show a lease's remaining time and its keys
+    #[command(alias = "timetolive")]
     Show(LeaseArgs),
     /// List all leases
     #[command(visible_alias = "list")]

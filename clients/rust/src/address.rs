@@ -16,6 +16,12 @@ pub(crate) fn split(addresses: &str) -> impl Iterator<Item = &str> {
 /// `https` if `tls` is set and to `http` otherwise. The port defaults to 2379. An IPv6 address may
 /// be written with or without brackets.
 pub fn url(address: &str, tls: bool) -> Result<String, Error> {
+    // Do not repeat a password in the error.
+    if let Some((_, host)) = address.rsplit_once('@') {
+        let text = format!("invalid endpoint for {host:?}: pass the user and password separately");
+        return Err(Error::Setup(text));
+    }
+
     let invalid = |reason: &str| Error::Setup(format!("invalid endpoint {address:?}: {reason}"));
 
     let text = address.trim();
@@ -81,6 +87,9 @@ mod tests {
         {
             assert!(url(address, false).is_err(), "{address:?}");
         }
+
+        let error = url("http://root:secret@db:2379", false).unwrap_err().to_string();
+        assert!(error.contains("db:2379") && !error.contains("secret"), "{error}");
 
         assert_eq!(split(" a:1, b:2 c:3,,\n").collect::<Vec<_>>(), ["a:1", "b:2", "c:3"]);
     }

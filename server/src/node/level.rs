@@ -222,7 +222,7 @@ impl Raiser {
             // The entry had no effect, because the membership changed after the poll.
             Ok(_) if self.view.machine().level() < level => {}
             Ok(_) => tracing::info!(
-                level = self.view.machine().level(),
+                feature_level = self.view.machine().level(),
                 "raised the feature level of the cluster; members of earlier versions can no longer join it"
             ),
             Err(error) => tracing::debug!(?error, "cannot raise the feature level; retrying"),

@@ -51,7 +51,7 @@ async fn assert_equal_hashes(cluster: &Cluster) {
 
 /// Returns whether the cluster has the level of this version.
 fn is_level_raised(cluster: &Cluster) -> bool {
-    let line = format!(r#""{RAISED}","level":{LATEST}"#);
+    let line = format!(r#""{RAISED}","feature_level":{LATEST}"#);
     cluster.members.iter().any(|member| member.log().contains(&line))
 }
 
