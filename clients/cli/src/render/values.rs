@@ -111,19 +111,21 @@ impl Values {
         }
     }
 
-    /// Reads the routable instances, ordered by id.
+    /// Reads the routable instances, ordered by id. The revision is that of the first page.
     async fn read_instances(&self, service: &str) -> Result<(Value, i64), Failure> {
         let services = Some(ServiceRange { which: Some(Which::Service(service.to_owned())) });
         let selector = Some(InstanceSelector { routable: true, ..InstanceSelector::default() });
         let mut request = LookupRequest { services, selector, ..LookupRequest::default() };
         let mut instances = Vec::new();
+        let mut first_revision = None;
 
         loop {
             let page = self.client.admin().lookup(request.clone()).await?;
+            let revision = *first_revision.get_or_insert(revision_of(page.header));
             instances.extend(page.instances.iter().map(instance_value));
             request.after = page.next;
             if request.after.is_none() {
-                return Ok((instances.into(), revision_of(page.header)));
+                return Ok((instances.into(), revision));
             }
         }
     }
