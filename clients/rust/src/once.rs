@@ -205,6 +205,7 @@ impl Once {
 
         let period = self.period.unwrap_or_default();
         let start = self.slot.unwrap_or_else(|| slot_at(unix_ms() / 1_000, period));
+        record::check_slot(start).map_err(Error::Setup)?;
         Ok(Slot { start, period_s: whole_seconds(period), retry: self.retry })
     }
 

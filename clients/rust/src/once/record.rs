@@ -29,7 +29,7 @@ pub struct Run {
     #[serde(default)]
     pub token: i64,
     /// Number of starts in this slot. Only retries raise it above 1.
-    #[serde(default)]
+    #[serde(default = "first_attempt")]
     pub attempt: i64,
     /// By the wall clock of `host`, like `finished_unix_ms`.
     #[serde(default)]
@@ -42,6 +42,10 @@ pub struct Run {
     pub exit_code: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+}
+
+fn first_attempt() -> i64 {
+    1
 }
 
 /// The recorded state of a run.
@@ -62,12 +66,26 @@ impl Run {
 
     /// Decodes the value of the key of the lock `name`. Unknown fields are ignored.
     pub fn decode(name: &str, value: &[u8]) -> Result<Run, Error> {
-        serde_json::from_slice(value).map_err(|error| {
+        let invalid = |cause: String| {
             let key = Run::key(name);
-            let text = format!("cannot decode the value of {key}: {error}; deleting the key resets the job");
+            let text = format!("cannot decode the value of {key}: {cause}; deleting the key resets the job");
             Error::Refused { code: Code::FailedPrecondition, reason: INVALID_RUN.into(), text }
-        })
+        };
+
+        let run: Run = serde_json::from_slice(value).map_err(|error| invalid(error.to_string()))?;
+        check_slot(run.slot).map_err(invalid)?;
+        Ok(run)
     }
+}
+
+/// Checks that a slot is one that the libraries of all languages can represent.
+pub(super) fn check_slot(slot: i64) -> Result<(), String> {
+    const END_OF_YEAR_9999: i64 = 253_402_300_799;
+
+    if (0..=END_OF_YEAR_9999).contains(&slot) {
+        return Ok(());
+    }
+    Err(format!("the slot must be in the years 1970 to 9999, got {slot} in Unix seconds"))
 }
 
 /// The content of a job's key.

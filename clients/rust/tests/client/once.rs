@@ -237,9 +237,11 @@ async fn slot_far_in_the_future_is_refused_and_does_not_block_later_runs() {
     let now = now_unix_s();
 
     let lock = client.lock("job");
-    for job in
-        [job_at(&client, "job", now + 3 * 3_600), lock.clone().once_for(now + 900), lock.once_for(i64::MAX)]
-    {
+    for job in [
+        job_at(&client, "job", now + 3 * 3_600),
+        lock.clone().once_for(now + 900),
+        lock.once_for(253_402_300_799),
+    ] {
         assert_eq!(run(job).await.unwrap_err().reason(), SLOT_IN_FUTURE);
     }
     let error = run(job_at(&client, "job", 7_258_118_400)).await.unwrap_err().to_string();
@@ -290,9 +292,26 @@ async fn invalid_options_are_refused_before_any_request() {
     for job in [
         client.lock("job").shared().once_per(HOUR),
         client.lock("job").permits(1, 2).once_for(SLOT),
+        client.lock("job").once_for(-1),
+        client.lock("job").once_for(i64::MAX),
         client.lock("job").once_per(Duration::ZERO),
         client.lock("job").once_per(Duration::from_millis(1_500)),
     ] {
         assert!(matches!(run(job).await, Err(Error::Setup(_))));
+    }
+}
+
+#[test]
+fn records_are_decoded_as_in_the_other_languages() {
+    let samples: Value = serde_json::from_str(include_str!("../../../conformance/once.json")).unwrap();
+    let decode = |sample: &Value| Run::decode("job", sample.as_str().unwrap().as_bytes());
+
+    let written = Run::decode("job", samples["written"].to_string().as_bytes()).unwrap();
+    assert_eq!(serde_json::to_value(written).unwrap(), samples["written"]);
+    for sample in samples["readable"].as_array().unwrap() {
+        assert_eq!(decode(sample).map(|run| run.attempt), Ok(1), "{sample}");
+    }
+    for sample in samples["unreadable"].as_array().unwrap() {
+        assert_eq!(decode(sample).unwrap_err().reason(), INVALID_RUN, "{sample}");
     }
 }
