@@ -217,7 +217,7 @@ PAGES = {
                 template="from tenure import Client\ndb = Client()\nBLOCK",
                 trigger="curl -sX PUT 127.0.0.1:2379/v1/keys/config/colour",
             ),
-            "FakeServer": Program("Lost: ", status=1, template="from tenure import Client\nBLOCK"),
+            "FakeServer": Program("Lost: ", status=1),
         }
     ),
     "clients/go/README.md": Page(
