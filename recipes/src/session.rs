@@ -90,6 +90,7 @@ pub async fn open<P: Primitives>(
             let _ = primitives.revoke(unused_lease).await;
             return Ok(Opened { session: existing, existed: true, revision });
         }
+        // The other session has just ended, which frees the client key for the next attempt.
     }
     Err(Failure::contended("sessions with this client key keep ending before they can be reused; retry")
         .into())

@@ -97,6 +97,7 @@ impl<P: Primitives> Observer<P> {
             };
             match changes.next().await {
                 Ok(change) => self.pending.extend(self.queue.apply(change)),
+                // Changes were missed, so the next iteration reloads the queue.
                 Err(Failure::Compacted { .. }) => self.changes = None,
                 Err(failure) => return Err(failure),
             }
@@ -143,6 +144,7 @@ impl Queue {
         for event in change.events {
             let delete = event.r#type() == EventType::Delete;
             let Event { kv: Some(kv), .. } = event else { continue };
+            // A put replaces the key's previous entry, so both kinds of event remove that first.
             self.remove(&kv.key);
             if !delete {
                 self.put(kv);

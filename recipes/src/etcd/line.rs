@@ -75,6 +75,7 @@ pub async fn enqueue<P: Primitives>(
     // The newest key is our own; the second newest is the one before it.
     let last_two = RangeRequest { limit: 2, ..newest_first(from.clone(), to.clone()) };
     let read_entry = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+    // A creation revision of 0 means that the key does not exist.
     let txn = TxnRequest {
         compare: vec![guard::compare(&key, 0)],
         success: vec![op(Request::RequestPut(put)), op(Request::RequestRange(last_two))],
@@ -100,6 +101,7 @@ pub async fn enqueue<P: Primitives>(
     let predecessor = if response.succeeded {
         found.next().map(|kv| kv.key)
     } else {
+        // The key existed already, so it need not be the newest one.
         let position = read_position(primitives, &name, &key, entry.create_revision).await?;
         position.ok_or_else(entry_lost_error)?.predecessor
     };
@@ -140,6 +142,7 @@ pub async fn wait<P: Primitives>(primitives: &P, waiter: &QueuePlace) -> Result<
     loop {
         let mut predecessor_watch =
             primitives.watch(predecessor.to_vec(), Vec::new(), read_revision + 1).await?;
+        // Wait until the predecessor is deleted or one of the watches fails.
         let result = loop {
             match select_biased(entry_watch.next(), predecessor_watch.next()).await {
                 Selected::Entry(Ok(change)) if has_delete(&change) => return Ok(Turn::Gone),

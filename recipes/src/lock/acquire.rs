@@ -231,6 +231,7 @@ impl<P: Primitives> Call<'_, P> {
 
         // The mark of a lost or revoked grant may remain. It must be removed before a new grant.
         for spec in &request.locks {
+            // A revoked grant has not ended while its barrier exists.
             let barrier = Reads::default().key(Keys::new(root, &spec.name).revoked(&request.owner));
             if barrier.run(primitives, Freshness::AtLeast(revision)).await?.take_one().is_some() {
                 return Err(identity_conflict(request).into());
@@ -344,12 +345,13 @@ impl<P: Primitives> Call<'_, P> {
         // Run any overdue transition, because it may free the lock. If other waiters are ahead,
         // leave that to them and to the server's reconciler.
         let behind_waiters = record.holders > 0 && self.has_waiters(spec, lock, revision).await?;
-        if !behind_waiters
-            && is_overdue(self.primitives, self.root, &spec.name, record, Freshness::AtLeast(revision))
-                .await?
-            && run_due_transitions(self.primitives, self.root, &spec.name, request.unix_ms).await?
-        {
-            return Ok(Attempt::Retry);
+        let freshness = Freshness::AtLeast(revision);
+        if !behind_waiters && is_overdue(self.primitives, self.root, &spec.name, record, freshness).await? {
+            let changed =
+                run_due_transitions(self.primitives, self.root, &spec.name, request.unix_ms).await?;
+            if changed {
+                return Ok(Attempt::Retry);
+            }
         }
 
         if !self.queue {
@@ -365,7 +367,7 @@ impl<P: Primitives> Call<'_, P> {
 
     /// Joins the queue of an exclusive lock that already has waiters, without a linearizable read.
     /// The snapshot may be stale, so the transaction verifies the policy, and that no waiter has a
-    /// later position.
+    /// later position. Returns [`Attempt::Retry`] for any other request or state of the lock.
     async fn enqueue_behind(
         &self,
         mut step: Step,
@@ -393,6 +395,7 @@ impl<P: Primitives> Call<'_, P> {
         urgency: Urgency,
     ) -> Result<Attempt<Acquired>, Error> {
         let owner = &request.owner;
+        // The read revision becomes the position, so the queue is ordered by arrival.
         let number = hexadecimal(snapshot.revision);
         let position = LockPlace { number: number.clone() };
         let queued = LockQueued {

@@ -62,20 +62,24 @@ pub(super) async fn read_claim<P: Primitives>(
         }
 
         let revision = found.revision;
+        // One acquisition holds all its locks or waits for all of them.
         match (held.len(), positions.first()) {
             (0, None) => return Ok((Claim::Nothing, revision)),
             (count, None) if count == locks.len() => return Ok((Claim::Held(held), revision)),
             (0, Some((name, position))) if positions.len() == locks.len() => {
                 // The queue entry lists all locks that the waiter requested.
                 let key = Keys::new(root, name).queued(&position.number, owner);
-                let mut found =
+                let mut entry_read =
                     Reads::default().key(key).run(primitives, Freshness::AtLeast(revision)).await?;
-                if let Some(kv) = found.take_one() {
+                if let Some(kv) = entry_read.take_one() {
                     let QueueEntry { number, queued, .. } = QueueEntry::decode(root, &kv)?;
-                    let owner = owner.clone();
-                    let locks = queued.locks;
-                    let waiter = QueuePlace { owner, locks, number, revision: found.revision };
-                    return Ok((Claim::Waiting(waiter), found.revision));
+                    let waiter = QueuePlace {
+                        owner: owner.clone(),
+                        locks: queued.locks,
+                        number,
+                        revision: entry_read.revision,
+                    };
+                    return Ok((Claim::Waiting(waiter), entry_read.revision));
                 }
 
                 // The waiter was granted the lock or left between the two reads.

@@ -99,7 +99,8 @@ impl<P: Primitives> Conversion<'_, P> {
         Ok(self.commit(stored, held, Freshness::AtLeast(revision)).await?)
     }
 
-    /// Runs the transaction that converts `held`, and returns the converted grant.
+    /// Runs the transaction that converts `held`, and returns the converted grant. Also serves the
+    /// waiters that a downgrade admits but that did not fit into the transaction.
     async fn commit(
         &self,
         stored: StoredRecord,

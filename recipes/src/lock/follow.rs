@@ -149,15 +149,17 @@ impl<P: Primitives> AcquireProgress<P> {
         let keys = Keys::new(&self.root, &self.spec[0].name);
 
         let update = match claim {
-            Claim::Held(held) => {
-                let grant = grant_messages(&self.root, &self.spec, &held).remove(0);
-                let held = held
+            Claim::Held(grants) => {
+                // `spec` names one lock, so there is one grant.
+                let grant = grant_messages(&self.root, &self.spec, &grants).remove(0);
+                let held = grants
                     .into_iter()
                     .next()
                     .ok_or_else(|| Failure::Invalid("the grant has no holder".into()))?;
                 let key = keys.holder(&held.owner, held.upgraded);
                 let changes = self.primitives.watch(key, Vec::new(), revision + 1).await?;
 
+                // An existing release request is reported directly after the grant.
                 let request = held.holding.release_requested.clone();
                 self.pending = request.map(|request| (AcquireState::ReleaseRequested(request), revision));
                 self.state = State::Holding { held, changes };
@@ -191,6 +193,7 @@ impl<P: Primitives> AcquireProgress<P> {
         previous: Option<State<P>>,
         freshness: Freshness,
     ) -> Result<Ended, Failure> {
+        // The token is 0 unless a grant was observed.
         let token = match previous {
             None | Some(State::Unread(_) | State::Waiting { .. } | State::Finished) => 0,
             Some(State::Holding { ref held, .. }) => held.token,
@@ -201,7 +204,8 @@ impl<P: Primitives> AcquireProgress<P> {
         let mut found = Reads::default().key(key).run(&self.primitives, freshness).await?;
         if let Some(kv) = found.take_one() {
             let broken: LockBroken = decode(&kv)?;
-            // The record may belong to an earlier grant of the same owner.
+            // The record may belong to an earlier grant of the same owner. Without a previous
+            // state there is no token to compare, so the record is reported in any case.
             if broken.token == token || previous.is_none() {
                 let LockBroken { token, reason, by, .. } = broken;
                 return Ok(Ended { how: End::Broken.into(), token, reason, by });

@@ -156,6 +156,7 @@ async fn read_holders<P: Primitives>(
     freshness: Freshness,
 ) -> Result<Vec<LockHolder>, Failure> {
     let keys = Keys::new(root, name);
+    // The record names an exclusive holder. Other holders are found by listing their keys.
     let reads = match &record.exclusive {
         Some(id) => {
             let owner = Owner { session: id.session, id: id.owner.clone() };

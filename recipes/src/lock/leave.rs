@@ -66,14 +66,16 @@ pub async fn leave<P: Primitives>(
         let spec = [LockSpec { name: name.clone(), ..LockSpec::default() }];
         // Repeat until nothing is left, because a waiter can be granted the lock while it leaves.
         for attempt in 0..ATTEMPTS_MAX {
-            match read_claim(primitives, root, owner, &spec, Freshness::Linearizable).await?.0 {
+            let (claim, _) = read_claim(primitives, root, owner, &spec, Freshness::Linearizable).await?;
+            match claim {
                 Claim::Nothing | Claim::Mixed => break,
                 Claim::Held(held) => {
                     let token = held.first().map_or(0, |held| held.token);
                     release(primitives, root, name, token, Some(owner), unix_ms).await?;
                 }
                 Claim::Waiting(waiter) => {
-                    if announce_leaving(primitives, root, &waiter).await? {
+                    let is_announced = announce_leaving(primitives, root, &waiter).await?;
+                    if is_announced {
                         dequeue_and_reconcile(primitives, root, &waiter, attempt, unix_ms).await?;
                     }
                 }
@@ -149,7 +151,7 @@ impl<P: Primitives> Call<'_, P> {
             let optimistic = freshness == Freshness::Serializable;
             let Some(held) = self.find(&stored, optimistic, Freshness::AtLeast(revision)).await? else {
                 // Only a linearizable read proves that the grant has ended.
-                if freshness == Freshness::Serializable {
+                if optimistic {
                     freshness = Freshness::Linearizable;
                     continue;
                 }

@@ -46,7 +46,8 @@ pub async fn list<P: Primitives>(
     let limit = if limit <= 0 { DEFAULT_PAGE } else { limit.min(PAGE_MAX) } as usize;
     let (_, end) = root.below(&[KIND]);
     let start = root.key(&[KIND, prefix]);
-    let mut from = if after.is_empty() { start } else { start.max(root.below(&[KIND, after]).1) };
+    let end_of_lock = |name: &str| root.below(&[KIND, name]).1;
+    let mut from = if after.is_empty() { start } else { start.max(end_of_lock(after)) };
 
     let mut locks = Vec::new();
     let mut revision = 0;
@@ -66,7 +67,7 @@ pub async fn list<P: Primitives>(
         };
 
         let lock = summary(primitives, root, &name).await?;
-        from = root.below(&[KIND, &name]).1;
+        from = end_of_lock(&name);
         // Skip locks that only have a policy.
         if lock.holder_count == 0 && lock.waiter_count == 0 && lock.delay.is_none() {
             continue;

@@ -254,6 +254,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             self.lock_mut(&name).blocked = None;
 
             while let Some(entry) = self.next_waiter(&name).await? {
+                // Skip a waiter that leaves in this transaction.
                 if self.lock_mut(&name).leaving.as_ref() == Some(&entry.owner) {
                     self.advance(&name);
                     continue;
@@ -275,8 +276,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
                     break;
                 }
 
-                for (spec, name) in entry.queued.locks.iter().zip(&names) {
-                    self.grant(name, &entry, spec);
+                for spec in &entry.queued.locks {
+                    self.grant(&spec.name, &entry, spec);
                 }
                 // The waiter has left its other queues too, so check their new heads.
                 due.extend(names.into_iter().filter(|other| *other != name));
@@ -307,10 +308,10 @@ impl<'a, P: Primitives> Plan<'a, P> {
         // A grant that does not come from the queue requires an empty queue.
         let bypasses_queue = queue_drained && removed == 0 && stored.record.exclusive.is_none();
 
-        let removed = &front[..removed];
+        let removed_waiters = &front[..removed];
         if closes_queue {
             record.line.clear();
-        } else if let Some(last) = removed.last() {
+        } else if let Some(last) = removed_waiters.last() {
             record.line.clone_from(&last.number);
         }
         if let Some(head) = &blocked {
@@ -321,7 +322,8 @@ impl<'a, P: Primitives> Plan<'a, P> {
         }
 
         let head = blocked.as_ref();
-        self.require_queue_order(&keys, &stored.record.line, removed, head, closes_queue || bypasses_queue);
+        let no_others = closes_queue || bypasses_queue;
+        self.require_queue_order(&keys, &stored.record.line, removed_waiters, head, no_others);
         self.step.require_unchanged(keys.state(), stored.mod_revision);
 
         let idle = record.holders == 0 && record.line.is_empty() && record.delay_lease == 0;
@@ -369,6 +371,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             }
 
             let is_available = match self.next_waiter(&spec.name).await? {
+                // Another waiter is ahead in that lock's queue.
                 Some(head) if head.owner != entry.owner || head.number != entry.number => {
                     if spec.name != name {
                         self.require_waiter(&head);

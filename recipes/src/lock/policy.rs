@@ -30,7 +30,8 @@ pub async fn policy<P: Primitives>(
     Ok((decode_policy(found.take_one().as_ref())?, found.revision))
 }
 
-/// Replaces the policy and returns the revision. A policy of zeros is deleted.
+/// Replaces the policy and returns the revision. A policy of zeros is deleted. A new capacity
+/// applies at once: waiters that now fit are granted, and those that never can are removed.
 pub async fn set_policy<P: Primitives>(
     primitives: &P,
     root: &Root,

@@ -129,6 +129,7 @@ pub(super) async fn is_overdue<P: Primitives>(
             if record.revocations > 0 { holder.key(keys.revoked(&owner)) } else { holder }
         }
         None if record.delay_lease != 0 => Reads::default().key(keys.delay()),
+        // `more` means that the last transaction left waiters to be served.
         None => return Ok(record.more || record.holders == 0),
     };
 
@@ -258,6 +259,7 @@ async fn find_lost_holders<P: Primitives>(
             marks.insert(owner, decode(&kv)?);
         }
     }
+    // A mark with a holder key or a barrier is not lost.
     for kv in found.into_kvs() {
         if let Some((_, Part::Holder { owner, .. } | Part::Revoked(owner))) = part(root, &kv.key) {
             marks.remove(&owner);

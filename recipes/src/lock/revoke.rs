@@ -183,6 +183,8 @@ impl<P: Primitives> Call<'_, P> {
         if skip_delay {
             plan.release(name, grant);
         } else {
+            // The token becomes invalid, but the record still counts the holder. A barrier key
+            // replaces the holder key and blocks successors until the revocation ends.
             plan.delete_holder_key(name, grant);
             plan.record(name).revocations += 1;
             plan.step().put(

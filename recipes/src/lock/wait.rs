@@ -69,6 +69,7 @@ async fn watch_queue_entry<P: Primitives>(
         let mut changes = primitives.watch(key.clone(), Vec::new(), since + 1).await?;
         let freshness = match changes.next().await {
             Ok(change) => {
+                // `leave` flags the entry before removing it, unlike `abandon`.
                 for kv in change.events.iter().filter_map(|event| event.kv.as_ref()) {
                     leaving |= decode::<LockQueued>(kv)?.leaving;
                 }

@@ -72,6 +72,7 @@ impl<P: Primitives> LocksWatch<P> {
         loop {
             // Send the initial state first, in batches.
             if !self.complete {
+                // `initial` is in reverse order, so the next batch is at its end.
                 let remaining = self.initial.len().saturating_sub(LOCKS_PER_MESSAGE);
                 let locks = self.initial.split_off(remaining).into_iter().rev().collect();
                 self.complete = self.initial.is_empty();

@@ -88,6 +88,7 @@ impl<P: Primitives> Registry<P> {
             ServiceCheck::Ended => self.reconcile(service).await,
             ServiceCheck::Emptied => self.remove_if_empty(service).await,
             ServiceCheck::Recovered => {
+                // A recovered instance matters only if it may end a mass-loss protection.
                 let protection = self.keys.service_key(ServiceKey::Protection, service);
                 let (_, [protection_kv]) = read_keys(&self.primitives, [&protection]).await?;
                 if protection_kv.is_some() { self.reconcile(service).await } else { Ok(()) }

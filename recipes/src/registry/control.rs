@@ -5,8 +5,9 @@ use tenure_proto::mvccpb::KeyValue;
 use tenure_proto::tenure::v1::set_instance_request::Change;
 use tenure_proto::tenure::v1::set_instance_response::Outcome;
 use tenure_proto::tenure::v1::{
-    Drain, EndProtectionRequest, EndProtectionResponse, InstanceRecord, ServicePolicy, SetInstanceRequest,
-    SetInstanceResponse, SetServicePolicyRequest, SetServicePolicyResponse, set_service_policy_response,
+    Drain, EndProtectionRequest, EndProtectionResponse, Instance, InstanceRecord, ServicePolicy,
+    SetInstanceRequest, SetInstanceResponse, SetServicePolicyRequest, SetServicePolicyResponse,
+    set_service_policy_response,
 };
 
 use super::instance::{self, StoredInstance};
@@ -65,16 +66,10 @@ impl<P: Primitives> Registry<P> {
         self.apply_change(&mut record, change);
         // Checked before `if_revision`, so that the retry of a committed request succeeds.
         if record == stored.record {
-            return Ok(Attempt::Done(SetInstanceResponse {
-                instance: Some(current),
-                ..set_instance_response(revision, Outcome::Set)
-            }));
+            return Ok(Attempt::Done(response_with_instance(revision, Outcome::Set, current)));
         }
         if request.if_revision != 0 && request.if_revision != stored.kv.mod_revision {
-            return Ok(Attempt::Done(SetInstanceResponse {
-                instance: Some(current),
-                ..set_instance_response(revision, Outcome::Changed)
-            }));
+            return Ok(Attempt::Done(response_with_instance(revision, Outcome::Changed, current)));
         }
 
         // Taking an instance out of service must leave at least `min_available` routable instances.
@@ -83,12 +78,8 @@ impl<P: Primitives> Registry<P> {
         if checks_minimum {
             let routable = self.count_other_routable(&request.service, &request.id, state.revision).await?;
             if routable < state.policy.min_available {
-                let refused = set_instance_response(revision, Outcome::MinAvailable);
-                return Ok(Attempt::Done(SetInstanceResponse {
-                    instance: Some(current),
-                    routable,
-                    ..refused
-                }));
+                let refused = response_with_instance(revision, Outcome::MinAvailable, current);
+                return Ok(Attempt::Done(SetInstanceResponse { routable, ..refused }));
             }
         }
 
@@ -98,30 +89,29 @@ impl<P: Primitives> Registry<P> {
             .put(&instance_key, &record, stored.kv.lease)
             .project(Some(&stored.record), Some(&record));
         if checks_minimum {
+            // Concurrent withdrawals conflict on this key, so they cannot rely on the same count.
             let withdrawals = self.keys.service_key(ServiceKey::Withdrawals, &request.service);
             let withdrawals_kv = state.withdrawals.as_ref();
             transition =
                 transition.if_unchanged(&withdrawals, withdrawals_kv).put_empty(&withdrawals, NO_LEASE);
         }
-        let (transition, timer) = match change {
+        let (transition, timer_lease) = match change {
             Change::Drain(_) => self.with_drain_timer(transition, request, &record).await?,
             Change::Undrain(_) => (self.without_drain(transition, &request.service, &request.id), None),
             Change::Maintenance(_) | Change::Weight(_) => (transition, None),
         };
 
+        // The record of a lost instance expires, so its overrides are also saved separately.
         let (transition, overrides_lease) =
             if record.lost { self.save_overrides(transition, &record).await? } else { (transition, None) };
 
         let Some(revision) = transition.commit(&self.primitives).await? else {
-            self.discard_lease(timer).await;
+            self.discard_lease(timer_lease).await;
             self.discard_lease(overrides_lease).await;
             return Ok(Attempt::Retry);
         };
         let instance = instance::from_record(&record, *alive, stored.kv.create_revision, revision);
-        Ok(Attempt::Done(SetInstanceResponse {
-            instance: Some(instance),
-            ..set_instance_response(revision, Outcome::Set)
-        }))
+        Ok(Attempt::Done(response_with_instance(revision, Outcome::Set, instance)))
     }
 
     /// Makes one attempt to end a saved override of an instance that has no record.
@@ -131,24 +121,24 @@ impl<P: Primitives> Registry<P> {
         change: &Change,
     ) -> Result<Attempt<SetInstanceResponse>, Failure> {
         let instance_key = self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id);
-        let key = self.keys.instance_key(InstanceKey::Overrides, &request.service, &request.id);
-        let (revision, [stored, saved]) = read_keys(&self.primitives, [&instance_key, &key]).await?;
+        let overrides_key = self.keys.instance_key(InstanceKey::Overrides, &request.service, &request.id);
+        let (revision, [stored, saved]) =
+            read_keys(&self.primitives, [&instance_key, &overrides_key]).await?;
+        // The instance has registered since the caller's read.
         if stored.clone().and_then(StoredInstance::decode).is_some() {
             return Ok(Attempt::Retry);
         }
 
+        let not_registered = || Attempt::Done(set_instance_response(revision, Outcome::NotRegistered));
         // `if_revision` refers to the instance's record, which no longer exists.
-        let saved = saved.filter(|_| request.if_revision == 0);
-        let lifted = saved.and_then(|saved| Some((overrides::lift(&saved, change)?, saved)));
-        let Some((remaining, saved)) = lifted else {
-            return Ok(Attempt::Done(set_instance_response(revision, Outcome::NotRegistered)));
-        };
+        let Some(saved) = saved.filter(|_| request.if_revision == 0) else { return Ok(not_registered()) };
+        let Some(remaining) = overrides::lift(&saved, change) else { return Ok(not_registered()) };
 
         // The key stays even if it is empty now, so that a retry has the same outcome.
         let transition = Transition::default()
             .if_unchanged(&instance_key, stored.as_ref())
-            .if_unchanged(&key, Some(&saved))
-            .put(&key, &remaining, saved.lease);
+            .if_unchanged(&overrides_key, Some(&saved))
+            .put(&overrides_key, &remaining, saved.lease);
         let Some(revision) = transition.commit(&self.primitives).await? else { return Ok(Attempt::Retry) };
         Ok(Attempt::Done(set_instance_response(revision, Outcome::Set)))
     }
@@ -280,7 +270,6 @@ impl<P: Primitives> Registry<P> {
             return Ok(Attempt::Done(respond(revision, Outcome::Changed, current, policy_revision)));
         }
 
-        // A marker key lets any process finish a change of the projections.
         let mut transition =
             Transition::default().if_unchanged(&key, policy_kv.as_ref()).put(&key, requested, NO_LEASE);
         let projections_changed = requested.projections != current.projections;
@@ -290,6 +279,7 @@ impl<P: Primitives> Registry<P> {
             transition = transition.if_unchanged_since(&self.keys.policies(""), checked_revision);
         }
         if projections_changed {
+            // A marker key lets any process finish a change of the projections.
             transition = transition.put_empty(&projecting, NO_LEASE);
         }
 
@@ -310,6 +300,7 @@ impl<P: Primitives> Registry<P> {
         let protection = self.keys.service_key(ServiceKey::Protection, &request.service);
         let timer = self.keys.service_key(ServiceKey::ProtectionTimer, &request.service);
 
+        // Deleting the timer has the same effect as its expiry; `reconcile` does the rest.
         let transition = Transition::default().if_present(&protection).delete(&timer);
         let was_active = transition.commit(&self.primitives).await?.is_some();
         self.reconcile(&request.service).await?;
@@ -318,6 +309,10 @@ impl<P: Primitives> Registry<P> {
         let (revision, []) = read_keys(&self.primitives, []).await?;
         Ok(EndProtectionResponse { header: response_header(revision), ended: was_active })
     }
+}
+
+fn response_with_instance(revision: i64, outcome: Outcome, instance: Instance) -> SetInstanceResponse {
+    SetInstanceResponse { instance: Some(instance), ..set_instance_response(revision, outcome) }
 }
 
 fn set_instance_response(revision: i64, outcome: Outcome) -> SetInstanceResponse {

@@ -48,6 +48,7 @@ impl<P: Primitives> Registry<P> {
         let draining_key = key(InstanceKey::Draining);
         let (_, [stored, alive]) = read_keys(&self.primitives, [&instance_key, &alive_key]).await?;
 
+        // The timer's key is on a lease that expires at the deadline.
         let if_expired = |transition: Transition| transition.if_absent(&timer_key);
         // Clean up after an instance that is gone, or has returned without the drain.
         let cleanup = if_expired(Transition::default())

@@ -156,6 +156,7 @@ impl<P: Primitives> Follow<P> {
 
         // A resuming client already has these instances, so send no snapshot parts.
         if after != 0 {
+            // Keep a pending `End`, which remains if `start_watch` failed after a snapshot.
             self.pending.get_or_insert(Update::Resumed(revision));
             self.state = State::Snapshot { parts: VecDeque::new(), mirror };
             return Ok(None);

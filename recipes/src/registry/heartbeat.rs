@@ -153,6 +153,32 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
+    /// Returns the record with the heartbeat's health and note, as far as damping admits them, and
+    /// updates the damping state. Counts a changed health only if `store_health` is still `None`.
+    fn apply_reported_health(
+        &self,
+        beat: &Heartbeat,
+        stored: &StoredInstance,
+        policy: &Policy,
+        store_health: &mut Option<bool>,
+    ) -> InstanceRecord {
+        let mut record = stored.record.clone();
+        let health_changed = self.observe_health(beat, record.health());
+        if health_changed && store_health.is_none() {
+            *store_health = Some(self.count_report(beat, stored, policy));
+        }
+        if health_changed && *store_health == Some(true) {
+            record.health = beat.health;
+            record.note.clone_from(&beat.note);
+            record.health_since_unix_ms = self.now_unix_ms();
+            self.damping().reset_note(&beat.service, &beat.id);
+        } else if self.has_new_note(beat, &record) {
+            record.note.clone_from(&beat.note);
+            self.damping().record_note(&beat.service, &beat.id, self.now_unix_ms());
+        }
+        record
+    }
+
     /// Makes one attempt to apply a heartbeat. `store_health` caches the damping decision across
     /// attempts, so that a retry does not count the heartbeat twice.
     async fn try_apply_heartbeat(
@@ -176,20 +202,8 @@ impl<P: Primitives> Registry<P> {
             Some(_) | None => return Ok(Attempt::Done(not_registered())),
         };
 
-        let mut record = stored.record.clone();
-        let health_changed = self.observe_health(beat, record.health());
-        if health_changed && store_health.is_none() {
-            *store_health = Some(self.count_report(beat, &stored, &Policy::from_stored(policy.as_ref())));
-        }
-        if health_changed && *store_health == Some(true) {
-            record.health = beat.health;
-            record.note.clone_from(&beat.note);
-            record.health_since_unix_ms = self.now_unix_ms();
-            self.damping().reset_note(&beat.service, &beat.id);
-        } else if self.has_new_note(beat, &record) {
-            record.note.clone_from(&beat.note);
-            self.damping().record_note(&beat.service, &beat.id, self.now_unix_ms());
-        }
+        let mut record =
+            self.apply_reported_health(beat, &stored, &Policy::from_stored(policy.as_ref()), store_health);
 
         // Renew the lease, or grant it again if the instance has been silent.
         let ttl_s = match alive_kv {
@@ -209,6 +223,7 @@ impl<P: Primitives> Registry<P> {
             record.health_since_unix_ms = self.now_unix_ms();
         }
 
+        // Write only what has changed: the `alive` key of a silent instance, and the record.
         let mut transition = Transition::default().if_unchanged(&instance_key, Some(&stored.kv));
         let response = heartbeat_result(Outcome::Alive, ttl_s, record.health());
         transition = match alive_kv {

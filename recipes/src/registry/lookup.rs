@@ -164,6 +164,7 @@ impl<P: Primitives> Registry<P> {
             }
 
             let Some(last) = last.filter(|_| more) else { return Ok(revision) };
+            // Appending a zero byte gives the next possible key.
             from = [&last[..], &[0]].concat();
             // Later pages can be serializable, because they read a fixed revision that the member
             // has applied.

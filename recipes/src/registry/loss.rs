@@ -25,6 +25,7 @@ pub struct ServiceCounts {
 /// mass-loss protection.
 pub fn is_mass_loss(counts: &ServiceCounts, policy: &Policy) -> bool {
     let lost = (counts.recently_lost + counts.silent) as u64;
+    // Instances that were lost before the current window count toward neither number.
     let total = counts.instances.saturating_sub(counts.lost_before) as u64;
     counts.silent > 0
         && lost >= u64::from(policy.protect_min)

@@ -58,15 +58,16 @@ impl Mirror {
 
     /// Applies one revision and returns the instances whose visible state changed.
     pub fn apply(&mut self, change: &Change) -> Vec<InstanceChange> {
-        // For each instance: its state before this revision, and whether it got a tombstone.
-        let mut touched: BTreeMap<(String, String), (Option<Instance>, bool)> = BTreeMap::new();
+        let mut changes: BTreeMap<(String, String), InstanceChange> = BTreeMap::new();
         for event in &change.events {
             let Some(kv) = &event.kv else { continue };
             if let Some(ParsedKey::Instance { service, kind, id }) = self.keys.parse(&kv.key) {
-                let before = || self.instance(&service, &id);
-                let name = (service.clone(), id.clone());
-                let (_, deregistered) = touched.entry(name).or_insert_with(|| (before(), false));
-                *deregistered |= kind == InstanceKey::Tombstone && is_put(event);
+                // The first event of an instance captures its state before this revision.
+                let instance_change = changes.entry((service.clone(), id.clone())).or_insert_with(|| {
+                    let before = self.instance(&service, &id);
+                    InstanceChange { service, id, before, after: None, deregistered: false }
+                });
+                instance_change.deregistered |= kind == InstanceKey::Tombstone && is_put(event);
             }
 
             if is_put(event) {
@@ -76,11 +77,10 @@ impl Mirror {
             }
         }
 
-        let changes = touched.into_iter().map(|((service, id), (before, deregistered))| {
-            let after = self.instance(&service, &id);
-            InstanceChange { service, id, before, after, deregistered }
-        });
-        changes.filter(|change| change.before != change.after).collect()
+        for instance_change in changes.values_mut() {
+            instance_change.after = self.instance(&instance_change.service, &instance_change.id);
+        }
+        changes.into_values().filter(|change| change.before != change.after).collect()
     }
 
     pub fn instance(&self, service: &str, id: &str) -> Option<Instance> {

@@ -66,7 +66,8 @@ impl<P: Primitives> Registry<P> {
     }
 
     /// Checks that `projections` overlap with no other service's projections. Returns the revision
-    /// of the check, or `None` if the caller must retry.
+    /// of the check, or `None` if the caller must retry. Finishes other services' pending changes
+    /// of projections, in which case a retry is necessary.
     pub(super) async fn check_no_overlap(
         &self,
         service: &str,
@@ -99,13 +100,16 @@ impl<P: Primitives> Registry<P> {
         }
 
         // A service whose projections are changing may still have keys under its old prefixes.
-        for others in others.chunks(KEYS_PER_READ) {
-            let marker_keys =
-                others.iter().map(|(name, _)| self.keys.service_key(ServiceKey::Projecting, name));
-            let marker_keys: Vec<Vec<u8>> = marker_keys.collect();
+        for batch in others.chunks(KEYS_PER_READ) {
+            let marker_keys: Vec<Vec<u8>> =
+                batch.iter().map(|(name, _)| self.keys.service_key(ServiceKey::Projecting, name)).collect();
             let Read { kvs, .. } = read(&self.primitives, &marker_keys, Freshness::Linearizable).await?;
-            let changing = others.iter().zip(kvs).filter(|(_, marker)| marker.is_some());
-            let changing: Vec<&str> = changing.map(|((name, _), _)| name.as_str()).collect();
+            let changing: Vec<&str> = batch
+                .iter()
+                .zip(kvs)
+                .filter(|(_, marker)| marker.is_some())
+                .map(|((name, _), _)| name.as_str())
+                .collect();
             for name in &changing {
                 self.reconcile(name).await?;
             }

@@ -181,7 +181,7 @@ impl<P: Primitives> Registry<P> {
         action: Rewrite,
         policy: &Policy,
     ) -> Result<(), Failure> {
-        for ids in ids.chunks(INSTANCES_PER_LEASE) {
+        for group in ids.chunks(INSTANCES_PER_LEASE) {
             let leases = match action {
                 Rewrite::Lost => {
                     let (retention, _) = self.grant_lease(policy.deregister_after_s).await?;
@@ -190,13 +190,13 @@ impl<P: Primitives> Registry<P> {
                 }
                 Rewrite::LostAfterProtection => {
                     let (retention, _) = self.grant_lease(policy.deregister_after_s).await?;
-                    Leases { retention, window: 0 }
+                    Leases { retention, window: NO_LEASE }
                 }
                 Rewrite::Restore => Leases::default(),
             };
 
-            for ids in ids.chunks(INSTANCES_PER_TXN) {
-                self.rewrite_batch(service, ids, action, leases).await?;
+            for batch in group.chunks(INSTANCES_PER_TXN) {
+                self.rewrite_batch(service, batch, action, leases).await?;
             }
         }
         Ok(())
@@ -220,19 +220,20 @@ impl<P: Primitives> Registry<P> {
             Rewrite::Lost => Transition::default().if_absent(&protection),
             Rewrite::LostAfterProtection | Rewrite::Restore => Transition::default().if_present(&protection),
         };
-        let mut granted = Vec::new();
+        let mut overrides_leases = Vec::new();
         for stored in kvs.into_iter().flatten().filter_map(StoredInstance::decode) {
             transition = self.add_rewrite(transition, &stored, action, leases);
+            // The record of a lost instance expires, but the operator's settings must outlast it.
             if action != Rewrite::Restore {
                 let (extended, lease) = self.save_overrides(transition, &stored.record).await?;
                 transition = extended;
-                granted.push(lease);
+                overrides_leases.push(lease);
             }
         }
 
         let committed = transition.commit(&self.primitives).await?;
         if committed.is_none() {
-            for lease in granted {
+            for lease in overrides_leases {
                 self.discard_lease(lease).await;
             }
         }

@@ -117,11 +117,12 @@ impl<P: Primitives> Registry<P> {
                 return Ok(Attempt::Retry);
             };
             (stored.record.lease, ttl_s)
+        } else if let Some(spare) = *spare_lease {
+            spare
         } else {
-            if spare_lease.is_none() {
-                *spare_lease = Some(self.grant_lease(requested_ttl_s).await?);
-            }
-            spare_lease.unwrap_or_default()
+            let granted = self.grant_lease(requested_ttl_s).await?;
+            *spare_lease = Some(granted);
+            granted
         };
 
         let record = self.build_record(&state, request, registration, lease, requested_ttl_s);
@@ -135,6 +136,7 @@ impl<P: Primitives> Registry<P> {
         let replaced =
             state.stored.as_ref().filter(|stored| stored.has_own_lease() && stored.record.lease != lease);
         self.discard_lease(replaced.map(|stored| stored.record.lease)).await;
+        // The transaction has deleted the saved overrides, so their lease is unused too.
         self.discard_lease(state.saved_overrides.as_ref().map(|saved| saved.lease)).await;
 
         let created = state.stored.as_ref().map_or(revision, |stored| stored.kv.create_revision);
@@ -172,6 +174,7 @@ impl<P: Primitives> Registry<P> {
         lease: i64,
         ttl_s: i64,
     ) -> InstanceRecord {
+        // Health and note carry over only if this registration continues the stored one.
         let continued = state.stored.as_ref().filter(|stored| continues(stored, registration));
         let health = match (request.health(), continued) {
             (Health::Unspecified, Some(stored)) => stored.record.health(),
@@ -180,8 +183,9 @@ impl<P: Primitives> Registry<P> {
             (Health::Unspecified, None) => Health::Passing,
             (health, _) => health,
         };
-        let unchanged = continued.filter(|stored| stored.record.health() == health && !stored.record.lost);
-        let since = unchanged.map_or_else(|| self.now_unix_ms(), |stored| stored.record.health_since_unix_ms);
+        let same_health = continued.filter(|stored| stored.record.health() == health && !stored.record.lost);
+        let since =
+            same_health.map_or_else(|| self.now_unix_ms(), |stored| stored.record.health_since_unix_ms);
         let keeps_note = request.health() == Health::Unspecified && request.note.is_empty();
         let note = continued.filter(|_| keeps_note).map_or(&request.note, |stored| &stored.record.note);
 
@@ -282,32 +286,8 @@ impl<P: Primitives> Registry<P> {
         };
 
         let state = self.read_instance_state(&request.service, &request.id).await?;
-        let tombstone_incarnation = incarnation_of(state.tombstone.as_ref());
         let Some(stored) = &state.stored else {
-            if let Some(saved) = state.saved_overrides.as_ref().filter(|_| request.incarnation == 0) {
-                let instance_key =
-                    self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id);
-                let transition = Transition::default().if_absent(&instance_key);
-                let transition = self.forget(transition, &request.service, &request.id);
-                let Some(revision) = transition.commit(&self.primitives).await? else {
-                    return Ok(Attempt::Retry);
-                };
-                self.discard_lease(Some(saved.lease)).await;
-                return Ok(Attempt::Done(respond(revision, Outcome::Deregistered)));
-            }
-            if tombstone_incarnation >= request.incarnation {
-                return Ok(Attempt::Done(respond(state.revision, Outcome::Deregistered)));
-            }
-
-            // A registration may still be in flight, so leave a tombstone that rejects it.
-            let policy = Policy::from_stored(state.policy.as_ref());
-            let (lease, _) = self.grant_lease(policy.ttl_s).await?;
-            let tombstone = self.keys.instance_key(InstanceKey::Tombstone, &request.service, &request.id);
-            let transition = Transition::default()
-                .if_absent(&self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id))
-                .if_unchanged(&tombstone, state.tombstone.as_ref())
-                .put(&tombstone, &Tombstone { incarnation: request.incarnation }, lease);
-            let Some(revision) = transition.commit(&self.primitives).await? else {
+            let Some(revision) = self.deregister_absent(request, &state).await? else {
                 return Ok(Attempt::Retry);
             };
             return Ok(Attempt::Done(respond(revision, Outcome::Deregistered)));
@@ -318,6 +298,7 @@ impl<P: Primitives> Registry<P> {
             return Ok(Attempt::Done(respond(state.revision, Outcome::Superseded)));
         }
 
+        let tombstone_incarnation = incarnation_of(state.tombstone.as_ref());
         let incarnation = stored.incarnation().max(request.incarnation).max(tombstone_incarnation);
         let lease = self.lease_for_tombstone(stored, state.alive.is_some()).await?;
         let transition = self.remove_transition(stored, &Tombstone { incarnation }, lease);
@@ -332,6 +313,42 @@ impl<P: Primitives> Registry<P> {
             return Ok(Attempt::Retry);
         };
         Ok(Attempt::Done(respond(revision, Outcome::Deregistered)))
+    }
+
+    /// Deregisters an instance without a record. Returns the revision, or `None` after a conflict.
+    async fn deregister_absent(
+        &self,
+        request: &DeregisterRequest,
+        state: &InstanceState,
+    ) -> Result<Option<i64>, Failure> {
+        let instance_key = self.keys.instance_key(InstanceKey::Instance, &request.service, &request.id);
+        let if_absent = Transition::default().if_absent(&instance_key);
+
+        // An operator, who passes the incarnation 0, also removes the saved overrides.
+        if request.incarnation == 0
+            && let Some(saved) = &state.saved_overrides
+        {
+            let transition = self.forget(if_absent, &request.service, &request.id);
+            let committed = transition.commit(&self.primitives).await?;
+            if committed.is_some() {
+                self.discard_lease(Some(saved.lease)).await;
+            }
+            return Ok(committed);
+        }
+        if incarnation_of(state.tombstone.as_ref()) >= request.incarnation {
+            return Ok(Some(state.revision));
+        }
+
+        // A registration may still be in flight, so leave a tombstone that rejects it.
+        let policy = Policy::from_stored(state.policy.as_ref());
+        let (lease, _) = self.grant_lease(policy.ttl_s).await?;
+        let tombstone = self.keys.instance_key(InstanceKey::Tombstone, &request.service, &request.id);
+        let transition = if_absent.if_unchanged(&tombstone, state.tombstone.as_ref()).put(
+            &tombstone,
+            &Tombstone { incarnation: request.incarnation },
+            lease,
+        );
+        transition.commit(&self.primitives).await
     }
 
     /// Adds the deletion of the keys that would outlast an instance's record.

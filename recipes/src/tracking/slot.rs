@@ -86,6 +86,7 @@ pub async fn retire<P: Primitives>(primitives: &P, root: &Root, session: i64, id
     let mut freshness = Freshness::Serializable;
     for _ in 0..ATTEMPTS_MAX {
         let slot = Slot::read(primitives, root, session, id, freshness).await?;
+        // Nothing is left to do if the id is untracked or used, or the session is ending.
         let Some(slot) = slot.filter(|slot| slot.check_unused().is_ok()) else { return Ok(()) };
 
         let mut step = Step::default();

@@ -41,6 +41,7 @@ impl<'a> Batch<'a> {
         if !self.proposers.contains(&id.member) {
             self.proposers.push(id.member);
         }
+        // Saved for `undo_admission`.
         self.last_admission = Some(self.machine.before_admission(id.member));
         self.machine.deduplicate_proposal(id)
     }
@@ -195,6 +196,7 @@ impl<'a> PendingWrites<'a> {
             return None;
         }
 
+        // `records` holds the indexes of the record writes in `writes`, in the order of their ids.
         let record_at = |&index: &u32| match &self.writes[index as usize] {
             Write::Record { at, bytes } => Some((*at, bytes)),
             Write::DropRecord { .. } | Write::Meta { .. } => None,

@@ -96,6 +96,7 @@ impl ProposalTrailer {
         let (member, number) = trailer.split_at(ProposalTrailer::BYTES / 2);
 
         let [.., member_tag, number_tag] = ID_TAGS;
+        // Each field is a tag byte followed by a little-endian `u64`.
         let decode =
             |field: &[u8], tag: u8| field.strip_prefix(&[tag])?.try_into().ok().map(u64::from_le_bytes);
         Some(ProposalTrailer { member: decode(member, member_tag)?, number: decode(number, number_tag)? })

@@ -19,8 +19,9 @@ pub enum Recovery {
 /// Returns the pending recovery (a restore or a forced new cluster) for which the revision must be
 /// raised, and updates the marker files. Call this before Raft starts.
 pub fn begin(disk: &dyn Disk, data_dir: &DataDir, wal: &Wal) -> Result<Option<Recovery>, Error> {
-    // If the log has grown since the restore, an earlier release has already served clients from
-    // this directory. Do not raise the revision then, because that would compact their history.
+    // The first start after a restore turns `Restored` into `RaiseAfterRestore`. If the log has
+    // grown since the restore, an earlier release has already served clients from this directory.
+    // Do not raise the revision then, because that would compact their history.
     let is_unused = wal.state().last.is_none_or(|last| last.index <= RESTORED_LOG_ID.index);
     if data_dir.has_marker(Marker::Restored) && is_unused {
         data_dir.create_marker(disk, Marker::RaiseAfterRestore)?;

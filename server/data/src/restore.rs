@@ -115,7 +115,8 @@ pub fn restore(plan: &Plan, verified: &VerifiedBackup, input: impl Read) -> Resu
 
     // The directory becomes usable only now that store and log are complete.
     data_dir.claim(&*disk, &identity)?;
-    data_dir.set_marker(&*disk, Marker::Restored, plan.bump.is_none())?;
+    let raises_at_first_start = plan.bump.is_none();
+    data_dir.set_marker(&*disk, Marker::Restored, raises_at_first_start)?;
     data_dir.finish_restore(&*disk)?;
     Ok(Restored { identity, data_dir: plan.data_dir.clone(), revision: applied.revision })
 }

@@ -140,7 +140,8 @@ fn membership_at(wal: &Wal, applied: &Applied, upto: u64) -> Result<Membership, 
 /// Rebuilds a stopped member's state by loading the store and replaying the committed log entries.
 /// Blocks on disk I/O.
 pub fn recover(wal: &Wal, store: Store) -> Result<Recovered, Fatal> {
-    let mut machine = load::machine(&store, 0)?;
+    let cached_record_bytes_max = 0;
+    let mut machine = load::machine(&store, cached_record_bytes_max)?;
     load::check_consistency(wal, &store)?;
     let mut applied = load::applied(&store)?;
     let applied_index = applied.position.map_or(0, |position| position.index);

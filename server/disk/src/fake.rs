@@ -132,28 +132,8 @@ impl FakeDisk {
             change.apply(&mut state.names_durable);
         }
 
-        // Each write survives or is lost page by page.
-        let mut bytes_left = if let Loss::After(bytes) = loss { bytes } else { u64::MAX };
-        for write in writes {
-            let page = if matches!(loss, Loss::Sectors(_)) { 512 } else { PAGE };
-            let mut from = 0;
-            while from < write.bytes.len() {
-                let offset = write.offset + from as u64;
-                let end = write.bytes.len().min(from + (page - offset % page) as usize);
-                let kept = match loss {
-                    Loss::Everything => 0,
-                    Loss::Nothing => end - from,
-                    Loss::After(_) => bytes_left.min((end - from) as u64) as usize,
-                    Loss::Pages(_) | Loss::Sectors(_) => {
-                        let survives = (rng.below(one_in) != 0) == most_survive;
-                        if survives { end - from } else { 0 }
-                    }
-                };
-                bytes_left = bytes_left.saturating_sub((end - from) as u64);
-                state.node(write.node).write_durable(offset, &write.bytes[from..from + kept]);
-                from = end;
-            }
-        }
+        let page_survives = || (rng.below(one_in) != 0) == most_survive;
+        persist_surviving_pages(&mut state, writes, loss, page_survives);
 
         // After the restart, only durable data is visible.
         state.names = state.names_durable.clone();
@@ -421,6 +401,37 @@ impl Rng {
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
         (z ^ (z >> 31)) % bound
+    }
+}
+
+/// Makes the parts of `writes` durable that survive `loss`, page by page. For a random loss,
+/// `page_survives` decides about each page.
+fn persist_surviving_pages(
+    state: &mut DiskState,
+    writes: Vec<Write>,
+    loss: Loss,
+    mut page_survives: impl FnMut() -> bool,
+) {
+    let mut bytes_left = if let Loss::After(bytes) = loss { bytes } else { u64::MAX };
+    for write in writes {
+        let page = if matches!(loss, Loss::Sectors(_)) { 512 } else { PAGE };
+        let mut from = 0;
+        while from < write.bytes.len() {
+            let offset = write.offset + from as u64;
+            let end = write.bytes.len().min(from + (page - offset % page) as usize);
+            let kept = match loss {
+                Loss::Everything => 0,
+                Loss::Nothing => end - from,
+                Loss::After(_) => bytes_left.min((end - from) as u64) as usize,
+                Loss::Pages(_) | Loss::Sectors(_) => {
+                    let survives = page_survives();
+                    if survives { end - from } else { 0 }
+                }
+            };
+            bytes_left = bytes_left.saturating_sub((end - from) as u64);
+            state.node(write.node).write_durable(offset, &write.bytes[from..from + kept]);
+            from = end;
+        }
     }
 }
 

@@ -15,6 +15,7 @@ pub fn parse(text: &str) -> Result<HealthCheck, String> {
     let scheme = scheme.to_ascii_lowercase();
     let mut check = HealthCheck { tls: (scheme == "https").then(Tls::default), ..HealthCheck::default() };
 
+    // The subject is the HTTP path with its query, or the name of the gRPC service.
     let mut subject = rest.to_owned();
     if rest.starts_with("//") {
         let url: Uri = text.parse().map_err(|error| format!("invalid URL: {error}"))?;
@@ -46,7 +47,8 @@ fn port_of(url: &Uri, scheme: &str) -> Result<u16, String> {
         return Err("the URL has no host".to_owned());
     }
 
-    match (authority == host, scheme) {
+    let omits_port = authority == host;
+    match (omits_port, scheme) {
         (true, "http") => Ok(80),
         (true, "https") => Ok(443),
         _ => url

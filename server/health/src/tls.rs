@@ -37,10 +37,12 @@ pub(crate) async fn connect(
 ) -> Result<TlsStream<TcpStream>, BoxError> {
     let provider = Arc::new(ring::default_provider());
     let listed = if tls.ca_pem.is_empty() { Vec::new() } else { parse_certificates(&tls.ca_pem)? };
-    let roots = match (tls.skip_verify, listed.is_empty()) {
-        (true, _) => None,
-        (false, true) => Some(system_roots().await?),
-        (false, false) => Some(to_store(listed.clone())),
+    let roots = if tls.skip_verify {
+        None
+    } else if listed.is_empty() {
+        Some(system_roots().await?)
+    } else {
+        Some(to_store(listed.clone()))
     };
 
     let verifier = Verifier { roots, listed, algorithms: provider.signature_verification_algorithms };
@@ -84,10 +86,13 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        // There are no roots if the check sets `skip_verify`.
         let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
 
         let parsed = ParsedCertificate::try_from(end_entity)?;
-        if !self.listed.iter().any(|listed| listed.as_ref() == end_entity.as_ref()) {
+        // A certificate that the check lists itself needs no chain to a CA.
+        let is_listed = self.listed.iter().any(|listed| listed.as_ref() == end_entity.as_ref());
+        if !is_listed {
             verify_server_cert_signed_by_trust_anchor(
                 &parsed,
                 roots,

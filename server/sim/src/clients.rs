@@ -183,6 +183,7 @@ impl Client {
         key.push(b'a' + self.rng.below(PLAIN_KEYS) as u8);
         let key = Bytes::from(key);
 
+        // 35 % puts, 25 % linearizable and 10 % serializable reads, 20 % swaps and 10 % deletions.
         match self.rng.below(20) {
             0..=6 => ClientRequest::Put { key, value: self.unique_value(), lease: 0 },
             7..=11 => ClientRequest::Get { key, serializable: false },
@@ -239,6 +240,7 @@ impl Client {
         self.next_ms = now_ms + self.rng.below(60);
         if let Some(revision) = reply.revision() {
             self.header_revision = revision;
+            // The next swap compares against this revision.
             self.key_revision = match reply {
                 Reply::Got { entry, .. } | Reply::Swapped { entry: entry @ Some(_), .. } => {
                     entry.as_ref().map_or(0, |entry| entry.revision)

@@ -18,6 +18,9 @@ use tenured::raft::Unavailable;
 use crate::journal::{ClientRequest, KeyState, Reply};
 use crate::member::MemberHandles;
 
+/// Author of internal reads.
+const NO_AUTHOR: Option<&Author> = None;
+
 /// Sends a request to a member. An error becomes [`Reply::Refused`] if the request certainly had no
 /// effect, and [`Reply::Unknown`] otherwise.
 pub async fn run(handles: &MemberHandles, request: ClientRequest) -> Reply {
@@ -51,7 +54,7 @@ async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, 
         }
         ClientRequest::Get { key, serializable } => {
             let range = RangeRequest { key, serializable, ..RangeRequest::default() };
-            let (result, revision) = reader.range(None, &range).await?;
+            let (result, revision) = reader.range(NO_AUTHOR, &range).await?;
             Reply::Got { revision: revision.0, entry: result.kvs.first().map(key_state) }
         }
         ClientRequest::Swap { key, revision, value } => {
@@ -72,6 +75,7 @@ async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, 
             Reply::Compacted
         }
         ClientRequest::Grant { ttl_s } => {
+            // With the id 0, the member chooses the id.
             let (lease, ttl_s, revision) = leases.grant(Some(Author::default()), 0, ttl_s).await?;
             Reply::Granted { revision: revision.0, lease: lease.0, ttl_s }
         }
@@ -91,7 +95,7 @@ async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, 
         }
         ClientRequest::TimeToLive { lease } => {
             let with_keys = false;
-            let (remaining, revision) = leases.time_to_live(None, LeaseId(lease), with_keys).await?;
+            let (remaining, revision) = leases.time_to_live(NO_AUTHOR, LeaseId(lease), with_keys).await?;
             Reply::TimeToLive {
                 revision: revision.0,
                 granted_s: remaining.map(|remaining| remaining.granted_s),

@@ -44,36 +44,39 @@ fn main() -> ExitCode {
     }
 
     let next = AtomicU64::new(options.from);
-    let end = options.from + options.seeds;
     let results = Mutex::new(Vec::new());
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let started = Instant::now();
 
     std::thread::scope(|scope| {
         for _ in 0..options.threads.unwrap_or(processors) {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= end {
-                        return;
-                    }
-
-                    // Each seed has its own thread, because libraries keep state per thread.
-                    let plan = plan(&options, seed);
-                    let result = std::thread::scope(|scope| scope.spawn(|| simulate(&plan)).join());
-                    print_progress(&options, &plan, result.as_ref().ok(), &results, started);
-                    if let Ok(result) = result
-                        && let Ok(mut results) = results.lock()
-                    {
-                        results.push((plan, result));
-                    }
-                }
-            });
+            scope.spawn(|| run_seeds(&options, &next, &results, started));
         }
     });
 
     let results = results.into_inner().unwrap_or_default();
     print_summary(&options, &results, started)
+}
+
+/// Takes seeds from `next` and simulates them until none is left. A run that panics is reported,
+/// but adds nothing to `results`.
+fn run_seeds(options: &Options, next: &AtomicU64, results: &Results, started: Instant) {
+    loop {
+        let seed = next.fetch_add(1, Ordering::Relaxed);
+        if seed >= options.from + options.seeds {
+            return;
+        }
+
+        // Each seed has its own thread, because libraries keep state per thread.
+        let plan = plan(options, seed);
+        let joined = std::thread::scope(|scope| scope.spawn(|| simulate(&plan)).join());
+        print_progress(options, &plan, joined.as_ref().ok(), results, started);
+        if let Ok(result) = joined
+            && let Ok(mut results) = results.lock()
+        {
+            results.push((plan, result));
+        }
+    }
 }
 
 fn plan(options: &Options, seed: u64) -> Plan {

@@ -197,6 +197,7 @@ impl Member {
         if now_ms < process.frozen_until_ms {
             return;
         }
+        // Convert to the uptime on the member's own clock, which runs at its own rate.
         let until_ms = (now_ms - process.started_ms) * rate_ppm / 1_000_000;
         if until_ms <= process.uptime_ms {
             return;

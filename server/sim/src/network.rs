@@ -207,8 +207,8 @@ impl Network {
 
         let resets = block.is_some_and(|block| block != Block::Drop);
         for (id, pipe) in &mut state.pipes {
-            let is_from_caller = *id < pipe.reverse;
-            if resets && (pipe.from, pipe.to) == (from, to) && is_from_caller {
+            if resets && (pipe.from, pipe.to) == (from, to) && pipe.is_from_caller(*id) {
+                // Due at time 0, so the reset arrives before any data.
                 pipe.in_flight.push_front((0, Packet::Reset));
             }
         }
@@ -310,8 +310,7 @@ impl NetworkState {
         let mut to_mark_reset = Vec::new();
         for (id, pipe) in &mut self.pipes {
             let link = self.links[pipe.from][pipe.to];
-            let is_from_caller = *id < pipe.reverse;
-            let dropped = link.block == Some(Block::Drop) && is_from_caller;
+            let dropped = link.block == Some(Block::Drop) && pipe.is_from_caller(*id);
             if link.cut || dropped || !self.hosts[pipe.to].up {
                 continue;
             }
@@ -380,6 +379,12 @@ impl NetworkState {
 }
 
 impl Pipe {
+    /// Returns whether this pipe, whose id is `id`, carries data from the side that opened the
+    /// connection. That direction gets the lower id.
+    fn is_from_caller(&self, id: u64) -> bool {
+        id < self.reverse
+    }
+
     fn new(from: usize, to: usize, reverse: u64) -> Pipe {
         Pipe {
             from,

@@ -86,6 +86,7 @@ impl Watcher {
         }
 
         self.target = None;
+        // A compaction leaves a gap in the events, so the watch continues in a new segment.
         if let Some(WatchEnd::Compacted(compacted)) = ended {
             let segment = Segment { from: Some(compacted), ..Segment::default() };
             self.segments.push(Arc::new(Mutex::new(segment)));

@@ -264,7 +264,8 @@ impl World {
         self.check_step()
     }
 
-    /// Checks all members and invariants.
+    /// Refreshes the probes, adds newly applied revisions to the history, and checks all members
+    /// and invariants.
     fn check_step(&mut self) -> Result<(), Violation> {
         for (member, probe) in self.members.iter().zip(&mut self.probes) {
             MemberProbe::refresh(probe, member);

@@ -163,7 +163,9 @@ pub struct AuditedFuture {
 
 impl Drop for AuditedFuture {
     fn drop(&mut self) {
-        // There may be no runtime during shutdown. A call that is not detached logs its cancellation.
+        // A cancelled administrative call may still take effect, so finish it in a task to log its
+        // result. There may be no runtime during shutdown. A call that is not detached logs its
+        // cancellation.
         if let Some(pending) = self.pending.take()
             && !pending.is_logged
             && pending.call.is_administrative()

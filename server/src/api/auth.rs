@@ -85,14 +85,22 @@ impl AuthService {
 
     /// Returns the token signing key. If none exists, as after a restore, generates one and
     /// replicates it first.
-    async fn signing_key(&self) -> Result<Bytes, Status> {
+    async fn ensure_signing_key(&self) -> Result<Bytes, Status> {
         if let Some(key) = self.authorizer.signing_key() {
             return Ok(key.0);
         }
 
-        self.write(None, Change::Enable(new_signing_key())).await?;
-        let key = self.authorizer.signing_key();
-        key.map(|key| key.0).ok_or_else(|| status::from_error(Unavailable::TimedOut.into()))
+        // If authentication is already enabled, `Enable` only stores the key, and only if there is
+        // still none. The server proposes this change itself, so it has no author.
+        let author = None;
+        self.write(author, Change::Enable(new_signing_key())).await?;
+
+        // Read the key back, because a concurrent login may have stored its own first.
+        match self.authorizer.signing_key() {
+            Some(key) => Ok(key.0),
+            // Not expected after the write. A timeout makes the client retry the login.
+            None => Err(status::from_error(Unavailable::TimedOut.into())),
+        }
     }
 }
 
@@ -146,7 +154,7 @@ impl Auth for AuthService {
         let header = self.catch_up().await?;
         let content = self.credentials.verify(name, password).await?;
 
-        let key = self.signing_key().await?;
+        let key = self.ensure_signing_key().await?;
         let token = self
             .credentials
             .tokens
@@ -212,6 +220,7 @@ impl Auth for AuthService {
         let AuthUserChangePasswordRequest { name, password, hashed_password } = request.get_ref().clone();
         let password_hash = self.hash_password(password, &hashed_password).await?;
 
+        // As in etcd, a user without a password gets none, unless the client requests it.
         let recovery = request.metadata().contains_key(ADD_PASSWORD_METADATA);
         let change = PasswordChange { name, password_hash, recovery };
         let header = self.write_as_caller(request, |_| Change::PasswordChange(change)).await?;

@@ -137,6 +137,7 @@ impl Authenticator {
         let tokens = &self.credentials.tokens;
         let Some((token, last_use)) = tokens.validate(text, &key.0) else { return Ok(None) };
 
+        // A long-lived token is valid only while its lease exists, so using it renews the lease.
         match last_use {
             LastUse::Recorded => {}
             LastUse::Unrecorded(lease) => self.token_leases.record_use(lease),
@@ -148,15 +149,21 @@ impl Authenticator {
         }
 
         // The token may come from a member that is ahead of this one.
-        if *self.applied.borrow() < token.index {
-            let mut applied = self.applied.clone();
-            let reached = applied.wait_for(|index| *index >= token.index);
-            let reached =
-                tokio::time::timeout(CATCH_UP_MAX, reached).await.map_err(|_| Unavailable::TimedOut)?;
-            reached.map_err(|_| Unavailable::Stopped)?;
+        self.wait_until_applied(token.index).await?;
+        Ok(Some(token))
+    }
+
+    /// Waits until this member has applied the log up to `index`, at most for [`CATCH_UP_MAX`].
+    async fn wait_until_applied(&self, index: u64) -> Result<(), Error> {
+        if *self.applied.borrow() >= index {
+            return Ok(());
         }
 
-        Ok(Some(token))
+        let mut applied = self.applied.clone();
+        let wait = applied.wait_for(|applied_index| *applied_index >= index);
+        let reached = tokio::time::timeout(CATCH_UP_MAX, wait).await.map_err(|_| Unavailable::TimedOut)?;
+        reached.map_err(|_| Unavailable::Stopped)?;
+        Ok(())
     }
 }
 

@@ -77,6 +77,7 @@ impl ElectionsService {
         token: i64,
     ) -> Result<Cow<'_, Elections>, Status> {
         if !self.store.authorizer().is_enabled() {
+            // No permissions are checked, so the session (0 for none) need not be looked up.
             return self.for_session(author, name, 0).await;
         }
 

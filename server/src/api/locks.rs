@@ -335,14 +335,8 @@ impl LocksService {
         let response = match outcome {
             Outcome::Granted { grants, revision } => self.granted_response(names, grants, revision),
             Outcome::Busy { obstacle, revision } => {
-                let obstacle = Some(self.summary(&obstacle).await?);
-                let header = self.header_at(revision);
-                AcquireLockResponse {
-                    header,
-                    outcome: AcquireOutcome::Busy.into(),
-                    obstacle,
-                    ..Default::default()
-                }
+                let summary = self.summary(&obstacle).await?;
+                blocked_response(self.header_at(revision), AcquireOutcome::Busy, summary)
             }
             Outcome::TimedOut { waiter } if pending.keep_place => {
                 let name = &waiter.locks[0].name;
@@ -350,28 +344,16 @@ impl LocksService {
                     .await
                     .map_err(reason::from_failure)?;
                 let header = self.header();
-                let obstacle = Some(self.summary(name).await?);
-                AcquireLockResponse {
-                    header,
-                    outcome: AcquireOutcome::Queued.into(),
-                    obstacle,
-                    ahead,
-                    ..Default::default()
-                }
+                let summary = self.summary(name).await?;
+                AcquireLockResponse { ahead, ..blocked_response(header, AcquireOutcome::Queued, summary) }
             }
             Outcome::TimedOut { waiter } => {
                 // The lock may have been granted between the timeout and leaving the queue.
                 match pending.leave_queue().await.map_err(reason::from_failure)? {
                     Waited::Granted { grants, revision } => self.granted_response(names, grants, revision),
                     Waited::Gone { revision } => {
-                        let obstacle = Some(self.summary(&waiter.locks[0].name).await?);
-                        let header = self.header_at(revision);
-                        AcquireLockResponse {
-                            header,
-                            outcome: AcquireOutcome::TimedOut.into(),
-                            obstacle,
-                            ..Default::default()
-                        }
+                        let summary = self.summary(&waiter.locks[0].name).await?;
+                        blocked_response(self.header_at(revision), AcquireOutcome::TimedOut, summary)
                     }
                 }
             }
@@ -403,6 +385,15 @@ impl LocksService {
     fn header_at(&self, revision: i64) -> Option<ResponseHeader> {
         Some(self.headers.at(Revision(revision)))
     }
+}
+
+/// Builds the response to an acquisition that the lock `obstacle` has blocked.
+fn blocked_response(
+    header: Option<ResponseHeader>,
+    outcome: AcquireOutcome,
+    obstacle: LockSummary,
+) -> AcquireLockResponse {
+    AcquireLockResponse { header, outcome: outcome.into(), obstacle: Some(obstacle), ..Default::default() }
 }
 
 /// Converts `wait_ms` to a timeout. `None` means no limit.

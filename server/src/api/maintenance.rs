@@ -194,6 +194,7 @@ impl Maintenance for MaintenanceService {
             ))
         })?;
 
+        // `total_bytes` counts only records, so the remaining size is an estimate.
         let mut sent_bytes = 0u64;
         let stream = until_stalled(receiver).map(move |chunk| {
             chunk.map(|blob: bytes::Bytes| {
@@ -208,6 +209,7 @@ impl Maintenance for MaintenanceService {
             })
         });
 
+        // The metric of the last backup advances only if the client has read all of it.
         let clock = self.clock.clone();
         let last_sent = self.backups.last_sent.clone();
         let record_backup = move || last_sent.set(clock.unix_seconds() as f64);

@@ -173,15 +173,7 @@ impl Registry for RegistryService {
             response.more = false;
         }
 
-        // Headers may hold credentials, so only users who may set a policy can read them.
-        let checks =
-            response.services.iter_mut().filter_map(|service| service.policy.as_mut()?.check.as_mut());
-        let header_values: Vec<&mut String> = checks.flat_map(|check| check.headers.values_mut()).collect();
-        let must_redact =
-            !header_values.is_empty() && self.authorize(&author, &claims::to_administer()).await.is_err();
-        if must_redact {
-            header_values.into_iter().for_each(String::clear);
-        }
+        self.redact_check_headers(&author, &mut response).await;
         Ok(reply::charged(response, &self.budget))
     }
 
@@ -244,6 +236,19 @@ impl RegistryService {
 
     async fn authorize(&self, author: &Author, claims: &Claims) -> Result<(), Status> {
         self.store.authorizer().check_claims(author, claims).await.map_err(status::from_error)
+    }
+
+    /// Clears the values of health check headers, which may hold credentials, unless the caller may
+    /// set policies.
+    async fn redact_check_headers(&self, author: &Author, response: &mut ListServicesResponse) {
+        let checks =
+            response.services.iter_mut().filter_map(|service| service.policy.as_mut()?.check.as_mut());
+        let header_values: Vec<&mut String> = checks.flat_map(|check| check.headers.values_mut()).collect();
+        let must_redact =
+            !header_values.is_empty() && self.authorize(author, &claims::to_administer()).await.is_err();
+        if must_redact {
+            header_values.into_iter().for_each(String::clear);
+        }
     }
 
     /// Checks that all members support the feature level that `feature` needs.
@@ -336,7 +341,8 @@ impl InstancesWatch {
     /// Returns the next message of the stream, coalescing changes if the client requested it.
     async fn next(&mut self) -> Result<WatchInstancesResponse, Status> {
         loop {
-            // Timers fire only after the snapshot is complete.
+            // Timers fire only after the snapshot is complete. While changes are being coalesced,
+            // their timer replaces that of the bookmark.
             let update = if self.follow.is_current() {
                 let timer = self.pending.as_mut().map_or(&mut self.bookmark, |(_, timer)| timer);
                 tokio::select! {

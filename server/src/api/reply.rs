@@ -56,7 +56,7 @@ pub fn unary<M: Divisible>(message: M, reservation: Reservation) -> Response<M> 
         return Response::new(message);
     }
 
-    with_body(M::default(), encode_frames(message, |message| [message], |_| reservation))
+    with_body(M::default(), encode_message(message, |_| reservation))
 }
 
 /// Wraps the response of a unary call, and charges its encoded size to the memory budget.
@@ -67,7 +67,7 @@ pub fn charged<M: Divisible>(message: M, budget: &Budget) -> Response<M> {
 
     // Measuring so large a message would block this thread. Charge it once its size is known.
     let budget = budget.clone();
-    with_body(M::default(), encode_frames(message, |message| [message], move |bytes| budget.charge(bytes)))
+    with_body(M::default(), encode_message(message, move |bytes| budget.charge(bytes)))
 }
 
 /// Returns a plain HTTP body that is charged to the budget.
@@ -103,32 +103,30 @@ pub fn streaming<M: Divisible>(
     items: impl Stream<Item = Result<Item<M>, Status>> + Send + 'static,
 ) -> Response<Messages<M>> {
     let mut items = Box::pin(items.fuse());
-    let mut large: Option<Messages<Bytes>> = None;
+    let mut large_message: Option<Messages<Bytes>> = None;
 
     let body = stream::poll_fn(move |context| {
         // Small messages are batched. A large one is sent frame by frame, after the current batch.
         let mut batch = Vec::new();
         while batch.len() < BATCH_BYTES {
-            if let Some(frames) = &mut large {
+            if let Some(frames) = &mut large_message {
                 if !batch.is_empty() {
                     break;
                 }
                 if let Some(frame) = ready!(frames.poll_next_unpin(context)) {
                     return Poll::Ready(Some(frame));
                 }
-                large = None;
+                large_message = None;
             }
 
             match items.poll_next_unpin(context) {
                 Poll::Ready(Some(Ok(Item::Ready(message)))) => match encoded_len_if_cheap(&message) {
                     Some(bytes) if bytes <= FRAME_BYTES => parts::append(&message, bytes, &mut batch),
-                    _ => {
-                        large = Some(encode_frames(message, |message| [message], |_| Reservation::default()))
-                    }
+                    _ => large_message = Some(encode_message(message, |_| Reservation::default())),
                 },
-                Poll::Ready(Some(Ok(Item::Encoded(frames)))) => large = Some(frames),
+                Poll::Ready(Some(Ok(Item::Encoded(frames)))) => large_message = Some(frames),
                 // Queue the error like a large message, so that the current batch is sent first.
-                Poll::Ready(Some(Err(status))) => large = Some(stream::iter([Err(status)]).boxed()),
+                Poll::Ready(Some(Err(status))) => large_message = Some(stream::iter([Err(status)]).boxed()),
                 Poll::Ready(None) | Poll::Pending if !batch.is_empty() => break,
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Pending => return Poll::Pending,
@@ -161,6 +159,14 @@ fn with_body<T>(placeholder: T, frames: Messages<Bytes>) -> Response<T> {
 /// Returns the encoded size of a message, or `None` if computing it would take too long.
 fn encoded_len_if_cheap(message: &impl Divisible) -> Option<usize> {
     (message.elements() <= INLINE_ELEMENTS_MAX).then(|| message.encoded_len())
+}
+
+/// Encodes one message as a stream of frames, like [`encode_frames`].
+fn encode_message<M: Divisible>(
+    message: M,
+    reserve: impl FnOnce(usize) -> Reservation + Send + 'static,
+) -> Messages<Bytes> {
+    encode_frames(message, |message| [message], reserve)
 }
 
 /// Splits `whole` into messages and encodes them as a stream of frames. Calls `reserve` with the
@@ -203,7 +209,8 @@ fn send(reservation: Reservation, parts: Parts) -> Messages<Bytes> {
             return Ok(None);
         }
 
-        // Yield regularly to other tasks. This wait does not count as a stall of the client.
+        // Yield regularly to other tasks, but not before the first frame. This wait does not count
+        // as a stall of the client.
         if sent % FRAMES_PER_TURN == 1 {
             reservation.start_encoding();
             bulk::turn().await;

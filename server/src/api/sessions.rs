@@ -106,9 +106,8 @@ impl Sessions for SessionService {
 
         // A unary call has only one response, so it waits for the delayed renewals too.
         if !delayed.is_empty() {
-            response
-                .beats
-                .extend(self.renew_delayed(delayed, requested_reporting(request.get_ref())).await?.beats);
+            let late = self.renew_delayed(delayed, requested_reporting(request.get_ref())).await?;
+            response.beats.extend(late.beats);
         }
         Ok(Response::new(response))
     }
@@ -341,6 +340,7 @@ impl SessionService {
         renewed: Vec<(LeaseId, i64)>,
         reporting: Reporting,
     ) -> Result<BeatResponse, Status> {
+        // Reports need a store that is recent enough for these sessions.
         let mut report_store = None;
         if let Some(known_revision) = reporting
             && !renewed.is_empty()
@@ -430,8 +430,9 @@ impl KeepAliveStream {
     /// were sent.
     async fn next(&mut self) -> Option<Result<BeatResponse, Status>> {
         loop {
+            // Apply backpressure: stop reading requests while too many renewals are delayed.
             let is_full = self.delayed.len() >= DELAYED_RENEWALS_MAX;
-            let next: Pin<Box<dyn Future<Output = _> + Send>> = match &mut self.requests {
+            let next_request: Pin<Box<dyn Future<Output = _> + Send>> = match &mut self.requests {
                 Some(requests) if !is_full => Box::pin(requests.next()),
                 None if self.delayed.is_empty() => return None,
                 Some(_) | None => Box::pin(std::future::pending()),
@@ -440,7 +441,7 @@ impl KeepAliveStream {
             tokio::select! {
                 biased;
                 Some(response) = self.delayed.next() => return Some(response),
-                request = next => match request {
+                request = next_request => match request {
                     Some(Ok(request)) => return Some(self.handle_request(&request).await),
                     Some(Err(status)) => return Some(Err(status)),
                     None => self.requests = None,

@@ -65,6 +65,7 @@ impl QueueGuard {
         };
         let outcome = tokio::select! {
             outcome = line::wait(&self.store, &self.entry) => outcome?,
+            // Never taken, because the renewal loop does not end.
             () = keep_alive => return Ok(Turn::Gone),
         };
 

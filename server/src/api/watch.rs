@@ -182,6 +182,7 @@ impl StreamState {
                 events::respond(&self.view, self.headers.at(delivery.header_revision), delivery)
             }
             Next::Canceled { watch_id, compact_revision } => Ok(Item::Ready(WatchResponse {
+                // As in etcd, a cancellation by compaction has no revision in its header.
                 header: Some(self.headers.at(Revision(0))),
                 watch_id: watch_id.0,
                 canceled: true,

@@ -138,6 +138,7 @@ impl Ledger {
             return (ticket, None);
         }
 
+        // Otherwise the request waits behind the earlier ones of its connection.
         let (grant, granted) = oneshot::channel();
         share.waiters.insert(ticket.number, Waiter { bytes, grant, lost_ticks: class.lost_ticks });
         self.requeue(ticket.client, ticket.class);

@@ -84,6 +84,7 @@ impl Ledger {
         let mut accounts: Vec<_> = self.accounts.values().filter(|account| account.abandoned > 0).collect();
         accounts.sort_unstable_by_key(|account| account.abandoned);
 
+        // Keep the connections with the fewest buffered bytes.
         let mut total = 0;
         let mut excess = Vec::new();
         for account in accounts {
@@ -103,30 +104,35 @@ impl Account {
         let id = self.client.id();
         let others_wait = |class: &Class| class.queue.values().any(|client| *client != id);
 
-        let mut sending = 0;
+        let mut awaiting_client = 0;
         let mut delays_others = false;
         for (share, class) in self.shares.iter().zip(&*classes) {
             let count = share.holders.values().filter(|holder| holder.awaits_client).count();
-            sending += count;
+            awaiting_client += count;
             delays_others |= count > 0 && others_wait(class);
         }
 
-        self.idle_ticks = if sending > 0 { self.idle_ticks + 1 } else { 0 };
+        // A connection falls behind while it reads nothing and, if it delays others, while it reads
+        // below the minimum rate. `record_sent` resets the idle time and reduces the deficit.
+        self.idle_ticks = if awaiting_client > 0 { self.idle_ticks + 1 } else { 0 };
         self.deficit = if delays_others { self.deficit + BYTES_PER_TICK_MIN } else { 0 };
         let ticks_behind = self.idle_ticks.max(self.deficit / BYTES_PER_TICK_MIN);
         // Responses share the connection, so allow time to send one frame of each response.
-        let round_ticks = sending * FRAME_BYTES / BYTES_PER_TICK_MIN;
+        let round_ticks = awaiting_client * FRAME_BYTES / BYTES_PER_TICK_MIN;
 
         for ((share, class), stalled) in self.shares.iter_mut().zip(classes).zip(stalled) {
             for holder in share.holders.values_mut().filter(|holder| holder.awaits_client) {
                 holder.idle_ticks += 1;
             }
 
-            let timeout = if others_wait(class) { CONTENDED_TICKS } else { UNCONTENDED_TICKS };
-            let stream_timeout = if share.waiters.is_empty() { timeout } else { CONTENDED_TICKS };
+            // A response stalls with its whole connection, or if only its own stream is not read.
+            // The shorter timeout applies if the memory is needed: by another connection or, for a
+            // single stream, also by this one.
+            let connection_timeout = if others_wait(class) { CONTENDED_TICKS } else { UNCONTENDED_TICKS };
+            let stream_timeout = if share.waiters.is_empty() { connection_timeout } else { CONTENDED_TICKS };
             let has_stalled = |_: &i64, holder: &mut Holder| {
                 holder.awaits_client
-                    && (ticks_behind > timeout || holder.idle_ticks > stream_timeout + round_ticks)
+                    && (ticks_behind > connection_timeout || holder.idle_ticks > stream_timeout + round_ticks)
             };
 
             for (_, holder) in share.holders.extract_if(.., has_stalled) {

@@ -262,8 +262,8 @@ impl<'a> LeaderState<'a> {
         }
 
         // Results have priority; plain heartbeats fill the rest of the message.
-        let rest = self.reports.split_off(self.reports.len().min(HEARTBEATS_MAX));
-        let mut heartbeats = std::mem::replace(&mut self.reports, rest);
+        let report_count = self.reports.len().min(HEARTBEATS_MAX);
+        let mut heartbeats: Vec<_> = self.reports.drain(..report_count).collect();
         heartbeats.extend(self.schedule().take_heartbeats(HEARTBEATS_MAX - heartbeats.len(), now_ms));
         if heartbeats.is_empty() {
             return;

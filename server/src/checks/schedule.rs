@@ -150,6 +150,7 @@ impl Schedule {
         // Probe the endpoint that the check names, or the first endpoint by default.
         let is_selected = |name: &str| check.endpoint.is_empty() || check.endpoint == name;
         let endpoint = registration.endpoints.iter().find(|endpoint| is_selected(&endpoint.name));
+        // Without such an endpoint the host is empty, which the checker reports as critical.
         let (host, port) =
             endpoint.map(|endpoint| (endpoint.host.clone(), endpoint.port)).unwrap_or_default();
         let target = CheckTarget { host, port, check: Some(check.clone()) };
@@ -266,14 +267,15 @@ impl Schedule {
 
         if let Some(result) = response {
             let was_healthy = matches!(instance.health, Health::Passing | Health::Warning);
-            let failing = was_healthy && result.health() == Health::Critical;
-            // Only the first result of a check counts toward a member's statistics.
+            let is_new_failure = was_healthy && result.health() == Health::Critical;
+            // Only the first result of a check counts toward a member's statistics. It replaces the
+            // first result of the previous check.
             if check.result_count == 0 {
-                let previous = instance.first_result.replace((member, failing));
-                if let Some((member, failing)) = previous {
-                    self.remove_from_stats(member, failing);
+                let previous = instance.first_result.replace((member, is_new_failure));
+                if let Some((previous_member, was_new_failure)) = previous {
+                    self.remove_from_stats(previous_member, was_new_failure);
                 }
-                self.add_to_stats(member, failing, now_ms);
+                self.add_to_stats(member, is_new_failure, now_ms);
             }
 
             check.result_count += 1;
@@ -281,7 +283,7 @@ impl Schedule {
             // partitioned.
             let is_suspect = self.member_stats.get(&member).is_some_and(|stats| stats.is_suspect(now_ms));
             let is_better = check.best.as_ref().is_none_or(|(_, best)| rank(&result) > rank(best));
-            if is_better && !(failing && is_suspect) {
+            if is_better && !(is_new_failure && is_suspect) {
                 check.best = Some((member, result));
             }
         }
@@ -289,9 +291,9 @@ impl Schedule {
         // Any result other than a pass needs confirmation by another member.
         if !passed
             && check.result_count < CONFIRMATIONS
-            && let Some(member) = check.next_member(members)
+            && let Some(next_member) = check.next_member(members)
         {
-            return Next::Recheck(member, Box::new(check));
+            return Next::Recheck(next_member, Box::new(check));
         }
 
         self.reschedule(&check, now_ms);
@@ -401,7 +403,6 @@ impl Schedule {
             return;
         }
 
-        // Send the next heartbeat after half of the TTL.
         let ttl_ms = u64::try_from(result.ttl_s).unwrap_or_default() * 1_000;
         self.heartbeats.remove(&(instance.heartbeat_ms, key.clone()));
         instance.heartbeat_ms = now_ms + ttl_ms / 2;

@@ -79,6 +79,7 @@ pub(super) fn gather(
     let known = known_flags();
     let arguments = utf8_arguments(arguments)?;
     let check = Check::parse(&arguments)?;
+    // The flags follow the subcommand `config check [FILE]`, if there is one.
     let flags = &arguments[check.as_ref().map_or(0, |check| check.argument_count)..];
     let pairs = go_syntax::split(flags, |name| known.get(name).copied()).map_err(convert_syntax_error)?;
 

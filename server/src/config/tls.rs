@@ -334,6 +334,28 @@ fn optional_path(path: &Option<String>) -> Option<PathBuf> {
     path.as_deref().filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
+/// Returns the supported TLS 1.2 suites in `requested`. Skips TLS 1.3 suites, warns about insecure
+/// suites, and fails for unknown ones.
+fn select_tls12_suites(requested: &[String], warnings: &mut Vec<String>) -> Result<Vec<&'static str>, Error> {
+    let mut cipher_suites = Vec::new();
+    for name in requested {
+        // Go also accepts the ChaCha20 suites without their hash suffix.
+        let full_name =
+            if name.ends_with("_CHACHA20_POLY1305") { format!("{name}_SHA256") } else { name.clone() };
+        if let Some(known) = SUITES.iter().find(|known| **known == full_name) {
+            cipher_suites.push(*known);
+        } else if INSECURE_SUITE_PATTERNS.iter().any(|part| name.starts_with("TLS_") && name.contains(part)) {
+            warnings.push(format!("--cipher-suites: ignoring the insecure suite {name}"));
+        } else if !TLS13_SUITES.contains(&name.as_str()) {
+            return Err(Error::check(format!(
+                "unexpected TLS cipher suite {name:?}; supported suites: {}",
+                SUITES.join(", ")
+            )));
+        }
+    }
+    Ok(cipher_suites)
+}
+
 /// Validates the TLS versions and cipher suites. Insecure suites are dropped with a warning.
 fn parse_protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protocol, Error> {
     const TLS_1_2: u8 = 12;
@@ -359,22 +381,7 @@ fn parse_protocol(flags: &TlsFlags, warnings: &mut Vec<String>) -> Result<Protoc
         return Err(Error::check(text.to_owned()));
     }
 
-    let mut cipher_suites = Vec::new();
-    for name in &requested {
-        // Go also accepts the ChaCha20 suites without their hash suffix.
-        let full_name =
-            if name.ends_with("_CHACHA20_POLY1305") { format!("{name}_SHA256") } else { name.clone() };
-        if let Some(known) = SUITES.iter().find(|known| **known == full_name) {
-            cipher_suites.push(*known);
-        } else if INSECURE_SUITE_PATTERNS.iter().any(|part| name.starts_with("TLS_") && name.contains(part)) {
-            warnings.push(format!("--cipher-suites: ignoring the insecure suite {name}"));
-        } else if !TLS13_SUITES.contains(&name.as_str()) {
-            return Err(Error::check(format!(
-                "unexpected TLS cipher suite {name:?}; supported suites: {}",
-                SUITES.join(", ")
-            )));
-        }
-    }
+    let cipher_suites = select_tls12_suites(&requested, warnings)?;
 
     // An empty result would allow all suites, so a list of only insecure ones is rejected.
     let only_tls13 = requested.iter().all(|name| TLS13_SUITES.contains(&name.as_str()));

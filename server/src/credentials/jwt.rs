@@ -74,16 +74,7 @@ impl Jwt {
             let path = private_key
                 .as_deref()
                 .ok_or("sign-method HS256, HS384 or HS512 requires priv-key=FILE with the secret")?;
-            // As in etcd, the whole file is the secret, including any trailing newline.
-            let secret = read_file(path)?;
-            if secret.trim_ascii().is_empty() {
-                return Err(format!(
-                    "the secret in {} is empty, so anyone could sign tokens; write 32 random bytes into it",
-                    path.display()
-                ));
-            }
-
-            let key = hmac::Key::new(*hash, &secret);
+            let key = hmac::Key::new(*hash, &read_shared_secret(path)?);
             return Ok(Jwt { algorithm, lifetime_s, keys: Keys::Shared(key) });
         }
 
@@ -219,6 +210,19 @@ fn der_to_fixed(signature: &[u8], length: usize) -> Option<Vec<u8>> {
 
 fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+}
+
+/// Reads the secret of an HMAC algorithm, and rejects an empty one.
+fn read_shared_secret(path: &Path) -> Result<Vec<u8>, String> {
+    // As in etcd, the whole file is the secret, including any trailing newline.
+    let secret = read_file(path)?;
+    if secret.trim_ascii().is_empty() {
+        return Err(format!(
+            "the secret in {} is empty, so anyone could sign tokens; write 32 random bytes into it",
+            path.display()
+        ));
+    }
+    Ok(secret)
 }
 
 /// Reads a PEM private key and checks that it supports `scheme`.

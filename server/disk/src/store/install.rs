@@ -155,6 +155,7 @@ impl Sealed {
     pub fn switch(mut self) -> Result<(), InstallError> {
         let shared = Arc::clone(self.installer.thread.shared());
         let old = shared.engine();
+        // A database was built by `seal`. A store in memory takes over the tables only now.
         let engine = match (&mut self.installer.target, self.database.take(), &*old) {
             (Target::Database(ingester), Some(engine), Engine::Database(_)) => {
                 // Do not delete the new database on drop: even a failed switch may make it live.

@@ -135,9 +135,12 @@ pub(super) fn repair(dir: &Path) -> io::Result<Option<Cut>> {
         torn = true;
         // The torn batch follows the last complete one. If there is none, use the torn batch's own
         // header, which was written atomically because it lies within the first page.
-        let lost =
-            last_seqno.map(|last_seqno| last_seqno + 1).or_else(|| batches.seqno().filter(|_| kept == 0));
-        lost_from = lost_from.into_iter().chain(lost).min();
+        let torn_seqno = match last_seqno {
+            Some(last_seqno) => Some(last_seqno + 1),
+            None => batches.seqno(),
+        };
+        // An earlier unfinished repair may have removed a lower sequence number.
+        lost_from = lost_from.into_iter().chain(torn_seqno).min();
         if let Some(lost) = lost_from {
             write_cut_file(dir, lost)?;
         }

@@ -25,6 +25,7 @@ pub struct ReadAhead {
 }
 
 impl ReadAhead {
+    /// Starts a thread that reads chunks of `scan` until it ends, fails or the receiver is dropped.
     pub(super) fn start(mut scan: Scan) -> Result<ReadAhead, Fatal> {
         let (sender, chunks) = sync_channel(CHUNKS_MAX);
         let read = move || {

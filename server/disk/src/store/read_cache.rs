@@ -39,7 +39,6 @@ impl ReadCache {
         record_id: RecordId,
         read: impl FnOnce() -> Result<Option<Bytes>, E>,
     ) -> Result<Option<Bytes>, E> {
-        // Cache a record only on its second read, so that a large read does not replace the cache.
         let was_read_recently = self.test_and_mark(record_id);
         if !was_read_recently {
             return read();

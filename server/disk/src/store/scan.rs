@@ -83,6 +83,7 @@ impl Scan {
             if committed_id == Some(pending_id) {
                 self.committed.next()?;
             }
+            // A pending deletion yields nothing, so the loop continues.
             if let Some((record_id, Some(record))) = self.pending.next() {
                 return Ok(Some((record_id, record)));
             }

@@ -139,6 +139,7 @@ fn run(shared: &Shared) {
 fn next_work(shared: &Shared) -> Work {
     let mut state = shared.state.lock();
     loop {
+        // A failed store commits nothing more. It only reports the failure to waiting callers.
         if let Err(fatal) = state.engine.health() {
             shared.notify_waiters(&mut state);
             if !state.syncs.is_empty() {

@@ -116,12 +116,12 @@ impl Map {
                 continue;
             }
 
-            let positions =
+            let requested =
                 &entries.positions[(from - entries.first) as usize..(end - entries.first) as usize];
-            let start = positions[0];
+            let start = requested[0];
             // Count the entries that start within the budget. The first one always does.
-            let count = positions.partition_point(|position| u64::from(position - start) <= budget);
-            let positions = positions[..count].to_vec();
+            let count = requested.partition_point(|position| u64::from(position - start) <= budget);
+            let positions = requested[..count].to_vec();
             budget = budget.saturating_sub(u64::from(positions[count - 1] - start));
             spans.push(Span { segment: entries.segment.clone(), first: from, positions });
 

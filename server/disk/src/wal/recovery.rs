@@ -78,6 +78,9 @@ pub(super) struct Recovered {
     pub report: Recovery,
 }
 
+/// Sector of a segment's first batch. Sector 0 is the segment's header.
+const FIRST_BATCH_SECTOR: u32 = 1;
+
 /// Recovers the log in `dir` by replaying its segments, and deletes leftover files.
 pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenError> {
     let (segments, mut strays) = list_segments(disk, dir)?;
@@ -99,8 +102,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenErro
     let mut prepared = None;
     for segment in unlinked {
         let is_newer = active.as_ref().is_none_or(|active| segment.number > active.segment.number);
-        // Sector 0 is the segment's header, so its batches start at sector 1.
-        let torn_batch = if is_newer { replay.find_torn(&segment, 1)? } else { None };
+        let torn_batch = if is_newer { replay.find_torn(&segment, FIRST_BATCH_SECTOR)? } else { None };
         if is_newer && torn_batch.is_none() && prepared.is_none() {
             prepared = Some(segment);
             continue;
@@ -160,11 +162,17 @@ fn read_checkpoint(segment: Segment) -> Result<SegmentFile, OpenError> {
     let mut sectors = Sectors::new(&segment)?;
     let mut stream = Vec::new();
 
-    let checkpoint = match read_batch(&segment, &mut sectors, 1, &mut stream)? {
+    let checkpoint = match read_batch(&segment, &mut sectors, FIRST_BATCH_SECTOR, &mut stream)? {
         BatchRead::Incomplete => None,
         BatchRead::Complete { .. } => match decode(&stream, 0) {
             Ok(Some((Record::Checkpoint(checkpoint), _))) => Some(checkpoint),
-            _ => return Err(damaged(&segment, 1, "the segment does not begin with a checkpoint")),
+            _ => {
+                return Err(damaged(
+                    &segment,
+                    FIRST_BATCH_SECTOR,
+                    "the segment does not begin with a checkpoint",
+                ));
+            }
         },
     };
     Ok(SegmentFile { segment, checkpoint })
@@ -192,7 +200,7 @@ fn link_segments(found: Vec<SegmentFile>) -> Result<(Vec<LogSegment>, Vec<Segmen
                 rest.push(segment);
                 continue;
             }
-            _ => return Err(damaged(&segment, 1, "no later segment links to this one")),
+            _ => return Err(damaged(&segment, FIRST_BATCH_SECTOR, "no later segment links to this one")),
         }
 
         predecessor = checkpoint.previous.map(|(number, _)| number);
@@ -253,10 +261,11 @@ impl Replay {
     fn apply_segment(&mut self, found: &LogSegment, limit: Option<u32>) -> Result<(), OpenError> {
         let segment = &found.segment;
         let mut sectors = Sectors::new(segment)?;
-        let mut sector_index = 1;
+        let mut sector_index = FIRST_BATCH_SECTOR;
         self.map.push_segment(segment.clone());
 
         while limit.is_none_or(|limit| sector_index < limit) {
+            // The buffer is reused. It is moved out because `apply_batch` borrows all of `self`.
             let mut stream = std::mem::take(&mut self.stream);
             let read = read_batch(segment, &mut sectors, sector_index, &mut stream)?;
             let BatchRead::Complete { batch, prev, crc, count } = read else {
@@ -333,6 +342,7 @@ impl Replay {
                 }
 
                 self.extent.truncate(last);
+                // Truncated entries no longer count as missing.
                 self.missing = self.missing.min(last.map(|id| id.index));
                 self.map.apply(Change::Truncated(last), base);
             }
@@ -345,7 +355,7 @@ impl Replay {
             }
             Record::Committed(committed) => self.metadata.committed = committed,
             Record::Checkpoint(checkpoint) => {
-                let starts_segment = is_first_in_batch && sector_index == 1;
+                let starts_segment = is_first_in_batch && sector_index == FIRST_BATCH_SECTOR;
                 if !starts_segment || checkpoint.metadata != self.metadata {
                     return Err("a checkpoint does not match the preceding log");
                 }
@@ -365,7 +375,11 @@ impl Replay {
         }
 
         let (number, _) = oldest.checkpoint.previous.unwrap_or_default();
-        Err(damaged(&oldest.segment, 1, &format!("the preceding segment {number} is missing")))
+        Err(damaged(
+            &oldest.segment,
+            FIRST_BATCH_SECTOR,
+            &format!("the preceding segment {number} is missing"),
+        ))
     }
 
     /// Scans the sectors from `end` onwards for the remains of a torn batch. Fails on a corrupt

@@ -229,6 +229,7 @@ impl SegmentPreparer {
     }
 
     /// Zero-fills the file if it is new, writes the segment header, and renames the file durably.
+    /// `generation` counts the earlier uses of the file.
     fn initialize(&self, temporary: &Path, number: u64, generation: u8, bytes: u64) -> Prepared {
         let is_new = generation == 0;
         let file = if is_new { self.disk.create(temporary)? } else { self.disk.open(temporary)? };

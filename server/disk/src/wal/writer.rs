@@ -223,13 +223,13 @@ impl Writer {
     fn write_batch(&mut self) -> io::Result<Written> {
         let started = Instant::now();
         let sectors = self.batch.sectors();
-        let fits = match &self.active {
+        let stays_in_segment = match &self.active {
             Some(active) if active.has_capacity(sectors) => true,
             // Extend the active file instead of waiting for the next segment.
             Some(active) if active.can_grow(sectors) => self.pool.poll_preparing(),
             _ => false,
         };
-        let new_segment = if fits { None } else { Some(self.begin_segment()?) };
+        let new_segment = if stays_in_segment { None } else { Some(self.begin_segment()?) };
 
         let active = self.active.as_mut().expect("there is an active segment");
         let Segment { number, generation, .. } = &*active.segment;

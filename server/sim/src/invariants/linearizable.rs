@@ -89,6 +89,7 @@ fn check_replies(context: &CheckContext<'_>, exchanges: &[Exchange]) -> Result<(
 
     let mut before = State::new();
     let mut state = State::new();
+    // An empty store is at revision 1.
     let mut state_revision = 1;
     let mut revisions = context.history.revisions().peekable();
 

@@ -76,6 +76,7 @@ fn compare(one: &Wal, other: &Wal) -> Result<(), String> {
     let (one_first, one_last) = bounds(one);
     let (other_first, other_last) = bounds(other);
 
+    // Scan backwards. The logs may differ at their ends, but not below the highest match.
     let mut matched = None;
     for index in (one_first.max(other_first)..=one_last.min(other_last)).rev() {
         let (Some(id), Some(other_id)) = (one.id(index), other.id(index)) else { continue };

@@ -35,6 +35,7 @@ impl Invariant for MonotonicRevisions {
 
     fn check_final(&mut self, context: &CheckContext<'_>) -> Result<(), String> {
         let exchanges = context.journal.exchanges();
+        // Order all requests and responses by time. Only a response can have a revision.
         let mut timeline = Vec::new();
         for (number, exchange) in exchanges.iter().enumerate() {
             timeline.push((exchange.sent, number, None));

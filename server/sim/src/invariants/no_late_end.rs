@@ -43,9 +43,9 @@ impl Invariant for NoLateEnd {
             }
         }
 
-        let complete =
+        let complete_members =
             context.running().filter(|probe| probe.handles.leases.record_status().complete).count();
-        if complete < context.probes.len() && self.incomplete_ms.last() != Some(&context.now_ms) {
+        if complete_members < context.probes.len() && self.incomplete_ms.last() != Some(&context.now_ms) {
             self.incomplete_ms.push(context.now_ms);
         }
 
@@ -73,6 +73,7 @@ impl Invariant for NoLateEnd {
             let due_ms = paused_ms.unwrap_or(used_ms) + ttl_s.unsigned_abs() * 1_000;
             let elected_ms =
                 self.leaders.iter().map(|(ms, _)| *ms).filter(|ms| *ms <= end.ms).max().unwrap_or(0);
+            // Only leases that outlived a change of leader count for the run's report.
             if elected_ms > used_ms {
                 self.checked_leases += 1;
             }

@@ -31,6 +31,7 @@ fn check_segment(context: &CheckContext<'_>, watcher: &Watcher, segment: &Segmen
         return Err(format!("the header revision decreased from {before} to {after}"));
     }
 
+    // A watch that was never created has no start revision, and nothing to check.
     let Some(from) = segment.from else { return Ok(()) };
     let last = segment.received.last().map_or(0, |(record_id, ..)| record_id.main).max(segment.progress);
     let commits = context.history.revisions().filter(|(revision, _)| (from..=last).contains(revision));

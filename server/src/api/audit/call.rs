@@ -138,13 +138,15 @@ impl AuditedCall {
         self.class == Class::Administrative || self.state.lock().concerns_other_user
     }
 
-    /// Logs the call if it is audited.
+    /// Logs the call if `--audit-log-calls` selects it. Failed logins, denials and administrative
+    /// calls are always logged.
     pub(super) fn log_result(&self, status: &Status) {
         let is_selected = match self.audit.calls {
             AuditedCalls::None => false,
             AuditedCalls::Writes => self.class != Class::Read,
             AuditedCalls::All => true,
         };
+        // `set_caller` clears the claimed user once its password is verified.
         let is_failed_login = self.state.lock().claimed_user.is_some();
 
         if is_selected || is_failed_login || is_denial(status) || self.is_administrative() {

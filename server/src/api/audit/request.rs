@@ -64,6 +64,7 @@ impl Recording {
 
     /// Renders as much of the first message as was recorded and fits into an entry.
     pub fn render(&self, descriptor: &MessageDescriptor) -> Rendered {
+        // The first byte of gRPC's prefix is the compression flag.
         let is_uncompressed = self.bytes.first() == Some(&0);
         let Some(end) = self.message_end().filter(|_| is_uncompressed) else { return Rendered::default() };
         let message = &self.bytes[PREFIX_BYTES..end.min(self.bytes.len())];
@@ -84,6 +85,7 @@ struct Filter {
 }
 
 impl Filter {
+    /// Returns a copy of an encoded message without secrets, shortened to fit the budget.
     fn message(&mut self, mut input: &[u8], descriptor: &MessageDescriptor, depth: usize) -> Vec<u8> {
         let mut output = Vec::new();
         while !input.is_empty() {
@@ -106,6 +108,7 @@ impl Filter {
     ) -> Option<()> {
         let start = *input;
         let (number, wire_type) = decode_key(input).ok()?;
+        // `length` counts the bytes after the head. A varint is consumed as part of the head.
         let length = match wire_type {
             WireType::Varint => decode_varint(input).ok().map(|_| 0)?,
             WireType::ThirtyTwoBit => 4,

@@ -49,6 +49,7 @@ impl http_body::Body for AuditedBody {
 
         let trailers = frame.as_ref().and_then(|frame| frame.as_ref().ok()).and_then(Frame::trailers_ref);
         if let Some(status) = trailers.and_then(Status::from_header_map).filter(is_denial) {
+            // The trailers do not tell which request was denied.
             self.call.log_stream_denial(None, &status);
         }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tenure_proto::internal::Author;
 use tonic::{Code, Status};
 
@@ -18,6 +19,16 @@ pub struct Credentials {
     view: Arc<View>,
 }
 
+/// The state that a login needs. It is a copy, so that no lock is held while a password is hashed.
+struct LoginState {
+    /// The bcrypt hash, or `None` for an unknown user.
+    password_hash: Option<Bytes>,
+    no_password: bool,
+    auth_revision: u64,
+    /// Log index at which the state was read.
+    index: u64,
+}
+
 impl Credentials {
     pub fn new(node: &Node, passwords: Passwords, tokens: Tokens) -> Credentials {
         Credentials { passwords: Arc::new(passwords), tokens: Arc::new(tokens), view: node.view.clone() }
@@ -25,27 +36,15 @@ impl Credentials {
 
     /// Verifies a user's password, and returns the payload for a new token.
     pub async fn verify(&self, name: String, password: String) -> Result<Token, Status> {
-        // Copy the user's data, so that the state is not locked while the password is hashed.
-        let (user, auth_revision, index) = {
-            let (machine, index) = self.view.machine_with_index();
-            if !machine.auth().is_enabled() {
-                let text = "etcdserver: authentication is not enabled";
-                return Err(Status::new(Code::FailedPrecondition, text));
-            }
-
-            let user = machine.auth().user(&name);
-            let user = user.map(|user| (user.password_hash.0.clone(), user.no_password));
-            (user, machine.auth().revision(), index)
-        };
-
-        if user.as_ref().is_some_and(|(_, no_password)| *no_password) {
+        let LoginState { password_hash, no_password, auth_revision, index } = self.read_login_state(&name)?;
+        if no_password {
             return Err(Status::unknown(
                 "auth: authentication failed, password was given for no password user",
             ));
         }
 
-        let hash = user.map(|(hash, _)| hash);
-        let is_correct = self.passwords.verify(&name, password, hash).await.map_err(password_status)?;
+        let is_correct =
+            self.passwords.verify(&name, password, password_hash).await.map_err(password_status)?;
         if !is_correct {
             return Err(Status::invalid_argument(
                 "etcdserver: authentication failed, invalid user ID or password",
@@ -53,6 +52,24 @@ impl Credentials {
         }
 
         Ok(Token { author: Author { user: name, auth_revision }, index })
+    }
+
+    /// Reads the state for a login as `name`. Fails if authentication is disabled.
+    fn read_login_state(&self, name: &str) -> Result<LoginState, Status> {
+        let (machine, index) = self.view.machine_with_index();
+        let auth = machine.auth();
+        if !auth.is_enabled() {
+            let text = "etcdserver: authentication is not enabled";
+            return Err(Status::new(Code::FailedPrecondition, text));
+        }
+
+        let user = auth.user(name);
+        Ok(LoginState {
+            password_hash: user.map(|user| user.password_hash.0.clone()),
+            no_password: user.is_some_and(|user| user.no_password),
+            auth_revision: auth.revision(),
+            index,
+        })
     }
 }
 

@@ -44,7 +44,8 @@ impl TokenLeases {
             let renewed = leases.renew_waiting(&[LeaseId(lease.id)]).await;
             let recorded = match renewed {
                 Ok(ttls) if ttls.iter().all(|ttl_s| *ttl_s > 0) => Ok(()),
-                // A TTL of 0 means that the lease does not exist.
+                // A TTL of 0 means that the lease does not exist. It is granted without an author,
+                // because it belongs to the server.
                 Ok(_) => leases.grant(None, lease.id, lease.ttl_s).await.map(drop),
                 Err(error) => Err(error),
             };

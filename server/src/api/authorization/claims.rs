@@ -131,6 +131,7 @@ pub fn stream_while_permitted<T: Send + 'static>(
     let store = store.clone();
     let denied = Box::pin(async move { wait_for_denial(&store, &author, &claims).await });
 
+    // The state becomes `None` after the denial, which ends the stream.
     let state = Some((Box::pin(responses), denied));
     Box::pin(stream::unfold(state, |state| async move {
         let (mut responses, mut denied) = state?;

@@ -90,6 +90,7 @@ impl PendingAcquire {
 
     /// Leaves the queue. Returns the grant if it was made in the meantime.
     pub async fn leave_queue(&mut self) -> Result<Waited, Failure> {
+        // Without a queue entry nothing is read, so there is no revision to report.
         let Some(waiter) = self.waiter.clone() else { return Ok(Waited::Gone { revision: 0 }) };
         let outcome =
             lock::abandon(&self.store.as_system(), &Root::server(), &waiter, self.store.unix_ms()).await;

@@ -29,28 +29,30 @@ pub fn follow(
     let state = Some((headers, store, name, acquisition));
     Box::pin(stream::unfold(state, |state| async move {
         let (headers, store, name, mut acquisition) = state?;
-        let next = tokio::select! {
-            biased;
-            next = acquisition.next() => next,
-            () = tokio::time::sleep(PROGRESS_INTERVAL) => {
-                let header = header(&headers, store.revision().0);
-                let progress = LockEvent { header, event: Some(Event::Progress(Progress {})) };
-                return Some((Ok(progress), Some((headers, store, name, acquisition))));
-            }
-        };
-
-        match next {
+        match next_event(&headers, &store, &name, &mut acquisition).await {
+            Ok(Some(event)) => Some((Ok(event), Some((headers, store, name, acquisition)))),
             Ok(None) => None,
             Err(failure) => Some((Err(reason::from_failure(failure)), None)),
-            Ok(Some((acquire_state, revision))) => match to_event(&store, &name, acquire_state).await {
-                Err(failure) => Some((Err(reason::from_failure(failure)), None)),
-                Ok(event) => {
-                    let event = LockEvent { header: header(&headers, revision), event: Some(event) };
-                    Some((Ok(event), Some((headers, store, name, acquisition))))
-                }
-            },
         }
     }))
+}
+
+/// Returns the acquisition's next event, or a progress event after [`PROGRESS_INTERVAL`]. Returns
+/// `None` once the acquisition's end has been reported.
+async fn next_event(
+    headers: &Headers,
+    store: &LocalStore,
+    name: &str,
+    acquisition: &mut AcquireProgress<LocalStore>,
+) -> Result<Option<LockEvent>, Failure> {
+    let Ok(next) = tokio::time::timeout(PROGRESS_INTERVAL, acquisition.next()).await else {
+        let event = Event::Progress(Progress {});
+        return Ok(Some(LockEvent { header: header(headers, store.revision().0), event: Some(event) }));
+    };
+    let Some((acquire_state, revision)) = next? else { return Ok(None) };
+
+    let event = to_event(store, name, acquire_state).await?;
+    Ok(Some(LockEvent { header: header(headers, revision), event: Some(event) }))
 }
 
 /// Converts an acquisition's state to an event. For a waiter, this reads its queue position.

@@ -65,7 +65,7 @@ impl Parts {
         let mut parts = Parts::default();
         for message in messages {
             let length = parts.push_prefixed(message, |length, prefix| {
-                prefix.put_u8(0);
+                prefix.put_u8(0); // Not compressed.
                 prefix.put_u32(length as u32);
             });
             if u32::try_from(length).is_err() {

@@ -80,10 +80,11 @@ impl Encoder {
     /// Runs steps on a blocking thread until one yields a frame. Returns `None` at the end.
     async fn next_frame(mut self) -> Result<Option<(Bytes, Encoder)>, Status> {
         while self.unsent.count() > 0 {
-            let frame;
-            (frame, self) = bulk::run(move || (self.step(), self)).await.map_err(|_| status::stopped())?;
+            // The encoder moves to the blocking thread and back.
+            let result;
+            (result, self) = bulk::run(move || (self.step(), self)).await.map_err(|_| status::stopped())?;
 
-            let frame = frame?;
+            let frame = result?;
             if !frame.is_empty() {
                 return Ok(Some((frame.into(), self)));
             }
@@ -103,6 +104,7 @@ impl Encoder {
         }
 
         self.encode_events(&mut frame)?;
+        // Once all measured bytes are encoded, the next step measures the next message.
         self.is_sending = self.bytes > 0;
         frame.shrink_to_fit();
         Ok(frame)

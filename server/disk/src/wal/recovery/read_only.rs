@@ -31,7 +31,7 @@ impl ReadOnlyLog {
         numbers.sort_unstable();
 
         let mut segments = Vec::new();
-        let open_error = numbers.into_iter().try_for_each(|number| {
+        let opened = numbers.into_iter().try_for_each(|number| {
             let segment = Segment::open_with(dir, number, |path| Ok(Arc::new(File::open(path)?)))?;
             segments.push(read_checkpoint(segment)?);
             Ok(())
@@ -39,7 +39,7 @@ impl ReadOnlyLog {
 
         // Damage within the readable segments precedes the segment that could not be opened.
         let mut replay = Replay::default();
-        let damage = replay_segments(&mut replay, segments).and(open_error).err();
+        let damage = replay_segments(&mut replay, segments).and(opened).err();
         Ok(ReadOnlyLog { replay, damage })
     }
 
@@ -65,10 +65,11 @@ fn replay_segments(replay: &mut Replay, segments: Vec<SegmentFile>) -> Result<()
     replay.apply_segments(&log)?;
     replay.check_missing(&log)?;
 
+    // A torn batch is not damage, so only the errors of `find_torn` matter.
     let Some(active) = &replay.active else { return Ok(()) };
     replay.find_torn(&active.segment, active.end)?;
     for newer in unlinked.iter().filter(|segment| segment.number > active.segment.number) {
-        replay.find_torn(newer, 1)?;
+        replay.find_torn(newer, super::FIRST_BATCH_SECTOR)?;
     }
     Ok(())
 }
