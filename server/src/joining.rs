@@ -259,11 +259,12 @@ fn find_local_id(bootstrap: &Bootstrap, cluster: &ClusterDescription) -> Result<
     let found = cluster.members.len();
     let expected = bootstrap.members.len();
     let local = url_strings(local_urls).join(",");
-    let cluster = joined_peer_urls(&cluster.members);
+    let cluster_urls = joined_peer_urls(&cluster.members);
+    // Both errors mean that no member matches. A different count is the more specific one.
     if found == expected {
-        Err(Error::NoMatch { local, cluster })
+        Err(Error::NoMatch { local, cluster: cluster_urls })
     } else {
-        Err(Error::CountUnequal { found, expected, local, cluster })
+        Err(Error::CountUnequal { found, expected, local, cluster: cluster_urls })
     }
 }
 

@@ -210,6 +210,7 @@ async fn produce<S: Stream<Item: Send> + Send + Unpin + 'static>(
     lane: Lane,
     mut stream: Large<S>,
 ) -> Produced<S> {
+    // A listing holds a second permit until its item is complete, which bounds the memory in use.
     let _listing = if lane == Lane::Listing { acquire(&LISTINGS).await } else { None };
 
     let woken = Arc::new(Woken::default());

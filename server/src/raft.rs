@@ -207,7 +207,8 @@ impl Consensus {
         Ok(Consensus::supervise(parts, inspector, snapshot_receiver, durable, sole_voter, revocations, acks))
     }
 
-    /// Starts the tasks that detect failures, and returns the handle.
+    /// Starts the tasks that detect failures, and returns the handle. If this member was the leader
+    /// before its restart, also tells the voters to elect a new one.
     fn supervise(
         parts: monitor::Parts,
         wal: Inspector,
@@ -306,6 +307,7 @@ impl Consensus {
         reservation: Reservation,
     ) -> impl Future<Output = Result<Reply, Unavailable>> + Send + use<> {
         let (responder, outcome) = ProposalResponder::new(reservation);
+        // Release the deferrable proposals, so that they share an fsync with this one.
         self.proposed.notify_waiters();
         let submitted = submit(self.raft.client_write_ff(proposal, Some(responder)));
 

@@ -25,6 +25,9 @@ const CATALOG_KEYS_MAX: i64 = 100_000;
 /// Maximum number of nodes that are read for one Patroni cluster.
 const PATRONI_NODES_MAX: i64 = 256;
 
+/// Makes [`Directory::find`] take all labels as the name, leaving none for a tag.
+const WITHOUT_TAG: Range<usize> = 0..1;
+
 /// The kinds of things that have names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
@@ -73,9 +76,13 @@ impl Directory {
         endpoint: Option<&str>,
     ) -> Result<Option<Targets>, Failure> {
         // Patroni's roles come first, so that a registration cannot take over a primary's name.
-        let (role, scope_start) = endpoint.map_or((labels[0].as_str(), 1), |endpoint| (endpoint, 0));
+        // The role is the endpoint of an SRV name, and otherwise the first label.
+        let (role, scope_labels) = match endpoint {
+            Some(endpoint) => (endpoint, labels),
+            None => (labels[0].as_str(), &labels[1..]),
+        };
         if let Some(role) = Role::parse(role)
-            && let Some(scope) = self.find(Kind::PatroniScope, &labels[scope_start..], 0..1).await?
+            && let Some(scope) = self.find(Kind::PatroniScope, scope_labels, WITHOUT_TAG).await?
         {
             return self.patroni_nodes(&scope.name, Some(role)).await.map(Some);
         }
@@ -84,7 +91,7 @@ impl Directory {
             return self.instances(&service, endpoint).await.map(Some);
         }
 
-        if let Some(scope) = self.find(Kind::PatroniScope, labels, 0..1).await? {
+        if let Some(scope) = self.find(Kind::PatroniScope, labels, WITHOUT_TAG).await? {
             return match endpoint {
                 None | Some("tcp") => self.patroni_nodes(&scope.name, None).await.map(Some),
                 Some(_) => Ok(Some(Targets::none())),
@@ -100,7 +107,7 @@ impl Directory {
 
     /// Returns the target of the name `LABELS.leader`, or `None` if it does not exist.
     pub async fn leader(&self, labels: &[String]) -> Result<Option<Targets>, Failure> {
-        let Some(election) = self.find(Kind::Election, labels, 0..1).await? else {
+        let Some(election) = self.find(Kind::Election, labels, WITHOUT_TAG).await? else {
             return Ok(self.catalog(Kind::Election).await?.has_names_below(labels).then(Targets::none));
         };
 
@@ -125,6 +132,7 @@ impl Directory {
         }
 
         for start in starts.clone() {
+            // Try the name with dots and as a path. For an election, the path takes precedence.
             let mut names = vec![labels[start..].join("."), to_path(&labels[start..])];
             names.dedup();
             if kind == Kind::Election {
@@ -138,6 +146,7 @@ impl Directory {
             }
         }
 
+        // The catalog maps other spellings to stored names. It is cached, so check each match.
         let catalog = self.catalog(kind).await?;
         for start in starts {
             if let Some(name) = catalog.get(&labels[start..])
@@ -221,6 +230,7 @@ impl Directory {
     async fn instances(&self, service: &Match, endpoint: Option<&str>) -> Result<Targets, Failure> {
         let instances =
             self.instances.get(service.name.clone(), self.registry.routable(&service.name)).await?;
+        // A large service is converted on a blocking thread.
         offload::charge(instances.len()).await;
 
         let targets = instances

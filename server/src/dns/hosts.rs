@@ -67,6 +67,7 @@ impl Hosts {
             }
         }
 
+        // Wait only for recent lookups, so that a slow one does not delay every query.
         for (target, mut entry) in pending {
             let until_ms = deadline_ms.min(entry.borrow().started_ms + WAIT_MS);
             let remaining = Duration::from_millis(until_ms.saturating_sub(self.clock.now_ms()));
@@ -129,7 +130,8 @@ async fn refresh(name: String, entry: watch::Sender<Entry>, lookup: Lookup, perm
     });
 }
 
-/// Looks up a host name with `getaddrinfo`.
+/// Looks up a host name with `getaddrinfo`. Returns an empty list if the name has no addresses,
+/// and `None` if the lookup failed and the previous addresses should be kept.
 pub fn system_lookup(name: &str) -> Option<Vec<IpAddr>> {
     // A leader's value may be a number, which `getaddrinfo` would take for an IPv4 address.
     if name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {

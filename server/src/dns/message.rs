@@ -87,11 +87,11 @@ impl Request {
 
         // Check the counts before decoding records, to bound the work for one packet.
         const ADDITIONALS_MAX: u16 = 4;
-        let is_plain = counts.queries == 1
+        let has_valid_counts = counts.queries == 1
             && counts.answers == 0
             && counts.authorities <= 1
             && counts.additionals <= ADDITIONALS_MAX;
-        let message = if is_plain { Message::from_vec(packet).ok() } else { None };
+        let message = if has_valid_counts { Message::from_vec(packet).ok() } else { None };
         let Some(mut message) = message else {
             let is_query = metadata.op_code == OpCode::Query;
             let code = if is_query { ResponseCode::FormErr } else { ResponseCode::NotImp };
@@ -172,11 +172,13 @@ impl Request {
         Some(bytes)
     }
 
+    /// Writes the sections of the response in order, and then the header with their counts.
     fn emit(&self, response: &Response, encoder: &mut BinEncoder<'_>) -> Result<(), ProtoError> {
         encoder.set_max_size(self.bytes_max);
         let header = encoder.place::<Header>()?;
         self.question.emit(encoder)?;
 
+        // Remember where each SRV target is written, so that its address records can point to it.
         let mut target_offsets = BTreeMap::new();
         for data in &response.answers {
             if let RData::SRV(srv) = data {
@@ -204,6 +206,7 @@ impl Request {
             additionals += addresses.len();
         }
 
+        // `bytes_max` excludes the OPT record, so that it always fits.
         if let Some(mut edns) = self.edns.clone() {
             edns.set_rcode_high(response.code.high());
             encoder.set_max_size(self.bytes_max + OPT_BYTES);
@@ -248,6 +251,7 @@ fn emit_record(
     data: &RData,
 ) -> Result<(), ProtoError> {
     match owner_offset.and_then(|offset| u16::try_from(offset).ok()) {
+        // A compression pointer has only 14 bits for the offset (RFC 1035, section 4.1.4).
         Some(offset) if offset & POINTER == 0 => encoder.emit_u16(POINTER | offset)?,
         _ => owner.emit(encoder)?,
     }

@@ -42,6 +42,7 @@ pub fn parse(labels: &[String], settings: &config::Dns) -> Option<Subject> {
         [] => Subject::Domain,
         ["ns"] => Subject::Members,
         ["dc"] => Subject::Intermediate,
+        // The name of this server's datacenter is optional.
         [rest @ .., datacenter, "dc"] | [rest @ .., datacenter] if *datacenter == settings.datacenter => {
             parse_relative(rest)
         }

@@ -169,28 +169,26 @@ impl KeyRequest {
 
     /// Converts `If-Match` and `If-None-Match` to the comparisons of a transaction.
     fn compares(&self) -> Vec<Compare> {
-        let compare = |tag: Tag, result: CompareResult| {
-            // A key exists if its version is greater than 0.
-            let (target, value) = match tag {
-                Tag::Any => (CompareTarget::Version, TargetUnion::Version(0)),
-                Tag::Revision(revision) => (CompareTarget::Mod, TargetUnion::ModRevision(revision)),
-            };
-            Compare {
-                key: self.key.clone().into(),
-                target: target.into(),
-                result: result.into(),
-                target_union: Some(value),
-                ..Compare::default()
-            }
+        let compare = |target: CompareTarget, result: CompareResult, operand: TargetUnion| Compare {
+            key: self.key.clone().into(),
+            target: target.into(),
+            result: result.into(),
+            target_union: Some(operand),
+            ..Compare::default()
         };
 
+        // A key exists if its version is greater than 0.
         let if_match = self.if_match.map(|tag| match tag {
-            Tag::Any => compare(tag, CompareResult::Greater),
-            Tag::Revision(_) => compare(tag, CompareResult::Equal),
+            Tag::Any => compare(CompareTarget::Version, CompareResult::Greater, TargetUnion::Version(0)),
+            Tag::Revision(revision) => {
+                compare(CompareTarget::Mod, CompareResult::Equal, TargetUnion::ModRevision(revision))
+            }
         });
         let if_none_match = self.if_none_match.map(|tag| match tag {
-            Tag::Any => compare(tag, CompareResult::Equal),
-            Tag::Revision(_) => compare(tag, CompareResult::NotEqual),
+            Tag::Any => compare(CompareTarget::Version, CompareResult::Equal, TargetUnion::Version(0)),
+            Tag::Revision(revision) => {
+                compare(CompareTarget::Mod, CompareResult::NotEqual, TargetUnion::ModRevision(revision))
+            }
         });
         if_match.into_iter().chain(if_none_match).collect()
     }

@@ -104,6 +104,7 @@ impl Multiplexer for Handler {
             aborts: HashMap::new(),
         };
 
+        // A first response with the unused id 0 tells the client that the stream is ready.
         let ready = stream::iter([Ok(MultiplexedResponse::default())]);
         Ok(tonic::Response::new(ready.chain(calls).boxed()))
     }
@@ -133,6 +134,8 @@ enum Input {
 impl Stream for Calls {
     type Item = Result<MultiplexedResponse, Status>;
 
+    /// Returns the response of a finished or refused call, and starts new calls in the meantime.
+    /// Once the input is closed, the stream ends after the last running call.
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
             if let Poll::Ready(Some(response)) = self.running.poll_next_unpin(context) {
@@ -150,6 +153,7 @@ impl Stream for Calls {
                 return Poll::Ready(Some(Ok(refusal)));
             }
 
+            // Yield if a burst of requests has used up the connection's time slice.
             if transport::is_turn_over() {
                 context.waker().wake_by_ref();
                 return Poll::Pending;

@@ -186,7 +186,6 @@ impl Pages {
             unhealthy.problem
         };
 
-        // Fail early if a problem is detected, instead of waiting for the read to time out.
         tokio::select! {
             biased;
             Some(problem) = problem => Err(problem.to_string()),

@@ -117,8 +117,8 @@ fn step(
             let field = schema.field(*shape, number).ok_or("unknown field")?;
 
             let length = if matches!(field.r#type, Type::Number(_)) { 0 } else { usize::try_from(value)? };
-            let size = length.saturating_add(input.len() - rest.len());
-            *remaining = remaining.checked_sub(size).ok_or("a field is longer than its message")?;
+            let field_bytes = length.saturating_add(input.len() - rest.len());
+            *remaining = remaining.checked_sub(field_bytes).ok_or("a field is longer than its message")?;
             *input = rest;
 
             // Zero and empty values are omitted, except in lists and in fields with presence.
@@ -152,6 +152,7 @@ fn step(
         }
     }
 
+    // Every arm that has not returned has completed its value.
     open.pop();
     Ok(true)
 }

@@ -83,33 +83,33 @@ async fn serve_socket<S: GrpcRoutes>(shared: Arc<Shared>, service: S, head: Part
         .max_frame_size(Some(shared.body_bytes_max));
     let socket = WebSocketStream::from_raw_socket(TokioIo::new(connection), Role::Server, Some(config)).await;
     let (mut sink, mut messages) = socket.split();
-    let (requests, body) = mpsc::channel::<Bytes>(1);
+    let (request_sender, request_receiver) = mpsc::channel::<Bytes>(1);
 
     // Keep reading after the last request, to answer pings and detect a disconnect.
     let receive_requests = async {
-        let mut requests = Some(requests);
+        let mut open_sender = Some(request_sender);
         while let Some(Ok(message)) = messages.next().await {
             if !matches!(message, Message::Text(_) | Message::Binary(_)) {
                 continue;
             }
-            if let Some(sender) = &requests {
+            if let Some(sender) = &open_sender {
                 // Sending fails if the RPC has stopped reading requests. The RPC's response reports
                 // why.
                 let _ = sender.send(message.into_data()).await;
             }
             if !route.client_streaming {
                 // Dropping the sender ends the request body after its only message.
-                requests = None;
+                open_sender = None;
             }
         }
     };
 
     let send_responses = async {
-        let body = stream::unfold(body, |mut body| async move {
-            let chunk = body.recv().await?;
-            Some((Ok::<_, Status>(http_body::Frame::data(chunk)), body))
+        let frames = stream::unfold(request_receiver, |mut receiver| async move {
+            let chunk = receiver.recv().await?;
+            Some((Ok::<_, Status>(http_body::Frame::data(chunk)), receiver))
         });
-        let request = Request::from_parts(head, Body::new(StreamBody::new(Box::pin(body))));
+        let request = Request::from_parts(head, Body::new(StreamBody::new(Box::pin(frames))));
         let response = call::call(route, service, request, shared.body_bytes_max).await;
         // After an error the socket is dropped without a closing handshake.
         let sent = send_lines(response.into_body(), &mut sink).await;

@@ -56,7 +56,7 @@ impl<'a> Admission<'a> {
     /// Calls `claim` once to claim the data directory, before sending the incarnation to any peer.
     pub async fn run<E: From<Error>>(mut self, claim: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
         let mut claim = Some(claim);
-        let mut known = self.peers.incarnations().known();
+        let mut known_incarnations = self.peers.incarnations().known();
         let mut delay = DELAY_MIN;
         let grace_ends_ms = self.clock.now_ms() + self.peers.response_timeout().as_millis() as u64;
         let mut next_log_ms = grace_ends_ms;
@@ -89,7 +89,7 @@ impl<'a> Admission<'a> {
                 );
             }
             // Retry early if a peer registers its incarnation: that peer has just found a quorum.
-            let _ = tokio::time::timeout(delay, known.changed()).await;
+            let _ = tokio::time::timeout(delay, known_incarnations.changed()).await;
             delay = (2 * delay).min(DELAY_MAX);
         }
     }
@@ -135,11 +135,12 @@ impl<'a> Admission<'a> {
             self.send(registration_request(self.peers), |id| responded.contains_key(&id)).await?;
         responses.retain(|id, response| {
             let is_stored = response.incarnations.contains_key(&self.identity.member.0);
-            let agrees = incarnations.merge(MemberId(*id), &response.incarnations).is_ok();
-            is_earlier_version(response) || (is_stored && agrees)
+            let is_merged = incarnations.merge(MemberId(*id), &response.incarnations).is_ok();
+            is_earlier_version(response) || (is_stored && is_merged)
         });
 
         incarnations.flushed().await;
+        // Merging sets this stage if a peer knows another incarnation of this member.
         if incarnations.stage() == Stage::Refused {
             return Err(Error::AlreadyBootstrapped(self.identity.member));
         }

@@ -39,6 +39,7 @@ pub async fn open_incarnations(
     // A new log next to existing data means that the previous log was lost.
     let has_incarnation = table.contains_key(&local_id.0);
     let is_used = wal.state().last.is_some() || wal.vote().is_some_and(|vote| vote.term > 0);
+    // An earlier start leaves a vote for this member, even if it never used the log; see below.
     let is_new_log = !is_used && wal.vote().is_none_or(|vote| vote.node != local_id.0);
     let had_log = store.applied().is_some() || (claimed && has_incarnation);
     if is_new_log && had_log {

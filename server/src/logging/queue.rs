@@ -74,6 +74,7 @@ impl Queue {
                 tracing::warn!(dropped, "dropped log lines because an output was blocked");
             }
 
+            // The line counts as queued until it is written, so that `flush` waits for it.
             self.state.lock().bytes -= line.len();
             self.changed.notify_all();
         }

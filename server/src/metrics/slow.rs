@@ -38,6 +38,8 @@ impl SlowLog {
         self.try_log_at(self.stopwatch.elapsed())
     }
 
+    /// Starts a new silent interval if the previous one has ended, and returns the number of warnings
+    /// suppressed in it. Otherwise counts this warning as suppressed and returns `None`.
     fn try_log_at(&self, now: Duration) -> Option<u64> {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let now_ms = ms(now);

@@ -95,33 +95,28 @@ impl CorruptionCheck {
     /// Compares each peer's history with the local one, starting after the peer's revision in
     /// `verified`. Advances `verified` on a match, and investigates the first mismatch.
     async fn compare_members(&self, verified: &mut VerifiedRevisions) -> Result<(), Fatal> {
-        let (floor, internal_values, auth_revision, others) = {
-            let machine = self.view.machine();
-            // The alarm is raised already, and another comparison would add nothing.
-            if machine.alarms().is_raised(AlarmType::Corrupt) {
-                return Ok(());
-            }
+        // Once the alarm is raised, another comparison would add nothing.
+        if self.view.machine().alarms().is_raised(AlarmType::Corrupt) {
+            return Ok(());
+        }
 
-            let local_id = self.peers.local_id().0;
-            let others: Vec<u64> =
-                machine.members().iter().map(|member| member.id).filter(|id| *id != local_id).collect();
-            (machine.compacted(), machine.level() >= INTERNAL_HISTORY, auth_revision(&machine), others)
-        };
+        let full_window = self.full_window();
+        let others = self.other_members();
         verified.retain(|member, _| others.contains(member));
 
-        let mut compared = 0;
+        let mut matching_members = 0;
         let mut verified_revision = Revision(0);
         for member in others {
             // Compare up to the newest revision, which no member can have compacted yet. The pin
             // keeps the local records from being deleted during the comparison.
             let upto = self.view.machine().revision();
             let _pin = self.view.pin(upto);
-            let after = verified.get(&member).copied().unwrap_or(Revision(0));
+            let after = verified.get(&member).copied().unwrap_or(full_window.after);
             if after >= upto {
                 continue;
             }
 
-            let window = Window { after, upto, floor, internal_values, auth_revision };
+            let window = Window { after, upto, ..full_window };
             match self.collect_checksums(&[member], window).await? {
                 // Only the local checksum was computed.
                 Some(checksums) if checksums.len() < 2 => {
@@ -129,7 +124,7 @@ impl CorruptionCheck {
                 }
                 Some(checksums) if all_equal(&checksums) => {
                     verified.insert(member, upto);
-                    compared += 1;
+                    matching_members += 1;
                     verified_revision = upto;
                 }
                 Some(_) => return self.raise_alarms(window).await,
@@ -137,29 +132,43 @@ impl CorruptionCheck {
             }
         }
 
-        if compared > 0 {
+        if matching_members > 0 {
             tracing::info!(
                 revision = verified_revision.0,
-                members = compared,
+                members = matching_members,
                 "members hold the same history as this one"
             );
         }
         Ok(())
     }
 
+    /// Returns the window that covers the whole history up to the current revision.
+    fn full_window(&self) -> Window {
+        let machine = self.view.machine();
+        Window {
+            after: Revision(0),
+            upto: machine.revision(),
+            floor: machine.compacted(),
+            internal_values: machine.level() >= INTERNAL_HISTORY,
+            auth_revision: auth_revision(&machine),
+        }
+    }
+
+    fn other_members(&self) -> Vec<u64> {
+        let local_id = self.peers.local_id().0;
+        let machine = self.view.machine();
+        machine.members().iter().map(|member| member.id).filter(|id| *id != local_id).collect()
+    }
+
     /// Compares the checksums of all members after a mismatch, and raises the CORRUPT alarm for
     /// each member that differs from the majority (or from the leader, if there is no majority).
     async fn raise_alarms(&self, window: Window) -> Result<(), Fatal> {
         let local_id = self.peers.local_id().0;
-        let (others, window): (Vec<u64>, _) = {
-            let machine = self.view.machine();
-            let others =
-                machine.members().iter().map(|member| member.id).filter(|id| *id != local_id).collect();
-            // Every member still has all relevant history at the newest revision.
-            let upto = machine.revision();
-            let auth_revision = auth_revision(&machine);
-            (others, Window { upto, auth_revision, ..window })
-        };
+        let others = self.other_members();
+
+        // Extend the window to the newest revision, at which every member still has the history.
+        let latest = self.full_window();
+        let window = Window { upto: latest.upto, auth_revision: latest.auth_revision, ..window };
 
         let _pin = self.view.pin(window.upto);
         let Some(checksums) = self.collect_checksums(&others, window).await? else { return Ok(()) };
@@ -287,6 +296,7 @@ struct Verdict {
 }
 
 impl Verdict {
+    /// Marks as corrupt each member whose checksum differs from the majority's, or else the leader's.
     fn new(leader: u64, checksums: &BTreeMap<u64, HistorySum>) -> Verdict {
         let votes = |sum: &HistorySum| checksums.values().filter(|other| *other == sum).count();
         let majority = checksums.values().find(|sum| 2 * votes(sum) > checksums.len());

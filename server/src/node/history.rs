@@ -62,6 +62,7 @@ enum ReadResult {
 async fn read_large(view: Arc<View>, revision: Revision) -> Result<Arc<Change>, Fatal> {
     let store = view.store().clone();
     let scan = step(move || store.scanner(RecordId::first_of(revision), RecordId::first_of(revision.next())));
+    // Each step moves the state to a blocking thread, and returns it for the next step.
     let mut state = Large::new((view, scan.await?, Vec::new()));
 
     let mut has_more = true;
@@ -90,19 +91,21 @@ async fn read_large(view: Arc<View>, revision: Revision) -> Result<Arc<Change>, 
 fn read_small(view: &View, interval: &Interval, from: Revision, upto: Revision) -> Result<ReadResult, Fatal> {
     let mut scan = view.store().scanner(RecordId::first_of(from), RecordId::first_of(upto.next()))?;
     let mut records = Vec::new();
+    // Read chunks until the records include at least one whole revision.
     let last_revision = loop {
         let chunk = scan.chunk(RECORDS_PER_STEP, BYTES_PER_STEP)?;
         records.extend(chunk.records);
         let Some(next) = chunk.next else { break upto };
 
-        let first = records.first().map_or(next.main, |(record_id, _): &(RecordId, Bytes)| record_id.main);
-        if first < next.main {
+        let first_revision =
+            records.first().map_or(next.main, |(record_id, _): &(RecordId, Bytes)| record_id.main);
+        if first_revision < next.main {
             // Leave out the revision that continues in the next chunk.
             records.retain(|(record_id, _)| record_id.main < next.main);
             break Revision(next.main - 1);
         }
         if records.len() >= LARGE_EVENTS {
-            return Ok(ReadResult::Large(Revision(first)));
+            return Ok(ReadResult::Large(Revision(first_revision)));
         }
     };
 

@@ -141,6 +141,7 @@ type Reported = (Member, Option<Support>);
 
 impl Raiser {
     /// While this member is the leader, polls the members' feature levels to raise the cluster's.
+    /// Logs each member that holds the level back, once per leadership and reported level.
     pub async fn run(self) {
         let mut leadership = self.consensus.leadership();
         while leadership.wait_for(|state| state.is_leader).await.is_ok() {
@@ -148,11 +149,11 @@ impl Raiser {
             let mut logged = BTreeSet::new();
             while leadership.borrow().is_leader {
                 let reported = self.poll_members().await;
-                for (member, level) in &reported {
+                for (member, support) in &reported {
                     // A member that is silent in the first rounds is probably starting.
-                    let is_due = level.is_some() || backoff >= BACKOFF_MAX;
-                    if is_due && logged.insert((member.id, *level)) {
-                        self.log_member_level(member, *level);
+                    let is_due = support.is_some() || backoff >= BACKOFF_MAX;
+                    if is_due && logged.insert((member.id, *support)) {
+                        self.log_member_level(member, *support);
                     }
                 }
 
@@ -165,16 +166,16 @@ impl Raiser {
     /// Fetches the members' supported feature levels, and raises the cluster level if possible.
     /// Once this member allows no higher level, only non-voters and unstarted members are polled.
     async fn poll_members(&self) -> Vec<Reported> {
-        let is_final = self.levels.current() >= self.levels.limit();
+        let is_at_limit = self.levels.current() >= self.levels.limit();
         // A new leader may not have applied the entries that tell which members have started.
-        if !is_final && self.read_index.confirm_as_leader().await.is_err() {
+        if !is_at_limit && self.read_index.confirm_as_leader().await.is_err() {
             return Vec::new();
         }
 
         let voters = self.consensus.voters();
         let mut members: Vec<Member> = self.view.machine().members().iter().cloned().collect();
         // A member has no name until it has started.
-        members.retain(|member| !is_final || member.name.is_empty() || !voters.contains(&member.id));
+        members.retain(|member| !is_at_limit || member.name.is_empty() || !voters.contains(&member.id));
         let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
         let levels = join_all(ids.iter().map(|id| self.levels.fetch(*id))).await;
 
@@ -235,11 +236,12 @@ impl Raiser {
 /// A member that has never started need not respond, as long as a quorum does. If it later starts
 /// with an earlier version, it stops at the entry that raised the level.
 fn common_level(reported: &[Reported], voters: &[u64]) -> Option<u32> {
-    if reported.iter().any(|(member, level)| level.is_none() && !member.name.is_empty()) {
+    if reported.iter().any(|(member, support)| support.is_none() && !member.name.is_empty()) {
         return None;
     }
 
-    let responding = reported.iter().filter(|(member, level)| level.is_some() && voters.contains(&member.id));
+    let responding =
+        reported.iter().filter(|(member, support)| support.is_some() && voters.contains(&member.id));
     let has_quorum = 2 * responding.count() > voters.len();
     let lowest = reported.iter().filter_map(|(_, support)| Some(support.as_ref()?.allowed)).min();
     lowest.filter(|_| has_quorum)

@@ -275,7 +275,7 @@ impl Members {
         let removes_self = matches!(operation, Operation::Remove(id) if id == self.membership.local_id.0);
         let change = MembershipChange { operation: Some(operation), repeated_wish: false };
 
-        let applied = async {
+        let change_and_apply = async {
             let (index, members) = self.change_with_retry(change).await?;
             // A removed member does not receive the log after its removal.
             while !removes_self && self.consensus.progress().applied < index {
@@ -284,7 +284,7 @@ impl Members {
             Ok(members)
         };
 
-        tokio::time::timeout(self.settings.timeout, applied)
+        tokio::time::timeout(self.settings.timeout, change_and_apply)
             .await
             .unwrap_or(Err(Unavailable::TimedOut.into()))
     }
@@ -364,6 +364,7 @@ impl Members {
                 continue;
             }
 
+            // Take one step, then evaluate the rules again on the new membership.
             let (step, is_last) = match status.step(*rules, operation, change.repeated_wish) {
                 Ok(Step::Last(step)) => (step, true),
                 Ok(Step::First(step)) => (step, false),

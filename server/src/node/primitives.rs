@@ -88,9 +88,11 @@ impl Primitives for LocalStore {
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Failure> {
         check::range(&request).map_err(|refusal| self.refusal_failure(&refusal))?;
-        let result = self.node.reader.range(None, &request).await;
+        let author = None;
+        let result = self.node.reader.range(author, &request).await;
         let (mut response, revision) = result.map_err(|error| self.read_failure(error))?;
 
+        // A recipe that receives many keys continues on a blocking thread.
         offload::charge(response.kvs.len().max(1)).await;
         response.header = response_header(revision);
         Ok(response)
@@ -106,7 +108,8 @@ impl Primitives for LocalStore {
             return Err(Failure::Unavailable(Cause::NoLeader.into()));
         }
 
-        let stream = self.node.watches.open(None);
+        let author = None;
+        let stream = self.node.watches.open(author);
         let spec = WatchSpec::new(Interval::new(&key, &range_end), Revision(from));
         stream.create(&spec).map_err(|error| Failure::Invalid(error.to_string()))?;
 
@@ -198,6 +201,7 @@ impl LocalStore {
             self.node.authorizer.check_claims(author, &claims).await?;
             claims
         } else if self.node.view.machine().level() < level::AUTH {
+            // Commands cannot carry claims below this feature level.
             return Ok(Cow::Borrowed(self));
         } else if author.user.is_empty() {
             // Apply refuses an anonymous author whatever it claims, so the entry can stay small.
@@ -257,6 +261,7 @@ impl LocalStore {
     pub async fn lease(&self, lease: i64, with_keys: bool) -> Result<Option<TimeToLive>, Failure> {
         let result = self.node.leases.time_to_live(None, LeaseId(lease), with_keys).await;
         let (found, _) = result.map_err(|error| self.read_failure(error))?;
+        // A recipe that receives many keys continues on a blocking thread.
         offload::charge(1 + found.as_ref().map_or(0, |lease| lease.keys.len())).await;
         Ok(found)
     }
@@ -278,35 +283,53 @@ impl LocalStore {
         check::txn(&request, OPERATIONS_MAX).map_err(|refusal| self.refusal_failure(&refusal))?;
 
         let (mut response, revision) = if txn::is_read_only(&request) {
-            let read = self.node.reader.txn(None, None, &request).await;
-            read.map(|read| (read.response, read.revision)).map_err(|error| self.read_failure(error))?
+            self.read_txn(&request).await?
         } else {
-            let (author, claims) = match self.caller.as_deref() {
-                Some(CallerContext { author, claims, .. }) => (Some(author.clone()), Some(claims.clone())),
-                None => (None, None),
-            };
-            let operation = Some(Operation::Txn(request));
-            let command = Command { author, claims, operation, ..Command::default() };
-
-            let written = if deferrable {
-                self.node.writer.write_deferrable(command).await
-            } else {
-                self.node.writer.write(command).await
-            };
-            let written = written.map_err(|error| self.write_failure(error))?;
-
-            // Run the large reads that apply left out of the response.
-            let written =
-                self.node.reader.complete(None, written).await.map_err(|error| self.write_failure(error))?;
-            match written.response {
-                Response::Txn(response) => (response, written.revision),
-                other => return Err(unexpected_response(&other)),
-            }
+            self.write_txn(request, deferrable).await?
         };
 
+        // A recipe that receives many keys continues on a blocking thread.
         offload::charge(offload::keys_in(&response)).await;
         response.header = response_header(revision);
         Ok(response)
+    }
+
+    /// Runs a read-only transaction as the cluster itself, without a memory budget.
+    async fn read_txn(&self, request: &TxnRequest) -> Result<(TxnResponse, Revision), Failure> {
+        let budget = None;
+        let author = None;
+        let result = self.node.reader.txn(budget, author, request).await;
+        let read = result.map_err(|error| self.read_failure(error))?;
+        Ok((read.response, read.revision))
+    }
+
+    /// Commits a transaction through the log, on behalf of the caller if there is one.
+    async fn write_txn(
+        &self,
+        request: TxnRequest,
+        deferrable: bool,
+    ) -> Result<(TxnResponse, Revision), Failure> {
+        let command = Command {
+            author: self.caller.as_ref().map(|caller| caller.author.clone()),
+            claims: self.caller.as_ref().map(|caller| caller.claims.clone()),
+            operation: Some(Operation::Txn(request)),
+            ..Command::default()
+        };
+        let result = if deferrable {
+            self.node.writer.write_deferrable(command).await
+        } else {
+            self.node.writer.write(command).await
+        };
+        let written = result.map_err(|error| self.write_failure(error))?;
+
+        // Run the large reads that apply left out of the response.
+        let budget = None;
+        let completed =
+            self.node.reader.complete(budget, written).await.map_err(|error| self.write_failure(error))?;
+        match completed.response {
+            Response::Txn(response) => Ok((response, completed.revision)),
+            other => Err(unexpected_response(&other)),
+        }
     }
 
     /// Returns false if this member's state certainly has no key with this prefix.

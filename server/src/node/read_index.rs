@@ -37,7 +37,7 @@ pub struct ReadIndex {
 struct Rounds {
     readers: Vec<Reader>,
     /// Requests of other members, which take this one for the leader.
-    members: Vec<oneshot::Sender<Result<u64, Unavailable>>>,
+    index_requests: Vec<oneshot::Sender<Result<u64, Unavailable>>>,
     in_flight: bool,
     /// Client for a leader on another member. The round in progress takes it out.
     remote: Option<RemoteReadIndex>,
@@ -60,8 +60,12 @@ impl ReadIndex {
         timeout: Duration,
         round_timeout: Duration,
     ) -> ReadIndex {
-        let rounds =
-            Rounds { readers: Vec::new(), members: Vec::new(), in_flight: false, remote: Some(remote) };
+        let rounds = Rounds {
+            readers: Vec::new(),
+            index_requests: Vec::new(),
+            in_flight: false,
+            remote: Some(remote),
+        };
         let leadership = consensus.leadership();
         let applied = consensus.applied();
         let rounds = Arc::new(Mutex::new(rounds));
@@ -95,7 +99,7 @@ impl ReadIndex {
     /// Fails without retrying if this member is not the leader.
     pub async fn index_as_leader(&self) -> Result<u64, Unavailable> {
         let (sender, receiver) = oneshot::channel();
-        self.join_round(|rounds| rounds.members.push(sender));
+        self.join_round(|rounds| rounds.index_requests.push(sender));
         receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
@@ -161,15 +165,17 @@ impl ReadIndex {
         let Some(mut remote) = self.rounds.lock().remote.take() else { return };
 
         loop {
-            let (readers, members) = {
+            // Take the new callers. If none waits, end under the same lock, so that the next caller
+            // starts a new task.
+            let (readers, index_requests) = {
                 let mut rounds = self.rounds.lock();
                 rounds.in_flight =
-                    !batches.is_empty() || !rounds.readers.is_empty() || !rounds.members.is_empty();
+                    !batches.is_empty() || !rounds.readers.is_empty() || !rounds.index_requests.is_empty();
                 if !rounds.in_flight {
                     rounds.remote = Some(remote);
                     return;
                 }
-                (std::mem::take(&mut rounds.readers), std::mem::take(&mut rounds.members))
+                (std::mem::take(&mut rounds.readers), std::mem::take(&mut rounds.index_requests))
             };
             if !readers.is_empty() {
                 batches.push_back(ReaderBatch {
@@ -191,10 +197,10 @@ impl ReadIndex {
             }
 
             // These callers want this member's leadership confirmed, not another leader's index.
-            let for_members = if current.is_leader { outcome } else { Err(Unavailable::NoLeader) };
-            for sender in members {
+            let leader_outcome = if current.is_leader { outcome } else { Err(Unavailable::NoLeader) };
+            for sender in index_requests {
                 // The receiver may be gone.
-                let _ = sender.send(for_members);
+                let _ = sender.send(leader_outcome);
             }
             match outcome {
                 Ok(index) => self.release(index, std::mem::take(&mut batches)),

@@ -108,14 +108,14 @@ impl Reader {
         let mut effort = FIRST_STEP;
         let succeeded = loop {
             let store = self.view.store();
-            let holds = comparison.step(
+            let outcome = comparison.step(
                 &request.compare,
                 self.view.machine_for(&history)?.index(),
                 store,
                 &mut effort,
             )?;
-            match holds {
-                Some(holds) => break holds,
+            match outcome {
+                Some(succeeded) => break succeeded,
                 None => bulk::turn().await,
             }
             effort = Effort::STEP;

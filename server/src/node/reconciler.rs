@@ -118,7 +118,7 @@ impl Reconciler {
         let queue = queue.get_mut();
         let mut running = BTreeSet::new();
         let mut jobs = FuturesUnordered::new();
-        let mut work = 0;
+        let mut work_since_yield = 0;
 
         while queue.backlog.len() <= BACKLOG_MAX {
             while jobs.len() < IN_FLIGHT_MAX
@@ -130,7 +130,7 @@ impl Reconciler {
 
             tokio::select! {
                 Some((item, is_done)) = jobs.next() => {
-                    work += EVENTS_PER_ITEM;
+                    work_since_yield += EVENTS_PER_ITEM;
                     running.remove(&item);
                     if !is_done {
                         queue.recent.insert(item);
@@ -138,7 +138,7 @@ impl Reconciler {
                 }
                 next = stream.next() => match next {
                     Ok(Next::Events(delivery)) if delivery.count() <= EVENTS_PER_TURN => {
-                        work += delivery.count();
+                        work_since_yield += delivery.count();
                         queue.recent.extend(self.items_for_delivery(&delivery));
                     }
                     Ok(Next::Events(delivery)) => {
@@ -154,8 +154,8 @@ impl Reconciler {
             }
 
             // A plain yield suffices: this is a single task, so it need not queue behind bulk jobs.
-            if work >= EVENTS_PER_TURN {
-                work = 0;
+            if work_since_yield >= EVENTS_PER_TURN {
+                work_since_yield = 0;
                 tokio::task::yield_now().await;
             }
         }
@@ -188,7 +188,9 @@ impl Reconciler {
             }
         }
 
-        let stream = self.store.node.watches.open(None);
+        // Watch from the revision of the first page, so that no change during the scan is missed.
+        let author = None;
+        let stream = self.store.node.watches.open(author);
         let (key, end) = Root::server().below(&[]);
         let spec = WatchSpec::new(Interval::new(&key, &end), Revision(first_revision? + 1));
         stream.create(&spec).ok()?;

@@ -93,6 +93,7 @@ impl Node {
             }
         }
         if 2 * supporting <= members.len() {
+            // Too few members have responded. The caller retries.
             return Err(Unavailable::TimedOut.into());
         }
 

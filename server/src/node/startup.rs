@@ -62,12 +62,12 @@ impl Node {
 
         loop {
             let state = *leadership.borrow();
-            let published =
+            let is_published =
                 self.view.machine().members().get(member.0).is_some_and(|local| !local.name.is_empty());
             let leases_ready = !state.is_leader || self.leases.wait_until_promoted().await.is_ok();
             let level_ready =
                 self.levels.current() >= self.levels.limit() || waited_ms >= self.level_timeout().as_millis();
-            if state.leader.is_some() && published && leases_ready && level_ready {
+            if state.leader.is_some() && is_published && leases_ready && level_ready {
                 self.levels.log_limit();
                 return Ok(());
             }
@@ -80,7 +80,7 @@ impl Node {
             if waited_ms % WARNING_INTERVAL.as_millis() == 0 {
                 tracing::warn!(
                     leader = state.leader,
-                    published,
+                    published = is_published,
                     counts = leases_ready,
                     "not yet able to serve client requests"
                 );

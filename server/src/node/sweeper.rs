@@ -119,22 +119,22 @@ async fn run(
     progress: watch::Sender<Revision>,
     hashes: Hashes,
 ) {
-    let mut hashed = Revision(0);
-    let mut swept = None;
+    let mut hashed_upto = Revision(0);
+    let mut swept_floor = None;
     loop {
         let SweepTarget { floors, hash } = *targets.borrow_and_update();
         // A request stays in the target after it was served, so skip one that is done.
-        let hash = hash.filter(|hash| hash.at > hashed);
-        hashed = hash.map_or(hashed, |hash| hash.at);
+        let hash = hash.filter(|hash| hash.at > hashed_upto);
+        hashed_upto = hash.map_or(hashed_upto, |hash| hash.at);
 
         // If the general floor has not moved, only internal keys have history to remove.
-        let all_keys = swept != Some(floors.all);
+        let all_keys = swept_floor != Some(floors.all);
         if let Err(fatal) = compact(&view, pace, floors, all_keys, hash, &hashes).await {
             tracing::error!(%fatal, "cannot remove compacted history; check the disk, then restart this member");
             return;
         }
 
-        swept = Some(floors.all);
+        swept_floor = Some(floors.all);
         progress.send_replace(floors.all);
         if targets.changed().await.is_err() {
             return;

@@ -110,6 +110,7 @@ impl LeaseKeys for LocalStore {
             (matching.cloned().collect::<Vec<_>>(), machine.revision().0)
         };
 
+        // Read all values at the revision at which the keys were listed.
         let mut found = Vec::with_capacity(keys.len());
         for key in keys {
             let key = Bytes::from_owner(key);

@@ -63,6 +63,7 @@ impl Hub {
     /// budget. Returns true if work remains.
     fn advance(&mut self) -> bool {
         self.to_wake.extend(self.watchers.advance(&mut self.work_left));
+        // A request to wake all streams waits until the earlier wake-ups are done.
         if self.to_wake.is_empty() && self.wake_all {
             self.wake_all = false;
             self.to_wake.extend(self.wakers.keys());
@@ -158,6 +159,7 @@ impl Watches {
     pub fn on_effect(&self, effect: Effect) {
         match effect {
             Effect::Changed(change) => {
+                // Fault injection for tests: lose the events of every hundredth revision.
                 let drop_events = planted::is(Bug::DropEvents) && change.revision.0 % 100 == 0;
                 let change = if drop_events {
                     Arc::new(Change { revision: change.revision, events: Box::default() })

@@ -89,6 +89,7 @@ impl Writer {
         async move {
             let (proposal, mut admitted) = prepared?;
             self.gate.check(required).await?;
+            // A large proposal must first wait for room among the other large ones.
             if admitted.is_large() {
                 let entered =
                     tokio::time::timeout(self.limits.timeout, self.admission.enter_window(&mut admitted));
@@ -154,7 +155,9 @@ impl Writer {
     /// committed, without waiting for apply. The command is never forwarded.
     pub async fn commit_as_leader(&self, command: Command) -> Result<Position, Error> {
         self.gate.check(level::required(&command)).await?;
-        Ok(self.consensus.commit(Proposal(Proposal::encode(command, 0).into())).await?)
+        let trailer_bytes = 0;
+        let proposal = Proposal::encode(command, trailer_bytes);
+        Ok(self.consensus.commit(Proposal(proposal.into())).await?)
     }
 
     /// Proposes on this member if it leads, and otherwise through the leader.

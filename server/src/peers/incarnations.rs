@@ -131,6 +131,7 @@ impl Incarnations {
     /// [`Stage::Refused`].
     pub fn merge(&self, peer: MemberId, peer_table: &Table) -> Result<(), Refusal> {
         let mut conflicts = Vec::new();
+        // Check and extend the table under one lock. Subscribers are notified only if it grew.
         self.known.send_if_modified(|known| {
             let differs = |member: &u64| known.get(member).is_some_and(|ours| *ours != peer_table[member]);
             conflicts.extend(peer_table.keys().copied().filter(differs));

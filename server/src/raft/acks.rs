@@ -62,6 +62,8 @@ impl FollowerAcks {
         let _ = latest.wait_for(|latest| self.is_quorum(latest, voters, term, read)).await;
     }
 
+    /// Returns whether a majority of each set of `voters` has acknowledged a message that was sent
+    /// in `term` after `read` began. There are two sets during a joint configuration.
     fn is_quorum(
         &self,
         latest: &BTreeMap<u64, Sent>,

@@ -85,6 +85,7 @@ impl DiskSampler {
             self.poll_store();
         }
 
+        // A wait restarts with each completed write. A peak follows the wait up, and decays slowly.
         let next_wait = |is_pending: bool, wait_ms: u64| if is_pending { wait_ms + elapsed_ms } else { 0 };
         let decayed = |peak_ms: u64| peak_ms - peak_ms.div_ceil(PEAK_DECAY);
         let report = &mut self.report;

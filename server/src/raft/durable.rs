@@ -14,9 +14,10 @@ use super::types::LeaderTerm;
 /// The log's side: records what is written and when it becomes durable. Clones share their state.
 #[derive(Clone)]
 pub struct DurabilityRecorder {
+    /// Number of truncations so far.
     truncations: Arc<Mutex<u64>>,
     /// Number of truncations that are not durable yet.
-    truncating: watch::Sender<usize>,
+    pending_truncations: watch::Sender<usize>,
     reached: watch::Sender<DurableIndex>,
     vote: Arc<Mutex<LeaderTerm>>,
 }
@@ -32,7 +33,7 @@ enum DurableIndex {
 /// The waiting side.
 #[derive(Clone)]
 pub struct Durable {
-    truncating: watch::Receiver<usize>,
+    pending_truncations: watch::Receiver<usize>,
     reached: watch::Receiver<DurableIndex>,
     vote: Arc<Mutex<LeaderTerm>>,
 }
@@ -42,19 +43,19 @@ impl DurabilityRecorder {
     /// `vote` the vote found there.
     pub fn new(last: u64, vote: LeaderTerm) -> DurabilityRecorder {
         let reached = watch::Sender::new(DurableIndex::Index(last));
-        let truncating = watch::Sender::new(0);
+        let pending_truncations = watch::Sender::new(0);
         DurabilityRecorder {
             truncations: Arc::default(),
-            truncating,
+            pending_truncations,
             reached,
             vote: Arc::new(Mutex::new(vote)),
         }
     }
 
     pub fn durable(&self) -> Durable {
-        let truncating = self.truncating.subscribe();
+        let pending_truncations = self.pending_truncations.subscribe();
         let reached = self.reached.subscribe();
-        Durable { truncating, reached, vote: self.vote.clone() }
+        Durable { pending_truncations, reached, vote: self.vote.clone() }
     }
 
     /// Records that this vote is on the disk.
@@ -67,18 +68,18 @@ impl DurabilityRecorder {
     /// the write succeeded. Callbacks must be invoked in the order of their appends.
     pub fn appended(&self, last: u64) -> impl FnOnce(bool) + Send + 'static {
         let recorder = self.clone();
-        let generation = *self.truncations.lock();
+        let truncations_before = *self.truncations.lock();
 
-        move |written| {
+        move |is_written| {
             let truncations = recorder.truncations.lock();
             // Ignore an append from before a truncation: `last` may now be a different entry.
-            if written && *truncations != generation {
+            if is_written && *truncations != truncations_before {
                 return;
             }
 
             recorder.reached.send_if_modified(|reached| {
                 let next = match *reached {
-                    DurableIndex::Index(index) if written => DurableIndex::Index(index.max(last)),
+                    DurableIndex::Index(index) if is_written => DurableIndex::Index(index.max(last)),
                     DurableIndex::Index(_) | DurableIndex::Broken => DurableIndex::Broken,
                 };
                 std::mem::replace(reached, next) != next
@@ -89,7 +90,7 @@ impl DurabilityRecorder {
     /// Registers a truncation of the entries after `last`. Returns a callback to invoke with
     /// whether the truncation was made durable.
     pub fn truncated(&self, last: u64) -> impl FnOnce(bool) + Send + 'static {
-        self.truncating.send_modify(|count| *count += 1);
+        self.pending_truncations.send_modify(|count| *count += 1);
 
         let mut truncations = self.truncations.lock();
         *truncations += 1;
@@ -103,11 +104,11 @@ impl DurabilityRecorder {
         drop(truncations);
 
         let recorder = self.clone();
-        move |written| {
-            if !written {
+        move |is_written| {
+            if !is_written {
                 recorder.reached.send_replace(DurableIndex::Broken);
             }
-            recorder.truncating.send_modify(|count| *count -= 1);
+            recorder.pending_truncations.send_modify(|count| *count -= 1);
         }
     }
 }
@@ -142,7 +143,7 @@ impl Durable {
     /// # Errors
     /// Fails if a write to the log has failed, as truncated entries may then reappear.
     pub async fn wait_for_truncations(&mut self) -> io::Result<()> {
-        let all_completed = self.truncating.wait_for(|count| *count == 0).await.is_ok();
+        let all_completed = self.pending_truncations.wait_for(|count| *count == 0).await.is_ok();
         if all_completed && *self.reached.borrow() != DurableIndex::Broken {
             return Ok(());
         }

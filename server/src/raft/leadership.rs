@@ -80,17 +80,17 @@ pub fn track(
             }
 
             let Health { silent, left_behind, unsaved_leader, .. } = *health.borrow_and_update();
-            let saved =
+            let saved_vote =
                 LeaderTerm { term: metrics.vote.leader_id.term, member: metrics.vote.leader_id.node_id };
 
             // While the log is stalled, openraft cannot save its vote and so reports no new leader.
             // Member 0 means that no leader has made contact yet.
-            let unsaved = unsaved_leader.filter(|unsaved| unsaved.member != 0 && *unsaved >= saved);
+            let unsaved = unsaved_leader.filter(|unsaved| unsaved.member != 0 && *unsaved >= saved_vote);
             let leader = unsaved.map(|unsaved| unsaved.member).or(metrics.current_leader);
-            let missing = leader.is_none() || (silent && !just_changed);
-            let lost = missing || (left_behind && !just_changed);
+            let is_leader_missing = leader.is_none() || (silent && !just_changed);
+            let lost = is_leader_missing || (left_behind && !just_changed);
             let current = Leadership {
-                term: unsaved.unwrap_or(saved).term,
+                term: unsaved.unwrap_or(saved_vote).term,
                 leader,
                 is_leader: metrics.state == ServerState::Leader && leader == Some(metrics.id),
                 lost,
@@ -108,7 +108,9 @@ pub fn track(
 
             // The monitor logs why a member is left behind.
             let is_overdue = checks_without_leader >= reporter.checks_before_warning();
-            if let Some(event) = reporter.next_event(Leadership { lost: missing, ..current }, is_overdue) {
+            if let Some(event) =
+                reporter.next_event(Leadership { lost: is_leader_missing, ..current }, is_overdue)
+            {
                 event.log(&view);
             }
 
@@ -151,8 +153,8 @@ impl Reporter {
         if self.last.is_some() { CHECKS_PER_TIMEOUT } else { LONG_LOSS_TIMEOUTS * CHECKS_PER_TIMEOUT }
     }
 
-    /// Returns the event to log, if any. `is_overdue` says whether the leader has been missing long
-    /// enough to report it.
+    /// Returns the event to log, if any, and remembers it so that it is reported once. `is_overdue`
+    /// says whether the leader has been missing long enough to report it.
     fn next_event(&mut self, current: Leadership, is_overdue: bool) -> Option<LeadershipEvent> {
         if current.lost {
             if !is_overdue || self.lost {

@@ -202,6 +202,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.guard.check_truncation(last.map_or(0, |id| id.index))?;
 
+        // The truncation may remove the membership entry that made this member the sole voter.
         self.sole_voter.end();
         let on_durable = self.recorder.truncated(last.map_or(0, |id| id.index));
         self.wal.truncate_after(last.map(|id| id.index));

@@ -73,7 +73,7 @@ struct Monitor {
     quorum_acked: Option<InstantOf<TypeConfig>>,
     stalled: Option<Disk>,
     /// Members whose missing link has been logged.
-    unlinked: BTreeSet<u64>,
+    logged_unlinked: BTreeSet<u64>,
     /// Ticks until the next handover for network reasons is allowed.
     retry_ticks: u64,
 }
@@ -92,7 +92,7 @@ pub fn start(parts: Parts, wal: Inspector, view: Weak<View>) -> watch::Receiver<
         vote: None,
         quorum_acked: None,
         stalled: None,
-        unlinked: BTreeSet::new(),
+        logged_unlinked: BTreeSet::new(),
         retry_ticks: 0,
     };
 
@@ -143,15 +143,17 @@ impl Monitor {
         let local = LeaderTerm { term: metrics.current_term, member: metrics.id };
         // With a stalled log, openraft may not have noticed a later leader yet.
         let is_leader = metrics.state == ServerState::Leader && table.leader <= local;
-        self.advance(&mut table, &metrics, is_leader);
+        self.advance_timers(&mut table, &metrics, is_leader);
 
         // A leader without a quorum suspends its heartbeats in every other period, so that the
         // followers that still receive them can elect another.
         let silent_ticks = table.silent_ms / self.tick_ms;
-        let overdue = silent_ticks.checked_sub(SILENT_TICKS);
-        let muted = is_leader && overdue.is_some_and(|ticks| (ticks / MUTED_TICKS).is_multiple_of(2));
-        table.muted_term = muted.then_some(local.term);
+        let overdue_ticks = silent_ticks.checked_sub(SILENT_TICKS);
+        let is_muted =
+            is_leader && overdue_ticks.is_some_and(|ticks| (ticks / MUTED_TICKS).is_multiple_of(2));
+        table.muted_term = is_muted.then_some(local.term);
 
+        // A member with a stalled disk would be a poor leader, so it campaigns only as a last resort.
         let may_campaign = self.stalled.is_none() || silent_ticks >= LAST_RESORT_TICKS;
         self.parts.raft.runtime_config().elect(may_campaign);
 
@@ -165,16 +167,16 @@ impl Monitor {
 
         // A stall matters to clients if it lasts, or if the other members are getting ahead.
         let committed = table.leader_committed.max(metrics.cluster_committed.map_or(0, |id| id.index));
-        let behind = committed > applied;
+        let is_behind = committed > applied;
         let hung_disk = Disk::hung(&disks, self.election_ms);
         let disk_problem = Disk::stalled(&disks, LONG_STALL_FACTOR * self.election_ms)
-            .or(self.stalled.filter(|disk| *disk == Disk::Log && behind))
+            .or(self.stalled.filter(|disk| *disk == Disk::Log && is_behind))
             .map(Problem::DiskStalled);
         let health = Health {
-            problem: disk_problem.or(overdue.map(|_| Problem::NoLeader)).or(cluster_problem),
+            problem: disk_problem.or(overdue_ticks.map(|_| Problem::NoLeader)).or(cluster_problem),
             hung_disk,
-            silent: overdue.is_some(),
-            left_behind: unreachable || (hung_disk.is_some() && behind),
+            silent: overdue_ticks.is_some(),
+            left_behind: unreachable || (hung_disk.is_some() && is_behind),
             unsaved_leader: (self.stalled == Some(Disk::Log)).then_some(table.leader),
         };
         self.health.send_if_modified(|previous| std::mem::replace(previous, health) != health);
@@ -203,7 +205,7 @@ impl Monitor {
     }
 
     /// Advances the contact timers by one tick, resetting them on a new leader or a quorum ack.
-    fn advance(&mut self, table: &mut ContactTable, metrics: &Metrics, is_leader: bool) {
+    fn advance_timers(&mut self, table: &mut ContactTable, metrics: &Metrics, is_leader: bool) {
         // The silence ends with an election or, on the leader, with a new response from a quorum.
         let membership = metrics.membership_config.membership();
         let has_new_leader = self.vote != Some(metrics.vote) && metrics.vote.committed;
@@ -226,12 +228,13 @@ impl Monitor {
         }
 
         if has_new_leader {
-            self.unlinked.clear();
+            self.logged_unlinked.clear();
         }
         self.retry_ticks = self.retry_ticks.saturating_sub(1);
     }
 
-    /// Checks that this member can connect to the leader whose heartbeats it receives.
+    /// Checks that this member can connect to the leader whose heartbeats it receives. Tracks how
+    /// long the connection has been missing, and logs its loss and its recovery.
     fn check_as_follower(&mut self, table: &mut ContactTable) -> Option<Problem> {
         let leader = table.leader.member;
         // Member 0 means that no leader has made contact yet.
@@ -247,13 +250,13 @@ impl Monitor {
 
         // Warn before the `unreachable` threshold, since the leader may hand over before then.
         let is_overdue = contact.unlinked_ms >= self.election_ms && self.stalled.is_none();
-        if is_overdue && !self.unlinked.contains(&leader) {
-            self.unlinked.insert(leader);
+        if is_overdue && !self.logged_unlinked.contains(&leader) {
+            self.logged_unlinked.insert(leader);
             tracing::warn!(
                 leader = %MemberId(leader), address = self.parts.peers.urls(leader), error = contact.link_error,
                 "cannot connect to the leader although its heartbeats arrive; check firewalls, DNS and its peer URLs"
             );
-        } else if contact.links > 0 && self.unlinked.remove(&leader) {
+        } else if contact.links > 0 && self.logged_unlinked.remove(&leader) {
             tracing::info!(leader = %MemberId(leader), "connected to the leader again");
         }
         unreachable.then_some(Problem::LeaderUnreachable)
@@ -283,14 +286,14 @@ impl Monitor {
             tokio::spawn(hand_over(self.parts.raft.clone(), metrics.current_term, successor, timeout));
         }
 
-        let writing = cluster.writing_within(LONG_STALL_FACTOR * self.election_ms);
-        let has_stalled_voter = writing < cluster.voters.len();
-        let can_commit = writing + 1 >= cluster.quorum;
+        let writing_voters = cluster.writing_within(LONG_STALL_FACTOR * self.election_ms);
+        let has_stalled_voter = writing_voters < cluster.voters.len();
+        let can_commit = writing_voters + 1 >= cluster.quorum;
         (has_stalled_voter && !can_commit).then_some(Problem::QuorumStalled)
     }
 
     /// Returns the voter to hand over to and the reason, or `None` if this member should keep
-    /// leading.
+    /// leading. A handover for network reasons suspends further ones for [`RETRY_TICKS`].
     fn successor(&mut self, cluster: &Cluster) -> Option<(u64, String)> {
         if let Some(disk) = self.stalled {
             return Some((cluster.successor_for_disk(disk)?, Problem::DiskStalled(disk).to_string()));
@@ -310,22 +313,22 @@ impl Monitor {
         };
 
         // A follower connects only after it has saved its vote.
-        let saving = response.disks.is_some_and(|disks| disks.log_wait_ms > 0);
-        if contact.links == 0 && !saving {
+        let is_saving_vote = response.disks.is_some_and(|disks| disks.log_wait_ms > 0);
+        if contact.links == 0 && !is_saving_vote {
             contact.unlinked_ms += self.tick_ms;
         }
         let allowed_ms = CONNECT_TICKS * self.tick_ms + CONNECT_ROUND_TRIPS * response.round_trip_ms;
         let disconnected = contact.unlinked_ms > allowed_ms;
 
-        if disconnected && !self.unlinked.contains(&id) {
-            self.unlinked.insert(id);
+        if disconnected && !self.logged_unlinked.contains(&id) {
+            self.logged_unlinked.insert(id);
             let local = metrics.membership_config.membership().get_node(&metrics.id);
             tracing::warn!(
                 member = %MemberId(id), address = local.map(|local| local.peer_urls.join(",")),
                 "a follower responds to heartbeats but cannot connect to this member's address; check firewalls and DNS"
             );
         } else if contact.links > 0 {
-            self.unlinked.remove(&id);
+            self.logged_unlinked.remove(&id);
         }
 
         let matched = metrics.replication.as_ref()?.get(&id)?.map_or(0, |entry| entry.index);

@@ -98,6 +98,7 @@ impl Network {
         Network { peers, heartbeats, outgoing, meters }
     }
 
+    /// Creates a lazy connection to `target`, and stores its addresses in the peer table.
     fn connection(&self, target: u64, node: &Peer, purpose: Purpose) -> Connection {
         self.peers.set_addresses(target, &node.peer_urls);
         Connection {
@@ -242,8 +243,8 @@ impl Connection {
 }
 
 impl Connection {
-    /// Logs once when heartbeats have failed for an election timeout, and once when they succeed
-    /// again.
+    /// Counts a failed heartbeat. Logs once when heartbeats have failed for an election timeout,
+    /// and once when they succeed again.
     fn log_connectivity(&mut self, failure: Option<&RPCError<TypeConfig>>) {
         let Some(error) = failure else {
             let silence = std::mem::take(&mut self.silence);

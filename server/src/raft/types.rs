@@ -106,6 +106,7 @@ impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for ProposalResponder<T
 
     fn on_complete(self, outcome: T) {
         match self {
+            // The proposer only waited for the commit; see `on_commit`.
             ProposalResponder::Commit(_) => {}
             ProposalResponder::Local { sender, reservation } => {
                 drop(reservation);

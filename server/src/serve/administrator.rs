@@ -72,6 +72,7 @@ pub async fn set_up_root(
         audit("--recover-root", "UserChangePassword");
         tracing::warn!("reset the password of the user root from --recover-root");
 
+        // A file that stays would reset the password again at the next start.
         let removed = rustix::fs::unlink(path);
         removed.map_err(|error| Error::Recovery(format!("cannot remove {}: {error}", path.display())))?;
     }

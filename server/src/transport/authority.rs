@@ -200,6 +200,7 @@ impl HeaderRewriter {
         out.append(&mut self.buffered);
     }
 
+    /// Copies the HTTP/2 connection preface, which may arrive in several reads.
     fn read_preface(&mut self, input: &[u8], out: &mut Vec<u8>) -> Step {
         let rest = &PREFACE[self.preface_offset..];
         let consumed = rest.len().min(input.len());

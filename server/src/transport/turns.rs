@@ -53,8 +53,8 @@ pub fn is_over() -> bool {
 pub async fn in_turns(remote: Remote, mut connection: Pin<&mut impl Future>) {
     let mut full_turns = 0;
     loop {
-        // Completes when the connection has ended or has used up a turn.
-        let turn = poll_fn(|context| {
+        // Completes when the connection has ended or has used up a time slice.
+        let time_slice = poll_fn(|context| {
             // A simulation must not depend on the machine's speed.
             TURN_START.set((!simulation::is_active()).then(Stopwatch::start));
             TURN_NUMBER.set(TURN_NUMBER.get() + 1);
@@ -64,7 +64,7 @@ pub async fn in_turns(remote: Remote, mut connection: Pin<&mut impl Future>) {
 
             if has_ended || full_turns > 0 { Poll::Ready(has_ended) } else { Poll::Pending }
         });
-        let has_ended = turn.await;
+        let has_ended = time_slice.await;
         if has_ended {
             return;
         }

@@ -22,12 +22,17 @@ pub struct Comparison {
     passed: usize,
     /// The last key examined for the current compare, and whether any of its keys existed.
     after: Option<Key>,
-    found: bool,
+    any_key_existed: bool,
 }
 
 impl Comparison {
     pub fn at(revision: Revision) -> Comparison {
-        Comparison { until: RecordId::first_of(revision.next()), passed: 0, after: None, found: false }
+        Comparison {
+            until: RecordId::first_of(revision.next()),
+            passed: 0,
+            after: None,
+            any_key_existed: false,
+        }
     }
 
     /// Continues evaluating `compares`. Returns whether all of them hold, or `None` if the `effort`
@@ -52,12 +57,13 @@ impl Comparison {
                 let after = self.after.take();
                 self.evaluate(compare, index.range_after(&interval, after.as_ref()), index, records, effort)?
             };
+            // Stop if the compare failed, or if the budget ran out before its last key.
             if holds != Some(true) {
                 return Ok(holds);
             }
 
             self.passed += 1;
-            self.found = false;
+            self.any_key_existed = false;
         }
         Ok(Some(true))
     }
@@ -76,7 +82,7 @@ impl Comparison {
         while let Some((key, history)) = keys.next() {
             effort.spend(effort::VISIT);
             if let Some(kv) = self.read(compare, history, index, records, effort)? {
-                self.found = true;
+                self.any_key_existed = true;
                 if !holds(compare, &kv) {
                     return Ok(Some(false));
                 }
@@ -92,7 +98,7 @@ impl Comparison {
         // comparison, even "not equal".
         let holds_if_missing =
             || compare.target() != CompareTarget::Value && holds(compare, &KeyValue::default());
-        Ok(Some(self.found || holds_if_missing()))
+        Ok(Some(self.any_key_existed || holds_if_missing()))
     }
 
     /// Reads a key at the revision being compared, or returns `None` if it did not exist. The value

@@ -288,6 +288,8 @@ impl Index {
         let mut internal_bytes = 0;
         let mut removed_keys = Vec::new();
 
+        // The visit stops at the first key for which the closure returns false; the next call
+        // resumes there.
         let next_key = self.keys.visit_mut((start, end), |key, history| {
             if visited == keys_max {
                 return false;

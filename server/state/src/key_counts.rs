@@ -104,7 +104,8 @@ impl KeyCounts {
         let mut start = &span.start[..];
         // `None` in the first iteration, because the span may start in the middle of a block.
         let mut full_block: Option<&Block> = None;
-        for (end, next) in self.0.range::<[u8], _>(span.bounds()) {
+        // Each block starts where the previous one ends, so an iteration counts up to `end`.
+        for (end, next_block) in self.0.range::<[u8], _>(span.bounds()) {
             effort.spend(1);
             count += match full_block {
                 Some(block) => block.live_before(record_id, || count_keys(start, Some(end), effort)),
@@ -115,7 +116,7 @@ impl KeyCounts {
                 return (count, Span::new(end.to_vec().into(), span.end.clone()));
             }
             start = end;
-            full_block = Some(next);
+            full_block = Some(next_block);
         }
 
         (count + count_keys(start, span.end.as_deref(), effort), None)

@@ -369,6 +369,7 @@ impl Lessor {
         let mut expired = Vec::new();
         let Some(timers) = &mut self.timers else { return expired };
 
+        // Entries of renewed leases yield nothing, so the number of visits needs its own bound.
         for _ in 0..VISITS_MAX.max(limit) {
             if expired.len() == limit {
                 break;

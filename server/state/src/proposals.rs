@@ -159,6 +159,7 @@ impl MemberProposals {
             return false;
         }
 
+        // Extend or join the neighbouring ranges, whose ends are exclusive.
         let joins_before = previous_end == Some(number);
         let joins_after = self.ranges.get(index).is_some_and(|(start, _)| *start == number + 1);
         match (joins_before, joins_after) {

@@ -220,20 +220,21 @@ impl Scan {
 
         // For a superseded value, the index has `mod_revision` but not `create_revision`.
         let newest = Some(history.newest()).filter(|newest| newest.record_id() == record_id);
-        let passes = order::passes_filters(&self.request, record_id.main, newest.map(|newest| newest.create));
-        if self.request.count_only || passes == Some(false) {
+        let passes_filters =
+            order::passes_filters(&self.request, record_id.main, newest.map(|newest| newest.create));
+        if self.request.count_only || passes_filters == Some(false) {
             return;
         }
 
         // Only a key that is known to pass the filters may outrank others.
         let selection = &mut self.selection;
-        let rank = passes.and_then(|_| self.order.rank(record_id, newest));
+        let rank = passes_filters.and_then(|_| self.order.rank(record_id, newest));
         let is_outranked = rank.is_some_and(|rank| !selection.ranking.try_insert(rank, self.order.wanted));
         if is_outranked {
             return;
         }
 
-        selection.passed += usize::from(passes.is_some());
+        selection.passed += usize::from(passes_filters.is_some());
         if self.order.is_by_key() && selection.passed == self.order.wanted {
             // This key is beyond the limit. It only sets `more`, so it need not be loaded.
             return;
@@ -248,6 +249,7 @@ impl Scan {
             return;
         }
 
+        // Take the record from the index if possible. Otherwise `load` reads it from the store.
         let record = if self.order.needs_values {
             newest.and_then(|newest| newest.record.get().cloned())
         } else {
@@ -259,11 +261,11 @@ impl Scan {
     /// Returns the memory that the records selected so far will need, in bytes.
     pub fn bytes(&self) -> usize {
         let Selection { measured, bytes, largest_bytes, has_overflowed, ref candidates, .. } = self.selection;
-        let candidates = if has_overflowed { measured } else { candidates.len() + self.loaded.len() };
-        let kept = candidates.min(self.order.loaded_max());
+        let selected = if has_overflowed { measured } else { candidates.len() + self.loaded.len() };
+        let kept = selected.min(self.order.loaded_max());
 
         // Candidates beyond `kept` are dropped while loading, so their records do not add up.
-        let discarded_bytes = (candidates - kept) * size_of::<Candidate>();
+        let discarded_bytes = (selected - kept) * size_of::<Candidate>();
         bytes.min(kept.saturating_mul(largest_bytes)) + kept * KEY_OVERHEAD + discarded_bytes
     }
 
@@ -307,6 +309,7 @@ impl Scan {
             self.plan_read_ahead();
         }
 
+        // First fetch the records that `plan_read_ahead` has put into storage order.
         while let Some(index) = self.read_ahead.pop_if(|_| !effort.is_spent()) {
             let candidate = &mut self.selection.candidates[index as usize];
             effort.spend(candidate.cost());
@@ -316,6 +319,7 @@ impl Scan {
             on_fetch(Fetched { key: decode(record.clone())?.key, record_id: candidate.record_id, record });
         }
 
+        // Then decode the candidates in scan order, and apply the filters that the index could not.
         while let Some(candidate) = self.selection.candidates.pop_front_if(|_| !effort.is_spent()) {
             effort.spend(candidate.cost());
             let kv = match candidate.record {

@@ -43,7 +43,8 @@ pub fn is_serializable(txn: &TxnRequest) -> bool {
         && ops.all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable))
 }
 
-/// Runs a transaction for which [`is_read_only`] is true.
+/// Runs a transaction for which [`is_read_only`] is true. The inner error refuses the request;
+/// the outer one means that the store cannot be read.
 pub fn read(
     machine: &Machine,
     txn: &TxnRequest,
@@ -73,6 +74,7 @@ pub fn scans(
     let mut scans = Vec::with_capacity(branch.len());
 
     for op in branch {
+        // Only an empty operation is not a range here, and etcd returns this error for it.
         let Some(Request::RequestRange(range)) = &op.request else { return Err(Refusal::KeyNotFound) };
         // `check_revision` uses the current revision, which may be later than `revision`.
         if range.revision > revision.0 {

@@ -148,13 +148,13 @@ pub struct WatchStats {
 pub struct Watchers {
     limits: Limits,
     current: Revision,
-    /// Newest change that has marked all its watchers.
-    marked: Revision,
+    /// Newest revision that has been matched against all watchers.
+    matched_upto: Revision,
     /// Changes that are not in the ring yet.
     queued: VecDeque<IndexedChange>,
     /// Next watcher to compare with the newest change of the ring, while that is in progress.
     next_slot: Option<u32>,
-    /// Streams to wake when `marked` reaches a revision.
+    /// Streams to wake when `matched_upto` reaches a revision.
     awaiting_backlog: BTreeSet<(Revision, StreamId)>,
     /// One more than the highest slot that a watcher ever had.
     slots: u32,
@@ -180,21 +180,25 @@ struct Stream {
     /// Highest start revision that any of its watchers ever had.
     latest_start: Revision,
     /// Watchers with something to send, in order.
-    turns: VecDeque<Turn>,
+    send_queue: VecDeque<Turn>,
     /// Responses that did not fit into the last one, or came from history.
     outbox: VecDeque<Delivery>,
     /// The stream was woken and has not returned [`Pull::Idle`] yet.
     awake: bool,
     /// Number of watchers waiting for history.
-    reading: u32,
+    history_reads: u32,
     /// Requests for progress to answer once everything up to `progress_from` has been sent.
     progress_requests: u32,
+    /// Lowest revision that the response to such a request may report.
     progress_from: Revision,
 }
 
+/// An entry in a stream's send queue. Entries are served round-robin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Turn {
+    /// The watcher in this slot may have something to send.
     Watcher(u32),
+    /// The client has asked for the progress of the whole stream.
     Progress,
 }
 
@@ -204,7 +208,7 @@ impl Watchers {
         Watchers {
             limits,
             current,
-            marked: current,
+            matched_upto: current,
             queued: VecDeque::new(),
             next_slot: None,
             awaiting_backlog: BTreeSet::new(),
@@ -259,12 +263,12 @@ impl Watchers {
 
         let stream = self.streams.get_mut(id.slot).expect("the stream is open");
         if watcher.queued
-            && let Some(position) = stream.turns.iter().position(|turn| *turn == Turn::Watcher(slot))
+            && let Some(position) = stream.send_queue.iter().position(|turn| *turn == Turn::Watcher(slot))
         {
-            stream.turns.remove(position);
+            stream.send_queue.remove(position);
         }
         if watcher.state == State::Reading {
-            stream.reading -= 1;
+            stream.history_reads -= 1;
         }
         true
     }
@@ -300,9 +304,9 @@ impl Watchers {
     pub fn restored(&mut self, current: Revision, compacted: Revision) -> &[StreamId] {
         assert!(current >= self.current, "a snapshot must not be older than the applied state");
 
-        let first_unmarked = self.marked.next();
+        let first_unmatched = self.matched_upto.next();
         self.current = current;
-        self.marked = current;
+        self.matched_upto = current;
         self.queued.clear();
         self.next_slot = None;
         self.compacted(compacted);
@@ -314,7 +318,7 @@ impl Watchers {
             if watcher.state != State::Synced || watcher.cursor > current {
                 continue;
             }
-            watcher.fall_behind(first_unmarked);
+            watcher.fall_behind(first_unmatched);
             self.woken.extend(publish::schedule(&mut self.streams, slot, watcher));
         }
 
@@ -360,10 +364,10 @@ impl Watchers {
         for watcher in watchers {
             stats.watchers += 1;
             stats.pending += watcher.pending.len();
-            let slow = !matches!(watcher.state, State::Synced | State::Ended);
-            stats.slow += usize::from(slow);
+            let is_slow = !matches!(watcher.state, State::Synced | State::Ended);
+            stats.slow += usize::from(is_slow);
 
-            let first_unsent = if slow { Some(&watcher.cursor) } else { watcher.pending.front() };
+            let first_unsent = if is_slow { Some(&watcher.cursor) } else { watcher.pending.front() };
             let lag = first_unsent.map_or(0, |revision| (self.current.next().0 - revision.0).max(0));
             stats.lag = stats.lag.max(lag as u64);
         }
@@ -398,10 +402,10 @@ impl Stream {
             watchers: BTreeMap::new(),
             next_id: 0,
             latest_start: Revision(0),
-            turns: VecDeque::new(),
+            send_queue: VecDeque::new(),
             outbox: VecDeque::new(),
             awake: false,
-            reading: 0,
+            history_reads: 0,
             progress_requests: 0,
             progress_from: Revision(0),
         }
@@ -411,7 +415,7 @@ impl Stream {
     fn queue(&mut self, slot: u32, watcher: &mut Watcher) {
         if !watcher.queued {
             watcher.queued = true;
-            self.turns.push_back(Turn::Watcher(slot));
+            self.send_queue.push_back(Turn::Watcher(slot));
         }
     }
 

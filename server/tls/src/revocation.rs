@@ -33,6 +33,7 @@ impl Revocations {
             return Err("a PEM section does not begin on a line of its own".to_owned());
         }
 
+        // Convert the file to concatenated DER. Without PEM sections, it is base64 or DER already.
         let der = if sections.is_empty() {
             let text: Vec<u8> = file.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
             STANDARD.decode(text).unwrap_or_else(|_| file.to_vec())
@@ -72,6 +73,7 @@ impl Revocations {
             return true;
         }
 
+        // A list from an unknown CA may be this issuer's under another name, so it counts too.
         let name = |ca: &Certificate<'_>| normalize(ca.0.subject());
         let mut known: BTreeSet<String> = issuers.iter().map(name).collect();
         known.extend(trust.certificates().map(|ca| name(&ca)));

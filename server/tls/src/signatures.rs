@@ -65,6 +65,8 @@ pub(crate) fn verify_handshake(
 ) -> Result<HandshakeSignatureValid, Error> {
     use SignatureScheme::{RSA_PKCS1_SHA256, RSA_PKCS1_SHA384, RSA_PKCS1_SHA512};
 
+    // TLS 1.3 forbids PKCS #1 signatures, and allows only the first algorithm of other schemes.
+    // An empty list makes the verification fail.
     let algorithms = match SCHEMES.iter().find(|(scheme, _)| *scheme == signed.scheme) {
         Some((RSA_PKCS1_SHA256 | RSA_PKCS1_SHA384 | RSA_PKCS1_SHA512, _)) if is_tls13 => &[][..],
         Some((_, algorithms)) if is_tls13 => &algorithms[..1],

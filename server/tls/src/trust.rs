@@ -111,6 +111,7 @@ impl TrustStore {
             Ok(self.issuers(&path))
         });
 
+        // webpki rejects some certificates that etcd accepts, so verify those without it.
         result.or_else(|error| match (refused_path.take(), error) {
             (Some(error), _) => Err(error),
             (
@@ -123,6 +124,7 @@ impl TrustStore {
         })
     }
 
+    /// Returns the CAs of a path: its intermediates, then the trusted certificate.
     fn issuers(&self, path: &VerifiedPath<'_>) -> Issuers {
         let anchor = self.anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
         let intermediates =
@@ -149,6 +151,7 @@ impl TrustStore {
                 leaf.subject()
             ))
         };
+        // Several trusted CAs may have the issuer's name. Try each, and report the last failure.
         let mut error =
             if has_intermediates { unsupported() } else { CertificateError::UnknownIssuer.into() };
 

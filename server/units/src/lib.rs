@@ -176,8 +176,8 @@ fn parse_scaled(number: &str, unit: u64) -> Option<u64> {
     let denominator = 10_u128.pow(fraction.len() as u32);
     let fraction: u128 = if fraction.is_empty() { 0 } else { fraction.parse().ok()? };
 
-    let part = u64::try_from(fraction * u128::from(unit) / denominator).ok()?;
-    whole.checked_mul(unit)?.checked_add(part)
+    let scaled_fraction = u64::try_from(fraction * u128::from(unit) / denominator).ok()?;
+    whole.checked_mul(unit)?.checked_add(scaled_fraction)
 }
 
 #[cfg(test)]

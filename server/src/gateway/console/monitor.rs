@@ -80,18 +80,19 @@ impl Monitor {
         }
     }
 
+    /// Records the time of each tick's revision, or 0 (unknown) while this member may be behind.
     async fn record_revisions(&self) {
         let mut previous_ms = self.clock.now_ms();
-        let mut current_from_ms = 0;
+        let mut caught_up_at_ms = 0;
         loop {
             // A member that catches up applies revisions long after they were written.
             let now_ms = self.clock.now_ms();
             if self.leader().is_none() || now_ms - previous_ms > TICK_GAP_MAX_MS {
-                current_from_ms = now_ms + CATCH_UP_MS;
+                caught_up_at_ms = now_ms + CATCH_UP_MS;
             }
             previous_ms = now_ms;
 
-            let unix_ms = if now_ms >= current_from_ms { self.clock.unix_ms() } else { 0 };
+            let unix_ms = if now_ms >= caught_up_at_ms { self.clock.unix_ms() } else { 0 };
             let revision = self.view.machine().revision().0;
             self.activity.lock().record_revision(unix_ms, revision);
             tokio::time::sleep(TICK).await;
@@ -133,19 +134,19 @@ impl Monitor {
 
     /// Builds the body of `/ui/status`. Takes an election timeout if a member does not respond.
     pub(super) async fn status(&self) -> Value {
-        let applied = self.probe().await;
+        let applied_indexes = self.probe().await;
         let members = self.members.list().into_iter().map(|member| {
             json!({
                 "id": member.id.to_string(),
                 "name": member.name,
                 "client_urls": member.client_urls,
                 "learner": member.is_learner,
-                "applied": applied.iter().find(|(id, _)| *id == member.id).map(|(_, index)| index),
+                "applied": applied_indexes.iter().find(|(id, _)| *id == member.id).map(|(_, index)| index),
             })
         });
         let members: Value = members.collect();
 
-        // The console words a missing leader itself.
+        // The console has its own message for a missing leader.
         let problem =
             self.consensus.health().borrow().problem.filter(|problem| *problem != Problem::NoLeader);
         let leaderless_since = self.activity.lock().leaderless_since();

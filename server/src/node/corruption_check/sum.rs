@@ -81,19 +81,19 @@ impl Outcome {
 
 /// Computes the checksum of a window. Reads the store in steps, concurrently with other work.
 pub async fn compute(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal> {
-    let (current, auth) = {
+    let (current, auth_bytes) = {
         let machine = view.machine();
         let auth = machine.auth();
         let has_requested_auth = auth.revision() == window.auth_revision;
         (machine.revision(), has_requested_auth.then(|| auth.to_bytes()))
     };
-    let lacks_requested_auth = window.auth_revision != 0 && auth.is_none();
+    let lacks_requested_auth = window.auth_revision != 0 && auth_bytes.is_none();
     if current < window.upto || lacks_requested_auth {
         return Ok(Outcome::Behind(current));
     }
 
     let mut sum = Checksum::start();
-    sum.add_bytes(&auth.unwrap_or_default());
+    sum.add_bytes(&auth_bytes.unwrap_or_default());
 
     // The leader may have chosen the window before the history of internal keys was first
     // compacted. No part of it can then be compared, so all of it counts as compacted.

@@ -77,7 +77,8 @@ impl RemoteReadIndex {
     }
 
     /// Fetches the read index from the leader, which confirms its leadership before responding.
-    /// Opens the stream if necessary. All errors are retryable.
+    /// Opens the stream if necessary. All errors are retryable. If the leader reports that this
+    /// member was removed, records that in [`Peers`].
     pub async fn fetch(&mut self, leader: LeaderTerm) -> Result<u64, Unavailable> {
         let on_error = |status: Status| {
             self.peers.detect_removal(&status);

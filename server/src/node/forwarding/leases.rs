@@ -73,6 +73,8 @@ impl RemoteLeases {
         let mut leadership = self.leadership.clone();
         let mut stream = std::mem::take(&mut self.queue.lock().stream);
         loop {
+            // If nothing is queued, end under the same lock, so that the next caller starts a new
+            // task. That task reuses the stream.
             let batch = {
                 let mut queue = self.queue.lock();
                 let batch = queue.batch.take();

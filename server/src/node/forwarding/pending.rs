@@ -52,8 +52,8 @@ struct Table {
     applied_term: LeaderTerm,
     sender_waker: Option<Waker>,
     /// Pairs of a time in milliseconds and the next free number at that time. Slots with lower
-    /// numbers are older than the mark.
-    marks: VecDeque<(u64, u64)>,
+    /// numbers are older than the sample.
+    age_samples: VecDeque<(u64, u64)>,
 }
 
 /// A proposal to send.
@@ -107,7 +107,7 @@ impl PendingProposals {
             retries: VecDeque::new(),
             applied_term: LeaderTerm::default(),
             sender_waker: None,
-            marks: VecDeque::new(),
+            age_samples: VecDeque::new(),
         };
         PendingProposals { member, run: first, timeout_ms, table: Mutex::new(table) }
     }
@@ -324,14 +324,14 @@ impl PendingProposals {
         let mut expired = Vec::new();
         {
             let mut table = self.table.lock();
-            let next = table.first + table.slots.len() as u64;
-            table.marks.push_back((now_ms, next));
+            let next_number = table.first + table.slots.len() as u64;
+            table.age_samples.push_back((now_ms, next_number));
 
-            // Proposals numbered below a mark are older than the mark, so they expire with it.
-            while let Some(&(marked_ms, number)) = table.marks.front()
-                && now_ms.saturating_sub(marked_ms) >= self.timeout_ms
+            // Proposals numbered below a sample are older than it, so they expire with it.
+            while let Some(&(sampled_ms, number)) = table.age_samples.front()
+                && now_ms.saturating_sub(sampled_ms) >= self.timeout_ms
             {
-                table.marks.pop_front();
+                table.age_samples.pop_front();
                 while table.first < number
                     && let Some(slot) = table.slots.pop_front()
                 {

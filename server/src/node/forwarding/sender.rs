@@ -69,6 +69,7 @@ impl Sender {
                         self.peers.detect_removal(&status);
                         self.consensus.link_failed(leader_term.member, root_cause(&status));
                     }
+                    // There is no leader to send to, so wait for the leadership to change.
                     _ => std::future::pending().await,
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -90,26 +91,27 @@ impl Sender {
     /// Renewals and reads use a second connection, which is monitored with an idle stream. The
     /// leader can therefore take an open proposal stream to mean that both connections work.
     async fn stay_connected(&self, leader_term: LeaderTerm, is_retry: bool) -> Result<Infallible, Status> {
+        // No request is ever sent. Holding `_open` keeps the idle stream open.
         let (_open, requests) = request_channel();
         let request = self.peers.request_to(leader_term.member, requests);
         let mut client = self.client(leader_term, Lane::Forwarding)?;
-        let mut idle: BoxFuture<'_, _> = Box::pin(client.read_index(request));
+        let mut idle_call: BoxFuture<'_, _> = Box::pin(client.read_index(request));
 
         // On a retry, check the second connection before forwarding. The first attempt opens both
         // streams concurrently, so that writes resume quickly after an election.
         if is_retry {
-            let opened = idle.await?;
-            idle = Box::pin(std::future::ready(Ok(opened)));
+            let opened = idle_call.await?;
+            idle_call = Box::pin(std::future::ready(Ok(opened)));
         }
 
-        let watching = async {
-            idle.await?.into_inner().message().await?;
+        let idle_stream_failed = async {
+            idle_call.await?.into_inner().message().await?;
             Err(Status::unavailable("the leader closed the stream"))
         };
         tokio::select! {
             biased;
             failure = self.forward(leader_term) => failure,
-            failure = watching => failure,
+            failure = idle_stream_failed => failure,
         }
     }
 
@@ -139,9 +141,10 @@ impl Sender {
         let handshake = refusals.message().await?.filter(|first| first.term == leader_term.term);
         let end = handshake.and_then(|first| first.earlier_end);
         let end = end.ok_or_else(|| Status::unavailable("the leader is in a different term"))?;
+        // While this guard lives, the health monitor counts the leader as reachable.
         let _link = self.consensus.link(leader_term.member);
 
-        let refused = async {
+        let receive_refusals = async {
             while let Some(RefusedProposals { refused, .. }) = refusals.message().await? {
                 let is_leader = self.handle_refusals(refused, leader_term);
                 if !is_leader {
@@ -152,7 +155,7 @@ impl Sender {
         };
         tokio::select! {
             biased;
-            failure = refused => failure,
+            failure = receive_refusals => failure,
             never = self.resend_lost(unconfirmed, leader_term, end) => match never {},
         }
     }

@@ -78,12 +78,11 @@ impl Forwarding for Service {
 
         // Supersede the follower's earlier streams, so that they add nothing after `end`.
         let latest_generation = self.generations.lock().entry(from).or_default().clone();
-        let (generation, (term, end)) = {
-            let mut latest = latest_generation.lock().await;
-            *latest += 1;
-            let log_end = self.parts.consensus.leader_log_end().await.map_err(unavailable_status)?;
-            (*latest, log_end)
-        };
+        let mut latest = latest_generation.lock().await;
+        *latest += 1;
+        let generation = *latest;
+        let (term, end) = self.parts.consensus.leader_log_end().await.map_err(unavailable_status)?;
+        drop(latest);
 
         let (refusal_sender, refusals) = mpsc::channel(REFUSALS_MAX);
         let parts = self.parts.clone();
@@ -247,6 +246,7 @@ impl ProposalStream {
                 continue;
             };
 
+            // `deferrable` lists the positions of the proposals that may wait, in ascending order.
             if batch.deferrable.binary_search(&position).is_ok() {
                 tokio::spawn(self.propose_later(leader_term, Proposal(payload), number, reservation));
                 continue;

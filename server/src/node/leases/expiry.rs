@@ -140,6 +140,7 @@ pub async fn run_expiry(leases: Leases, consensus: Consensus, peers: Peers) {
             continue;
         }
 
+        // A new term needs new lease timers.
         if leases.shared_lessor.lessor.lock().term() != Some(current.term) {
             leases.shared_lessor.demote();
             let is_promoted = promote(&leases, &consensus, &peers, current.term).await;
@@ -204,23 +205,25 @@ async fn promote(leases: &Leases, consensus: &Consensus, peers: &Peers, term: u6
     true
 }
 
+/// Waits until the next expiry or checkpoint has been due for [`GRACE_MS`], or a deadline changes.
+async fn wait_for_next_deadline(shared_lessor: &SharedLessor) {
+    let deadline_changed = shared_lessor.deadline_changed.notified();
+    let next_due = shared_lessor.lessor.lock().next_due();
+    let Some(due) = next_due else { return deadline_changed.await };
+
+    let wait = Duration::from_millis(due.plus(GRACE_MS).since(shared_lessor.now()));
+    tokio::select! {
+        biased;
+        () = tokio::time::sleep(wait) => {}
+        () = deadline_changed => {}
+    }
+}
+
 /// Waits for the next deadline, then starts one batch: it removes expired leases and writes
 /// checkpoints.
 async fn remove_due(leases: &Leases, batch_semaphore: &Arc<Semaphore>) {
     let shared_lessor = &leases.shared_lessor;
-    let deadline_changed = shared_lessor.deadline_changed.notified();
-    let next = shared_lessor.lessor.lock().next_due();
-    match next {
-        Some(due) => {
-            let wait = Duration::from_millis(due.plus(GRACE_MS).since(shared_lessor.now()));
-            tokio::select! {
-                biased;
-                () = tokio::time::sleep(wait) => {}
-                () = deadline_changed => {}
-            }
-        }
-        None => deadline_changed.await,
-    }
+    wait_for_next_deadline(shared_lessor).await;
 
     let Ok(permit) = batch_semaphore.clone().acquire_owned().await else { return };
     let now = shared_lessor.now();
@@ -260,7 +263,7 @@ async fn propose_due(
 ) {
     let started = leases.shared_lessor.now();
     let is_full_batch = expired.len() == EXPIRIES_PER_ENTRY || checkpoints.len() == CHECKPOINTS_PER_ENTRY;
-    tokio::join!(write_checkpoints(&leases, term, checkpoints), remove(&leases, term, expired));
+    tokio::join!(write_checkpoints(&leases, term, checkpoints), remove_expired(&leases, term, expired));
 
     if is_full_batch {
         let elapsed = Duration::from_millis(leases.shared_lessor.now().since(started));
@@ -287,7 +290,7 @@ async fn write_checkpoints(leases: &Leases, term: u64, checkpoints: Vec<Checkpoi
 }
 
 /// Removes expired leases. If that fails, they become due again.
-async fn remove(leases: &Leases, term: u64, expired: Vec<(LeaseId, u64)>) {
+async fn remove_expired(leases: &Leases, term: u64, expired: Vec<(LeaseId, u64)>) {
     if expired.is_empty() {
         return;
     }

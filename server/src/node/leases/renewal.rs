@@ -113,6 +113,7 @@ impl Leases {
         let mut blockers = Blockers::default();
         let mut renewed = 0;
         for (id, ttl) in renewals.ids.iter().zip(&mut renewals.ttls).filter(|(_, ttl)| ttl.is_none()) {
+            // An entry that is not applied yet could change the outcome, so wait for the read index.
             if applied < renewals.read_index && self.may_be_outdated(&lessor, *id, applied) {
                 blockers.index = Some(renewals.read_index);
                 continue;

@@ -32,9 +32,10 @@ impl Members {
             due.retain(|member| {
                 member.id != self.membership.local_id.0 && !delivered.contains_key(&member.id)
             });
-            let reached = join_all(due.into_iter().map(|member| self.exchange(member.id))).await;
-            delivered.extend(reached.into_iter().flatten().map(|member| (member, table.clone())));
+            let confirmed = join_all(due.into_iter().map(|member| self.exchange(member.id))).await;
+            delivered.extend(confirmed.into_iter().flatten().map(|member| (member, table.clone())));
 
+            // Wake up periodically too, for new members and those that did not respond.
             let _ = tokio::time::timeout(RETRY_DELAY, known.changed()).await;
         }
     }

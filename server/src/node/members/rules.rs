@@ -149,6 +149,7 @@ impl ClusterStatus {
         if has_other_voter {
             return Ok(Step::Last(Change::Remove { id }));
         }
+        // Without even a pending voter to take over, the cluster would have no voter left.
         if self.voters().all(|other| other.id == id) {
             return Err(Refused::NotEnoughStarted);
         }

@@ -50,6 +50,7 @@ struct DescribeService {
 
 #[tonic::async_trait]
 impl Joining for DescribeService {
+    /// Describes the cluster to a peer. Also stores the incarnations that a member sends along.
     async fn describe(
         &self,
         request: Request<DescribeRequest>,

@@ -38,13 +38,13 @@ pub struct WatchStream {
 #[derive(Default)]
 struct State {
     /// Number of changes of users and roles after which the watchers were last checked.
-    checked: u64,
+    checked_auth_changes: u64,
     /// That number for a check in progress, and the last watcher that it has covered.
-    checking: Option<(u64, WatchId)>,
+    permission_check: Option<(u64, WatchId)>,
     /// Watchers that were cancelled by such a check and are not reported yet.
     denied: Vec<(WatchId, AuthRefusal)>,
     /// The read of history in progress. One at a time, which bounds the stream's memory.
-    reading: Option<JoinSet<Result<(), Fatal>>>,
+    history_read: Option<JoinSet<Result<(), Fatal>>>,
     /// Events that wait until a recipe has moved to a blocking thread.
     held: Option<Delivery>,
     /// Work since the stream last waited.
@@ -59,7 +59,8 @@ impl WatchStream {
         hub.wakers.insert(id, waker.clone());
         drop(hub);
 
-        let state = Mutex::new(State { checked: *watches.auth_changes.borrow(), ..State::default() });
+        let state =
+            Mutex::new(State { checked_auth_changes: *watches.auth_changes.borrow(), ..State::default() });
         WatchStream { watches, id, waker, author, state }
     }
 
@@ -75,12 +76,16 @@ impl WatchStream {
 
     /// Checks the next batch of watchers, and cancels those whose keys the user may no longer read.
     fn check_permissions(&self) {
-        let (changes, after) = self.state.lock().checking.unzip();
-        let changes = changes.unwrap_or_else(|| *self.watches.auth_changes.borrow());
+        // Resume the check in progress, or start one for the current users and roles.
+        let in_progress = self.state.lock().permission_check;
+        let (auth_changes, after) = match in_progress {
+            Some((auth_changes, last_checked)) => (auth_changes, Some(last_checked)),
+            None => (*self.watches.auth_changes.borrow(), None),
+        };
         let intervals: Vec<_> =
             self.watches.hub.lock().watchers.intervals(self.id, after).take(CHECKS_PER_STEP).collect();
         // If the batch was full, the next call resumes after the last watcher in it.
-        let checking = intervals.get(CHECKS_PER_STEP - 1).map(|(last, _)| (changes, *last));
+        let resume_at = intervals.get(CHECKS_PER_STEP - 1).map(|(last, _)| (auth_changes, *last));
 
         let mut denied = Vec::new();
         {
@@ -100,11 +105,11 @@ impl WatchStream {
 
         let mut state = self.state.lock();
         state.denied.extend(denied);
-        state.checking = checking;
-        match checking {
+        state.permission_check = resume_at;
+        match resume_at {
             // Charge a whole turn, so that the stream yields before the next step.
             Some(_) => state.work += WORK_PER_TURN,
-            None => state.checked = changes,
+            None => state.checked_auth_changes = auth_changes,
         }
     }
 
@@ -147,9 +152,9 @@ impl WatchStream {
             if let Some((watch_id, refusal)) = self.state.lock().denied.pop() {
                 return Ok(Next::Denied { watch_id, refusal });
             }
-            self.finish_reading().await?;
+            self.finish_history_read().await?;
 
-            let checked = self.state.lock().checked;
+            let checked_auth_changes = self.state.lock().checked_auth_changes;
             let pull = {
                 let mut hub = self.watches.hub.lock();
                 if hub.stopping {
@@ -157,7 +162,7 @@ impl WatchStream {
                 }
                 // Check under the hub's lock, so that no event that follows a permission change is
                 // pulled before the watchers have been checked again.
-                if self.author.is_some() && checked != *self.watches.auth_changes.borrow() {
+                if self.author.is_some() && checked_auth_changes != *self.watches.auth_changes.borrow() {
                     drop(hub);
                     self.check_permissions();
                     continue;
@@ -186,7 +191,7 @@ impl WatchStream {
                 }
                 Pull::NeedHistory(request) => {
                     let read = read_history(self.watches.clone(), request);
-                    self.state.lock().reading.get_or_insert_default().spawn(read);
+                    self.state.lock().history_read.get_or_insert_default().spawn(read);
                 }
                 Pull::Again => bulk::turn().await,
                 Pull::Idle => {
@@ -206,9 +211,9 @@ impl WatchStream {
     }
 
     /// Waits for the read of history in progress, if there is one. Cancel-safe.
-    async fn finish_reading(&self) -> Result<(), Fatal> {
-        let result = poll_fn(|context| match &mut self.state.lock().reading {
-            Some(reading) => reading.poll_join_next(context),
+    async fn finish_history_read(&self) -> Result<(), Fatal> {
+        let result = poll_fn(|context| match &mut self.state.lock().history_read {
+            Some(task) => task.poll_join_next(context),
             None => None.into(),
         });
 

@@ -136,6 +136,7 @@ impl StateMachine {
         let admission = id.map_or(Admission::First, |id| batch.admit_proposal(id));
         match admission {
             Admission::First => {}
+            // Fault injection for tests: apply a duplicate.
             Admission::Repeated if planted::is(Bug::ApplyTwice) => {}
             Admission::Repeated => return Ok(origin.skipped(SkipReason::Repeated)),
             Admission::WithoutRun => return Ok(origin.skipped(SkipReason::WithoutRun)),
@@ -216,6 +217,7 @@ impl StateMachine {
         }
     }
 
+    /// Adds an applied command's size, and requests a snapshot after [`UNSAVED_BYTES_MAX`].
     fn count_toward_snapshot(&mut self, bytes: usize) {
         self.unsaved_bytes += bytes;
         if self.unsaved_bytes >= UNSAVED_BYTES_MAX {

@@ -66,7 +66,8 @@ impl SnapshotSplitter {
         Ok(SnapshotSplitter { records, pairs, phase: Phase::Head(head), summary: ContentSummary::default() })
     }
 
-    /// Returns the next chunk, or `None` after the last one.
+    /// Returns the next chunk, or `None` after the last one. The order is: the header, the records,
+    /// the metadata pairs, and a summary with their counts and checksum.
     pub fn next_chunk(&mut self) -> io::Result<Option<SnapshotPiece>> {
         // The next phase is `Records`, unless an arm sets another.
         let chunk = match std::mem::replace(&mut self.phase, Phase::Records) {

@@ -86,7 +86,8 @@ impl Connection {
         self.unreachable("the member has lost acknowledged entries")
     }
 
-    /// Sends a heartbeat and waits for the response, reopening the stream if it has failed.
+    /// Sends a heartbeat and waits for the response, reopening the stream if it has failed. A new
+    /// stream also updates the follower's leader priority in the contact table.
     async fn heartbeat(
         &mut self,
         request: AppendRequest,

@@ -80,6 +80,9 @@ impl HeartbeatStream {
 
     /// Waits for the response to the last heartbeat sent. While waiting, resends `request` every
     /// `interval` as long as `repeat` returns true.
+    ///
+    /// Records each accepted heartbeat in [`FollowerAcks`], including those whose responses are
+    /// skipped, because linearizable reads wait for these acknowledgements.
     pub async fn wait_for_response(
         &mut self,
         request: AppendRequest,
@@ -95,11 +98,7 @@ impl HeartbeatStream {
                 biased;
                 response = self.responses.message() => {
                     let response = response?.ok_or_else(stream_closed)?;
-                    let sent = self.unacked.pop_front();
-                    let is_accepted = matches!(response.outcome, Some(Outcome::Durable(_) | Outcome::Nothing(_)));
-                    if is_accepted && let Some(sent) = sent {
-                        self.acks.add(self.target, sent);
-                    }
+                    self.record_response(&response);
 
                     if responses_to_skip == 0 {
                         return Ok(response);
@@ -114,6 +113,17 @@ impl HeartbeatStream {
                     }
                 }
             }
+        }
+    }
+
+    /// Matches `response` with the oldest heartbeat in flight, and records that heartbeat as
+    /// acknowledged if the follower accepted it.
+    fn record_response(&mut self, response: &AppendResponse) {
+        let Some(sent) = self.unacked.pop_front() else { return };
+
+        // `Nothing` is a success too: the heartbeat named no log entry for the follower to confirm.
+        if matches!(response.outcome, Some(Outcome::Durable(_) | Outcome::Nothing(_))) {
+            self.acks.add(self.target, sent);
         }
     }
 }

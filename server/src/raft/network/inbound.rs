@@ -86,6 +86,7 @@ impl Inbound {
             return result.ok_or_else(stopped)?.map_err(io::Error::other);
         }
 
+        // A heartbeat names the last entry that this member has acknowledged.
         let matched = request.prev_log_id;
         if let Some(entry) = matched
             && self.guard.check_acknowledged(&entry).is_err()

@@ -66,7 +66,8 @@ impl Service {
         ReplicationServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Serves a stream of heartbeats. The response stream ends after the first rejection.
+    /// Serves a stream of heartbeats. The response stream ends after the first rejection. The end of
+    /// the stream triggers the failure detector.
     fn serve_heartbeats(
         &self,
         requests: Streaming<AppendRequest>,
@@ -112,6 +113,7 @@ impl Replication for Service {
         let responses = self.raft.stream_append(input).filter_map(move |outcome| {
             let silent = response_window.release();
             future::ready(match outcome {
+                // The leader marks a request as silent if it needs a response only on failure.
                 Ok(Ok(_)) if silent => None,
                 Ok(outcome) => Some(Ok(message::encode_append_response(&outcome))),
                 Err(fatal) => Some(Err(service.stopped(fatal))),
@@ -253,7 +255,7 @@ async fn receive_chunks(
         let chunk = match chunks.message().await {
             Ok(Some(chunk)) => chunk,
             result => {
-                // Dropping a partial snapshot may block on the disk.
+                // The stream failed or ended early. Dropping a partial snapshot may block on the disk.
                 run_in_background(background, move || {
                     drop(assembler);
                     Ok(())

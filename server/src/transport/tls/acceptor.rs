@@ -87,6 +87,7 @@ impl Acceptor {
     pub fn new(tls: &Tls, data_dir: &Path, hosts: &[String]) -> Result<Acceptor, Error> {
         let pair = resolve_key_pair(tls, data_dir, hosts)?;
         let material = Material::load(tls, &pair, &tls.trust)?;
+        // Only the flags of the peer port have a prefix.
         let is_peer = !tls.prefix.is_empty();
         let peer_usage = is_peer.then_some(Usage::Server);
         let allowed = allowed_names(tls)?;

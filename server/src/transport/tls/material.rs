@@ -156,14 +156,15 @@ fn load_revocations(tls: &Tls) -> Result<Option<Reloadable<Revocations>>, Error>
 /// Reads all files of a port without creating any, and returns the warnings about them. Fails with
 /// an error for each file that cannot be used.
 pub fn inspect(tls: &Tls) -> Result<Vec<String>, Vec<Error>> {
-    let serving = match &tls.identity {
+    let server_pair = match &tls.identity {
         Identity::Files(pair) => Some(pair),
         Identity::SelfSigned { .. } => None,
     };
+    // Only the flags of the peer port have a prefix, and only that port makes calls itself.
     let is_peer = !tls.prefix.is_empty();
-    let calling = tls.client_key_pair.as_ref().or(serving).filter(|_| is_peer);
+    let client_pair = tls.client_key_pair.as_ref().or(server_pair).filter(|_| is_peer);
 
-    let pairs = serving.into_iter().chain(&tls.client_key_pair);
+    let pairs = server_pair.into_iter().chain(&tls.client_key_pair);
     let mut errors: Vec<Error> = pairs.filter_map(|pair| load_key(pair).err()).collect();
     errors.extend(load_trust(tls, &tls.trust).err());
     errors.extend(load_revocations(tls).err());
@@ -173,7 +174,7 @@ pub fn inspect(tls: &Tls) -> Result<Vec<String>, Vec<Error>> {
     }
 
     let mut warnings = Vec::new();
-    for (pair, usage) in [(serving, Usage::Server), (calling, Usage::Client)] {
+    for (pair, usage) in [(server_pair, Usage::Server), (client_pair, Usage::Client)] {
         let Some(pair) = pair else { continue };
         let material = Material::load(tls, pair, &tls.trust).map_err(|error| vec![error])?;
         warnings.extend(material.warnings(is_peer.then_some(usage)));
@@ -229,6 +230,7 @@ impl<C> LiveConfig<C> {
         Expiry { certificate: earliest(state.material.chain()), ca: earliest(state.material.cas()) }
     }
 
+    /// Rebuilds the configuration if its files have changed. Checks once per [`CHECK_INTERVAL`].
     fn refresh(&self, state: &mut State<C>) {
         if state.last_check.elapsed() < CHECK_INTERVAL {
             return;

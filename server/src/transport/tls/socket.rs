@@ -51,9 +51,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsSocket<S> {
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<&mut Opened<S>>> {
         if let State::Opening(opening) = &mut self.state {
             let opened = ready!(opening.as_mut().poll(context));
-            // The socket stays closed if the handshake failed.
-            self.state = State::Closed;
-            self.state = State::Open(opened?);
+            match opened {
+                Ok(opened) => self.state = State::Open(opened),
+                Err(error) => {
+                    self.state = State::Closed;
+                    return Poll::Ready(Err(error));
+                }
+            }
         }
 
         Poll::Ready(match &mut self.state {

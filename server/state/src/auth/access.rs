@@ -91,6 +91,7 @@ impl Access<'_> {
     /// attached keys requires read permission on them.
     pub fn check_time_to_live(self, id: LeaseId, with_keys: bool, leases: &Leases) -> AuthResult {
         self.require_user()?;
+        // An unknown lease has no keys to protect.
         match leases.get(id).filter(|_| with_keys) {
             Some(lease) => self.check_lease_keys(lease, AccessMode::Read),
             None => Ok(()),

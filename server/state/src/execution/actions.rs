@@ -56,7 +56,7 @@ impl Actions {
         records: &dyn Records,
         effort: &mut Effort,
     ) -> Result<bool, Fatal> {
-        let read_allowance = self.read_allowance;
+        let allowance_before = self.read_allowance;
         // Ending a transaction costs nothing, so it never needs a step of its own.
         let may_run =
             |action: &Action, effort: Effort| !effort.is_spent() || matches!(action, Action::EndTxn);
@@ -87,7 +87,7 @@ impl Actions {
         }
 
         // Reads are charged after the loop, so that they never force an additional step.
-        effort.spend(read_allowance.0 - self.read_allowance.0);
+        effort.spend(allowance_before.0 - self.read_allowance.0);
         Ok(self.remaining.is_empty())
     }
 

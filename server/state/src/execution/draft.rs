@@ -102,11 +102,11 @@ impl Draft {
             Some(kv) if put.ignore_value => kv.value.clone(),
             _ => put.value.clone(),
         };
-        let main = self.base.next().0;
+        let revision = self.base.next().0;
         let kv = KeyValue {
             key: put.key.clone(),
-            create_revision: live.map_or(main, |newest| newest.create),
-            mod_revision: main,
+            create_revision: live.map_or(revision, |newest| newest.create),
+            mod_revision: revision,
             version: live.map_or(0, |newest| newest.version) + 1,
             value,
             lease: if put.ignore_lease { live.map_or(0, |newest| newest.lease) } else { put.lease },
@@ -213,6 +213,7 @@ impl Draft {
     pub fn finish(self, response: Response) -> (Applied, Commit) {
         let count = self.next_record_id().sub as usize;
         let Draft { base, full_chunks, mut events, mut effects, commit, .. } = self;
+        // Join the chunks of a large change. `events` holds the last of them.
         if !full_chunks.is_empty() {
             let last = std::mem::replace(&mut events, Vec::with_capacity(count));
             events.extend(full_chunks.into_iter().flatten().chain(last));
@@ -244,6 +245,7 @@ impl Records for DraftRecords<'_> {
             return self.past.record(record_id);
         }
 
+        // The record belongs to this draft, where `sub` is its position among the events.
         let sub = record_id.sub as usize;
         let chunk = self.draft.full_chunks.get(sub / CHUNK_EVENTS).unwrap_or(&self.draft.events);
         Ok(chunk.get(sub % CHUNK_EVENTS).map(|event| event.record.clone()))

@@ -80,6 +80,9 @@ impl Plan {
     }
 }
 
+/// The actions of a valid transaction, or the reason why the state does not allow them.
+type PlanOrRefusal = Result<Plan, Refusal>;
+
 /// Chooses the branches of a transaction and of those nested in it.
 pub(super) struct Planner {
     /// The transaction whose compares are being evaluated.
@@ -96,27 +99,41 @@ impl Planner {
         Planner { undecided: Some((txn, Comparison::at(machine.revision()))), branches: Vec::new(), actions }
     }
 
-    /// Evaluates compares and flattens the chosen branches into a validated plan. Returns `None` if
-    /// the `effort` budget ran out and another call is needed.
+    /// Evaluates compares and flattens the chosen branches, depth first, into a plan. Returns `None`
+    /// if the `effort` budget ran out and another call is needed.
+    ///
+    /// # Errors
+    /// A record cannot be read from the store. A refused transaction is not an error here.
     pub fn step(
         &mut self,
         machine: &Machine,
         records: &dyn Records,
         effort: &mut Effort,
-    ) -> Result<Option<Result<Plan, Refusal>>, Fatal> {
-        loop {
-            if let Some((txn, comparison)) = &mut self.undecided {
-                let Some(succeeded) = comparison.step(&txn.compare, machine.index(), records, effort)? else {
-                    return Ok(None);
-                };
-                let branch = if succeeded { &mut txn.success } else { &mut txn.failure };
-                self.branches.push(std::mem::take(branch).into_iter());
-                self.actions.push_back(Action::BeginTxn { succeeded });
-                self.undecided = None;
-            }
+    ) -> Result<Option<PlanOrRefusal>, Fatal> {
+        while let Some((txn, comparison)) = &mut self.undecided {
+            let Some(succeeded) = comparison.step(&txn.compare, machine.index(), records, effort)? else {
+                return Ok(None);
+            };
 
-            let Some(branch) = self.branches.last_mut() else { break };
+            // Enter the chosen branch, and continue up to the next compares.
+            let branch = if succeeded { &mut txn.success } else { &mut txn.failure };
+            self.branches.push(std::mem::take(branch).into_iter());
+            self.actions.push_back(Action::BeginTxn { succeeded });
+            let nested = self.flatten_until_nested_txn();
+            self.undecided = nested.map(|txn| (txn, Comparison::at(machine.revision())));
+        }
+
+        let actions = std::mem::take(&mut self.actions);
+        let plan = check_actions(&actions, machine).map(|()| Plan { actions, response: None });
+        Ok(Some(plan))
+    }
+
+    /// Converts the operations of the open branches to actions, innermost branch first. Stops at a
+    /// nested transaction and returns it. Returns `None` once all branches have ended.
+    fn flatten_until_nested_txn(&mut self) -> Option<TxnRequest> {
+        while let Some(branch) = self.branches.last_mut() {
             let Some(op) = branch.next() else {
+                // The branch has ended, so resume the one that encloses it.
                 self.branches.pop();
                 self.actions.push_back(Action::EndTxn);
                 continue;
@@ -126,18 +143,12 @@ impl Planner {
                 Some(Request::RequestRange(range)) => Action::Range(range),
                 Some(Request::RequestPut(put)) => Action::Put(put),
                 Some(Request::RequestDeleteRange(delete)) => Action::DeleteRange(delete),
-                Some(Request::RequestTxn(nested)) => {
-                    self.undecided = Some((nested, Comparison::at(machine.revision())));
-                    continue;
-                }
+                Some(Request::RequestTxn(nested)) => return Some(nested),
                 None => Action::Empty,
             };
             self.actions.push_back(action);
         }
-
-        let actions = std::mem::take(&mut self.actions);
-        let plan = check_actions(&actions, machine).map(|()| Plan { actions, response: None });
-        Ok(Some(plan))
+        None
     }
 }
 
@@ -145,6 +156,7 @@ impl Planner {
 fn check_actions(actions: &VecDeque<Action>, machine: &Machine) -> Result<(), Refusal> {
     actions.iter().try_for_each(|action| match action {
         Action::Put(put) => check_key_exists(put, machine).and(check_lease(put, machine)),
+        // etcd returns this error for an empty operation.
         Action::Empty => Err(Refusal::KeyNotFound),
         _ => Ok(()),
     })?;

@@ -41,6 +41,7 @@ impl Lessor {
         if lease.expiring {
             return Renewal::Expiring;
         }
+        // The log must get the full TTL first, or a later leader would resume from the checkpoint.
         if lease.checkpointed {
             return Renewal::ResetCheckpoint { epoch: lease.epoch, ttl_s: lease.ttl_s };
         }

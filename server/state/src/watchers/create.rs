@@ -150,6 +150,7 @@ impl Watchers {
     /// Stores and indexes a new watcher, and returns its slot.
     fn insert(&mut self, id: StreamId, watch_id: WatchId, spec: &WatchSpec) -> u32 {
         let state = match spec.start {
+            // Revision 0 asks only for future changes.
             Revision(0) => State::Synced,
             start if start > self.current => State::Synced,
             start if start < self.compacted => State::Compacted,

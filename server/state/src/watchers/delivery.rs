@@ -99,6 +99,7 @@ impl Piece {
 
     /// Splits off the first `count` events. Panics if either part would be empty.
     fn take_front(&mut self, mut count: usize) -> Piece {
+        // Cut each range in two. Once `count` is used up, the front parts are empty.
         let split = |range: Range<usize>| {
             let taken = count.min(range.len());
             count -= taken;

@@ -92,6 +92,7 @@ impl Index {
             return None;
         }
 
+        // Look each key up among the watched keys, prefixes and other ranges.
         self.matched.clear();
         for event in &change.events {
             let key: &[u8] = &event.key;

@@ -25,14 +25,15 @@ impl Watchers {
         let live_watchers = || stream.watchers.values().filter_map(live);
 
         // An unsynced watcher is either queued or reading history, so idle ones can be skipped.
-        let mut queued = stream.turns.iter().filter_map(|turn| match turn {
+        let mut queued = stream.send_queue.iter().filter_map(|entry| match entry {
             Turn::Watcher(slot) => live(slot),
             Turn::Progress => None,
         });
-        if stream.reading > 0 || queued.any(|watcher| !watcher.is_synced(ring_first)) {
+        if stream.history_reads > 0 || queued.any(|watcher| !watcher.is_synced(ring_first)) {
             return false;
         }
 
+        // `latest_start` usually rules this out without a visit to every watcher.
         let starts_in_future =
             stream.latest_start > current && live_watchers().any(|watcher| watcher.start > current);
         if starts_in_future {
@@ -41,9 +42,9 @@ impl Watchers {
 
         let has_watchers = live_watchers().next().is_some();
         if has_watchers {
-            // One turn serves all outstanding requests.
+            // One queue entry serves all outstanding requests.
             if stream.progress_requests == 0 {
-                stream.turns.push_back(Turn::Progress);
+                stream.send_queue.push_back(Turn::Progress);
             }
             stream.progress_requests = stream.progress_requests.saturating_add(1);
             stream.progress_from = current;
@@ -92,7 +93,7 @@ impl Watchers {
     /// against all watchers.
     pub(super) fn wake_for_progress(&mut self) {
         while let Some(&(revision, id)) = self.awaiting_backlog.first()
-            && revision <= self.marked
+            && revision <= self.matched_upto
         {
             self.awaiting_backlog.pop_first();
             let Some(stream) = self.stream(id) else { continue };
@@ -102,44 +103,59 @@ impl Watchers {
         }
     }
 
-    /// Responds to a progress request if all earlier events have been sent. Otherwise requeues the
-    /// request and returns `None`, or [`Pull::Idle`] if the stream has no other work.
+    /// Serves a progress request that has reached the front of the stream's send queue. Responds if
+    /// all earlier events have been sent. Otherwise requeues the request and returns `None`, or
+    /// [`Pull::Idle`] if the stream has no other work.
     pub(super) fn progress_turn(&mut self, id: StreamId) -> Option<Pull> {
-        let ring_first = self.ring.first();
+        let sent_upto = self.sent_upto(id);
         let stream = self.streams.get_mut(id.slot).expect("the stream is open");
 
-        // Find the revision up to which every watcher has sent its events.
-        let mut upto = if stream.reading == 0 { self.marked } else { Revision(0) };
-        for turn in &stream.turns {
-            let Turn::Watcher(slot) = turn else { continue };
-            let watcher = self.watchers.get(*slot).expect("a queued watcher exists");
-            let sent_upto = match watcher.pending.front() {
-                _ if !watcher.is_synced(ring_first) => Revision(0),
-                Some(front) => Revision(front.0 - 1),
-                None => self.marked,
-            };
-            upto = upto.min(sent_upto);
-        }
-
-        if upto >= stream.progress_from {
+        if let Some(header_revision) = sent_upto
+            && header_revision >= stream.progress_from
+        {
+            // Each request gets a response of its own.
             stream.progress_requests -= 1;
             if stream.progress_requests > 0 {
-                stream.turns.push_front(Turn::Progress);
+                stream.send_queue.push_front(Turn::Progress);
             }
-            return Some(Pull::Progress { watch_id: WatchId::ALL, header_revision: upto });
+            return Some(Pull::Progress { watch_id: WatchId::ALL, header_revision });
         }
 
-        stream.turns.push_back(Turn::Progress);
-        if stream.progress_from > self.marked {
+        // Retry after the queued watchers, and once the backlog has been matched far enough.
+        stream.send_queue.push_back(Turn::Progress);
+        if stream.progress_from > self.matched_upto {
             self.awaiting_backlog.insert((stream.progress_from, id));
         }
 
-        if stream.turns.len() > 1 {
+        if stream.send_queue.len() > 1 {
             return None;
         }
 
-        // No other turn is queued, so wait for the backlog or for watchers that read history.
+        // Nothing else is queued, so wait for the backlog or for watchers that read history.
         stream.awake = false;
         Some(Pull::Idle)
+    }
+
+    /// Returns the revision up to which every watcher of the stream has sent its events, or `None`
+    /// if a watcher is not synced.
+    fn sent_upto(&self, id: StreamId) -> Option<Revision> {
+        let stream = self.streams.get(id.slot).expect("the stream is open");
+        if stream.history_reads > 0 {
+            return None;
+        }
+
+        // Of the remaining watchers, only the queued ones can have unsent events.
+        let mut upto = self.matched_upto;
+        for entry in &stream.send_queue {
+            let Turn::Watcher(slot) = entry else { continue };
+            let watcher = self.watchers.get(*slot).expect("a queued watcher exists");
+            if !watcher.is_synced(self.ring.first()) {
+                return None;
+            }
+            if let Some(first_unsent) = watcher.pending.front() {
+                upto = upto.min(Revision(first_unsent.0 - 1));
+            }
+        }
+        Some(upto)
     }
 }

@@ -28,7 +28,7 @@ impl Watchers {
 
     /// Returns the number of changes that have not yet been matched against all watchers.
     pub fn backlog(&self) -> usize {
-        (self.current.0 - self.marked.0) as usize
+        (self.current.0 - self.matched_upto.0) as usize
     }
 
     /// Matches queued changes against watchers until `budget` runs out, charging it for each event
@@ -36,9 +36,9 @@ impl Watchers {
     pub fn advance(&mut self, budget: &mut usize) -> &[StreamId] {
         self.woken.clear();
 
-        while *budget > 0 && self.marked < self.current {
+        while *budget > 0 && self.matched_upto < self.current {
             let cost = match self.next_slot {
-                Some(slot) => self.mark_slot(slot),
+                Some(slot) => self.match_slot(slot),
                 None => self.index_next(*budget),
             };
             *budget = budget.saturating_sub(cost.max(1));
@@ -64,8 +64,8 @@ impl Watchers {
                     continue;
                 }
 
-                let is_marked = watcher.mark(indexed.change.revision, self.limits.pending);
-                if is_marked {
+                let has_work = watcher.mark(indexed.change.revision, self.limits.pending);
+                if has_work {
                     self.woken.extend(schedule(&mut self.streams, slot, watcher));
                 }
             }
@@ -81,7 +81,7 @@ impl Watchers {
 
     /// Schedules the watcher in `slot` if it matches the newest change in the ring buffer, and
     /// advances to the next slot. Returns the amount of work done.
-    fn mark_slot(&mut self, slot: u32) -> usize {
+    fn match_slot(&mut self, slot: u32) -> usize {
         if slot >= self.slots {
             self.finish_change();
             return 0;
@@ -104,7 +104,7 @@ impl Watchers {
     /// Records that the oldest change of the backlog has been matched against all watchers.
     fn finish_change(&mut self) {
         self.next_slot = None;
-        self.marked = self.marked.next();
+        self.matched_upto = self.matched_upto.next();
         self.wake_for_progress();
     }
 }

@@ -62,14 +62,15 @@ impl Watchers {
                 return Pull::Events(delivery);
             }
 
-            let item = match stream.turns.pop_front() {
+            let item = match stream.send_queue.pop_front() {
                 None => {
                     stream.awake = false;
                     return Pull::Idle;
                 }
                 Some(Turn::Progress) => self.progress_turn(id),
-                Some(Turn::Watcher(slot)) => self.watcher_turn(slot, &mut budget),
+                Some(Turn::Watcher(slot)) => self.serve_watcher(slot, &mut budget),
             };
+            // An entry with nothing to send costs budget too, which bounds the work of one call.
             match item {
                 Some(item) => return item,
                 None if budget == 0 => return Pull::Again,
@@ -139,13 +140,13 @@ impl Watchers {
         }
 
         watcher.state = State::Behind;
-        stream.reading -= 1;
+        stream.history_reads -= 1;
         stream.queue(slot, watcher);
         Some(slot)
     }
 
     /// Serves one watcher according to its state. Returns `None` if it has nothing to send.
-    fn watcher_turn(&mut self, slot: u32, budget: &mut usize) -> Option<Pull> {
+    fn serve_watcher(&mut self, slot: u32, budget: &mut usize) -> Option<Pull> {
         let ring_first = self.ring.first();
         let watcher = self.watchers.get_mut(slot).expect("a queued watcher exists");
         watcher.queued = false;
@@ -168,7 +169,8 @@ impl Watchers {
     fn next_pending(&mut self, slot: u32) -> Option<Pull> {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         let Some(revision) = watcher.take_pending() else {
-            let header_revision = self.marked.max(Revision(watcher.cursor.0 - 1));
+            // A watcher that has scanned the ring may be ahead of the matching.
+            let header_revision = self.matched_upto.max(Revision(watcher.cursor.0 - 1));
             let is_progress_due = std::mem::take(&mut watcher.progress_due);
             return is_progress_due.then_some(Pull::Progress { watch_id: watcher.id, header_revision });
         };
@@ -222,7 +224,7 @@ impl Watchers {
         watcher.history_request = self.history_requests;
         watcher.state = State::Reading;
         let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
-        stream.reading += 1;
+        stream.history_reads += 1;
 
         Pull::NeedHistory(HistoryRequest {
             stream: stream.id,

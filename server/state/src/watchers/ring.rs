@@ -34,6 +34,7 @@ impl Ring {
         self.changes.get(usize::try_from(revision.0 - self.first.0).ok()?)
     }
 
+    /// Appends a change, and evicts the oldest ones beyond the limits. The newest always stays.
     pub fn push(&mut self, change: IndexedChange) {
         self.bytes += change.bytes;
         self.changes.push_back(change);

@@ -78,6 +78,7 @@ impl IndexedChange {
                 return None;
             }
 
+            // A run is sorted by key, so its matching events are adjacent.
             let skipped = run.partition_point(|event| *event.key < *interval.start());
             let count = run[skipped..].partition_point(|event| interval.contains(&event.key));
             (count > 0).then(|| start + skipped..start + skipped + count)

@@ -76,13 +76,17 @@ impl RenewalBroadcast {
         Ok(leader)
     }
 
+    /// Returns the current leader term. Fails if this member is not the leader.
+    fn leader_term(&self) -> Result<LeaderTerm, Unavailable> {
+        self.record_locally([])
+    }
+
     /// Periodically refills the leader's own replica of the lease deadlines from its lease timers,
     /// if the replica is incomplete. Like every voter, the leader keeps one for its successor.
     pub async fn sync_local_records(&self) {
         loop {
             tokio::time::sleep(self.peers.response_timeout() / CHECKS_PER_TIMEOUT).await;
-            // With no leases, this only checks that this member leads.
-            let Ok(leader) = self.record_locally([]) else { continue };
+            let Ok(leader) = self.leader_term() else { continue };
 
             let resets = self.shared_lessor.lessor.lock().record_status().resets;
             let mut after = self.sync_local_batch(leader, resets, None);
@@ -126,7 +130,7 @@ impl RenewalBroadcast {
             busy: BTreeSet::new(),
             responses: FuturesUnordered::new(),
             round: None,
-            rounds: 0,
+            round_number: 0,
         };
 
         loop {
@@ -155,8 +159,8 @@ struct Broadcaster {
     /// renewals.
     responses: FuturesUnordered<BoxFuture<'static, (Voter, Option<u64>, VoterResult)>>,
     round: Option<Round>,
-    /// Number of rounds started so far.
-    rounds: u64,
+    /// Number of the latest round.
+    round_number: u64,
 }
 
 type VoterResult = Result<WitnessResponse, Status>;
@@ -190,7 +194,7 @@ impl Broadcaster {
             };
 
             let renewed: Vec<i64> = ids().map(|id| id.0).collect();
-            self.rounds += 1;
+            self.round_number += 1;
             self.update_voters(leader);
             // The leader has just recorded the round itself, which counts if it is a voter.
             let acks = usize::from(self.voters.contains(&leader.member));
@@ -211,7 +215,7 @@ impl Broadcaster {
         }
 
         // Only a leader has deadlines to send.
-        let Ok(leader) = self.broadcast.record_locally([]) else { return };
+        let Ok(leader) = self.broadcast.leader_term() else { return };
         if self.round.is_none() && self.broadcast.shared_lessor.lessor.lock().has_report() {
             self.update_voters(leader);
             self.send_round();
@@ -252,7 +256,7 @@ impl Broadcaster {
 
         round.sent_to.insert(voter.member);
         let renewed = round.renewed.clone();
-        let round_number = self.rounds;
+        let round_number = self.round_number;
         self.send_to(voter, renewed, Some(round_number));
         None
     }
@@ -279,7 +283,7 @@ impl Broadcaster {
         let member = voter.member;
         self.busy.remove(&member);
 
-        let is_current_round = round == Some(self.rounds);
+        let is_current_round = round == Some(self.round_number);
         match result {
             Ok(response) => {
                 voter.update_sync(&response, *self.broadcast.consensus.applied().borrow());
@@ -298,6 +302,7 @@ impl Broadcaster {
             }
         }
 
+        // The stream and the sync of an earlier term cannot be continued.
         if voter.leader != self.leader {
             voter = Voter::new(member, self.leader);
         }
@@ -409,6 +414,7 @@ impl Voter {
             _ => SyncProgress::Waiting { resets: response.resets, until: applied },
         };
 
+        // Begin to send once the voter has caught up with the log.
         if let SyncProgress::Waiting { resets, until } = self.sync
             && response.applied >= until
         {

@@ -21,7 +21,8 @@ pub async fn last_revocation_as_leader(
     Ok(last.unwrap_or(0).min(committed))
 }
 
-/// Calls [`last_revocation_as_leader`] on the member `leader`.
+/// Calls [`last_revocation_as_leader`] on the member `leader`. Any failure is reported as
+/// `NoLeader`.
 pub async fn last_revocation_at(peers: &Peers, leader: u64, ids: &[LeaseId]) -> Result<u64, Unavailable> {
     let channel = peers.channel(leader, Lane::Forwarding).ok_or(Unavailable::NoLeader)?;
     let request = LastRevocationRequest { leases: ids.iter().map(|id| id.0).collect() };

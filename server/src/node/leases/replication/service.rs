@@ -62,9 +62,14 @@ impl Service {
 
     /// Stores the renewals and lease deadlines in a leader's message. Fails if the leader has since
     /// opened a newer stream.
-    fn record(&self, caller: u64, stream: u64, message: &WitnessRequest) -> Result<WitnessResponse, Status> {
+    fn record(
+        &self,
+        caller: u64,
+        generation: u64,
+        message: &WitnessRequest,
+    ) -> Result<WitnessResponse, Status> {
         let mut lessor = self.lock_for_leader(LeaderTerm { term: message.term, member: caller })?;
-        if self.streams.lock().get(&caller) != Some(&stream) {
+        if self.streams.lock().get(&caller) != Some(&generation) {
             return Err(Status::aborted("tenure: the renewal stream was replaced by a newer one"));
         }
 
@@ -105,17 +110,18 @@ impl Witness for Service {
         request: Request<Streaming<WitnessRequest>>,
     ) -> Result<Response<Self::TellStream>, Status> {
         let caller = self.peers.caller(request.metadata())?.0;
-        let stream = {
+        let generation = {
             // The lessor is locked, so that nothing from an earlier stream is recorded after this.
             let _lessor = self.shared_lessor.lessor.lock();
             let mut streams = self.streams.lock();
-            let generation = streams.entry(caller).or_default();
-            *generation += 1;
-            *generation
+            let latest = streams.entry(caller).or_default();
+            *latest += 1;
+            *latest
         };
 
         let service = self.clone();
-        let responses = request.into_inner().map(move |message| service.record(caller, stream, &message?));
+        let responses =
+            request.into_inner().map(move |message| service.record(caller, generation, &message?));
         Ok(Response::new(Box::pin(responses)))
     }
 
