@@ -40,9 +40,12 @@ func (d deadline) beatAt(chance float64) moment {
 	return d.sent.after(time.Duration(float64(d.ttl/3) * (0.9 + 0.2*chance)))
 }
 
-// attempt returns how long to wait for a renewal before another member is asked too.
-func (d deadline) attempt() time.Duration {
-	return min(max(min(d.ttl/6, attemptTimeout), d.roundTrip*2), d.ttl/4)
+// attempt returns how long to wait for a renewal before another member is asked too. The time shrinks
+// towards the deadline, because a proxy may pick a frozen member several times.
+func (d deadline) attempt(sent moment) time.Duration {
+	longest := min(d.ttl/6, attemptTimeout)
+	patience := min(max(time.Duration(d.stopAt()-sent)/3, d.ttl/24), longest)
+	return min(max(patience, d.roundTrip*2), d.ttl/4)
 }
 
 // stopAt returns the time by which the work that the lease protects must have stopped.

@@ -178,7 +178,7 @@ func (s *Session) renew() {
 
 	var pauses backoff
 	for sleepUntil(s.life, s.deadline().beatAt(mathrand.Float64())) && s.Remaining() > 0 {
-		patience := s.deadline().attempt()
+		patience := s.deadline().attempt(now())
 		route := s.client.pool.route()
 		result := make(chan error, 1)
 		go func() { result <- s.beat() }()

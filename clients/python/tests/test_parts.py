@@ -17,6 +17,22 @@ def test_holder_stops_before_its_session_expires():
             assert deadline.beat_at(1) < deadline.stop_at < deadline.end_at
 
 
+@pytest.mark.parametrize(("round_trip", "expected"), [(0.003, 6), (1.5, 3)])
+def test_six_renewals_fit_before_the_deadline_unless_the_link_is_slow(round_trip, expected):
+    deadline = Deadline.confirmed(15, 0, round_trip)
+    sent, attempts = deadline.beat_at(0.5), 0
+    while sent < deadline.stop_at:
+        sent += deadline.attempt(sent)
+        attempts += 1
+    assert attempts == expected
+
+
+def test_password_in_an_address_is_refused_and_not_repeated():
+    with pytest.raises(ValueError, match="db:2379") as error:
+        Address.parse("http://root:secret@db:2379")
+    assert "secret" not in str(error.value)
+
+
 def test_late_response_to_an_older_renewal_is_ignored():
     deadline = Deadline.confirmed(15, 0, 0).renewed(15, 5, 5.004)
     assert deadline.renewed(15, 0.1, 5.1) == deadline

@@ -68,9 +68,11 @@ impl Deadline {
         self.sent.after((self.ttl / 3).mul_f64(0.9 + 0.2 * jitter.clamp(0.0, 1.0)))
     }
 
-    /// Returns the time limit for one renewal attempt, after which another member is asked.
-    pub fn attempt_timeout(&self) -> Duration {
-        self.ttl / 6
+    /// Returns the time limit for one renewal attempt, after which another member is asked. It
+    /// shrinks towards the deadline, because a proxy may pick a frozen member several times.
+    pub fn attempt_timeout(&self, now: Moment) -> Duration {
+        let shortest = (self.ttl / 24).max(self.round_trip * 2);
+        (self.stop_at().since(now) / 3).max(shortest).min(self.ttl / 6)
     }
 
     /// Returns the time from which the renewal counts as overdue.
@@ -127,6 +129,19 @@ mod tests {
         assert_eq!(deadline.phase(ORIGIN.after(ms(7_499))), Phase::Held);
         assert_eq!(deadline.phase(ORIGIN.after(ms(7_500))), Phase::Doubtful);
         assert_eq!(deadline.phase(ORIGIN.after(ms(13_750))), Phase::Expired);
+    }
+
+    #[test]
+    fn seven_renewal_attempts_fit_before_the_deadline_unless_the_link_is_slow() {
+        let count_attempts = |round_trip| {
+            let deadline = Deadline::confirmed(ms(15_000), ORIGIN, ORIGIN.after(round_trip));
+            let next = |start: &Moment| Some(start.after(deadline.attempt_timeout(*start)));
+            let starts = std::iter::successors(Some(deadline.renew_at(0.5)), next);
+            starts.take_while(|start| *start < deadline.stop_at()).count()
+        };
+
+        assert_eq!(count_attempts(ms(3)), 7);
+        assert_eq!(count_attempts(ms(1_500)), 3);
     }
 
     /// S9: after a suspend, the first read of the clock shows that the lease has expired, before

@@ -59,9 +59,9 @@ async fn renew(session: &SessionCore) -> Infallible {
     }
 }
 
-/// Renews the session once, retrying until a member responds. Attempts are hedged: after a sixth of
-/// the TTL, the next member is tried while earlier attempts stay in flight, so that a slow response
-/// still counts.
+/// Renews the session once, retrying until a member responds. Attempts are hedged: after at most a
+/// sixth of the TTL, the next member is tried while earlier attempts stay in flight, so that a slow
+/// response still counts.
 async fn renew_once(session: &SessionCore) {
     let deadline = session.deadline();
     let pool = session.client.pool();
@@ -72,7 +72,8 @@ async fn renew_once(session: &SessionCore) {
     loop {
         let route = pool.route();
         attempts.push(attempt_renewal(session));
-        let error = match tokio::time::timeout(deadline.attempt_timeout(), attempts.next()).await {
+        let timeout = deadline.attempt_timeout(Moment::now());
+        let error = match tokio::time::timeout(timeout, attempts.next()).await {
             Ok(Some(Err(error @ Error::Refused { .. }))) => {
                 // Kept to explain the loss if no later renewal succeeds.
                 *session.refusal.lock() = Some(error.to_string());
@@ -84,7 +85,7 @@ async fn renew_once(session: &SessionCore) {
             // No attempt has finished in time. They stay in flight next to the following one.
             Err(_) => {
                 pool.reconnect(route);
-                format!("no response within {:.1?}", deadline.attempt_timeout())
+                format!("no response within {timeout:.1?}")
             }
         };
 

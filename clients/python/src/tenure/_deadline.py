@@ -44,10 +44,14 @@ class Deadline:
         """Return the time for the next renewal. `chance`, 0 to 1, keeps clients from renewing in step."""
         return self.sent + self.ttl / 3 * (0.9 + 0.2 * chance)
 
-    @property
-    def attempt(self) -> float:
-        """Time limit for one renewal, after which another member is asked."""
-        return min(max(self.ttl / 6, self.round_trip * 2), self.ttl / 3)
+    def attempt(self, now: float) -> float:
+        """Return the time limit for one renewal, after which another member is asked.
+
+        It shrinks towards the deadline, because a proxy may pick a frozen member several times. As a
+        renewal is cancelled at its limit, that stays long enough for a busy cluster.
+        """
+        limit = min(max((self.stop_at - now) / 3, self.ttl / 12), self.ttl / 6)
+        return min(max(limit, self.round_trip * 2), self.ttl / 3)
 
     @property
     def stop_at(self) -> float:

@@ -188,7 +188,7 @@ class HolderSession(Session):
     async def _beat(self) -> float:
         known = max(self.report_revision, self.greatest_token)
         request = {"sessions": [self.id], "report": True, "known_revision": max(known, 1)}
-        response = await self.cluster.once("/v1/sessions/beat", request, self.deadline.attempt)
+        response = await self.cluster.once("/v1/sessions/beat", request, self.deadline.attempt(_clock.now()))
         if not response.get("beats"):
             raise Fault("the response contains no renewal", True)
 
@@ -240,7 +240,7 @@ class HolderSession(Session):
             except Error as error:
                 # Renewals carry the same news, only later.
                 log.info("cannot watch session %x: %s", self.id, error)
-                await asyncio.sleep(self.deadline.attempt)
+                await asyncio.sleep(self.deadline.attempt(_clock.now()))
 
 
 def describe_end(what: str, end: Message) -> str:

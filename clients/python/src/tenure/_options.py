@@ -38,6 +38,10 @@ class Address:
             scheme, path = text.split(":", 1)
             return Address(text, "localhost", _PORT, scheme == "unixs", path.removeprefix("//"))
 
+        # Do not repeat a password in the error.
+        if "@" in text:
+            raise ValueError(f"invalid address for {text.rpartition('@')[2]!r}: pass the user and password separately")
+
         invalid = ValueError(f"{text!r} is not an address; write HOST:PORT or https://HOST:PORT")
         try:
             url = urlsplit(text if "://" in text else f"http://{text}")

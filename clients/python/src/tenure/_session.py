@@ -153,7 +153,8 @@ class Session:
 
     async def _beat(self) -> float:
         """Renew once and return the new TTL. Raise `Lost` if the session has ended."""
-        response = await self.cluster.once("/v3/lease/keepalive", {"ID": self.id}, self.deadline.attempt)
+        timeout = self.deadline.attempt(_clock.now())
+        response = await self.cluster.once("/v3/lease/keepalive", {"ID": self.id}, timeout)
         ttl = float(response.get("TTL", 0))
         if ttl <= 0:
             raise Lost("the server ended it")
