@@ -63,27 +63,39 @@ pub async fn leave<P: Primitives>(
 
     let mut existed = false;
     for name in names {
-        let spec = [LockSpec { name: name.clone(), ..LockSpec::default() }];
-        // Repeat until nothing is left, because a waiter can be granted the lock while it leaves.
-        for attempt in 0..ATTEMPTS_MAX {
-            let (claim, _) = read_claim(primitives, root, owner, &spec, Freshness::Linearizable).await?;
-            match claim {
-                Claim::Nothing | Claim::Mixed => break,
-                Claim::Held(held) => {
-                    let token = held.first().map_or(0, |held| held.token);
-                    release(primitives, root, name, token, Some(owner), unix_ms).await?;
-                }
-                Claim::Waiting(waiter) => {
-                    let is_announced = announce_leaving(primitives, root, &waiter).await?;
-                    if is_announced {
-                        dequeue_and_reconcile(primitives, root, &waiter, attempt, unix_ms).await?;
-                    }
-                }
-            }
-            existed = true;
-        }
+        existed |= leave_one(primitives, root, name, owner, unix_ms).await?;
     }
     Ok(existed)
+}
+
+/// Ends the owner's grant of one lock, or its wait. Returns whether there was either.
+async fn leave_one<P: Primitives>(
+    primitives: &P,
+    root: &Root,
+    name: &str,
+    owner: &Owner,
+    unix_ms: i64,
+) -> Result<bool, Error> {
+    let spec = [LockSpec { name: name.to_owned(), ..LockSpec::default() }];
+
+    // Repeat until nothing is left, because a waiter can be granted the lock while it leaves.
+    for attempt in 0..ATTEMPTS_MAX {
+        let (claim, _) = read_claim(primitives, root, owner, &spec, Freshness::Linearizable).await?;
+        match claim {
+            Claim::Nothing | Claim::Mixed => return Ok(attempt > 0),
+            Claim::Held(held) => {
+                let token = held.first().map_or(0, |held| held.token);
+                release(primitives, root, name, token, Some(owner), unix_ms).await?;
+            }
+            Claim::Waiting(waiter) => {
+                let is_announced = announce_leaving(primitives, root, &waiter).await?;
+                if is_announced {
+                    dequeue_and_reconcile(primitives, root, &waiter, attempt, unix_ms).await?;
+                }
+            }
+        }
+    }
+    Err(contention_error(name).into())
 }
 
 /// Marks the waiter as leaving, so that its pending calls do not rejoin the queue as they do after
