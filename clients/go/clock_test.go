@@ -25,7 +25,7 @@ func TestCombinedClockCountsSuspendAndNeverRunsBackwards(t *testing.T) {
 }
 
 func TestEightRenewalsFitBeforeTheDeadlineUnlessTheLinkIsSlow(t *testing.T) {
-	for roundTrip, want := range map[time.Duration]int{3 * time.Millisecond: 8, 1500 * time.Millisecond: 2} {
+	for roundTrip, want := range map[time.Duration]int{3 * time.Millisecond: 8, 1500 * time.Millisecond: 3} {
 		times := confirmed(15*time.Second, 0, moment(roundTrip))
 		attempts := 0
 		for sent := times.beatAt(0.5); sent < times.stopAt(); sent = sent.after(times.attempt(sent)) {

@@ -40,7 +40,9 @@ class Address:
 
         # Do not repeat a password in the error.
         if "@" in text:
-            raise ValueError(f"invalid address for {text.rpartition('@')[2]!r}: pass the user and password separately")
+            raise ValueError(
+                f"invalid address for {text.rpartition('@')[2]!r}: pass the user and password separately"
+            )
 
         invalid = ValueError(f"{text!r} is not an address; write HOST:PORT or https://HOST:PORT")
         try:
