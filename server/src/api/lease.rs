@@ -178,7 +178,7 @@ impl KeepAliveStream {
         // Like etcd, the header shows the revision before the renewal.
         let header = self.caller.headers.at(self.caller.view.machine().revision());
 
-        // An error of the request stream is sent after the responses to the valid requests.
+        // An error of the request stream is sent after the responses that are ready.
         let mut stream_error = None;
         let mut ids = Vec::with_capacity(batch.len());
         for request in batch {

@@ -74,7 +74,7 @@ pub fn scans(
     let mut scans = Vec::with_capacity(branch.len());
 
     for op in branch {
-        // Only an empty operation is not a range here, and etcd returns this error for it.
+        // Unreachable, because `is_read_only` admits only ranges.
         let Some(Request::RequestRange(range)) = &op.request else { return Err(Refusal::KeyNotFound) };
         // `check_revision` uses the current revision, which may be later than `revision`.
         if range.revision > revision.0 {
