@@ -91,6 +91,8 @@ struct Snapshot {
     locks: Vec<LockState>,
     /// Always false after a read with [`Freshness::Serializable`], which omits the owner's keys.
     owner_has_keys: bool,
+    /// `None` for an untracked acquisition.
+    slot: Option<Slot>,
     revision: i64,
 }
 
@@ -110,15 +112,10 @@ impl<P: Primitives> Call<'_, P> {
         freshness: Freshness,
         urgency: Urgency,
     ) -> Result<Attempt<Acquired>, Error> {
-        let Call { primitives, root, .. } = *self;
         let snapshot = self.read(&request, freshness).await?;
-        let since_snapshot = Freshness::AtLeast(snapshot.revision);
-        let slot =
-            Slot::read(primitives, root, request.owner.session, request.acquisition_id, since_snapshot)
-                .await?;
 
-        let used_id_error = slot.as_ref().and_then(|slot| slot.check_unused().err());
-        let step = self.base_step(&request, &snapshot, slot.as_ref());
+        let used_id_error = snapshot.slot.as_ref().and_then(|slot| slot.check_unused().err());
+        let step = self.base_step(&request, &snapshot);
         // Without a state key there are no holders and no waiters.
         let in_use = snapshot.locks.iter().any(|lock| lock.stored.exists());
 
@@ -148,9 +145,9 @@ impl<P: Primitives> Call<'_, P> {
         }
     }
 
-    /// Reads the records and policies of the requested locks. Unless the read is serializable, also
-    /// checks whether the owner already has keys in these locks.
-    async fn read(&self, request: &LockRequest, freshness: Freshness) -> Result<Snapshot, Failure> {
+    /// Reads the records and policies of the requested locks, and the acquisition id's slot. Unless
+    /// the read is serializable, also checks whether the owner already has keys in these locks.
+    async fn read(&self, request: &LockRequest, freshness: Freshness) -> Result<Snapshot, Error> {
         let needs_policy = |spec: &LockSpec| request.delay_s.is_none() || spec.mode() == LockMode::Permits;
         let owner_keys: &[OwnerKey] = if freshness == Freshness::Serializable { &[] } else { &OWNER_KEYS };
 
@@ -166,6 +163,8 @@ impl<P: Primitives> Call<'_, P> {
             }
         }
 
+        let session = request.owner.session;
+        let reads = Slot::add_reads(reads, self.root, session, request.acquisition_id)?;
         let mut found = reads.run(self.primitives, freshness).await?;
 
         // The results have the order of the reads.
@@ -185,13 +184,14 @@ impl<P: Primitives> Call<'_, P> {
             locks.push(lock);
         }
 
-        Ok(Snapshot { locks, owner_has_keys, revision: found.revision })
+        let slot = Slot::take(&mut found, session, request.acquisition_id)?;
+        Ok(Snapshot { locks, owner_has_keys, slot, revision: found.revision })
     }
 
     /// Builds the part of the transaction that granting and queueing share. It requires that the
     /// policies are unchanged and that no mark key remains from the owner's previous grant, and it
     /// records the acquisition id as used.
-    fn base_step(&self, request: &LockRequest, snapshot: &Snapshot, slot: Option<&Slot>) -> Step {
+    fn base_step(&self, request: &LockRequest, snapshot: &Snapshot) -> Step {
         let mut step = Step::default();
         for (spec, lock) in request.locks.iter().zip(&snapshot.locks) {
             let keys = Keys::new(self.root, &spec.name);
@@ -203,7 +203,7 @@ impl<P: Primitives> Call<'_, P> {
             }
         }
 
-        if let Some(slot) = slot {
+        if let Some(slot) = &snapshot.slot {
             slot.consume(&mut step, self.root);
         }
         step

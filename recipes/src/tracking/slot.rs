@@ -3,7 +3,7 @@
 
 use crate::key::{Root, hexadecimal};
 use crate::primitives::{Failure, Primitives};
-use crate::reads::{Freshness, Reads, decode};
+use crate::reads::{Freshness, ReadResults, Reads, decode};
 use crate::refusal::{Error, Reason, Refusal};
 use crate::session;
 use crate::step::{Step, TxnOutcome};
@@ -37,10 +37,28 @@ impl Slot {
         if id == 0 {
             return Ok(None);
         }
-        check_id(id)?;
 
-        let reads = Reads::default().key(key(root, session, id)).key(session::ended_key(root, session));
+        let reads = Slot::add_reads(Reads::default(), root, session, id)?;
         let mut found = reads.run(primitives, freshness).await?;
+        Ok(Slot::take(&mut found, session, id)?)
+    }
+
+    /// Adds the keys of an acquisition id's slot to a larger read. Adds none for id 0.
+    pub fn add_reads(reads: Reads, root: &Root, session: i64, id: i64) -> Result<Reads, Refusal> {
+        if id == 0 {
+            return Ok(reads);
+        }
+
+        check_id(id)?;
+        Ok(reads.key(key(root, session, id)).key(session::ended_key(root, session)))
+    }
+
+    /// Takes the results of [`Slot::add_reads`], which must be the next ones in `found`.
+    pub fn take(found: &mut ReadResults, session: i64, id: i64) -> Result<Option<Slot>, Failure> {
+        if id == 0 {
+            return Ok(None);
+        }
+
         let stored = found.take_one();
         Ok(Some(Slot {
             session,
