@@ -132,7 +132,8 @@ impl CatchUp {
     }
 }
 
-/// Waits until the follower has caught up with the others. Returns the time that it took.
+/// Waits until the follower has caught up with the others, and for at least `MIN_RATE_WINDOW`
+/// unless the run is stopped. Returns the time that catching up took.
 async fn wait_until_caught_up(
     cluster: &mut Cluster,
     session: &Session,
@@ -169,7 +170,8 @@ async fn wait_until_caught_up(
     Ok(caught_up)
 }
 
-/// Returns a copy of `session` that sends no requests to the member at index `follower`.
+/// Returns a copy of `session` that sends no requests to the member at index `follower`. The copy
+/// does not measure the servers' CPU time and memory.
 fn session_without(session: &Session, follower: usize) -> Session {
     let mut remaining = session.clone();
     remaining.endpoints.remove(follower);

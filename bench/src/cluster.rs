@@ -143,8 +143,8 @@ impl Cluster {
         self.members[number].process.signal(signal);
     }
 
-    /// Repeats `operation` every `interval` until it succeeds. Returns an error if a member ends, the time
-    /// limit passes, or the run is stopped.
+    /// Repeats `operation` every `interval` until it succeeds. Returns an error if a member exits,
+    /// the time limit passes, or the run is stopped.
     pub(crate) async fn retry<T>(
         &mut self,
         interval: Duration,

@@ -123,7 +123,7 @@ impl Compare {
     }
 
     /// Measures one case on each side and adds the outcomes to `comparison`. Returns the reason if
-    /// a run failed its checks.
+    /// a run failed its checks. If `stop` is set, adds nothing and returns `None`.
     async fn measure(
         &self,
         case: Case,

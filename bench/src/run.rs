@@ -108,6 +108,7 @@ impl Run {
     }
 
     /// Sends one request per ticket, until the run is over or the caller's connection is lost.
+    /// Records the latency or the failure of each request.
     async fn run_caller<C: Caller>(self: Arc<Self>, caller_id: usize, mut caller: C) {
         while let Some(ticket) = self.next_ticket() {
             self.wait_until_due(ticket).await;

@@ -74,6 +74,7 @@ pub(super) struct Driver<'a> {
 }
 
 impl<'a> Driver<'a> {
+    /// Finds the leader and rotates `endpoints` so that it comes first.
     pub(super) async fn new(mut endpoints: Vec<Endpoint>, settings: &'a Settings) -> Result<Self, Failure> {
         let leader = status::find_leader(&endpoints).await?;
         endpoints.rotate_left(leader);

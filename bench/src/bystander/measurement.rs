@@ -100,6 +100,7 @@ impl Measurement {
         }
     }
 
+    /// Records the bystanders' metrics, and a lost lease as a problem.
     fn add_observations(&mut self, observations: &Observations) {
         let is_lease_lost = observations.is_lease_lost.get();
         self.metrics.extend([
@@ -135,7 +136,8 @@ impl<'a> Watchdog<'a> {
         Ok(Self { cluster, settings, initial_bytes, peak_bytes: 0, added_bytes: 0 })
     }
 
-    /// Runs `work`. Cancels it if a limit is exceeded or a member exits.
+    /// Runs `work` while sampling the members' memory. Cancels it and fails if a limit is exceeded
+    /// or a member exits.
     async fn supervise<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Failure> {
         let limit = self.settings.time_limit;
         let started = Instant::now();

@@ -102,6 +102,7 @@ pub(super) async fn list_json(driver: &Driver<'_>) -> Result<(), Failure> {
     if !head.starts_with(b"HTTP/1.1 200") {
         return Err(Failure::wrong_response(String::from_utf8_lossy(&head).replace("\r\n", " ")));
     }
+    // The gateway encodes values in Base64, which takes 4 bytes for every 3.
     let base64_bytes = driver.settings.keys * VALUE_BYTES * 4 / 3;
     driver.record_response(head.len() as u64 + discarded_bytes, base64_bytes)
 }
@@ -155,6 +156,7 @@ impl Watch {
         requests.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })?;
 
         let mut watch = Self { _requests: requests, responses };
+        // The first response confirms the creation.
         watch.next(driver).await?;
         Ok(watch)
     }

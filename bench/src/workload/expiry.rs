@@ -207,6 +207,7 @@ struct KeyedLeaseGranter {
 }
 
 impl Caller for KeyedLeaseGranter {
+    /// Grants a lease, puts the ticket's key with it, and records the times of the grant.
     async fn step(&mut self, ticket: Ticket) -> Result<&'static str, Failure> {
         let sent = Instant::now();
         let granted = lease::grant(&mut self.grant, self.ttl).await?;

@@ -43,6 +43,7 @@ impl Default for Keepalive {
 }
 
 impl Keepalive {
+    /// Grants the leases, measures their renewals, and revokes them.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         let leases = lease::grant_many(session, &connections, self.leases as usize, self.ttl).await?;

@@ -48,6 +48,7 @@ struct LeaseCaller {
 }
 
 impl Caller for LeaseCaller {
+    /// Alternates between granting a lease and revoking it.
     async fn step(&mut self, _: Ticket) -> Result<&'static str, Failure> {
         match self.held.take() {
             Some(id) => {

@@ -52,6 +52,8 @@ pub(crate) enum Service {
 }
 
 impl Lock {
+    /// Measures cycles of acquiring and releasing a lock. Each client has its own lease, which is
+    /// revoked afterwards.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         let uses_tenure_api = match self.service {

@@ -22,6 +22,7 @@ pub(crate) struct Login {
 }
 
 impl Login {
+    /// Creates the users and measures their logins. The users are not removed afterwards.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         session

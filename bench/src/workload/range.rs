@@ -43,6 +43,7 @@ impl Default for Range {
 }
 
 impl Range {
+    /// Writes every key, unless `--no-fill` is set, and then measures the requests.
     pub(crate) async fn run(&self, session: &Session) -> Result<Outcome, Failure> {
         let connections = session.connect().await?;
         if !self.no_fill {

@@ -18,7 +18,8 @@ const SUBCOMMAND_TIPS: &[(&[&str], &str)] = &[
 /// Subcommands that run a command, which follows `--`.
 const RUNNERS: &[&str] = &["lock", "sem", "elect", "register"];
 
-/// Adds a tip to the error if it is one of the likely mistakes.
+/// Adds a tip to the error if it is one of the likely mistakes. The tip replaces clap's
+/// suggestions.
 pub fn with_tip(mut error: Error) -> Error {
     let text = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.clone(),

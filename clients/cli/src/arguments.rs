@@ -44,10 +44,12 @@ fn move_subcommand_first(command: &Command, args: Vec<OsString>) -> Vec<OsString
     let mut reordered: Vec<OsString> = rest.pop_front().into_iter().collect();
 
     let mut flags = Vec::new();
+    // Set aside the leading global flags with their values.
     while let Some(arity) = rest.front().and_then(|arg| global_flag_arity(command, &arg.to_string_lossy())) {
         flags.extend(rest.drain(..rest.len().min(1 + arity)));
     }
 
+    // Take the subcommand's names, which may be nested, as in `member add`.
     let mut subcommand = command;
     while let Some(nested) = rest.front().and_then(|arg| subcommand.find_subcommand(arg)) {
         reordered.extend(rest.pop_front());

@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use crate::output::{self, Format, print_all};
 
 /// Prints the newest change of each key from `key` up to `end`. An empty `end` means `key` alone,
-/// and a `limit` of 0 means no limit.
+/// and a `limit` of 0 means no limit. Fails if a single key has no recorded change.
 pub async fn print(
     client: &Client,
     key: Vec<u8>,

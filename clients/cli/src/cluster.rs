@@ -62,6 +62,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts the members and prints their logs until a signal arrives or all of them have exited.
+    /// Also stops the members and fails if the quorum is lost during startup.
     pub async fn run(self) -> Result<(), Failure> {
         let mut signals = Signals::listen()?;
         self.check_data_dir()?;
@@ -226,6 +227,7 @@ struct RunningMembers {
 }
 
 impl RunningMembers {
+    /// Prints a member's log line or its exit. A member that has exited is removed from `members`.
     fn handle_event(&mut self, event: MemberEvent) -> Result<(), Failure> {
         match event {
             MemberEvent::Line { member, line } => {
@@ -244,8 +246,8 @@ impl RunningMembers {
         }
     }
 
-    /// Asks all members to stop and waits for them. Kills the remaining ones on a second signal or
-    /// after the time limit.
+    /// Asks all members to stop and waits for them. On a further signal or after the time limit,
+    /// kills the remaining ones and fails.
     async fn stop(
         &mut self,
         signals: &mut Signals,

@@ -36,6 +36,7 @@ pub struct Doctor {
 }
 
 impl Doctor {
+    /// Examines the cluster and prints the findings. Fails if there is any, even a warning.
     pub async fn run(self) -> Result<(), Failure> {
         let survey = Survey::collect(&self.endpoints).await?;
         let findings = checks::run(&survey, &self.thresholds);

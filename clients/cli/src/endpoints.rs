@@ -182,7 +182,8 @@ impl Endpoints {
         tokio::time::timeout(self.timeout_options().connect_timeout, request).await.is_ok()
     }
 
-    /// Connects to the first member that responds, without logging in.
+    /// Connects to the first member that responds, without logging in. If none responds, returns
+    /// the first that accepted the connection.
     async fn connect_first(&self) -> Result<(String, Channel), Failure> {
         let mut errors = Vec::new();
         let mut first_unresponsive = None;

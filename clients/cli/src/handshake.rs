@@ -74,6 +74,7 @@ async fn find_problem(address: &str, files: Option<&TlsFiles>) -> Option<String>
     speaks_plain.then(|| "the member does not use TLS; use http://, without --cacert and --cert".to_owned())
 }
 
+/// Returns advice to append to the error's message, including the separator, or an empty string.
 fn advice(error: &Error) -> &'static str {
     match error {
         Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
@@ -99,6 +100,8 @@ fn read(path: &Path) -> Option<Vec<u8>> {
     Some(text.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(&text).to_vec())
 }
 
+/// Builds the TLS configuration of a probe. Returns `None` if the client certificate or key cannot
+/// be loaded.
 fn config(verifier: Arc<dyn ServerCertVerifier>, files: &TlsFiles) -> Option<ClientConfig> {
     let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match &files.identity {

@@ -62,6 +62,7 @@ impl LastRun {
         }
     }
 
+    /// Queries the cluster to find out whether the run was interrupted.
     async fn new(client: &Client, name: &str, run: Run) -> Result<LastRun, Failure> {
         let is_interrupted = match client.lock(name).is_interrupted(&run).await {
             // The name or token is invalid, so it cannot belong to a holder.

@@ -179,6 +179,7 @@ impl AcquireArgs {
     }
 
     /// Runs the command under the lock and records its result, unless `slot` was already started.
+    /// Returns the command's exit code, or 0 if the slot is skipped.
     async fn run_once(
         &self,
         name: &str,

@@ -74,6 +74,8 @@ impl Log {
 }
 
 impl Dump {
+    /// Prints the selected entries. Fails afterwards if the log is damaged or an entry cannot be
+    /// decoded.
     fn run(self) -> Result<(), Failure> {
         if let Some(to) = self.to.filter(|to| *to < self.from) {
             return Err(Failure::failed(format!("--to {to} is less than --from {}", self.from)));
@@ -102,6 +104,7 @@ impl Dump {
         }
     }
 
+    /// Opens the log for reading. Warns if the member is running.
     fn open(&self) -> Result<ReadOnlyLog, Failure> {
         // The lock is released at once, so that a slow reader of the dump cannot block a start.
         match StoppedMember::lock(&self.data_dir) {

@@ -67,7 +67,8 @@ impl Login {
         values.into_iter().filter_map(|(name, value)| Some((name, value?.clone())))
     }
 
-    /// Authenticates with a member and returns the token for later calls.
+    /// Authenticates with a member and returns the token for later calls. The token is empty if no
+    /// user is set or authentication is disabled.
     pub async fn token(&self, channel: Channel) -> Result<Token, Failure> {
         let Some((name, password)) = self.user()? else { return Ok(Token(None)) };
 

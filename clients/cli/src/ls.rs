@@ -147,6 +147,7 @@ pub fn lock_row(lock: &LockSummary) -> Vec<String> {
         None if !lock.revoked.is_empty() && lock.holders.is_empty() => "revoked, stopping".into(),
         None if !lock.revoked.is_empty() => format!("held, {} revoked", lock.revoked.len()),
         None if lock.holder_count > 0 => "held".into(),
+        // The lock has waiters but no holder yet.
         None if lock.waiter_count > 0 => "changing".into(),
         None => "free".into(),
     };

@@ -281,7 +281,8 @@ impl Migrate {
     }
 
     /// Brings everything up to date, compares both sides, and reports the result. Differences are
-    /// copied up to `REPAIRS_MAX` times.
+    /// copied up to `REPAIRS_MAX` times; fails if any remain. Also revokes the target's copies of
+    /// expired leases.
     async fn finish(
         &self,
         migration: &Migration,
@@ -461,7 +462,8 @@ fn require_distinct(source: Client, target: &Client) -> Result<Client, Failure> 
     }
 }
 
-/// Fails if both clients reach the same cluster through different addresses.
+/// Fails if both clients reach the same cluster through different addresses. If the cluster IDs are
+/// equal, grants and revokes a lease at the target to find out.
 async fn require_distinct_clusters(source: &Client, target: &Client) -> Result<(), Failure> {
     let cluster_id = async |client: &Client| {
         let mut statuses = client.status().await.into_iter();

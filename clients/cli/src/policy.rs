@@ -189,6 +189,7 @@ impl Policy {
 }
 
 impl Lock {
+    /// Applies the flags to the lock's policy, stores it if it has changed, and prints it.
     async fn run(self) -> Result<(), Failure> {
         let admin = self.endpoints.client()?.admin();
         let request = |set| LockPolicyRequest { name: self.name.clone(), set };
@@ -218,6 +219,7 @@ impl Lock {
 }
 
 impl Election {
+    /// Applies the flags to the election's policy, stores it if it has changed, and prints it.
     async fn run(self) -> Result<(), Failure> {
         let admin = self.endpoints.client()?.admin();
         let request = |set| ElectionPolicyRequest { name: self.name.clone(), set };
@@ -274,6 +276,7 @@ impl Election {
 }
 
 impl Service {
+    /// Applies the flags to the service's policy, stores it if it has changed, and prints it.
     async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         let (mut policy, revision) = get_service(&client, &self.name).await?;

@@ -49,6 +49,7 @@ pub struct Project {
 }
 
 impl Project {
+    /// Replaces all projections of the service if the flags request a change, and prints them.
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         let (mut policy, revision) = policy::get_service(&client, &self.service).await?;

@@ -84,7 +84,9 @@ pub struct Register {
 }
 
 impl Register {
-    /// Registers the instances. Returns the command's exit code, or 0 without a command.
+    /// Registers the instances, and keeps the local ones registered until the command exits or,
+    /// without a command, until a signal arrives. Returns the command's exit code, or 0 without a
+    /// command. Fails if all local instances are lost. Remote instances stay registered.
     pub async fn run(self) -> Result<u8, Failure> {
         let planned = match &self.file {
             Some(path) => file::read(path).map_err(Failure::usage)?,

@@ -305,6 +305,7 @@ fn old_backup(survey: &Survey, max_age: Duration, now_s: f64) -> Option<Finding>
     let newest_s = times.iter().copied().reduce(f64::max)?;
     let age = Duration::try_from_secs_f64(now_s - newest_s).ok()?;
 
+    // A member without metrics may have sent a backup. A `max_age` of 0 disables the check.
     let has_all_members = times.len() == survey.members.len();
     (has_all_members && !max_age.is_zero() && age > max_age).then(|| {
         warning(
@@ -324,6 +325,7 @@ fn expiring_certificates(survey: &Survey, min_validity: Duration, now_s: f64) ->
         for (usage, expiry_s) in metrics.by_label("tenure_certificate_expiry_timestamp_seconds", "usage") {
             let subject =
                 format!("the {} certificate of member {}", usage.replace("_ca", " CA"), member.label());
+            // The conversion fails for a negative duration, which means an expiry in the past.
             let finding = match Duration::try_from_secs_f64(expiry_s - now_s) {
                 Ok(remaining) if remaining >= min_validity => continue,
                 Ok(remaining) => {

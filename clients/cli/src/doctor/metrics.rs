@@ -34,6 +34,7 @@ impl Metrics {
         }
     }
 
+    /// Parses the Prometheus text format. Skips histogram buckets and lines that it cannot parse.
     fn parse(page: &str) -> Metrics {
         let samples = page.lines().filter(|line| !line.starts_with('#') && !line.contains("_bucket{"));
         let series = samples.filter_map(|line| {

@@ -148,6 +148,8 @@ impl Member {
 }
 
 impl Report {
+    /// Queries a member's status, member list and metrics. Only the status is required: a failed
+    /// member list is left empty, and a metrics error is stored in the report.
     async fn fetch(endpoints: &Endpoints, address: &str) -> Result<Report, Failure> {
         let no_response = || {
             Failure::unreachable(format!(

@@ -26,6 +26,7 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Decodes a log entry. A payload that cannot be decoded yields the kind `UNKNOWN`.
     pub fn decode(id: LogId, payload: Vec<u8>) -> Entry {
         let size = payload.len();
         let plain = |kind, fields| Entry { kind, user: None, fields, operation: None };

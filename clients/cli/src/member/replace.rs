@@ -53,6 +53,8 @@ pub struct Replace {
 }
 
 impl Replace {
+    /// Removes the member and adds its replacement. On a terminal, asks for confirmation unless
+    /// `--yes` is set. The two steps are not atomic, so each error says how to continue.
     pub async fn run(self) -> Result<(), Failure> {
         let client = self.endpoints.client()?;
         let (old, peer_urls) = self.check(&client).await?;
@@ -149,7 +151,8 @@ impl Replace {
         Ok(self.peer_urls.iter().map(Url::to_string).collect())
     }
 
-    /// Returns the IDs of the members that respond at their client URLs or at `--endpoints`.
+    /// Returns the IDs of the members that respond at their client URLs or at `--endpoints`. Fails
+    /// if a member refuses the request.
     async fn responding_members(
         &self,
         client: &Client,

@@ -56,6 +56,8 @@ impl Accounts {
         Ok(accounts)
     }
 
+    /// Flattens the users and roles into a set, so that two clusters can be compared. Omits
+    /// passwords.
     pub fn entries(&self) -> BTreeSet<Entry> {
         let mut entries = BTreeSet::new();
         // The role root needs no permissions and exists without being added.
@@ -141,6 +143,7 @@ impl fmt::Display for Entry {
     }
 }
 
+/// Adds a user without roles, and sets its password hash if that is known.
 async fn add_user(admin: &Users, user: &User) -> Result<(), Error> {
     let add = AuthUserAddRequest {
         name: lossy_string(&user.name),

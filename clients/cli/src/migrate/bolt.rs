@@ -285,6 +285,7 @@ fn visit_leaf(
 
 /// Returns the offset of an element within its page.
 fn element_offset(page: &[u8], index: usize, name: &str) -> Result<usize, Error> {
+    // The elements follow the page header, and each is as long as that header.
     let offset = HEADER_BYTES + index * HEADER_BYTES;
     if offset + HEADER_BYTES <= page.len() {
         Ok(offset)

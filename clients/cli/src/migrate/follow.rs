@@ -34,7 +34,7 @@ impl Migration {
     /// Replicates the source's changes after `revision` to the target, up to the cutover revision.
     ///
     /// The cutover revision is the source's latest revision when the first signal arrives, or at
-    /// the time of this call if `until_caught_up` is set.
+    /// the time of this call if `until_caught_up` is set. A signal during the cutover is an error.
     pub async fn follow(
         &self,
         revision: i64,
@@ -65,6 +65,7 @@ impl Migration {
                     cutover_revision = Some(latest_revision(client).await?);
                     continue;
                 }
+                // The lost copy took its keys with it, and no watch event would restore them.
                 () = self.leases.lost(), if cutover_revision.is_none() => {
                     return Ok(FollowOutcome::Incomplete("a lease expired at the target but not at the source"));
                 }

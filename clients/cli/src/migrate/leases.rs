@@ -147,7 +147,8 @@ impl Leases {
     }
 
     /// Returns whether the source no longer has the lease `id`. The state of the copy does not
-    /// matter. ID 0 and the leases of a snapshot file never expire.
+    /// matter. ID 0 and the leases of a snapshot file never expire. An expiry is also recorded, so
+    /// that `revoke_expired` revokes the copy.
     pub async fn has_expired(&self, id: i64) -> Result<bool, Failure> {
         if id == 0 || matches!(self.shared.source, Source::File(_)) {
             return Ok(false);
@@ -307,7 +308,8 @@ impl Shared {
     }
 
     /// Renews the copy of lease `id` unless the source says that it needs no renewal. Returns
-    /// whether the source was queried and has responded.
+    /// whether the source was queried and has responded. Records the expiry if the source no longer
+    /// has the lease.
     async fn renew(&self, id: i64, copied: Copied, query_source: bool) -> bool {
         let response = match &self.source {
             Source::Live(client) if query_source => {
@@ -340,7 +342,8 @@ impl Shared {
         response.is_some()
     }
 
-    /// Checks the lease `id` on both sides, and renews or forgets a copy that would expire first.
+    /// Checks the lease `id` on both sides. Records its expiry at the source, or else renews a copy
+    /// that would expire first. A copy whose TTL is too short is revoked and forgotten.
     async fn verify(&self, id: i64, copied: Copied) -> Result<(), Error> {
         let Some(original) = self.read_source_lease(id).await? else {
             self.record_expiry(id);
@@ -362,7 +365,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Renews the copy of lease `id`. Forgets a copy that has expired, so that it is granted again.
+    /// Renews the copy of lease `id`. If the copy has expired, forgets it, so that it is granted
+    /// again, and notifies `lost`.
     async fn keep_alive(&self, id: i64, copied: Copied) -> Result<(), Error> {
         let renewed = Instant::now();
         match self.target.leases().keep_alive(copied.id).await? {

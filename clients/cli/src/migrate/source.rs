@@ -158,7 +158,8 @@ impl Scan {
         !self.buffered.is_empty() || self.source.is_none()
     }
 
-    /// Fetches the next page.
+    /// Fetches the next page into `buffered`. Reserved keys are only counted, so the buffer may
+    /// stay empty although more pages follow.
     pub async fn fetch(&mut self) -> Result<(), ScanError> {
         let (pairs, more) = match &self.source {
             None => return Ok(()),

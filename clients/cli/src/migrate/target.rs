@@ -85,7 +85,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the batch to the target.
+    /// Writes the batch to the target in one transaction or, if that fails, change by change. Skips
+    /// puts whose lease has expired at the target.
     pub async fn flush(&mut self) -> Result<(), Failure> {
         self.keys.clear();
         self.bytes = 0;

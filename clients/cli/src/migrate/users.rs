@@ -161,7 +161,8 @@ impl UserCopy {
     }
 
     /// Returns the entries to remove from the target: those that the source had at the last copy,
-    /// and, unless they are to be kept, further rights of the source's users and roles.
+    /// and, unless they are to be kept, further rights of the source's users and roles. Never
+    /// includes an administrator or its root role.
     fn surplus(&self, source: &BTreeSet<Entry>, target: &BTreeSet<Entry>) -> Vec<Entry> {
         let previous = self.copied.entries();
         let is_protected = |entry: &Entry| match entry {

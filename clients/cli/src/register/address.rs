@@ -32,6 +32,7 @@ pub async fn detect(client: &Client) -> String {
     let hostname = whoami::hostname();
     match resolve(&hostname).await.first() {
         Some(address) => address.to_string(),
+        // Without the member list, the cluster is not known to be on loopback.
         None if members.is_none() => hostname,
         None => {
             warn("advertising 127.0.0.1, because the cluster is on loopback; pass --host for other machines");

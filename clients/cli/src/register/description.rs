@@ -68,6 +68,7 @@ struct Port {
     number: u16,
 }
 
+/// Parses `[NAME=][HOST:]PORT`.
 fn parse_port(text: &str) -> Result<Port, String> {
     let (name, address) = text.split_once('=').unwrap_or(("", text));
     let (host, number) = match address.rsplit_once(':') {
@@ -125,6 +126,7 @@ impl Description {
         });
         // The hostname outlasts a change of this machine's address, so it identifies the instance.
         let default_id = || format!("{}:{}", host_of(first).unwrap_or_else(whoami::hostname), first.number);
+        // A tag is a label with an empty value.
         let tags = self.tag.iter().map(|tag| (tag.trim().to_owned(), String::new()));
         let registration = Registration {
             service: self.service.clone().unwrap_or_default(),

@@ -79,6 +79,7 @@ fn parse_entry(command: &Command, entry: Node) -> Result<Planned, SyntaxError> {
 
         let words =
             to_words(argument, value.content).map_err(|reason| error_at(line, format!("{key} {reason}")))?;
+        // The service name is the only positional argument. It goes last, after `--`.
         if argument.is_positional() { service = words } else { flags.extend(words) }
     }
 

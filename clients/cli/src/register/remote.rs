@@ -12,8 +12,9 @@ use crate::failure::Failure;
 use crate::output::{escape, print_line};
 use crate::{instances, policy};
 
-/// Registers the instances. Changes nothing if their checks are missing or conflict, or if a
-/// running process has one of their IDs and `takeover` is not set.
+/// Stores the instances' health check in their service's policy, and registers them. Changes
+/// nothing if their checks conflict, or if a running process has one of their IDs and `takeover` is
+/// not set.
 pub async fn register(client: &Client, planned: Vec<Planned>, takeover: bool) -> Result<(), Failure> {
     let mut services: BTreeMap<&str, Vec<&Planned>> = BTreeMap::new();
     for plan in &planned {
