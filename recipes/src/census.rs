@@ -171,6 +171,7 @@ impl CensusBuilder {
         self.census
     }
 
+    /// Counts one waiter of the lock `name`, and counts the lock as contended at its first waiter.
     fn count_waiter(&mut self, name: &str) {
         let locks = &mut self.census.locks;
         // Keys arrive in order, so a new name starts the next queue.

@@ -119,7 +119,8 @@ impl<P: Primitives> Elections<P> {
         Keys::new(self.root.clone(), name)
     }
 
-    /// Reads the election's state. Linearizable.
+    /// Reads the election's state. Linearizable. Also reads the clock and, for a lost leader, how
+    /// its session ended.
     async fn read(&self, keys: &Keys) -> Result<State, Failure> {
         let response = self.primitives.txn(State::read_txn(keys)).await?;
         let mut state = State::from_response(keys, response)?;

@@ -128,6 +128,7 @@ struct Renderer {
 
 impl Renderer {
     /// Prints the rendered text of all templates, with a heading for each if there are several.
+    /// Also runs the check, if there is one, on a temporary copy of each text.
     async fn print(&self) -> Result<(), Failure> {
         let values = Values::new(self.client.clone());
         for (template, target) in &self.files {
@@ -229,6 +230,8 @@ impl Renderer {
         failures
     }
 
+    /// Runs the reload command. Only a success clears the pending reload and its markers, so a
+    /// failed reload is repeated.
     async fn reload(&mut self) -> Result<(), Failure> {
         self.hooks.reload().await?;
 
@@ -241,6 +244,8 @@ impl Renderer {
 }
 
 /// Validates and writes `content` unless the file has it already. Returns whether it was written.
+/// If there is a reload command, first creates the marker that tells a later run that a reload is
+/// due.
 async fn update(target: &mut Target, content: Vec<u8>, hooks: &Hooks) -> Result<bool, Failure> {
     if target.has_content(&content) {
         return Ok(false);

@@ -106,6 +106,8 @@ struct RangeArgs {
 }
 
 impl RangeArgs {
+    /// Returns the exclusive end of the range that starts at `key`. An empty end selects only
+    /// `key`.
     fn range_end(&self, key: &str) -> Vec<u8> {
         match &self.to {
             Some(end) => end.clone().into(),

@@ -199,6 +199,7 @@ impl Running {
         let mut loss = std::pin::pin!(loss.fuse());
         let mut request = std::pin::pin!(request.fuse());
         let mut loss_reason = None;
+        // The first termination signal, which is held back until `before_stop` completes.
         let mut stop_signal = None;
         let mut connected = true;
         loop {
@@ -261,7 +262,8 @@ impl Running {
         self.group = (!can_list_descendants()).then_some(ProcessGroup(command));
     }
 
-    /// Kills the command at its deadline, in case the supervisor is paused.
+    /// Kills the command at its deadline, in case the supervisor is paused. Also kills the
+    /// supervisor once the deadline is [`SUPERVISOR_GRACE`] in the past.
     fn enforce_deadline(&self) {
         let Some(overdue) = now().checked_sub(self.kill_at) else { return };
         self.kill_command();
@@ -284,7 +286,8 @@ impl Running {
     }
 
     /// Reads the remaining reports after the supervisor has exited, and prints any warnings.
-    /// Returns whether the supervisor reported an expired deadline.
+    /// Returns whether the supervisor reported an expired deadline. Also records the command's
+    /// start if that report was still unread.
     async fn drain_reports(&mut self) -> bool {
         let mut expired = false;
         while let Some(report) = self.control.next().await {
@@ -331,6 +334,7 @@ impl Running {
         let now = now();
         let limit = held.time_to_stop();
         let remaining = held.remaining();
+        // The grant is lost, so the deadlines that were sent last stay in force.
         if remaining.is_zero() {
             return;
         }

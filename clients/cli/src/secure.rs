@@ -151,6 +151,7 @@ impl Secure {
         for (position, host) in self.hosts.iter().enumerate() {
             let Host { name, address, port } = host;
             let earlier = &self.hosts[..position];
+            // A member also uses the port after its own, so adjacent ports collide too.
             let shares_port = |other: &&Host| other.address == *address && other.port.abs_diff(*port) < 2;
 
             let problem = if earlier.iter().any(|other| other.name == *name) {
@@ -220,7 +221,8 @@ impl Secure {
         )))
     }
 
-    /// Generates a member's configuration file, unless it exists.
+    /// Generates a member's configuration file, unless it exists. Fails if the existing file lacks
+    /// the member's peer URL.
     fn prepare_config(
         &self,
         host: &Host,

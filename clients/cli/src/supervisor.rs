@@ -69,7 +69,10 @@ pub struct Supervise {
 }
 
 impl Supervise {
-    /// Runs the command. Returns its exit code once no descendant is left.
+    /// Runs the command. Returns its exit code once no descendant is left. With `keep_background`,
+    /// returns as soon as the command exits, unless it was killed or its grant expired. If the
+    /// first deadline has already passed, reports the expiry and returns 1 without starting the
+    /// command.
     pub async fn run(self) -> Result<u8, Failure> {
         // This name is only for process lists, so a failure does not matter.
         #[cfg(target_os = "linux")]
@@ -275,7 +278,8 @@ impl Supervisor {
         }
     }
 
-    /// Stops or kills the processes if a deadline has passed.
+    /// Stops or kills the processes if a deadline has passed. Reports the grant's expiry to the
+    /// parent process. Once killing has begun, every call kills again.
     fn enforce_deadlines(&mut self) {
         let now = now();
         let grant_expired = self.grant.take_stop_due(now);
@@ -319,8 +323,8 @@ impl Supervisor {
     }
 }
 
-/// Reaps the next child that ends. Returns `None` once no child is left and `group` is empty.
-/// Cancel-safe.
+/// Reaps the next child that ends. Once no child is left, returns `None` as soon as `group` is
+/// empty, or [`KILLED_GROUP_WAIT`] after `killing_since` even if it is not. Cancel-safe.
 async fn next_exit(
     children: &mut Children,
     group: Option<ProcessGroup>,

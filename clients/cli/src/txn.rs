@@ -62,6 +62,7 @@ impl Txn {
     /// Commits the transaction and prints its results. Fails if a condition was not met, even though
     /// the `--else` operations have run.
     pub async fn run(self) -> Result<(), Failure> {
+        // Unlike etcdctl, this subcommand takes the transaction only from its flags.
         if self.when.is_empty() && self.then.is_empty() && self.otherwise.is_empty() {
             let text = "the transaction is empty: pass --when, --then or --else; standard input is not read";
             return Err(Failure::failed(text));

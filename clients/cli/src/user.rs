@@ -262,6 +262,7 @@ impl Add {
             }
             users.grant_role(AuthUserGrantRoleRequest { user: self.name.clone(), role }).await?;
         }
+        // A generated password is the only output, so that a script can capture it.
         if is_generated { Ok(()) } else { print_line("added") }
     }
 }

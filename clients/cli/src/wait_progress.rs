@@ -57,6 +57,8 @@ struct Screen {
 }
 
 impl Screen {
+    /// Starts the drawing thread. It sends nothing on `cleared`, but closes that channel once it
+    /// has cleared the lines.
     fn start() -> Screen {
         let (texts, updates) = sync_channel(1);
         let (cleared_sender, cleared) = sync_channel(0);

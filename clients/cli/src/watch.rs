@@ -141,15 +141,15 @@ impl Watch {
         let mut watch = client.admin().watch_locks(request);
         let mut locks: BTreeMap<String, LockSummary> = BTreeMap::new();
         let mut has_full_state = false;
-        let mut known_openings = 0;
+        let mut known_open_count = 0;
         // Previously known locks that the server has not resent since the last reconnect.
         let mut missing = BTreeSet::new();
 
         loop {
             let mut response = watch.next().await?;
             // After a reset or a reconnect, the server sends the full state again.
-            if response.reset || known_openings != watch.openings() {
-                known_openings = watch.openings();
+            if response.reset || known_open_count != watch.openings() {
+                known_open_count = watch.openings();
                 missing = locks.keys().cloned().collect();
                 has_full_state = false;
             }
@@ -229,13 +229,13 @@ impl Watch {
         let mut watch = client.admin().watch_instances(request);
         let mut instances: BTreeMap<String, Instance> = BTreeMap::new();
         let mut snapshot = BTreeMap::new();
-        let mut known_openings = 0;
+        let mut known_open_count = 0;
 
         loop {
             let event = watch.next().await?.event;
             // After a reset or a reconnect, the server starts a new snapshot.
-            if matches!(event, Some(Event::Reset(_))) || known_openings != watch.openings() {
-                known_openings = watch.openings();
+            if matches!(event, Some(Event::Reset(_))) || known_open_count != watch.openings() {
+                known_open_count = watch.openings();
                 snapshot.clear();
             }
 

@@ -165,7 +165,8 @@ impl Acquisition {
     }
 
     /// Removes the acquisition from the server, first releasing the grant `token` if one is given.
-    /// Also closes the session if it was opened for this acquisition. Safe to retry.
+    /// Also closes the session if it was opened for this acquisition. Safe to retry. Does nothing
+    /// if the session of a granted acquisition was lost through failed renewals.
     async fn end_on_server(&mut self, token: Option<i64>) -> Result<(), Error> {
         // If renewals have failed, let the session expire instead. The work was interrupted, so the
         // lock delay must apply, and an explicit release would skip it.

@@ -106,7 +106,8 @@ impl HealthTracker {
     }
 
     /// Records a check result. If the health or its reason has changed, returns the result to
-    /// report, with the note truncated to [`NOTE_MAX`] characters.
+    /// report, with the note truncated to [`NOTE_MAX`] characters. A failure changes the health
+    /// only after `failures_max` consecutive results that are not passing.
     fn record(&mut self, mut result: CheckResult) -> Option<CheckResult> {
         self.failures = if result.health == Health::Passing { 0 } else { self.failures.saturating_add(1) };
         let is_confirmed = self.failures == 0 || self.failures >= self.failures_max;

@@ -241,7 +241,8 @@ impl Client {
         Err(fault)
     }
 
-    /// Sends a request. If the auth token is rejected, logs in again and retries once.
+    /// Sends a request, after logging in if necessary. If the auth token is rejected, logs in again
+    /// and retries once.
     async fn authenticated<T, F, A>(&self, channel: Channel, send: F) -> Result<T, Fault>
     where
         F: Fn(Channel) -> A,
@@ -307,7 +308,7 @@ impl Client {
 
     /// Tries the members in turn until one gives a definite response, `retry` forbids another
     /// attempt, or the request timeout plus `max_wait` has passed. `send` receives the timeout of
-    /// each attempt.
+    /// each attempt. If no member has ever been reached, gives up after the first-contact timeout.
     async fn call_with_retries<T, F, A>(
         &self,
         retry: Retry,

@@ -256,7 +256,8 @@ impl Candidate {
     }
 
     /// Opens a session if necessary, and campaigns until elected. Returns `None` if `wait` elapses
-    /// first. Fails if the session is lost or waiting would deadlock.
+    /// first. Fails if the session is lost or waiting would deadlock. On `None`, closes the session
+    /// if this call opened it.
     async fn wait_until_elected(&self, wait: Option<Duration>) -> Result<Option<Leadership>, Error> {
         let deadline = Moment::now().after(wait.unwrap_or(Duration::MAX));
         let session = match &self.session {
@@ -427,6 +428,7 @@ impl Term {
         let response = self.session().client().call(Retry::Idempotent, request, send).await?;
         match response.outcome() {
             ProclaimOutcome::NotCurrent => Err(Error::Stale("cannot proclaim: the term has ended".into())),
+            // `Superseded` means that this value or a later one is already published.
             ProclaimOutcome::Proclaimed | ProclaimOutcome::Superseded | ProclaimOutcome::Unspecified => {
                 Ok(())
             }

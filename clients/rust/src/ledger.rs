@@ -89,7 +89,8 @@ impl Ledger {
     }
 
     /// Extends the session's deadline after a successful renewal. The attached report is applied
-    /// first, so that revoked grants end with the old deadline.
+    /// first, so that revoked grants end with the old deadline. Marks the session as lost instead
+    /// if the report is older than a revision that it has seen.
     pub fn renew(&mut self, renewal: Renewal, now: Moment) {
         // A loss is final, even if a late response confirms a renewal.
         if let State::Lost(_) = self.state(now) {

@@ -371,7 +371,8 @@ impl Locked {
     }
 
     /// Asks the server to convert the lock to `mode`, and stores the resulting grant. Returns false
-    /// if other holders prevent the conversion.
+    /// if other holders prevent the conversion. Fails if the grant has ended; if the server reports
+    /// that, also ends it locally.
     async fn send_conversion(&mut self, mode: LockMode) -> Result<bool, Error> {
         self.check()?;
 

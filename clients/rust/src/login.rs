@@ -139,6 +139,7 @@ impl Service<Request<Body>> for Channel {
         if let Some(token) = self.login.token() {
             request.headers_mut().insert(TOKEN, token);
         } else if self.login.has_user() {
+            // Tell the member that this client can log in, although it has no token yet.
             request.headers_mut().insert(HAS_PASSWORD, HeaderValue::from_static("true"));
         }
         self.inner.call(request).map_ok(translate_error_page)

@@ -92,6 +92,7 @@ impl EnclosingHolders {
         let request = InspectLockRequest { name: waiter.name.clone(), limit: INSPECT_MAX };
         let mut state = client.admin().inspect_lock(request).await?;
         state.holders.retain(|holder| self.contains(holder.session_id, &holder.owner_id));
+        // Only enclosing holders remain. A non-exclusive one may leave room for the waiter.
         match state.holders.first().map(LockHolder::mode) {
             None => return Ok(Deadlock::Absent),
             Some(LockMode::Exclusive) => return Ok(Deadlock::Found),

@@ -137,7 +137,7 @@ impl Observer {
 
     /// Advances the observer's position to `event`, and returns whether to deliver the event.
     /// Filters out progress notifications and the duplicates that the server sends after a
-    /// reconnect.
+    /// reconnect. Also sets the epoch from which a reopened stream resumes.
     fn record_if_new(&mut self, event: &Event, revision: i64) -> bool {
         let position = match event {
             Event::Started(term) => Position { epoch: term.epoch, phase: Phase::Started },
@@ -154,6 +154,8 @@ impl Observer {
             self.position = position;
             // An epoch of 0 would resume from the current state and could skip terms.
             self.feed.request.from_epoch = position.epoch.max(1);
+            // Bound this epoch's token for `history_continues`. A token is a revision, so the
+            // event's revision serves if the event has no term.
             self.token_max = match event {
                 Event::Started(term) | Event::Ended(term) => term.token,
                 _ => revision,

@@ -162,7 +162,9 @@ impl Once {
     }
 
     /// Acquires the lock and records the start of the slot, if it is due. Prefer [`Once::run`],
-    /// unless the job needs its own supervision, as a child process does.
+    /// unless the job needs its own supervision, as a child process does. Returns `Skipped` if the
+    /// slot is done or another caller is running it, and `Busy` if the wait for the lock ends for
+    /// another reason.
     pub async fn start(&self) -> Result<Start, Error> {
         let slot = self.current_slot()?;
         if let Some(run) = self.lock.last_run().await?.filter(|run| slot.is_done_by(run)) {

@@ -73,7 +73,8 @@ struct CertificateChange {
 }
 
 impl CertificateChange {
-    /// Uses the `previous` connection for as long as the member refuses the new certificates.
+    /// Uses the `previous` connection for as long as the member refuses the new certificates. Then
+    /// switches to `renewed`. Stops early if the link is closed or renewed again.
     async fn fall_back_until_accepted(self, previous: Connection, renewed: Connection) {
         while !self.is_accepted().await {
             let is_current = self.switch_to(&previous);
@@ -184,7 +185,8 @@ impl Pool {
         &self.members[route.number % self.len()]
     }
 
-    /// Returns the connection for a new call to a member.
+    /// Returns the connection for a new call to a member. First reloads the certificate files if
+    /// they have changed.
     pub fn channel(&self, member: &Member) -> Channel {
         if let Err(error) = self.reload_certificates() {
             tracing::warn!(%error, "cannot use the changed certificate files; keeping the previous ones");

@@ -418,7 +418,8 @@ fn is_registered(response: &RegisterResponse, registration: &Registration) -> bo
 
 /// Sends a heartbeat about every third of the TTL, until another process replaces the instance.
 /// Registers the instance again if the server no longer knows it. `sent` is the send time of the
-/// initial registration.
+/// initial registration. A drain is restored after such a registration. Also ends if that
+/// registration is refused because the instance was deregistered.
 async fn send_heartbeats(client: Client, shared: Arc<Shared>, mut ttl: Duration, mut sent: Moment) {
     let mut backoff = Backoff::default();
     let mut must_restore_drain = false;

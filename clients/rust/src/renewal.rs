@@ -61,7 +61,8 @@ async fn renew(session: &SessionCore) -> Infallible {
 
 /// Renews the session once, retrying until a member responds. Attempts are hedged: after at most a
 /// sixth of the TTL, the next member is tried while earlier attempts stay in flight, so that a slow
-/// response still counts.
+/// response still counts. Announces `Suspended` at the first failure, and `Connected` if the
+/// session then recovers.
 async fn renew_once(session: &SessionCore) {
     let deadline = session.deadline();
     let pool = session.client.pool();

@@ -343,6 +343,7 @@ impl SessionCore {
     }
 
     /// Waits for the work under the session's grants to stop, then ends the session on the server.
+    /// If the work does not stop in time, fails and leaves the session to expire.
     async fn close_on_server(&self) -> Result<(), Error> {
         if self.is_closed_on_server() {
             return Ok(());

@@ -96,6 +96,7 @@ impl IntoFuture for WatchBuilder {
             };
 
             // A watch with a start revision misses nothing, however late its stream is opened.
+            // Revision 0 means the current revision, which only the server can determine.
             if watch.create.start_revision == 0 {
                 watch.wait_until_created().await?;
             }
@@ -292,6 +293,7 @@ impl Watch {
 
         // If the compacted revisions are known to contain no events, resume after them.
         let resume_at = self.progress.revision_at_open + 1;
+        // A `compact_revision` of 0 means that the response does not report a compaction.
         let is_gap_empty = (1..=resume_at).contains(&response.compact_revision);
         if is_gap_empty && resume_at > self.create.start_revision {
             self.create.start_revision = resume_at;
@@ -327,6 +329,7 @@ impl Watch {
             return;
         }
 
+        // A response without events reports progress. It also shows that the member responds.
         let is_progress = response.events.is_empty();
         self.progress.pending_requests = 0;
         if !is_progress {

@@ -48,6 +48,7 @@ async fn read<P: LeaseKeys>(
     items.sort_by_key(|item| item.acquisition_id);
     for items in items.chunk_by(|a, b| a.acquisition_id == b.acquisition_id) {
         let mut acquisition = describe(items);
+        // A leader's entry also carries the election's pending handover request.
         if let [Item { role: Role::Leader, name, .. }] = items {
             let handover =
                 read_at(primitives, (election::handover_key(root, name), Vec::new()), revision).await?;

@@ -109,6 +109,8 @@ impl<P: Primitives> Campaign<P> {
     }
 
     /// Returns the next event and its revision, or `None` after [`Event::Ended`]. Cancel-safe.
+    /// Before it reports a deposition, deletes the key that records it. A reconciling campaign also
+    /// runs due transitions while it waits.
     pub async fn next(&mut self) -> Result<Option<(i64, Event)>, Failure> {
         loop {
             // The event is removed from the queue only after this await, for cancel safety.
@@ -141,7 +143,8 @@ impl<P: Primitives> Campaign<P> {
         }
     }
 
-    /// Applies a watched change and queues the resulting campaign event, if any.
+    /// Applies a watched change and queues the resulting campaign event, if any. For a reconciling
+    /// campaign, also schedules a reconciliation after a deletion.
     fn apply(&mut self, change: &Change) {
         self.revision = change.revision;
         // A deleted key may be an expired session or timer, which can make a transition due.
@@ -253,7 +256,7 @@ impl CandidateTracker {
     }
 
     /// Applies a change to a waiting candidate. Returns an event if the change elects the
-    /// candidate.
+    /// candidate. If its key was deleted without an election, sets the phase to `Gone`.
     fn apply_while_waiting(&mut self, keys: &Keys, change: &Change) -> Option<Event> {
         let candidate_role = KeyRole::Candidate { id: self.id.clone(), session: self.session };
         let candidate_deleted =

@@ -59,6 +59,7 @@ impl<P: Primitives> Elections<P> {
         validate::campaign(request)?;
         let id = &request.candidate_id;
         let session = request.session_id;
+        // The id 0 marks an untracked acquisition, which matches any existing candidacy.
         let tracked = request.acquisition_id != 0;
         let is_same_acquisition =
             |candidate: &Candidate| !tracked || candidate.acquisition_id == request.acquisition_id;
@@ -147,7 +148,8 @@ impl<P: Primitives> Elections<P> {
         step.run(&self.primitives).await.map(|_| ())
     }
 
-    /// Updates a waiting candidate's data.
+    /// Updates a waiting candidate's data. Changes nothing if the candidate leads, is missing, or
+    /// already has an equal or greater sequence number.
     pub async fn update_candidate(
         &self,
         request: &UpdateCandidateRequest,
@@ -199,7 +201,7 @@ impl<P: Primitives> Elections<P> {
         }
     }
 
-    /// Ends a candidacy in any state.
+    /// Ends a candidacy in any state. A leader resigns, and a waiting candidate leaves the queue.
     pub async fn withdraw(&self, request: &WithdrawRequest) -> Result<WithdrawResponse, Error> {
         validate::candidate(&request.name, &request.candidate_id, request.session_id)?;
         let keys = self.keys(&request.name);
@@ -285,7 +287,7 @@ pub(super) fn stand_response(keys: &Keys, state: &State, id: &str, session: i64)
 
 /// Builds the transaction that creates the candidate's key, provided that the candidate is neither
 /// waiting nor leading. Also stores the default policy if there is none, because elections are
-/// listed by their policy keys.
+/// listed by their policy keys. Deletes the record of this candidate's earlier deposition.
 fn create_candidate_txn(keys: &Keys, state: &State, request: &CampaignRequest) -> TxnRequest {
     let candidate = Candidate {
         id: request.candidate_id.clone(),

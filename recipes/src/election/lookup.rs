@@ -59,6 +59,7 @@ impl<P: Primitives> Elections<P> {
         let keys = self.keys(&request.name);
         let state = self.read(&keys).await?;
 
+        // An unset limit selects the default, and an unset `before_epoch` the newest terms.
         let limit = if request.limit <= 0 { HISTORY_PAGE } else { request.limit.min(HISTORY_PAGE_MAX) };
         let requested_end = if request.before_epoch <= 0 { i64::MAX } else { request.before_epoch };
         let end_epoch = requested_end.min(state.epoch() + 1);

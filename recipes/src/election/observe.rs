@@ -161,7 +161,8 @@ impl TermTracker {
     }
 
     /// Returns the events that have not been reported yet, given a snapshot of the election: the
-    /// `past` terms in epoch order, the `latest` term, and whether a leader key exists.
+    /// `past` terms in epoch order, the `latest` term, and whether a leader key exists. Records the
+    /// returned events as reported.
     pub(super) fn replay(
         &mut self,
         past: &[ElectionTerm],

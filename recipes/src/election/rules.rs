@@ -183,6 +183,7 @@ fn due_with_leader(state: &State, term: &ElectionTerm) -> Option<Transition> {
     let Some(StoredValue { value: handover, .. }) = &state.handover else {
         return due_preemption(state, term);
     };
+    // A switchover applies only to the term in which it was requested.
     if handover.epoch != term.epoch {
         return Some(abort_handover(Reason::Superseded));
     }
@@ -281,8 +282,10 @@ fn fill_vacancy(state: &State) -> Transition {
     elect_successor(state)
 }
 
-/// Builds the transition that removes a deposed or killed leader. `by` names the requester.
+/// Builds the transition that removes a deposed or killed leader. `by` names the requester. Elects
+/// a successor in the same transition if neither a revocation nor a lock delay has to be awaited.
 fn remove_leader(state: &State, ending: Ending, by: &str, skip_delay: bool) -> Transition {
+    // The id 0 marks an untracked acquisition, for which no revocation is recorded.
     let tracked = state.last_leader().is_some_and(|leader| leader.acquisition_id != 0);
     let cause = if ending.end == End::Deposed { Cause::Deposed } else { Cause::Killed };
     let revocation = state.leading().filter(|_| tracked).map(|term| Revocation {

@@ -105,6 +105,7 @@ impl State {
         }
 
         state.policy = Policy::from_message(policy);
+        // Only the leader key of the latest term counts.
         state.has_leader =
             leader_epoch.is_some() && leader_epoch == state.last.as_ref().map(|last| last.value.epoch);
         state.candidates.sort_by_key(|candidate| sort_key(&candidate.value));
@@ -224,6 +225,8 @@ impl State {
 }
 
 impl Policy {
+    /// Converts the stored policy, if any. A grace period or history length of 0 selects the
+    /// default.
     pub(super) fn from_message(policy: Option<ElectionPolicy>) -> Policy {
         let is_stored = policy.is_some();
         let policy = policy.unwrap_or_default();

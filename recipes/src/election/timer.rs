@@ -36,7 +36,8 @@ pub(super) async fn obtain_lease<P: Primitives>(
 }
 
 /// Grants the timer's lease, or renews it if another caller already granted it. Returns false if
-/// the id belongs to another lease.
+/// the id belongs to another lease. Also returns false after [`ATTEMPTS_PER_ID`] attempts that
+/// neither granted nor renewed it.
 async fn grant_or_renew<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result<bool, Failure> {
     for _ in 0..ATTEMPTS_PER_ID {
         match primitives.grant(lease, ttl_s).await {

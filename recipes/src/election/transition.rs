@@ -98,6 +98,8 @@ impl Transition {
         self.start_term(keys, state, &mut success);
         self.switch_over(keys, state, &mut success);
 
+        // A timer runs while its key exists. An open timer has no lease here, so it cannot expire
+        // yet.
         for ((timer, _), lease) in self.timers.iter().zip(leases) {
             success.push(ops::put_text(keys.timer(*timer), &state.epoch().to_string(), *lease));
         }
@@ -188,6 +190,7 @@ impl Transition {
         success.push(ops::put(keys.past_term(record.epoch), &record, NO_LEASE));
 
         // Trim the history.
+        // Epochs start at 1, so there is nothing to delete until `oldest` exceeds that.
         let oldest = record.epoch + 1 - state.policy.history_terms;
         if oldest > 1 {
             success.push(ops::delete_range((keys.past_term(0), keys.past_term(oldest))));

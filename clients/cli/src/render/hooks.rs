@@ -49,7 +49,8 @@ impl Hooks {
         self.run(command, &program.to_string_lossy()).await
     }
 
-    /// Runs a command to its end, or kills it with its children after the timeout.
+    /// Runs a command to its end, or kills it with its children after the timeout. Without a
+    /// timeout, only warns about a slow command. Fails unless the command exits successfully.
     async fn run(&self, mut command: Command, name: &str) -> Result<(), Failure> {
         let cannot_run = |error| Failure::failed(format!("cannot run {name}: {error}"));
         // Without a timeout the command stays in our process group, where Ctrl-C reaches it.

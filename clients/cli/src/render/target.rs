@@ -180,6 +180,8 @@ fn is_stdout(path: &Path) -> bool {
     stdout.is_ok() && rustix::fs::stat(path).map(identify) == stdout
 }
 
+/// Writes and syncs a temporary file in the directory of `path`. If `path` exists, the copy gets
+/// its attributes where possible.
 fn stage_beside(path: &Path, content: &[u8]) -> io::Result<Staged> {
     let existing = match path.metadata() {
         Err(error) if error.kind() == ErrorKind::NotFound => None,

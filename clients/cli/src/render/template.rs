@@ -62,6 +62,7 @@ pub async fn render_file(path: &Path, values: &Arc<Values>) -> Result<Vec<u8>, F
 }
 
 fn render(source: &[u8], lookup: Lookup) -> Result<Vec<u8>, String> {
+    // These are the byte-order marks of UTF-16.
     if source.starts_with(b"\xff\xfe") || source.starts_with(b"\xfe\xff") {
         return Err("the template is encoded in UTF-16; save it as UTF-8".to_owned());
     }

@@ -102,6 +102,7 @@ fn file_version(path: &std::path::Path) -> FileVersion {
 fn key_ranges(dependency: &Dependency) -> Vec<KeyRange> {
     let below = |segments: &[&str]| prefix_range(Root::server().below(segments).0);
     match dependency {
+        // Appending a zero byte gives the next possible key, so the range has only `key`.
         Dependency::Key(key) => vec![(key.clone(), [key, &[0][..]].concat())],
         Dependency::Keys(prefix) => vec![prefix_range(prefix.clone())],
         Dependency::Service(name) => vec![below(&["registry", name])],
@@ -123,6 +124,7 @@ fn prefix_range(prefix: Vec<u8>) -> KeyRange {
 }
 
 /// Waits for a change after `revision` in any of the sorted ranges, or for a failure of a watch.
+/// Never returns if there are no ranges.
 async fn wait_for_change(client: &Client, ranges: &[KeyRange], revision: i64) {
     let Some((first_key, _)) = ranges.first() else { return std::future::pending().await };
 

@@ -77,6 +77,7 @@ impl Values {
         let (value, revision) = result.inspect_err(|failure| {
             state.outage = failure.had_no_response().then(|| failure.to_string());
         })?;
+        // Revision 0 means that no read has pinned a revision yet.
         if state.revision == 0 {
             state.revision = revision;
         }

@@ -130,7 +130,8 @@ impl Control {
         Ok(Control { lines: BufReader::new(tokio::net::UnixStream::from_std(socket)?).lines(), writer })
     }
 
-    /// Returns the next message, or `None` once the other process is gone. Cancel-safe.
+    /// Returns the next message, or `None` once the other process is gone. Cancel-safe. Skips lines
+    /// that cannot be decoded.
     pub async fn next<M: Message>(&mut self) -> Option<M> {
         while let Ok(Some(line)) = self.lines.next_line().await {
             if let Some(message) = M::decode(&line) {

@@ -45,6 +45,7 @@ fn with_suffix(stem: &Path, suffix: &str) -> PathBuf {
 pub fn read(path: &Path) -> Result<Option<String>, Failure> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())),
+        // A dangling symbolic link is an error, so that it is not replaced by a new file.
         Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => Ok(None),
         Err(error) => Err(Failure::failed(format!("cannot read {}: {error}", path.display()))),
     }

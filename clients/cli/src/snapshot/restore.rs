@@ -63,6 +63,7 @@ pub struct Restore {
 
 impl Restore {
     pub fn run(self) -> Result<(), Failure> {
+        // The revision is raised by default, so only an explicit 0 skips no revisions.
         if self.bump_revision != Some(0) && !self.mark_compacted {
             let text = "--bump-revision requires --mark-compacted, or watchers would wait for skipped revisions; \
                         pass --mark-compacted=true or --bump-revision=0";

@@ -39,6 +39,8 @@ impl BackupName {
         BackupName { cluster: ClusterId(cluster).to_string(), time, revision }
     }
 
+    /// Parses a file name. Returns `None` unless it is exactly in the form that this module
+    /// generates.
     fn parse(file_name: &str) -> Option<BackupName> {
         let (cluster, rest) = file_name.strip_prefix("tenure-")?.strip_suffix(".db")?.split_once('-')?;
         let (time, revision) = rest.split_once('-')?;
@@ -92,8 +94,9 @@ impl<'a> Rotation<'a> {
     }
 
     /// Deletes the oldest backups of the cluster, so that `keep` remain. Only backups older than
-    /// `saved` are deleted, so concurrent runs cannot delete each other's, and neither can a run whose
-    /// clock was set back.
+    /// `saved` are deleted, so concurrent runs cannot delete each other's, and neither can a run
+    /// whose clock was set back. A backup with a higher revision than `saved` is kept, with a
+    /// warning.
     pub fn prune(&self, saved: &BackupName) -> Result<(), Failure> {
         let file_names = self.file_names()?;
         let names = file_names.iter().filter_map(|name| BackupName::parse(name));

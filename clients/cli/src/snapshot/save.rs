@@ -74,6 +74,7 @@ impl Save {
 
         let report = target.reporter();
         let Saved { revision, name } = target.finish()?;
+        // Only a rotated backup has a generated name. `self.file` is then its directory.
         let path = name.as_ref().map_or_else(|| self.file.clone(), |name| self.file.join(name.file_name()));
         report(&format!(
             "saved {} from {source}: revision {revision}, {}, verified, in {:.1} s",

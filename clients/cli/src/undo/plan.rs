@@ -82,6 +82,7 @@ pub async fn read(client: &Client, scope: &Scope, revision: i64) -> Result<Vec<S
 pub fn exceeds_limit(error: &Error) -> bool {
     let Error::Refused { code, text, .. } = error else { return false };
     match code {
+        // A full database has the same code, but a smaller request does not help there.
         Code::ResourceExhausted => !text.contains("database space exceeded"),
         _ => text.contains("too many operations") || text.contains("too large"),
     }
@@ -226,6 +227,7 @@ impl<'a> KeyPages<'a> {
         KeyPages { kv, remaining: Some(range.clone()), revision, buffered: VecDeque::new() }
     }
 
+    /// Returns the next key without its value, and reads another page when the buffer is empty.
     async fn next(&mut self) -> Result<Option<KeyValue>, Error> {
         if self.buffered.is_empty()
             && let Some(Range { start, end }) = self.remaining.take()
