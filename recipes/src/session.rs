@@ -125,6 +125,8 @@ async fn write_record<P: Primitives>(
 ) -> Result<(Option<Session>, i64), Failure> {
     let put_record = put(session_key(root, session.id), session, session.id);
     let mut txn = TxnRequest { success: vec![put_record], ..TxnRequest::default() };
+    // Deduplicate by client key. The first session stores a copy of its record at `opened_key`, on
+    // its own lease. While that key exists, the transaction reads it and writes nothing.
     if !session.client_key.is_empty() {
         let key = opened_key(root, &session.client_key);
         txn.compare.push(absent(&key));

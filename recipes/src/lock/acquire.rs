@@ -214,6 +214,7 @@ impl<P: Primitives> Call<'_, P> {
     /// conflict, unless the keys are only leftovers of an ended grant.
     async fn resume(&self, request: &LockRequest, revision: i64) -> Result<Attempt<Acquired>, Error> {
         let Call { primitives, root, .. } = *self;
+        // Only a request with an acquisition id is tracked.
         let untracked = request.acquisition_id == 0;
 
         match read_claim(primitives, root, &request.owner, &request.locks, Freshness::AtLeast(revision))
@@ -274,7 +275,8 @@ impl<P: Primitives> Call<'_, P> {
         Err(used_id_error.into())
     }
 
-    /// Returns the index of the first lock that is not available.
+    /// Returns the index of the first lock that is not available. A lock with waiters counts as
+    /// unavailable, so that a new request cannot overtake them.
     async fn first_unavailable(
         &self,
         request: &LockRequest,
@@ -329,6 +331,7 @@ impl<P: Primitives> Call<'_, P> {
     }
 
     /// Joins the queues or reports [`Acquired::Busy`], because the lock at `index` is unavailable.
+    /// If an overdue transition changes the lock first, returns [`Attempt::Retry`] instead.
     async fn handle_unavailable(
         &self,
         step: Step,
@@ -386,7 +389,8 @@ impl<P: Primitives> Call<'_, P> {
         self.enqueue(step, request, snapshot, Urgency::Deferrable).await
     }
 
-    /// Adds a queue entry for each requested lock to `step` and commits it.
+    /// Adds a queue entry for each requested lock to `step` and commits it. Fails if a queue is
+    /// full.
     async fn enqueue(
         &self,
         mut step: Step,

@@ -92,6 +92,7 @@ impl<P: Primitives> Conversion<'_, P> {
         if held.holding.mode() == mode {
             return Ok(respond(Converted::Granted { grant: self.describe_grant(&held), revision }));
         }
+        // An upgrade requires that this is the only holder and that no lock delay is running.
         if is_upgrade && (stored.record.holders > 1 || stored.record.delay_lease != 0) {
             return Ok(respond(Converted::Busy { grant: self.describe_grant(&held), revision }));
         }
@@ -121,6 +122,7 @@ impl<P: Primitives> Conversion<'_, P> {
 
         held.holding.set_mode(self.mode);
         if self.mode == LockMode::Exclusive {
+            // The upgrade created the other holder key, so this revision is the new token.
             held.switch_holder_key(revision);
         }
         Ok(Attempt::Done(Converted::Granted { grant: self.describe_grant(&held), revision }))

@@ -183,6 +183,7 @@ pub(super) fn decode_holder(root: &Root, kv: &KeyValue) -> Result<LockHolder, Fa
     Ok(describe_holder(owner, kv.create_revision, holding))
 }
 
+/// Builds the API message for a holder. The lease times are unknown without a lease lookup.
 pub(super) fn describe_holder(owner: Owner, token: i64, holding: LockHolding) -> LockHolder {
     LockHolder {
         session_id: owner.session,

@@ -82,6 +82,7 @@ async fn leave_one<P: Primitives>(
     for attempt in 0..ATTEMPTS_MAX {
         let (claim, _) = read_claim(primitives, root, owner, &spec, Freshness::Linearizable).await?;
         match claim {
+            // Any earlier attempt found a grant or a waiter, or it would have returned here.
             Claim::Nothing | Claim::Mixed => return Ok(attempt > 0),
             Claim::Held(held) => {
                 let token = held.first().map_or(0, |held| held.token);
@@ -154,6 +155,7 @@ struct Call<'a, P> {
 
 impl<P: Primitives> Call<'_, P> {
     /// Releases the grant, retrying after conflicts. The first attempt uses a possibly stale read.
+    /// Returns the revision, or `None` if the grant had already ended.
     async fn run(&self) -> Result<Option<i64>, Error> {
         let mut freshness = Freshness::Serializable;
         let mut maybe_committed = false;

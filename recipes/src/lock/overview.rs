@@ -58,6 +58,7 @@ pub async fn list<P: Primitives>(
         revision = revision.max(found.revision);
         freshness = Freshness::AtLeast(found.revision);
 
+        // A lock's keys have the form `<kind>/<name>/...`.
         let next = found
             .take_one()
             .and_then(|kv| root.segments(&kv.key))

@@ -225,6 +225,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
             }
             LockMode::Shared => {}
             LockMode::Permits => {
+                // A capacity of 0 means that the record has none yet.
                 if record.capacity == 0 {
                     record.capacity = capacity;
                 }
@@ -248,6 +249,7 @@ impl<'a, P: Primitives> Plan<'a, P> {
     /// Grants the lock to waiters in queue order until one is blocked. A waiter that requested
     /// several locks is granted all of them together.
     pub async fn promote(&mut self, name: &str) -> Result<(), Failure> {
+        // The locks whose queues remain to be served.
         let mut due = BTreeSet::from([name.to_owned()]);
         while let Some(name) = due.pop_first() {
             self.record(&name).more = false;

@@ -80,6 +80,7 @@ pub async fn set_policy<P: Primitives>(
     Err(contention_error(name).into())
 }
 
+/// Adds the write of the policy to `step`. The default policy is stored by deleting the key.
 fn write_policy(step: &mut Step, root: &Root, name: &str, policy: &LockPolicy) {
     let key = Keys::new(root, name).policy();
     if *policy == LockPolicy::default() {

@@ -138,7 +138,7 @@ pub(super) async fn is_overdue<P: Primitives>(
 }
 
 /// Builds the transaction that removes lost holders, ends or starts a lock delay, and promotes
-/// waiters.
+/// waiters. The lease of a new delay is granted at once, before the transaction runs.
 async fn plan_due_transition<P: Primitives>(
     primitives: &P,
     root: &Root,
@@ -180,7 +180,7 @@ async fn plan_due_transition<P: Primitives>(
 
 /// Adds a lock delay of `delay_s` to the plan, unless a longer delay is in progress.
 /// `record_revision` is the modification revision of the lock's record, and makes the lease id
-/// unique to this delay.
+/// unique to this delay. Grants that lease at once, even if the plan is never committed.
 pub(super) async fn begin_delay<P: Primitives>(
     primitives: &P,
     plan: &mut Plan<'_, P>,
@@ -201,6 +201,7 @@ pub(super) async fn begin_delay<P: Primitives>(
     // TTL.
     let lease = derived_lease(&[&keys.delay(), &record_revision.to_be_bytes(), &delay_s.to_be_bytes()]);
     match primitives.grant(lease, delay_s).await {
+        // If the lease was not granted after all, the transaction fails with `LeaseUnknown`.
         Ok(_) | Err(Failure::Unknown(_)) => {}
         // Another caller created the lease. Renewing it can extend the delay, never shorten it.
         Err(Failure::LeaseExists) => {
@@ -223,7 +224,8 @@ async fn is_delay_over<P: Primitives>(
     Ok(found.take_one().is_none())
 }
 
-/// Returns the recorded holders that have neither a holder key nor a barrier.
+/// Returns the recorded holders that have neither a holder key nor a barrier. Returns at most
+/// `LOST_HOLDERS_PER_TXN` of them.
 async fn find_lost_holders<P: Primitives>(
     primitives: &P,
     root: &Root,

@@ -148,7 +148,8 @@ impl<P: Primitives> Call<'_, P> {
         Err(contention_error(name))
     }
 
-    /// Plans the end of a grant. `record_revision` is the revision of the lock's record.
+    /// Plans the end of a grant. `record_revision` is the revision of the lock's record. An
+    /// untracked grant's lock delay gets its lease at once, before the plan is committed.
     async fn plan_revocation(
         &self,
         plan: &mut Plan<'_, P>,

@@ -67,7 +67,8 @@ pub fn watch<P: Primitives>(
 }
 
 impl<P: Primitives> LocksWatch<P> {
-    /// Returns the next message. Cancel-safe.
+    /// Returns the next message. Cancel-safe. After a compaction, sends the whole state again, with
+    /// `reset` set in the first batch.
     pub async fn next(&mut self) -> Result<LockUpdate, Failure> {
         loop {
             // Send the initial state first, in batches.

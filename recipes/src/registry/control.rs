@@ -51,7 +51,8 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
-    /// Reads the instance and makes one attempt to apply `change`.
+    /// Reads the instance and makes one attempt to apply `change`. If the instance has no record,
+    /// the change can only end a saved override.
     async fn try_set_instance(
         &self,
         request: &SetInstanceRequest,
@@ -68,6 +69,7 @@ impl<P: Primitives> Registry<P> {
         if record == stored.record {
             return Ok(Attempt::Done(response_with_instance(revision, Outcome::Set, current)));
         }
+        // An `if_revision` of 0 makes the change unconditional.
         if request.if_revision != 0 && request.if_revision != stored.kv.mod_revision {
             return Ok(Attempt::Done(response_with_instance(revision, Outcome::Changed, current)));
         }
@@ -96,7 +98,7 @@ impl<P: Primitives> Registry<P> {
                 transition.if_unchanged(&withdrawals, withdrawals_kv).put_empty(&withdrawals, NO_LEASE);
         }
         let (transition, timer_lease) = match change {
-            Change::Drain(_) => self.with_drain_timer(transition, request, &record).await?,
+            Change::Drain(_) => self.grant_drain_timer(transition, request, &record).await?,
             Change::Undrain(_) => (self.without_drain(transition, &request.service, &request.id), None),
             Change::Maintenance(_) | Change::Weight(_) => (transition, None),
         };
@@ -162,9 +164,10 @@ impl<P: Primitives> Registry<P> {
         }
     }
 
-    /// Adds the drain marker and the deadline timer to the transition. Also returns the timer's
-    /// lease.
-    async fn with_drain_timer(
+    /// Grants a lease that expires at the drain's deadline, and adds the drain marker and a timer
+    /// key on that lease to the transition. The lease exists even if the transition is never
+    /// committed, so it is returned for the caller to discard after a conflict.
+    async fn grant_drain_timer(
         &self,
         transition: Transition,
         request: &SetInstanceRequest,
@@ -184,6 +187,7 @@ impl<P: Primitives> Registry<P> {
         Ok((transition, Some(lease)))
     }
 
+    /// Returns the read revision and the instance's state, which is `None` without a valid record.
     async fn read_control_state(
         &self,
         service: &str,

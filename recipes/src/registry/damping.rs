@@ -51,6 +51,7 @@ impl Damping {
             return true;
         }
 
+        // Bound the memory. An evicted streak only has to start counting again.
         if self.streaks.len() >= STREAKS_MAX {
             self.streaks.pop_first();
         }

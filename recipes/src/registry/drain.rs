@@ -14,7 +14,8 @@ use crate::primitives::{Failure, Primitives};
 /// Default deadline in seconds.
 const DEFAULT_DEADLINE_S: i64 = 300;
 
-/// Starts a drain, unless the same one is in progress.
+/// Starts a drain, unless the same one is in progress. Replaces a different drain, except that a
+/// persistent drain yields only to another persistent one.
 pub fn begin(drain: &mut Option<Drain>, request: &Drain, unix_ms: i64) {
     // A process that drains itself before it exits must not cut an operator's drain short.
     if drain.as_ref().is_some_and(|active| active.persistent && !request.persistent) {

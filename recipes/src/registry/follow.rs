@@ -142,7 +142,8 @@ impl<P: Primitives> Follow<P> {
     }
 
     /// Loads the instances at revision `after`, or at the latest revision if `after` is 0. Returns
-    /// [`Update::Reset`] if the revision is not available.
+    /// [`Update::Reset`] if the revision is not available. Otherwise enters the snapshot state and
+    /// returns `None`.
     async fn begin(&mut self, after: i64) -> Result<Option<Update>, Failure> {
         let loaded = self.registry.load(&self.range, after, Freshness::Linearizable).await;
         let (mirror, revision) = match loaded {

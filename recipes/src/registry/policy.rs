@@ -35,6 +35,7 @@ const REPORTS_MAX: u32 = 100;
 const DEREGISTER_AFTER_S_MAX: i64 = 30 * 86_400;
 
 impl Policy {
+    /// Builds the effective policy, in which a field of 0 selects its default.
     pub fn from_message(policy: &ServicePolicy) -> Policy {
         let i64_or = |value: i64, default: i64| if value > 0 { value } else { default };
         let u32_or = |value: u32, default: u32| if value > 0 { value } else { default };

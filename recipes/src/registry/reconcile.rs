@@ -202,7 +202,8 @@ impl<P: Primitives> Registry<P> {
         Ok(())
     }
 
-    /// Marks instances as lost, or restores them, in one transaction.
+    /// Marks instances as lost, or restores them, in one transaction. Saves the overrides of lost
+    /// instances, which may grant leases. A conflict is not reported.
     async fn rewrite_batch(
         &self,
         service: &str,

@@ -100,6 +100,7 @@ impl<P: Primitives> Registry<P> {
 
         let policy = Policy::from_stored(state.policy.as_ref());
         let mut requested_ttl_s = if registration.ttl_s > 0 { registration.ttl_s } else { policy.ttl_s };
+        // Health checks renew a remote instance, so its TTL must outlast their interval.
         if let Some(check) = check.filter(|_| registration.remote) {
             requested_ttl_s = requested_ttl_s.max(remote::ttl_min_s(&check));
         }
@@ -160,6 +161,7 @@ impl<P: Primitives> Registry<P> {
             let Some(renewed_ttl_s) = self.primitives.keep_alive(stored.record.lease).await? else {
                 return Ok(Attempt::Retry);
             };
+            // An instance on a session's lease has no TTL of its own, which is reported as 0.
             ttl_s = if stored.has_own_lease() { renewed_ttl_s } else { 0 };
         }
         Ok(Attempt::Done(register_response(*revision, outcome, instance, ttl_s)))
@@ -335,6 +337,7 @@ impl<P: Primitives> Registry<P> {
             }
             return Ok(committed);
         }
+        // Nothing to write: a tombstone covers this incarnation, or the request names none.
         if incarnation_of(state.tombstone.as_ref()) >= request.incarnation {
             return Ok(Some(state.revision));
         }
@@ -359,7 +362,7 @@ impl<P: Primitives> Registry<P> {
     }
 
     /// Returns a lease for the tombstone. The instance's own lease can be reused, as no one renews
-    /// it any more.
+    /// it any more. Renews a reused lease, and otherwise grants a new one.
     pub(super) async fn lease_for_tombstone(
         &self,
         stored: &StoredInstance,
