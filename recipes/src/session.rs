@@ -110,6 +110,7 @@ async fn grant<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result<
     match primitives.grant(lease, ttl_s).await {
         Err(Failure::LeaseExists) => match primitives.time_to_live(lease).await? {
             Some(ttl) => Ok(ttl.granted_s),
+            // The first attempt's lease has ended already, so nothing remains of this call.
             None => Err(Failure::Unavailable(outage)),
         },
         result => result,

@@ -100,7 +100,7 @@ impl<P: Primitives> Registry<P> {
 
         let policy = Policy::from_stored(state.policy.as_ref());
         let mut requested_ttl_s = if registration.ttl_s > 0 { registration.ttl_s } else { policy.ttl_s };
-        // Health checks renew a remote instance, so its TTL must outlast their interval.
+        // Health checks renew a remote instance, so their interval sets a minimum for its TTL.
         if let Some(check) = check.filter(|_| registration.remote) {
             requested_ttl_s = requested_ttl_s.max(remote::ttl_min_s(&check));
         }

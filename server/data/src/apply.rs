@@ -180,6 +180,7 @@ impl<'a> PendingWrites<'a> {
         }
     }
 
+    /// Appends writes, and indexes those of records for `find_record`.
     fn extend(&mut self, writes: Vec<Write>) {
         for write in writes {
             if matches!(write, Write::Record { .. }) {

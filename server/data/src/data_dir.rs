@@ -107,6 +107,7 @@ impl StoppedMember {
 }
 
 /// Reads the member identity from a data directory. Returns `None` if the directory is unused.
+/// Fails if it holds etcd's data or an unfinished restore.
 pub fn read_identity(path: &Path) -> Result<Option<Identity>, Error> {
     if path.join(ETCD_SUBDIR).is_dir() {
         return Err(Error::Etcd(path.to_owned()));

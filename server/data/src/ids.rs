@@ -53,6 +53,7 @@ impl fmt::Display for ClusterId {
     }
 }
 
+/// Hashes the URLs in sorted order, followed by `suffix`.
 fn hash_of_urls<U: AsRef<str>>(peer_urls: &[U], suffix: &str) -> u64 {
     let mut sorted: Vec<&str> = peer_urls.iter().map(AsRef::as_ref).collect();
     sorted.sort_unstable();

@@ -17,7 +17,8 @@ pub fn applied(store: &Store) -> Result<Applied, Fatal> {
     Ok(applied.unwrap_or_default())
 }
 
-/// Rebuilds the machine from the store.
+/// Rebuilds the machine from the store. A store without an applied position yields an empty
+/// machine.
 pub fn machine(store: &Store, record_bytes_max: usize) -> Result<Machine, Fatal> {
     if store.applied().is_none() {
         return Ok(Machine::new(record_bytes_max));

@@ -197,6 +197,7 @@ fn stored_members(membership: &Membership) -> Vec<(Bytes, Bytes)> {
 /// Leases restart with their full TTL, because renewals after the backup are unknown.
 fn restored_meta_value(key: &[u8], value: Bytes) -> Result<Option<Bytes>, backup::Error> {
     match key {
+        // The old cluster's members, alarms, proposal ids and restore marker do not carry over.
         [stored::MEMBER | stored::REMOVED | stored::ALARM | stored::PROPOSALS, ..] => Ok(None),
         stored::RESTORE_COMPLETED => Ok(None),
         [stored::LEASE, ..] => {

@@ -112,6 +112,7 @@ impl<F: FnMut(Bytes) -> bool> Stream<F> {
         }
     }
 
+    /// Sends a frame: the body's length (4 bytes), the kind (1), then the body.
     fn put_frame(&mut self, kind: Kind, body: &[u8]) {
         let mut frame = BytesMut::with_capacity(5 + body.len());
         frame.put_u32(body.len() as u32);

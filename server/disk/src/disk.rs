@@ -143,6 +143,7 @@ impl Disk for Files {
 
         self.create_dir(parent)?;
         match DirBuilder::new().mode(0o700).create(dir) {
+            // `AlreadyExists` is tolerated, because another process may have just created `dir`.
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }

@@ -435,6 +435,7 @@ fn persist_surviving_pages(
     }
 }
 
+/// Overwrites `content` at `offset`, first extending it with zeros if it is too short.
 fn write_into(content: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
     if bytes.is_empty() {
         return;

@@ -150,6 +150,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
+    /// Takes the next record from the current frame and counts it. Ids must ascend.
     fn read_record(&mut self) -> Result<Item, ReadError> {
         let offset = self.item_offset();
         let record_id = self.take_bytes(RecordId::ENCODED_LEN)?;
@@ -165,6 +166,7 @@ impl<R: Read> Reader<R> {
         Ok(Item::Record(record_id, bytes))
     }
 
+    /// Takes the next metadata pair from the current frame and counts it. Keys must ascend.
     fn read_pair(&mut self) -> Result<Item, ReadError> {
         let offset = self.item_offset();
         let key = self.take_prefixed()?;
@@ -212,7 +214,7 @@ impl<R: Read> Reader<R> {
         Ok(())
     }
 
-    /// Reads the next frame and returns its kind.
+    /// Reads the next frame and returns its kind. Leaves the frame's content in `self.body`.
     fn read_frame(&mut self) -> Result<u8, ReadError> {
         let offset = self.offset;
         // Layout: the body's length (4 bytes), the kind (1).
@@ -285,6 +287,7 @@ impl<R: Read> Iterator for Reader<R> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let item = self.read_item().transpose();
+        // End the iteration after its first error.
         if let Some(Err(_)) = item {
             self.stage = Stage::Ended;
         }

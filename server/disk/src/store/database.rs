@@ -59,7 +59,8 @@ pub(super) struct Database {
 }
 
 impl Database {
-    /// Opens the database at `path`, creating it if absent.
+    /// Opens the database at `path`, creating it if absent. First truncates a torn batch at the end
+    /// of the journal, and fails if that removes a batch that had been synced.
     pub fn open(path: &Path, options: &StoreOptions) -> fjall::Result<Database> {
         // fjall reads the working directory even for an absolute path, and panics if there is
         // none.
@@ -126,7 +127,8 @@ impl Database {
         })
     }
 
-    /// Commits the batches atomically: after a crash all or none are present.
+    /// Commits the batches atomically: after a crash all or none are present. They are not yet
+    /// durable on return. Blocks while flushes or merges are behind.
     pub fn commit(&self, batches: &[Arc<Batch>]) -> Result<(), Fatal> {
         self.health()?;
         self.throttle()?;
@@ -144,7 +146,8 @@ impl Database {
         Ok(())
     }
 
-    /// Commits one batch together with its applied position, without syncing.
+    /// Commits one batch together with its applied position, without syncing. Evicts the records
+    /// that it drops from the read cache.
     fn commit_one(&self, batch: &Batch) -> Result<(), Fatal> {
         let items = batch.records.len() + batch.meta.len() + 1;
         let mut writes = OwnedWriteBatch::with_capacity(self.database.clone(), items)

@@ -223,6 +223,7 @@ pub(super) fn set_aside(dir: &Path) -> Result<PathBuf, OpenError> {
     Ok(aside)
 }
 
+/// Locks `dir` until the returned file is dropped. Fails at once if it is already locked.
 fn lock(dir: &Path) -> Result<File, OpenError> {
     let path = dir.join(LOCK);
     let file = File::options()

@@ -273,6 +273,8 @@ impl Ingester {
         self.send(Message::Items(chunk))
     }
 
+    /// Passes a message to the install thread, blocking while its queue is full. If the thread has
+    /// exited, returns its error.
     fn send(&mut self, message: Message) -> Result<(), InstallError> {
         if let Some(sender) = &self.sender
             && sender.send(message).is_ok()

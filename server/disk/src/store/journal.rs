@@ -229,6 +229,7 @@ impl Batches<'_> {
 
         let items = &self.batch[START_BYTES..end];
         let trailer = &self.batch[end..];
+        // Layout: the `END` tag, the checksum of the items, then `TRAILER`.
         let is_complete = trailer[0] == END
             && trailer[1 + CHECKSUM_BYTES..] == *TRAILER
             && u64_at(trailer, 1) == xxhash_rust::xxh3::xxh3_64(items);

@@ -242,7 +242,8 @@ impl Shared {
         }
     }
 
-    /// Polls for `ready` or a failure. If pending, the task is woken after the next commit.
+    /// Polls for `ready` or a failure. If pending, the task is woken after the next commit. Also
+    /// wakes the store thread, so that the commit is not delayed.
     fn poll(&self, context: &Context<'_>, ready: impl Fn(&State) -> bool) -> Poll<Result<(), Fatal>> {
         let mut state = self.state.lock();
         if let Err(fatal) = state.engine.health() {

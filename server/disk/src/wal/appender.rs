@@ -84,6 +84,7 @@ impl Appender {
             let pages = &self.buffer[self.aligned_start..self.aligned_start + end.next_multiple_of(PAGE)];
             match direct.write_at(pages, page_offset) {
                 Ok(written) if written == pages.len() => {
+                    // Remember the last partial page, so that the next `write` need not read it.
                     self.end = page_offset + end as u64;
                     self.last_page = end - end % PAGE;
                     return Ok(());

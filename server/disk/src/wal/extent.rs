@@ -71,6 +71,7 @@ impl Extent {
         if is_empty {
             self.first = id.index;
         }
+        // `runs` holds only the first id of each sequence of entries from one leader and term.
         let same_leader = self.runs.back().is_some_and(|run| (run.term, run.node) == (id.term, id.node));
         if !same_leader {
             self.runs.push_back(id);

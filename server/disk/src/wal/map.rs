@@ -55,6 +55,7 @@ impl Map {
         }
     }
 
+    /// Records the position of the next entry in the newest segment.
     fn push_position(&mut self, index: u64, position: u32) {
         let entries = self.segments.back_mut().expect("a segment is started before its entries are added");
         if entries.positions.is_empty() {

@@ -89,6 +89,7 @@ impl Batch {
         let full_sectors = self.bytes.len() / SECTOR - 1;
         let offset = full_sectors * DATA + self.bytes.len() % SECTOR - HEAD;
 
+        // Layout: the kind (1 byte), the payload's length (4), the id (24).
         let mut head = [0; ENTRY_HEAD];
         head[0] = ENTRY;
         head[1..5].copy_from_slice(&(payload.len() as u32).to_le_bytes());
@@ -152,6 +153,7 @@ impl Batch {
     /// Appends bytes to the data areas, continuing in new sectors as needed.
     fn put(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
+            // The last byte of each sector is reserved for its mark.
             let capacity = SECTOR - 1 - self.bytes.len() % SECTOR;
             if capacity == 0 {
                 // Leave space for this sector's mark and the next sector's header.

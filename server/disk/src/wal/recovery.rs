@@ -81,7 +81,8 @@ pub(super) struct Recovered {
 /// Sector of a segment's first batch. Sector 0 is the segment's header.
 const FIRST_BATCH_SECTOR: u32 = 1;
 
-/// Recovers the log in `dir` by replaying its segments, and deletes leftover files.
+/// Recovers the log in `dir` by replaying its segments, and deletes leftover files. Also rewrites
+/// and syncs the last batch, which may not be durable yet.
 pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, OpenError> {
     let (segments, mut strays) = list_segments(disk, dir)?;
     let next_number = segments.last().map_or(1, |found| found.segment.number + 1);
@@ -157,7 +158,8 @@ fn list_segments(disk: &dyn Disk, dir: &Path) -> Result<(Vec<SegmentFile>, Vec<P
     Ok((found.collect::<Result<_, _>>()?, strays))
 }
 
-/// Reads the checkpoint in a segment's first batch.
+/// Reads the checkpoint in a segment's first batch. A segment whose first batch is incomplete has
+/// no checkpoint.
 fn read_checkpoint(segment: Segment) -> Result<SegmentFile, OpenError> {
     let mut sectors = Sectors::new(&segment)?;
     let mut stream = Vec::new();
@@ -257,7 +259,7 @@ impl Replay {
     }
 
     /// Replays a segment's batches up to the sector `limit`. The newest segment has no limit, and
-    /// is replayed up to its first incomplete batch.
+    /// is replayed up to its first incomplete batch. Leaves this segment as the active one.
     fn apply_segment(&mut self, found: &LogSegment, limit: Option<u32>) -> Result<(), OpenError> {
         let segment = &found.segment;
         let mut sectors = Sectors::new(segment)?;
@@ -432,7 +434,8 @@ enum BatchRead {
     Incomplete,
 }
 
-/// Reads the batch that starts at sector `start` into `stream`.
+/// Reads the batch that starts at sector `start` into `stream`. An unwritten sector makes the batch
+/// incomplete; a corrupt or out-of-sequence sector is an error.
 fn read_batch(
     segment: &Segment,
     sectors: &mut Sectors<'_>,

@@ -70,6 +70,7 @@ impl SegmentPool {
     }
 
     /// Starts preparing the next segment with size `bytes`, unless one is already requested.
+    /// Without a worker thread, prepares it before returning.
     pub fn request(&mut self, bytes: u64) {
         if self.requested {
             return;
@@ -91,6 +92,7 @@ impl SegmentPool {
     }
 
     /// Polls for the requested segment without blocking. Returns true if it is not ready yet.
+    /// Returns false if none was requested or the thread has exited.
     pub fn poll_preparing(&mut self) -> bool {
         if let PoolWorker::Thread { prepared, .. } = &self.worker
             && self.requested

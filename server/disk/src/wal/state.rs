@@ -208,7 +208,9 @@ impl Shared {
     }
 
     /// Queues entries without waking the writer thread. Returns true if the caller must call
-    /// [`Shared::wake`], because the writer is asleep and no other caller is about to wake it.
+    /// [`Shared::wake`], because the writer is asleep and no other caller is about to wake it. If
+    /// the log has stopped or the entries are invalid, calls `done` with the error at once and
+    /// returns false.
     pub fn append(&self, entries: Vec<(LogId, Bytes)>, done: Done) -> bool {
         let mut state = self.state.lock();
         let result = match &state.stopped {
@@ -264,6 +266,7 @@ impl Shared {
         }
     }
 
+    /// Records the committed id without waking the writer. It is saved with the next batch.
     pub fn save_committed(&self, committed: Option<LogId>) {
         let mut state = self.state.lock();
         if state.committed != committed {
@@ -338,7 +341,8 @@ impl Shared {
     }
 }
 
-/// Swaps the queue with the empty `spare`, and records whether the writer is now busy.
+/// Swaps the queue with the empty `spare`, and records whether the writer is now busy. Also takes
+/// an unsaved committed id. Returns `None` if there is no work.
 fn take(state: &mut State, spare: &mut Vec<Work>) -> Option<WriteBatch> {
     state.writing = state.has_work();
     if !state.writing {

@@ -144,7 +144,8 @@ impl Writer {
         self.spare_queue = work;
     }
 
-    /// Adds a change to the batch, or rejects it if the log has failed.
+    /// Adds a change to the batch, or rejects it if the log has failed. A large append may commit
+    /// the batch on the way.
     fn encode(&mut self, work: Work, shared: &Shared) {
         if let Some(failed) = &self.failed {
             if let Work::Append { done, .. } | Work::Vote { done, .. } = work {
@@ -197,6 +198,7 @@ impl Writer {
     }
 
     /// Writes and syncs the batch, then runs its callbacks. An I/O error stops the log permanently.
+    /// Also requests the next segment.
     fn commit(&mut self, shared: &Shared) -> io::Result<()> {
         if let Some(failed) = &self.failed {
             return Err(failed.error());
