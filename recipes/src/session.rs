@@ -110,6 +110,7 @@ async fn grant<P: Primitives>(primitives: &P, lease: i64, ttl_s: i64) -> Result<
     match primitives.grant(lease, ttl_s).await {
         Err(Failure::LeaseExists) => match primitives.time_to_live(lease).await? {
             Some(ttl) => Ok(ttl.granted_s),
+            // The first attempt's lease has ended already, so nothing remains of this call.
             None => Err(Failure::Unavailable(outage)),
         },
         result => result,
@@ -125,6 +126,8 @@ async fn write_record<P: Primitives>(
 ) -> Result<(Option<Session>, i64), Failure> {
     let put_record = put(session_key(root, session.id), session, session.id);
     let mut txn = TxnRequest { success: vec![put_record], ..TxnRequest::default() };
+    // Deduplicate by client key. The first session stores a copy of its record at `opened_key`, on
+    // its own lease. While that key exists, the transaction reads it and writes nothing.
     if !session.client_key.is_empty() {
         let key = opened_key(root, &session.client_key);
         txn.compare.push(absent(&key));
