@@ -42,6 +42,7 @@ impl Background {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, TaskAborted> {
+        // A simulation has no thread, so the job runs inline.
         let Some(jobs) = &self.0 else { return Ok(work()) };
 
         let (sender, receiver) = oneshot::channel();

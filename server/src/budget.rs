@@ -101,6 +101,7 @@ impl Budget {
         let reservation = Reservation(Some((self.clone(), ticket)));
         if let Some(granted) = granted {
             self.0.meters.delayed.increment(1);
+            // The ledger drops the sender if stalled clients have delayed the request for too long.
             granted.await.map_err(|_| Refused::Congested)?;
         }
 
@@ -126,7 +127,8 @@ impl Budget {
         }
     }
 
-    /// Advances the ledger by one tick, then cancels the stalled responses outside its lock.
+    /// Advances the ledger by one tick, then cancels the stalled responses outside its lock. Also
+    /// updates the metrics, and closes the connections that the ledger gives up on.
     fn tick(&self) {
         let meters = &self.0.meters;
         let mut ledger = self.0.ledger.lock();

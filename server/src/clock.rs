@@ -83,6 +83,7 @@ impl Clock for ManualClock {
     }
 }
 
+/// Reads a monotonic clock. On Linux, it includes the time for which the machine was suspended.
 fn monotonic_ms() -> u64 {
     #[cfg(target_os = "linux")]
     const CLOCK: rustix::time::ClockId = rustix::time::ClockId::Boottime;

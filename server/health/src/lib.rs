@@ -82,11 +82,13 @@ pub async fn probe(
     let result = tokio::time::timeout(timeout, attempt).await;
     match result {
         Ok(Err(error)) => Verdict::critical(root_cause(&*error)),
+        // A timeout counts only if there is no verdict yet.
         Ok(Ok(())) | Err(_) => verdict.unwrap_or_else(|| Verdict::timed_out(timeout)),
     }
 }
 
-/// Resolves `host`, and keeps the addresses that `allows` permits. Fails if none is left.
+/// Resolves `host`, and keeps the addresses that `allows` permits. Fails if none is left. `port`
+/// applies if the check's port is 0, which means unset.
 async fn resolve<'a>(
     check: &'a HealthCheck,
     host: &'a str,

@@ -29,7 +29,9 @@ pub fn parse_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, Str
     }
 }
 
-/// Performs the handshake, and verifies that the server's certificate is for `name`.
+/// Performs the handshake, and verifies that the server's certificate is for `name`. Trusts the
+/// certificates that the check lists, or else the system's CAs. With `skip_verify`, accepts any
+/// certificate.
 pub(crate) async fn connect(
     stream: TcpStream,
     name: &str,

@@ -90,7 +90,8 @@ impl Client {
         self.in_flight.is_none()
     }
 
-    /// Processes the response, and sends the next request unless `draining` is set.
+    /// Processes the response, and sends the next request unless `draining` is set. Gives up on a
+    /// request after 2 to 9 seconds, and switches members if the current one is not serving.
     pub fn tick(&mut self, now_ms: u64, members: &[Member], journal: &Journal, draining: bool) {
         if let Some((exchange, deadline_ms)) = self.in_flight {
             if now_ms >= deadline_ms {
@@ -235,7 +236,8 @@ impl Client {
         format!("{}-{}", self.number, self.sequence).into()
     }
 
-    /// Updates the client's state from a response, and schedules the next request.
+    /// Updates the client's state from a response, and schedules the next request. Switches members
+    /// if the result is unknown or the member has no leader.
     fn handle_reply(&mut self, reply: &Reply, now_ms: u64, member_count: usize) {
         self.next_ms = now_ms + self.rng.below(60);
         if let Some(revision) = reply.revision() {
@@ -267,6 +269,7 @@ impl Client {
                     }
                     Reply::Renewed { ttl_s } => *ttl_s <= 0,
                     Reply::Revoked { .. } => true,
+                    // These two refusals are temporary, and say nothing about the lease.
                     Reply::Refused(reason) => reason != "NoLeader" && reason != "Busy",
                     Reply::TimeToLive { granted_s, .. } => granted_s.is_none() || state.renewals == 0,
                     _ => false,

@@ -66,6 +66,7 @@ async fn send(handles: &MemberHandles, request: ClientRequest) -> Result<Reply, 
             let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
             let Written { response, revision, .. } =
                 writer.write(command(Operation::DeleteRange(delete))).await?;
+            // The impossible count -1 stands for a response of the wrong type.
             let count = if let Response::DeleteRange(result) = response { result.deleted } else { -1 };
             Reply::Deleted { revision: revision.0, count }
         }

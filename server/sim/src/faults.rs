@@ -162,6 +162,7 @@ impl Faults {
         }
     }
 
+    /// Chooses a fault and its parameters. The width of each match arm is the fault's weight.
     fn random_fault(&mut self, members: &[Member]) -> Fault {
         let count = members.len() as u64;
         let member = self.choose_target(members);

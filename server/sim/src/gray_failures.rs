@@ -90,6 +90,7 @@ impl Cluster {
     }
 
     #[track_caller]
+    /// Renews a lease once per second, and asserts that each renewal returns the full TTL.
     fn keep_alive(&mut self, member: usize, lease: i64, seconds: u64) {
         for _ in 0..seconds {
             let reply = self.request(member, ClientRequest::Renew { lease }, 100);
@@ -98,6 +99,7 @@ impl Cluster {
         }
     }
 
+    /// Blocks a member's store until the returned guard is dropped.
     fn hang_store(&self, member: usize) -> HungStore {
         let store = self.members[member].handles().unwrap().view.store().clone();
         let (release, released) = mpsc::sync_channel(0);

@@ -52,6 +52,7 @@ impl History {
             let machine = handles.view.machine();
             (machine.revision().0, machine.compacted().0)
         };
+        // An empty store is at revision 1, which has no events.
         let checked = self.checked.entry((member, run)).or_insert(1);
         if current <= *checked {
             return Ok(());

@@ -190,7 +190,7 @@ impl Member {
         self.process.as_ref().is_some_and(|process| process.frozen_until_ms > 0)
     }
 
-    /// Runs the member up to this simulated time.
+    /// Runs the member up to this simulated time. Does nothing while the member is down or frozen.
     pub fn step(&mut self, now_ms: u64) {
         let rate_ppm = self.rate_ppm;
         let Some(process) = &mut self.process else { return };

@@ -367,6 +367,7 @@ impl NetworkState {
         }
     }
 
+    /// Queues a packet for delivery after the link's delay. Drops it if the pipe is gone.
     fn send(&mut self, pipe: u64, packet: Packet) {
         let Some((from, to)) = self.pipes.get(&pipe).map(|pipe| (pipe.from, pipe.to)) else { return };
         let due_ms = self.arrival_ms(from, to);

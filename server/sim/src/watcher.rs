@@ -106,7 +106,8 @@ impl Watcher {
     }
 }
 
-/// Records a watch's events in `segment` until the member ends the watch.
+/// Records a watch's events in `segment` until the member ends the watch. Stores the reason for the
+/// end there too. `drops_event` plants the bug of a lost event.
 async fn run_watch(
     handles: MemberHandles,
     prefix: &'static [u8],
@@ -116,6 +117,7 @@ async fn run_watch(
     let stream = handles.watches.open(None);
     let from = segment.lock().resume_revision();
     let interval = Interval::new(prefix, &prefix_end(prefix));
+    // The first watch has nothing to resume. Revision 0 starts it after the current revision.
     let mut spec = WatchSpec::new(interval, Revision(from.unwrap_or(0)));
     spec.progress_notify = true;
     let Ok(created) = stream.create(&spec) else {

@@ -244,6 +244,7 @@ impl World {
         }
     }
 
+    /// Advances the simulation by one millisecond, and checks the invariants.
     fn tick(&mut self, load: Load) -> Result<(), Violation> {
         self.now_ms += 1;
         time::set_now(self.now_ms);

@@ -70,6 +70,7 @@ impl AuthService {
     }
 
     /// Returns the hash for a new password. Clients may send a hash instead of the password.
+    /// `hashed` is that hash in base64, and is used only if `password` is empty.
     async fn hash_password(&self, password: String, hashed: &str) -> Result<Bytes, Status> {
         if !password.is_empty() || hashed.is_empty() {
             return self.credentials.passwords.hash(password).await.map_err(password_status);

@@ -92,7 +92,8 @@ impl Authenticator {
     }
 
     /// Identifies the caller by password or token, or by certificate if the request has neither.
-    /// Caches a valid token on the connection.
+    /// Caches a valid token on the connection. A wrong password is an error, whereas an invalid
+    /// token yields [`Caller::InvalidToken`].
     async fn identify(
         &self,
         headers: &HeaderMap,
@@ -120,7 +121,8 @@ impl Authenticator {
     }
 
     /// Validates a token, and waits until this member has applied the log index at which the token
-    /// was issued. Returns `None` for an invalid token.
+    /// was issued. Returns `None` for an invalid token. Renews the lease of a long-lived token in
+    /// the background.
     async fn verify_token(&self, value: &HeaderValue) -> Result<Option<Arc<Token>>, Error> {
         let text = value.as_bytes();
         let text = text.strip_prefix(BEARER).unwrap_or(text);
@@ -236,7 +238,8 @@ where
     }
 }
 
-/// Identifies the caller, checks the method's requirement and calls the service.
+/// Identifies the caller, checks the method's requirement and calls the service. Reports the caller
+/// to the audit log. A refused request gets an error response, and never reaches the service.
 async fn authenticate_and_call<S>(
     mut service: S,
     authenticator: Arc<Authenticator>,

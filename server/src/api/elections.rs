@@ -343,7 +343,8 @@ async fn next_election_event(observation: &mut Observation<LocalStore>) -> Resul
     }
 }
 
-/// Returns the next event of a transfer, or a progress event after [`PROGRESS_INTERVAL`].
+/// Returns the next event of a transfer, or a progress event after [`PROGRESS_INTERVAL`]. Returns
+/// `None` after the transfer's last event.
 async fn next_transfer_event(
     transfer: &mut TransferProgress<LocalStore>,
 ) -> Result<Option<TransferEvent>, Error> {
@@ -391,6 +392,7 @@ impl Candidacy {
     }
 
     /// Returns the next event for the candidate, or a progress event after [`PROGRESS_INTERVAL`].
+    /// Each event comes with its revision. Returns `None` after the campaign's last event.
     async fn next(&mut self) -> Result<Option<(i64, CampaignUpdate)>, Error> {
         match tokio::time::timeout(PROGRESS_INTERVAL, self.campaign.next()).await {
             Ok(event) => Ok(event?),
@@ -419,7 +421,8 @@ impl Drop for WithdrawGuard {
     }
 }
 
-/// Withdraws a candidate. Retries after failures such as a leader outage; a refusal is final.
+/// Withdraws a candidate. Retries after failures such as a leader outage; a refusal is final. Gives
+/// up after [`WITHDRAW_ATTEMPTS_MAX`] attempts, and the candidate then ends with its session.
 async fn withdraw_with_retries(elections: Elections, request: WithdrawRequest) {
     for _ in 0..WITHDRAW_ATTEMPTS_MAX {
         match elections.withdraw(&request).await {

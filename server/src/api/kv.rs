@@ -181,6 +181,7 @@ impl Kv for KvService {
         }
 
         self.quota.check_space(txn::put_bytes(&request)).await.map_err(status::from_error)?;
+        // Keep the client's transaction only if it had to be rewritten around reserved keys.
         let (operation, original) = match reserved::exclude_from_txn(&request)? {
             None => (request, None),
             Some(rewritten) => (rewritten, Some(request)),

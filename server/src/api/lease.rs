@@ -174,6 +174,7 @@ impl KeepAliveStream {
     }
 
     /// Renews a batch of leases. Returns the responses that are ready, and queues delayed renewals.
+    /// If any lease is denied or the renewal fails, returns a single error for the whole batch.
     async fn renew_batch(&mut self, batch: Vec<Result<LeaseKeepAliveRequest, Status>>) -> Responses {
         // Like etcd, the header shows the revision before the renewal.
         let header = self.caller.headers.at(self.caller.view.machine().revision());

@@ -66,6 +66,7 @@ impl Locks for LocksService {
             notify: request.notify,
         };
 
+        // A wait of zero makes a single attempt, and `None` waits without limit.
         let may_queue = wait != Some(Duration::ZERO);
         let mut pending = PendingAcquire::new(&store, request, may_queue, keep_place);
         let acquire = async { pending.acquire(wait).await.map_err(reason::from_error) };

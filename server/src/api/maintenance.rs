@@ -103,6 +103,7 @@ impl Maintenance for MaintenanceService {
             db_size: saturating_i64(size.total),
             db_size_in_use: saturating_i64(size.in_use),
             db_size_quota: self.quota.bytes_max().map_or(0, saturating_i64),
+            // In etcd's API, 0 means that there is no leader.
             leader: leadership.leader.filter(|_| !leadership.lost).unwrap_or(0),
             raft_index: progress.committed,
             raft_term: leadership.term,
@@ -144,6 +145,7 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
+        // Revision 0 selects the current revision, and so does a negative one.
         let revision = Revision(request.into_inner().revision.max(0));
         let _permit = self.full_scans.acquire().await;
 

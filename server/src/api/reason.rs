@@ -41,6 +41,7 @@ pub fn from_failure(failure: Failure) -> Status {
         Failure::Exhausted(_) => {
             with_reason(Code::ResourceExhausted, Reason::Quota.name(), text, HashMap::new())
         }
+        // Keep etcd's status if a new login would help, because clients recognize its code.
         Failure::Denied(message) => match super::status::needed_login(&message) {
             Some(refusal) => super::status::denied(refusal),
             None => with_reason(Code::PermissionDenied, "PERMISSION_DENIED", text, HashMap::new()),

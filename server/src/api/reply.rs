@@ -231,6 +231,7 @@ impl http_body::Body for WithTrailers {
     type Data = Bytes;
     type Error = Status;
 
+    /// Forwards the data frames, then ends the body with trailers that carry the gRPC status.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

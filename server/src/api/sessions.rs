@@ -172,12 +172,12 @@ impl Sessions for SessionService {
 
         // Resign and acknowledge revocations first, so that successors need not wait.
         self.resign(id).await.map_err(reason::from_error)?;
-        let lease_id = self.store.next_lease_id();
+        let end_record_lease = self.store.next_lease_id();
         let unix_ms = self.store.unix_ms();
         acquisitions::acknowledge_all(&self.store, &Root::server(), id, unix_ms)
             .await
             .map_err(reason::from_error)?;
-        let closed = session::close(&self.store, &Root::server(), lease_id, id, unix_ms).await;
+        let closed = session::close(&self.store, &Root::server(), end_record_lease, id, unix_ms).await;
         let closed = closed.map_err(reason::from_error)?;
         Ok(Response::new(CloseSessionResponse { header: self.header(), closed }))
     }
@@ -275,6 +275,7 @@ impl SessionService {
         changed?;
 
         let report = reports.read().await?;
+        // Only a session that has ended has no report.
         let ended = if report.is_none() { Some(self.end_record(session).await) } else { None };
         Ok(FollowSessionResponse { header: self.header(), report, ended })
     }
@@ -296,7 +297,8 @@ impl SessionService {
     }
 
     /// Renews the requested sessions. Returns a response for the renewals that completed
-    /// immediately, and the IDs of the sessions whose renewal is delayed.
+    /// immediately, and the IDs of the sessions whose renewal is delayed. Fails without renewing
+    /// any session if the request is invalid or the caller may not use all of them.
     async fn renew(
         &self,
         author: &Author,

@@ -110,7 +110,8 @@ impl Drop for QueueGuard {
 }
 
 /// Removes a disconnected caller's entry, by revoking its lease if the call created one. Retries to
-/// outlast a leader outage.
+/// outlast a leader outage. Gives up after [`DEQUEUE_ATTEMPTS_MAX`] attempts, and the entry then
+/// ends with its lease.
 async fn dequeue_with_retries(store: LocalStore, entry: QueuePlace, owned_lease: Option<i64>) {
     for _ in 0..DEQUEUE_ATTEMPTS_MAX {
         let result = match owned_lease {

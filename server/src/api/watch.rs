@@ -110,6 +110,7 @@ impl StreamState {
                     None => self.requests = None,
                 },
                 next = self.stream.next() => return self.to_response(next),
+                // The async block avoids creating a timer for streams without heartbeats.
                 () = async { tokio::time::sleep(HEARTBEAT_INTERVAL).await }, if self.wants_heartbeats => {
                     // A progress request may go unanswered, so send a separate heartbeat as well.
                     // The heartbeat carries no revision, because events may still be pending.

@@ -190,7 +190,8 @@ impl Ledger {
         }
     }
 
-    /// Records that the transport has dropped a frame.
+    /// Records that the transport has dropped a frame. Counts this as progress of the client, and
+    /// releases the frame's memory to waiting requests.
     pub fn record_sent(&mut self, ticket: Ticket, bytes: usize) {
         let Some(account) = self.accounts.get_mut(&ticket.client) else { return };
         account.idle_ticks = 0;
@@ -224,6 +225,7 @@ impl Ledger {
     }
 
     /// Returns up to `bytes` of a reservation to its class, and grants them to waiting requests.
+    /// Forgets the reservation once it is closed and has no buffered frames.
     fn release(&mut self, ticket: Ticket, bytes: usize) {
         let Some(account) = self.accounts.get_mut(&ticket.client) else { return };
         let share = &mut account.shares[ticket.class];

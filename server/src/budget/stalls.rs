@@ -27,7 +27,8 @@ pub struct Outcome {
 }
 
 impl Ledger {
-    /// Advances the time by one [`TICK`], and reclaims the memory of stalled responses.
+    /// Advances the time by one [`TICK`], and reclaims the memory of stalled responses. The caller
+    /// must run the cancellations and close the connections in the returned outcome.
     pub fn tick(&mut self) -> Outcome {
         let mut outcome = Outcome::default();
         let mut stalled = [0; CLASSES];

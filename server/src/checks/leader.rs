@@ -134,7 +134,7 @@ impl Leader {
         }
     }
 
-    /// Runs checks on a member. Returns `None` if it does not respond.
+    /// Runs checks on a member. Returns `None` if it is unknown, or the call fails or times out.
     async fn run_checks_on(&self, member: u64, targets: Vec<CheckTarget>) -> Option<Vec<CheckResult>> {
         if member == self.peers.local_id().0 {
             return Some(self.checker.run(&targets).await);
@@ -280,7 +280,7 @@ impl<'a> LeaderState<'a> {
         }));
     }
 
-    /// Returns the members that are not in backoff.
+    /// Returns the members that are not in backoff. Forgets the backoffs that have expired.
     fn available_members(&mut self, now_ms: u64) -> Vec<u64> {
         self.backoff_until_ms.retain(|_, until_ms| now_ms < *until_ms);
         let machine = self.leader.view.machine();

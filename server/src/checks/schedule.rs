@@ -222,7 +222,8 @@ impl Schedule {
         first(&self.checks).into_iter().chain(first(&self.heartbeats)).min()
     }
 
-    /// Returns up to `limit` checks that are due, each with the member that should run it.
+    /// Returns up to `limit` checks that are due, each with the member that should run it. An
+    /// instance is not due again until [`Self::record_result`] has rescheduled it.
     pub fn take_checks(&mut self, members: &[u64], limit: usize, now_ms: u64) -> Vec<(u64, Check)> {
         let mut due = Vec::new();
         while due.len() < limit
@@ -261,7 +262,9 @@ impl Schedule {
     ) -> Next {
         let instance =
             self.instances.get_mut(&check.key).filter(|entry| entry.incarnation == check.incarnation);
+        // The instance was removed or registered again while the check ran.
         let Some(instance) = instance else { return Next::Nothing };
+        // The response comes from the member that was tried last.
         let member = check.tried.last().copied().unwrap_or_default();
         let passed = response.as_ref().is_some_and(|result| result.health() == Health::Passing);
 
@@ -300,7 +303,8 @@ impl Schedule {
         self.conclude(check, now_ms)
     }
 
-    /// Schedules the next check of an instance.
+    /// Schedules the next check of an instance. The interval counts from the start of `check`, so a
+    /// slow check does not shift the schedule.
     fn reschedule(&mut self, check: &Check, now_ms: u64) {
         let Some(instance) = self.instances.get_mut(&check.key) else { return };
         self.checks.remove(&(instance.check_ms, check.key.clone()));
@@ -312,6 +316,7 @@ impl Schedule {
     /// Stores a check's best result, and decides whether to report it or to remove the instance.
     fn conclude(&mut self, check: Check, now_ms: u64) -> Next {
         let Some(instance) = self.instances.get_mut(&check.key) else { return Next::Nothing };
+        // Without a trusted result, the instance keeps its health.
         let Some((member, result)) = check.best else { return Next::Nothing };
 
         let is_same_reason =

@@ -155,6 +155,7 @@ fn collect_membership_flags(
 fn warn_ineffective_flags(limits: &LimitFlags, unsafe_flags: &UnsafeFlags, warnings: &mut Vec<String>) {
     let ineffective = [
         (
+            // Five seconds is the flag's default.
             limits.grpc_keepalive_min_time != Duration::from_secs(5),
             "grpc-keepalive-min-time",
             "clients are never disconnected for sending pings",

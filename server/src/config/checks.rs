@@ -31,6 +31,7 @@ impl CheckNetworks {
 /// Returns whether `address` is a routable unicast address, which excludes loopback and link-local.
 fn is_routed(address: IpAddr) -> bool {
     let is_special = match address {
+        // 0.0.0.0/8 means "this network", and is not a valid destination.
         IpAddr::V4(v4) => v4.is_link_local() || v4.is_broadcast() || v4.octets()[0] == 0,
         IpAddr::V6(v6) => v6.is_unicast_link_local() || embeds_v4(v6),
     };

@@ -96,6 +96,7 @@ pub(super) fn parse_namespace(text: &str) -> Result<String, String> {
     let segments = text.split('/').filter(|segment| !segment.is_empty());
     let prefix = segments.fold("/".to_owned(), |prefix, segment| format!("{prefix}{segment}/"));
 
+    // Keys under `/_tenure/` are reserved for the server's own services.
     if text.is_empty() || prefix.starts_with("/_tenure/") {
         return Err(format!(
             "invalid namespace {text:?}; expected `namespace` from patroni.yml, by default /service"

@@ -329,6 +329,7 @@ impl Sources {
             let text = format!("{} is not used: {} takes precedence", setting.origin, newer.origin);
             self.warnings.push(setting.with_location(text));
         } else {
+            // Only a setting from a file has a location, and keys in files have no dashes.
             let dashes = if setting.location.is_some() { "" } else { "--" };
             self.warnings
                 .push(setting.with_location(format!("{} is the old name of {dashes}{new}", setting.origin)));

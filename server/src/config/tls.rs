@@ -122,7 +122,8 @@ pub(super) fn parse_tls_flags(
     Ok((clients, peers))
 }
 
-/// Returns the TLS settings of the client port, or `None` if it has no certificate.
+/// Returns the TLS settings of the client port, or `None` if it has no certificate. Fails if a flag
+/// is set that could not take effect.
 fn client_tls(flags: &TlsFlags, protocol: &Protocol) -> Result<Option<Tls>, Error> {
     let pair = parse_key_pair("", &flags.cert_file, &flags.key_file)?;
     let identity = select_identity(pair, flags.auto_tls, flags.self_signed_cert_validity);
@@ -154,7 +155,8 @@ fn client_tls(flags: &TlsFlags, protocol: &Protocol) -> Result<Option<Tls>, Erro
     }))
 }
 
-/// Returns the TLS settings of the peer port, or `None` if it has no certificate.
+/// Returns the TLS settings of the peer port, or `None` if it has no certificate. Fails if a flag
+/// is set that could not take effect.
 fn peer_tls(flags: &TlsFlags, protocol: &Protocol) -> Result<Option<Tls>, Error> {
     let client_key_pair =
         parse_key_pair("peer-client-", &flags.peer_client_cert_file, &flags.peer_client_key_file)?;

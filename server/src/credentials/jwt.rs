@@ -150,6 +150,7 @@ impl Jwt {
         // Accept floating-point numbers, as etcd does, because some issuers write them.
         let number = |name: &str| claims.get(name)?.as_f64().map(|number| number as u64);
         let expires_s = number("exp")?;
+        // The optional claim `nbf` ("not before") is the start of the token's validity.
         if claims.get("nbf").is_some() && unix_s < number("nbf")? {
             return None;
         }

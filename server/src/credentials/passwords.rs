@@ -132,6 +132,7 @@ impl Passwords {
     }
 
     /// Runs `work` on a hashing thread, starting the threads if needed. Fails if the queue is full.
+    /// A failure of the threads is reported as `Busy` too.
     async fn run_in_background<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

@@ -49,6 +49,7 @@ impl Invariant for ElectionSafety {
 
 impl ElectionSafety {
     /// Records the leader that wrote an entry, and checks its order against adjacent entries.
+    /// `writer` is the leader's term and id, which must not decrease along the log.
     fn record_writer(&mut self, index: u64, writer: (u64, u64)) -> Result<(), String> {
         let before = self.writers.range(..index).next_back().map(|(index, writer)| (*index, *writer));
         let after = self.writers.range(index + 1..).next().map(|(index, writer)| (*index, *writer));

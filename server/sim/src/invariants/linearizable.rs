@@ -57,6 +57,7 @@ fn check_real_time_order(exchanges: &[Exchange]) -> Result<(), String> {
 
         let exchange = &exchanges[number];
         let floor = floors[number];
+        // A write must create a revision that no client has seen yet.
         let min_revision = if created_revision(exchange) { floor + 1 } else { floor };
         if revision < min_revision {
             return Err(format!("{exchange}; but a client had received revision {floor} before it was sent"));

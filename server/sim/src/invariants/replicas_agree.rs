@@ -63,6 +63,7 @@ impl ReplicasAgree {
 
 /// Returns a summary of a member's state: hashes of the readable history and of all other state.
 fn state_summary(probe: &MemberProbe) -> Result<String, String> {
+    // Revision 0 selects the current revision.
     let history = hash::history(probe.handles.view.clone(), Revision(0)).now_or_never();
     let history = history
         .ok_or("the history hash was not computed synchronously")?

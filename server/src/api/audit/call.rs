@@ -103,7 +103,9 @@ impl AuditedCall {
         let _ = tokio::time::timeout(REFUSED_REQUEST_TIMEOUT, read).await;
     }
 
-    /// Records the next bytes of the request body, before the handler sees them.
+    /// Records the next bytes of the request body, before the handler sees them. Once a request
+    /// that acts on a session is complete, also notes whether the session may belong to another
+    /// user.
     pub(super) fn record(&self, data: &[u8]) {
         let mut state = self.state.lock();
         let was_complete = state.request.is_complete();
@@ -155,7 +157,8 @@ impl AuditedCall {
         }
     }
 
-    /// Logs a denial within a stream. Without `request`, uses the stream's only message, if so.
+    /// Logs a denial within a stream. Without `request`, logs the stream's first message, unless
+    /// more have followed, because any of them may have been denied.
     pub(super) fn log_stream_denial(&self, request: Option<Json>, status: &Status) {
         let request = match (request, &self.state.lock().request) {
             (Some(json), _) => Rendered { json, is_truncated: false },

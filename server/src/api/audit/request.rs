@@ -62,7 +62,8 @@ impl Recording {
         Some(PREFIX_BYTES.saturating_add(length as usize))
     }
 
-    /// Renders as much of the first message as was recorded and fits into an entry.
+    /// Renders as much of the first message as was recorded and fits into an entry. Returns an
+    /// empty result if the message is compressed or its prefix is incomplete.
     pub fn render(&self, descriptor: &MessageDescriptor) -> Rendered {
         // The first byte of gRPC's prefix is the compression flag.
         let is_uncompressed = self.bytes.first() == Some(&0);
@@ -85,7 +86,8 @@ struct Filter {
 }
 
 impl Filter {
-    /// Returns a copy of an encoded message without secrets, shortened to fit the budget.
+    /// Returns a copy of an encoded message without secrets, shortened to fit the budget. Stops at
+    /// a malformed field or beyond [`DEPTH_MAX`], and then sets `is_truncated`.
     fn message(&mut self, mut input: &[u8], descriptor: &MessageDescriptor, depth: usize) -> Vec<u8> {
         let mut output = Vec::new();
         while !input.is_empty() {
@@ -123,6 +125,7 @@ impl Filter {
         let (content, rest) = input.split_at(length.min(input.len()));
         *input = rest;
 
+        // Unknown fields are dropped.
         let Some(field) = descriptor.get_field(number) else { return Some(()) };
         // The headers of health checks may hold credentials.
         let is_header = descriptor.full_name() == "tenure.v1.HealthCheck" && field.name() == "headers";

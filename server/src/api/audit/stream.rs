@@ -41,6 +41,7 @@ impl http_body::Body for AuditedBody {
     type Data = Bytes;
     type Error = Status;
 
+    /// Forwards the next frame, and logs a denial if the trailers carry one.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -144,6 +144,7 @@ pub fn stream_while_permitted<T: Send + 'static>(
 }
 
 /// Waits until a change of users or roles revokes the permission, and returns the error status.
+/// Also returns if the permission is missing from the start, or if checking it fails.
 async fn wait_for_denial(store: &LocalStore, author: &Author, claims: &Claims) -> Status {
     let mut changes = store.auth_changes();
     loop {

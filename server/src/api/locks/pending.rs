@@ -52,7 +52,8 @@ impl PendingAcquire {
     }
 
     /// Requests the locks and waits until they are granted, at most for `wait`; `None` waits
-    /// without limit.
+    /// without limit. After a timeout the caller is still queued, until [`Self::leave_queue`] is
+    /// called or `self` is dropped without `keep_place`.
     pub async fn acquire(&mut self, wait: Option<Duration>) -> Result<Outcome, Error> {
         let root = Root::server();
         let mut timeout = std::pin::pin!(async {
@@ -140,7 +141,8 @@ impl Drop for PendingAcquire {
     }
 }
 
-/// Removes a disconnected caller from the queue. Retries to outlast a leader outage.
+/// Removes a disconnected caller from the queue. Retries to outlast a leader outage. Gives up after
+/// [`DEQUEUE_ATTEMPTS_MAX`] attempts, and the waiter then ends with its session.
 async fn dequeue_with_retries(store: LocalStore, waiter: QueuePlace) {
     for _ in 0..DEQUEUE_ATTEMPTS_MAX {
         match lock::abandon(&store, &Root::server(), &waiter, store.unix_ms()).await {

@@ -81,7 +81,7 @@ impl Parts {
         self.length
     }
 
-    /// Encodes the next frame, of at most [`FRAME_BYTES`].
+    /// Encodes the next frame, of at most [`FRAME_BYTES`]. Removes its content from the parts.
     pub fn next_frame(&mut self) -> Vec<u8> {
         let mut frame = Vec::with_capacity(self.length.min(FRAME_BYTES));
         while frame.len() < FRAME_BYTES_MIN

@@ -188,6 +188,7 @@ fn event_to_proto(
     records: &impl Records,
 ) -> Result<mvccpb::Event, Status> {
     let to_status = |fatal: Fatal| status::from_error(fatal.into());
+    // The value that an event replaced is readable only if the event is newer than the compaction.
     let include_previous = floors.is_some_and(|floors| event.record_id.revision() > floors.of(&event.key));
     let previous = match &event.previous {
         _ if !include_previous => None,
