@@ -207,10 +207,10 @@ impl Dns {
         let server = zone.prepend_label("ns").ok()?;
         let mailbox = zone.prepend_label("hostmaster").ok()?;
         let serial = self.clock.unix_seconds() as u32;
-        let refresh = 60;
-        let retry = 10;
-        let expire = 3_600;
-        Some(RData::SOA(SOA::new(server, mailbox, serial, refresh, retry, expire, LEADER_TTL_S)))
+        let refresh_s = 60;
+        let retry_s = 10;
+        let expire_s = 3_600;
+        Some(RData::SOA(SOA::new(server, mailbox, serial, refresh_s, retry_s, expire_s, LEADER_TTL_S)))
     }
 
     /// Returns the hosts in the members' client URLs.

@@ -191,7 +191,8 @@ fn check_cluster(expected: ClusterId, response: &ClusterDescription) -> Result<(
 }
 
 /// Fails if a peer's response shows that this member was removed or has started before, that is,
-/// has published a name or registered an incarnation other than `incarnation`.
+/// has published a name or registered an incarnation other than `incarnation`. Ignores a response
+/// from another cluster.
 fn check_first_start(
     identity: &Identity,
     incarnation: Option<u64>,

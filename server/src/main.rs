@@ -46,6 +46,7 @@ fn main() -> ExitCode {
     }
 }
 
+/// Starts logging, runs the member until it stops, and returns the exit code of the process.
 fn run(config: Config, warnings: &[String]) -> ExitCode {
     let fatal_logger = FatalLogger::new(&config.log);
     let fail = |error: &dyn std::fmt::Display| {

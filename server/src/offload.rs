@@ -120,6 +120,7 @@ pub fn keys_in(txn: &TxnResponse) -> usize {
 /// Waits for all polls on blocking threads to finish, and prevents new ones. Call it before runtime
 /// shutdown, because polling a timer after shutdown panics.
 pub async fn stop() {
+    // Each poll holds a permit of its lane, so take all permits and never return them.
     for lane in LANES.iter() {
         if let Ok(permits) = lane.acquire_many(*CORES as u32).await {
             permits.forget();

@@ -14,6 +14,7 @@ const MACOS_LIMIT_MAX: u64 = 10_240;
 pub fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     let target = match limit.maximum {
+        // The hard limit is unlimited, which macOS does not accept as a soft limit.
         None if cfg!(target_os = "macos") => Some(self::limit().max(MACOS_LIMIT_MAX)),
         maximum => maximum,
     };

@@ -244,7 +244,8 @@ impl Peers {
     }
 
     /// Returns the id of the calling member. Fails if the call is for another cluster or member, if
-    /// the caller was removed, or if [`Incarnations::check_call`] refuses the call.
+    /// the caller was removed, or if [`Incarnations::check_call`] refuses the call. That check also
+    /// merges the incarnations that the caller sent.
     pub fn caller(&self, metadata: &MetadataMap) -> Result<MemberId, Status> {
         let caller = self.caller_or_removed(metadata)?;
         if self.table.removed.lock().contains(&caller.0) {

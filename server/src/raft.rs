@@ -358,6 +358,7 @@ impl Consensus {
             matches!(outcome, Err(ClientWriteError::ForwardToLeader(_)))
         };
 
+        // Release the deferrable proposals, so that they share an fsync with this one.
         self.proposed.notify_waiters();
         let responder =
             ProposalResponder::Remote { number, is_refusal, refused: refused.clone(), reservation };

@@ -121,8 +121,9 @@ impl Tokens {
         self.clock.coarse_ms()
     }
 
-    /// Returns the content of a token and what is known of its last use. Returns `None` if the token
-    /// is invalid, or is an expired JWT.
+    /// Returns the content of a token and what is known of its last use. Returns `None` if the
+    /// token is invalid, or is an expired JWT. The caller must record a use that is returned as
+    /// `Unrecorded`, because later calls assume that it did.
     pub fn validate(&self, text: &[u8], key: &[u8]) -> Option<(Arc<Token>, LastUse)> {
         match &self.kind {
             Kind::Native { lifetime_ms, used } => {
@@ -146,6 +147,7 @@ impl Tokens {
                     }
                 };
 
+                // Ask the caller to record a use only a few times per lifetime.
                 let unrecorded_ms = unix_ms.abs_diff(entry.recorded_ms.load(Ordering::Relaxed));
                 if unrecorded_ms < lifetime_ms / RECORDS_PER_LIFETIME {
                     return Some((entry.token.clone(), LastUse::Recorded));

@@ -30,7 +30,8 @@ impl<K: Ord + Send + 'static, V: Send + Sync + 'static> Cache<K, V> {
         Cache { clock, entries: Mutex::default() }
     }
 
-    /// Returns the cached value of `key`, or else the result of `load`.
+    /// Returns the cached value of `key`, or else the result of `load`. Concurrent callers share
+    /// one load. The longer a load takes, the longer its value is cached. Errors are not cached.
     pub async fn get(
         &self,
         key: K,
@@ -50,7 +51,8 @@ impl<K: Ord + Send + 'static, V: Send + Sync + 'static> Cache<K, V> {
         Ok(value.clone())
     }
 
-    /// Returns the entry of `key`. Replaces a missing or expired entry with an empty one.
+    /// Returns the entry of `key`. Replaces a missing or expired entry with an empty one. Clears
+    /// the whole cache if it is full.
     fn entry(&self, key: K) -> Entry<V> {
         let mut entries = self.entries.lock();
         if entries.len() >= ENTRIES_MAX {

@@ -125,6 +125,7 @@ impl Directory {
         labels: &[String],
         starts: Range<usize>,
     ) -> Result<Option<Match>, Failure> {
+        // The labels before `start` are the tag.
         let to_match =
             |name: String, start: usize| Match { name, tag: (start > 0).then(|| labels[..start].join(".")) };
         if labels.is_empty() {

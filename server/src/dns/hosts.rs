@@ -115,7 +115,8 @@ impl Hosts {
     }
 }
 
-/// Looks up a name, and stores the result in its entry.
+/// Looks up a name, and stores the result in its entry. A failed lookup keeps the previous
+/// addresses.
 async fn refresh(name: String, entry: watch::Sender<Entry>, lookup: Lookup, permits: Arc<Semaphore>) {
     let _permit = permits.acquire().await;
     let result = tokio::task::spawn_blocking(move || lookup(&name)).await;

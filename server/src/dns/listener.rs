@@ -95,7 +95,8 @@ async fn serve_tcp(dns: &Arc<Dns>, listener: &TcpListener) {
 }
 
 /// Serves the length-prefixed queries of a TCP connection. An error means that the client has
-/// disconnected or timed out.
+/// disconnected or timed out. A query that is too large also fails the connection. An ignored
+/// packet closes it without an error.
 async fn serve_connection(dns: Arc<Dns>, mut socket: TcpStream, client: IpAddr) -> io::Result<()> {
     loop {
         let read_query = async {

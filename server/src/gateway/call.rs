@@ -29,7 +29,9 @@ const JSON: &str = "application/json";
 /// Size up to which a request is parsed on the runtime's thread.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 
-/// Executes a JSON request as a call of the route's RPC, and returns the response as JSON.
+/// Executes a JSON request as a call of the route's RPC, and returns the response as JSON. Unknown
+/// fields fail a strict request. In other unary requests they are ignored, and listed in a response
+/// header.
 pub async fn call<S: GrpcRoutes>(
     route: &Route,
     service: S,

@@ -270,7 +270,8 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
         Ok(with_etag(response, record.mod_revision))
     }
 
-    /// Waits until the key is changed at this revision or later.
+    /// Waits until the key is changed at this revision or later. Fails if the watch is cancelled or
+    /// the member stops.
     async fn next_change(&self, request: &KeyRequest, start_revision: i64) -> Result<(), Status> {
         let key = request.key.clone().into();
         let create = WatchCreateRequest { key, start_revision, ..WatchCreateRequest::default() };
@@ -337,6 +338,7 @@ impl<S: GrpcRoutes> KeyClient<'_, S> {
         Ok(with_etag(empty_response(StatusCode::NO_CONTENT), revision))
     }
 
+    /// Serves a DELETE. Responds with 412 if a condition fails, and 404 if the key is missing.
     async fn delete(&self, request: &KeyRequest) -> Result<Response<Body>, Status> {
         let delete = DeleteRangeRequest { key: request.key.clone().into(), ..DeleteRangeRequest::default() };
         let deleted = self.conditional_txn(request, Operation::RequestDeleteRange(delete)).await?;

@@ -192,6 +192,7 @@ impl Calls {
             return Ok(None);
         }
 
+        // An invalid ID ends the stream, so it takes precedence over a refusal of the call.
         let unary = self.unary_request(request);
         let entry = match self.aborts.entry(id) {
             Entry::Vacant(entry) if id != 0 => entry,

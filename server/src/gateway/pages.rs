@@ -128,6 +128,7 @@ impl Pages {
                 Some(page) => typed_response(StatusCode::OK, CONTENT_TYPE, page),
                 None => text_response(StatusCode::SERVICE_UNAVAILABLE, "this member is stopping\n"),
             },
+            // Only paths that start with `/livez` or `/readyz` remain.
             _ => match path.strip_prefix("/livez") {
                 Some(rest) => self.run_checks("livez", LIVENESS_CHECKS, rest, query).await,
                 None => {

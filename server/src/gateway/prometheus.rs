@@ -60,6 +60,7 @@ impl Discovery {
         Discovery { registry: registry::open(node.local_store()) }
     }
 
+    /// Serves a service discovery request. Checks no permissions; see [`authorize`].
     pub async fn handle(&self, query: &str) -> Response<Body> {
         let query = match Query::parse(query) {
             Ok(query) => query,

@@ -61,11 +61,11 @@ impl Text {
         let mut frame = Bytes::new();
         let min_bytes = if self.is_stream { LINE_BYTES_MAX } else { 1 };
         loop {
-            let has_ended = self.transcoder.write(&mut text).map_err(|error| {
+            let is_message_complete = self.transcoder.write(&mut text).map_err(|error| {
                 Status::internal(format!("the response cannot be written as JSON: {error}"))
             })?;
-            if has_ended || text.len() >= min_bytes {
-                self.is_partial = !has_ended;
+            if is_message_complete || text.len() >= min_bytes {
+                self.is_partial = !is_message_complete;
                 break;
             }
 

@@ -59,6 +59,7 @@ impl Queue {
         true
     }
 
+    /// Passes the queued lines to `write` in order, and warns about dropped ones. Never returns.
     fn run(&self, mut write: impl FnMut(&[u8])) {
         loop {
             let mut state = self.state.lock();

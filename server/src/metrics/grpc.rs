@@ -203,6 +203,8 @@ impl Call {
         self.record_end(if code < GRPC_CODES.len() { code } else { UNKNOWN });
     }
 
+    /// Records the end of the call, and warns if it was slow. `code` is the numeric gRPC status
+    /// code.
     fn record_end(&mut self, code: usize) {
         self.ended = true;
         self.method.handled[code].increment(1);

@@ -76,6 +76,7 @@ impl Compactor {
             samples.push_back(self.view.machine().revision());
             tokio::time::sleep(sample_interval).await;
             samples_since_compaction += 1;
+            // Until a whole period has passed, no sample is old enough.
             if samples.len() < samples_per_period {
                 continue;
             }
@@ -88,6 +89,7 @@ impl Compactor {
         }
     }
 
+    /// Periodically compacts all but the latest `kept` revisions.
     async fn compact_by_revisions(&self, kept: i64) {
         loop {
             tokio::time::sleep(REVISION_PERIOD).await;

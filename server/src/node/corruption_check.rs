@@ -61,7 +61,7 @@ pub struct CorruptionCheck {
 type VerifiedRevisions = BTreeMap<u64, Revision>;
 
 impl CorruptionCheck {
-    /// Compares the members every `interval`. Zero disables the check.
+    /// Compares the members every `interval` while this member leads. Zero disables the check.
     pub async fn run(self, interval: Duration) {
         if interval.is_zero() {
             return;
@@ -162,6 +162,7 @@ impl CorruptionCheck {
 
     /// Compares the checksums of all members after a mismatch, and raises the CORRUPT alarm for
     /// each member that differs from the majority (or from the leader, if there is no majority).
+    /// Raises none if the checksums now match or cannot be collected.
     async fn raise_alarms(&self, window: Window) -> Result<(), Fatal> {
         let local_id = self.peers.local_id().0;
         let others = self.other_members();
@@ -211,7 +212,8 @@ impl CorruptionCheck {
 
     /// Returns the checksums of this member and of those `members` that respond, all over the same
     /// window. The window's floor rises to the highest floor of any member. Returns `None` if a
-    /// compaction went beyond the window.
+    /// compaction went beyond the window, the local checksum is unavailable, or the attempts run
+    /// out.
     async fn collect_checksums(
         &self,
         members: &[u64],
@@ -254,7 +256,8 @@ impl CorruptionCheck {
     }
 
     /// Requests a member's checksum, and retries while the member lags behind the window. Returns
-    /// `None` if the member does not respond, or its response is invalid.
+    /// `None` if the member does not respond, or its response is invalid. Returns `Behind` if it
+    /// still lags after the last attempt.
     async fn request_checksum(&self, member: u64, window: Window) -> Option<Outcome> {
         let mut client = AuditClient::new(self.peers.channel(member, Lane::Forwarding)?);
         for _ in 0..ATTEMPTS_MAX {

@@ -427,7 +427,9 @@ impl Attempts {
     }
 
     /// Runs one attempt of a request. Returns `None` if the caller should retry. The attempt is
-    /// abandoned when the leader changes, because a former leader may never respond.
+    /// abandoned when the leader changes, because a former leader may never respond. After a
+    /// temporary failure, waits briefly before returning, or fails with `TimedOut` if the deadline
+    /// has passed.
     async fn attempt<T>(
         &mut self,
         request: impl Future<Output = Result<T, Error>>,

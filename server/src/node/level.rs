@@ -165,6 +165,7 @@ impl Raiser {
 
     /// Fetches the members' supported feature levels, and raises the cluster level if possible.
     /// Once this member allows no higher level, only non-voters and unstarted members are polled.
+    /// Returns the responses, or nothing if leadership cannot be confirmed.
     async fn poll_members(&self) -> Vec<Reported> {
         let is_at_limit = self.levels.current() >= self.levels.limit();
         // A new leader may not have applied the entries that tell which members have started.
@@ -212,6 +213,7 @@ impl Raiser {
         }
     }
 
+    /// Proposes `level` unless the cluster has reached it. `members` are the IDs that were polled.
     async fn raise(&self, level: u32, members: Vec<u64>) {
         if level <= self.view.machine().level() {
             return;

@@ -270,7 +270,8 @@ impl Members {
         let _ = tokio::time::timeout(HANDOVER_TIMEOUT, leadership.wait_for(|state| !state.is_leader)).await;
     }
 
-    /// Makes a change through the leader, and returns the members once it is applied here.
+    /// Makes a change through the leader, and returns the members once it is applied here. If this
+    /// member removes itself, does not wait for apply.
     async fn change(&self, operation: Operation) -> Result<Vec<Member>, Error> {
         let removes_self = matches!(operation, Operation::Remove(id) if id == self.membership.local_id.0);
         let change = MembershipChange { operation: Some(operation), repeated_wish: false };
@@ -375,6 +376,7 @@ impl Members {
                 }
                 Err(refused) => return Err(refused.into()),
             };
+            // A member may vote only if its version supports the cluster's feature level.
             if let crate::raft::Change::Promote { id } = step
                 && !self.supports_level(id).await
             {

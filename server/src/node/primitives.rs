@@ -127,6 +127,7 @@ impl Primitives for LocalStore {
             return Err(Failure::Invalid("lease ID must not be 0".into()));
         }
 
+        // A lease without an owner belongs to the server's own services.
         let owner = self.caller.as_ref().filter(|caller| caller.owns_leases);
         let granted = self.node.leases.grant(owner.map(|caller| caller.author.clone()), lease, ttl_s).await;
         let (_, ttl_s, _) = granted.map_err(|error| self.write_failure(error))?;
@@ -190,7 +191,8 @@ impl LocalStore {
     }
 
     /// Checks the claims and returns a store that writes as `author`. Writes name their author even
-    /// while authentication is disabled, because it may be enabled before they are applied.
+    /// while authentication is disabled, because it may be enabled before they are applied. Below
+    /// feature level `AUTH`, returns this store unchanged.
     async fn with_caller(
         &self,
         author: &Author,

@@ -110,6 +110,7 @@ impl ReadIndex {
     }
 
     /// Confirms this member's leadership and returns the read index, without waiting for apply.
+    /// Returns 0 on a confirmed sole voter.
     pub async fn confirm_leadership(&self) -> Result<u64, Unavailable> {
         // A sole voter has applied everything that was acknowledged, so no read has to wait.
         if self.is_confirmed_sole_voter() && self.leadership.borrow().is_leader {

@@ -71,7 +71,8 @@ struct WorkQueue {
 }
 
 impl WorkQueue {
-    /// Removes the next item that is not being reconciled.
+    /// Removes the next item that is not being reconciled. Recent items come before the backlog.
+    /// Returns `None` if no item is ready.
     fn pop_ready(&mut self, running: &BTreeSet<WorkItem>) -> Option<WorkItem> {
         loop {
             if let Some(item) = self.recent.iter().find(|item| !running.contains(*item)).cloned() {
@@ -237,6 +238,7 @@ impl Reconciler {
         let store = self.store.clone();
 
         async move {
+            // An item of an unknown kind needs no work, so it counts as done.
             let Some(reconcile) = reconcile else { return (item, true) };
             let result = offload::run(Lane::Bulk, reconcile(store, item.1.clone())).await;
             match result {
@@ -262,6 +264,7 @@ pub fn elections_with_deletions(store: &LocalStore, events: &[&Event]) -> BTreeS
 /// deleted, since it has neither holders nor waiters.
 pub fn locks_with_deletions(_: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
     let mut prefixes = prefixes_with_only_deletions(events);
+    // A revision that touched the `state` key of a remaining lock has deleted its record.
     for lock_prefix in events.iter().filter_map(|event| event.key.strip_suffix(b"state")) {
         prefixes.remove(lock_prefix);
     }

@@ -38,6 +38,8 @@ impl Node {
     }
 
     /// Makes one attempt to raise the revision, to a value derived from the members' wall clocks.
+    /// Succeeds without a raise if nothing was lost, or if a member does not allow the required
+    /// feature level.
     async fn raise_revision(&self, recovery: Recovery) -> Result<(), Error> {
         self.read_index.confirm().await?;
         let current = self.view.machine().revision();

@@ -41,7 +41,8 @@ fn items_for_events(store: &LocalStore, events: &[&Event]) -> BTreeSet<String> {
     });
     let root = Root::server();
 
-    // A lookup in the local index rules out checks that would find nothing to do.
+    // A lookup in the local index rules out checks that would find nothing to do. If the lookup is
+    // inconclusive, the check runs.
     let may_apply = |service: &str, check: ServiceCheck| match check.needs(&root, service) {
         Some((prefix, must_exist)) => store.prefix_exists(&prefix).is_none_or(|exists| exists == must_exist),
         None => true,

@@ -69,6 +69,7 @@ impl Sweeper {
         (sweeper, run(view, pace, targets, progress, hashes))
     }
 
+    /// Moves the sweep target after a compaction. A physical one also requests a history hash.
     pub fn on_effect(&self, effect: &Effect) {
         match *effect {
             Effect::Compacted { revision, physical } => self.target.send_modify(|target| {
@@ -112,6 +113,7 @@ impl Sweeper {
 }
 
 /// Removes compacted records after each compaction, and at startup to resume interrupted work.
+/// Publishes each swept floor in `progress`. Ends after a store error, or when `targets` is closed.
 async fn run(
     view: Arc<View>,
     pace: Pace,
@@ -179,6 +181,7 @@ async fn sweep(view: &View, floors: Floors, interval: &Interval, pace: Pace) -> 
             return view.store().drained().await;
         }
 
+        // Pace only the steps that deleted records. The others just yield.
         match dropped {
             0 => bulk::turn().await,
             _ => tokio::time::sleep(pace.step_delay).await,

@@ -244,6 +244,7 @@ impl Watches {
         }
     }
 
+    /// Triggers the periodic progress notifications, for one batch of watchers at a time.
     async fn report_progress(&self, interval: Duration) {
         loop {
             tokio::time::sleep(interval).await;

@@ -128,7 +128,7 @@ impl Incarnations {
 
     /// Adds the new entries of a peer's table. Fails without adding any if the tables disagree
     /// about a member. A disagreement about the local member also sets the stage to
-    /// [`Stage::Refused`].
+    /// [`Stage::Refused`]. Entries beyond `ENTRIES_MAX` are ignored.
     pub fn merge(&self, peer: MemberId, peer_table: &Table) -> Result<(), Refusal> {
         let mut conflicts = Vec::new();
         // Check and extend the table under one lock. Subscribers are notified only if it grew.

@@ -173,7 +173,8 @@ impl Monitor {
     }
 
     /// Probes the members, unless a recent result exists. The lock limits the calls that anonymous
-    /// requests can cause to one per member at a time.
+    /// requests can cause to one per member at a time. Returns the ID and the applied index of each
+    /// member that responded.
     async fn probe(&self) -> Vec<(u64, u64)> {
         let mut probe = self.probe.lock().await;
         if self.clock.now_ms() >= probe.valid_until_ms {

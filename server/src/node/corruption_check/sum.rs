@@ -87,6 +87,7 @@ pub async fn compute(view: &Arc<View>, window: Window) -> Result<Outcome, Fatal>
         let has_requested_auth = auth.revision() == window.auth_revision;
         (machine.revision(), has_requested_auth.then(|| auth.to_bytes()))
     };
+    // An auth revision of 0 means that the checksum leaves out users and roles.
     let lacks_requested_auth = window.auth_revision != 0 && auth_bytes.is_none();
     if current < window.upto || lacks_requested_auth {
         return Ok(Outcome::Behind(current));

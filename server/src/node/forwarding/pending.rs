@@ -371,6 +371,7 @@ impl Table {
     }
 
     /// Returns up to about [`BATCH_BYTES`] of proposals, retries first, and marks them as sent.
+    /// Removes those whose caller is gone instead of sending them.
     fn take_batch(&mut self, leader_term: LeaderTerm) -> Vec<Outgoing> {
         let mut batch = Vec::new();
         let mut bytes = 0;

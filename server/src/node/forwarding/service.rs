@@ -230,7 +230,8 @@ impl ProposalStream {
         }
     }
 
-    /// Proposes a batch. Returns the numbers of the proposals that exceed the limits.
+    /// Proposes a batch. Returns the numbers of the proposals that exceed the limits. Fails if a
+    /// newer stream has replaced this one, a payload is invalid, or Raft has stopped.
     async fn propose(&self, batch: ForwardedProposals) -> Result<Vec<u64>, Status> {
         let latest = self.latest_generation.lock().await;
         if *latest != self.generation {

@@ -62,7 +62,7 @@ impl LargeChanges {
         self.entries.lock().contains_key(&revision)
     }
 
-    /// Returns the change of a revision. Awaits `load` only if it is not in memory.
+    /// Returns the change of a revision. If it is not in memory, awaits `load` and caches it.
     pub async fn get_or_load(
         &self,
         revision: Revision,

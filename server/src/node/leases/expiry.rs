@@ -158,7 +158,7 @@ pub async fn run_expiry(leases: Leases, consensus: Consensus, peers: Peers) {
             biased;
             changed = leadership.changed() => if changed.is_err() { return },
             _ = ticks.tick() => leases.shared_lessor.stalls.lock().tick(leases.shared_lessor.now()),
-            () = remove_due(&leases, &batch_semaphore) => {}
+            () = start_due_batch(&leases, &batch_semaphore) => {}
         }
     }
 }
@@ -171,6 +171,7 @@ async fn promote(leases: &Leases, consensus: &Consensus, peers: &Peers, term: u6
         return false;
     }
 
+    // Extend the timers by one election timeout, so that holders have time to find the new leader.
     let extension_ms = peers.response_timeout().as_millis() as u64;
     let applied = consensus.applied();
     let shared_lessor = leases.shared_lessor.clone();
@@ -221,7 +222,7 @@ async fn wait_for_next_deadline(shared_lessor: &SharedLessor) {
 
 /// Waits for the next deadline, then starts one batch: it removes expired leases and writes
 /// checkpoints.
-async fn remove_due(leases: &Leases, batch_semaphore: &Arc<Semaphore>) {
+async fn start_due_batch(leases: &Leases, batch_semaphore: &Arc<Semaphore>) {
     let shared_lessor = &leases.shared_lessor;
     wait_for_next_deadline(shared_lessor).await;
 

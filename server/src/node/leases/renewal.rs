@@ -101,7 +101,8 @@ impl Leases {
         Ok(ConfirmedRenewals { ids, ttls: vec![None; ids.len()], term, arrived_at, read_index })
     }
 
-    /// Renews each pending lease that is not blocked, filling in its TTL. Returns the blockers.
+    /// Renews each pending lease that is not blocked, filling in its TTL. Returns the blockers. A
+    /// lease that does not exist gets the TTL 0. Fails if the leadership has changed.
     fn try_renew(&self, renewals: &mut ConfirmedRenewals<'_>) -> Result<Blockers, Unavailable> {
         let applied = self.read_index.applied();
         let mut lessor = self.shared_lessor.lessor.lock();

@@ -61,6 +61,7 @@ impl Members {
 
     /// Returns the median wall-clock time of the reachable members (the upper median on a tie).
     pub async fn median_unix_ms(&self) -> u64 {
+        // Offsets are relative to this member's clock, so its own is 0.
         let mut ahead_ms = vec![0];
         for other in self.list() {
             ahead_ms.extend(self.read_clock(other.id).await.map(|reading| reading.ahead_ms));

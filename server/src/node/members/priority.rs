@@ -110,7 +110,8 @@ impl Probation {
         Probation { election_ms, ..Probation::default() }
     }
 
-    /// Records a sample, and returns the voter that should be asked to lead now.
+    /// Records a sample, and returns the voter that should be asked to lead now. Choosing a voter
+    /// records the attempt and restarts the probation of all voters.
     fn choose_successor(&mut self, sample: &Sample) -> Option<u64> {
         self.update_streaks(sample);
 
@@ -149,7 +150,8 @@ impl Probation {
             keeping_up.map(|(id, _)| (*id, *self.streaks.get(id).unwrap_or(&new_streak))).collect();
     }
 
-    /// Returns how often the probation that began with `streak` is doubled.
+    /// Returns how often the probation that began with `streak` is doubled. A streak that starts
+    /// soon after a transfer to this voter means that the transfer failed, which adds one doubling.
     fn doublings(&self, id: u64, streak: &Streak) -> u32 {
         let has_failed =
             |attempt: &&Attempt| streak.start_ms < attempt.at_ms + SUCCESS_TIMEOUTS * self.election_ms;

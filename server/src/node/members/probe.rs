@@ -19,6 +19,7 @@ impl Members {
         join_all(probes).await.into_iter().flatten().collect()
     }
 
+    /// Fetches a member's applied index. Returns `None` if it does not respond in time.
     async fn applied_index(&self, member: u64) -> Option<u64> {
         if member == self.membership.local_id.0 {
             return Some(self.consensus.progress().applied);

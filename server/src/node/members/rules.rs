@@ -135,6 +135,7 @@ impl ClusterStatus {
         }))
     }
 
+    /// Returns the next step of a removal, which may be the promotion of another member.
     fn remove(&self, rules: Rules, id: u64, repeated: bool) -> Result<Step, Refused> {
         let Some(member) = self.get(id) else {
             let done = repeated && self.removed.contains(&id);
@@ -198,6 +199,7 @@ impl ClusterStatus {
         if !member.learner {
             return if repeated { Ok(Step::Done) } else { Err(Refused::NotALearner) };
         }
+        // The learner must have replicated at least `READY_TENTHS` tenths of the log.
         let is_caught_up = member.matched * 10 >= self.last_index * READY_TENTHS;
         if !member.connected || !is_caught_up {
             return Err(Refused::LearnerNotReady);

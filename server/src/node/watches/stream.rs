@@ -142,7 +142,8 @@ impl WatchStream {
         bulk::turn().await;
     }
 
-    /// Waits for the next message to send. Cancel-safe.
+    /// Waits for the next message to send. Cancel-safe. Meanwhile cancels watchers that have lost
+    /// their permission, and reads the history that lagging watchers need.
     pub async fn next(&self) -> Result<Next, Fatal> {
         loop {
             if let Some(delivery) = self.take_held().await {
@@ -181,6 +182,8 @@ impl WatchStream {
                     // A stream without an author belongs to a recipe, which may have to move to a
                     // blocking thread before it handles the events.
                     offload::retain(delivery.events().take(WORK_PER_TURN).map(key_count_delta).sum());
+                    // The next iteration returns the delivery. Storing it keeps it safe from
+                    // cancellation.
                     state.held = Some(delivery);
                 }
                 Pull::Canceled { watch_id, compact_revision } => {

@@ -278,7 +278,9 @@ impl Broadcaster {
         }));
     }
 
-    /// Handles a voter's response, then sends the voter another request or marks the voter idle.
+    /// Handles a voter's response, then sends the voter another request or marks the voter idle. A
+    /// successful response to the current round counts as an acknowledgement, and may complete the
+    /// round.
     fn on_response(&mut self, mut voter: Voter, round: Option<u64>, result: VoterResult) {
         let member = voter.member;
         self.busy.remove(&member);
@@ -359,7 +361,7 @@ impl Voter {
     }
 
     /// Returns the next batch of lease deadlines for this voter, if a sync is in progress. The
-    /// batch must be sent before any later renewal.
+    /// batch must be sent before any later renewal. Advances the sync past the returned batch.
     fn next_sync(
         &mut self,
         RenewalBroadcast { shared_lessor, consensus, .. }: &RenewalBroadcast,
