@@ -173,6 +173,7 @@ async fn serve(config: Config, supervisor: &Supervisor, threads: Arc<ServingThre
     serve_pages(&config, &pages, metrics_listeners, &stopping, &mut servers);
     let dns_ready = dns::serve(&config, &node, &registry, dns_listeners, &stopping, &mut servers);
 
+    // `None` means that the member is ready. Otherwise this is the result to exit with.
     let early_exit = tokio::select! {
         biased;
         error = wait_for_fatal_error(&node) => Some(Err(error)),

@@ -49,6 +49,7 @@ impl Supervisor {
     }
 }
 
+/// Parses the value of `NOTIFY_SOCKET`: a path, or the name of an abstract socket after `@`.
 fn parse_socket_address(socket: &OsString) -> std::io::Result<SocketAddr> {
     match socket.as_bytes().strip_prefix(b"@") {
         #[cfg(target_os = "linux")]

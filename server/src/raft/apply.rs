@@ -180,6 +180,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((self.applied, self.membership.clone()))
     }
 
+    /// Applies committed entries in chunks. Each chunk waits until the store and the listener have
+    /// capacity, and until its entries are durable in the local log.
     async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,

@@ -78,7 +78,8 @@ impl ContactTable {
         self.members.entry(member).or_default()
     }
 
-    /// Records a message from a leader, unless a later leader is already known.
+    /// Records a message from a leader, unless a later leader is already known. `committed` is the
+    /// commit index in the message.
     pub fn record_leader_contact(&mut self, leader: LeaderTerm, committed: u64) {
         if leader >= self.leader {
             self.leader = leader;

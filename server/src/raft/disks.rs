@@ -72,7 +72,9 @@ impl DiskSampler {
         DiskSampler { wal, view, log_write: None, store_write: None, report: DiskReport::default() }
     }
 
-    /// Takes a sample, `elapsed_ms` after the previous one.
+    /// Takes a sample, `elapsed_ms` after the previous one. Returns how long the log and the store
+    /// have been waiting for their disks. `applied` is the last applied index, which is reported as
+    /// stored once the writes now queued have completed.
     pub fn sample(&mut self, elapsed_ms: u64, applied: u64) -> DiskReport {
         // The log is waiting if the same write was already pending at the previous sample.
         let previous = std::mem::replace(&mut self.log_write, self.wal.pending_write());

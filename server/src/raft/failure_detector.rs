@@ -119,6 +119,7 @@ async fn wait_for_leader_exit(
         stream_ended.recv().await?;
         let vote = raft.metrics().borrow_watched().vote;
         let leader = vote.leader_id.node_id;
+        // A vote is committed once its candidate has won the election.
         if vote.committed && leader != peers.local_id().0 && has_exited(peers, leader).await {
             return Some(vote);
         }
@@ -146,6 +147,7 @@ async fn replace_leader(
     leader_vote: Vote,
     stalled: bool,
 ) -> Result<(), Fatal<TypeConfig>> {
+    // A changed vote means that another election has already begun.
     if raft.metrics().borrow_watched().vote != leader_vote {
         return Ok(());
     }

@@ -39,6 +39,7 @@ impl Cluster {
     pub fn successor_for_disk(&self, disk: Disk) -> Option<u64> {
         let wait_ms = disk.wait_ms(&self.disks);
         let is_better = |voter: &&Voter| match (voter.disks, disk) {
+            // A voter that reports no disk times may be just as slow, so it needs a longer stall.
             (None, _) => wait_ms >= UNREPORTED_STALL_FACTOR * disk.limit_ms(self.election_ms),
             (Some(follower), Disk::Log) => follower.log_peak_ms <= wait_ms / SPEEDUP_MIN,
             // A follower that has not reached the write yet may take just as long for it.

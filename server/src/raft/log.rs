@@ -77,6 +77,7 @@ impl Log {
     }
 }
 
+/// Converts any range of log indexes to a half-open one.
 fn to_index_range(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,

@@ -44,6 +44,7 @@ impl LogGuard {
     }
 
     /// Checks that the log still has an entry that this member acknowledged to the current leader.
+    /// A failed check is recorded in [`Self::failure`], which stops the member.
     pub fn check_acknowledged(&self, entry: &LogId) -> io::Result<()> {
         let last = self.wal.last().map(|id| id.index);
         if last >= Some(entry.index) && !self.differs(entry) {
@@ -58,7 +59,8 @@ impl LogGuard {
         )))
     }
 
-    /// Checks that a request of the current leader agrees with the committed entries.
+    /// Checks that a request of the current leader agrees with the committed entries. A failed
+    /// check is recorded in [`Self::failure`], which stops the member.
     pub fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
         let committed = self.committed();
         let ids = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
@@ -87,6 +89,7 @@ impl LogGuard {
         entry.index > 0 && self.wal.id(entry.index).is_some_and(|local| local != codec::to_disk_id(entry))
     }
 
+    /// Records and returns the failure that the leader disagrees with the committed entry `index`.
     fn diverged(&self, index: u64) -> io::Error {
         self.fail(format!(
             "the leader would overwrite entry {index}, which is committed on this member; the leader was probably \

@@ -130,7 +130,8 @@ impl Monitor {
         tokio::spawn(async move { raft.shutdown().await });
     }
 
-    /// Samples disks and contacts, reacts to their state, and publishes the member's health.
+    /// Samples disks and contacts, reacts to their state, and publishes the member's health. The
+    /// reactions are to suspend heartbeats, to stop campaigning, and to transfer leadership.
     fn tick(&mut self) {
         let metrics = self.parts.raft.metrics().borrow_watched().clone();
         let applied = *self.parts.applied.borrow();
@@ -217,6 +218,7 @@ impl Monitor {
         let has_quorum = is_leader && (has_new_ack || membership.voter_ids().eq([metrics.id]));
         table.silent_ms = if has_new_leader || has_quorum { 0 } else { table.silent_ms + self.tick_ms };
 
+        // Forget removed members once their streams have closed, and age the other contacts.
         table.members.retain(|id, contact| contact.links > 0 || membership.get_node(id).is_some());
         for contact in table.members.values_mut() {
             if let Some(response) = &mut contact.response {
@@ -286,6 +288,7 @@ impl Monitor {
             tokio::spawn(hand_over(self.parts.raft.clone(), metrics.current_term, successor, timeout));
         }
 
+        // `cluster.voters` excludes this member, which adds one to the voters that can write.
         let writing_voters = cluster.writing_within(LONG_STALL_FACTOR * self.election_ms);
         let has_stalled_voter = writing_voters < cluster.voters.len();
         let can_commit = writing_voters + 1 >= cluster.quorum;
@@ -304,7 +307,8 @@ impl Monitor {
         Some((successor, "no quorum can connect to this member".to_owned()))
     }
 
-    /// Updates and returns the status of voter `id`, or `None` if it is not answering heartbeats.
+    /// Updates and returns the status of voter `id`, or `None` if it is not answering heartbeats or
+    /// openraft is not replicating to it. Warns once if the voter cannot connect to this member.
     fn check_voter(&mut self, table: &mut ContactTable, metrics: &Metrics, id: u64) -> Option<Voter> {
         let contact = table.member(id);
         let Some(response) = contact.response.filter(|last| last.age_ms <= FRESH_TICKS * self.tick_ms) else {

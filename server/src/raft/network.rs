@@ -179,6 +179,7 @@ impl Connection {
     }
 
     /// Streams entries to the peer and returns its responses, tracking the acknowledged indexes.
+    /// The acknowledgements also confirm leadership for linearizable reads.
     async fn replicate<S>(&self, mut input: S) -> Result<AppendResponses<'static>, RPCError<TypeConfig>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -244,7 +245,7 @@ impl Connection {
 
 impl Connection {
     /// Counts a failed heartbeat. Logs once when heartbeats have failed for an election timeout,
-    /// and once when they succeed again.
+    /// and once when they succeed again. `failure` is `None` after a successful heartbeat.
     fn log_connectivity(&mut self, failure: Option<&RPCError<TypeConfig>>) {
         let Some(error) = failure else {
             let silence = std::mem::take(&mut self.silence);

@@ -78,6 +78,7 @@ impl SnapshotBuilder {
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = Data;
 
+    /// Syncs the store, then returns the snapshot that was taken when this builder was created.
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let view = self.view.clone();
         // The disk may take tens of milliseconds, which would block other tasks of the runtime.

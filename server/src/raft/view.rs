@@ -199,7 +199,7 @@ impl View {
         pins.swept = pins.swept.max(floors.internal);
 
         let mut machine = self.machine.write();
-        let (writes, last) = machine.sweep_below(floors, interval, from.as_ref(), keys_max);
+        let (writes, next_key) = machine.sweep_below(floors, interval, from.as_ref(), keys_max);
         self.publish(&machine);
 
         let dropped = writes.len();
@@ -210,7 +210,7 @@ impl View {
             // describes this state.
             self.store.write(writes, applied)?;
         }
-        Ok((dropped, last))
+        Ok((dropped, next_key))
     }
 }
 

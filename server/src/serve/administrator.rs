@@ -28,7 +28,7 @@ const REVISION_ENABLED: u64 = 4;
 const ATTEMPTS_PER_WARNING: u32 = 50;
 
 /// Waits until the node is ready. Then enables authentication on a new cluster or resets the root
-/// password, if `config` asks for it.
+/// password, if `config` asks for it. Removes the password file after a reset.
 pub async fn set_up_root(
     config: &Config,
     security: &Security,
@@ -47,6 +47,7 @@ pub async fn set_up_root(
     // does not, because enabling authentication would lock out its clients.
     let is_new = {
         let machine = node.view.machine();
+        // The store is at revision 1 until the first key is written.
         machine.auth().revision() < REVISION_ENABLED && machine.revision() == Revision(1)
     };
     if auth.initial == Some(InitialAuth::RootCertificate) && identity.origin == Origin::Founded && is_new {

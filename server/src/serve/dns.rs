@@ -23,7 +23,7 @@ pub fn open(addresses: &[SocketAddr]) -> Result<Vec<DnsListener>, Error> {
 }
 
 /// Starts the DNS server and returns its readiness flag. Set the flag once this member has caught
-/// up.
+/// up. Starts nothing if there are no listeners.
 pub fn serve(
     config: &Config,
     node: &Node,

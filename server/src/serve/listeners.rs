@@ -67,7 +67,8 @@ pub fn serve_pages(
     }
 }
 
-/// Serves the gRPC API and its JSON gateway on each client listener.
+/// Serves the gRPC API and its JSON gateway on each client listener. Also starts the tasks that
+/// supervise the response budget and record data for the console.
 pub fn serve_clients(
     config: &Config,
     node: &Node,

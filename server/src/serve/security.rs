@@ -21,6 +21,7 @@ pub struct Security {
 }
 
 impl Security {
+    /// Sets up token signing, opens the audit log, and reads the password for `--recover-root`.
     pub fn load(auth: &Auth, clock: Arc<dyn Clock>) -> Result<Security, Error> {
         let tokens = Tokens::new(&auth.tokens, clock).map_err(Error::Tokens)?;
         let audit_log = auth.audit_log.as_deref().map(AuditLog::open).transpose()?;

@@ -23,7 +23,9 @@ use crate::peers::Peers;
 use crate::peers::incarnations::Stage;
 use crate::transport::net::Net;
 
-/// Opens the log and the store and starts the node on them.
+/// Opens the log and the store and starts the node on them. In between, claims the data directory
+/// if the member is already admitted, applies `--force-new-cluster`, and begins any disaster
+/// recovery.
 pub async fn start(
     config: &Config,
     clock: Arc<dyn Clock>,

@@ -34,6 +34,7 @@ impl<S> AuthorityFix<S> {
         AuthorityFix { connection, rewriter: Some(Box::default()), output: Vec::new(), output_offset: 0 }
     }
 
+    /// Moves as much of the pending output into `buffer` as fits.
     fn copy_output(&mut self, buffer: &mut ReadBuf<'_>) {
         let count = buffer.remaining().min(self.output.len() - self.output_offset);
         buffer.put_slice(&self.output[self.output_offset..self.output_offset + count]);
@@ -232,6 +233,7 @@ impl HeaderRewriter {
     fn read_frame_header(&mut self, input: &[u8], out: &mut Vec<u8>) -> Step {
         let consumed = (self.frame_start + FRAME_HEADER_BYTES - self.buffered.len()).min(input.len());
         self.buffered.extend_from_slice(&input[..consumed]);
+        // The pattern matches only once all nine bytes of the header have arrived.
         let &[high, middle, low, kind, _, _, _, _, _] = &self.buffered[self.frame_start..] else {
             return Step::Consumed(consumed);
         };
@@ -241,6 +243,7 @@ impl HeaderRewriter {
         let is_inside_block = self.frame_start > 0;
         let expected = if is_inside_block { CONTINUATION } else { HEADERS };
         if kind == expected {
+            // Stop rewriting rather than buffer an oversized block.
             if self.buffered.len() + length > BLOCK_BYTES_MAX {
                 return Step::Done(consumed);
             }
@@ -302,7 +305,8 @@ impl HeaderRewriter {
     }
 }
 
-/// Returns the header block fragment of a HEADERS or CONTINUATION frame.
+/// Returns the header block fragment of a HEADERS or CONTINUATION frame. Returns `None` if the
+/// frame is too short for its padding or priority fields.
 fn parse_fragment(frame: &[u8]) -> Option<&[u8]> {
     let kind = frame[KIND_OFFSET];
     let flags = frame[FLAGS_OFFSET];

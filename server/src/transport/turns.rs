@@ -96,6 +96,7 @@ struct Progress {
 impl Progress {
     /// Yields if the time slice is used up and at least `bytes_min` bytes were transferred in it.
     fn poll_proceed(&mut self, bytes_min: usize, context: &Context<'_>) -> Poll<()> {
+        // The byte count restarts with each time slice.
         if self.turn != TURN_NUMBER.get() {
             *self = Progress { turn: TURN_NUMBER.get(), bytes: 0 };
         }

@@ -79,7 +79,8 @@ impl Alarms {
         Ok(())
     }
 
-    /// Raises an alarm. The response lists the alarm even if it was already raised.
+    /// Raises an alarm. The response lists the alarm even if it was already raised. Does nothing
+    /// for `AlarmType::None`.
     pub(crate) fn raise(&mut self, member: u64, alarm: AlarmType) -> Outcome {
         if alarm == AlarmType::None {
             return Outcome::default();

@@ -143,6 +143,7 @@ impl Auth {
     pub fn access(&self, author: Option<&Author>, level: u32) -> Result<Access<'_>, AuthRefusal> {
         // The cluster itself is never restricted, nor is any caller while authentication is off.
         let Some(author) = author.filter(|_| self.enabled) else { return Ok(Access::Full) };
+        // A caller with neither a token nor a certificate is anonymous.
         if author.user.is_empty() && author.auth_revision != BY_CERTIFICATE {
             return Ok(Access::Anonymous);
         }
@@ -155,8 +156,11 @@ impl Auth {
             });
         };
 
-        // Changing the password or disabling authentication invalidates earlier tokens.
-        if author.auth_revision < user.credential.max(self.disabled_at) {
+        // A token carries the auth revision at which it was issued. It is invalid if the user was
+        // added or changed its password later (`credential`), or if authentication was disabled
+        // later. A certificate always passes, because `BY_CERTIFICATE` is the highest revision.
+        let oldest_valid_revision = user.credential.max(self.disabled_at);
+        if author.auth_revision < oldest_valid_revision {
             return Err(AuthRefusal::InvalidToken);
         }
 

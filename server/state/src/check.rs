@@ -57,7 +57,8 @@ pub fn txn(request: &TxnRequest, operations_max: usize) -> CheckResult {
     Ok(())
 }
 
-/// Checks the number and nesting of a transaction's operations, and validates each of them.
+/// Checks the number and nesting of a transaction's operations, and validates each of them. A
+/// nested transaction may use only what its parent leaves of `operations_max`.
 fn check_operations(request: &TxnRequest, operations_max: usize, depth_max: usize) -> CheckResult {
     let count = request.compare.len().max(request.success.len()).max(request.failure.len());
     if count > operations_max || depth_max == 0 {
@@ -145,6 +146,8 @@ struct Deletes<'a> {
 }
 
 impl<'a> Deletes<'a> {
+    /// Records the deletion of a range, or of the single key `start` if `end` is empty. Ignores a
+    /// range whose end does not sort after its start.
     fn add(&mut self, start: &'a [u8], end: &'a [u8]) {
         if end.is_empty() {
             self.keys.insert(start);

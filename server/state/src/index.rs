@@ -219,7 +219,8 @@ impl Index {
         self.keys.range((start, end))
     }
 
-    /// Appends a change to the key's history. Returns the shared key and the previous change.
+    /// Appends a change to the key's history. Returns the shared key and the previous change. Also
+    /// updates the record cache, the key counts and the size totals.
     pub fn push(&mut self, key: &[u8], mut newest: Newest, record: Bytes) -> (Key, Option<Newest>) {
         let record_id = newest.record_id();
         let tombstone = record_id.tombstone;
@@ -265,6 +266,7 @@ impl Index {
             }
         }
 
+        // The lowest bit holds the tombstone flag.
         let sub_and_tombstone = previous.sub << 1 | u32::from(previous.is_tombstone());
         history.older.push(OlderChange { main: previous.main, sub_and_tombstone, size: previous.size });
         (shared.clone(), Some(previous))

@@ -76,6 +76,8 @@ impl KeyCounts {
         let Some((start, block)) = blocks.next() else { return };
         block.keys -= 1;
 
+        // Merge into the preceding block, if there is one. The half limit keeps the result from
+        // being split again soon.
         let Some((_, lower)) = blocks.next() else { return };
         let keys = lower.keys + block.keys;
         if block.keys == 0 || keys <= BLOCK_KEYS_MAX / 2 {

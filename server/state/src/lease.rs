@@ -91,6 +91,8 @@ impl Leases {
     }
 
     /// Stores a lease's remaining time. Returns `None` if the lease is gone or has another epoch.
+    /// Otherwise moves the lease to `new_epoch`, which invalidates expiries and checkpoints
+    /// proposed for the old one.
     pub(crate) fn checkpoint(
         &mut self,
         id: LeaseId,

@@ -335,6 +335,7 @@ impl Lessor {
                 if let Some(lease) = timers.and_then(|timers| timers.leases.get_mut(&id)) {
                     lease.epoch = epoch;
                     lease.checkpoint_pending = false;
+                    // A checkpoint with the full TTL resets the earlier ones.
                     lease.checkpointed = remaining_s < lease.ttl_s;
                 }
             }

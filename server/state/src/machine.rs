@@ -228,6 +228,7 @@ impl Machine {
         )
     }
 
+    /// Creates a lease and records its owner. `epoch` is the log index of the grant.
     fn grant_lease(&mut self, grant: &LeaseGrant, epoch: u64, author: Option<&Author>) -> Applied {
         let id = LeaseId(grant.id);
         let ttl_s = grant.ttl;
@@ -305,7 +306,8 @@ impl Machine {
     }
 
     /// Raises the feature level. Does nothing if the cluster has a member that `raise` does not
-    /// list, because that member may not support the level.
+    /// list, because that member may not support the level. Responds with the resulting level, and
+    /// fails fatally if this version does not support it.
     fn raise_level(&mut self, raise: &LevelRaise) -> Result<Applied, Fatal> {
         let all_support = self.members.iter().all(|member| raise.members.contains(&member.id));
         let mut writes = Vec::new();

@@ -75,7 +75,9 @@ pub struct AdmissionUndo {
 }
 
 impl Proposals {
-    /// Checks whether a proposal is a duplicate, and records it as applied if not.
+    /// Checks whether a proposal is a duplicate, and records it as applied if not. Every proposal
+    /// from an earlier run of its member counts as a duplicate. One without a run ID (0) is not
+    /// recorded.
     pub fn deduplicate(&mut self, id: ProposalId) -> Admission {
         if id.run == 0 {
             return Admission::WithoutRun;

@@ -255,6 +255,7 @@ impl Scan {
         } else {
             newest.map(|newest| newest.without_value(key).encode_to_vec().into())
         };
+        // A candidate without a rank gets the best one, so that it is never outranked.
         selection.candidates.push_back(Candidate { record_id, size, rank: rank.unwrap_or(i64::MIN), record });
     }
 
@@ -351,6 +352,7 @@ impl Scan {
 
         let missing = (0..).zip(candidates).filter(|(_, candidate)| candidate.record.is_none());
         self.read_ahead = missing.map(|(index, _)| index).collect();
+        // In descending order, because `load` pops from the back.
         self.read_ahead.sort_unstable_by_key(|index| Reverse(candidates[*index as usize].record_id));
     }
 
@@ -426,6 +428,7 @@ impl Candidate {
 pub(crate) fn check_revision(request: &RangeRequest, machine: &Machine) -> Result<(), Refusal> {
     let floor = || machine.floor(&Interval::new(&request.key, &request.range_end));
     match request.revision {
+        // Revision 0 means the current revision.
         0 => Ok(()),
         revision if revision > machine.revision().0 => Err(Refusal::FutureRevision),
         revision if revision < floor().0 => Err(Refusal::Compacted),

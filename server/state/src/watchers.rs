@@ -124,6 +124,7 @@ impl Default for Limits {
             batch_revisions: 1_000,
             batch_bytes: 1 << 20,
             step_cost: 4_096,
+            // 1.5 MiB, the default request size limit of etcd.
             fragment_bytes: 3 << 19,
             watchers: 4_000_000,
         }
@@ -367,6 +368,7 @@ impl Watchers {
             let is_slow = !matches!(watcher.state, State::Synced | State::Ended);
             stats.slow += usize::from(is_slow);
 
+            // The lag is the number of revisions from the first unsent one to the current one.
             let first_unsent = if is_slow { Some(&watcher.cursor) } else { watcher.pending.front() };
             let lag = first_unsent.map_or(0, |revision| (self.current.next().0 - revision.0).max(0));
             stats.lag = stats.lag.max(lag as u64);

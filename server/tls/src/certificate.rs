@@ -137,6 +137,7 @@ impl<'a> Certificate<'a> {
             return Err(CertificateError::NotValidYetContext { time: now, not_before }.into());
         }
 
+        // A DER integer is negative if its highest bit is set.
         if self.0.raw_serial().first().is_some_and(|byte| *byte >= 0x80) {
             return Err(refusal(format!("the certificate {} has a negative serial number", self.subject())));
         }
@@ -164,6 +165,7 @@ impl<'a> Certificate<'a> {
             return refuse("is not a CA: it lacks basicConstraints CA:TRUE");
         }
         let key_usage = self.0.key_usage().map_err(malformed)?;
+        // A key usage without any flag restricts nothing.
         if key_usage.is_some_and(|key_usage| key_usage.value.flags != 0 && !key_usage.value.key_cert_sign()) {
             return refuse("may not sign certificates: its key usage lacks keyCertSign");
         }
@@ -181,6 +183,7 @@ impl<'a> Certificate<'a> {
 
     /// Refuses extensions that are repeated, or critical and unknown.
     fn check_extensions(&self) -> Result<(), Error> {
+        // Building the map fails if an extension is repeated.
         self.0.extensions_map().map_err(malformed)?;
         // Unreadable names must not count as no names, which the peer port allows.
         self.0.subject_alternative_name().map_err(malformed)?;

@@ -77,6 +77,7 @@ impl TrustStore {
     }
 
     /// Verifies a certificate with the intermediates that came with it. Does not check its names.
+    /// Returns the CAs of the verified path, which are none if the certificate itself is trusted.
     pub(crate) fn verify(
         &self,
         der: &CertificateDer<'_>,
@@ -135,7 +136,8 @@ impl TrustStore {
         intermediates.chain([trusted]).collect()
     }
 
-    /// Verifies that a trusted CA without name constraints signed `leaf`.
+    /// Verifies that a trusted CA without name constraints signed `leaf`. Returns that CA.
+    /// `has_intermediates` only selects the error for an unknown issuer.
     fn verify_directly(
         &self,
         leaf: &Certificate<'_>,

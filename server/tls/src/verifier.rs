@@ -60,7 +60,7 @@ impl Verifier {
         }
 
         // An intermediate in the CA file counts too, or a client could evade its revocation by not
-        // sending it.
+        // sending it. Unlike a root, an intermediate has an issuer other than itself.
         let mut intermediate_issuers =
             issuers.iter().filter(|ca| ca.0.subject().as_raw() != ca.0.issuer().as_raw());
         if presented.iter().any(|certificate| revocations.contains(certificate, &issuers, &self.trust))

@@ -152,6 +152,7 @@ fn parse_nanoseconds(text: &str) -> Option<u64> {
 fn parse_size(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(number_len(text));
     let unit = unit.trim_start().to_ascii_lowercase();
+    // The final `b` of a unit is optional.
     let unit = unit.strip_suffix('b').unwrap_or(&unit);
     let (_, bytes) = SIZE_UNITS.iter().find(|(name, _)| *name == unit)?;
     parse_scaled(number, *bytes)

@@ -74,7 +74,8 @@ impl StateMachine {
     }
 
     /// Applies entries as one batch until the work budget is spent. Stops early at an entry that is
-    /// too large for one step, and returns that entry for the caller to finish.
+    /// too large for one step, and returns that entry for the caller to finish. Writes the finished
+    /// entries to the store, publishes the new state, and reports their effects and responses.
     fn apply_batch(
         &mut self,
         entries: &mut impl ExactSizeIterator<Item = EntryResponder<TypeConfig>>,
@@ -109,7 +110,8 @@ impl StateMachine {
         Ok(large)
     }
 
-    /// Runs the first step of an entry. Only large entries need further steps.
+    /// Runs the first step of an entry. Only large entries need further steps. A duplicate proposal
+    /// is skipped, and a membership entry also updates `self.membership`.
     fn begin_entry(
         &mut self,
         batch: &mut Batch<'_>,
@@ -133,6 +135,7 @@ impl StateMachine {
         self.count_toward_snapshot(proposal.0.len());
         let (command, id) = proposal.command(entry.log_id.index)?;
         origin.proposal = id;
+        // A command without a proposal ID cannot be deduplicated, so it is always applied.
         let admission = id.map_or(Admission::First, |id| batch.admit_proposal(id));
         match admission {
             Admission::First => {}
@@ -192,7 +195,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Passes an entry's effects to the listener, and then its response to the proposer.
+    /// Passes an entry's effects to the listener, and then its response to the proposer. Announces
+    /// a new leader first if this is its first entry.
     fn report(&mut self, Applied { origin, result }: Applied) {
         self.enter_leader_term(&origin.log_id);
         let reply = result.map(|Outcome { result, revision, effects, deferred: reads }| {

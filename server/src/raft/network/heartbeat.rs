@@ -33,6 +33,7 @@ impl Connection {
     }
 
     /// Sends a heartbeat and records the follower's response. Fails after one election timeout.
+    /// Also fails if the follower has lost entries that it had acknowledged.
     async fn round_trip(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,

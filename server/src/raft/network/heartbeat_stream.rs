@@ -53,6 +53,7 @@ impl HeartbeatStream {
         request.metadata_mut().insert(super::HEARTBEATS, MetadataValue::from_static("1"));
         let (metadata, responses, _) = client.append(request).await?.into_parts();
 
+        // The follower reports its leader priority in the response headers. The default is 0.
         let priority = metadata.get(super::PRIORITY).and_then(|value| value.to_str().ok()?.parse().ok());
         Ok(HeartbeatStream { requests, responses, unacked, target, acks, priority: priority.unwrap_or(0) })
     }

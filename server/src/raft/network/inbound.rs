@@ -75,7 +75,8 @@ impl Inbound {
     }
 
     /// Handles a heartbeat. Responds to the current leader directly and relays the heartbeat to
-    /// openraft afterwards, so that the response does not wait for pending disk writes.
+    /// openraft afterwards, so that the response does not wait for pending disk writes. The inner
+    /// error is a rejection for the leader; the outer one means that this member is stopping.
     async fn handle_heartbeat(&self, request: Request) -> io::Result<StreamAppendResult<TypeConfig>> {
         let stopped = || io::Error::other("consensus has stopped");
 

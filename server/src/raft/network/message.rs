@@ -72,6 +72,7 @@ pub fn encode_next_append_request(request: AppendEntriesRequest<TypeConfig>) -> 
 pub fn decode_append_request(message: AppendRequest) -> io::Result<AppendEntriesRequest<TypeConfig>> {
     let vote = decode_leader_vote(message.vote)?;
     let previous = message.previous.as_ref().map(decode_log_id);
+    // The entries must follow `previous` without a gap, and their leader IDs must not decrease.
     let mut next = match previous {
         Some(previous) => next_index(previous.index)?,
         None => 0,

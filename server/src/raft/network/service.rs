@@ -73,6 +73,7 @@ impl Service {
         requests: Streaming<AppendRequest>,
         caller: MemberId,
     ) -> impl Stream<Item = Result<AppendResponse, Status>> + use<> {
+        // The state becomes `None` after a rejection. Dropping its guard notifies the detector.
         let state = (self.clone(), requests, self.detector.watch_stream());
         futures::stream::try_unfold(Some(state), move |state| async move {
             let Some((service, mut requests, guard)) = state else { return Ok(None) };
@@ -94,6 +95,8 @@ impl Service {
 impl Replication for Service {
     type AppendStream = BoxStream<'static, Result<AppendResponse, Status>>;
 
+    /// Serves a stream of log entries, or of heartbeats if the `HEARTBEATS` header is set. The
+    /// response headers of a heartbeat stream carry this member's leader priority.
     async fn append(
         &self,
         request: Request<Streaming<AppendRequest>>,
@@ -235,6 +238,8 @@ impl Service {
         };
         let is_from_later_leader =
             *last.committed_leader_id() > CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
+        // Log IDs are ordered by leader first, so this is a later leader's entry at an index that
+        // is already committed here.
         let overwrites_committed = metrics
             .local_committed
             .is_some_and(|committed| last > committed && last.index <= committed.index);

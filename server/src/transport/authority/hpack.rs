@@ -24,6 +24,7 @@ pub fn fix_authority(block: &[u8]) -> AuthorityCheck {
                     return AuthorityCheck::Valid;
                 }
 
+                // Replace only the value, which ends where `rest` begins.
                 let offset = block.len() - rest.len() - value.encoded_len;
                 return AuthorityCheck::Rewritten([&block[..offset], &sanitize(&authority), rest].concat());
             }

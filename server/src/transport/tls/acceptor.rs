@@ -263,6 +263,8 @@ pub(super) fn allowed_names(tls: &Tls) -> Result<AllowedNames, Error> {
     })
 }
 
+/// Builds the rustls configuration of a port. It verifies client certificates only if `material`
+/// has trusted CAs.
 fn config(protocol: &Protocol, allowed: &AllowedNames, material: &Material) -> Result<ServerConfig, Error> {
     let builder = ServerConfig::builder_with_provider(crypto_provider(protocol))
         .with_protocol_versions(&protocol_versions(protocol))

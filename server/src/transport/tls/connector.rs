@@ -38,6 +38,7 @@ impl Connector {
         };
 
         let material = Material::load(tls, &pair, trust)?;
+        // Members with the same settings verify this certificate only if they check clients.
         let peer_usage = (tls.trust != Trust::Anyone).then_some(Usage::Client);
         let protocol = tls.protocol.clone();
         let build = Box::new(move |material: &Material| config(&protocol, material));

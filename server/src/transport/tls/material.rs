@@ -128,6 +128,7 @@ fn load_key(pair: &KeyPair) -> Result<Reloadable<CertifiedKey>, Error> {
     Reloadable::new(paths, Box::new(move || files::read_key_pair(&pair)))
 }
 
+/// Loads the trusted CAs. Returns `None` if certificates are not verified.
 fn load_trust(tls: &Tls, trust: &Trust) -> Result<Option<Reloadable<TrustStore>>, Error> {
     let prefix = tls.prefix;
     let no_system_cas = move || {

@@ -62,6 +62,8 @@ impl<T> Reloadable<T> {
     }
 }
 
+/// Returns metadata that changes when a file is replaced or modified. The version of a path that is
+/// missing or is not a regular file is `None`.
 fn versions(files: &[PathBuf]) -> Vec<FileVersion> {
     let version = |path: &Path| {
         let file = path.metadata().ok().filter(|file| file.is_file())?;

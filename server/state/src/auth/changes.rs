@@ -23,6 +23,7 @@ impl Auth {
             Change::Disable(_) if !self.enabled => return Ok(Vec::new()),
             Change::Disable(_) => {
                 self.enabled = false;
+                // The revision that this change is about to get. Earlier tokens become invalid.
                 self.disabled_at = self.revision + 1;
                 Vec::new()
             }
@@ -111,6 +112,7 @@ impl Auth {
     /// Grants a role to a user. Returns `None` if the user already has it.
     fn grant_role(&mut self, grant: &AuthUserGrantRoleRequest) -> Result<Option<Vec<Write>>, AuthRefusal> {
         let user = self.users.get_mut(&grant.user).ok_or(AuthRefusal::UserNotFound)?;
+        // The role `root` needs no record.
         if grant.role != ROOT && !self.roles.contains_key(&grant.role) {
             return Err(AuthRefusal::RoleNotFound);
         }

@@ -63,6 +63,7 @@ impl Span {
         // An empty range end means a single key, and a zero byte means no upper bound.
         let end = match range_end {
             _ if key.is_empty() => return None,
+            // The end is exclusive, and appending a zero byte gives the next possible key.
             [] => Some([key, &[0]].concat()),
             [0] => None,
             end if end <= key => return None,

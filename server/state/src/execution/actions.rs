@@ -132,6 +132,7 @@ impl Actions {
     ) -> Result<(), Fatal> {
         let mut deletion = match self.deletion.take() {
             Some(deletion) => deletion,
+            // This is the first step, so read the previous values before any key is deleted.
             None if delete.prev_kv => {
                 let prev_kvs = self.read(crate::txn::deleted_range(delete), machine, records)?.kvs;
                 Deletion { prev_kvs, ..Deletion::default() }

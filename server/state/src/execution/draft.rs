@@ -148,7 +148,8 @@ impl Draft {
         }
     }
 
-    /// Records one change in the index and as an event. Version 0 deletes the key.
+    /// Records one change in the index and as an event. Version 0 deletes the key. Also queues the
+    /// key's move between leases. `before` is the key's previous change, if any.
     fn record_change(
         &mut self,
         kv: &KeyValue,

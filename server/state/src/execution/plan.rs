@@ -59,7 +59,8 @@ impl Plan {
     }
 
     /// Plans the removal of expired leases. An expiry is stale after a change of leader, and if the
-    /// lease's epoch has changed, as it does when the id is granted again.
+    /// lease's epoch has changed, as it does when the id is granted again. The lease of a stale
+    /// expiry is kept.
     pub fn expire(expire: &LeaseExpire, position: Position, machine: &Machine) -> Plan {
         let mut actions = VecDeque::with_capacity(expire.leases.len());
         let mut removed = BTreeSet::new();

@@ -107,6 +107,7 @@ impl LeaseReplica {
                 record.deadline = record.deadline.min(now.plus(*left_ms));
             }
         }
+        // The last page of a sync completes the record.
         self.status.complete |= is_last;
     }
 

@@ -73,6 +73,7 @@ impl Streams {
                     Ok(created) => {
                         WatchResponse { created: true, ..response(created.watch_id, created.revision) }
                     }
+                    // As in etcd, a refused watcher is reported as both created and cancelled.
                     Err(error) => WatchResponse {
                         created: true,
                         canceled: true,

@@ -140,6 +140,7 @@ impl Watchers {
         stream.watchers.insert(watch_id, slot);
         stream.latest_start = stream.latest_start.max(spec.start);
         self.slots = self.slots.max(slot + 1);
+        // A watcher that starts in the past has history or a cancellation to send at once.
         if watcher.state != State::Synced {
             stream.queue(slot, watcher);
         }

@@ -85,6 +85,7 @@ impl Index {
     /// Returns the watchers that a change matches, and adds the estimated work to `cost`. Returns
     /// `None` if the number of lookups or of matching watchers exceeds `cost_max`.
     pub fn matches(&mut self, change: &Change, cost_max: usize, cost: &mut usize) -> Option<Matches<'_>> {
+        // Each event costs one lookup, plus a share for every prefix length and other range.
         const COMPARISONS_PER_LOOKUP: usize = 16;
         let comparisons = self.others.len() + self.prefix_lengths.len();
         let lookups = change.events.len() * (1 + comparisons / COMPARISONS_PER_LOOKUP);

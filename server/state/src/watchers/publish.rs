@@ -82,6 +82,7 @@ impl Watchers {
     /// Schedules the watcher in `slot` if it matches the newest change in the ring buffer, and
     /// advances to the next slot. Returns the amount of work done.
     fn match_slot(&mut self, slot: u32) -> usize {
+        // After the last slot, every watcher has been compared with the change.
         if slot >= self.slots {
             self.finish_change();
             return 0;
@@ -95,7 +96,8 @@ impl Watchers {
 
         let indexed = self.ring.get(revision).expect("the newest change stays in the ring");
         let found = indexed.find(self.index.interval(watcher.group), watcher.options.kinds).next();
-        if found.is_some() && watcher.mark(revision, self.limits.pending) {
+        let has_work = found.is_some() && watcher.mark(revision, self.limits.pending);
+        if has_work {
             self.woken.extend(schedule(&mut self.streams, slot, watcher));
         }
         indexed.runs()

@@ -242,6 +242,7 @@ impl Watchers {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         watcher.state = State::Ended;
 
+        // `history_compacted` may have stored a later compaction revision in the cursor.
         let compact_revision = self.compacted.max(watcher.cursor);
         let watch_id = watcher.id;
         let group = watcher.group;
@@ -257,7 +258,8 @@ impl Watchers {
         self.streams.get_mut(stream)?.next_response(self.limits.fragment_bytes).map(Pull::Events)
     }
 
-    /// Queues a response with these events, if there are any. Returns the slot of the stream.
+    /// Queues a response with these events, if there are any. Returns the slot of the stream. The
+    /// events replace any periodic progress notification that is due for the watcher.
     fn push_to_outbox(&mut self, slot: u32, header_revision: Revision, pieces: Vec<Piece>) -> u32 {
         let watcher = self.watchers.get_mut(slot).expect("a scheduled watcher exists");
         if !pieces.is_empty() {

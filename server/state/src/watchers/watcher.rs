@@ -89,6 +89,7 @@ impl Watcher {
     pub fn take_pending(&mut self) -> Option<Revision> {
         let revision = self.pending.pop_front()?;
         self.cursor = revision.next();
+        // Free the memory that a burst of changes has allocated.
         if self.pending.is_empty() && self.pending.capacity() > PENDING_KEPT {
             self.pending = VecDeque::new();
         }
