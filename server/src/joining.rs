@@ -39,19 +39,20 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error(
-        "cannot fetch cluster info from peer urls: no cluster runs at {urls}; start its members, or bootstrap a new one with \
-         --initial-cluster-state=new"
+        "cannot fetch cluster info from peer urls: no cluster is running at {urls}; start its members, or \
+         bootstrap a new one with --initial-cluster-state=new"
     )]
     NoResponse { urls: String },
     #[error(
-        "cannot fetch cluster info from peer urls: --initial-cluster lists no other member; set it as `etcdctl member add` printed \
-         it, or bootstrap a new cluster with --initial-cluster-state=new"
+        "cannot fetch cluster info from peer urls: --initial-cluster lists no other member; use the value \
+         that `etcdctl member add` printed, or bootstrap a new cluster with --initial-cluster-state=new"
     )]
     NoPeers,
     #[error(
-        "member {0} has already been bootstrapped: its data directory has lost its data; restore the directory, or run \
-         `tenure member replace {0}` (or etcdctl member remove and member add), then start it with an empty --data-dir and \
-         --initial-cluster-state=existing. If a majority lost its data, first start a member that has it with --force-new-cluster"
+        "member {0} has already been bootstrapped: its data directory has lost its data; restore the \
+         directory, or run `tenure member replace {0}` (or etcdctl member remove and member add), then \
+         start it with an empty --data-dir and --initial-cluster-state=existing. If a majority lost its \
+         data, first start a member that still has its data with --force-new-cluster"
     )]
     AlreadyBootstrapped(MemberId),
     #[error(

@@ -292,7 +292,8 @@ impl LogFile {
         match LogFile::open(&self.path) {
             Ok(reopened) => self.file = reopened.file,
             Err(error) => tracing::error!(%error, file = %self.path.display(),
-                "cannot reopen a log file, so lines still go to the old one; fix the cause and send SIGHUP again"),
+                "cannot reopen a log file, so logging continues to the old file; fix the cause and send \
+                 SIGHUP again"),
         }
     }
 }

@@ -8,7 +8,8 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 const SUBCOMMAND_TIPS: &[(&[&str], &str)] = &[
     (
         &["unlock", "release", "resign"],
-        "`lock` and `elect` release when their command exits; `tenure break` revokes another client's lock",
+        "`lock` and `elect` release the lock or leadership when their command exits; `tenure break` revokes \
+         another client's lock",
     ),
     (&["status", "health"], "use `tenure endpoint status` or `tenure endpoint health`"),
     (&["backup", "save", "restore"], "see `tenure snapshot save` and `tenure snapshot restore`"),

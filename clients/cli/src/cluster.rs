@@ -115,7 +115,7 @@ impl Cluster {
         let dir = self.dir.display();
         if data_dir::read_identity(&self.dir).map_err(Failure::failed)?.is_some() {
             return Err(Failure::failed(format!(
-                "{dir} is the data directory of a single member; start that with `tenured --data-dir \
+                "{dir} is the data directory of a single member; start that member with `tenured --data-dir \
                  {dir}`, or choose another --dir"
             )));
         }

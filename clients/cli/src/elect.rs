@@ -42,7 +42,7 @@ pub struct Elect {
     /// Candidate priority; higher values are preferred
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     priority: i32,
-    /// Maximum time to wait for the election [default: unlimited]
+    /// Maximum time to wait to be elected [default: unlimited]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait: Option<Duration>,
     /// Session TTL: the failover delay if this machine dies
@@ -81,7 +81,10 @@ impl Elect {
 
         let mut signals = Signals::listen().map_err(Failure::before_command)?;
         // Scripts wait for the start of this line.
-        warn(&format!("standing for {}; `tenure why {}` shows the current leader", self.name, self.name));
+        warn(&format!(
+            "standing for {} as a candidate; run `tenure why {}` to see the current leader",
+            self.name, self.name
+        ));
         let progress = Progress::default();
         let result = {
             let campaign = candidate.run_within(self.wait.unwrap_or(Duration::MAX), |term| async {

@@ -284,8 +284,8 @@ fn unreachable_message(errors: &str) -> String {
         return format!("{errors}; pass the cluster's CA certificate with --cacert");
     }
     format!(
-        "{UNREACHABLE}: {errors}; start one with `tenured`, or three with `tenure cluster`, \
-         or pass their addresses with --endpoints"
+        "{UNREACHABLE}: {errors}; start one with `tenured`, or a local cluster with `tenure cluster`, or \
+         pass their addresses with --endpoints"
     )
 }
 

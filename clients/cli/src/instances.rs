@@ -117,7 +117,7 @@ pub async fn describe(client: &Client, name: &str) -> Result<Option<(String, Val
     let mut absent_objects = Vec::new();
     for (id, InstanceOverrides { drain, maintenance, .. }) in &absent {
         let state = if *maintenance { "in maintenance" } else { "drained" };
-        text += &format!("\n{} is not registered, and will be {state} when it returns", escape(id));
+        text += &format!("\n{} is not registered, and will be {state} when it registers again", escape(id));
         absent_objects.push(json!({ "id": id, "draining": drain.is_some(), "maintenance": maintenance }));
     }
     Ok(Some((text, json!({ "instances": objects, "absent": absent_objects }))))

@@ -106,7 +106,9 @@ impl Break {
 fn announce_wait(max_wait_s: i64) {
     if max_wait_s > 0 {
         let wait = duration::format_seconds(max_wait_s);
-        warn(&format!("successors wait up to {wait} for the holder to stop, and then for any lock delay"));
+        warn(&format!(
+            "successors wait up to {wait} for the holder to stop, and then until any lock delay expires"
+        ));
     }
 }
 
@@ -218,7 +220,7 @@ impl Deregister {
             return print_line(&format!("nothing was removed: {}", not_found(&self.service, &self.id)));
         }
 
-        let text = format!("{} of {} is not registered any more", self.id, self.service);
+        let text = format!("deregistered instance {} of service {}", self.id, self.service);
         // Incarnation 0 matches any incarnation, and also discards the ID's saved overrides.
         let request = DeregisterRequest { service: self.service, id: self.id, incarnation: 0 };
         client.admin().deregister(request).await?;
@@ -324,7 +326,10 @@ async fn update_instance(
         Outcome::Set | Outcome::Unspecified => {
             let updated = response.instance.unwrap_or_default();
             if is_drain && !updated.drain.as_ref().is_some_and(|drain| drain.persistent) {
-                warn("a member runs an earlier version, so the drain ends when the instance restarts");
+                warn(
+                    "a member runs an earlier version, so the drain ends when the instance restarts; \
+                     upgrade all members",
+                );
             }
             if resumes_traffic && !updated.routable {
                 warn(&format!("{instance} still receives no traffic; `tenure why SERVICE` gives the reason"));

@@ -103,7 +103,7 @@ pub struct LockCommand {
 pub struct Sem {
     /// Name of the semaphore
     name: String,
-    /// Total number of permits, the same for all callers [default: the current capacity]
+    /// Total number of permits; must be the same for all callers [default: the current capacity]
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     capacity: u32,
     /// Number of permits to acquire

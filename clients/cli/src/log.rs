@@ -55,13 +55,13 @@ pub struct Dump {
     /// Last index to print
     #[arg(long, value_name = "INDEX")]
     to: Option<u64>,
-    /// Print only entries that can write or delete this key, other than by ending its lease
+    /// Print only entries that can write or delete this key, excluding lease expiry and revocation
     #[arg(long, value_name = "KEY")]
     key: Option<OsString>,
     /// Treat --key as a prefix
     #[arg(long, requires = "key")]
     prefix: bool,
-    /// Output format; JSON has one object per line, and long commands in full
+    /// Output format; JSON prints one object per line and does not truncate long commands
     #[arg(short, long, value_enum, default_value_t = Format::Table)]
     output: Format,
 }
@@ -84,7 +84,7 @@ impl Dump {
         let end = self.to.map_or(available.end, |to| available.end.min(to.saturating_add(1)));
         let selected = self.from.max(available.start)..end;
         if selected.is_empty() && !available.is_empty() {
-            warn(&format!("the log has only the entries {} to {}", available.start, available.end - 1));
+            warn(&format!("the log contains only entries {} to {}", available.start, available.end - 1));
         }
         let undecodable = self.print_entries(&log, selected)?;
 

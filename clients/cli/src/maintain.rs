@@ -42,7 +42,7 @@ Examples:
   tenure defrag --cluster";
 
 const MOVE_LEADER: &str = "\
-If another voter has a higher --leader-priority, the leadership soon moves on to that voter. The
+If another voter has a higher --leader-priority, leadership is soon transferred to that voter. The
 command then prints a warning.
 
 Examples:
@@ -212,8 +212,9 @@ impl MoveLeader {
         let preferred_id = metadata_value(response.metadata(), "tenure-preferred-leader");
         if let Some(preferred) = members.iter().find(|member| Some(member.id) == preferred_id) {
             warn(&format!(
-                "this transfer will be reversed: {} has a higher --leader-priority, and takes over once it has kept \
-                 up for a while; restart it with a lower priority to prevent that",
+                "this transfer will be reversed: {} has a higher --leader-priority, and takes over once it \
+                 has stayed in sync for ten election timeouts; restart it with a lower priority to prevent \
+                 that",
                 display_name(preferred)
             ));
         }

@@ -141,7 +141,7 @@ pub fn find_member<'a>(members: &'a [MemberInfo], name_or_id: &str) -> Result<&'
                 format!("member not found: none has the name or ID {name_or_id:?}; see `tenure member ls`");
             for member in members.iter().filter(|member| member.name.is_empty()) {
                 let urls = member.peer_urls.join(",");
-                text += &format!("; {:x} at {urls} has no name until it has started", member.id);
+                text += &format!("; member {:x} at {urls} has no name until it has started", member.id);
             }
             Err(Failure::failed(text))
         }

@@ -77,7 +77,7 @@ const REPAIRS_MAX: usize = 2;
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Migrate {
-    /// Client addresses of the etcd to copy, separated by commas
+    /// Client addresses of the source etcd cluster, separated by commas
     #[arg(long, value_name = "HOST:PORT,...", required_unless_present = "from_snapshot")]
     from: Option<String>,
     /// Snapshot from `etcdctl snapshot save`, or the member/snap/db file of a stopped etcd
@@ -481,7 +481,7 @@ async fn require_distinct_clusters(source: &Client, target: &Client) -> Result<(
 
     if is_shared {
         return Err(Failure::failed(
-            "--from and --to are members of the same cluster; set --to to the other one",
+            "--from and --to are members of the same cluster; set --to to a member of the target cluster",
         ));
     }
     Ok(())

@@ -17,7 +17,8 @@ const PERIOD_MAX: Duration = Duration::from_secs(366 * DAY_S);
 #[derive(Args, Default)]
 #[command(group = ArgGroup::new("schedule").multiple(true).conflicts_with("shared"))]
 pub struct OnceArgs {
-    /// Start CMD at most once per period on all hosts, such as 1h, 1d or 1w; aligned to UTC
+    /// Start CMD at most once per period across all hosts; periods, such as 1h, 1d or 1w, are
+    /// aligned to UTC
     #[arg(long, value_name = "DURATION", value_parser = parse_period, group = "schedule")]
     once_per: Option<Duration>,
     /// Start CMD at most once for this scheduled time: RFC 3339, a date (UTC) or Unix seconds

@@ -81,16 +81,16 @@ pub struct Lock {
 pub struct Election {
     /// Name of the election
     name: String,
-    /// Time to wait for better candidates after the first one joins
+    /// Time to wait for higher-priority candidates after the first one joins
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     settle: Option<Duration>,
     /// Delay before the next election after a leader is lost
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     lock_delay: Option<Duration>,
-    /// Minimum term length before a better candidate can preempt the leader
+    /// Minimum term length before a higher-priority candidate can preempt the leader
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     min_tenure: Option<Duration>,
-    /// Preemption of the leader by a candidate with a higher priority
+    /// Whether and how a candidate with a higher priority preempts the leader
     #[arg(long, value_enum, value_name = "WHEN")]
     preemption: Option<PreemptionMode>,
     /// Time limit for a preempted leader to hand over; 0 means 30s
@@ -99,7 +99,8 @@ pub struct Election {
     /// Number of terms to keep in the history; 0 means 1,000
     #[arg(long, value_name = "N")]
     history_terms: Option<u32>,
-    /// Elect only candidates with this label; may be repeated, and replaces all earlier ones
+    /// Elect only candidates with this label; may be repeated, and replaces the current required
+    /// labels
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     required_label: Vec<(String, String)>,
     /// Remove all required labels

@@ -70,7 +70,7 @@ pub struct Register {
     /// Replace a live instance with the same ID
     #[arg(long)]
     takeover: bool,
-    /// Time between the deregistration and the signal to CMD, for clients to notice
+    /// Delay between deregistering and signalling CMD, so that clients can stop sending requests
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration::parse, requires = "command")]
     shutdown_delay: Duration,
     /// Do not stop the background processes of CMD, such as daemons, when it exits

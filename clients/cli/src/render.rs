@@ -75,7 +75,7 @@ pub struct Render {
     /// Kill the check or CMD after this time, and count it as failed
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     timeout: Option<Duration>,
-    /// Time to collect further changes before rendering
+    /// Time to wait for further changes before rendering
     #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = duration::parse)]
     debounce: Duration,
     /// Command to run after files have changed

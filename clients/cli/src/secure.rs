@@ -134,7 +134,10 @@ impl Secure {
         pending.write()?;
         let (_, requested_end) = ca::validity_period(self.days);
         if ca.not_after.date() < requested_end.date() {
-            warn(&format!("the CA expires on {}, and its certificates with it", ca.not_after.date()));
+            warn(&format!(
+                "the CA expires on {}; the certificates that it signs expire no later than that",
+                ca.not_after.date()
+            ));
         }
         self.print_instructions()
     }
@@ -313,7 +316,7 @@ impl Secure {
 fn prepare_trust_file(path: &Path, ca: &Ca, ca_pem: &str, pending: &mut PendingFiles) -> Result<(), Failure> {
     let unusable = |problem: &str| {
         Failure::failed(format!(
-            "cannot use {}: {problem}; remove it to get a copy of ca.crt",
+            "cannot use {}: {problem}; remove it and rerun the command to replace it with a copy of ca.crt",
             path.display()
         ))
     };
@@ -327,7 +330,11 @@ fn prepare_trust_file(path: &Path, ca: &Ca, ca_pem: &str, pending: &mut PendingF
             pending.add(path.to_owned(), ca_pem);
         }
     } else if existing.iter().any(|certificate| ca.chain.contains(certificate)) {
-        warn(&format!("{} trusts a CA that ca.crt lacks; remove it to get a copy of ca.crt", path.display()));
+        warn(&format!(
+            "{} trusts a CA that is not in ca.crt; remove it and rerun the command to replace it with a \
+             copy of ca.crt",
+            path.display()
+        ));
     } else {
         return Err(unusable("it belongs to another CA"));
     }

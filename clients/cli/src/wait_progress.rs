@@ -159,7 +159,7 @@ fn describe_blocker(state: &InspectLockResponse) -> Vec<String> {
             format!("lock delay active: holder {} was lost", delay.lost_owner_id),
             format!("free in {}", duration::format_seconds(delay.remaining_s)),
         ],
-        None => vec!["being granted to the next waiter".to_owned()],
+        None => vec!["the lock is being granted to the next waiter".to_owned()],
     }
 }
 

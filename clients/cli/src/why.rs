@@ -70,7 +70,7 @@ fn explain_lock(name: &str, state: &InspectLockResponse) -> String {
         [] if !summary.revoked.is_empty() => format!("The lock {name} is not free yet."),
         [] => match &summary.delay {
             Some(delay) => format!(
-                "The lock {name} is in its lock delay, because {} was lost{}: free in {}.",
+                "The lock {name} is in its lock delay, because {} was lost{}; it will be free in {}.",
                 if delay.lost_owner_id.is_empty() { "a holder" } else { &delay.lost_owner_id },
                 reason_suffix(&delay.reason),
                 duration::format_seconds(delay.remaining_s)
@@ -169,7 +169,7 @@ fn explain_election(name: &str, state: &ElectionLeaderResponse) -> String {
                     "the last term was revoked; the successor waits until the deposed leader has stopped, \
                      for at most one session TTL"
                 }
-                Pause::Settle => "waiting for better candidates during the settling period",
+                Pause::Settle => "waiting for higher-priority candidates during the settling period",
                 Pause::NoCandidate => "there is no eligible candidate",
                 Pause::None => "the next leader is being elected",
             };

@@ -117,7 +117,8 @@ impl Kv {
         match response.responses.pop() {
             Some(result) if response.succeeded => Ok(result),
             _ => Err(Error::Stale(
-                "the guard does not hold because its grant has ended; stop and acquire again before writing"
+                "the guard does not hold because its grant has ended; stop, and acquire a new grant before \
+                 writing"
                     .into(),
             )),
         }

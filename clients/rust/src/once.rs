@@ -66,7 +66,7 @@ pub enum OnceOutcome<T> {
 }
 
 /// The result of [`Once::start`].
-#[must_use = "a started slot is lost unless the job is run"]
+#[must_use = "the slot is already marked as started, so run the job or the slot is skipped"]
 pub enum Start {
     /// This caller must run the job now.
     Started(Box<Started>),

@@ -82,7 +82,9 @@ impl Registry {
 
         match response.outcome() {
             SetOutcome::Set | SetOutcome::Unspecified => Ok(()),
-            SetOutcome::NotRegistered => Err(Error::refused(format!("{service} has no instance {id}"))),
+            SetOutcome::NotRegistered => {
+                Err(Error::refused(format!("service {service} has no instance {id}")))
+            }
             SetOutcome::MinAvailable => Err(Error::refused(format!(
                 "draining {id} would leave {} routable instances of {service}, fewer than its policy requires",
                 response.routable
@@ -211,8 +213,8 @@ impl Instance {
             RegisterOutcome::Registered => ttl_from_seconds(response.ttl_s),
             RegisterOutcome::AlreadyRegistered => {
                 let text = format!(
-                    "instance {id} of {service} is already registered by another process; \
-                     use takeover if this is a restart"
+                    "instance {id} of {service} is already registered by another process; enable takeover \
+                     if this is a restart"
                 );
                 let reason = ALREADY_REGISTERED.to_owned();
                 return Err(Error::Refused { code: Code::FailedPrecondition, reason, text });

@@ -130,7 +130,9 @@ async fn attempt_renewal(session: &SessionCore) -> Result<(), Error> {
         ledger.tracks_acquisitions |= response.tracks_acquisitions;
         // Without a report, the renewal could extend a grant that has been revoked.
         if ledger.tracks_acquisitions && beat.report.is_none() {
-            return Err(Error::refused("the keepalive response lacks the requested acquisition report"));
+            return Err(Error::refused(
+                "the keepalive response does not contain the requested acquisition report",
+            ));
         }
 
         let report = beat.report.filter(|_| ledger.tracks_acquisitions);

@@ -31,7 +31,9 @@ pub async fn report<P: LeaseKeys>(
             result => return result,
         }
     }
-    Err(Failure::contended(format!("compactions interrupted the report of session {session:x}; retry")))
+    Err(Failure::contended(format!(
+        "compactions interrupted the acquisition report of session {session:x}; retry"
+    )))
 }
 
 /// Makes one attempt to build the report, reading all keys at the inventory's revision.

@@ -112,7 +112,7 @@ pub fn deregister(request: &DeregisterRequest) -> Validation {
 pub fn set_instance(request: &SetInstanceRequest) -> Result<&Change, Refusal> {
     check_names(&request.service, &request.id)?;
     let Some(change) = &request.change else {
-        return Err(invalid("the request has no change; set drain, undrain, maintenance or weight"));
+        return Err(invalid("the request specifies no change; set drain, undrain, maintenance or weight"));
     };
 
     match change {

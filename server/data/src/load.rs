@@ -85,7 +85,7 @@ fn truncate_conflicting(wal: &Wal, installed: LogId) {
     if installed.index > 0 && wal.id(installed.index).is_some_and(|id| id != installed) {
         tracing::warn!(
             after = installed.index - 1,
-            "truncated the log: its end conflicts with the snapshot installed before the last stop"
+            "truncated the log: its end conflicts with the snapshot installed before the last shutdown"
         );
         wal.truncate_after(Some(installed.index - 1));
     }

@@ -77,11 +77,11 @@ pub enum Error {
     Install(#[from] InstallError),
     #[error(transparent)]
     Log(#[from] wal::OpenError),
-    #[error("could not write the log in {}: {source}; check the disk and its free space", dir.display())]
+    #[error("cannot write the log in {}: {source}; check the disk and its free space", dir.display())]
     WriteLog { dir: PathBuf, source: std::io::Error },
     #[error(
-        "the restored cluster would have the same id {0} as the cluster that the backup is from; \
-         use a new --initial-cluster-token"
+        "the restored cluster would have the same id {0} as the backup's source cluster; use a new \
+         --initial-cluster-token"
     )]
     SameCluster(ClusterId),
     #[error(

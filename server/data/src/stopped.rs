@@ -112,7 +112,7 @@ fn append_membership(
     wal.append(vec![(id, entry)], move |outcome| drop(sender.send(outcome)));
 
     let written = receiver.recv().map_err(fatal)?;
-    written.map_err(|error| Fatal(format!("could not write the log: {error}; check the disk")))
+    written.map_err(|error| Fatal(format!("cannot write the log: {error}; check the disk")))
 }
 
 /// Returns the index of the last entry that this member knows to be committed.
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn sole_membership_follows_last_committed_entry() {
+    fn make_sole_member_removes_other_members_and_uncommitted_entries() {
         let dir = tempfile::tempdir().unwrap();
         create_crashed_member(dir.path());
         let (wal, store) = open(dir.path());

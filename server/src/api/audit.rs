@@ -209,7 +209,7 @@ impl Drop for PendingCall {
     fn drop(&mut self) {
         if !self.is_logged {
             self.call.log_result(&Status::cancelled(
-                "the call ended before its result; a change may have taken effect",
+                "the call ended before its result was known; a change may have taken effect",
             ));
         }
     }

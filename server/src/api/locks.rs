@@ -259,7 +259,7 @@ impl Locks for LocksService {
         let owner = explicit_owner(session_id, owner_id);
         let store = claims::on_behalf(&self.store, &author, claims::to_administer()).await?;
 
-        tracing::info!(name, token, reason, by, "breaking a lock on operator request");
+        tracing::info!(name, token, reason, by, "breaking a lock at an operator's request");
         let break_request = lock::BreakRequest { reason, by, skip_delay, unix_ms: self.store.unix_ms() };
         let broken =
             lock::break_grant(&*store, &self.root, &name, token, owner.as_ref(), &break_request).await;

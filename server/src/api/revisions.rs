@@ -45,7 +45,12 @@ impl Revisions for RevisionsService {
         let command = Command { author: Some(author), operation, ..Command::default() };
         let written = self.writer.write(command).await.map_err(status::from_error)?;
 
-        tracing::info!(above, compact, revision = written.revision.0, "raised the revision on request");
+        tracing::info!(
+            above,
+            compact,
+            revision = written.revision.0,
+            "raised the revision at a client's request"
+        );
         Ok(Response::new(RaiseRevisionResponse { header: Some(self.headers.at(written.revision)) }))
     }
 }

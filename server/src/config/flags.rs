@@ -113,8 +113,8 @@ pub(super) struct MemberFlags {
     /// Time between heartbeats of the leader, in milliseconds.
     #[arg(long, default_value = "100", value_name = "MS", value_parser = parse_milliseconds)]
     pub heartbeat_interval: Duration,
-    /// Time a member waits for a leader before it starts an election, in milliseconds. At least
-    /// five heartbeats.
+    /// Time a member waits for a leader before it starts an election, in milliseconds. Must be at
+    /// least five times --heartbeat-interval.
     #[arg(long, default_value = "1000", value_name = "MS", value_parser = parse_milliseconds)]
     pub election_timeout: Duration,
     /// Number of applied log entries between snapshots (0: the default). A snapshot only syncs the
@@ -174,8 +174,8 @@ pub(super) struct ClusteringFlags {
     /// level of this version]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(..=i64::from(level::LATEST)))]
     pub max_feature_level: Option<u32>,
-    /// The leader hands over to a voter with a higher priority once that voter has kept up for ten
-    /// election timeouts. Not in etcd.
+    /// Leadership priority of this member. The leader transfers leadership to a voter with a higher
+    /// priority once that voter has stayed in sync for ten election timeouts. Not in etcd.
     #[arg(long, default_value = "0", value_name = "NUMBER")]
     pub leader_priority: u32,
 }
@@ -244,7 +244,7 @@ pub(super) struct DnsFlags {
     /// DNS domain to serve, such as `tenure` in web.service.tenure.
     #[arg(long, default_value = "tenure", value_name = "DOMAIN", value_parser = parse_domain)]
     pub dns_domain: Domain,
-    /// Datacenter that names may contain, such as `dc1` in web.service.dc1.tenure.
+    /// Datacenter label accepted in DNS names, such as `dc1` in web.service.dc1.tenure.
     #[arg(long, default_value = "dc1", value_name = "NAME", value_parser = parse_datacenter)]
     pub dns_datacenter: String,
     /// Patroni's namespace, such as /service; serves primary.SCOPE.service.tenure and

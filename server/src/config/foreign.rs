@@ -33,7 +33,7 @@ const NO_TRACING: Handling = Ignored("distributed tracing is not supported");
 const NO_CORRUPTION_CHECK: Handling =
     Ignored("corruption checks run only at the interval of --corrupt-check-time");
 const CHECKPOINTS: Handling = Ignored("remaining lease TTLs are always replicated");
-const OBSOLETE: Handling = Ignored("the flag is obsolete, and etcd ignores it too");
+const OBSOLETE: Handling = Ignored("the flag is obsolete, and etcd also ignores it");
 const OLD_FILES: Handling = Ignored("obsolete files are removed automatically");
 
 /// Flag, kind of its value, and handling.

@@ -189,8 +189,8 @@ impl Sources {
         let (entries, errors) = file::read(&text, &settable);
         if entries.is_empty() && errors.is_empty() {
             self.warnings.push(format!(
-                "the configuration file {path} sets nothing, so all defaults apply; check that it is \
-                 the right file and complete"
+                "the configuration file {path} sets nothing, so all defaults apply; check that it is the \
+                 right file and is complete"
             ));
         }
         for file::ConfigError { line, text } in errors {

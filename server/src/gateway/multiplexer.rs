@@ -224,7 +224,9 @@ impl Calls {
             }
         };
         if self.running.len() >= CALLS_MAX {
-            let text = format!("the stream has {CALLS_MAX} calls in progress, the limit; use another stream");
+            let text = format!(
+                "the stream has reached its limit of {CALLS_MAX} calls in progress; use another stream"
+            );
             return Err(Status::resource_exhausted(text));
         }
 

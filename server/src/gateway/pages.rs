@@ -66,7 +66,7 @@ const READINESS_CHECKS: &[Check] = &[
     Check::Serving,
 ];
 
-const NOT_SERVING: &str = "this member does not serve clients yet";
+const NOT_SERVING: &str = "this member is not serving clients yet";
 
 impl Pages {
     /// Creates the monitoring endpoints and registers their counters. `scrape` renders `/metrics`.

@@ -180,7 +180,7 @@ impl Query {
             let selector = &mut parsed.selector;
             match (&*name, &*value) {
                 ("service", "") => {
-                    return Err("the parameter service is empty; omit it to list all services\n".to_owned());
+                    return Err("the parameter `service` is empty; omit it to list all services\n".to_owned());
                 }
                 ("service", service) => {
                     parsed.services.insert(service.to_owned());

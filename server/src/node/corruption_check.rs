@@ -187,7 +187,7 @@ impl CorruptionCheck {
         let basis = if verdict.by_majority {
             "this member differs from the majority"
         } else {
-            "no majority; the leader is assumed to be correct"
+            "no majority agrees; the leader is assumed to be correct"
         };
 
         for member in verdict.corrupt {

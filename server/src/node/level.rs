@@ -206,7 +206,8 @@ impl Raiser {
                 "a member has --max-feature-level set; new features stay disabled until the flag is removed"
             ),
             None if has_started && current < LATEST => tracing::info!(
-                %member, "a member is unreachable; new features stay disabled until it returns or is removed"
+                %member, "a member is unreachable; new features stay disabled until it is reachable again \
+                 or is removed"
             ),
             Some(_) | None => {}
         }

@@ -51,9 +51,9 @@ impl Node {
         let has_level = self.reach_level(members).await?;
         if !has_level {
             tracing::warn!(
-                "cannot raise the revision to the wall clock, because a member runs an earlier version or \
-                 has --max-feature-level; fencing tokens may repeat. Complete the upgrade, then POST the highest \
-                 token in use as `above` to /v1/raise-revision"
+                "cannot raise the revision to the wall clock time, because a member runs an earlier version \
+                 or has --max-feature-level; fencing tokens may repeat. Complete the upgrade, then POST the \
+                 highest token in use as `above` to /v1/raise-revision"
             );
             return Ok(());
         }

@@ -156,9 +156,10 @@ impl Incarnations {
         if is_first_report {
             tracing::error!(
                 member = %MemberId(member), %peer,
-                "a member was restarted without its data, so the history of this peer may differ; refusing its \
-                 calls. Keep the members that have the data, and remove and add the others with empty data \
-                 directories. Without a quorum, use --force-new-cluster on a member that has the data"
+                "a member was restarted without its data, so the history of this peer may differ; refusing \
+                 its calls. Keep the members that have the data, then remove the others and add them again \
+                 with empty data directories. Without a quorum, use --force-new-cluster on a member that \
+                 has the data"
             );
         }
         Err(Refusal::Conflict(MemberId(member)))

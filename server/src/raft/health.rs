@@ -36,7 +36,9 @@ impl fmt::Display for Problem {
             Problem::DiskStalled(disk) => write!(f, "the disk of the {} is stalled", disk.name()),
             Problem::NoLeader => f.write_str("the cluster has no leader, or did not respond in time"),
             Problem::LeaderUnreachable => f.write_str("this member cannot connect to the leader"),
-            Problem::QuorumStalled => f.write_str("too many followers have stalled disks to commit writes"),
+            Problem::QuorumStalled => {
+                f.write_str("cannot commit writes because too many followers have stalled disks")
+            }
         }
     }
 }

@@ -33,7 +33,7 @@ impl CertificateMetrics {
         let Some(expiry) = expiry else { return };
         let descriptor = (
             "tenure_certificate_expiry_timestamp_seconds",
-            "Time at which the first certificate with this usage expires, in seconds since 1970.",
+            "Earliest expiry time of the certificates with this usage, in seconds since the Unix epoch.",
         );
         self.registry.gauge(descriptor, &[("usage", usage)]).set(expiry as f64);
     }

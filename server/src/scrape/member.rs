@@ -73,7 +73,7 @@ impl MemberMetrics {
             ),
             behind: gauge("tenure_apply_behind_entries", "Committed entries not yet applied by this member."),
             purged: gauge("tenure_raft_purged_index", "Index up to which the Raft log has been purged."),
-            pending: gauge("etcd_server_proposals_pending", "Proposals of this member in flight."),
+            pending: gauge("etcd_server_proposals_pending", "In-flight proposals submitted by this member."),
             dropped_log_lines: registry.counter(
                 ("tenure_log_lines_dropped_total", "Log lines dropped because an output was blocked."),
                 &[],

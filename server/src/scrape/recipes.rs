@@ -118,8 +118,8 @@ impl Gauges {
     fn new(registry: &Registry) -> Gauges {
         let gauge = |name, help| registry.gauge((name, help), &[]);
         let state = |state: State| {
-            let help = "Registered instances by state: the first that applies of lost, stale, maintenance \
-                        and draining, or else the reported health.";
+            let help = "Registered instances by state: lost, stale, maintenance or draining (in that order \
+             of precedence), otherwise the reported health.";
             registry.gauge(("tenure_registry_instances", help), &[("state", state.as_str())])
         };
 
@@ -133,7 +133,7 @@ impl Gauges {
             lock_waiters: gauge("tenure_lock_waiters", "Waiters in all lock queues."),
             contended_locks: gauge("tenure_locks_contended", "Locks with at least one waiter."),
             longest_lock_queue: gauge("tenure_lock_queue_length_max", "Length of the longest lock queue."),
-            elections: gauge("tenure_elections", "Elections that have or once had a leader."),
+            elections: gauge("tenure_elections", "Elections that have had at least one leader."),
             led_elections: gauge("tenure_elections_led", "Elections that currently have a leader."),
             candidates: gauge("tenure_election_candidates", "Candidates in all elections."),
             services: gauge("tenure_registry_services", "Services that have instances or a policy."),

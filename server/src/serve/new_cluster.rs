@@ -30,8 +30,9 @@ pub fn force(
     }
     if data_dir.has_marker(Marker::Forced) {
         tracing::warn!(
-            "--force-new-cluster was already applied at an earlier start and is ignored: remove it; if the majority was lost \
-             again, start this member once without it, and then with it"
+            "--force-new-cluster was already applied at an earlier start and is ignored: remove it; if the \
+             majority was lost again, start this member once without the flag, then restart it with the \
+             flag"
         );
         return Ok(());
     }
@@ -50,9 +51,9 @@ pub fn force(
             let removed: Vec<String> = removed_members.iter().map(|id| MemberId(*id).to_string()).collect();
             tracing::warn!(
                 member = %identity.member, forgotten = removed.join(","), dropped_entries,
-            "--force-new-cluster made this member the only one of its cluster; acknowledged writes that it had \
-                 not received are lost. Never start the other members with their old data: add new members with \
-                 `tenure member add`, and remove the flag"
+            "--force-new-cluster made this member the only member of its cluster; acknowledged writes that \
+             it had not received are lost. Never start the other members with their old data: add new \
+             members with `tenure member add`, and remove the flag"
             );
         }
     }

@@ -109,8 +109,8 @@ const CERTIFICATES: &[(&str, Verdict)] = &[
     ("chain-no-cert-sign", Refused("lacks keyCertSign")),
     ("chain-server-usage", ServerOnly("extended key usage")),
     ("chain-too-long", Refused("path length")),
-    ("chain-critical-policy", Unsupported("requires its direct issuer in the CA file")),
-    ("chain-version-1", Unsupported("requires its direct issuer in the CA file")),
+    ("chain-critical-policy", Unsupported("its direct issuer is in the CA file")),
+    ("chain-version-1", Unsupported("its direct issuer is in the CA file")),
     ("chain-trusted", Accepted),
     // cfssl.
     ("cfssl-256", Accepted),

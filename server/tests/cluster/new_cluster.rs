@@ -66,7 +66,7 @@ async fn forced_cluster_keeps_data_and_accepts_new_members() {
     cluster.members[survivor].restart();
 
     let log = cluster.members[survivor].latest_log();
-    assert!(log.contains("made this member the only one of its cluster"), "{log}");
+    assert!(log.contains("made this member the only member of its cluster"), "{log}");
     assert_eq!(get_all(&endpoint).await.count, KEYS as i64, "all keys are kept");
     assert_eq!(members(&endpoint).await.len(), 1);
     put(&endpoint, "afterwards").await;

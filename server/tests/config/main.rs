@@ -334,7 +334,7 @@ fn unparsable_flags_exit_with_code_2() {
         ),
         (
             "--grpc-keepalive-timeout 5",
-            "invalid value \"5\" for --grpc-keepalive-timeout: missing unit; use for example 5s or 5ms",
+            "invalid value \"5\" for --grpc-keepalive-timeout: missing unit; use, for example, 5s or 5ms",
         ),
         (
             "--max-request-bytes 1.5XB",

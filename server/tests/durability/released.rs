@@ -22,12 +22,12 @@ const HASHED_REVISIONS: [i64; 4] = [121, 150, 200, 300];
 const COMPACTED_REVISION: i64 = 100;
 
 #[test]
-fn data_of_format_1_opens_whole() {
+fn member_loads_all_data_written_in_format_1() {
     check_format("format-1");
 }
 
 #[test]
-fn data_of_format_2_opens_whole() {
+fn member_loads_all_data_written_in_format_2() {
     check_format("format-2");
 }
 

@@ -56,7 +56,7 @@ fn certificate_cause(error: &CertificateError) -> Option<&'static str> {
         CertificateError::BadSignature => {
             "bad signature: the trusted CA of that name has a different key, or an RSA key below 2048 bits"
         }
-        CertificateError::Revoked => "it or one of its CAs is revoked by the CRL",
+        CertificateError::Revoked => "the certificate or one of its CAs is revoked by the CRL",
         CertificateError::InvalidPurpose => {
             "its extended key usage must allow clientAuth for a client, and serverAuth for a server"
         }
@@ -78,7 +78,7 @@ fn alert_cause(alert: AlertDescription) -> Option<&'static str> {
         }
         AlertDescription::AccessDenied => "the remote host does not allow the name in our certificate",
         AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
-            "the remote host refused our certificate; its log has the reason"
+            "the remote host refused our certificate; see its log for the reason"
         }
         _ => return None,
     })

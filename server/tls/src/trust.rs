@@ -146,8 +146,8 @@ impl TrustStore {
         let unsupported = || {
             refusal(format!(
                 "the certificate {} or an intermediate has X.509 version 1, a critical extension such as \
-                 policies, or CA:TRUE on the leaf; that requires its direct issuer in the CA file, without \
-                 name constraints",
+                 policies, or CA:TRUE on the leaf; such a certificate is accepted only if its direct issuer \
+                 is in the CA file and has no name constraints",
                 leaf.subject()
             ))
         };

@@ -46,7 +46,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         return Err("the duration must not be negative".to_owned());
     }
     if !unsigned.is_empty() && unsigned.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(format!("missing unit; use for example {unsigned}s or {unsigned}ms"));
+        return Err(format!("missing unit; use, for example, {unsigned}s or {unsigned}ms"));
     }
 
     match parse_nanoseconds(unsigned) {
@@ -209,7 +209,7 @@ mod tests {
         {
             assert!(parse_duration(text).is_err(), "{text}");
         }
-        assert_eq!(parse_duration("5"), Err("missing unit; use for example 5s or 5ms".to_owned()));
+        assert_eq!(parse_duration("5"), Err("missing unit; use, for example, 5s or 5ms".to_owned()));
     }
 
     #[test]

@@ -42,7 +42,8 @@ fn shift_addresses(addresses: &str, offset: u16) -> Result<String, Failure> {
         match address.port().checked_add(offset) {
             Some(port) => Ok(SocketAddr::new(address.ip(), port).to_string()),
             None => Err(Failure::failed(format!(
-                "--listen-dns {text} plus {offset} for a further member exceeds port 65535; choose a lower port"
+                "--listen-dns {text} plus the per-member port offset {offset} exceeds port 65535; choose a \
+                 lower port"
             ))),
         }
     };

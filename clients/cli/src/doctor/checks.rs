@@ -18,7 +18,7 @@ const STALL_SECONDS: f64 = 2.0;
 
 #[derive(Args)]
 pub struct Thresholds {
-    /// Number of log entries that a member may be behind the leader
+    /// Maximum number of log entries by which a member may lag behind the leader
     #[arg(long, value_name = "ENTRIES", default_value_t = 5000)]
     max_lag: u64,
     /// Maximum average duration of an fsync
@@ -92,7 +92,8 @@ fn foreign_cluster(survey: &Survey) -> Option<Finding> {
         error(
             "different-clusters",
             format!(
-                "the endpoints belong to more than one cluster; {addresses} is not part of the one examined"
+                "the endpoints belong to more than one cluster; {addresses} is not part of the examined \
+                 cluster"
             ),
             "correct the list of endpoints; clients that mix two clusters can hold the same lock twice",
         )
@@ -106,7 +107,9 @@ fn missing_leader(survey: &Survey) -> Vec<Finding> {
     if !has_leader && responding < survey.quorum() {
         let cause = match survey.voters() {
             0 => "the members cannot be listed, because authentication requires a leader".to_owned(),
-            voters => format!("{responding} of {voters} voters respond, and a quorum is {}", survey.quorum()),
+            voters => {
+                format!("{responding} of {voters} voters respond, but a quorum needs {}", survey.quorum())
+            }
         };
         return vec![error(
             "no-quorum",
@@ -140,7 +143,9 @@ fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
         if member.name.is_empty() {
             return Some(warning(
                 "member-unstarted",
-                format!("member {label} was added but has never started; further failures tolerated: {tolerated}"),
+                format!(
+                    "member {label} was added but has never started; further failures tolerated: {tolerated}"
+                ),
                 format!("start it, or run `tenure member remove {label}`"),
             ));
         }
@@ -149,8 +154,8 @@ fn missing_members(survey: &Survey) -> impl Iterator<Item = Finding> {
             "member-unreachable",
             format!("member {label} is unreachable: {reason}; further failures tolerated: {tolerated}"),
             format!(
-                "start it; if it has lost its data, run `tenure member replace {label}` first; if it runs, check \
-                 its --advertise-client-urls or add its address to --endpoints"
+                "start it; if it has lost its data, run `tenure member replace {label}` first; if it is \
+                 running, check its --advertise-client-urls or add its address to --endpoints"
             ),
         ))
     })
@@ -161,7 +166,10 @@ fn even_voters(survey: &Survey) -> Option<Finding> {
     (voters > 0 && voters.is_multiple_of(2)).then(|| {
         warning(
             "even-voters",
-            format!("the cluster has {voters} voters, which tolerate no more failures than {}", voters - 1),
+            format!(
+                "the cluster has {voters} voters, which tolerate no more failures than {} voters would",
+                voters - 1
+            ),
             "add a member with `tenure member add`, or remove one",
         )
     })
@@ -241,14 +249,14 @@ fn slow_disks(survey: &Survey, max_fsync: Duration) -> impl Iterator<Item = Find
         let symptom = if waited_s >= STALL_SECONDS {
             format!("a write has been waiting for {waited_s:.0} s")
         } else if fsyncs >= FSYNC_SAMPLES_MIN && average_s > max_fsync.as_secs_f64() {
-            format!("an fsync has taken {:.1} ms on average since its start", average_s * 1e3)
+            format!("an fsync has taken {:.1} ms on average since the member started", average_s * 1e3)
         } else {
             return None;
         };
         Some(warning(
             "slow-disk",
             format!("the disk of member {} is slow: {symptom}", member.label()),
-            "move other work off that disk, or give the member a faster one for --wal-dir",
+            "move other workloads off that disk, or put --wal-dir on a faster disk",
         ))
     })
 }

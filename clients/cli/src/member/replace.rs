@@ -39,13 +39,13 @@ pub struct Replace {
     /// Comma-separated peer URLs of the replacement, if they differ from the member's
     #[arg(long, value_name = "URL,...", value_delimiter = ',', value_parser = Url::parse_peer)]
     peer_urls: Vec<Url>,
-    /// Only check and print the steps
+    /// Run the checks and print the steps without changing the cluster
     #[arg(long)]
     dry_run: bool,
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Continue although this machine cannot reach a quorum, or a port of the member is still open
+    /// Continue even if this machine cannot reach a quorum, or a port of the member is still open
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -83,14 +83,17 @@ impl Replace {
 
         client.members().remove(old.id).await.map_err(|error| {
             let advice = format!(
-                "if `tenure member ls` still lists {:x}, run this command again, otherwise `{add_command}`",
+                "if `tenure member ls` still lists member {:x}, run this command again; otherwise run \
+                 `{add_command}`",
                 old.id
             );
             step_failure("remove", &name, error, &advice)
         })?;
         let (new_id, members) = client.members().add(peer_urls, old.is_learner).await.map_err(|error| {
-            let advice =
-                format!("it has been removed; unless `tenure member ls` lists {urls}, run `{add_command}`");
+            let advice = format!(
+                "the old member has been removed; if `tenure member ls` does not list the peer URLs {urls}, \
+                 run `{add_command}`"
+            );
             step_failure("add", &name, error, &advice)
         })?;
 

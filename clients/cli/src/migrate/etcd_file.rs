@@ -168,7 +168,7 @@ fn verify_checksum(file: &File, data_bytes: u64) -> Result<(), Error> {
         let limit = chunk.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
         let count = input.read(&mut chunk[..limit])?;
         if count == 0 {
-            return Err(Error::Damaged("truncated during the read".into()));
+            return Err(Error::Damaged("the file was truncated during the read".into()));
         }
         hasher.update(&chunk[..count]);
         remaining -= count as u64;

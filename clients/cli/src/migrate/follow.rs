@@ -157,5 +157,5 @@ impl Migration {
 }
 
 pub fn interrupted(signal: &str) -> Failure {
-    Failure::failed(format!("interrupted by {signal}; the copied data is kept, rerun with --again to finish"))
+    Failure::failed(format!("interrupted by {signal}; the copied data is kept; rerun with --again to finish"))
 }

@@ -60,9 +60,10 @@ impl Revisions {
                 if revision < source_revision && self.warned_at != source_revision {
                     self.warned_at = source_revision;
                     warn(&format!(
-                        "fencing tokens may go backwards: the source is at revision {source_revision}, the target at \
-                         {revision} and cannot be raised ({text}). For Tenure, upgrade all members and migrate \
-                         as root; otherwise restore a snapshot of the target with --bump-revision={source_revision}"
+                        "fencing tokens may go backwards: the source is at revision {source_revision}, the \
+                         target is at revision {revision} and cannot be raised ({text}). For Tenure, \
+                         upgrade all members and migrate as root; otherwise restore a snapshot of the \
+                         target with --bump-revision={source_revision}"
                     ));
                 }
             }

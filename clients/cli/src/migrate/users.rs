@@ -138,9 +138,10 @@ impl UserCopy {
                     "passwords cannot be read from a running cluster",
                     ", or import a current etcd snapshot with --from-snapshot FILE --again",
                 ),
-                (Source::File(_), Existing::Replace) => {
-                    ("the administrators of a target with authentication keep their passwords", "")
-                }
+                (Source::File(_), Existing::Replace) => (
+                    "authentication is enabled on the target, so its administrators keep their passwords",
+                    "",
+                ),
                 (Source::File(_), _) => ("existing users keep their passwords", ", or rerun with --again"),
             };
             let names = names.join(", ");

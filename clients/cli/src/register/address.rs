@@ -34,7 +34,10 @@ pub async fn detect(client: &Client) -> String {
         Some(address) => address.to_string(),
         None if members.is_none() => hostname,
         None => {
-            warn("advertising 127.0.0.1, because the cluster is on loopback; pass --host for other machines");
+            warn(
+                "advertising 127.0.0.1, because the cluster is on loopback; pass --host to advertise an \
+                 address that other machines can reach",
+            );
             Ipv4Addr::LOCALHOST.to_string()
         }
     }

@@ -17,13 +17,14 @@ pub struct Description {
     /// Name of the service
     #[arg(required = true)]
     service: Option<String>,
-    /// Instance ID, unique within the service [default: HOST:PORT, without --host HOSTNAME:PORT]
+    /// Instance ID, unique within the service [default: HOST:PORT, or HOSTNAME:PORT if --host is
+    /// not set]
     #[arg(long, value_name = "ID")]
     id: Option<String>,
     /// Host to advertise [default: the address by which this machine reaches the cluster]
     #[arg(long, value_name = "HOST", value_parser = parse_host)]
     host: Option<String>,
-    /// Port to advertise; repeatable for several endpoints, of which the first is the default
+    /// Port to advertise; repeat it for several endpoints; the first is the default
     #[arg(long, value_name = "[NAME=][HOST:]PORT", value_parser = parse_port, required = true)]
     port: Vec<Port>,
     /// Label for filtering lookups; repeatable

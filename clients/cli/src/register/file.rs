@@ -71,7 +71,7 @@ fn parse_entry(command: &Command, entry: Node) -> Result<Planned, SyntaxError> {
     for Pair { key, line, value } in pairs {
         let argument = find_argument(command, &key).ok_or_else(|| {
             let known: Vec<&str> = command.get_arguments().map(key_of).collect();
-            error_at(line, format!("unknown key {key:?}; the keys are {}", known.join(", ")))
+            error_at(line, format!("unknown key {key:?}; valid keys are {}", known.join(", ")))
         })?;
         if let Some(first) = line_by_key.insert(key_of(argument), line) {
             return Err(error_at(line, format!("{key} is already set on line {first}")));

@@ -79,7 +79,8 @@ async fn plan_policy(
     let Some(requested) = checks.next() else { return Ok(None) };
     if checks.any(|other| other != requested) {
         return Err(Failure::usage(format!(
-            "the remote instances of {service} have different health checks; give them the same one"
+            "the remote instances of {service} have different health checks; use the same health check for \
+             all of them"
         )));
     }
 

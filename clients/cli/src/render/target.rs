@@ -211,7 +211,7 @@ fn copy_attributes(path: &Path, existing: &Metadata, copy: &File) -> io::Result<
         if is_writable {
             return Ok(false);
         }
-        warn(&format!("cannot keep the owner of {}; run as its owner or as root", path.display()));
+        warn(&format!("cannot preserve the owner of {}; run as its owner or as root", path.display()));
     }
     copy.set_permissions(existing.permissions())?;
 

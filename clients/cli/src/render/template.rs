@@ -172,7 +172,7 @@ fn describe_error(source: &str, error: &Error) -> String {
     let detail = error.detail().map(|detail| format!(": {detail}")).unwrap_or_default();
     let is_go_syntax = error.kind() == ErrorKind::SyntaxError && looks_like_go_template(line);
     let hint = if is_go_syntax {
-        "; templates use Jinja syntax, not that of Go: see `tenure render --help`"
+        "; templates use Jinja syntax, not Go template syntax: see `tenure render --help`"
     } else {
         ""
     };

@@ -83,7 +83,7 @@ impl Ca {
         let (key, public_key) = CaKey::parse(&contents.key).map_err(|problem| invalid("ca.key", problem))?;
         let chain_positions = find_chain(&parsed, &public_key);
         let Some(signing) = chain_positions.first().map(|position| &parsed[*position]) else {
-            let problem = "the key belongs to no certificate in ca.crt; use the key of that CA";
+            let problem = "the key does not match any certificate in ca.crt; use the CA's private key";
             return Err(invalid("ca.key", problem.to_owned()));
         };
 
@@ -195,7 +195,7 @@ fn check_issuer(certificate: &X509Certificate<'_>) -> Result<(), String> {
     if let Ok(Some(usage)) = certificate.extended_key_usage()
         && !(usage.value.any || usage.value.server_auth && usage.value.client_auth)
     {
-        return Err("does not allow both serverAuth and clientAuth; use a CA that does".to_owned());
+        return Err("does not allow both serverAuth and clientAuth; use a CA that allows both".to_owned());
     }
 
     let validity = certificate.validity();
@@ -216,8 +216,8 @@ fn warn_about_trust(certificates: &[X509Certificate<'_>], chain: &[usize]) {
     }
     if chain.len() > 1 {
         warn(&format!(
-            "members will accept any client certificate that chains to {}, also one for root; to prevent that, \
-             keep only the signing CA in ca.crt",
+            "members will accept any client certificate that chains to {}, including one for root; to \
+             prevent that, keep only the signing CA in ca.crt",
             top.subject()
         ));
     }

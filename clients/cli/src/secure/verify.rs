@@ -44,7 +44,7 @@ pub fn check(
     let provider = provider();
     let chain = files::parse_certificates(&contents.certificate)?;
     CertifiedKey::from_der(chain.clone(), files::parse_key(&contents.key)?, &provider).map_err(describe)?;
-    let (certificate, intermediates) = chain.split_first().ok_or("it has no certificate")?;
+    let (certificate, intermediates) = chain.split_first().ok_or("the file contains no certificate")?;
 
     let parsed = parse(certificate)?;
     let common_name = parsed.subject().iter_common_name().last().and_then(|name| name.as_str().ok());

@@ -108,8 +108,8 @@ impl Save {
         let bytes = stopped.write(&mut target)?;
 
         warn(
-            "this backup contains only one member's state; if other members still have data, save each \
-             and restore the backup with the highest revision",
+            "this backup contains only one member's state; if other members still have data, save a backup \
+             from each and restore the backup with the highest revision",
         );
         if stopped.uncommitted > 0 {
             warn(&format!(

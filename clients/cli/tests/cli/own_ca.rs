@@ -29,7 +29,7 @@ const ACCEPTED: &[&str] = &[
 
 /// Each case with a part of its error message.
 const REFUSED: &[(&str, &str)] = &[
-    ("key ca; root ca; key ca", "belongs to no certificate"),
+    ("key ca; root ca; key ca", "does not match any certificate"),
     ("key ca; root ca; openssl pkey -in ca.key -aes256 -passout pass:word -out k; mv k ca.key", "encrypted"),
     ("key ca; root ca; openssl ec -in ca.key -aes256 -passout pass:word -out k; mv k ca.key", "encrypted"),
     ("key ca; root ca; cat ca.key >> ca.crt", "contains a private key"),

@@ -17,7 +17,8 @@ pub enum OpenError {
         path.display()
     )]
     Rebuildable { path: PathBuf, cause: String },
-    #[error("cannot open the store {}: another release wrote it ({cause}); start that release, or move the store aside", path.display())]
+    #[error("cannot open the store {}: another release wrote it ({cause}); start that release, or move the \
+     store to another directory", path.display())]
     OtherFormat { path: PathBuf, cause: String },
     #[error("cannot {attempt} {}: {error}; check permissions, free space and the disk", path.display())]
     Io { attempt: &'static str, path: PathBuf, error: io::Error },

@@ -268,7 +268,7 @@ impl State {
 }
 
 /// Future returned by [`super::Store::capacity`].
-#[must_use = "waits only when awaited"]
+#[must_use = "futures do nothing unless you `.await` or poll them"]
 pub struct Capacity {
     shared: Arc<Shared>,
 }
@@ -289,7 +289,7 @@ impl Future for Capacity {
 }
 
 /// Future returned by [`super::Store::drained`].
-#[must_use = "waits only when awaited"]
+#[must_use = "futures do nothing unless you `.await` or poll them"]
 pub struct Drained {
     shared: Arc<Shared>,
     after: u64,

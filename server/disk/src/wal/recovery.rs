@@ -200,7 +200,9 @@ fn link_segments(found: Vec<SegmentFile>) -> Result<(Vec<LogSegment>, Vec<Segmen
                 rest.push(segment);
                 continue;
             }
-            _ => return Err(damaged(&segment, FIRST_BATCH_SECTOR, "no later segment links to this one")),
+            _ => {
+                return Err(damaged(&segment, FIRST_BATCH_SECTOR, "no later segment refers to this segment"));
+            }
         }
 
         predecessor = checkpoint.previous.map(|(number, _)| number);

@@ -118,7 +118,7 @@ impl Segment {
     /// Builds the error for a sector that was corrupted after it was written.
     pub fn corruption_error(&self, sector_index: u64) -> io::Error {
         let text = format!(
-            "the log file {} is corrupt at byte {}; replace this member, as its disk can no longer be trusted",
+            "the log file {} is corrupt at byte {}; replace this member, because its disk is unreliable",
             self.path.display(),
             sector_index * SECTOR as u64
         );

@@ -24,7 +24,7 @@ impl Connection {
     {
         let Some(request) = input.next().await else { return Ok(stream::empty().boxed()) };
         if self.heartbeats.contacts.lock().muted_term == Some(request.vote.leader_id.term) {
-            return Err(self.unreachable("heartbeats are suspended without a quorum").into());
+            return Err(self.unreachable("heartbeats are suspended because there is no quorum").into());
         }
 
         let result = self.round_trip(request).await.map_err(RPCError::from);

@@ -98,7 +98,7 @@ pub fn decode_append_request(message: AppendRequest) -> io::Result<AppendEntries
     if last_leader.is_some_and(|last_leader| last_leader > sender)
         || committed.is_some_and(|id: LogId| *id.committed_leader_id() > sender)
     {
-        return Err(malformed("the request refers to entries of a later leader than its sender"));
+        return Err(malformed("the request refers to entries from a leader newer than its sender"));
     }
 
     Ok(AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit: committed })

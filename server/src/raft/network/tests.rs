@@ -85,7 +85,7 @@ fn invalid_append_request_is_rejected() {
         ("a gap", |message| message.runs[0].first = 12),
         ("a gap between runs", |message| message.runs[1].first = 14),
         ("an earlier leader after a later one", |message| message.runs[1].term = 4),
-        ("entries of a later leader", |message| message.runs[1].term = 8),
+        ("entries from a leader newer", |message| message.runs[1].term = 8),
         ("commit of a later leader", |message| {
             message.committed = Some(LogPosition { term: 8, node: 3, index: 12 })
         }),

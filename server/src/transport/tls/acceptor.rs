@@ -142,7 +142,7 @@ impl Acceptor {
             if schemes.plain {
                 return Ok(Opened::Plain(socket));
             }
-            return Err(io::Error::other("the caller does not speak TLS at an https:// address"));
+            return Err(io::Error::other("received a non-TLS connection on an https:// address"));
         }
         if !schemes.tls {
             return Err(io::Error::other("received a TLS handshake on an http:// address"));
@@ -189,7 +189,8 @@ impl Acceptor {
             && !callers::allows_address(certificate, address.ip()).await
         {
             return Err(io::Error::other(
-                "the certificate is not for the address of the caller; --peer-skip-client-san-verification disables this check",
+                "the certificate is not valid for the peer's address; --peer-skip-client-san-verification \
+                 disables this check",
             ));
         }
 
