@@ -200,10 +200,7 @@ pub(super) fn describe_holder(owner: Owner, token: i64, holding: LockHolding) ->
 }
 
 fn decode_waiter(root: &Root, kv: &KeyValue) -> Result<LockWaiter, Failure> {
-    let LockQueued { locks, labels, since_unix_ms, .. } = decode(kv)?;
-    let owner = match part(root, &kv.key) {
-        Some((_, Part::Queued { owner, .. })) => owner,
-        _ => Owner::default(),
-    };
+    let QueueEntry { owner, queued, .. } = QueueEntry::decode(root, kv)?;
+    let LockQueued { locks, labels, since_unix_ms, .. } = queued;
     Ok(LockWaiter { session_id: owner.session, owner_id: owner.id, locks, labels, since_unix_ms })
 }

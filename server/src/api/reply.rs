@@ -56,7 +56,9 @@ pub fn unary<M: Divisible>(message: M, reservation: Reservation) -> Response<M> 
         return Response::new(message);
     }
 
-    with_body(M::default(), encode_message(message, |_| reservation))
+    // tonic gets a placeholder, which `substitute` replaces with these frames.
+    let frames = encode_message(message, |_| reservation);
+    with_body(M::default(), frames)
 }
 
 /// Wraps the response of a unary call, and charges its encoded size to the memory budget.

@@ -172,11 +172,13 @@ impl Sessions for SessionService {
 
         // Resign and acknowledge revocations first, so that successors need not wait.
         self.resign(id).await.map_err(reason::from_error)?;
-        let end_record_lease = self.store.next_lease_id();
         let unix_ms = self.store.unix_ms();
         acquisitions::acknowledge_all(&self.store, &Root::server(), id, unix_ms)
             .await
             .map_err(reason::from_error)?;
+
+        // The record of the session's end outlives the session, so it gets a lease of its own.
+        let end_record_lease = self.store.next_lease_id();
         let closed = session::close(&self.store, &Root::server(), end_record_lease, id, unix_ms).await;
         let closed = closed.map_err(reason::from_error)?;
         Ok(Response::new(CloseSessionResponse { header: self.header(), closed }))

@@ -129,7 +129,7 @@ pub(super) struct MemberFlags {
     #[arg(long, default_value = "64MiB", value_name = "SIZE", value_parser = parse_bytes)]
     pub log_segment_bytes: u64,
     /// Size of the cache for the latest values of keys (0: disabled). Other caches use up to 81 MiB
-    /// in addition; values below 128MiB also shrink those caches. Not in etcd.
+    /// in addition, and shrink if this flag is below 128MiB. Not in etcd.
     #[arg(long, default_value = "128MiB", value_name = "SIZE", value_parser = parse_bytes)]
     pub value_cache_bytes: u64,
     /// Lock all memory to prevent swapping (mlockall). Startup fails if that is not permitted.

@@ -356,14 +356,16 @@ fn overridden_by_file(
     variables: &[(String, OsString)],
 ) -> Vec<String> {
     let is_setting = |name: &str| ![CONFIG_FILE, RECOVER_ROOT].contains(&name) && !INFO_FLAGS.contains(&name);
-    let flags = pairs.iter().filter(|(name, _)| is_setting(name)).map(|(name, _)| format!("--{name}"));
-    let is_relevant = |(variable, value): &&(String, OsString)| {
+    let ignored_flags =
+        pairs.iter().filter(|(name, _)| is_setting(name)).map(|(name, _)| format!("--{name}"));
+
+    let sets_known_setting = |(variable, value): &&(String, OsString)| {
         let name = setting_name(variable);
         !value.is_empty() && name.is_some_and(|name| is_setting(&name) && known.contains_key(&name))
     };
-    let variables = variables.iter().filter(is_relevant).map(|(variable, _)| variable.clone());
+    let ignored_variables = variables.iter().filter(sets_known_setting).map(|(variable, _)| variable.clone());
 
-    let mut names: Vec<String> = flags.chain(variables).collect();
+    let mut names: Vec<String> = ignored_flags.chain(ignored_variables).collect();
     names.dedup();
     names
 }

@@ -58,7 +58,7 @@ pub async fn open_incarnations(
         saved.await.map_err(io::Error::other).flatten().map_err(storage_error)?;
     }
 
-    let stage = if is_used { Stage::Admitted } else { Stage::Asking };
+    let stage = if is_used { Stage::Admitted } else { Stage::Unregistered };
     peers.incarnations().restore(table, stage);
 
     let mut known = peers.incarnations().known();

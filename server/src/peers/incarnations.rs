@@ -36,7 +36,7 @@ pub enum Refusal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// Withholds its incarnation, so that a start on a wrong directory leaves no trace at others.
-    Asking,
+    Unregistered,
     /// Has its incarnation recorded by the others.
     Registering,
     Admitted,
@@ -100,9 +100,9 @@ impl Incarnations {
 
     /// Returns the table to send to peers. Omits this member's own incarnation before registration
     /// and after a refusal, so that peers do not record a start on the wrong data directory.
-    pub fn shared(&self) -> Table {
+    pub fn table_for_peers(&self) -> Table {
         let mut table = self.known.borrow().clone();
-        if matches!(self.stage(), Stage::Asking | Stage::Refused) {
+        if matches!(self.stage(), Stage::Unregistered | Stage::Refused) {
             table.remove(&self.local_id.0);
         }
         table
@@ -110,7 +110,7 @@ impl Incarnations {
 
     /// Returns the value of [`HEADER`] for a call, in visible ASCII.
     pub fn header(&self) -> String {
-        incarnations::format(&self.shared())
+        incarnations::format(&self.table_for_peers())
     }
 
     /// Merges the caller's incarnations from [`HEADER`]. Fails if the header is malformed or
@@ -121,7 +121,7 @@ impl Incarnations {
 
         match self.stage() {
             Stage::Admitted => Ok(()),
-            Stage::Asking | Stage::Registering => Err(Refusal::Waiting),
+            Stage::Unregistered | Stage::Registering => Err(Refusal::Waiting),
             Stage::Refused => Err(Refusal::Conflict(self.local_id)),
         }
     }
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn calls_are_refused_before_admission_and_after_a_conflict() {
-        let member = member_one(Stage::Asking);
+        let member = member_one(Stage::Unregistered);
         assert_eq!(member.check_call(PEER, None), Err(Refusal::Waiting));
         assert_eq!(member.header(), "2=b;");
 
@@ -227,7 +227,7 @@ mod tests {
         let member = member_one(Stage::Admitted);
         assert_eq!(member.merge(PEER, &(3..200).map(|id| (id, id)).collect()), Ok(()));
         assert_eq!(member.merge(PEER, &(3..1_000).map(|id| (id, id)).collect()), Ok(()));
-        assert_eq!(member.shared().len(), ENTRIES_MAX);
+        assert_eq!(member.table_for_peers().len(), ENTRIES_MAX);
 
         member.prune(|id| id > 2);
         assert_eq!(member.header(), "1=a;2=b;");

@@ -92,8 +92,8 @@ impl PolicyCopy {
             let stored = self.read_target().await?;
             if let Some((kind, name)) = differing(&wanted, &stored).keys().next() {
                 return Err(CopyError::Failed(Failure::failed(format!(
-                    "the target did not store the policy of the {kind} {name} unchanged; upgrade it and rerun \
-                     with --again"
+                    "the policy of the {kind} {name} differs on the target after the copy; upgrade the target \
+                     cluster and rerun with --again"
                 ))));
             }
             print_line(&format!("policies {}; written {}", source.len(), outdated.len()))?;

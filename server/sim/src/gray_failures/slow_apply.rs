@@ -103,10 +103,16 @@ fn lagging_member_returns_no_stale_session_report() {
         let paused = view.try_pause().unwrap();
 
         let revision = write(cluster, leader, puts(["/_tenure/notice/a".into()], notified.0)).revision.0;
-        assert!(can_report(cluster, follower, other, 1));
-        assert!(!can_report(cluster, follower, other, 0));
+
+        // An unaffected session gets a report, if its client knows only an applied revision.
+        let applied_revision = 1;
+        let no_known_revision = 0;
+        assert!(can_report(cluster, follower, other, applied_revision));
+        assert!(!can_report(cluster, follower, other, no_known_revision));
         assert!(!can_report(cluster, follower, other, revision));
-        assert!(!can_report(cluster, follower, notified, 1));
+
+        // A session with a notice that is not applied yet must wait.
+        assert!(!can_report(cluster, follower, notified, applied_revision));
 
         drop(paused);
         assert!(can_report(cluster, follower, notified, revision));

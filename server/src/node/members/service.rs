@@ -66,7 +66,7 @@ impl Joining for DescribeService {
         if is_merged {
             peers.incarnations().flushed().await;
         }
-        let incarnations = peers.incarnations().shared();
+        let incarnations = peers.incarnations().table_for_peers();
         let voters = consensus.voters();
 
         // Read before the members, so that the list is never older than this index.
