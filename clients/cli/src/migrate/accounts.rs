@@ -52,7 +52,8 @@ impl Accounts {
         }
 
         // This RPC requires etcd 3.5.
-        accounts.auth_enabled = admin.status(AuthStatusRequest {}).await.is_ok_and(|status| status.enabled);
+        let status = with_retries(|| admin.status(AuthStatusRequest {})).await;
+        accounts.auth_enabled = status.is_ok_and(|status| status.enabled);
         Ok(accounts)
     }
 

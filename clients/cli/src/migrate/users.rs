@@ -9,7 +9,7 @@ use tonic::Code;
 
 use super::accounts::{self, Accounts, Entry, ROOT, lossy_string};
 use super::rules::{CopyError, Existing};
-use super::source::Source;
+use super::source::{Source, with_retries};
 use crate::failure::Failure;
 use crate::output::print_line;
 use crate::running::warn;
@@ -35,7 +35,8 @@ impl UserCopy {
     /// Prepares the copy. `login` is the name given with `--user`.
     pub async fn new(source: Source, target: &Client, existing: Existing, login: Option<String>) -> UserCopy {
         let admin = target.users();
-        let target_has_auth = admin.status(AuthStatusRequest {}).await.is_ok_and(|status| status.enabled);
+        let status = with_retries(|| admin.status(AuthStatusRequest {})).await;
+        let target_has_auth = status.is_ok_and(|status| status.enabled);
         // Only Tenure supports `whoami`, so fall back to the name from the flags.
         let caller = if target_has_auth { admin.whoami().await.ok().flatten().or(login) } else { None };
 
