@@ -65,12 +65,12 @@ pub fn text(key: &[u8], token: i64) -> String {
 /// Parses the text into 1 to [`GUARDS_MAX`] compares.
 pub fn parse(text: &str) -> Result<Vec<Compare>, Malformed> {
     if text.len() > TEXT_BYTES_MAX {
-        return Err(malformed("", "the text is longer than 8 KiB"));
+        return Err(malformed(text, "the text is longer than 8 KiB"));
     }
 
     let guards = text.split(',').map(|part| parse_one(part.trim())).collect::<Result<Vec<_>, _>>()?;
     if guards.len() > GUARDS_MAX {
-        return Err(malformed("", "a request can have at most 64 guards"));
+        return Err(malformed(text, "a request can have at most 64 guards"));
     }
     Ok(guards)
 }
