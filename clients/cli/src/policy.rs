@@ -90,7 +90,7 @@ pub struct Election {
     /// Minimum term length before a higher-priority candidate can preempt the leader
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     min_tenure: Option<Duration>,
-    /// Whether and how a candidate with a higher priority preempts the leader
+    /// Preemption of the leader by a candidate with a higher priority
     #[arg(long, value_enum, value_name = "WHEN")]
     preemption: Option<PreemptionMode>,
     /// Time limit for a preempted leader to hand over; 0 means 30s

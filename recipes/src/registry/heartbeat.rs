@@ -138,7 +138,7 @@ impl<P: Primitives> Registry<P> {
     /// Processes one heartbeat on the slow path: stores a changed health and revives a silent or
     /// lost instance. Retries after conflicts.
     async fn apply_heartbeat(&self, beat: &Heartbeat) -> Result<HeartbeatResult, Failure> {
-        // Whether damping admits the reported health. Decided once, for all attempts.
+        // Damping decides once, for all attempts, whether it admits the reported health.
         let mut store_health = None;
         let mut attempts = Attempts::default();
         loop {

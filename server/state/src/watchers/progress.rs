@@ -144,7 +144,7 @@ impl Watchers {
             return None;
         }
 
-        // Of the remaining watchers, only the queued ones can have unsent events.
+        // The remaining watchers can have unsent events only if they are queued.
         let mut upto = self.matched_upto;
         for entry in &stream.send_queue {
             let Turn::Watcher(slot) = entry else { continue };
