@@ -135,7 +135,7 @@ fn records_of_other_clients_are_escaped_and_invalid_ones_hide_no_lock() {
     let member = Single::start(&[]);
     assert!(!member.ok("ls -o json").contains("jobs"));
     let record = json!({
-        "slot": i64::MAX, "state": "failed", "host": "a\u{1b}[2J", "error": "b\nc",
+        "slot": 253_402_300_799_i64, "state": "failed", "host": "a\u{1b}[2J", "error": "b\nc",
         "started_unix_ms": i64::MIN, "finished_unix_ms": i64::MAX,
     });
     member.ok(&format!("put once/odd '{record}'"));
