@@ -227,7 +227,7 @@ impl Raiser {
             Ok(_) if self.view.machine().level() < level => {}
             Ok(_) => tracing::info!(
                 feature_level = self.view.machine().level(),
-                "raised the feature level of the cluster; members of earlier versions can no longer join it"
+                "feature level of the cluster; members of earlier versions can no longer join it"
             ),
             Err(error) => tracing::debug!(?error, "cannot raise the feature level; retrying"),
         }

@@ -27,7 +27,10 @@ pub fn wait_for_any_log(cluster: &Cluster, text: &str) {
 }
 
 pub fn wait_for_level(cluster: &Cluster, level: u32) {
-    wait_for_any_log(cluster, &format!(r#"can no longer join it","level":{level}"#));
+    // Earlier releases log the number under the key `level`.
+    let lines = ["feature_level", "level"].map(|key| format!(r#"can no longer join it","{key}":{level}"#));
+    let has_line = |log: String| lines.iter().any(|line| log.contains(line));
+    eventually(&lines[0], TIMEOUT, || cluster.members.iter().find(|member| has_line(member.log())));
 }
 
 /// Returns the response to a request, which is retried while the cluster is unavailable.
