@@ -109,7 +109,7 @@ spec:
             matchLabels: *labels
       containers:
         - name: tenured
-          image: registry.example.org/tenure:0.1.0
+          image: registry.example.org/tenure:0.2.0
           command: ["/usr/local/bin/tenured"]
           args:
             - --name=$(POD_NAME)

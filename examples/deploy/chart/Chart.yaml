@@ -1,7 +1,7 @@
 apiVersion: v2
 name: tenure
-description: A Tenure cluster with TLS and logins
+description: A Tenure cluster with TLS and authentication
 type: application
-# `just release` sets both to the version of the programs.
+# `just release` sets both to the version of the binaries.
 version: 0.0.0
 appVersion: 0.0.0
