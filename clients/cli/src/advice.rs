@@ -13,6 +13,9 @@ const SUBCOMMAND_TIPS: &[(&[&str], &str)] = &[
     ),
     (&["status", "health"], "use `tenure endpoint status` or `tenure endpoint health`"),
     (&["backup", "save", "restore"], "see `tenure snapshot save` and `tenure snapshot restore`"),
+    (&["kv"], "omit `kv`: the subcommands are `tenure get`, `tenure put` and `tenure del`"),
+    (&["keep-alive", "keepalive"], "`tenure lease renew` renews a lease once"),
+    (&["timetolive"], "use `tenure lease show`"),
     (&["version"], "use `tenure --version`; `tenure endpoint status` shows the versions of members"),
 ];
 
@@ -39,10 +42,14 @@ pub fn with_tip(mut error: Error) -> Error {
         ErrorKind::UnknownArgument if ["-w", "--write-out"].contains(&argument.as_str()) => {
             Some("select the output format with -o, such as -o json; the fields differ from etcdctl's".into())
         }
+        ErrorKind::UnknownArgument if argument == "--endpoints" && usage.contains("snapshot restore") => {
+            Some("a restore writes a new data directory and contacts no member; omit --endpoints".into())
+        }
         ErrorKind::UnknownArgument if !argument.starts_with('-') => {
             let runner = RUNNERS.iter().find(|subcommand| usage.contains(&format!("tenure {subcommand} ")));
-            runner
-                .map(|subcommand| format!("put the command after --: tenure {subcommand} NAME -- {argument}"))
+            runner.map(|subcommand| {
+                format!("put the command after --: tenure {subcommand} NAME -- COMMAND [ARGUMENT]...")
+            })
         }
         _ => None,
     };

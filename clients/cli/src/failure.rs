@@ -31,6 +31,17 @@ enum Kind {
     NotFound = 127,
 }
 
+/// Server errors that do not say what to do, each with its remedy. The server keeps etcd's texts,
+/// because clients match them.
+const REMEDIES: [(&str, &str); 3] = [
+    ("database space exceeded", "delete keys and run `tenure compact`, or raise --quota-backend-bytes"),
+    (
+        "etcdserver: unhealthy cluster",
+        "the change could cost the quorum; `tenure doctor` shows the members to start or remove first",
+    ),
+    ("unknown service etcdserverpb.", "the endpoint may be a peer port; use the member's client URL"),
+];
+
 /// Distinguishes errors that a member returned from calls without a response.
 impl From<tenure_client::Error> for Failure {
     fn from(error: tenure_client::Error) -> Failure {
@@ -144,6 +155,15 @@ impl Failure {
     /// Returns the failure for an input file that is damaged or has another format.
     pub fn damaged(text: impl fmt::Display) -> Failure {
         Failure::new(Kind::Damaged, text)
+    }
+
+    /// Returns the text for the user, with a remedy if it contains a server error that has none.
+    pub fn message(&self) -> String {
+        let has_advice = self.text.contains("; ");
+        match REMEDIES.iter().find(|(symptom, _)| self.text.contains(symptom)) {
+            Some((_, remedy)) if !has_advice => format!("{}; {remedy}", self.text),
+            _ => self.text.clone(),
+        }
     }
 
     pub fn exit_code(&self) -> ExitCode {

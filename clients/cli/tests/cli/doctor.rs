@@ -121,7 +121,8 @@ async fn doctor_finds_low_space_and_alarms() {
     run_ok(&["put", "a", &"x".repeat(92_000), "--endpoints", &endpoint]);
     expect_findings(&endpoint, &[], &["low-space"]);
 
-    run_err(&["put", "b", &"x".repeat(85_000), "--endpoints", &endpoint]);
+    let (_, stderr) = run_err(&["put", "b", &"x".repeat(85_000), "--endpoints", &endpoint]);
+    assert!(stderr.contains("database space exceeded; delete keys"), "{stderr}");
     expect_findings(&endpoint, &[], &["no-space", "low-space"]);
 
     let member_id = cluster.status(0).await.unwrap().leader;

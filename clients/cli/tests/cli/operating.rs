@@ -239,7 +239,10 @@ fn zero_ttl_is_rejected() {
 #[test]
 fn common_usage_errors_print_a_hint() {
     for (args, tip) in [
-        (&["lock", "x", "./run.sh"][..], "tenure lock NAME -- ./run.sh"),
+        (&["lock", "x", "./run.sh", "-v"][..], "tenure lock NAME -- COMMAND [ARGUMENT]..."),
+        (&["snapshot", "restore", "x", "--endpoints", "a"], "omit --endpoints"),
+        (&["kv", "get", "x"], "`tenure get`"),
+        (&["lease", "keep-alive", "1"], "tenure lease renew"),
         (&["unlock", "x"], "tenure break"),
         (&["status"], "tenure endpoint status"),
         (&["get", "x", "-w", "json"], "-o json"),
@@ -333,4 +336,11 @@ fn show_includes_the_latest_remote_check() {
     let table = run_ok(&["show", "db", "--endpoints", &endpoint]);
     assert!(table.contains("LATEST-CHECK") && table.contains(&format!("critical: {reason}, ")), "{table}");
     cluster.stop();
+}
+
+#[test]
+fn peer_port_as_endpoint_prints_a_hint() {
+    let server = tenure_harness::Server::start();
+    let (code, stderr) = run_err(&["get", "x", "--endpoints", &server.launch.peer_url()]);
+    assert!(code == 1 && stderr.contains("may be a peer port"), "{code}: {stderr}");
 }

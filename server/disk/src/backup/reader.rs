@@ -54,7 +54,8 @@ pub struct Summary {
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     #[error(
-        "the file is not a Tenure backup; create one with `tenure snapshot save` or `etcdctl snapshot save`"
+        "the file is not a Tenure backup; decompress it if it is compressed, or create one with \
+         `tenure snapshot save` or `etcdctl snapshot save`"
     )]
     NotABackup,
     #[error("the file is damaged at byte {offset}: {reason}; use another copy")]
