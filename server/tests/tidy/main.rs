@@ -347,10 +347,12 @@ fn ci_starts_with_the_test_commands_of_the_readme() {
 }
 
 #[test]
-fn ci_runs_every_ignored_test_that_needs_no_earlier_release() {
+fn ci_runs_every_ignored_test() {
     const PATTERN: &str = "earlier_release";
     let command = format!("timed cargo test --workspace -- --ignored --skip {PATTERN}\n");
     assert!(read(".ci/run").contains(&command), ".ci/run must run the ignored tests");
+    let command = format!("cargo test --locked --workspace {PATTERN} -- --ignored");
+    assert!(read(".ci/upgrades.sh").contains(&command), ".ci/upgrades.sh must run the skipped tests");
 
     for file in sources() {
         let mut lines = file.text.lines().map(str::trim);
