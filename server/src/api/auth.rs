@@ -9,7 +9,7 @@ use tenure_proto::etcdserverpb::*;
 use tenure_proto::internal::auth_change::Change;
 use tenure_proto::internal::command::Operation;
 use tenure_proto::internal::{AuthChange, AuthEnable, Author, Command, PasswordChange, UserAdd};
-use tenure_state::AuthRefusal;
+use tenure_state::{AuthRefusal, level};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
@@ -91,10 +91,10 @@ impl AuthService {
             return Ok(key.0);
         }
 
-        // If authentication is already enabled, `Enable` only stores the key, and only if there is
-        // still none. The server proposes this change itself, so it has no author.
+        // The server proposes this change itself, so it has no author.
         let author = None;
-        self.write(author, Change::Enable(new_signing_key())).await?;
+        let change = signing_key_change(self.view.machine().level());
+        self.write(author, change).await?;
 
         // Read the key back, because a concurrent login may have stored its own first.
         match self.authorizer.signing_key() {
@@ -105,8 +105,22 @@ impl AuthService {
     }
 }
 
-fn new_signing_key() -> AuthEnable {
-    AuthEnable { signing_key: Bytes::copy_from_slice(&Rng::from_system().bytes::<32>()) }
+/// Returns the change that stores a new signing key if there is still none. At lower feature levels
+/// only `Enable` can do that, which also undoes an `AuthDisable` that is applied before it.
+fn signing_key_change(feature_level: u32) -> Change {
+    if feature_level >= level::SIGNING_KEY_CHANGE {
+        Change::SigningKey(new_signing_key())
+    } else {
+        enable_change()
+    }
+}
+
+fn enable_change() -> Change {
+    Change::Enable(AuthEnable { signing_key: new_signing_key() })
+}
+
+fn new_signing_key() -> Bytes {
+    Bytes::copy_from_slice(&Rng::from_system().bytes::<32>())
 }
 
 #[tonic::async_trait]
@@ -135,7 +149,7 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthEnableRequest>,
     ) -> Result<Response<AuthEnableResponse>, Status> {
-        let header = self.write_as_caller(request, |_| Change::Enable(new_signing_key())).await?;
+        let header = self.write_as_caller(request, |_| enable_change()).await?;
         Ok(Response::new(AuthEnableResponse { header }))
     }
 
@@ -309,5 +323,16 @@ impl Auth for AuthService {
     ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
         let header = self.write_as_caller(request, Change::RoleRevokePermission).await?;
         Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn login_stores_the_signing_key_without_enable_once_the_level_allows() {
+        assert!(matches!(signing_key_change(level::SIGNING_KEY_CHANGE), Change::SigningKey(_)));
+        assert!(matches!(signing_key_change(level::SIGNING_KEY_CHANGE - 1), Change::Enable(_)));
     }
 }

@@ -77,6 +77,9 @@ pub const INSTANCE_OVERRIDES: u32 = 5;
 /// Earlier versions would run the check without them.
 pub const CHECK_OPTIONS: u32 = 5;
 
+/// Minimum level at which the key that signs tokens can be stored without enabling authentication.
+pub const SIGNING_KEY_CHANGE: u32 = 5;
+
 /// Prefixes of the keys of tracked acquisitions. Earlier versions ignore revocations, and decide
 /// differently who may revoke a lease that has the other two.
 const TRACKING_KEYS: [&[u8]; 3] = [b"/_tenure/revoked/", b"/_tenure/slot/", b"/_tenure/notice/"];
@@ -128,6 +131,7 @@ fn required_by_operation(operation: &Operation) -> u32 {
                 | Change::RoleGrantPermission(_)
                 | Change::RoleRevokePermission(_),
             ) => AUTH,
+            Some(Change::SigningKey(_)) => SIGNING_KEY_CHANGE,
         },
     }
 }

@@ -143,6 +143,7 @@ fn describe_auth_change(change: &Change) -> (&'static str, Value) {
     match change {
         Change::Enable(_) => ("auth-enable", json!({})),
         Change::Disable(_) => ("auth-disable", json!({})),
+        Change::SigningKey(_) => ("auth-signing-key", json!({})),
 
         Change::UserAdd(user) => ("user-add", json!({ "name": user.name, "noPassword": user.no_password })),
         Change::UserDelete(name) => ("user-delete", json!({ "name": name })),

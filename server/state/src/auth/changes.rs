@@ -1,6 +1,7 @@
 //! Changes of users and roles, with etcd's checks in etcd's order. The caller has already checked
 //! that the author has the role `root`.
 
+use bytes::Bytes;
 use tenure_proto::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserGrantRoleRequest,
     AuthUserRevokeRoleRequest,
@@ -20,6 +21,7 @@ impl Auth {
         // As in etcd, neither `Enable` nor a no-op increments the auth revision.
         let mut writes = match change {
             Change::Enable(enable) => return self.enable(enable),
+            Change::SigningKey(key) => return Ok(self.store_signing_key(key)),
             Change::Disable(_) if !self.enabled => return Ok(Vec::new()),
             Change::Disable(_) => {
                 self.enabled = false;
@@ -59,11 +61,18 @@ impl Auth {
             writes.push(self.settings_write());
         }
 
-        if self.signing_key().is_none() && !enable.signing_key.is_empty() {
-            self.signing_key = Secret(enable.signing_key.clone());
-            writes.push(self.signing_key_write());
-        }
+        writes.extend(self.store_signing_key(&enable.signing_key));
         Ok(writes)
+    }
+
+    /// Stores the key that signs tokens, unless there is one.
+    fn store_signing_key(&mut self, key: &Bytes) -> Vec<Write> {
+        if self.signing_key().is_some() || key.is_empty() {
+            return Vec::new();
+        }
+
+        self.signing_key = Secret(key.clone());
+        vec![self.signing_key_write()]
     }
 
     fn add_user(&mut self, add: &UserAdd) -> ChangeResult {

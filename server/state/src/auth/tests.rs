@@ -159,6 +159,33 @@ fn disabling_authentication_invalidates_tokens() {
 }
 
 #[test]
+fn storing_the_signing_key_does_not_undo_disabling() {
+    let store_key = |key: &'static str| {
+        Operation::AuthChange(AuthChange { change: Some(Change::SigningKey(key.into())) })
+    };
+    let command = Command { operation: Some(store_key("key")), ..Command::default() };
+    assert_eq!(level::required(&command), level::SIGNING_KEY_CHANGE);
+
+    // As after a restore, authentication is enabled and there is no key.
+    let mut solo = Solo::default();
+    let raise = LevelRaise { level: level::LATEST, members: Vec::new() };
+    apply_as(&mut solo, None, Operation::LevelRaise(raise)).unwrap();
+    for setup in [add_user("root"), grant_role("root", "root"), Change::Enable(AuthEnable::default())] {
+        change(&mut solo, "", setup).unwrap();
+    }
+
+    // Two logins began before authentication was disabled.
+    change(&mut solo, "root", Change::Disable(true)).unwrap();
+    apply_as(&mut solo, None, store_key("first")).unwrap();
+    apply_as(&mut solo, None, store_key("second")).unwrap();
+    assert!(!solo.machine().auth().is_enabled());
+    assert_eq!(solo.machine().auth().signing_key(), Some(&Secret("first".into())));
+
+    let restarted = Solo::restore(Settings::default(), solo.memory().clone(), solo.now());
+    assert_eq!(restarted.machine().auth(), solo.machine().auth());
+}
+
+#[test]
 fn permissions_are_checked_before_alarms() {
     let mut solo = server_with_auth();
     run(&mut solo, "root", put("secret")).unwrap();
@@ -282,6 +309,7 @@ fn empty_auth_changes_do_not_panic() {
     let empty = [
         Change::Enable(Default::default()),
         Change::Disable(false),
+        Change::SigningKey(Default::default()),
         Change::UserAdd(Default::default()),
         Change::UserDelete(String::new()),
         Change::PasswordChange(Default::default()),
