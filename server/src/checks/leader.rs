@@ -159,6 +159,8 @@ impl<'a> LeaderState<'a> {
     /// Starts, restarts or stops the instance watch of each service whose check policy has changed.
     fn watch_services(&mut self, services: &CheckedServices<LocalStore>) -> Result<(), Failure> {
         let changed: BTreeSet<String> = self.schedule().set_policies(services.policies());
+        // Results of the previous checks must not be reported any more.
+        self.reports.retain(|report| !changed.contains(&report.service));
         for service in changed {
             // The schedule has dropped this service's instances. A new watch lists them again.
             if let Some(task) = self.watched_services.remove(&service) {

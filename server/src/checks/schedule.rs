@@ -264,6 +264,13 @@ impl Schedule {
             self.instances.get_mut(&check.key).filter(|entry| entry.incarnation == check.incarnation);
         // The instance was removed or registered again while the check ran.
         let Some(instance) = instance else { return Next::Nothing };
+        if instance.target != check.target {
+            // The policy or the endpoint changed while the check ran, so its result is outdated.
+            // Queue the instance again, in case `check` took it from the queue.
+            self.checks.insert((instance.check_ms, check.key));
+            return Next::Nothing;
+        }
+
         // The response comes from the member that was tried last.
         let member = check.tried.last().copied().unwrap_or_default();
         let passed = response.as_ref().is_some_and(|result| result.health() == Health::Passing);
@@ -400,11 +407,11 @@ impl Schedule {
         due
     }
 
-    /// Schedules the next heartbeat after half of the TTL, if the instance is still registered.
+    /// Schedules the next heartbeat after half of the TTL, if that incarnation is still registered.
     pub fn record_heartbeat(&mut self, heartbeat: Heartbeat, result: &HeartbeatResult, now_ms: u64) {
         let key = (heartbeat.service, heartbeat.id);
         let Some(instance) = self.instances.get_mut(&key) else { return };
-        if result.outcome() != Outcome::Alive {
+        if result.outcome() != Outcome::Alive || heartbeat.incarnation != instance.incarnation {
             return;
         }
 

@@ -278,3 +278,53 @@ fn schedule_drops_removed_and_non_remote_instances() {
     assert_eq!(schedule.set_policies(&BTreeMap::new()).len(), 1);
     assert_eq!(schedule.next_ms(), None);
 }
+
+#[test]
+fn result_is_ignored_after_a_change_of_the_policy() {
+    let mut schedule = schedule(1, 0);
+    let (_, outdated) = schedule.take_checks(&[1], usize::MAX, INTERVAL_MS).remove(0);
+
+    let mut changed = policies(0);
+    changed.get_mut("db").unwrap().check.as_mut().unwrap().port = 8080;
+    assert!(schedule.set_policies(&changed).contains("db"));
+    schedule.update(&instance(0, Health::Passing), INTERVAL_MS);
+
+    let next = schedule.record_result(outdated, result(Health::Critical), &[1], INTERVAL_MS);
+    assert!(matches!(next, Next::Nothing), "{next:?}");
+    assert!(schedule.latest("db", &[], INTERVAL_MS, 0).is_empty());
+
+    let due = schedule.take_checks(&[1], usize::MAX, 2 * INTERVAL_MS);
+    assert_eq!(due.len(), 1);
+    assert_eq!(due[0].1.target.check, changed["db"].check);
+}
+
+#[test]
+fn check_is_repeated_after_a_change_of_the_endpoint() {
+    let mut schedule = schedule(1, 0);
+    let (_, outdated) = schedule.take_checks(&[1], usize::MAX, INTERVAL_MS).remove(0);
+
+    let mut moved = instance(0, Health::Passing);
+    moved.registration.as_mut().unwrap().endpoints[0].port = 5433;
+    schedule.update(&moved, INTERVAL_MS);
+
+    let next = schedule.record_result(outdated, result(Health::Critical), &[1], INTERVAL_MS);
+    assert!(matches!(next, Next::Nothing), "{next:?}");
+
+    let due = schedule.take_checks(&[1], usize::MAX, INTERVAL_MS);
+    assert_eq!(due.len(), 1);
+    assert_eq!(due[0].1.target.port, 5433);
+}
+
+#[test]
+fn heartbeat_of_an_earlier_incarnation_does_not_delay_the_next() {
+    let mut schedule = schedule(1, 0);
+    let outdated = schedule.take_heartbeats(1, FIRST_HEARTBEAT_MS).remove(0);
+
+    let mut successor = instance(0, Health::Passing);
+    successor.registration.as_mut().unwrap().incarnation = 2;
+    schedule.update(&successor, 1_000);
+
+    let alive = HeartbeatResult { outcome: Outcome::Alive.into(), ttl_s: 600, ..HeartbeatResult::default() };
+    schedule.record_heartbeat(outdated, &alive, 1_000);
+    assert_eq!(schedule.take_heartbeats(1, 1_000 + FIRST_HEARTBEAT_MS).len(), 1);
+}
