@@ -167,8 +167,11 @@ impl Once {
     /// another reason.
     pub async fn start(&self) -> Result<Start, Error> {
         let slot = self.current_slot()?;
-        if let Some(run) = self.lock.last_run().await?.filter(|run| slot.is_done_by(run)) {
-            return Ok(Start::Skipped(run));
+        match self.lock.last_run().await {
+            Ok(Some(run)) if slot.is_done_by(&run) => return Ok(Start::Skipped(run)),
+            Err(error) if !error.is_transient() => return Err(error),
+            // Waiting for the lock may outlast an outage, and the key is read again then.
+            Ok(_) | Err(_) => {}
         }
 
         let wait = self.wait.or_else(|| slot.remaining()).map(|wait| wait.max(WAIT_MIN));

@@ -143,6 +143,24 @@ async fn lost_responses_to_the_writes_start_the_job_once_and_keep_its_result() {
 }
 
 #[tokio::test]
+async fn outage_during_the_first_read_neither_fails_nor_repeats_the_job() {
+    let cluster = Cluster::single();
+    let proxy = Proxy::start(cluster.endpoint()).await;
+    // A lost response uses up the time of its call, so the read is not retried.
+    let timeout = Duration::from_secs(5);
+    let options = Options { request_timeout: timeout, attempt_timeout: timeout, ..Options::default() };
+    let client = Client::with_options(&proxy.endpoint, options).unwrap();
+
+    proxy.set(Mode::LoseReplyTo("once/job"));
+    assert_eq!(run(job_at(&client, "job", SLOT)).await, Ok(OnceOutcome::Ran(Ok(1))));
+    assert_eq!(proxy.mode(), Mode::Pass, "the response was not lost");
+
+    proxy.set(Mode::LoseReplyTo("once/job"));
+    assert!(matches!(run(job_at(&client, "job", SLOT)).await, Ok(OnceOutcome::Skipped(_))));
+    assert_eq!(proxy.mode(), Mode::Pass, "the response was not lost");
+}
+
+#[tokio::test]
 async fn job_longer_than_its_period_delays_or_displaces_later_slots() {
     let cluster = Cluster::single();
     let client = cluster.client();
