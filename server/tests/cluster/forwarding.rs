@@ -8,9 +8,14 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use tenure_grpc::etcdserverpb::{kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient};
+use tenure_grpc::tenure_v1::{locks_client::LocksClient, sessions_client::SessionsClient};
 use tenure_harness::Cluster;
 use tenure_proto::etcdserverpb::*;
 use tenure_proto::mvccpb::KeyValue;
+use tenure_proto::tenure::v1::{
+    AcquireLockRequest, FollowLockRequest, FollowSessionRequest, LockSpec, LockTokenFloorRequest,
+    OpenSessionRequest, WatchLocksRequest,
+};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
@@ -349,6 +354,61 @@ async fn follower_fails_requests_until_quorum_returns() {
     let mut cluster = Cluster::start(3);
     let follower = (cluster.leader().await + 1) % 3;
     lose_and_regain_quorum(&mut cluster, follower).await;
+}
+
+/// Reads a stream until it fails, and returns the code of its error.
+async fn final_code<T>(mut stream: Streaming<T>) -> Code {
+    loop {
+        match stream.message().await {
+            Ok(message) => assert!(message.is_some(), "the stream ended without an error"),
+            Err(status) => return status.code(),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lock_and_session_streams_end_without_a_leader() {
+    let mut cluster = Cluster::start(3);
+    let channel = Channel::from_shared(cluster.members[0].endpoint()).unwrap().connect().await.unwrap();
+    let mut sessions = SessionsClient::new(channel.clone());
+    let mut locks = LocksClient::new(channel);
+
+    let opened = sessions.open(OpenSessionRequest { ttl: 600, ..Default::default() }).await;
+    let session = opened.unwrap().into_inner().session.unwrap().id;
+    let acquire = AcquireLockRequest {
+        locks: vec![LockSpec { name: "x".into(), ..Default::default() }],
+        session_id: session,
+        owner_id: "o".into(),
+        ..Default::default()
+    };
+    locks.acquire(acquire).await.unwrap();
+
+    // Unlike etcd's streams, these end even if the client does not require a leader.
+    let follow = FollowLockRequest { name: "x".into(), session_id: session, owner_id: "o".into() };
+    let mut events = locks.follow(follow).await.unwrap().into_inner();
+    let watch = WatchLocksRequest { name: "x".into(), prefix: false };
+    let mut changes = locks.watch(watch).await.unwrap().into_inner();
+    let floor = LockTokenFloorRequest { name: "x".into() };
+    let mut floors = locks.token_floor(floor).await.unwrap().into_inner();
+    let mut reports = sessions.follow(FollowSessionRequest { session }).await.unwrap().into_inner();
+
+    // The first messages show that the initial reads, which need a leader, are complete.
+    events.message().await.unwrap().unwrap();
+    changes.message().await.unwrap().unwrap();
+    floors.message().await.unwrap().unwrap();
+    reports.message().await.unwrap().unwrap();
+
+    cluster.members[1].kill();
+    cluster.members[2].kill();
+    let ended = async {
+        [
+            final_code(events).await,
+            final_code(changes).await,
+            final_code(floors).await,
+            final_code(reports).await,
+        ]
+    };
+    assert_eq!(tokio::time::timeout(TIMEOUT, ended).await.unwrap(), [Code::Unavailable; 4]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
