@@ -3,7 +3,7 @@
 
 use std::fmt::Write;
 
-use clap::{Arg, Command};
+use clap::{Arg, ArgAction, Command};
 
 const PAGE: &str = "../../docs/cli.md";
 
@@ -58,7 +58,7 @@ fn page() -> String {
 }
 
 fn is_built_in(argument: &Arg) -> bool {
-    ["help", "version"].contains(&argument.get_id().as_str())
+    matches!(argument.get_action(), ArgAction::Help | ArgAction::Version)
 }
 
 /// Writes the section of a subcommand, followed by those of its own subcommands.
@@ -123,6 +123,9 @@ fn write_arguments(page: &mut String, arguments: &[&Arg]) {
         };
 
         let mut about = argument.get_help().map(ToString::to_string).unwrap_or_default();
+        for alias in argument.get_visible_aliases().unwrap_or_default() {
+            about.push_str(&format!("; also `--{alias}`"));
+        }
         if let Some(variable) = argument.get_env() {
             about.push_str(&format!("; also `{}`", variable.to_string_lossy()));
         }

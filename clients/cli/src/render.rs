@@ -32,7 +32,6 @@ use crate::running::warn;
 
 const EXAMPLES: &str = "\
 Templates use Jinja syntax and can call these functions:
-
   key(\"config/colour\")   the value of a key; add `| default(\"blue\")` if it may be missing
   keys(\"config/\")        the keys below a prefix, as a map without the prefix
   service(\"web\")         the routable instances, each with id, address, host, port,

@@ -23,7 +23,7 @@ const ERRORS: &str = "
 
 An error has a gRPC code and a message. Errors of the services in `tenure.v1`, and rejected guards,
 also have a reason: a `google.rpc.ErrorInfo` of the domain `tenure` in the status details, which is
-`details[0].reason` over HTTP. Programs should test the reason, because messages may change.
+`details[0].reason` over HTTP. Clients should test the reason, because messages may change.
 
 etcd's services return etcd's codes and messages. Failed authentication, malformed JSON and other
 errors that occur before a method runs have no reason either.
