@@ -1803,7 +1803,7 @@ type LookupRequest struct {
 	Limit uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
 	// `next` of the previous page: continue after it, at the same revision.
 	After *InstancePlace `protobuf:"bytes,4,opt,name=after,proto3" json:"after,omitempty"`
-	// Answer from this member's state without a quorum. The result may be outdated.
+	// Read from this member's state without a quorum. The result may be outdated.
 	Serializable  bool `protobuf:"varint,5,opt,name=serializable,proto3" json:"serializable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2364,7 +2364,7 @@ type HealthCheck struct {
 	Endpoint string `protobuf:"bytes,4,opt,name=endpoint,proto3" json:"endpoint,omitempty"`
 	// Time between two checks, 1 to 3,600 seconds; 0: 10.
 	EveryS uint32 `protobuf:"varint,5,opt,name=every_s,json=everyS,proto3" json:"every_s,omitempty"`
-	// Time after which a check without an answer has failed, 1 to 60,000 milliseconds; 0: 2,000.
+	// Time after which a check without a response has failed, 1 to 60,000 milliseconds; 0: 2,000.
 	TimeoutMs uint32 `protobuf:"varint,6,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	// Port to check on the endpoint's host; 0: the endpoint's port.
 	Port uint32 `protobuf:"varint,7,opt,name=port,proto3" json:"port,omitempty"`
